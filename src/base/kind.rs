@@ -16,7 +16,7 @@ pub enum Kind {
     List = 4,
     /// Stored as one row per entry, with metadata rows for the last id and the consumer groups.
     Stream = 5,
-    /// Stored as one row per value of the JSON document. The numbers 6 and 7 are taken by row [`Tag`]s.
+    /// Stored as one row per value of the JSON document. The numbers 6 and 7 are taken by row [`RowTag`]s.
     Json = 8,
     /// Stored as rows for the Bloom filter's layers and for blocks of their bits.
     Bloom = 9,
@@ -24,7 +24,7 @@ pub enum Kind {
 
 /// The type of a row, stored as the byte between key and element name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Tag(u8);
+pub struct RowTag(u8);
 
 /// The role of a row in its collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,28 +82,28 @@ impl Kind {
     }
 
     /// Returns the row tag of this type's elements.
-    pub const fn tag(self) -> Tag {
-        Tag(self as u8)
+    pub const fn tag(self) -> RowTag {
+        RowTag(self as u8)
     }
 }
 
-impl Tag {
-    pub(crate) const HEAD: Tag = Tag(0);
+impl RowTag {
+    pub(crate) const HEAD: RowTag = RowTag(0);
     /// A stream's metadata: its last id and consumer groups.
-    pub(crate) const STREAM_SIDE: Tag = Tag(6);
+    pub(crate) const STREAM_SIDE: RowTag = RowTag(6);
     /// The index of hash fields by expiry time.
-    pub(crate) const HASH_ENDS: Tag = Tag(INDEX | Kind::Hash as u8);
+    pub(crate) const HASH_ENDS: RowTag = RowTag(INDEX | Kind::Hash as u8);
     /// The index of sorted set members by score.
-    pub const ZSET_INDEX: Tag = Tag(INDEX | Kind::Zset as u8);
+    pub const ZSET_INDEX: RowTag = RowTag(INDEX | Kind::Zset as u8);
     /// The index of a stream's pending entries by consumer.
-    pub(crate) const STREAM_PENDING: Tag = Tag(INDEX | Kind::Stream as u8);
+    pub(crate) const STREAM_PENDING: RowTag = RowTag(INDEX | Kind::Stream as u8);
     /// The tag of counter tombstones for elements of any collection type. They record which increments by other nodes an
     /// element's removal has cancelled.
-    pub(crate) const SEEN: Tag = Tag(INDEX | 7);
+    pub(crate) const SEEN: RowTag = RowTag(INDEX | 7);
 
     /// Returns the tag for `byte`, or `None` if it is unknown.
-    pub fn of(byte: u8) -> Option<Tag> {
-        Some(Tag(byte)).filter(|tag| tag.kind().is_some())
+    pub fn of(byte: u8) -> Option<RowTag> {
+        Some(RowTag(byte)).filter(|tag| tag.kind().is_some())
     }
 
     pub(crate) const fn byte(self) -> u8 {
@@ -113,19 +113,19 @@ impl Tag {
     /// Returns the data type of the rows with this tag.
     pub fn kind(self) -> Option<Kind> {
         match self {
-            Tag::STREAM_SIDE | Tag::STREAM_PENDING => Some(Kind::Stream),
-            Tag::HASH_ENDS | Tag::SEEN => Some(Kind::Hash),
-            Tag::ZSET_INDEX => Some(Kind::Zset),
-            Tag(number) => Kind::of_number(number),
+            RowTag::STREAM_SIDE | RowTag::STREAM_PENDING => Some(Kind::Stream),
+            RowTag::HASH_ENDS | RowTag::SEEN => Some(Kind::Hash),
+            RowTag::ZSET_INDEX => Some(Kind::Zset),
+            RowTag(number) => Kind::of_number(number),
         }
     }
 
     /// The row's role within its key.
     pub fn role(self) -> RowRole {
         match self {
-            Tag::HEAD => RowRole::Head,
-            Tag::STREAM_SIDE => RowRole::Side,
-            Tag(byte) if byte & INDEX != 0 => RowRole::Index,
+            RowTag::HEAD => RowRole::Head,
+            RowTag::STREAM_SIDE => RowRole::Side,
+            RowTag(byte) if byte & INDEX != 0 => RowRole::Index,
             _ => RowRole::Element,
         }
     }
@@ -156,12 +156,15 @@ mod tests {
             assert_eq!(Kind::named(name.to_uppercase().as_bytes()), Some(kind));
         }
         assert_eq!((Kind::of_number(6), Kind::named(b"sets")), (None, None));
-        assert_eq!((Tag::STREAM_SIDE.byte(), Tag::ZSET_INDEX.byte()), (6, 0x83));
+        assert_eq!(
+            (RowTag::STREAM_SIDE.byte(), RowTag::ZSET_INDEX.byte()),
+            (6, 0x83)
+        );
     }
 
     #[test]
     fn a_row_tag_determines_data_type_and_role() {
-        let roles = |byte| Tag::of(byte).map(|tag| (tag.kind().unwrap(), tag.role()));
+        let roles = |byte| RowTag::of(byte).map(|tag| (tag.kind().unwrap(), tag.role()));
         assert_eq!(roles(0), Some((Kind::Text, RowRole::Head)));
         assert_eq!(roles(2), Some((Kind::Set, RowRole::Element)));
         assert_eq!(roles(6), Some((Kind::Stream, RowRole::Side)));

@@ -11,7 +11,7 @@ use super::dot::{Dot, put_dots, read_dots};
 use super::hlc::Stamp;
 use super::key_summary::KeySummary;
 use super::payload::Payload;
-use super::text::Text;
+use super::text::StringData;
 use crate::base::codec::{Decoded, Reader, put_varint, split_varint};
 use crate::base::id::ActorId;
 use crate::base::invariant::enforce;
@@ -28,7 +28,7 @@ impl Version {
     /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
     pub(crate) fn copy_out_of_buffer(&self) -> Version {
         let mut version = self.clone();
-        if let Some(Text::Whole(bytes)) = version.payload.text_mut()
+        if let Some(StringData::Whole(bytes)) = version.payload.text_mut()
             && bytes.len() < 64 << 10
         {
             *bytes = Bytes::copy_from_slice(bytes);
@@ -58,7 +58,9 @@ pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
 }
 
 /// Returns the dot and the mutable data of each version that holds a value.
-pub(crate) fn texts_of(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &mut Text)> {
+pub(crate) fn value_data_by_dot(
+    versions: &mut [Version],
+) -> impl Iterator<Item = (Dot, &mut StringData)> {
     versions
         .iter_mut()
         .filter_map(|version| Some((version.dot, version.payload.text_mut()?)))
@@ -99,7 +101,7 @@ impl RowChange {
 
 /// A replica's response to a peer that sent the dots of a row. It lists the versions that each side lacks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RowAnswer {
+pub struct DotComparison {
     /// The change for the requester to apply: the versions that it lacks, and those of its dots that are superseded on this
     /// replica.
     pub change: RowChange,
@@ -136,7 +138,7 @@ impl Cell {
     }
 
     /// Prefetches the cell, which spans several CPU cache lines.
-    pub(crate) fn prefetch(&self) -> usize {
+    pub(crate) fn prefetch_cache_lines(&self) -> usize {
         let first = self.versions.first();
         let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
         seen ^ usize::from(self.summary.is_some())
@@ -153,7 +155,7 @@ impl Cell {
     }
 
     /// Returns the dots of the key's hidden rows that are not yet purged from the store.
-    pub(crate) fn unpurged_dots(&self) -> Option<&Clock> {
+    pub(crate) fn unpurged_deleted_dots(&self) -> Option<&Clock> {
         self.summary()?.hidden.as_ref()
     }
 
@@ -182,8 +184,8 @@ impl Cell {
     }
 
     /// Returns the dots that this head row's range tombstones hide in the key's other rows. Nearly always `None`.
-    pub fn hidden_dots(&self) -> Option<Cow<'_, Clock>> {
-        let hidden = self.unpurged_dots();
+    pub fn tombstoned_dots(&self) -> Option<Cow<'_, Clock>> {
+        let hidden = self.unpurged_deleted_dots();
         let tombstones = self.range_tombstones().map(|(_, clock)| clock);
         let mut all = hidden.into_iter().chain(tombstones);
         let first = all.next()?;
@@ -195,7 +197,7 @@ impl Cell {
 
     /// Returns whether this head row records a deleted collection that still needs garbage collection.
     pub(crate) fn needs_collection_cleanup(&self) -> bool {
-        self.summary().is_some_and(|summary| summary.remembers) || self.hidden_dots().is_some()
+        self.summary().is_some_and(|summary| summary.remembers) || self.tombstoned_dots().is_some()
     }
 
     /// Returns the versions, sorted by dot.
@@ -210,20 +212,22 @@ impl Cell {
             .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
-    pub(crate) fn texts(&self) -> impl Iterator<Item = &Text> {
+    pub(crate) fn value_data(&self) -> impl Iterator<Item = &StringData> {
         self.versions.iter().filter_map(|it| it.payload.text())
     }
 
-    pub(crate) fn texts_mut(&mut self) -> impl Iterator<Item = &mut Text> {
-        self.dots_and_texts_mut().map(|(_, text)| text)
+    pub(crate) fn value_data_mut(&mut self) -> impl Iterator<Item = &mut StringData> {
+        self.dots_and_value_data_mut().map(|(_, text)| text)
     }
 
-    pub(crate) fn dots_and_texts_mut(&mut self) -> impl Iterator<Item = (Dot, &mut Text)> {
-        texts_of(&mut self.versions)
+    pub(crate) fn dots_and_value_data_mut(
+        &mut self,
+    ) -> impl Iterator<Item = (Dot, &mut StringData)> {
+        value_data_by_dot(&mut self.versions)
     }
 
     /// Returns the data of version `dot`, if the cell has that version and it holds a value.
-    pub(crate) fn text_of(&self, dot: Dot) -> Option<&Text> {
+    pub(crate) fn value_data_of(&self, dot: Dot) -> Option<&StringData> {
         let version = self.versions.iter().find(|version| version.dot == dot);
         version?.payload.text()
     }
@@ -231,7 +235,7 @@ impl Cell {
     /// Returns whether any value in the cell is a large value that is not held inline.
     #[inline]
     pub fn has_large_value(&self) -> bool {
-        self.texts().any(|text| text.large().is_some())
+        self.value_data().any(|text| text.large().is_some())
     }
 
     /// Returns the dots of the versions in ascending order.
@@ -239,13 +243,13 @@ impl Cell {
         self.versions.iter().map(|version| version.dot)
     }
 
-    pub fn holds(&self, dot: Dot) -> bool {
+    pub fn contains_dot(&self, dot: Dot) -> bool {
         self.dots().any(|held| held == dot)
     }
 
     /// Returns whether the cell holds `dot` and no range tombstone hides it.
-    fn is_visible(&self, dot: Dot, known: KnownDots<'_>) -> bool {
-        self.holds(dot) && !known.tombstone_covers(dot)
+    fn is_visible(&self, dot: Dot, known_dots: KnownDots<'_>) -> bool {
+        self.contains_dot(dot) && !known_dots.tombstone_covers(dot)
     }
 
     /// Adds a version, unless the cell already has one with the same dot.
@@ -266,15 +270,25 @@ impl Cell {
     }
 
     /// Applies a change from another replica, and returns whether the cell changed. The operation is idempotent and commutative.
-    /// Versions covered by `clear` are not inserted: see rule 2 (range tombstones).
-    pub fn apply(&mut self, clock: &mut Clock, clear: Option<&Clock>, change: &RowChange) -> bool {
+    /// Versions covered by `range_tombstone` are not inserted: see rule 2 (range tombstones).
+    pub fn apply(
+        &mut self,
+        clock: &mut Clock,
+        range_tombstone: Option<&Clock>,
+        change: &RowChange,
+    ) -> bool {
         let mut changed = false;
         for dot in &change.superseded {
             changed |= self.remove(*dot).is_some();
             clock.add(*dot);
         }
         for version in &change.new {
-            if !(KnownDots { clock, clear }).contains(version.dot) {
+            if !(KnownDots {
+                clock,
+                clear: range_tombstone,
+            })
+            .contains(version.dot)
+            {
                 self.insert(version.clone());
                 changed = true;
             }
@@ -289,15 +303,20 @@ impl Cell {
     pub fn merge(
         &mut self,
         clock: &mut Clock,
-        clear: Option<&Clock>,
-        theirs: &Cell,
-        peer: KnownDots<'_>,
+        range_tombstone: Option<&Clock>,
+        peer_cell: &Cell,
+        peer_known_dots: KnownDots<'_>,
     ) {
-        self.versions
-            .retain(|mine| theirs.is_visible(mine.dot, peer) || !peer.contains(mine.dot));
-        for version in &theirs.versions {
-            if !peer.tombstone_covers(version.dot)
-                && !(KnownDots { clock, clear }).contains(version.dot)
+        self.versions.retain(|mine| {
+            peer_cell.is_visible(mine.dot, peer_known_dots) || !peer_known_dots.contains(mine.dot)
+        });
+        for version in &peer_cell.versions {
+            if !peer_known_dots.tombstone_covers(version.dot)
+                && !(KnownDots {
+                    clock,
+                    clear: range_tombstone,
+                })
+                .contains(version.dot)
             {
                 self.insert(version.clone());
             }
@@ -308,17 +327,21 @@ impl Cell {
     /// Compares this cell with the dots of a peer's cell. Returns the versions that the peer lacks, the peer's dots that are
     /// superseded here, and those that this replica has not seen. The cells are equal once the peer applies the result and this
     /// replica applies the peer's [`Cell::change_for_peer`]. Versions hidden by a range tombstone count as deleted.
-    pub fn compare_dots(&self, known: KnownDots<'_>, theirs: &[Dot]) -> RowAnswer {
-        let lacking =
-            |mine: &&Version| !theirs.contains(&mine.dot) && !known.tombstone_covers(mine.dot);
-        let mut answer = RowAnswer {
+    pub fn compare_dots(&self, known_dots: KnownDots<'_>, peer_dots: &[Dot]) -> DotComparison {
+        let lacking = |mine: &&Version| {
+            !peer_dots.contains(&mine.dot) && !known_dots.tombstone_covers(mine.dot)
+        };
+        let mut answer = DotComparison {
             digest: self.summary.as_ref().map_or(0, |summary| summary.digest()),
-            ..RowAnswer::default()
+            ..DotComparison::default()
         };
         let new = self.versions.iter().filter(lacking).cloned();
         answer.change.new.extend(new);
-        for dot in theirs.iter().filter(|dot| !self.is_visible(**dot, known)) {
-            if known.contains(*dot) {
+        for dot in peer_dots
+            .iter()
+            .filter(|dot| !self.is_visible(**dot, known_dots))
+        {
+            if known_dots.contains(*dot) {
                 answer.change.superseded.push(*dot);
             } else {
                 answer.unseen.push(*dot);
@@ -329,16 +352,16 @@ impl Cell {
 
     /// Builds the change to send back to the peer that sent `answer`: the versions that the peer has not seen, and the dots in
     /// `answer` that are superseded here. May be called before or after applying `answer`.
-    pub fn change_for_peer(&self, known: KnownDots<'_>, answer: &RowAnswer) -> RowChange {
+    pub fn change_for_peer(&self, known_dots: KnownDots<'_>, answer: &DotComparison) -> RowChange {
         let answered = answer.change.new.iter().map(|version| version.dot);
         let named = answered.chain(answer.unseen.iter().copied());
         let unseen = |mine: &&Version| {
-            answer.unseen.contains(&mine.dot) && !known.tombstone_covers(mine.dot)
+            answer.unseen.contains(&mine.dot) && !known_dots.tombstone_covers(mine.dot)
         };
         RowChange {
             new: self.versions.iter().filter(unseen).cloned().collect(),
             superseded: named
-                .filter(|dot| known.contains(*dot) && !self.is_visible(*dot, known))
+                .filter(|dot| known_dots.contains(*dot) && !self.is_visible(*dot, known_dots))
                 .collect(),
         }
     }
@@ -369,11 +392,11 @@ impl Cell {
         Ok(cell)
     }
 
-    /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `keep` copies or shares the value's bytes.
+    /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `to_bytes` copies or shares the value's bytes.
     #[inline(always)]
     pub(crate) fn read_single_value(
         stored: &[u8],
-        keep: impl FnOnce(&[u8]) -> Bytes,
+        to_bytes: impl FnOnce(&[u8]) -> Bytes,
     ) -> Option<Cell> {
         let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
         let (counter, rest) = split_varint(rest)?;
@@ -383,7 +406,7 @@ impl Cell {
             versions: SmallVec::from_buf([Version {
                 dot: Dot::new(ActorId(u64::from_be_bytes(*actor)), counter),
                 stamp: Stamp(u64::from_be_bytes(*stamp)),
-                payload: Payload::Value(super::Value::plain(keep(value))),
+                payload: Payload::Value(super::Value::plain(to_bytes(value))),
             }]),
             summary: None,
         })
@@ -573,9 +596,9 @@ mod tests {
             },
         );
         assert_eq!(mine, cell([2]));
-        let unseen = RowAnswer {
+        let unseen = DotComparison {
             unseen: [dot(1), dot(2)].into_iter().collect(),
-            ..RowAnswer::default()
+            ..DotComparison::default()
         };
         assert_eq!(
             held.change_for_peer(

@@ -96,7 +96,7 @@ impl Clock {
     }
 
     /// Returns whether this clock contains every dot of `other` that `actor` issued up to `counter`.
-    pub(crate) fn covers_until(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
+    pub(crate) fn covers_actor_up_to(&self, other: &Clock, actor: ActorId, counter: u64) -> bool {
         let (mine, theirs) = (self.intervals(actor), other.intervals(actor));
         let mut within = theirs.iter().filter(|(low, _)| *low <= counter);
         within.all(|(low, high)| contains_interval(mine, *low, counter.min(*high)))
@@ -121,7 +121,7 @@ impl Clock {
     }
 
     /// Returns the total number of intervals, a measure of the clock's size.
-    pub(crate) fn len_intervals(&self) -> usize {
+    pub(crate) fn interval_count(&self) -> usize {
         self.iter().map(|(_, intervals)| intervals.len()).sum()
     }
 
@@ -289,11 +289,11 @@ impl KnownDots<'_> {
     }
 }
 
-/// Returns whether the range tombstone `clear` hides every version that a replica can hold. `clock` is the replica's clock before
+/// Returns whether `range_tombstone` hides every version that a replica can hold. `clock` is the replica's clock before
 /// the tombstone's delta. If true, the key's digest and count can be reset without reading its rows. Otherwise a version may
 /// survive, and the key must be scanned first: see rule 9 (digests).
-pub fn tombstone_hides_all(clock: &Clock, clear: &Clock) -> bool {
-    clear.covers(clock)
+pub fn tombstone_hides_all(clock: &Clock, range_tombstone: &Clock) -> bool {
+    range_tombstone.covers(clock)
 }
 
 #[cfg(test)]
@@ -342,7 +342,7 @@ mod tests {
             for (actor, counter) in [(0, 10), (1, 25), (2, 50)] {
                 let mut until = two_set.iter().filter(|dot| dot.actor == ActorId(actor) && dot.counter <= counter);
                 let within = until.all(|dot| one_set.contains(dot));
-                prop_assert_eq!(one.covers_until(&two, ActorId(actor), counter), within);
+                prop_assert_eq!(one.covers_actor_up_to(&two, ActorId(actor), counter), within);
             }
             let left: Clock = one_set.difference(&two_set).copied().collect();
             prop_assert_eq!(one.without(&two), left);
@@ -422,7 +422,7 @@ mod tests {
             even.iter().next(),
             Some((ActorId(1), &[(1, 2 * ROWS - 1)][..]))
         );
-        assert!(even.without(&odd).len_intervals() as u64 == ROWS - 1);
+        assert!(even.without(&odd).interval_count() as u64 == ROWS - 1);
     }
 
     #[test]

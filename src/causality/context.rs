@@ -9,7 +9,7 @@ use subtle::ConstantTimeEq;
 
 use super::cell::Version;
 use super::clock::Clock;
-use super::counter::{CancelledSums, cancelled_by_replacing};
+use super::counter::{CancelledIncrements, cancelled_by_replacing};
 use super::dot::{Dot, put_dots, read_dots};
 use super::payload::Payload;
 use crate::base::codec::{Decoded, Reader, to_hex};
@@ -35,7 +35,7 @@ impl ContextKey {
 
 /// The cluster id and MAC key used to sign and verify client contexts.
 #[derive(Clone)]
-pub struct Sealer {
+pub struct ContextSigner {
     pub cluster: ClusterId,
     pub key: ContextKey,
 }
@@ -56,7 +56,7 @@ pub struct Context {
     /// The dots of the versions that the client read.
     pub dots: Vec<Dot>,
     /// The per-actor counter sums that the client read.
-    pub seen: CancelledSums,
+    pub seen: CancelledIncrements,
     /// For a collection, the region's clock at the time of the read. The client has seen every element version that it covers.
     pub clear: Option<Clock>,
 }
@@ -76,26 +76,26 @@ impl Context {
     }
 
     /// Signs the context and encodes it as lower-case hex for the client.
-    pub fn seal(&self, sealer: &Sealer, db: Db, name: &[u8]) -> String {
+    pub fn sign_and_encode(&self, signer: &ContextSigner, db: Db, name: &[u8]) -> String {
         let mut out = self.encode_without_mac();
-        let tag = compute_mac(sealer, db, name, &out);
+        let tag = compute_mac(signer, db, name, &out);
         out.extend_from_slice(&tag);
         to_hex(&out)
     }
 
     /// Decodes a context from a client, and verifies that this cluster issued it for this key.
-    pub fn open(
-        text: &[u8],
-        sealer: &Sealer,
+    pub fn verify_and_decode(
+        signed_hex: &[u8],
+        signer: &ContextSigner,
         db: Db,
         name: &[u8],
     ) -> Result<Context, ContextError> {
-        let raw = from_hex(text).ok_or(ContextError::Malformed)?;
+        let raw = from_hex(signed_hex).ok_or(ContextError::Malformed)?;
         let Some((body @ [_, ..], given)) = raw.split_last_chunk::<TAG_BYTES>() else {
             return Err(ContextError::Malformed);
         };
         // Compare in constant time.
-        if !bool::from(compute_mac(sealer, db, name, body).ct_eq(given)) {
+        if !bool::from(compute_mac(signer, db, name, body).ct_eq(given)) {
             return Err(ContextError::Foreign);
         }
         Self::read(Bytes::copy_from_slice(body)).map_err(|_| ContextError::Malformed)
@@ -114,13 +114,13 @@ impl Context {
         out
     }
 
-    /// Decodes the output of [`Context::encode_without_mac`] without authenticating it. For a context from a client, use [`Context::open`],
+    /// Decodes the output of [`Context::encode_without_mac`] without authenticating it. For a context from a client, use [`Context::verify_and_decode`],
     /// which verifies the MAC.
     pub fn read(body: Bytes) -> Decoded<Context> {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;
         let dots = read_dots(&mut reader)?;
-        let seen = CancelledSums::read(&mut reader)?;
+        let seen = CancelledIncrements::read(&mut reader)?;
         let clear = of_collection
             .then(|| Clock::read(&mut reader))
             .transpose()?;
@@ -129,9 +129,9 @@ impl Context {
     }
 }
 
-fn compute_mac(sealer: &Sealer, db: Db, name: &[u8], body: &[u8]) -> [u8; TAG_BYTES] {
-    let mut hasher = blake3::Hasher::new_keyed(&sealer.key.0);
-    hasher.update(&sealer.cluster.0.to_be_bytes());
+fn compute_mac(signer: &ContextSigner, db: Db, name: &[u8], body: &[u8]) -> [u8; TAG_BYTES] {
+    let mut hasher = blake3::Hasher::new_keyed(&signer.key.0);
+    hasher.update(&signer.cluster.0.to_be_bytes());
     hasher.update(&[db.0]);
     hasher.update(&(name.len() as u64).to_be_bytes());
     hasher.update(name);
@@ -157,7 +157,7 @@ mod tests {
     use crate::base::id::ActorId;
 
     fn sample() -> Context {
-        let mut seen = CancelledSums::default();
+        let mut seen = CancelledIncrements::default();
         seen.record_sum(Dot::new(ActorId(7), 3), 9, -4);
         let clear = Some([Dot::new(ActorId(7), 8)].into_iter().collect());
         Context {
@@ -167,8 +167,8 @@ mod tests {
         }
     }
 
-    fn sealer(cluster: u64, secret: &[u8]) -> Sealer {
-        Sealer {
+    fn sealer(cluster: u64, secret: &[u8]) -> ContextSigner {
+        ContextSigner {
             cluster: ClusterId(cluster),
             key: ContextKey::derive(secret),
         }
@@ -176,9 +176,9 @@ mod tests {
 
     #[test]
     fn a_signed_context_round_trips() {
-        let text = sample().seal(&sealer(5, b"secret"), Db(0), b"k");
+        let text = sample().sign_and_encode(&sealer(5, b"secret"), Db(0), b"k");
         assert_eq!(
-            Context::open(text.as_bytes(), &sealer(5, b"secret"), Db(0), b"k"),
+            Context::verify_and_decode(text.as_bytes(), &sealer(5, b"secret"), Db(0), b"k"),
             Ok(sample())
         );
     }
@@ -186,9 +186,10 @@ mod tests {
     #[test]
     fn a_context_for_another_key_database_cluster_or_secret_is_rejected() {
         let ours = sealer(5, b"secret");
-        let text = sample().seal(&ours, Db(0), b"k");
-        let open =
-            |sealer: &Sealer, db, name: &[u8]| Context::open(text.as_bytes(), sealer, db, name);
+        let text = sample().sign_and_encode(&ours, Db(0), b"k");
+        let open = |sealer: &ContextSigner, db, name: &[u8]| {
+            Context::verify_and_decode(text.as_bytes(), sealer, db, name)
+        };
         assert_eq!(open(&ours, Db(0), b"l"), Err(ContextError::Foreign));
         assert_eq!(open(&ours, Db(1), b"k"), Err(ContextError::Foreign));
         assert_eq!(
@@ -204,14 +205,14 @@ mod tests {
     #[test]
     fn a_forged_dot_with_a_huge_counter_is_refused() {
         let ours = sealer(5, b"secret");
-        let text = sample().seal(&ours, Db(0), b"k");
+        let text = sample().sign_and_encode(&ours, Db(0), b"k");
         for at in 0..text.len() {
             let mut forged = text.clone().into_bytes();
             forged[at] = if forged[at] == b'0' { b'1' } else { b'0' };
-            assert!(Context::open(&forged, &ours, Db(0), b"k").is_err());
+            assert!(Context::verify_and_decode(&forged, &ours, Db(0), b"k").is_err());
         }
         for garbage in [&b""[..], b"0", b"zz", b"01", &[b'f'; 64]] {
-            assert!(Context::open(garbage, &ours, Db(0), b"k").is_err());
+            assert!(Context::verify_and_decode(garbage, &ours, Db(0), b"k").is_err());
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::base::codec::{Decoded, Reader, put_varint};
 /// the latest version that the write saw: its dot's counter and its sum. The dot's actor is not stored, because all dots of a
 /// share have the same actor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CancelledSums {
+pub struct CancelledIncrements {
     #[expect(
         clippy::box_collection,
         reason = "almost always empty, and the box keeps every value small"
@@ -29,7 +29,7 @@ pub struct CancelledSums {
     shares: Option<Box<Vec<(Dot, u64, i128)>>>,
 }
 
-impl CancelledSums {
+impl CancelledIncrements {
     pub fn is_empty(&self) -> bool {
         self.shares.is_none()
     }
@@ -40,19 +40,19 @@ impl CancelledSums {
         self.shares.iter().flat_map(|shares| shares.iter())
     }
 
-    /// Records that `share`, one actor's part of a counter, had the value `sum` at dot `counter`. The later dot wins, not the
+    /// Records that `share_id`, one actor's part of a counter, had the value `sum` at `dot_counter`. The later dot wins, not the
     /// larger sum, because a decrement lowers the sum.
-    pub fn record_sum(&mut self, share: Dot, counter: u64, sum: i128) {
+    pub fn record_sum(&mut self, share_id: Dot, dot_counter: u64, sum: i128) {
         let shares = self.shares.get_or_insert_default();
-        match shares.binary_search_by_key(&share, |(name, ..)| *name) {
-            Ok(at) if shares[at].1 < counter => shares[at] = (share, counter, sum),
+        match shares.binary_search_by_key(&share_id, |(name, ..)| *name) {
+            Ok(at) if shares[at].1 < dot_counter => shares[at] = (share_id, dot_counter, sum),
             Ok(_) => {}
-            Err(at) => shares.insert(at, (share, counter, sum)),
+            Err(at) => shares.insert(at, (share_id, dot_counter, sum)),
         }
     }
 
     /// Merges the counter shares listed in `other` into this list. If both list a share, the more recent sum is kept.
-    pub fn merge(&mut self, other: &CancelledSums) {
+    pub fn merge(&mut self, other: &CancelledIncrements) {
         other
             .iter()
             .for_each(|(share, counter, sum)| self.record_sum(*share, *counter, *sum));
@@ -84,9 +84,9 @@ impl CancelledSums {
         }
     }
 
-    /// Decodes the output of [`CancelledSums::put`].
-    pub fn read(reader: &mut Reader) -> Decoded<CancelledSums> {
-        let mut seen = CancelledSums::default();
+    /// Decodes the output of [`CancelledIncrements::put`].
+    pub fn read(reader: &mut Reader) -> Decoded<CancelledIncrements> {
+        let mut seen = CancelledIncrements::default();
         for _ in 0..reader.count()? {
             seen.record_sum(Dot::read(reader)?, reader.varint()?, reader.i128()?);
         }
@@ -95,7 +95,7 @@ impl CancelledSums {
 }
 
 /// Returns the id and state of the counter share that `version` holds, if any.
-pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
+pub fn counter_share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
     match &version.payload {
         Payload::Share(share) => Some((share.first.unwrap_or(version.dot), share)),
         _ => None,
@@ -103,7 +103,7 @@ pub fn share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
 }
 
 /// Returns the per-actor counter sums that `version` overwrote or deleted, if any.
-pub(crate) fn cancelled_by_version(version: &Version) -> Option<&CancelledSums> {
+pub(crate) fn cancelled_by_version(version: &Version) -> Option<&CancelledIncrements> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
         Payload::CounterTombstone(seen) => seen,
@@ -116,10 +116,10 @@ pub(crate) fn cancelled_by_version(version: &Version) -> Option<&CancelledSums> 
 /// cancelled themselves.
 pub fn cancelled_by_replacing<'a>(
     versions: impl Iterator<Item = &'a Version> + Clone,
-) -> CancelledSums {
+) -> CancelledIncrements {
     let mut seen = cancelled_by_versions(versions.clone());
     for version in versions {
-        if let Some((share, CounterShare { sum, .. })) = share_of(version) {
+        if let Some((share, CounterShare { sum, .. })) = counter_share_of(version) {
             seen.record_sum(share, version.dot.counter, *sum);
         }
     }
@@ -127,22 +127,24 @@ pub fn cancelled_by_replacing<'a>(
 }
 
 /// Returns the per-actor counter sums that the writes and deletions in `versions` have cancelled.
-pub fn cancelled_by_versions<'a>(versions: impl Iterator<Item = &'a Version>) -> CancelledSums {
-    let mut seen = CancelledSums::default();
+pub fn cancelled_by_versions<'a>(
+    versions: impl Iterator<Item = &'a Version>,
+) -> CancelledIncrements {
+    let mut seen = CancelledIncrements::default();
     versions
         .filter_map(cancelled_by_version)
         .for_each(|more| seen.merge(more));
     seen
 }
 
-/// Returns the total of a counter's per-actor sums (`shares`), less the amounts that SET or DEL cancelled (`seen`). Returns
+/// Returns the total of a counter's per-actor sums (`shares`), less the amounts that SET or DEL `cancelled`. Returns
 /// `None` if every increment was cancelled.
 pub fn net_total<'a>(
     shares: impl Iterator<Item = &'a Version>,
-    seen: &CancelledSums,
+    cancelled: &CancelledIncrements,
 ) -> Option<i128> {
     let mut total = None;
-    for (sum, replaced) in live_share_sums(shares, seen) {
+    for (sum, replaced) in live_and_cancelled_sums(shares, cancelled) {
         // Saturate so that invalid data from a peer cannot cause a panic. Real increments never reach the limit.
         let added = sum.saturating_sub(replaced.unwrap_or(0));
         total = Some(added.saturating_add(total.unwrap_or(0)));
@@ -151,13 +153,13 @@ pub fn net_total<'a>(
 }
 
 /// Returns, in dot order, each live counter share's sum and the part of that sum that a `SET` or `DEL` has cancelled, if any.
-pub(crate) fn live_share_sums<'a>(
+pub(crate) fn live_and_cancelled_sums<'a>(
     shares: impl Iterator<Item = &'a Version>,
-    seen: &CancelledSums,
+    cancelled: &CancelledIncrements,
 ) -> impl Iterator<Item = (i128, Option<i128>)> {
     let mut live: SmallVec<[(Dot, u64, i128); 4]> = SmallVec::new();
     for version in shares {
-        let Some((share, CounterShare { sum, .. })) = share_of(version) else {
+        let Some((share, CounterShare { sum, .. })) = counter_share_of(version) else {
             continue;
         };
         match live.iter_mut().find(|(name, ..)| *name == share) {
@@ -169,7 +171,7 @@ pub(crate) fn live_share_sums<'a>(
         }
     }
     live.into_iter()
-        .filter_map(move |(share, counter, sum)| match seen.get(share) {
+        .filter_map(move |(share, counter, sum)| match cancelled.get(share) {
             Some((covered, _)) if counter <= covered => None,
             replaced => Some((sum, replaced.map(|(_, sum)| sum))),
         })
@@ -205,15 +207,15 @@ mod tests {
         )
     }
 
-    fn seen(shares: &[(u64, u64, i128)]) -> CancelledSums {
-        let mut seen = CancelledSums::default();
+    fn seen(shares: &[(u64, u64, i128)]) -> CancelledIncrements {
+        let mut seen = CancelledIncrements::default();
         shares
             .iter()
             .for_each(|(share, counter, sum)| seen.record_sum(dot(*share), *counter, *sum));
         seen
     }
 
-    fn value(counter: u64, seen: CancelledSums) -> Version {
+    fn value(counter: u64, seen: CancelledIncrements) -> Version {
         version(
             dot(counter),
             Payload::Value(Value {
@@ -225,7 +227,7 @@ mod tests {
 
     #[test]
     fn counter_total_is_the_sum_of_its_shares_or_none_without_shares() {
-        let none = CancelledSums::default();
+        let none = CancelledIncrements::default();
         assert_eq!(net_total([].iter(), &none), None);
         assert_eq!(net_total([share(1, None, 0)].iter(), &none), Some(0));
         assert_eq!(
@@ -233,7 +235,7 @@ mod tests {
             Some(3)
         );
         assert_eq!(
-            net_total([value(1, CancelledSums::default())].iter(), &none),
+            net_total([value(1, CancelledIncrements::default())].iter(), &none),
             None
         );
     }
@@ -246,11 +248,11 @@ mod tests {
             share(4, Some(1), 2),
         ];
         assert_eq!(
-            net_total(versions.iter(), &CancelledSums::default()),
+            net_total(versions.iter(), &CancelledIncrements::default()),
             Some(2)
         );
         assert_eq!(
-            net_total(versions.iter().rev(), &CancelledSums::default()),
+            net_total(versions.iter().rev(), &CancelledIncrements::default()),
             Some(2)
         );
     }
@@ -314,14 +316,17 @@ mod tests {
     #[test]
     fn a_counter_share_keeps_the_dot_of_its_first_increment_as_its_id() {
         assert_eq!(
-            share_of(&share(4, None, 1)).map(|(name, _)| name),
+            counter_share_of(&share(4, None, 1)).map(|(name, _)| name),
             Some(dot(4))
         );
         assert_eq!(
-            share_of(&share(4, Some(2), 1)).map(|(name, _)| name),
+            counter_share_of(&share(4, Some(2), 1)).map(|(name, _)| name),
             Some(dot(2))
         );
-        assert_eq!(share_of(&value(4, CancelledSums::default())), None);
+        assert_eq!(
+            counter_share_of(&value(4, CancelledIncrements::default())),
+            None
+        );
     }
 
     #[test]
@@ -340,7 +345,7 @@ mod tests {
         assert_eq!(seen.iter().count(), 1);
         seen.retain(|_| false);
         assert!(seen.is_empty());
-        assert_eq!(seen, CancelledSums::default());
+        assert_eq!(seen, CancelledIncrements::default());
     }
 
     fn notes() -> impl Strategy<Value = Vec<(Dot, u64)>> {
@@ -348,8 +353,8 @@ mod tests {
     }
 
     /// Builds test records of counter sums. Each sum is derived from its dot, so equal dots have equal sums.
-    fn noted(notes: &[(Dot, u64)]) -> CancelledSums {
-        let mut seen = CancelledSums::default();
+    fn noted(notes: &[(Dot, u64)]) -> CancelledIncrements {
+        let mut seen = CancelledIncrements::default();
         notes.iter().for_each(|(share, counter)| {
             seen.record_sum(*share, *counter, i128::from(*counter * 7 % 5) - 2)
         });
@@ -376,7 +381,7 @@ mod tests {
             let mut out = Vec::new();
             seen.put(&mut out);
             let mut reader = Reader::new(out.into());
-            prop_assert_eq!(CancelledSums::read(&mut reader), Ok(seen));
+            prop_assert_eq!(CancelledIncrements::read(&mut reader), Ok(seen));
             prop_assert_eq!(reader.finish(), Ok(()));
         }
     }

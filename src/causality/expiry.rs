@@ -1,8 +1,8 @@
 //! Expiry of values and keys. Wall clocks decide only whether a write came before or after a deadline: see rule 10 (expiry).
 //!
 //! The deadline of a SET is part of its version. EXPIRE and PERSIST write a separate version that applies only to the values that
-//! they saw, identified by [`ttl_generation`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
-//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::write_cutoff_ms`].
+//! they saw, identified by [`dot_of_last_ttl_reset`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
+//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::expires_writes_up_to_ms`].
 
 use super::cell::Version;
 use super::dot::Dot;
@@ -32,27 +32,29 @@ impl Deadline {
         }
     }
 
-    /// Returns the write time up to which this deadline of `row` hides versions once it has passed. That is the deadline itself,
+    /// Returns the write time up to which this deadline hides a row's `versions` once it has passed. That is the deadline itself,
     /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
-    pub(crate) fn write_cutoff_ms(self, row: &[Version]) -> Option<u64> {
-        let ahead = row.iter().filter_map(|version| match &version.payload {
-            Payload::Expiry(expiry) if expiry.deadline? < version.stamp.ms() => {
-                Some(version.stamp.ms())
-            }
-            _ => None,
-        });
+    pub(crate) fn expires_writes_up_to_ms(self, versions: &[Version]) -> Option<u64> {
+        let ahead = versions
+            .iter()
+            .filter_map(|version| match &version.payload {
+                Payload::Expiry(expiry) if expiry.deadline? < version.stamp.ms() => {
+                    Some(version.stamp.ms())
+                }
+                _ => None,
+            });
         Some(ahead.fold(self.ms()?, u64::max))
     }
 
-    /// Returns the [reach](Self::write_cutoff_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
+    /// Returns the [reach](Self::expires_writes_up_to_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
     /// its millisecond, so a later write has a later stamp and stays visible.
-    pub(crate) fn expired_cutoff_ms(self, row: &[Version], now: u64) -> Option<u64> {
-        (self < Deadline::At(now)).then(|| self.write_cutoff_ms(row))?
+    pub(crate) fn expired_writes_up_to_ms(self, versions: &[Version], now: u64) -> Option<u64> {
+        (self < Deadline::At(now)).then(|| self.expires_writes_up_to_ms(versions))?
     }
 
-    /// Returns whether a version of `row` that was written at `stamp` has expired at `now`.
-    pub fn hides(self, stamp: Stamp, row: &[Version], now: u64) -> bool {
-        self.expired_cutoff_ms(row, now)
+    /// Returns whether one of a row's `versions` that was written at `stamp` has expired at `now`.
+    pub fn has_expired_write(self, stamp: Stamp, versions: &[Version], now: u64) -> bool {
+        self.expired_writes_up_to_ms(versions, now)
             .is_some_and(|until| stamp.ms() <= until)
     }
 }
@@ -64,10 +66,10 @@ pub(crate) const WHOLE_KEY: Dot = Dot {
 };
 
 /// Returns the key-level deadline, which applies to collections and to counters without a base value.
-pub(crate) fn key_level_deadline(row: &[Version]) -> Deadline {
+pub(crate) fn key_level_deadline(versions: &[Version]) -> Deadline {
     let binds =
         |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE_KEY);
-    expiries(row)
+    expiries(versions)
         .filter(binds)
         .map(|expiry| Deadline::from(expiry.deadline))
         .max()
@@ -75,19 +77,19 @@ pub(crate) fn key_level_deadline(row: &[Version]) -> Deadline {
 }
 
 /// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
-pub(crate) fn elements_hidden_until(head: &[Version], now: u64) -> Option<u64> {
-    key_level_deadline(head).expired_cutoff_ms(head, now)
+pub(crate) fn elements_expired_up_to_ms(head: &[Version], now: u64) -> Option<u64> {
+    key_level_deadline(head).expired_writes_up_to_ms(head, now)
 }
 
 /// Returns a value's generation: the dot of the write that last reset its time to live.
-pub fn ttl_generation(version: &Version, value: &Value) -> Dot {
+pub fn dot_of_last_ttl_reset(version: &Version, value: &Value) -> Dot {
     value.generation.unwrap_or(version.dot)
 }
 
 /// Returns the effective deadline of a value, given all versions of its row.
-pub fn value_deadline(version: &Version, value: &Value, row: &[Version]) -> Deadline {
-    let generation = ttl_generation(version, value);
-    expiries(row)
+pub fn value_deadline(version: &Version, value: &Value, versions: &[Version]) -> Deadline {
+    let generation = dot_of_last_ttl_reset(version, value);
+    expiries(versions)
         .filter(|expiry| expiry.generations.contains(&generation))
         .map(|expiry| Deadline::from(expiry.deadline))
         .max()
@@ -96,19 +98,23 @@ pub fn value_deadline(version: &Version, value: &Value, row: &[Version]) -> Dead
 
 /// Returns the latest deadline among the key's values, or the key-level deadline if there is no value. Counter shares expire at
 /// this time.
-pub fn latest_deadline(row: &[Version]) -> Deadline {
-    let values = row.iter().filter_map(|version| match &version.payload {
-        Payload::Value(value) => Some(value_deadline(version, value, row)),
-        _ => None,
-    });
-    values.max().unwrap_or_else(|| key_level_deadline(row))
+pub fn latest_deadline(versions: &[Version]) -> Deadline {
+    let values = versions
+        .iter()
+        .filter_map(|version| match &version.payload {
+            Payload::Value(value) => Some(value_deadline(version, value, versions)),
+            _ => None,
+        });
+    values.max().unwrap_or_else(|| key_level_deadline(versions))
 }
 
-fn expiries(row: &[Version]) -> impl Iterator<Item = &Expiry> {
-    row.iter().filter_map(|version| match &version.payload {
-        Payload::Expiry(expiry) => Some(expiry),
-        _ => None,
-    })
+fn expiries(versions: &[Version]) -> impl Iterator<Item = &Expiry> {
+    versions
+        .iter()
+        .filter_map(|version| match &version.payload {
+            Payload::Expiry(expiry) => Some(expiry),
+            _ => None,
+        })
 }
 
 #[cfg(test)]
@@ -222,10 +228,10 @@ mod tests {
     #[test]
     fn a_passed_deadline_hides_only_versions_written_at_or_before_it() {
         let deadline = Deadline::At(100);
-        assert!(!deadline.hides(Stamp::first_in_ms(50), &[], 100));
-        assert!(deadline.hides(Stamp::first_in_ms(50), &[], 101));
-        assert!(deadline.hides(Stamp(Stamp::first_in_ms(101).0 - 1), &[], 101));
-        assert!(!deadline.hides(Stamp::first_in_ms(101), &[], 200));
-        assert!(!Deadline::Never.hides(Stamp::default(), &[], u64::MAX));
+        assert!(!deadline.has_expired_write(Stamp::first_in_ms(50), &[], 100));
+        assert!(deadline.has_expired_write(Stamp::first_in_ms(50), &[], 101));
+        assert!(deadline.has_expired_write(Stamp(Stamp::first_in_ms(101).0 - 1), &[], 101));
+        assert!(!deadline.has_expired_write(Stamp::first_in_ms(101), &[], 200));
+        assert!(!Deadline::Never.has_expired_write(Stamp::default(), &[], u64::MAX));
     }
 }

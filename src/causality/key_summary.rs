@@ -147,11 +147,15 @@ impl KindSummary {
     }
 
     /// Returns whether the collection may contain counters whose latest totals this node does not know: an actor other than
-    /// `actor` wrote to it, or this node has lost data (`forgot > 0`). A deletion must then record the amounts that it deletes,
-    /// or a delayed increment, which carries its actor's running total, would restore them.
-    pub(crate) fn has_foreign_shares(&self, actor: Option<ActorId>, forgot: u64) -> bool {
+    /// `actor` wrote to it, or this node has lost data (`lost_dot_counter > 0`). A deletion must then record the amounts that it
+    /// deletes, or a delayed increment, which carries its actor's running total, would restore them.
+    pub(crate) fn may_have_unseen_increments(
+        &self,
+        actor: Option<ActorId>,
+        lost_dot_counter: u64,
+    ) -> bool {
         self.shares > 0
-            && (forgot > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
+            && (lost_dot_counter > 0 || self.highest.iter().any(|(other, _)| Some(*other) != actor))
     }
 
     /// Returns whether the collection exists, ignoring expiry.
@@ -169,7 +173,7 @@ impl KindSummary {
     }
 
     /// Widens a list's bounds to include an element.
-    pub fn widen_bounds(&mut self, name: &[u8]) {
+    pub fn widen_list_bounds(&mut self, name: &[u8]) {
         let Some(bounds) = &mut self.bounds else {
             let name = Bytes::copy_from_slice(name);
             self.bounds = Some(Arc::new(Bounds {
@@ -185,11 +189,11 @@ impl KindSummary {
         }
     }
 
-    /// Returns whether the range tombstone `clear` covers every version that these rows can hold, given the region's `clock`.
-    pub(crate) fn is_covered_by(&self, clear: &Clock, clock: &Clock) -> bool {
+    /// Returns whether `range_tombstone` covers every version that these rows can hold, given the region's `clock`.
+    pub(crate) fn is_covered_by(&self, range_tombstone: &Clock, clock: &Clock) -> bool {
         self.highest
             .iter()
-            .all(|(actor, highest)| clear.covers_until(clock, *actor, *highest))
+            .all(|(actor, highest)| range_tombstone.covers_actor_up_to(clock, *actor, *highest))
     }
 
     fn put(&self, out: &mut impl BufMut) {
@@ -293,7 +297,7 @@ mod tests {
                     });
                     names
                         .into_iter()
-                        .for_each(|name| part.widen_bounds(&[name]));
+                        .for_each(|name| part.widen_list_bounds(&[name]));
                     part
                 },
             )

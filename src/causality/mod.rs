@@ -24,12 +24,12 @@ pub(crate) mod position;
 pub mod score;
 pub mod text;
 
-pub(crate) use cell::RowAnswer;
+pub(crate) use cell::DotComparison;
 pub use cell::{Cell, RowChange, Version};
 pub use clock::{Clock, KnownDots};
 pub use dot::Dot;
 pub use hlc::{Hlc, Moment, Stamp};
 pub(crate) use key_summary::{KeySummary, KindSummary};
 pub use payload::{CounterShare, Expiry, Payload, Value};
-pub(crate) use position::Position;
-pub use text::Text;
+pub(crate) use position::ListPosition;
+pub use text::StringData;

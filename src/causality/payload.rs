@@ -6,10 +6,10 @@
 use bytes::{BufMut, Bytes};
 
 use super::clock::Clock;
-use super::counter::CancelledSums;
+use super::counter::CancelledIncrements;
 use super::dot::{Dot, put_dots, read_dots};
-use super::score::ScoreReached;
-use super::text::Text;
+use super::score::ScoreAfterIncrement;
+use super::text::StringData;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub enum Payload {
     Share(CounterShare),
     /// Marks a counter as deleted. It records the sums of the counter shares that the deletion saw, so that only concurrent
     /// increments still count: see rule 3 (counters).
-    CounterTombstone(CancelledSums),
+    CounterTombstone(CancelledIncrements),
     /// The result of EXPIRE or PERSIST, which applies to the values that the command saw: see rule 10 (expiry).
     Expiry(Expiry),
     /// Deletes a collection by superseding every element version whose dot is in this clock: see rule 2 (range tombstones). It
@@ -29,23 +29,23 @@ pub enum Payload {
 }
 
 impl Payload {
-    pub fn text(&self) -> Option<&Text> {
+    pub fn text(&self) -> Option<&StringData> {
         match self {
             Payload::Value(value) => Some(&value.data),
             _ => None,
         }
     }
 
-    pub fn text_mut(&mut self) -> Option<&mut Text> {
+    pub fn text_mut(&mut self) -> Option<&mut StringData> {
         match self {
             Payload::Value(value) => Some(&mut value.data),
             _ => None,
         }
     }
 
-    /// Returns the approximate size of the value's data ([`Text::approx_bytes`]), or 0 for other payloads.
+    /// Returns the approximate size of the value's data ([`StringData::approx_bytes`]), or 0 for other payloads.
     pub(crate) fn data_len(&self) -> usize {
-        self.text().map_or(0, Text::approx_bytes)
+        self.text().map_or(0, StringData::approx_bytes)
     }
 
     pub(crate) fn is_tombstone(&self) -> bool {
@@ -59,14 +59,14 @@ impl Payload {
 /// A string value. For a counter, it is the base to which increments are added.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    pub data: Text,
+    pub data: StringData,
     /// The expiry time, in milliseconds since the Unix epoch.
     pub deadline: Option<u64>,
     /// The dot of the write that last reset the time to live, or `None` if this write did. Commands such as APPEND preserve it.
     /// For an overwritten element of a small hash or set, a synthetic dot that encodes insertion order: see `model::order`.
     pub generation: Option<Dot>,
     /// The per-actor counter sums that this value replaced.
-    pub seen: CancelledSums,
+    pub seen: CancelledIncrements,
 }
 
 impl Value {
@@ -76,7 +76,7 @@ impl Value {
             data: data.into(),
             deadline: None,
             generation: None,
-            seen: CancelledSums::default(),
+            seen: CancelledIncrements::default(),
         }
     }
 }
@@ -89,7 +89,7 @@ pub struct CounterShare {
     /// The sum so far, in 128 bits so that no merge order can overflow it. For a sorted-set score, the bits of an `f64`.
     pub sum: i128,
     /// For a sorted-set member, the score after the last increment.
-    pub reached: Option<ScoreReached>,
+    pub reached: Option<ScoreAfterIncrement>,
 }
 
 impl CounterShare {
@@ -152,12 +152,12 @@ impl Payload {
             VALUE => Payload::Value(Value::plain(reader.bytes()?)),
             tag @ (VALUE_WITH_METADATA | LARGE_VALUE) => Payload::Value(Value {
                 data: match tag {
-                    LARGE_VALUE => Text::decode(reader)?,
+                    LARGE_VALUE => StringData::decode(reader)?,
                     _ => reader.bytes()?.into(),
                 },
                 deadline: read_deadline(reader)?,
                 generation: read_optional_dot(reader)?,
-                seen: CancelledSums::read(reader)?,
+                seen: CancelledIncrements::read(reader)?,
             }),
             SHARE_FIRST => share(None, reader.signed()?.into()),
             SHARE => share(Some(Dot::read(reader)?), reader.signed()?.into()),
@@ -165,12 +165,12 @@ impl Payload {
             SHARE_OF_SCORE => Payload::Share(CounterShare {
                 first: read_optional_dot(reader)?,
                 sum: reader.u64()?.into(),
-                reached: Some(ScoreReached {
+                reached: Some(ScoreAfterIncrement {
                     score: reader.u64()?,
                     beside: reader.u64()?,
                 }),
             }),
-            COUNTER_TOMBSTONE => Payload::CounterTombstone(CancelledSums::read(reader)?),
+            COUNTER_TOMBSTONE => Payload::CounterTombstone(CancelledIncrements::read(reader)?),
             EXPIRY => Payload::Expiry(Expiry {
                 deadline: read_deadline(reader)?,
                 generations: read_dots(reader)?,
@@ -184,11 +184,11 @@ impl Payload {
 fn put_value(value: &Value, out: &mut impl BufMut) {
     let plain = value.deadline.is_none() && value.generation.is_none() && value.seen.is_empty();
     match &value.data {
-        Text::Whole(data) if plain => {
+        StringData::Whole(data) if plain => {
             out.put_u8(VALUE);
             return put_bytes(out, data);
         }
-        Text::Whole(data) => {
+        StringData::Whole(data) => {
             out.put_u8(VALUE_WITH_METADATA);
             put_bytes(out, data);
         }
@@ -203,7 +203,7 @@ fn put_value(value: &Value, out: &mut impl BufMut) {
 }
 
 fn put_share(share: &CounterShare, out: &mut impl BufMut) {
-    if let Some(ScoreReached { score, beside }) = share.reached {
+    if let Some(ScoreAfterIncrement { score, beside }) = share.reached {
         out.put_u8(SHARE_OF_SCORE);
         put_optional_dot(share.first, out);
         [share.sum as u64, score, beside]
@@ -267,7 +267,7 @@ pub(crate) mod tests {
     pub(crate) fn any_payload() -> impl Strategy<Value = Payload> {
         let seen = || {
             proptest::collection::vec((any_dot(), 1u64..50, -5i128..5), 0..3).prop_map(|all| {
-                let mut seen = CancelledSums::default();
+                let mut seen = CancelledIncrements::default();
                 all.into_iter()
                     .for_each(|(share, counter, sum)| seen.record_sum(share, counter, sum));
                 seen
@@ -295,7 +295,7 @@ pub(crate) mod tests {
                     Payload::Share(CounterShare {
                         first,
                         sum: sum.into(),
-                        reached: Some(ScoreReached { score, beside }),
+                        reached: Some(ScoreAfterIncrement { score, beside }),
                     })
                 }
             ),

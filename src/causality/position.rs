@@ -17,7 +17,7 @@ use crate::base::id::ActorId;
 
 /// The position of a list element: a path in a tree, which sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position(SmallVec<[PathComponent; 1]>);
+pub(crate) struct ListPosition(SmallVec<[PathComponent; 1]>);
 
 /// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,24 +32,28 @@ struct PathComponent {
 /// Replaces a missing neighbour (as `-FAR` or `FAR`) when computing the midpoint between two list positions.
 const OPEN_END_PLACE: i64 = 1 << 62;
 
-impl Position {
+impl ListPosition {
     /// Returns a position between `left` and `right` for an element written with `dot`. `None` stands for that end of the list.
-    pub(crate) fn between(left: Option<&Position>, right: Option<&Position>, dot: Dot) -> Position {
+    pub(crate) fn between(
+        left: Option<&ListPosition>,
+        right: Option<&ListPosition>,
+        dot: Dot,
+    ) -> ListPosition {
         match (left, right) {
-            (None, None) => Position::default().child(dot),
+            (None, None) => ListPosition::default().child(dot),
             (Some(left), None) => left
                 .sibling_at_depth(0, |step| step.successor(dot))
                 .unwrap_or_else(|| left.child(dot)),
             (None, Some(right)) => right
                 .sibling_at_depth(0, |step| step.predecessor(dot))
-                .unwrap_or_else(|| Position::default().child(dot)),
-            (Some(left), Some(right)) => Position::between_neighbours(left, right, dot),
+                .unwrap_or_else(|| ListPosition::default().child(dot)),
+            (Some(left), Some(right)) => ListPosition::between_neighbours(left, right, dot),
         }
     }
 
-    fn between_neighbours(left: &Position, right: &Position, dot: Dot) -> Position {
+    fn between_neighbours(left: &ListPosition, right: &ListPosition, dot: Dot) -> ListPosition {
         // Further insertions are likely next to the more recently inserted neighbour, so leave space on that side.
-        let age = |side: &Position| side.0.last().map(|step| step.counter.unsigned_abs());
+        let age = |side: &ListPosition| side.0.last().map(|step| step.counter.unsigned_abs());
         let counter = if age(right) > age(left) {
             -signed_counter(dot)
         } else {
@@ -58,26 +62,26 @@ impl Position {
         let step = |place| PathComponent::new(place, dot.actor, counter);
         let neighbour = if counter < 0 { right } else { left };
         let goes_on = neighbour.sibling_at_depth(neighbour.0.len().saturating_sub(1), |last| {
-            last.continue_run(dot, counter)
+            last.adjacent_if_same_actor(dot, counter)
         });
         if let Some(position) = goes_on.filter(|position| left < position && position < right) {
             return position;
         }
         let middle = (0..left.0.len().max(right.0.len()))
-            .find_map(|depth| Position::midpoint_at_depth(left, right, depth));
+            .find_map(|depth| ListPosition::midpoint_at_depth(left, right, depth));
         // If no number fits between the neighbours, extend the path of `left` by a level that still sorts before `right`.
         let next = right.0.strip_prefix(&left.0[..]).and_then(<[_]>::first);
         let (above, place) =
             middle.unwrap_or((&left.0, next.map_or(0, |step| step.place.saturating_sub(1))));
-        Position(above.iter().copied().chain([step(place)]).collect())
+        ListPosition(above.iter().copied().chain([step(place)]).collect())
     }
 
     /// Finds a list position between `left` and `right`. A position is a path of numbered components; this returns the first
     /// `depth` components, and a number halfway between the neighbours' for the next one. Returns `None` if no number is free at
     /// that depth.
     fn midpoint_at_depth<'a>(
-        left: &'a Position,
-        right: &'a Position,
+        left: &'a ListPosition,
+        right: &'a ListPosition,
         depth: usize,
     ) -> Option<(&'a [PathComponent], i64)> {
         let above = right
@@ -85,7 +89,7 @@ impl Position {
             .get(..depth)
             .filter(|above| left.0.starts_with(above))
             .or_else(|| left.0.get(..depth))?;
-        let place = |side: &Position, end| match side.0.get(depth) {
+        let place = |side: &ListPosition, end| match side.0.get(depth) {
             Some(step) if side.0.starts_with(above) => step.place,
             _ => end,
         };
@@ -95,19 +99,19 @@ impl Position {
     }
 
     /// Returns a new list position that sorts after this one, by appending one component to this position's path.
-    fn child(&self, dot: Dot) -> Position {
+    fn child(&self, dot: Dot) -> ListPosition {
         let step = PathComponent::new(0, dot.actor, signed_counter(dot));
-        Position(self.0.iter().copied().chain([step]).collect())
+        ListPosition(self.0.iter().copied().chain([step]).collect())
     }
 
     fn sibling_at_depth(
         &self,
         depth: usize,
-        way: impl FnOnce(PathComponent) -> Option<PathComponent>,
-    ) -> Option<Position> {
+        neighbour_of: impl FnOnce(PathComponent) -> Option<PathComponent>,
+    ) -> Option<ListPosition> {
         let above = self.0.get(..depth)?;
-        let step = way(*self.0.get(depth)?)?;
-        Some(Position(above.iter().copied().chain([step]).collect()))
+        let step = neighbour_of(*self.0.get(depth)?)?;
+        Some(ListPosition(above.iter().copied().chain([step]).collect()))
     }
 
     /// Encodes the position so that byte order equals list order.
@@ -121,8 +125,8 @@ impl Position {
         out.freeze()
     }
 
-    /// Decodes the output of [`Position::encode`]. Returns `None` for invalid bytes.
-    pub(crate) fn decode(mut raw: &[u8]) -> Option<Position> {
+    /// Decodes the output of [`ListPosition::encode`]. Returns `None` for invalid bytes.
+    pub(crate) fn decode(mut raw: &[u8]) -> Option<ListPosition> {
         let mut steps = SmallVec::new();
         while !raw.is_empty() {
             let place = read_sortable_int(&mut raw)?;
@@ -134,7 +138,7 @@ impl Position {
                 counter: read_sortable_int(&mut raw)?,
             });
         }
-        (!steps.is_empty()).then_some(Position(steps))
+        (!steps.is_empty()).then_some(ListPosition(steps))
     }
 }
 
@@ -172,7 +176,7 @@ impl PathComponent {
     /// Returns the position component for an element inserted next to this one by the same actor: a copy with the new `counter`.
     /// Returns `None` if `dot` belongs to another actor, or if one insert appends and the other prepends (the counters' signs
     /// differ).
-    fn continue_run(self, dot: Dot, counter: i64) -> Option<PathComponent> {
+    fn adjacent_if_same_actor(self, dot: Dot, counter: i64) -> Option<PathComponent> {
         let same = self.actor == dot.actor && self.counter.signum() == counter.signum();
         same.then_some(PathComponent { counter, ..self })
     }
@@ -218,29 +222,29 @@ mod tests {
         Dot::new(ActorId(actor), counter)
     }
 
-    fn any_position() -> impl Strategy<Value = Position> {
+    fn any_position() -> impl Strategy<Value = ListPosition> {
         let step = (any::<i64>(), 0u64..3, any::<i64>());
         let step = step.prop_map(|(place, actor, counter)| PathComponent {
             place,
             actor: ActorId(actor),
             counter,
         });
-        proptest::collection::vec(step, 1..4).prop_map(|steps| Position(steps.into()))
+        proptest::collection::vec(step, 1..4).prop_map(|steps| ListPosition(steps.into()))
     }
 
     /// Builds a list from a sequence of `(index, actor)` insertions.
-    fn list(puts: impl IntoIterator<Item = (usize, u64)>) -> Vec<Position> {
-        let mut list: Vec<Position> = Vec::new();
+    fn list(puts: impl IntoIterator<Item = (usize, u64)>) -> Vec<ListPosition> {
+        let mut list: Vec<ListPosition> = Vec::new();
         for (counter, (at, actor)) in (1..).zip(puts) {
             let at = at.min(list.len());
             let left = at.checked_sub(1).and_then(|left| list.get(left));
-            let new = Position::between(left, list.get(at), dot(actor, counter));
+            let new = ListPosition::between(left, list.get(at), dot(actor, counter));
             list.insert(at, new);
         }
         list
     }
 
-    fn longest(list: &[Position]) -> usize {
+    fn longest(list: &[ListPosition]) -> usize {
         list.iter()
             .map(|position| position.encode().len())
             .max()
@@ -251,12 +255,12 @@ mod tests {
         #[test]
         fn position_encoding_preserves_order_and_round_trips(a in any_position(), b in any_position()) {
             prop_assert_eq!(a.cmp(&b), a.encode().cmp(&b.encode()));
-            prop_assert_eq!(Position::decode(&a.encode()), Some(a));
+            prop_assert_eq!(ListPosition::decode(&a.encode()), Some(a));
         }
 
         #[test]
         fn decoding_random_bytes_as_a_position_does_not_panic(raw: Vec<u8>) {
-            if let Some(position) = Position::decode(&raw) {
+            if let Some(position) = ListPosition::decode(&raw) {
                 prop_assert!(!position.0.is_empty());
             }
         }
@@ -274,7 +278,7 @@ mod tests {
                 let mut list = old.clone();
                 for counter in 0..n {
                     let (first, last) = if left { (None, list.first()) } else { (list.last(), None) };
-                    let new = Position::between(first, last, dot(actor, 100 + counter));
+                    let new = ListPosition::between(first, last, dot(actor, 100 + counter));
                     list.insert(if left { 0 } else { list.len() }, new);
                 }
                 list.into_iter().filter(|position| !old.contains(position)).map(move |at| (at, actor)).collect::<Vec<_>>()

@@ -10,23 +10,26 @@
 use xxhash_rust::xxh3::Xxh3;
 
 use super::cell::Version;
-use super::counter::{cancelled_by_versions, live_share_sums, share_of};
+use super::counter::{cancelled_by_versions, counter_share_of, live_and_cancelled_sums};
 use super::dot::Dot;
 
 /// A sorted-set member's score after an actor's last increment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ScoreReached {
+pub struct ScoreAfterIncrement {
     /// The bits of the `f64` score.
     pub score: u64,
     /// A hash of the row's other dots at the time of the increment. The stored score is valid only while they are unchanged.
     pub(crate) beside: u64,
 }
 
-/// Hashes the dots of a sorted set member's versions other than `own`. The hash is used to detect that those versions have
+/// Hashes the dots of a sorted set member's versions other than `excluded`. The hash is used to detect that those versions have
 /// changed since a score was computed from them.
-pub(crate) fn hash_other_dots(row: &[Version], own: Option<Dot>) -> u64 {
+pub(crate) fn hash_dots_except(versions: &[Version], excluded: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
-    for Version { dot, .. } in row.iter().filter(|version| Some(version.dot) != own) {
+    for Version { dot, .. } in versions
+        .iter()
+        .filter(|version| Some(version.dot) != excluded)
+    {
         hash.update(&dot.actor.0.to_be_bytes());
         hash.update(&dot.counter.to_be_bytes());
     }
@@ -34,21 +37,22 @@ pub(crate) fn hash_other_dots(row: &[Version], own: Option<Dot>) -> u64 {
 }
 
 /// Computes a member's score from its versions. `base` is the winning ZADD value, if any.
-pub(crate) fn score_of(row: &[Version], base: Option<f64>) -> f64 {
-    let mut shares = row
+pub(crate) fn score_of(versions: &[Version], base: Option<f64>) -> f64 {
+    let mut shares = versions
         .iter()
-        .filter_map(|version| Some((version.dot, share_of(version)?.1.reached?)))
+        .filter_map(|version| Some((version.dot, counter_share_of(version)?.1.reached?)))
         .peekable();
     if shares.peek().is_none() {
         return base.unwrap_or(0.0);
     }
-    let reached = shares.find(|(dot, reached)| reached.beside == hash_other_dots(row, Some(*dot)));
+    let reached =
+        shares.find(|(dot, reached)| reached.beside == hash_dots_except(versions, Some(*dot)));
     if let Some((_, reached)) = reached {
         return f64::from_bits(reached.score);
     }
-    let seen = cancelled_by_versions(row.iter());
+    let seen = cancelled_by_versions(versions.iter());
     let double = |sum: i128| f64::from_bits(sum as u64);
-    let added = live_share_sums(row.iter(), &seen)
+    let added = live_and_cancelled_sums(versions.iter(), &seen)
         .map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
     added.fold(base.unwrap_or(0.0), add_scores)
 }
@@ -67,7 +71,7 @@ mod tests {
     use super::*;
     use crate::base::id::ActorId;
 
-    fn share(actor: u64, counter: u64, sum: f64, reached: ScoreReached) -> Version {
+    fn share(actor: u64, counter: u64, sum: f64, reached: ScoreAfterIncrement) -> Version {
         let share = CounterShare {
             first: None,
             sum: sum.to_bits().into(),
@@ -88,9 +92,9 @@ mod tests {
             stamp: Stamp::default(),
             payload: base,
         }]);
-        let reached = |score: f64| ScoreReached {
+        let reached = |score: f64| ScoreAfterIncrement {
             score: score.to_bits(),
-            beside: hash_other_dots(row.versions(), None),
+            beside: hash_dots_except(row.versions(), None),
         };
         // A base score of 0.1 is incremented by 0.2 and then 0.3. The share stores both the sum of the increments (0.5) and the
         // resulting score, which differs from 0.1 + 0.5 by rounding.

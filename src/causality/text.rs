@@ -1,12 +1,12 @@
-//! [`Text`] holds the bytes of a value. Large values have several representations.
+//! [`StringData`] holds the bytes of a value. Large values have several representations.
 //!
 //! A version has the same bytes in every representation, so causality does not depend on the representation.
 //!
 //! | representation | used in | content |
 //! |---|---|---|
 //! | whole | anywhere | the bytes, inline |
-//! | [`PagedText`] | this replica's rows | the location of the pages; read under the region's lock |
-//! | [`EditedText`] | a draft | uncommitted writes on top of a base value |
+//! | [`PagedString`] | this replica's rows | the location of the pages; read under the region's lock |
+//! | [`EditedString`] | a draft | uncommitted writes on top of a base value |
 //! | [`Patch`] | a delta | the same writes, with the dot of the base version |
 //! | open | memory, outside the lock | a [`TextSource`], which is an immutable snapshot |
 //! | [`Loan`] | a message | an id with which to fetch the bytes from the sender |
@@ -24,20 +24,20 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 
 /// The bytes of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Text {
+pub enum StringData {
     /// The bytes are held inline.
     Whole(Bytes),
     /// The bytes are not inline, and must be read or fetched.
-    Large(Arc<LargeText>),
+    Large(Arc<LargeString>),
 }
 
 /// The location of a large value's bytes.
 #[derive(Debug, PartialEq, Eq)]
-pub enum LargeText {
+pub enum LargeString {
     /// The bytes are in this replica's store.
-    Paged(PagedText),
+    Paged(PagedString),
     /// Uncommitted writes on top of a base value.
-    Edited(EditedText),
+    Edited(EditedString),
     /// A difference from the superseded version, as sent to replicas.
     Patch(Patch),
     /// An immutable snapshot that can be read without a lock.
@@ -47,7 +47,7 @@ pub enum LargeText {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TextError {
+pub enum StringReadError {
     /// The value is large, and was neither loaded into memory nor opened for reading.
     #[error("the contents of a large value are not loaded")]
     NotAtHand,
@@ -62,12 +62,12 @@ pub trait TextSource: Any + Send + Sync {
     fn size(&self) -> usize;
 
     /// Reads `range`, which must be within bounds.
-    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError>;
+    fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError>;
 }
 
 /// A large value in the store. Its layers are, from lowest to highest precedence: zeros, blob extents, pages and sectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PagedText {
+pub struct PagedString {
     /// The id under which the value's pages are stored.
     pub id: u64,
     pub len: usize,
@@ -93,9 +93,9 @@ pub(crate) struct Extent {
 
 /// A value with uncommitted partial writes. Cloning is cheap, so a script can take a savepoint before each command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EditedText {
+pub struct EditedString {
     /// The stored version to which the writes apply. If `None`, all bytes that were not written are zero.
-    pub base: Option<(Dot, Text)>,
+    pub base: Option<(Dot, StringData)>,
     len: usize,
     /// Non-overlapping writes, keyed by offset.
     writes: RedBlackTreeMapSync<usize, Bytes>,
@@ -109,7 +109,7 @@ pub struct Patch {
     /// The length of the patched value.
     pub len: usize,
     /// Non-overlapping writes, sorted by offset. Patches do not nest.
-    pub writes: Vec<(usize, Text)>,
+    pub writes: Vec<(usize, StringData)>,
 }
 
 /// Bytes that a node keeps for a peer to fetch.
@@ -120,20 +120,20 @@ pub struct Loan {
     pub len: usize,
 }
 
-impl Text {
-    pub fn from_source(source: Arc<dyn TextSource>) -> Text {
-        LargeText::Open(source).into()
+impl StringData {
+    pub fn from_source(source: Arc<dyn TextSource>) -> StringData {
+        LargeString::Open(source).into()
     }
 
     pub fn len(&self) -> usize {
         match self {
-            Text::Whole(bytes) => bytes.len(),
-            Text::Large(large) => match &**large {
-                LargeText::Paged(PagedText { len, .. })
-                | LargeText::Edited(EditedText { len, .. })
-                | LargeText::Patch(Patch { len, .. })
-                | LargeText::Lent(Loan { len, .. }) => *len,
-                LargeText::Open(source) => source.size(),
+            StringData::Whole(bytes) => bytes.len(),
+            StringData::Large(large) => match &**large {
+                LargeString::Paged(PagedString { len, .. })
+                | LargeString::Edited(EditedString { len, .. })
+                | LargeString::Patch(Patch { len, .. })
+                | LargeString::Lent(Loan { len, .. }) => *len,
+                LargeString::Open(source) => source.size(),
             },
         }
     }
@@ -145,39 +145,39 @@ impl Text {
     /// Returns the approximate size of this representation in memory, in a row or in a message.
     #[inline]
     pub fn approx_bytes(&self) -> usize {
-        let write = |(_, text): &(usize, Text)| 16 + text.approx_bytes();
+        let write = |(_, text): &(usize, StringData)| 16 + text.approx_bytes();
         match self {
-            Text::Whole(bytes) => bytes.len(),
-            Text::Large(large) => match &**large {
-                LargeText::Patch(patch) => 32 + patch.writes.iter().map(write).sum::<usize>(),
-                LargeText::Paged(paged) => 96 + size_of_val(&paged.extents[..]),
+            StringData::Whole(bytes) => bytes.len(),
+            StringData::Large(large) => match &**large {
+                LargeString::Patch(patch) => 32 + patch.writes.iter().map(write).sum::<usize>(),
+                LargeString::Paged(paged) => 96 + size_of_val(&paged.extents[..]),
                 _ => 32,
             },
         }
     }
 
-    pub fn large(&self) -> Option<&LargeText> {
+    pub fn large(&self) -> Option<&LargeString> {
         match self {
-            Text::Whole(_) => None,
-            Text::Large(large) => Some(large),
+            StringData::Whole(_) => None,
+            StringData::Large(large) => Some(large),
         }
     }
 
-    pub(crate) fn paged(&self) -> Option<&PagedText> {
+    pub(crate) fn paged(&self) -> Option<&PagedString> {
         match self.large()? {
-            LargeText::Paged(paged) => Some(paged),
+            LargeString::Paged(paged) => Some(paged),
             _ => None,
         }
     }
 
-    /// Returns whether [`Text::read`] can read the value: it is inline or opened for reading.
-    pub(crate) fn is_readable(&self) -> bool {
-        matches!(self.large(), None | Some(LargeText::Open(_)))
+    /// Returns whether [`StringData::read`] can read the value: it is inline or opened for reading.
+    pub(crate) fn is_inline_or_snapshot(&self) -> bool {
+        matches!(self.large(), None | Some(LargeString::Open(_)))
     }
 
     pub fn patch(&self) -> Option<&Patch> {
         match self.large()? {
-            LargeText::Patch(patch) => Some(patch),
+            LargeString::Patch(patch) => Some(patch),
             _ => None,
         }
     }
@@ -187,50 +187,50 @@ impl Text {
     pub fn inline_bytes(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
         match self {
-            Text::Whole(bytes) => bytes,
-            Text::Large(_) => &NONE,
+            StringData::Whole(bytes) => bytes,
+            StringData::Large(_) => &NONE,
         }
     }
 
     /// Reads `range`, clamped to the length, from a value that is inline or opened for reading.
-    pub fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
+    pub fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError> {
         let range = range.start.min(self.len())..range.end.min(self.len());
         match (self, self.large()) {
             _ if range.is_empty() => Ok(Bytes::new()),
-            (Text::Whole(bytes), _) => Ok(bytes.slice(range)),
-            (_, Some(LargeText::Open(source))) => source.read(range),
-            _ => Err(TextError::NotAtHand),
+            (StringData::Whole(bytes), _) => Ok(bytes.slice(range)),
+            (_, Some(LargeString::Open(source))) => source.read(range),
+            _ => Err(StringReadError::NotAtHand),
         }
     }
 
     /// Returns the data of each write if this value is a patch, and otherwise the value itself.
-    pub fn pieces(&self) -> impl Iterator<Item = &Text> {
+    pub fn patch_writes_or_self(&self) -> impl Iterator<Item = &StringData> {
         let writes = self.patch().map(|patch| &patch.writes[..]);
         let itself = writes.is_none().then_some(self);
         let writes = writes.unwrap_or_default().iter();
         writes.map(|(_, text)| text).chain(itself)
     }
 
-    /// Changes how the bytes are represented. The callback `other` receives the whole value or, for a patch, each of its writes,
-    /// and returns a replacement, or `None` to keep that piece.
-    pub fn replace_pieces<E>(
+    /// Changes how the bytes are represented. The callback `replacement_for` receives the whole value or, for a patch, each of
+    /// its writes, and returns a replacement, or `None` to keep that piece.
+    pub fn replace_patch_writes_or_self<E>(
         &mut self,
-        other: &mut impl FnMut(&Text) -> Result<Option<Text>, E>,
+        replacement_for: &mut impl FnMut(&StringData) -> Result<Option<StringData>, E>,
     ) -> Result<(), E> {
         let Some(patch) = self.patch() else {
-            if let Some(other) = other(self)? {
-                *self = other;
+            if let Some(replacement) = replacement_for(self)? {
+                *self = replacement;
             }
             return Ok(());
         };
         let mut copy: Option<Patch> = None;
         for (at, (_, text)) in patch.writes.iter().enumerate() {
-            if let Some(other) = other(text)? {
-                copy.get_or_insert_with(|| patch.clone()).writes[at].1 = other;
+            if let Some(replacement) = replacement_for(text)? {
+                copy.get_or_insert_with(|| patch.clone()).writes[at].1 = replacement;
             }
         }
         if let Some(copy) = copy {
-            *self = LargeText::Patch(copy).into();
+            *self = LargeString::Patch(copy).into();
         }
         Ok(())
     }
@@ -242,35 +242,35 @@ impl Text {
                 out.put_u8(WHOLE);
                 put_bytes(out, self.inline_bytes());
             }
-            Some(LargeText::Paged(paged)) => {
+            Some(LargeString::Paged(paged)) => {
                 out.put_u8(PAGED);
                 paged.put(out);
             }
-            Some(LargeText::Patch(patch)) => {
+            Some(LargeString::Patch(patch)) => {
                 out.put_u8(PATCH);
                 patch.put(out);
             }
-            Some(LargeText::Lent(loan)) => {
+            Some(LargeString::Lent(loan)) => {
                 out.put_u8(LENT);
                 loan.put(out);
             }
-            Some(LargeText::Edited(_) | LargeText::Open(_)) => out.put_u8(IN_MEMORY),
+            Some(LargeString::Edited(_) | LargeString::Open(_)) => out.put_u8(IN_MEMORY),
         }
     }
 
-    /// Decodes the output of [`Text::put`].
-    pub fn decode(reader: &mut Reader) -> Decoded<Text> {
+    /// Decodes the output of [`StringData::put`].
+    pub fn decode(reader: &mut Reader) -> Decoded<StringData> {
         match reader.u8()? {
-            PAGED => Ok(LargeText::Paged(PagedText::read(reader)?).into()),
-            PATCH => Ok(LargeText::Patch(Patch::read(reader)?).into()),
-            form => Text::decode_piece(form, reader),
+            PAGED => Ok(LargeString::Paged(PagedString::read(reader)?).into()),
+            PATCH => Ok(LargeString::Patch(Patch::read(reader)?).into()),
+            form => StringData::decode_inline_or_loan(form, reader),
         }
     }
 
-    fn decode_piece(form: u8, reader: &mut Reader) -> Decoded<Text> {
-        match form {
-            WHOLE => Ok(Text::Whole(reader.bytes()?)),
-            LENT => Ok(LargeText::Lent(Loan::read(reader)?).into()),
+    fn decode_inline_or_loan(encoding: u8, reader: &mut Reader) -> Decoded<StringData> {
+        match encoding {
+            WHOLE => Ok(StringData::Whole(reader.bytes()?)),
+            LENT => Ok(LargeString::Lent(Loan::read(reader)?).into()),
             _ => Err(DecodeError::Unknown("value encoding")),
         }
     }
@@ -282,21 +282,21 @@ const PAGED: u8 = 2;
 const PATCH: u8 = 3;
 const LENT: u8 = 4;
 
-impl From<Bytes> for Text {
-    fn from(bytes: Bytes) -> Text {
-        Text::Whole(bytes)
+impl From<Bytes> for StringData {
+    fn from(bytes: Bytes) -> StringData {
+        StringData::Whole(bytes)
     }
 }
 
-impl From<LargeText> for Text {
-    fn from(large: LargeText) -> Text {
-        Text::Large(Arc::new(large))
+impl From<LargeString> for StringData {
+    fn from(large: LargeString) -> StringData {
+        StringData::Large(Arc::new(large))
     }
 }
 
-impl Default for Text {
-    fn default() -> Text {
-        Text::Whole(Bytes::new())
+impl Default for StringData {
+    fn default() -> StringData {
+        StringData::Whole(Bytes::new())
     }
 }
 
@@ -315,10 +315,10 @@ impl PartialEq for dyn TextSource {
 
 impl Eq for dyn TextSource {}
 
-impl EditedText {
+impl EditedString {
     /// Starts an edit of `base` with no writes.
-    pub fn from_base(base: Option<(Dot, Text)>) -> EditedText {
-        EditedText {
+    pub fn from_base(base: Option<(Dot, StringData)>) -> EditedString {
+        EditedString {
             len: base.as_ref().map_or(0, |(_, text)| text.len()),
             base,
             writes: RedBlackTreeMapSync::new_sync(),
@@ -377,9 +377,9 @@ pub(crate) fn copy_overlap(out: &mut [u8], start: usize, (offset, bytes): (usize
     }
 }
 
-impl PagedText {
-    pub fn new(id: u64) -> PagedText {
-        PagedText {
+impl PagedString {
+    pub fn new(id: u64) -> PagedString {
+        PagedString {
             id,
             len: 0,
             has_pages: false,
@@ -405,7 +405,7 @@ impl PagedText {
         }
     }
 
-    fn read(reader: &mut Reader) -> Decoded<PagedText> {
+    fn read(reader: &mut Reader) -> Decoded<PagedString> {
         let (id, len, rows) = (reader.u64()?, read_len(reader)?, reader.u8()?);
         let extents = (0..reader.count()?).map(|_| {
             Ok(Extent {
@@ -414,7 +414,7 @@ impl PagedText {
                 blob: reader.u64()?,
             })
         });
-        Ok(PagedText {
+        Ok(PagedString {
             id,
             len,
             has_pages: rows & 1 != 0,
@@ -443,7 +443,7 @@ impl Patch {
         let (mut writes, mut end) = (Vec::new(), 0);
         for _ in 0..reader.count()? {
             let offset = read_len(reader)?;
-            let text = Text::decode_piece(reader.u8()?, reader)?;
+            let text = StringData::decode_inline_or_loan(reader.u8()?, reader)?;
             if offset < end || offset + text.len() > len {
                 return Err(DecodeError::Invalid("patch"));
             }
@@ -489,7 +489,7 @@ mod tests {
     proptest! {
         #[test]
         fn overlapping_writes_keep_the_last_value_of_each_byte(writes in writes(), start in 0usize..50, len in 1usize..50) {
-            let (mut edited, mut plain) = (EditedText::from_base(None), vec![0; 100]);
+            let (mut edited, mut plain) = (EditedString::from_base(None), vec![0; 100]);
             for (offset, bytes) in writes {
                 copy_overlap(&mut plain, 0, (offset, &bytes));
                 edited.write(offset, bytes.into());
@@ -503,16 +503,16 @@ mod tests {
 
         #[test]
         fn patch_encoding_round_trips(writes in writes()) {
-            let mut edited = EditedText::from_base(None);
+            let mut edited = EditedString::from_base(None);
             writes.into_iter().for_each(|(offset, bytes)| edited.write(offset, bytes.into()));
-            let (text, mut out) = (Text::from(LargeText::Patch(edited.to_patch())), Vec::new());
+            let (text, mut out) = (StringData::from(LargeString::Patch(edited.to_patch())), Vec::new());
             text.put(&mut out);
-            prop_assert_eq!(Text::decode(&mut Reader::new(out.into())), Ok(text));
+            prop_assert_eq!(StringData::decode(&mut Reader::new(out.into())), Ok(text));
         }
 
         #[test]
         fn decoding_random_bytes_as_a_string_value_does_not_panic(form in 0u8..6, raw: Vec<u8>) {
-            let _ = Text::decode(&mut Reader::new([&[form], &raw[..]].concat().into()));
+            let _ = StringData::decode(&mut Reader::new([&[form], &raw[..]].concat().into()));
         }
     }
 }

@@ -11,7 +11,7 @@
 //! settled     the new owners         the new
 //! ```
 //!
-//! A member reports a phase of a layout change ([`LayoutStep`]) once all commands that it started in earlier phases have ended.
+//! A member reports a phase of a layout change ([`LayoutChangePhase`]) once all commands that it started in earlier phases have ended.
 //! New owners copy the data when all members are *joint* (write to both old and new owners), so their copy stays complete. A
 //! partition *flips* (is read from its new owners) as soon as they report that they hold it. The change ends when all members
 //! have flipped all partitions. The old owners then hand off their data, as stand-ins do.
@@ -20,7 +20,7 @@
 //! knows of no change, and adopts another proposal only if that proposal wins. So once all members write to the owners of one
 //! proposal, no other can beat it, and only then do reads switch to those owners. An unreachable member therefore blocks a change
 //! until it returns or is removed. A removal counts once all other members know of it, since until then one of them might accept
-//! messages from the removed member. If all new owners are removed, other nodes replace them ([`ChangePlan`]), and the old owners
+//! messages from the removed member. If all new owners are removed, other nodes replace them ([`LayoutChangePlan`]), and the old owners
 //! stay active until the replacements hold the data.
 //!
 //! Merging two nodes' records of a layout change is commutative, associative and idempotent. `tests/library/causality` models the
@@ -40,7 +40,7 @@ use crate::ring::Layout;
 
 /// The phase of a layout change that a member has reached. Its commands from earlier phases have all ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum LayoutStep {
+pub enum LayoutChangePhase {
     /// The member's writes reach a quorum of both the old and the new owners.
     Joint = 1,
     /// The member reads all partitions from their new owners.
@@ -49,21 +49,21 @@ pub enum LayoutStep {
 
 /// A member's report of its progress in a layout change: (number of removed members that it knew of, phase reached). Of two
 /// reports from one member, the one with more removals is kept; the phase only breaks ties.
-type StepReport = (u64, LayoutStep);
+type PhaseReport = (u64, LayoutChangePhase);
 
 /// A layout change in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayoutChange {
     /// The target layout.
     pub next: Arc<Layout>,
-    reported: BTreeMap<NodeId, StepReport>,
+    reported: BTreeMap<NodeId, PhaseReport>,
     /// For each new owner: its incarnation, and the partitions that it has fully copied from the old owners.
     holds: BTreeMap<NodeId, (u64, BTreeSet<Partition>)>,
     flipped: BTreeSet<Partition>,
 }
 
 /// The members that take part in a layout change.
-pub struct ChangeMembers {
+pub struct LayoutParticipants {
     /// The incarnation of each member.
     pub incarnations: BTreeMap<NodeId, u64>,
     /// How many members were removed since the cluster was founded.
@@ -71,7 +71,7 @@ pub struct ChangeMembers {
 }
 
 /// A layout change, adjusted for members that were removed since it was proposed.
-pub struct ChangePlan {
+pub struct LayoutChangePlan {
     /// The layout that is being replaced.
     pub(crate) settled: Arc<Layout>,
     /// The effective target layout: [`LayoutChange::next`], with [`crate::ring::replacements`] for regions whose owners were all
@@ -79,24 +79,24 @@ pub struct ChangePlan {
     pub next: Arc<Layout>,
     /// The partitions whose owners change.
     pub changing: Vec<Partition>,
-    pub(crate) present: ChangeMembers,
+    pub(crate) present: LayoutParticipants,
 }
 
-impl ChangePlan {
+impl LayoutChangePlan {
     /// Returns the changing partitions that have not switched to their new owners yet.
     pub(crate) fn unswitched_partitions<'a>(
         &'a self,
         change: &'a LayoutChange,
     ) -> impl Iterator<Item = Partition> + 'a {
         let changing = self.changing.iter().copied();
-        changing.filter(|at| !change.has_switched(*at, self))
+        changing.filter(|at| !change.has_switched_owners(*at, self))
     }
 }
 
 impl LayoutChange {
-    pub fn with_target(next: Layout) -> LayoutChange {
+    pub fn with_target(target: Layout) -> LayoutChange {
         LayoutChange {
-            next: Arc::new(next),
+            next: Arc::new(target),
             reported: BTreeMap::new(),
             holds: BTreeMap::new(),
             flipped: BTreeSet::new(),
@@ -105,36 +105,45 @@ impl LayoutChange {
 
     /// Returns whether a partition is known to have switched to its new owners. If the removal of a member has altered the
     /// planned owners, at least one of the new owners must also have fully copied the partition.
-    pub fn has_switched(&self, partition: Partition, course: &ChangePlan) -> bool {
-        let owners = course.next.owners(partition);
-        let holds = |owner: &NodeId| self.has_copied(*owner, partition, &course.present);
+    pub fn has_switched_owners(&self, partition: Partition, plan: &LayoutChangePlan) -> bool {
+        let owners = plan.next.owners(partition);
+        let holds = |owner: &NodeId| self.has_copied(*owner, partition, &plan.present);
         self.flipped.contains(&partition)
             && (self.next.owners(partition) == owners || owners.iter().any(holds))
     }
 
-    /// Records that `member` has reached phase `step` of the layout change, at a time when it knew of `removed` removed members.
+    /// Records that `member` has reached `phase` of the layout change, at a time when it knew of `removed_count` removed members.
     /// Returns false if the same or a later report was already recorded.
-    pub fn record_phase(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
+    pub fn record_phase(
+        &mut self,
+        member: NodeId,
+        phase: LayoutChangePhase,
+        removed_count: u64,
+    ) -> bool {
         let reported = self.reported.get(&member).copied();
-        let now = reported.max(Some((removed, step)));
+        let now = reported.max(Some((removed_count, phase)));
         self.reported.extend(now.map(|now| (member, now)));
         reported != now
     }
 
-    /// Returns the members that have not reached phase `step` of the layout change, or do not know of all member removals.
+    /// Returns the members that have not reached `phase` of the layout change, or do not know of all member removals.
     pub(crate) fn members_behind<'a>(
         &'a self,
-        step: LayoutStep,
-        present: &'a ChangeMembers,
+        phase: LayoutChangePhase,
+        participants: &'a LayoutParticipants,
     ) -> impl Iterator<Item = NodeId> + 'a {
-        let has_reached = move |it: &StepReport| it.0 == present.removed && it.1 >= step;
-        let members = present.incarnations.keys().copied();
+        let has_reached = move |it: &PhaseReport| it.0 == participants.removed && it.1 >= phase;
+        let members = participants.incarnations.keys().copied();
         members.filter(move |id| !self.reported.get(id).is_some_and(has_reached))
     }
 
-    /// Whether every member has reported `step`.
-    pub(super) fn all_reached(&self, step: LayoutStep, present: &ChangeMembers) -> bool {
-        self.members_behind(step, present).next().is_none()
+    /// Whether every member has reported `phase`.
+    pub(super) fn all_reached(
+        &self,
+        phase: LayoutChangePhase,
+        participants: &LayoutParticipants,
+    ) -> bool {
+        self.members_behind(phase, participants).next().is_none()
     }
 
     /// Records that this incarnation of a new owner has fully copied `partitions`. Returns whether any was added.
@@ -160,25 +169,25 @@ impl LayoutChange {
         &self,
         owner: NodeId,
         partition: Partition,
-        present: &ChangeMembers,
+        participants: &LayoutParticipants,
     ) -> bool {
         self.holds.get(&owner).is_some_and(|(incarnation, held)| {
-            present.incarnations.get(&owner) == Some(incarnation) && held.contains(&partition)
+            participants.incarnations.get(&owner) == Some(incarnation) && held.contains(&partition)
         })
     }
 
     /// Switches each fully copied partition to its new owners. Returns whether any partition was switched.
-    pub(crate) fn switch_copied_partitions(&mut self, course: &ChangePlan) -> bool {
-        let present = &course.present;
+    pub(crate) fn switch_copied_partitions(&mut self, plan: &LayoutChangePlan) -> bool {
+        let present = &plan.present;
         let ready = |partition: &Partition| {
-            let owners = course.next.owners(*partition).iter();
+            let owners = plan.next.owners(*partition).iter();
             let mut owners = owners
                 .filter(|id| present.incarnations.contains_key(id))
                 .peekable();
             owners.peek().is_some()
                 && owners.all(|owner| self.has_copied(*owner, *partition, present))
         };
-        let ready: Vec<Partition> = course.unswitched_partitions(self).filter(ready).collect();
+        let ready: Vec<Partition> = plan.unswitched_partitions(self).filter(ready).collect();
         self.flipped.extend(&ready);
         !ready.is_empty()
     }
@@ -223,8 +232,8 @@ impl LayoutChange {
         let reported = reader.list(|reader| {
             let member = NodeId(reader.u64()?);
             let step = match reader.u8()? {
-                1 => LayoutStep::Joint,
-                2 => LayoutStep::Flipped,
+                1 => LayoutChangePhase::Joint,
+                2 => LayoutChangePhase::Flipped,
                 _ => return Err(DecodeError::Unknown("step of a layout change")),
             };
             Ok((member, (reader.varint()?, step)))

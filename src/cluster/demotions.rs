@@ -130,7 +130,7 @@ impl Demotion {
     }
 
     /// Returns the reason if the node is still sick.
-    pub fn active_fault(self) -> Option<DemotionReason> {
+    pub fn active_demotion_reason(self) -> Option<DemotionReason> {
         (self.phase == DemotionPhase::Sick).then_some(self.reason)
     }
 }
@@ -151,8 +151,8 @@ impl Demotions {
     }
 
     /// Returns why `node` is sick, if it is.
-    pub(crate) fn active_fault(&self, node: NodeId) -> Option<DemotionReason> {
-        self.get(node)?.active_fault()
+    pub(crate) fn active_demotion_reason(&self, node: NodeId) -> Option<DemotionReason> {
+        self.get(node)?.active_demotion_reason()
     }
 
     /// Keeps the later state of each demotion.
@@ -174,7 +174,8 @@ impl Demotions {
         for node in nodes {
             let former = self.get(*node);
             let recent = former.filter(|it| now_ms.abs_diff(it.at_ms) < FAILURES_KEPT_MS);
-            let is_new_failure = reason.is_failure() && self.active_fault(*node).is_none();
+            let is_new_failure =
+                reason.is_failure() && self.active_demotion_reason(*node).is_none();
             let demotion = Demotion {
                 number: latest.saturating_add(1),
                 phase: match reason {
@@ -201,7 +202,7 @@ impl Demotions {
 
 /// What a node adds to its pings and their responses so that all nodes choose the same coordinators.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Assessment {
+pub struct HealthAssessment {
     /// Whether the sender uses much CPU time, which explains slow responses.
     pub is_busy: bool,
     /// How long the sender's writes have lately waited for its disk.
@@ -211,7 +212,7 @@ pub struct Assessment {
     pub demotions: Demotions,
 }
 
-wire!(struct Assessment { is_busy, disk_wait_ms, slow, demotions });
+wire!(struct HealthAssessment { is_busy, disk_wait_ms, slow, demotions });
 
 #[cfg(test)]
 mod tests {
@@ -302,13 +303,13 @@ mod tests {
 
         #[test]
         fn assessment_encoding_round_trips(demotions in any_demotions(), is_busy: bool) {
-            let sent = Assessment { is_busy, disk_wait_ms: 7, slow: vec![B], demotions };
-            prop_assert_eq!(Assessment::from_bytes(sent.to_bytes()), Ok(sent));
+            let sent = HealthAssessment { is_busy, disk_wait_ms: 7, slow: vec![B], demotions };
+            prop_assert_eq!(HealthAssessment::from_bytes(sent.to_bytes()), Ok(sent));
         }
 
         #[test]
         fn decoding_arbitrary_bytes_as_an_assessment_does_not_panic(raw: Vec<u8>) {
-            drop(Assessment::from_bytes(raw.into()));
+            drop(HealthAssessment::from_bytes(raw.into()));
         }
     }
 }

@@ -226,14 +226,14 @@ impl Detector {
         (peer.health, peer.ahead_ms) = (Health::default(), None);
     }
 
-    /// Records which members `node` reported as unreachable. `misses` is `None` if its member list differs from this node's.
+    /// Records which members `node` reported as unreachable. `unreachable` is `None` if its member list differs from this node's.
     pub(crate) fn note_unavailable_report(
         &mut self,
         node: NodeId,
         now: Duration,
-        misses: Option<Vec<NodeId>>,
+        unreachable: Option<Vec<NodeId>>,
     ) {
-        self.peer(node).misses = misses.map(|misses| (now, misses));
+        self.peer(node).misses = unreachable.map(|nodes| (now, nodes));
     }
 
     /// Returns whether `witness` recently reported `node` as unreachable or not ready.
@@ -244,14 +244,14 @@ impl Detector {
         })
     }
 
-    /// Returns a live node among `others` that can relay messages to `node`, because it recently reported reaching `node`.
+    /// Returns a live node among `candidates` that can relay messages to `node`, because it recently reported reaching `node`.
     /// Relaying lets all nodes keep the same coordinator when only one link is broken. If `node` refused a connection it has
     /// probably stopped, so reports count only if they arrived over two ping intervals later.
     pub(crate) fn find_relay(
         &self,
         node: NodeId,
         now: Duration,
-        mut others: impl Iterator<Item = NodeId>,
+        mut candidates: impl Iterator<Item = NodeId>,
     ) -> Option<NodeId> {
         let refused = self.peers.get(&node).and_then(|peer| peer.refused);
         let knows =
@@ -261,7 +261,7 @@ impl Detector {
             let fresh = |at: Duration| now.saturating_sub(at) <= self.timeout && knows(at);
             reported.is_some_and(|(at, misses)| fresh(*at) && !misses.contains(&node))
         };
-        others.find(|other| *other != node && self.is_live(*other, now) && reaches(other))
+        candidates.find(|other| *other != node && self.is_live(*other, now) && reaches(other))
     }
 
     /// Makes a ping to every peer due at once, to spread a state change.
@@ -269,11 +269,17 @@ impl Detector {
         self.peers.values_mut().for_each(|peer| peer.pinged = None);
     }
 
-    /// Records a ping from `node`; `sees_me` is whether it considers this node live. This does not make `node` live, since it may
-    /// be unreachable from here.
-    pub(crate) fn note_ping(&mut self, node: NodeId, now: Duration, health: Health, sees_me: bool) {
+    /// Records a ping from `node`; `sees_me_live` is whether it considers this node live. This does not make `node` live, since
+    /// it may be unreachable from here.
+    pub(crate) fn note_ping(
+        &mut self,
+        node: NodeId,
+        now: Duration,
+        health: Health,
+        sees_me_live: bool,
+    ) {
         let peer = self.peer(node);
-        if sees_me {
+        if sees_me_live {
             peer.asked = Some(now);
         }
         if peer.at.is_some() {
@@ -283,11 +289,12 @@ impl Detector {
 
     /// Returns whether a ping from `node`, no older than the failure timeout, said that `node` considers this node live.
     pub(crate) fn sees_me_live(&self, node: NodeId, now: Duration) -> bool {
-        self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
+        self.sees_me_live_until(node)
+            .is_some_and(|expiry| now <= expiry)
     }
 
     /// Returns until when `node` is assumed to consider this node live: one failure timeout after it last said so.
-    pub(crate) fn ping_expiry(&self, node: NodeId) -> Option<Duration> {
+    pub(crate) fn sees_me_live_until(&self, node: NodeId) -> Option<Duration> {
         Some(self.peers.get(&node)?.asked? + self.timeout)
     }
 
@@ -301,7 +308,12 @@ impl Detector {
 
     /// Returns whether `node`, which this node does not reach, has given a sign of life since: it pings, or a third node reaches it
     /// (`is_relayed`). The last signs of a node that has just died do not count.
-    pub(crate) fn runs_out_of_reach(&self, node: NodeId, is_relayed: bool, now: Duration) -> bool {
+    pub(crate) fn is_alive_but_unreachable(
+        &self,
+        node: NodeId,
+        is_relayed: bool,
+        now: Duration,
+    ) -> bool {
         let refused = self.peers.get(&node).and_then(|peer| peer.refused);
         let recently = now.saturating_sub(timeouts::node::recent_ping(self.timeout));
         // A ping that was sent before the refusal may be read after it.
@@ -319,13 +331,13 @@ impl Detector {
         &mut self,
         node: NodeId,
         now: Duration,
-        doubt: SuspicionCause,
+        cause: SuspicionCause,
     ) -> bool {
         let again = self.ping_interval();
         let peer = self.peer(node);
         // A call that could not be sent leaves the peer's liveness unknown: the link may still be connecting.
-        peer.tried |= doubt == SuspicionCause::Unanswered;
-        if doubt == SuspicionCause::Unsent {
+        peer.tried |= cause == SuspicionCause::Unanswered;
+        if cause == SuspicionCause::Unsent {
             // Treat the peer as refusing connections only after sends have failed for a whole ping period. A link that merely
             // broke reconnects sooner.
             let first = *peer.unsent.get_or_insert(now);
@@ -345,7 +357,7 @@ impl Detector {
     }
 
     /// Returns whether the liveness of `node` is still undetermined after startup. `now` is the age of this detector.
-    pub(crate) fn is_unknown(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn is_liveness_unknown(&self, node: NodeId, now: Duration) -> bool {
         now < self.timeout && !self.peers.get(&node).is_some_and(|peer| peer.tried)
     }
 
@@ -355,9 +367,9 @@ impl Detector {
         node: NodeId,
         witness: NodeId,
         now: Duration,
-        ago: Option<Duration>,
+        since_last_reply: Option<Duration>,
     ) {
-        let reached = ago.is_some_and(|ago| ago <= self.timeout);
+        let reached = since_last_reply.is_some_and(|ago| ago <= self.timeout);
         self.peer(node).testimony.insert(witness, (now, reached));
     }
 

@@ -58,9 +58,9 @@ impl CoordinatorOrder {
 }
 
 /// Maps each partition to the first partition with the same owners and pending owners in every database.
-pub(super) fn group_by_owners(
+pub(super) fn group_partitions_by_owners(
     ring: &Ring,
-    pending: &BTreeMap<Partition, Vec<NodeId>>,
+    pending_owners: &BTreeMap<Partition, Vec<NodeId>>,
 ) -> Vec<Partition> {
     let set = |owners: &[NodeId]| {
         let mut owners = Owners::from_slice(owners);
@@ -72,7 +72,10 @@ pub(super) fn group_by_owners(
     let mut firsts = BTreeMap::new();
     let group = |at| {
         *firsts
-            .entry((set(ring.owners(at)), pending.get(&at).map(|it| set(it))))
+            .entry((
+                set(ring.owners(at)),
+                pending_owners.get(&at).map(|it| set(it)),
+            ))
             .or_insert(at)
     };
     ring.partitions().iter().map(group).collect()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
-use super::change::{ChangeMembers, ChangePlan, LayoutChange, LayoutStep};
+use super::change::{LayoutChange, LayoutChangePhase, LayoutChangePlan, LayoutParticipants};
 use super::member::{Member, MemberState, Membership};
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition};
@@ -65,7 +65,7 @@ pub struct Placement {
 
 /// What a staged layout change modifies: a member or a replication factor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum EditTarget {
+pub enum LayoutEditTarget {
     Member(NodeId),
     /// The cluster's replication factor.
     Replicas,
@@ -128,13 +128,13 @@ impl Layouts {
     }
 
     /// Returns the layout change in progress.
-    pub fn change(&self) -> Option<&LayoutChange> {
+    pub fn change_in_progress(&self) -> Option<&LayoutChange> {
         self.change.as_ref()
     }
 
     /// Returns whether no layout was ever stored and no layout change requested. Until then, the layout is derived from the
     /// member list.
-    pub(super) fn is_untouched(&self) -> bool {
+    pub(super) fn has_no_layout_or_edits(&self) -> bool {
         *self == Layouts::default()
     }
 
@@ -171,8 +171,8 @@ impl Layouts {
         }
     }
 
-    /// Decodes the output of [`Layouts::put`]. `with_own` is whether it includes per-database replication factors.
-    pub(super) fn read(reader: &mut Reader, with_own: bool) -> Decoded<Layouts> {
+    /// Decodes the output of [`Layouts::put`]. `has_replica_overrides` is whether it includes per-database replication factors.
+    pub(super) fn read(reader: &mut Reader, has_replica_overrides: bool) -> Decoded<Layouts> {
         let settled = reader.bytes()?;
         let settled = (!settled.is_empty()).then(|| Layout::decode(&settled));
         let settled = settled.transpose()?.map(Arc::new);
@@ -199,7 +199,11 @@ impl Layouts {
         let edits = reader.list(edit)?;
         let replicas = Some((reader.varint()?, reader.u8()?)).filter(|(decision, _)| *decision > 0);
         let own = |reader: &mut Reader| Ok((Db(reader.u8()?), (reader.varint()?, reader.u8()?)));
-        let count = if with_own { reader.count()? } else { 0 };
+        let count = if has_replica_overrides {
+            reader.count()?
+        } else {
+            0
+        };
         let own_replicas = (0..count).map(|_| own(reader)).collect::<Decoded<_>>()?;
         Ok(Layouts {
             settled,
@@ -237,14 +241,14 @@ impl Membership {
     }
 
     /// Returns the layout change in progress and its plan, adjusted for removed members.
-    fn change_plan(&self) -> Option<(&LayoutChange, ChangePlan)> {
+    fn layout_change_plan(&self) -> Option<(&LayoutChange, LayoutChangePlan)> {
         let next = self.target_layout()?;
         let settled = self.active_layout();
-        let course = ChangePlan {
+        let course = LayoutChangePlan {
             changing: settled.changed_partitions(&next).collect(),
             settled,
             next,
-            present: self.change_members(),
+            present: self.layout_participants(),
         };
         Some((self.layouts.change.as_ref()?, course))
     }
@@ -273,7 +277,7 @@ impl Membership {
 
     /// Returns the current owners of all partitions.
     pub fn current_owners(&self) -> CurrentOwners {
-        let Some((change, course)) = self.change_plan() else {
+        let Some((change, course)) = self.layout_change_plan() else {
             return CurrentOwners {
                 layout: Layout::clone(&self.active_layout()),
                 pending_owners: BTreeMap::new(),
@@ -295,21 +299,21 @@ impl Membership {
     }
 
     /// Returns the members that take part in layout changes.
-    pub fn change_members(&self) -> ChangeMembers {
+    pub fn layout_participants(&self) -> LayoutParticipants {
         let incarnations: BTreeMap<NodeId, u64> = self
             .current_members()
             .map(|member| (member.id, member.incarnation))
             .collect();
-        ChangeMembers {
+        LayoutParticipants {
             removed: (self.members.len() - incarnations.len()) as u64,
             incarnations,
         }
     }
 
-    /// Advances node `me` through the phases of the layout change, and returns whether anything changed. `drained` means that
-    /// `me` uses the current owners, and that all commands that it started with earlier owners have ended.
-    pub fn advance_change(&mut self, me: NodeId, drained: bool) -> bool {
-        let Some((_, course)) = self.change_plan() else {
+    /// Advances node `me` through the phases of the layout change, and returns whether anything changed. `old_commands_ended`
+    /// means that `me` uses the current owners, and that all commands that it started with earlier owners have ended.
+    pub fn advance_layout_change(&mut self, me: NodeId, old_commands_ended: bool) -> bool {
+        let Some((_, course)) = self.layout_change_plan() else {
             return false;
         };
         let Some(change) = &mut self.layouts.change else {
@@ -319,18 +323,18 @@ impl Membership {
         let mut news = false;
         let has_flipped =
             |change: &LayoutChange| course.unswitched_partitions(change).next().is_none();
-        if drained {
+        if old_commands_ended {
             let step = if has_flipped(change) {
-                LayoutStep::Flipped
+                LayoutChangePhase::Flipped
             } else {
-                LayoutStep::Joint
+                LayoutChangePhase::Joint
             };
             news |= change.record_phase(me, step, present.removed);
         }
-        if change.all_reached(LayoutStep::Joint, present) {
+        if change.all_reached(LayoutChangePhase::Joint, present) {
             news |= change.switch_copied_partitions(&course);
         }
-        if has_flipped(change) && change.all_reached(LayoutStep::Flipped, present) {
+        if has_flipped(change) && change.all_reached(LayoutChangePhase::Flipped, present) {
             self.layouts.settled = Some(course.next);
             self.layouts.change = None;
             return true;
@@ -340,18 +344,19 @@ impl Membership {
 
     /// Returns whether all members write to both old and new owners, so that the new owners may start copying data.
     pub(crate) fn is_in_joint_phase(&self) -> bool {
-        self.change_plan()
-            .is_some_and(|(change, course)| change.all_reached(LayoutStep::Joint, &course.present))
+        self.layout_change_plan().is_some_and(|(change, course)| {
+            change.all_reached(LayoutChangePhase::Joint, &course.present)
+        })
     }
 
     /// Returns the partitions that `me` must copy, each with the old owners to copy from. Empty until all members also write to
     /// the new owners.
     pub fn partitions_to_pull(&self, me: NodeId) -> BTreeMap<Partition, Vec<NodeId>> {
-        let Some((change, course)) = self.change_plan() else {
+        let Some((change, course)) = self.layout_change_plan() else {
             return BTreeMap::new();
         };
         let present = &course.present;
-        if !change.all_reached(LayoutStep::Joint, present) {
+        if !change.all_reached(LayoutChangePhase::Joint, present) {
             return BTreeMap::new();
         }
         let lacks = |at: &Partition| {
@@ -374,19 +379,24 @@ impl Membership {
     }
 
     /// Stages a placement for a member; `None` excludes it from the layout.
-    pub fn stage_edit(&mut self, id: NodeId, place: Option<Placement>) {
-        self.record_edit(id, place, false);
+    pub fn stage_placement(&mut self, id: NodeId, placement: Option<Placement>) {
+        self.record_staged_placement(id, placement, false);
     }
 
     /// Stages a member's departure: it hands off its data and leaves the cluster.
     pub(crate) fn stage_departure(&mut self, id: NodeId) {
-        self.record_edit(id, None, true);
+        self.record_staged_placement(id, None, true);
     }
 
-    fn record_edit(&mut self, id: NodeId, place: Option<Placement>, leaves: bool) {
+    fn record_staged_placement(
+        &mut self,
+        id: NodeId,
+        placement: Option<Placement>,
+        is_leaving: bool,
+    ) {
         let edit = self.layouts.edits.entry(id).or_default();
         edit.decision = edit.decision.saturating_add(1);
-        (edit.place, edit.leaves) = (place, leaves);
+        (edit.place, edit.leaves) = (placement, is_leaving);
     }
 
     /// Returns a member's state, taking a requested departure into account.
@@ -400,13 +410,13 @@ impl Membership {
     }
 
     /// Stages the cluster's replication factor.
-    pub fn stage_replicas(&mut self, replicas: u8) {
+    pub fn stage_replication_factor(&mut self, replicas: u8) {
         let staged = self.layouts.replicas.get_or_insert_default();
         *staged = (staged.0.saturating_add(1), replicas);
     }
 
     /// Stages a replication factor for one database; `None` removes the override.
-    pub(crate) fn stage_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
+    pub(crate) fn stage_db_replication_factor(&mut self, db: Db, replicas: Option<u8>) {
         let staged = self.layouts.own_replicas.entry(db).or_default();
         *staged = (staged.0.saturating_add(1), replicas.unwrap_or(0));
     }
@@ -414,18 +424,20 @@ impl Membership {
     /// Returns the nodes that block the layout change: members that have not reached the required phase, or new owners that are
     /// still copying data.
     pub fn nodes_blocking_change(&self) -> BTreeSet<NodeId> {
-        let Some((change, course)) = self.change_plan() else {
+        let Some((change, course)) = self.layout_change_plan() else {
             return BTreeSet::new();
         };
         let present = &course.present;
-        let behind: BTreeSet<NodeId> = change.members_behind(LayoutStep::Joint, present).collect();
+        let behind: BTreeSet<NodeId> = change
+            .members_behind(LayoutChangePhase::Joint, present)
+            .collect();
         if !behind.is_empty() {
             return behind;
         }
         let left: Vec<Partition> = course.unswitched_partitions(change).collect();
         if left.is_empty() {
             return change
-                .members_behind(LayoutStep::Flipped, present)
+                .members_behind(LayoutChangePhase::Flipped, present)
                 .collect();
         }
         let lacking = |at: Partition| {
@@ -439,21 +451,22 @@ impl Membership {
 
     /// Returns the partitions whose owners are changing.
     pub(crate) fn changing_partitions(&self) -> Vec<Partition> {
-        self.change_plan()
+        self.layout_change_plan()
             .map_or(Vec::new(), |(_, course)| course.changing)
     }
 
     /// Returns the changing partitions that have not switched to their new owners yet.
     pub fn unswitched_partitions(&self) -> Vec<Partition> {
-        self.change_plan().map_or(Vec::new(), |(change, course)| {
-            course.unswitched_partitions(change).collect()
-        })
+        self.layout_change_plan()
+            .map_or(Vec::new(), |(change, course)| {
+                course.unswitched_partitions(change).collect()
+            })
     }
 
     /// Returns, for each new owner, how many partitions it gains in the layout change and how many of them it has copied.
-    pub fn transfer_counts(&self) -> BTreeMap<NodeId, (usize, usize)> {
+    pub fn gained_and_copied_partitions(&self) -> BTreeMap<NodeId, (usize, usize)> {
         let mut gains = BTreeMap::new();
-        let Some((change, course)) = self.change_plan() else {
+        let Some((change, course)) = self.layout_change_plan() else {
             return gains;
         };
         for at in course.changing.iter().copied() {
@@ -461,7 +474,7 @@ impl Membership {
                 let (due, held) = gains.entry(owner).or_default();
                 *due += 1;
                 *held += usize::from(
-                    change.has_switched(at, &course)
+                    change.has_switched_owners(at, &course)
                         || change.has_copied(owner, at, &course.present),
                 );
             }
@@ -470,7 +483,7 @@ impl Membership {
     }
 
     /// Returns the staged replication factor, or else the current one.
-    pub(crate) fn staged_replicas(&self) -> u8 {
+    pub(crate) fn staged_replication_factor(&self) -> u8 {
         self.layouts.replicas.map_or_else(
             || self.latest_layout().replicas().default_factor(),
             |(_, replicas)| replicas,
@@ -478,15 +491,15 @@ impl Membership {
     }
 
     /// Returns a database's staged replication factor, or else its current one; `None` if it uses the cluster's.
-    pub(crate) fn staged_replicas_of(&self, db: Db) -> Option<u8> {
+    pub(crate) fn staged_db_replication_factor(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
-            None => self.latest_replicas_of(db),
+            None => self.latest_db_replication_factor(db),
         }
     }
 
     /// The replication factor of `db` in the latest layout, if it has its own.
-    fn latest_replicas_of(&self, db: Db) -> Option<u8> {
+    fn latest_db_replication_factor(&self, db: Db) -> Option<u8> {
         let latest = self.latest_layout();
         latest.replicas().overrides().get(&db).copied()
     }
@@ -514,7 +527,7 @@ impl Membership {
     }
 
     /// Returns the changes that are staged but not committed.
-    pub fn staged_edits(&self) -> Vec<EditTarget> {
+    pub fn staged_edits(&self) -> Vec<LayoutEditTarget> {
         let staged_for =
             |member: &&Member| self.staged_placement(member.id) != self.placement_of(member.id);
         let gone = |id: &NodeId| !self.is_present(*id);
@@ -524,20 +537,20 @@ impl Membership {
         let factor = latest.replicas().default_factor();
         let replicas = self.layouts.replicas.filter(|(_, n)| *n != factor);
         let own = latest.replicas().overrides();
-        let differs = |db: &&Db| self.staged_replicas_of(**db) != own.get(*db).copied();
+        let differs = |db: &&Db| self.staged_db_replication_factor(**db) != own.get(*db).copied();
         let of_databases = self.layouts.own_replicas.keys().filter(differs);
-        let members = members.chain(removed).map(EditTarget::Member);
+        let members = members.chain(removed).map(LayoutEditTarget::Member);
         members
-            .chain(replicas.map(|_| EditTarget::Replicas))
-            .chain(of_databases.copied().map(EditTarget::ReplicasOf))
+            .chain(replicas.map(|_| LayoutEditTarget::Replicas))
+            .chain(of_databases.copied().map(LayoutEditTarget::ReplicasOf))
             .collect()
     }
 
     /// Plans the layout that results from applying the given staged changes to the latest layout. Removed members are excluded.
-    pub(crate) fn plan_layout(&self, edits: &[EditTarget]) -> Layout {
+    pub(crate) fn plan_layout(&self, edits: &[LayoutEditTarget]) -> Layout {
         let latest = self.latest_layout();
         let member = |member: &Member| {
-            let place = if edits.contains(&EditTarget::Member(member.id)) {
+            let place = if edits.contains(&LayoutEditTarget::Member(member.id)) {
                 self.staged_placement(member.id)
             } else {
                 self.placement_of(member.id)
@@ -553,14 +566,16 @@ impl Membership {
         plan(&members, self.partitions, replicas, Some(&latest))
     }
 
-    fn planned_replicas(&self, edits: &[EditTarget]) -> Replicas {
+    fn planned_replicas(&self, edits: &[LayoutEditTarget]) -> Replicas {
         let mut replicas = self.latest_layout().replicas().clone();
         for subject in edits {
             match subject {
-                EditTarget::Member(_) => {}
-                EditTarget::Replicas => replicas.set_default(self.staged_replicas()),
-                EditTarget::ReplicasOf(db) => {
-                    replicas.set_override(*db, self.staged_replicas_of(*db))
+                LayoutEditTarget::Member(_) => {}
+                LayoutEditTarget::Replicas => {
+                    replicas.set_default(self.staged_replication_factor())
+                }
+                LayoutEditTarget::ReplicasOf(db) => {
+                    replicas.set_override(*db, self.staged_db_replication_factor(*db))
                 }
             }
         }
@@ -568,7 +583,7 @@ impl Membership {
     }
 
     /// Starts a layout change that applies the given staged changes.
-    pub fn propose(&mut self, edits: &[EditTarget]) -> Result<Arc<Layout>, ProposalError> {
+    pub fn propose(&mut self, edits: &[LayoutEditTarget]) -> Result<Arc<Layout>, ProposalError> {
         if let Some(change) = &self.layouts.change {
             return Err(ProposalError::ChangeUnderWay(change.next.version()));
         }
@@ -587,12 +602,12 @@ impl Membership {
     pub(crate) fn discard_staged_edits(&mut self) {
         for subject in self.staged_edits() {
             match subject {
-                EditTarget::Member(id) => self.stage_edit(id, self.placement_of(id)),
-                EditTarget::Replicas => {
-                    self.stage_replicas(self.latest_layout().replicas().default_factor())
+                LayoutEditTarget::Member(id) => self.stage_placement(id, self.placement_of(id)),
+                LayoutEditTarget::Replicas => {
+                    self.stage_replication_factor(self.latest_layout().replicas().default_factor())
                 }
-                EditTarget::ReplicasOf(db) => {
-                    self.stage_replicas_of(db, self.latest_replicas_of(db))
+                LayoutEditTarget::ReplicasOf(db) => {
+                    self.stage_db_replication_factor(db, self.latest_db_replication_factor(db))
                 }
             }
         }

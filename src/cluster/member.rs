@@ -149,8 +149,8 @@ impl Member {
         self.put_with_extension(&[], out);
     }
 
-    /// Encodes the member record, and embeds `more` in it as an optional field that older redynamo versions ignore.
-    pub fn put_with_extension(&self, more: &[u8], out: &mut impl BufMut) {
+    /// Encodes the member record, and embeds `extension` in it as an optional field that older redynamo versions ignore.
+    pub fn put_with_extension(&self, extension: &[u8], out: &mut impl BufMut) {
         let mut own = Vec::with_capacity(64);
         self.put_base_fields(&mut own);
         put_varint(&mut own, self.features);
@@ -158,8 +158,8 @@ impl Member {
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
         // Omit empty optional fields: older releases drop them, and would then compute a different membership digest.
-        if self.tls_port != 0 || !more.is_empty() {
-            put_bytes(&mut own, more);
+        if self.tls_port != 0 || !extension.is_empty() {
+            put_bytes(&mut own, extension);
             own.put_u16(self.tls_port);
         }
         put_bytes(out, &own);
@@ -300,15 +300,15 @@ impl Membership {
         changed
     }
 
-    fn merge_member(&mut self, id: NodeId, theirs: &Member) -> bool {
+    fn merge_member(&mut self, id: NodeId, incoming: &Member) -> bool {
         match self.members.get_mut(&id) {
-            Some(mine) if mine == theirs => false,
+            Some(mine) if mine == incoming => false,
             Some(mine) => {
                 let before = mine.clone();
-                mine.merge(theirs);
+                mine.merge(incoming);
                 *mine != before
             }
-            None => self.members.insert(id, theirs.clone()).is_none(),
+            None => self.members.insert(id, incoming.clone()).is_none(),
         }
     }
 
@@ -347,7 +347,7 @@ impl Membership {
     }
 
     pub fn put(&self, out: &mut impl BufMut) {
-        out.put_u8(if self.layouts.is_untouched() {
+        out.put_u8(if self.layouts.has_no_layout_or_edits() {
             FORMAT_WITHOUT_LAYOUTS
         } else if self.layouts.has_replica_overrides() {
             FORMAT
@@ -360,7 +360,7 @@ impl Membership {
         out.put_u8(self.replicas);
         put_varint(out, self.members.len() as u64);
         self.members.values().for_each(|member| member.put(out));
-        if !self.layouts.is_untouched() {
+        if !self.layouts.has_no_layout_or_edits() {
             self.layouts.put(out);
         }
     }

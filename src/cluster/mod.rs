@@ -14,10 +14,10 @@ pub(crate) mod slots;
 pub(crate) mod symptoms;
 pub(crate) mod view;
 
-pub use demotions::{Assessment, Demotion, DemotionPhase, DemotionReason, Demotions};
+pub use demotions::{Demotion, DemotionPhase, DemotionReason, Demotions, HealthAssessment};
 pub(crate) use detector::{Detector, FreeSpaceLevel, PeerDiagnosis, SuspicionCause};
 pub use detector::{Health, PeerLiveness};
-pub use layouts::{CurrentOwners, EditTarget, Layouts, Placement, ProposalError};
+pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalError};
 pub use member::SPREADS_COORDINATORS;
 pub(crate) use member::{
     BACKUP_CUT, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS, NUMBERED_MESSAGES,

@@ -62,12 +62,14 @@ struct OffsetBounds {
 }
 
 impl PeerUptimes {
-    /// Records a peer's clock reading `theirs_ms`, received at local time `own_ms`.
-    pub(crate) fn record_uptime(&self, node: NodeId, theirs_ms: u64, own_ms: u64) {
-        let ahead = theirs_ms.cast_signed().wrapping_sub(own_ms.cast_signed());
+    /// Records a peer's clock reading `peer_uptime_ms`, received at local time `local_uptime_ms`.
+    pub(crate) fn record_uptime(&self, node: NodeId, peer_uptime_ms: u64, local_uptime_ms: u64) {
+        let ahead = peer_uptime_ms
+            .cast_signed()
+            .wrapping_sub(local_uptime_ms.cast_signed());
         let mut sights = self.0.lock();
         let fresh = OffsetBounds {
-            began_ms: own_ms,
+            began_ms: local_uptime_ms,
             ahead,
             before: None,
             stale: false,
@@ -75,7 +77,7 @@ impl PeerUptimes {
         let sight = sights.entry(node).or_insert(fresh);
         if sight.stale {
             *sight = fresh;
-        } else if own_ms.saturating_sub(sight.began_ms) >= SAMPLE_PERIOD_MS {
+        } else if local_uptime_ms.saturating_sub(sight.began_ms) >= SAMPLE_PERIOD_MS {
             *sight = OffsetBounds {
                 before: Some(sight.ahead),
                 ..fresh
@@ -92,11 +94,14 @@ impl PeerUptimes {
         }
     }
 
-    /// Returns a lower bound on a peer's clock at local time `own_ms`; `None` without a sample.
-    pub(crate) fn lower_bound_ms(&self, node: NodeId, own_ms: u64) -> Option<u64> {
+    /// Returns a lower bound on a peer's clock at local time `local_uptime_ms`; `None` without a sample.
+    pub(crate) fn min_peer_uptime_ms(&self, node: NodeId, local_uptime_ms: u64) -> Option<u64> {
         let sights = self.0.lock();
         let OffsetBounds { ahead, before, .. } = sights.get(&node)?;
-        Some(own_ms.saturating_add_signed(before.map_or(*ahead, |before| before.max(*ahead))))
+        Some(
+            local_uptime_ms
+                .saturating_add_signed(before.map_or(*ahead, |before| before.max(*ahead))),
+        )
     }
 }
 
@@ -108,27 +113,27 @@ mod tests {
     fn peer_clock_estimate_uses_the_fastest_reply_and_is_never_ahead() {
         let uptimes = PeerUptimes::default();
         let peer = NodeId(1);
-        assert_eq!(uptimes.lower_bound_ms(peer, 1_000), None);
+        assert_eq!(uptimes.min_peer_uptime_ms(peer, 1_000), None);
         // The peer's clock is 5,000 ms ahead, and replies take 40, 1 and 900 ms.
         for (sent, took) in [(1_000, 40), (2_000, 1), (3_000, 900)] {
             uptimes.record_uptime(peer, sent + 5_000, sent + took);
         }
-        assert_eq!(uptimes.lower_bound_ms(peer, 10_000), Some(14_999));
+        assert_eq!(uptimes.min_peer_uptime_ms(peer, 10_000), Some(14_999));
         // Neither a reply delayed by a minute nor the start of a new sampling window changes the estimate.
         uptimes.record_uptime(peer, 15_000, 70_000);
-        assert_eq!(uptimes.lower_bound_ms(peer, 70_000), Some(74_999));
+        assert_eq!(uptimes.min_peer_uptime_ms(peer, 70_000), Some(74_999));
         uptimes.record_uptime(peer, 75_000, 70_002);
         uptimes.record_uptime(peer, 145_000, 140_002);
-        assert_eq!(uptimes.lower_bound_ms(peer, 150_000), Some(154_998));
+        assert_eq!(uptimes.min_peer_uptime_ms(peer, 150_000), Some(154_998));
         uptimes.mark_stale(peer);
         assert_eq!(
-            uptimes.lower_bound_ms(peer, 150_000),
+            uptimes.min_peer_uptime_ms(peer, 150_000),
             Some(154_998),
             "over a new link"
         );
         uptimes.record_uptime(peer, 20, 150_000);
         assert_eq!(
-            uptimes.lower_bound_ms(peer, 150_000),
+            uptimes.min_peer_uptime_ms(peer, 150_000),
             Some(20),
             "its machine has started again"
         );

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::demotions::{Demotion, DemotionReason};
 use super::detector::Health;
-use super::groups::{CoordinatorOrder, group_by_owners};
+use super::groups::{CoordinatorOrder, group_partitions_by_owners};
 use super::layouts::CurrentOwners;
 use super::member::{DEMOTIONS, Member};
 use super::slots::SlotMap;
@@ -33,7 +33,7 @@ impl MemberStatus {
     /// keep deposing each other.
     fn can_coordinate(&self) -> bool {
         use DemotionReason::{CutOff, StalledDisk, WrongClock};
-        let sickness = self.demotion.and_then(Demotion::active_fault);
+        let sickness = self.demotion.and_then(Demotion::active_demotion_reason);
         (self.live && self.health.ready || self.via.is_some())
             && !matches!(sickness, Some(CutOff | StalledDisk | WrongClock))
     }
@@ -63,7 +63,7 @@ pub(crate) enum QuorumRole {
 
 impl ReplicaSlot {
     /// Creates an owner's replica slot, given the active and the pending owners.
-    fn of_owner(node: NodeId, votes: bool, owner_sets: [&[NodeId]; 2]) -> ReplicaSlot {
+    fn of_owner(node: NodeId, is_voter: bool, owner_sets: [&[NodeId]; 2]) -> ReplicaSlot {
         let is_in = |owners: &[NodeId]| {
             if owners.contains(&node) {
                 QuorumRole::Owner
@@ -74,7 +74,7 @@ impl ReplicaSlot {
         ReplicaSlot {
             node,
             stands_in_for: None,
-            votes,
+            votes: is_voter,
             roles: owner_sets.map(is_in),
         }
     }
@@ -94,11 +94,15 @@ impl ReplicaSlot {
         }
     }
 
-    /// Returns whether this replica counts in a quorum: that of the current owners (`side` 0), or the second one that writes need
-    /// during a layout change (`side` 1). `strict` excludes stand-ins.
-    pub(crate) fn counts_in_quorum(&self, side: usize, strict: bool) -> bool {
-        let side = self.roles.get(side).copied().unwrap_or(QuorumRole::Neither);
-        self.votes && (side == QuorumRole::Owner || (side == QuorumRole::StandIn && !strict))
+    /// Returns whether this replica counts in a quorum: that of the current owners (`owner_set_index` 0), or the second one that
+    /// writes need during a layout change (`owner_set_index` 1). `owners_only` excludes stand-ins.
+    pub(crate) fn counts_in_quorum(&self, owner_set_index: usize, owners_only: bool) -> bool {
+        let role = self
+            .roles
+            .get(owner_set_index)
+            .copied()
+            .unwrap_or(QuorumRole::Neither);
+        self.votes && (role == QuorumRole::Owner || (role == QuorumRole::StandIn && !owners_only))
     }
 }
 
@@ -158,17 +162,17 @@ pub struct OwnershipEpoch {
 }
 
 impl OwnershipEpoch {
-    /// Captures the current owners. Reuses the preference lists of `former` if the layout is unchanged.
-    pub fn new(force: CurrentOwners, former: Option<&OwnershipEpoch>) -> OwnershipEpoch {
-        let ring = match former {
-            Some(epoch) if *epoch.ring.layout() == force.layout => epoch.ring.clone(),
-            _ => Arc::new(Ring::new(force.layout)),
+    /// Captures the current owners. Reuses the preference lists of `previous` if the layout is unchanged.
+    pub fn new(owners: CurrentOwners, previous: Option<&OwnershipEpoch>) -> OwnershipEpoch {
+        let ring = match previous {
+            Some(epoch) if *epoch.ring.layout() == owners.layout => epoch.ring.clone(),
+            _ => Arc::new(Ring::new(owners.layout)),
         };
         OwnershipEpoch {
-            groups: group_by_owners(&ring, &force.pending_owners),
+            groups: group_partitions_by_owners(&ring, &owners.pending_owners),
             ring,
-            pending_owners: force.pending_owners,
-            change: force.change,
+            pending_owners: owners.pending_owners,
+            change: owners.change,
         }
     }
 
@@ -240,7 +244,10 @@ impl ClusterView {
             is_whole: false,
             slots,
         };
-        view.sole = Vec::from_iter(view.partitions().map(|at| view.max_n_as_sole_replica(at)));
+        view.sole = Vec::from_iter(
+            view.partitions()
+                .map(|at| view.max_n_without_other_replicas(at)),
+        );
         view.is_sole_everywhere =
             view.is_sole_member() && view.sole.iter().all(|most| *most == u8::MAX);
         view.has_demotions = !view.is_sole_member() && view.all_support(DEMOTIONS);
@@ -249,14 +256,14 @@ impl ClusterView {
         view
     }
 
-    fn max_n_as_sole_replica(&self, partition: Partition) -> u8 {
+    fn max_n_without_other_replicas(&self, partition: Partition) -> u8 {
         let mut ids = self.ring.preference_list(partition).iter();
         // A sole owner is not always the only replica: while it is excluded from quorums, writes also go to a stand-in, if one is
         // available.
         let sits_alone = self.counts_in_quorum(self.me)
             || !ids.any(|id| *id != self.me && self.counts_in_quorum(*id));
         match self.ring.owners(partition) {
-            _ if !sits_alone || self.is_changing(partition) => 0,
+            _ if !sits_alone || self.is_changing_owners(partition) => 0,
             [only] if *only == self.me => u8::MAX,
             [first, ..] if *first == self.me => 1,
             _ => 0,
@@ -290,7 +297,7 @@ impl ClusterView {
             .collect()
     }
 
-    pub fn is_changing(&self, partition: Partition) -> bool {
+    pub fn is_changing_owners(&self, partition: Partition) -> bool {
         self.epoch.pending_owners.contains_key(&partition)
     }
 
@@ -485,8 +492,8 @@ impl ClusterView {
     }
 
     /// Returns why `node` is sick, if it is.
-    pub fn active_fault(&self, node: NodeId) -> Option<DemotionReason> {
-        self.demotion(node)?.active_fault()
+    pub fn active_demotion_reason(&self, node: NodeId) -> Option<DemotionReason> {
+        self.demotion(node)?.active_demotion_reason()
     }
 
     /// Returns whether `node` is reachable, has caught up, and has no fault that keeps it from coordinating.
@@ -497,7 +504,7 @@ impl ClusterView {
     }
 
     /// Returns whether a fit node other than `candidate` coordinates `partition`.
-    pub(crate) fn has_other_fit_coordinator(
+    pub(crate) fn has_other_healthy_coordinator(
         &self,
         partition: Partition,
         candidate: NodeId,
@@ -511,13 +518,13 @@ impl ClusterView {
     }
 
     /// Returns whether `node` usually coordinates some partitions and other nodes the rest, so that its role spreads the load.
-    pub(crate) fn coordinates_some_not_all(&self, node: NodeId) -> bool {
+    pub(crate) fn shares_coordinator_load(&self, node: NodeId) -> bool {
         (1..usize::from(self.ring.partitions().count()))
-            .contains(&self.usual_coordinated_count(node))
+            .contains(&self.partitions_normally_coordinated(node))
     }
 
     /// Returns how many partitions a node coordinates when all nodes are ready and none is demoted.
-    pub(crate) fn usual_coordinated_count(&self, node: NodeId) -> usize {
+    pub(crate) fn partitions_normally_coordinated(&self, node: NodeId) -> usize {
         let succession = CoordinatorOrder::new(&self.ring, &self.nodes);
         let leads =
             |at: &Partition| succession.sort_owners(self.ring.owners(*at)).first() == Some(&node);
@@ -526,21 +533,21 @@ impl ClusterView {
 
     /// Returns the lowest-numbered partition with the same owners as `partition`. It identifies the group of partitions that
     /// share these owners.
-    pub(crate) fn owner_group(&self, partition: Partition) -> Partition {
+    pub(crate) fn first_partition_with_same_owners(&self, partition: Partition) -> Partition {
         let group = self.epoch.groups.get(usize::from(partition.0));
         group.copied().unwrap_or(partition)
     }
 
     /// Returns a key that is equal only for regions with the same owners.
     pub(crate) fn owner_set_key(&self, region: Region) -> (Partition, usize) {
-        let group = self.owner_group(region.partition);
+        let group = self.first_partition_with_same_owners(region.partition);
         (group, self.ring.owner_count(region))
     }
 
-    /// Returns whether the nodes selected by `is_among` are a majority of both the active and the pending owners of a region.
-    pub(crate) fn is_majority(&self, region: Region, is_among: impl Fn(NodeId) -> bool) -> bool {
+    /// Returns whether the nodes selected by `is_counted` are a majority of both the active and the pending owners of a region.
+    pub(crate) fn is_majority(&self, region: Region, is_counted: impl Fn(NodeId) -> bool) -> bool {
         let is_met = |owners: &[NodeId]| {
-            owners.iter().filter(|it| is_among(**it)).count() > owners.len() / 2
+            owners.iter().filter(|it| is_counted(**it)).count() > owners.len() / 2
         };
         let pending = self.pending_owners(region);
         is_met(self.ring.owners_of(region)) && (pending.is_empty() || is_met(pending))

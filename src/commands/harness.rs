@@ -8,7 +8,7 @@ use bytes::Bytes;
 use redynamo::base::glob;
 use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
 use redynamo::base::kind::Kind;
-use redynamo::causality::context::{ContextKey, Sealer};
+use redynamo::causality::context::{ContextKey, ContextSigner};
 use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
 use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
 use redynamo::commands::core::session::ClientMode;
@@ -23,7 +23,8 @@ use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::key_reader::{RowPage, kind_of_head};
 use redynamo::model::{
-    Backing, Draft, DraftContext, Fault, KeyReader, RowKey, RowSource, View, reindex, summarize,
+    Draft, DraftContext, Fault, KeyReader, ReplicaBacking, RowKey, RowSource, View, reindex,
+    summarize,
 };
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;
@@ -80,7 +81,7 @@ impl Rows {
         if let Some(head) = RowKey::head_of(row)
             .filter(|head| head != row)
             .and_then(|head| self.cells.get(&head))
-            && let Some(hides) = head.hidden_dots()
+            && let Some(hides) = head.tombstoned_dots()
         {
             Arc::make_mut(&mut cell).retain(|version| !hides.contains(version.dot));
         }
@@ -97,7 +98,7 @@ impl Rows {
             let hides = self
                 .cells
                 .get(&head)
-                .and_then(|head| head.hidden_dots().map(|hides| hides.into_owned()));
+                .and_then(|head| head.tombstoned_dots().map(|hides| hides.into_owned()));
             let mut cell = Cell::clone(&self.shown(row));
             let before = cell.clone();
             cell.apply(
@@ -116,7 +117,7 @@ impl Rows {
                         self.cells.insert(row, cell)
                     };
                 }
-                let mut summary = summarize::summary_for_recount(&before, &cell);
+                let mut summary = summarize::summary_with_zero_counts(&before, &cell);
                 summary.hidden = summary
                     .hidden
                     .filter(|_| self.rows_of(&head).next().is_some());
@@ -150,7 +151,7 @@ impl Rows {
 
     fn count(&mut self, head: Bytes) {
         let mut cell = Cell::clone(&self.shown(&head));
-        let mut summary = summarize::summary_for_recount(&cell, &cell);
+        let mut summary = summarize::summary_with_zero_counts(&cell, &cell);
         for row in self.rows_of(&head).cloned().collect::<Vec<_>>() {
             summarize::add_row_to_summary(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
@@ -199,7 +200,7 @@ pub type News = (Db, Bytes, RowChange);
 
 /// An in-memory replica that holds all partitions.
 pub(crate) struct TestReplica {
-    pub(crate) backing: Backing,
+    pub(crate) backing: ReplicaBacking,
     /// The actor id under which this replica writes.
     pub(crate) actor: ActorId,
     /// Wall time in milliseconds.
@@ -212,7 +213,7 @@ pub(crate) struct TestReplica {
     untold: Vec<News>,
     databases: BTreeMap<Db, Rows>,
     stamps: Hlc,
-    sealer: Sealer,
+    sealer: ContextSigner,
     scripts: BTreeMap<Bytes, Program>,
 }
 
@@ -221,7 +222,7 @@ impl TestReplica {
         redynamo::base::invariant::start_checking();
         TestReplica {
             actor: ActorId(actor),
-            backing: Backing::Owners,
+            backing: ReplicaBacking::Owners,
             now: 1_000_000,
             session: Session::new(1, String::new(), String::new(), true),
             host: FakeHost::default(),
@@ -229,7 +230,7 @@ impl TestReplica {
             databases: BTreeMap::new(),
             scripts: BTreeMap::new(),
             stamps: Hlc::default(),
-            sealer: Sealer {
+            sealer: ContextSigner {
                 cluster: ClusterId(1),
                 key: ContextKey::derive(b"harness"),
             },
@@ -611,7 +612,7 @@ impl TestReplica {
             if let Some(image) = &image {
                 draft.put_string_siblings(name, image)?;
             }
-            draft.set_copy_deadline(name, holds.text, holds.ends)?;
+            draft.set_copied_key_deadline(name, holds.text, holds.ends)?;
             draft
                 .editor()
                 .put_exported_elements(name, exported_elements)?;

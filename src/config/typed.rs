@@ -14,7 +14,7 @@ use super::types::{
 use super::value::read_path;
 use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
 use crate::base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
-use crate::model::compact::{CompactLimits, Listpack};
+use crate::model::compact::{CompactLimits, ListpackLimits};
 
 /// The peer port of a node whose `port` is Redis' 6379.
 pub(super) const DEFAULT_PEER_PORT: u16 = 6379 + PEER_PORT_OFFSET;
@@ -522,7 +522,7 @@ fn output_limit(values: &Values, class: &str) -> OutputLimit {
 
 fn compact_limits(values: &Values) -> Result<CompactLimits, Unfit> {
     let listpack = |entries, value| {
-        Ok(Listpack {
+        Ok(ListpackLimits {
             entries: values.number(entries)?,
             value: values.number(value)?,
         })

@@ -10,17 +10,17 @@ use crate::base::id::NodeId;
 use crate::commands::Session;
 use crate::commands::acl::{CallSite, Denial, UserRecord, Users};
 use crate::peer::{Response, ServerRequest};
-use crate::storage::{StoreError, Ticket};
+use crate::storage::{CommitTicket, StoreError};
 
 /// The ACL users of a process. They outlive the node, which is recreated after a storage failure.
 pub(crate) trait AccessControl: Send + Sync {
     fn all_users(&self) -> &Users;
 
     /// Merges user records from a peer. Returns the ticket of the commit that stores them.
-    fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError>;
+    fn merge_peer_users(&self, records: &[UserRecord]) -> Result<Option<CommitTicket>, StoreError>;
 
     /// Enforces and stores the changes that were made to [`AccessControl::all_users`], and sends them to all live nodes.
-    fn publish_users(&self) -> BoxFuture<'_, Result<(), StoreError>>;
+    fn store_and_broadcast_users(&self) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Answers a peer's request about settings, subscribers, monitors or pauses.
     fn answer_peer(
@@ -38,12 +38,12 @@ pub(super) type AccessSlot = OnceLock<Weak<dyn AccessControl>>;
 
 impl Coordinator {
     /// Connects the coordinator to the server's ACL users. Later calls have no effect.
-    pub(crate) fn set_access(&self, access: Weak<dyn AccessControl>) {
+    pub(crate) fn set_access_control(&self, access: Weak<dyn AccessControl>) {
         let _ = self.access.set(access);
     }
 
     /// Returns the interface to the ACL users; `None` in a simulated node.
-    pub(crate) fn access(&self) -> Option<Arc<dyn AccessControl>> {
+    pub(crate) fn access_control(&self) -> Option<Arc<dyn AccessControl>> {
         self.access.get()?.upgrade()
     }
 }

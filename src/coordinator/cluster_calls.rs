@@ -17,7 +17,7 @@ use crate::replication::routing::start::MULTI_PARTITION_REPORT_ERROR;
 use crate::replication::shared::wrote::ConnectionWrites;
 use crate::replication::step::entry;
 use crate::replication::step::scanner::ScanScope;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Token};
 
@@ -29,8 +29,8 @@ impl Coordinator {
         mode: ClientMode,
         call: ClusterCall,
         task: Task,
-        wrote: ConnectionWrites,
-    ) -> Started {
+        connection_writes: ConnectionWrites,
+    ) -> StartedCommand {
         let scope = match mode {
             ClientMode::Standalone => ScanScope::Everywhere,
             ClientMode::Cluster => ScanScope::OwnSlots,
@@ -38,31 +38,34 @@ impl Coordinator {
         let is_step = match call {
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => true,
             ClusterCall::Keys(_) | ClusterCall::DbSize | ClusterCall::RandomKey => {
-                !self.reads_unfenced(&self.view().load(), &task)
+                !self.reads_without_majority(&self.view().load(), &task)
             }
             // A page of a scan, for one, promises nothing that needs a lock.
             _ => false,
         };
         if is_step {
-            return self.start_step(task, mode);
+            return self.start_atomic_task_on_any_keys(task, mode);
         }
         let (this, writes) = (self.clone(), task.spec.flags.has(Flags::WRITE));
-        let sweeping = async move { this.run_cluster_call_in(scope, call, task, wrote).await };
-        Started::Later(if writes {
+        let sweeping = async move {
+            this.run_cluster_call_in(scope, call, task, connection_writes)
+                .await
+        };
+        StartedCommand::Later(if writes {
             self.spawn_detached(sweeping)
         } else {
             Box::pin(sweeping)
         })
     }
 
-    /// Runs a command that involves many partitions or nodes. `wrote` lists the connection's writes, for `WAIT`.
+    /// Runs a command that involves many partitions or nodes. `connection_writes` lists the connection's writes, for `WAIT`.
     pub async fn run_cluster_call(
         self: &Arc<Self>,
         call: ClusterCall,
         task: Task,
-        wrote: ConnectionWrites,
-    ) -> Finished {
-        self.run_cluster_call_in(ScanScope::Everywhere, call, task, wrote)
+        connection_writes: ConnectionWrites,
+    ) -> CommandResult {
+        self.run_cluster_call_in(ScanScope::Everywhere, call, task, connection_writes)
             .await
     }
 
@@ -72,13 +75,13 @@ impl Coordinator {
         scope: ScanScope,
         call: ClusterCall,
         task: Task,
-        wrote: ConnectionWrites,
-    ) -> Finished {
+        connection_writes: ConnectionWrites,
+    ) -> CommandResult {
         let db = task.db;
         if task.quorum.report {
             return Reply::error(MULTI_PARTITION_REPORT_ERROR).into();
         }
-        let (scanner, copies) = (self.scanner(), self.copy_counter());
+        let (scanner, copies) = (self.scanner(), self.write_replica_counter());
         let reply = match call {
             ClusterCall::Scan {
                 cursor,
@@ -88,29 +91,29 @@ impl Coordinator {
             } => scanner.scan(scope, db, cursor, pattern, kind, count).await,
             ClusterCall::Keys(pattern) => scanner.keys(scope, db, &pattern).await,
             ClusterCall::DbSize => scanner
-                .count(scope, db)
+                .count_keys(scope, db)
                 .await
                 .map(|keys| Reply::Int(keys as i64)),
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => {
                 let _flushing = self.tracking.begin_flush();
                 if self.view().load().is_sole_member_and_owner() {
-                    let started = self.start_step(task, ClientMode::Standalone);
+                    let started = self.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
                     return self.await_finished(started).await;
                 }
-                return self.clearer().flush(scope, which, &task).await;
+                return self.database_flusher().flush(scope, which, &task).await;
             }
             // The connection's task handles these commands itself.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
             }
             ClusterCall::Migrate(_) => {
-                return Finished::too_few_replicas(
+                return CommandResult::too_few_replicas(
                     "this command connects to another server and requires a client connection",
                 );
             }
             ClusterCall::Status | ClusterCall::Ready | ClusterCall::Save => {
-                return Finished::too_few_replicas(
+                return CommandResult::too_few_replicas(
                     "this command is available only on a client connection",
                 );
             }
@@ -131,34 +134,36 @@ impl Coordinator {
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
             ClusterCall::Where(key) => Ok(self.key_placement(db, &key).await),
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => {
-                let started = self.start_step(task, ClientMode::Standalone);
+                let started = self.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
                 return self.await_finished(started).await;
             }
             ClusterCall::Wait {
                 replicas,
                 timeout_ms,
-            } => Ok(copies.wait((db, &wrote), replicas, timeout_ms).await),
+            } => Ok(copies
+                .wait_for_replicas((db, &connection_writes), replicas, timeout_ms)
+                .await),
             ClusterCall::WaitAof {
                 local,
                 replicas,
                 timeout_ms,
             } => Ok(copies
-                .wait_aof((db, &wrote), local, replicas, timeout_ms)
+                .wait_aof((db, &connection_writes), local, replicas, timeout_ms)
                 .await),
         };
-        reply.map_or_else(Finished::too_few_replicas, Finished::from_reply)
+        reply.map_or_else(CommandResult::too_few_replicas, CommandResult::from_reply)
     }
 
     /// Returns whether any part of the task's database is read without a majority of its owners, and so without a lock.
-    fn reads_unfenced(&self, view: &ClusterView, task: &Task) -> bool {
+    fn reads_without_majority(&self, view: &ClusterView, task: &Task) -> bool {
         !view.is_sole_member_and_owner()
             && view.ring.partitions().iter().any(|partition| {
-                let (steps, db) = (self.steps(), task.db);
+                let (steps, db) = (self.step_engine(), task.db);
                 let region = Region { db, partition };
-                entry::has_weak_quorums(self, view, region, task.quorum, true)
+                entry::lacks_quorum_overlap(self, view, region, task.quorum, true)
                     || !view.reaches_majority(region)
                         && (view.ring.owner_count(region) <= 2
-                            || entry::may_go_unfenced(steps, region, task.quorum, true))
+                            || entry::may_run_without_majority(steps, region, task.quorum, true))
             })
     }
 
@@ -172,7 +177,7 @@ impl Coordinator {
             let view = view.clone();
             async move {
                 let (role, held) = if role == MemberRole::Owner {
-                    ("owner", self.key_dots_at(node, region, key).await)
+                    ("owner", self.fetch_key_dots(node, region, key).await)
                 } else {
                     ("stand-in", None)
                 };
@@ -202,16 +207,23 @@ impl Coordinator {
     }
 
     /// Returns the dots of a key's versions on `node`; `None` if it does not respond.
-    async fn key_dots_at(&self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<Reply>> {
+    async fn fetch_key_dots(
+        &self,
+        node: NodeId,
+        region: Region,
+        key: &Bytes,
+    ) -> Option<Vec<Reply>> {
         let row = RowKey::head(region.db, key);
         let shown = |dot: Dot| Reply::bulk(dot.to_string());
         if node == self.view().load().me {
             let cell = self.replica().reader().cell(region, &row).ok()?;
             return Some(cell.dots().map(shown).collect());
         }
-        let asking = self.syncs().fetch_row_delta(node, region, &row, Vec::new());
+        let asking = self
+            .anti_entropy_puller()
+            .fetch_row_delta(node, region, &row, Vec::new());
         let mut held = timeout(self.timeout(), asking).await.ok()?.ok()?;
-        self.transfers().decline_loans(node, &mut held);
+        self.transfers().release_unfetched_values(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
         Some(versions.map(|version| shown(version.dot)).collect())
     }

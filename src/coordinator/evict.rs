@@ -25,7 +25,7 @@ pub(super) static EVICT: Spec = Spec::new(
     ".EVICT",
     "key written volatile",
     Group::Dynamo,
-    Handler::Write(evict),
+    Handler::Write(evict_key_if_unchanged),
 )
 .arity(4)
 .no_touch()
@@ -34,7 +34,7 @@ pub(super) static EVICT: Spec = Spec::new(
 
 /// Evicts a key. Replies 1 on success, and 0 if the key was gone or had expired. Replies nil and keeps the key if it was written,
 /// or its TTL was removed, after it was chosen for eviction.
-fn evict(call: &Call, draft: &mut Draft) -> Answer {
+fn evict_key_if_unchanged(call: &Call, draft: &mut Draft) -> Answer {
     let (key, written, is_volatile) = (call.arg(1), call.int(2)?, call.int(3)? != 0);
     let Some(deadline) = draft.deadline(key)? else {
         draft.delete_expired(key, |_| true)?;
@@ -49,19 +49,19 @@ fn evict(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 impl Coordinator {
-    /// Evicts `victims`, and returns whether at least one of them no longer exists. Unless `insists` is set, skips keys that were
-    /// written after they were chosen for eviction.
-    pub(crate) async fn evict(
+    /// Evicts `victims`, and returns whether at least one of them no longer exists. Unless `even_if_rewritten` is set, skips keys
+    /// that were written after they were chosen for eviction.
+    pub(crate) async fn evict_keys(
         self: &Arc<Self>,
         victims: &[Victim],
-        is_volatile: bool,
-        insists: bool,
+        only_with_ttl: bool,
+        even_if_rewritten: bool,
     ) -> bool {
         let number = |number: i64| Bytes::from(number.to_string());
         let mut deletions = Vec::with_capacity(victims.len());
         for some in victims.chunks(DELETIONS_PER_YIELD) {
             for victim in some {
-                let written = if insists {
+                let written = if even_if_rewritten {
                     i64::MAX
                 } else {
                     victim.written_ms.cast_signed()
@@ -70,7 +70,7 @@ impl Coordinator {
                     EVICT.name.into(),
                     victim.key.clone(),
                     number(written),
-                    number(is_volatile.into()),
+                    number(only_with_ttl.into()),
                 ]);
                 let task = Task::new(&EVICT, args, victim.db, Quorum::PLAIN);
                 deletions.push(self.await_finished(self.start(task)));

@@ -12,7 +12,7 @@ use crate::model::{Draft, View};
 use crate::replica::fingerprint;
 use crate::replication::routing::key_by_key::element_export;
 use crate::replication::shared::hooks::Subscribers;
-use crate::replication::{Finished, Task};
+use crate::replication::{CommandResult, Task};
 use crate::resp::Reply;
 use crate::resp::parts::items;
 
@@ -36,10 +36,10 @@ impl Coordinator {
         self: &Arc<Self>,
         task: &Task,
         key: Bytes,
-    ) -> Result<Option<DumpedKey>, Finished> {
+    ) -> Result<Option<DumpedKey>, CommandResult> {
         let done = self
-            .key_by_key(task)
-            .run_spec(task.db, &DUMP, vec![key.clone()])
+            .key_by_key_runner(task)
+            .run_command_by_spec(task.db, &DUMP, vec![key.clone()])
             .await?;
         match items(&done.reply) {
             [
@@ -53,7 +53,7 @@ impl Coordinator {
                 fingerprint: fingerprint.clone(),
             })),
             _ if done.reply == Reply::Nil => Ok(None),
-            _ => Err(Finished::too_few_replicas(
+            _ => Err(CommandResult::too_few_replicas(
                 "unexpected internal reply: a DUMP payload was expected",
             )),
         }
@@ -64,24 +64,29 @@ impl Coordinator {
         self: &Arc<Self>,
         task: &Task,
         dumped: &DumpedKey,
-    ) -> Result<Option<Finished>, Finished> {
+    ) -> Result<Option<CommandResult>, CommandResult> {
         let done = self
-            .key_by_key(task)
-            .run_spec(
+            .key_by_key_runner(task)
+            .run_command_by_spec(
                 task.db,
                 &DELETE_IF,
                 vec![dumped.key.clone(), dumped.fingerprint.clone()],
             )
             .await;
         let done = done.map_err(|_| {
-            Finished::unknown_outcome(
+            CommandResult::unknown_outcome(
                 "a key was copied to the target and may still exist on this server",
             )
         })?;
         if done.reply != Reply::Int(1) {
             return Ok(None);
         }
-        <dyn Subscribers>::notify_generic(&*self.publisher, task.db, "del", &dumped.key);
+        <dyn Subscribers>::publish_generic_keyspace_event(
+            &*self.publisher,
+            task.db,
+            "del",
+            &dumped.key,
+        );
         Ok(Some(done))
     }
 }

@@ -22,7 +22,7 @@ use self::pubsub::Publisher;
 use self::scripts::functions::Libraries;
 use self::scripts::runner::LuaRunner;
 use self::scripts::script::Scripts;
-use self::tracking::Tracking;
+use self::tracking::ClientCacheTracker;
 use crate::cluster::ClusterView;
 use crate::commands::core::spec::Spec;
 use crate::env::Env;
@@ -44,9 +44,9 @@ pub struct Coordinator {
     /// The clients that wait for keys that this node coordinates.
     waiters: Arc<Waiters>,
     publisher: Arc<Publisher>,
-    tracking: Arc<Tracking>,
+    tracking: Arc<ClientCacheTracker>,
     /// This node's share of each running export: the snapshot and later changes of the regions that it coordinates.
-    feeds: export::Feeds,
+    feeds: export::ExportFeeds,
     /// The bytes that clients may write before they must wait for eviction.
     credit: Arc<write_credit::WriteCredit>,
     access: Arc<access::AccessSlot>,
@@ -72,7 +72,7 @@ impl Coordinator {
         let peer_latencies = Arc::new(PeerLatencies::new(timeout));
         let committer = replica.committer().clone();
         let streams = ChangeStreams::new(env, committer, peer_latencies.clone(), timeout);
-        let tracking = Tracking::new(streams.clone(), replica.clone(), &view, timeout);
+        let tracking = ClientCacheTracker::new(streams.clone(), replica.clone(), &view, timeout);
         let core =
             CoordinatorCore::new(streams.clone(), replica, view, quorums, databases, timeout);
         let (publisher, waiters) = (Publisher::new(&core), Waiters::new(&core));
@@ -87,7 +87,7 @@ impl Coordinator {
             scripts: Arc::new(Scripts::new(core.running_scripts())),
             router: Arc::new(Router::new(core, streams, peer_latencies, hooks)),
             libraries: Libraries::default(),
-            feeds: export::Feeds::default(),
+            feeds: export::ExportFeeds::default(),
             waiters,
             publisher,
             tracking,
@@ -101,16 +101,21 @@ impl Coordinator {
     }
 
     /// Sets the byte limits for commands in progress, for deltas still replicating after their reply, and for the script cache.
-    pub(crate) fn set_byte_limits(&self, under_way: usize, behind: usize, scripts: usize) {
-        self.scripts.set_max_bytes(scripts);
-        self.set_in_flight_limits(under_way, behind);
+    pub(crate) fn set_byte_limits(
+        &self,
+        in_flight_bytes: usize,
+        replicating_bytes: usize,
+        script_cache_bytes: usize,
+    ) {
+        self.scripts.set_max_bytes(script_cache_bytes);
+        self.set_in_flight_limits(in_flight_bytes, replicating_bytes);
     }
 
-    pub fn tracking(&self) -> &Arc<Tracking> {
+    pub fn tracking(&self) -> &Arc<ClientCacheTracker> {
         &self.tracking
     }
 
-    pub(crate) fn credit(&self) -> &Arc<write_credit::WriteCredit> {
+    pub(crate) fn write_credit(&self) -> &Arc<write_credit::WriteCredit> {
         &self.credit
     }
 
@@ -144,5 +149,5 @@ pub(crate) fn internal_command(name: &[u8]) -> Option<&'static Spec> {
         &migrate::DELETE_IF,
     ];
     let found = own.into_iter().find(|spec| spec.name.as_bytes() == name);
-    found.or_else(|| element_export::internal_spec(name))
+    found.or_else(|| element_export::find_internal_command(name))
 }

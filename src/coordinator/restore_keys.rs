@@ -13,8 +13,8 @@ use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::Quorum;
 use crate::model::key_reader::{KeyReader, RowPage};
 use crate::model::{Fault, RowKey, RowSource, View, summarize};
-use crate::replication::routing::key_by_key::element_export::{self, internal_spec};
-use crate::replication::{CoordinatorCore, Finished, Task, arguments};
+use crate::replication::routing::key_by_key::element_export::{self, find_internal_command};
+use crate::replication::{CommandResult, CoordinatorCore, Task, arguments};
 use crate::resp::Reply;
 
 impl Coordinator {
@@ -29,9 +29,9 @@ impl Coordinator {
         key: &Bytes,
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
-    ) -> Result<Option<bool>, Finished> {
+    ) -> Result<Option<bool>, CommandResult> {
         let (task, mut rows) = (internal_put_task(db)?, BackedUpKey::from_rows(rows));
-        let fallback = self.key_by_key(&task);
+        let fallback = self.key_by_key_runner(&task);
         let read = rows.with_view(self, db, |view| {
             Ok((view.contents(key)?, view.visible_values(key)?))
         });
@@ -67,7 +67,7 @@ impl Coordinator {
             ];
             let elements = page.iter().map(element_export::encode);
             let args = head.into_iter().chain(elements).collect();
-            fallback.run_internal(db, ".FILL", args).await?;
+            fallback.run_internal_command(db, ".FILL", args).await?;
         }
         // The first write clears `overwrites`. If it is still set, nothing was written, because all backed-up elements of the key
         // have expired.
@@ -79,7 +79,7 @@ impl Coordinator {
         self: &Arc<Self>,
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
-    ) -> Result<RestoredNames, Finished> {
+    ) -> Result<RestoredNames, CommandResult> {
         let mut rows = BackedUpKey::from_rows(rows);
         let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(first) = from {
@@ -95,17 +95,17 @@ impl Coordinator {
     }
 }
 
-fn internal_put_task(db: Db) -> Result<Task, Finished> {
-    let spec = internal_spec(b".PUT").ok_or_else(|| {
-        Finished::too_few_replicas(
+fn internal_put_task(db: Db) -> Result<Task, CommandResult> {
+    let spec = find_internal_command(b".PUT").ok_or_else(|| {
+        CommandResult::too_few_replicas(
             "an internal command is missing from the command table; this is a bug in redynamo",
         )
     })?;
     Ok(Task::new(spec, arguments([]), db, Quorum::default()))
 }
 
-fn unreadable_error(fault: Fault) -> Finished {
-    Finished::too_few_replicas(fault.to_string())
+fn unreadable_error(fault: Fault) -> CommandResult {
+    CommandResult::too_few_replicas(fault.to_string())
 }
 
 /// The backed-up rows of one key.
@@ -125,7 +125,12 @@ impl BackedUpKey {
             now,
             stamp: Stamp::first_in_ms(now),
         };
-        read(&mut View::new(self, core.replica().sealer(), db, moment))
+        read(&mut View::new(
+            self,
+            core.replica().causal_context_sealer(),
+            db,
+            moment,
+        ))
     }
 
     /// Builds a key from its replicated rows, recomputing its summary and index rows.
@@ -136,7 +141,7 @@ impl BackedUpKey {
         };
         let head_row = rows.first().filter(|(row, _)| *row == head);
         let mut cell = head_row.map(|(_, cell)| cell.clone()).unwrap_or_default();
-        let mut summary = summarize::summary_for_recount(&cell, &cell);
+        let mut summary = summarize::summary_with_zero_counts(&cell, &cell);
         for (row, cell) in rows.into_iter().filter(|(row, _)| *row != head) {
             summarize::add_row_to_summary(&mut summary, &row, &cell, |_, _| 0);
             let index = RowKey::tag_and_element(&row)

@@ -36,7 +36,7 @@ pub(crate) struct WriteCredit {
 impl WriteCredit {
     /// Returns whether writes are throttled to the pace of eviction.
     #[inline]
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn is_throttling_writes(&self) -> bool {
         self.is_on.load(Relaxed)
     }
 
@@ -46,24 +46,24 @@ impl WriteCredit {
     }
 
     /// Records that no node is above `max-data` any more.
-    pub(crate) fn note_below_data_limit(&self) {
+    pub(crate) fn clear_data_limit_reached(&self) {
         self.is_full.store(false, SeqCst);
         self.turn_due.notify_one();
     }
 
-    /// Resets how many bytes clients may write, after a configuration change. If `is_on`, the credit is zero, so writes wait
-    /// until the eviction loop has measured the data and granted more. Otherwise it is unlimited.
-    pub(crate) fn reset(&self, is_on: bool) {
-        self.is_on.store(is_on, SeqCst);
-        self.grant(if is_on { 0 } else { u64::MAX }, false);
+    /// Resets how many bytes clients may write, after a configuration change. If `is_throttling`, the credit is zero, so writes
+    /// wait until the eviction loop has measured the data and granted more. Otherwise it is unlimited.
+    pub(crate) fn reset(&self, is_throttling: bool) {
+        self.is_on.store(is_throttling, SeqCst);
+        self.grant(if is_throttling { 0 } else { u64::MAX }, false);
         self.turn_due.notify_one();
     }
 
-    /// Sets how many bytes clients may write before they must wait for eviction. `is_full` means that a node exceeds `max-data`
-    /// and can evict nothing, so commands that add data are refused.
-    pub(crate) fn grant(&self, bytes: u64, is_full: bool) {
+    /// Sets how many bytes clients may write before they must wait for eviction. `is_data_limit_reached` means that a node
+    /// exceeds `max-data` and can evict nothing, so commands that add data are refused.
+    pub(crate) fn grant(&self, bytes: u64, is_data_limit_reached: bool) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.is_full.store(is_full, SeqCst);
+        self.is_full.store(is_data_limit_reached, SeqCst);
         self.low.store(bytes / 2, SeqCst);
         self.left.store(bytes, SeqCst);
         if bytes > 0 {
@@ -73,7 +73,7 @@ impl WriteCredit {
     }
 
     /// Returns whether writers have requested more write credit since the last call.
-    pub(crate) fn take_credit_request(&self) -> bool {
+    pub(crate) fn take_refill_requested_flag(&self) -> bool {
         self.is_wanted.swap(false, SeqCst)
     }
 
@@ -103,7 +103,7 @@ impl WriteCredit {
     }
 
     /// Returns the notification that wakes the eviction task.
-    pub(crate) fn eviction_wake_up(&self) -> &Notify {
+    pub(crate) fn eviction_task_notifier(&self) -> &Notify {
         &self.turn_due
     }
 }

@@ -3,7 +3,7 @@
 
 /// The size limits of a listpack encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listpack {
+pub struct ListpackLimits {
     /// The maximum number of elements.
     pub(crate) entries: u64,
     /// The maximum length of a member, field or value, in bytes.
@@ -13,17 +13,17 @@ pub struct Listpack {
 /// Redis' `*-max-listpack-*` and `set-max-intset-entries`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactLimits {
-    pub(crate) hash: Listpack,
+    pub(crate) hash: ListpackLimits,
     /// The limits for sets with non-integer members.
-    pub set: Listpack,
+    pub set: ListpackLimits,
     /// The maximum number of members in an integer set.
     pub(crate) intset: u64,
-    pub(crate) zset: Listpack,
+    pub(crate) zset: ListpackLimits,
 }
 
 impl Default for CompactLimits {
     fn default() -> Self {
-        let listpack = |entries| Listpack { entries, value: 64 };
+        let listpack = |entries| ListpackLimits { entries, value: 64 };
         CompactLimits {
             hash: listpack(512),
             set: listpack(128),

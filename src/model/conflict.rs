@@ -1,15 +1,15 @@
 //! Conflict detection: whether a row holds a concurrent write that a command had not seen (see rule
 //! 7 (terms)).
 
-use super::delta::{Delta, adds_shares};
+use super::delta::{Delta, only_increments_counter};
 use super::visible::VisibleRow;
-use crate::causality::counter::{cancelled_by_versions, share_of};
+use crate::causality::counter::{cancelled_by_versions, counter_share_of};
 use crate::causality::expiry::latest_deadline;
 use crate::causality::{Cell, Dot, Payload, RowChange, Version};
 
 /// Whether the versions that a command wrote are still live, were replaced, or conflict with a concurrent write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WriteOutcome {
+pub enum ConflictStatus {
     /// The written versions are live, and no visible concurrent version exists.
     Stands,
     /// A later command replaced some of the written versions, so the rows cannot show whether the write had a conflict.
@@ -22,7 +22,7 @@ impl Delta {
     /// Returns whether `cell`, after `change` was applied, has a version visible at `now` (Unix milliseconds) that the command
     /// had not seen. Increments do not conflict with each other, and an expiry conflicts only with a change that sets or removes
     /// values.
-    pub(crate) fn conflicts(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
+    pub(crate) fn has_concurrent_version(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
         let known = |dot: Dot| {
             change.new.iter().any(|version| version.dot == dot) || self.kept.contains(&dot)
         };
@@ -38,28 +38,30 @@ impl Delta {
         let others = || cell.versions().iter().filter(unknown);
         let shares = || others().any(|version| contributes_to_counter(version, cell, now));
         let deadlines = || others().any(|version| matches!(version.payload, Payload::Expiry(_)));
-        values() || (!adds_shares(change) && shares()) || (sets_values(change) && deadlines())
+        values()
+            || (!only_increments_counter(change) && shares())
+            || (sets_values(change) && deadlines())
     }
 
     /// Returns whether the versions written by `change` are intact, replaced or in conflict in the current `cell`.
-    pub fn write_outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
+    pub fn conflict_status(&self, change: &RowChange, cell: &Cell, now: u64) -> ConflictStatus {
         let is_written = |version: &&Version| !version.payload.is_tombstone();
         let mut written = change.new.iter().filter(is_written).peekable();
         if written.peek().is_none() {
             // A pure deletion writes no version that could conflict.
-            return WriteOutcome::Stands;
+            return ConflictStatus::Stands;
         }
-        if written.any(|version| !cell.holds(version.dot)) {
-            return WriteOutcome::Replaced;
+        if written.any(|version| !cell.contains_dot(version.dot)) {
+            return ConflictStatus::Replaced;
         }
-        if !self.conflicts(change, cell, now) {
-            WriteOutcome::Stands
+        if !self.has_concurrent_version(change, cell, now) {
+            ConflictStatus::Stands
         } else if cell.versions().iter().any(|it| derives_from(it, change)) {
             // This is no conflict: the row holds a version that was derived from this write, for example by `APPEND`, although
             // the versions in between have not arrived yet.
-            WriteOutcome::Replaced
+            ConflictStatus::Replaced
         } else {
-            WriteOutcome::Contested
+            ConflictStatus::Contested
         }
     }
 }
@@ -77,22 +79,23 @@ fn derives_from(version: &Version, change: &RowChange) -> bool {
 fn sets_values(change: &RowChange) -> bool {
     let ends = |version: &Version| matches!(version.payload, Payload::Expiry(_));
     let only_ends = !change.new.is_empty() && change.new.iter().all(ends);
-    !only_ends && !adds_shares(change)
+    !only_ends && !only_increments_counter(change)
 }
 
 /// Returns whether a version contributes to a counter: it holds an actor's latest sum, and is neither cancelled nor expired.
 fn contributes_to_counter(version: &Version, cell: &Cell, now: u64) -> bool {
-    let Some((share, _)) = share_of(version) else {
+    let Some((share, _)) = counter_share_of(version) else {
         return false;
     };
     let counter = version.dot.counter;
     let later = |other: &Version| {
-        share_of(other).is_some_and(|(name, _)| name == share) && other.dot.counter > counter
+        counter_share_of(other).is_some_and(|(name, _)| name == share)
+            && other.dot.counter > counter
     };
     let spent = cancelled_by_versions(cell.versions().iter())
         .get(share)
         .is_some_and(|(covered, _)| counter <= covered);
     !spent
         && !cell.versions().iter().any(later)
-        && !latest_deadline(cell.versions()).hides(version.stamp, cell.versions(), now)
+        && !latest_deadline(cell.versions()).has_expired_write(version.stamp, cell.versions(), now)
 }

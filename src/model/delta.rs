@@ -7,7 +7,7 @@ use super::{KeySet, RowKey};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, Partition, Region};
 use crate::causality::dot::{put_dots, read_dots};
-use crate::causality::{Clock, Dot, Payload, RowChange, Text, Version};
+use crate::causality::{Clock, Dot, Payload, RowChange, StringData, Version};
 
 /// Changes of one region, applied together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Delta {
     pub kept: Vec<Dot>,
     /// The first dot that the command issued, set if it overwrote versions that it had written itself. Those versions are never
     /// sent, and this dot lets replicas distinguish them from writes that they missed. In the delta of a flush the field has
-    /// another use: see [`Delta::marker_dot`].
+    /// another use: see [`Delta::dot_of_flush_or_empty_delta`].
     pub first: Option<Dot>,
 }
 
@@ -56,7 +56,10 @@ impl Delta {
     pub(crate) fn has_only_increments(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
-            && self.rows.iter().all(|(_, change)| adds_shares(change))
+            && self
+                .rows
+                .iter()
+                .all(|(_, change)| only_increments_counter(change))
     }
 
     /// Returns the counter rows that a replica with `clock` must fetch because it may have missed increments. If the delta's
@@ -72,20 +75,20 @@ impl Delta {
             &self.rows[..]
         };
         rows.iter()
-            .filter(|(_, change)| adds_shares(change))
+            .filter(|(_, change)| only_increments_counter(change))
             .map(|(row, _)| row)
     }
 
     /// Returns whether `dot`, which this delta supersedes, was issued by the delta's own command, as when a transaction writes a
     /// key twice.
-    pub(crate) fn is_own_dot(&self, dot: Dot) -> bool {
+    pub(crate) fn has_issued_dot(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
     /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
     /// version has this dot.
-    pub(crate) fn marker_dot(&self) -> Option<Dot> {
+    pub(crate) fn dot_of_flush_or_empty_delta(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
@@ -104,7 +107,7 @@ impl Delta {
     }
 
     /// Returns the new values that are not inline, each with its row key and dot.
-    pub(crate) fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> + Clone {
+    pub(crate) fn large_values(&self) -> impl Iterator<Item = (&Bytes, Dot, &StringData)> + Clone {
         self.rows.iter().flat_map(|(row, change)| {
             change.new.iter().filter_map(move |version| {
                 let text = version.payload.text()?;
@@ -159,7 +162,7 @@ impl Delta {
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Returns whether a change increments a counter and sets no value.
-pub(super) fn adds_shares(change: &RowChange) -> bool {
+pub(super) fn only_increments_counter(change: &RowChange) -> bool {
     let share = |version: &Version| matches!(version.payload, Payload::Share(_));
     let share_or_tombstone = |version: &Version| {
         share(version) || matches!(version.payload, Payload::CounterTombstone(_))

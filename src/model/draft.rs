@@ -32,19 +32,20 @@ use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
-use super::view::{Fault, KeyUsage, RowSource, SharedFeatures, UNISSUED_DOT_MESSAGE};
+use super::view::{ClusterWideFeatures, Fault, KeyUsage, RowSource, UNISSUED_DOT_MESSAGE};
 use super::visible::VisibleRow;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::invariant::{self, check};
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::context::{Context, ContextError, Sealer};
+use crate::causality::context::{Context, ContextError, ContextSigner};
 use crate::causality::counter::{
-    CancelledSums, cancelled_by_replacing, cancelled_by_version, cancelled_by_versions, share_of,
+    CancelledIncrements, cancelled_by_replacing, cancelled_by_version, cancelled_by_versions,
+    counter_share_of,
 };
 use crate::causality::expiry::{self, Deadline};
 use crate::causality::{
-    Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Text, Value, Version,
+    Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, StringData, Value, Version,
 };
 use crate::ring::partition::Partitions;
 
@@ -63,12 +64,12 @@ pub struct DraftContext {
     /// This node may have lost its own increments with dot counters up to this value. It must start a new counter share instead
     /// of adding to one that it had started by then: see rule 3 (counters).
     pub forgot: u64,
-    pub backing: Backing,
+    pub backing: ReplicaBacking,
 }
 
 /// The replicas on which a write rests. See rule 26 (gaps).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Backing {
+pub enum ReplicaBacking {
     /// It reads a whole copy, and enough owners store it.
     Owners,
     /// It reads a whole copy, but stand-ins store it. Owners may receive it after later writes.
@@ -105,7 +106,7 @@ impl From<Fault> for IncrError {
 /// Uncommitted row changes in one region, or [in several](Draft::allow_any_region).
 pub struct Draft<'a> {
     row_source: &'a mut dyn RowSource,
-    sealer: &'a Sealer,
+    sealer: &'a ContextSigner,
     scope: DraftScope,
     rows: WorkingSet,
     has_read: bool,
@@ -161,27 +162,31 @@ impl ChangedRow {
 
     /// Returns whether the change discarded a counter's increments, as SET or DEL does.
     pub(crate) fn cancels_increments(&self) -> bool {
-        let goes_on = |name| has_share(&self.after, name);
+        let goes_on = |name| has_counter_share(&self.after, name);
         let before = self.before.versions().iter();
         let taken = before.filter(|version| self.superseded.contains(&version.dot));
-        taken.filter_map(share_of).any(|(name, _)| !goes_on(name))
+        taken
+            .filter_map(counter_share_of)
+            .any(|(name, _)| !goes_on(name))
     }
 
     /// Returns the dots of the versions that the change left in place.
     pub(crate) fn kept_dots(&self) -> impl Iterator<Item = Dot> + '_ {
-        self.before.dots().filter(|dot| self.after.holds(*dot))
+        self.before
+            .dots()
+            .filter(|dot| self.after.contains_dot(*dot))
     }
 }
 
 impl<'a> Draft<'a> {
     pub fn new(
         row_source: &'a mut dyn RowSource,
-        sealer: &'a Sealer,
+        signer: &'a ContextSigner,
         context: DraftContext,
     ) -> Self {
         Draft {
             row_source,
-            sealer,
+            sealer: signer,
             scope: DraftScope::new(context),
             rows: WorkingSet::default(),
             has_read: false,
@@ -199,28 +204,32 @@ impl<'a> Draft<'a> {
 
     /// Returns whether the command's effect depends on a row that it read. This is true of all writes except a plain `SET`, and a
     /// `DYNAMO.PUT` or `DYNAMO.DEL` with a context.
-    pub(crate) fn is_conditional(&self) -> bool {
+    pub(crate) fn depends_on_reads(&self) -> bool {
         self.has_read
     }
 
     /// Returns whether a client's context contained a dot of this node's actor that the node has no record of issuing. If so, the
     /// node may have lost writes: see rule 6 (amnesia).
-    pub(crate) fn saw_unissued_dot(&self) -> bool {
+    pub(crate) fn client_sent_unissued_dot(&self) -> bool {
         self.names_unissued
     }
 
     /// Verifies and decodes the causal context that a client sent for `key`.
-    pub(crate) fn open_context(&self, key: &[u8], text: &[u8]) -> Result<Context, ContextError> {
-        Context::open(text, self.sealer, self.db(), key)
+    pub(crate) fn verify_causal_context(
+        &self,
+        key: &[u8],
+        signed_hex: &[u8],
+    ) -> Result<Context, ContextError> {
+        Context::verify_and_decode(signed_hex, self.sealer, self.db(), key)
     }
 
     /// Returns a signed causal context for `key`, including the draft's changes.
-    pub fn seal_context(&mut self, key: &[u8]) -> Result<String, Fault> {
+    pub fn signed_causal_context(&mut self, key: &[u8]) -> Result<String, Fault> {
         self.has_read = true;
-        let more = !self.head_facts(key)?.kind_summaries().is_empty();
+        let more = !self.head_with_summaries(key)?.kind_summaries().is_empty();
         let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
         let context = Context::from_versions(self.row(key)?.cell.versions());
-        Ok(Context { clear, ..context }.seal(self.sealer, self.db(), key))
+        Ok(Context { clear, ..context }.sign_and_encode(self.sealer, self.db(), key))
     }
 
     pub(crate) fn db(&self) -> Db {
@@ -254,13 +263,13 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the state from which the draft writes the region of `key`.
-    pub(crate) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
+    pub(crate) fn draft_context_of_key(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
         self.editor().draft_context_for(key)
     }
 
     /// Returns the dot that the next write to `key` will get. Callers can derive unique element names from it.
     pub fn next_dot(&mut self, key: &[u8]) -> Result<Dot, Fault> {
-        let DraftContext { actor, counter, .. } = self.context_of(key)?;
+        let DraftContext { actor, counter, .. } = self.draft_context_of_key(key)?;
         Ok(Dot::new(actor, counter + 1))
     }
 
@@ -291,7 +300,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the committed head row of `key`, ignoring the draft's changes. Unlike other reads, this does not make the command
-    /// [conditional](Self::is_conditional).
+    /// [conditional](Self::depends_on_reads).
     pub(crate) fn stored_head(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
         self.row_source.read_row(&row)
@@ -307,13 +316,18 @@ impl<'a> Draft<'a> {
 
     /// Replaces all content of `key` with a string.
     pub fn set(&mut self, key: &[u8], data: Bytes, ttl: Ttl) -> Result<(), Fault> {
-        self.set_text(key, data.into(), ttl)
+        self.set_string_data(key, data.into(), ttl)
     }
 
     /// Like [`Draft::set`], but also accepts a large value that is opened for reading.
-    pub(crate) fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
+    pub(crate) fn set_string_data(
+        &mut self,
+        key: &[u8],
+        data: StringData,
+        ttl: Ttl,
+    ) -> Result<(), Fault> {
         self.has_read |= ttl == Ttl::Keep;
-        let at = self.editor().locate_head(key)?;
+        let at = self.editor().find_or_load_head(key)?;
         let carried = match (ttl, self.rows.row_at(at).more) {
             (_, false) => ttl,
             (ttl, true) => self.clear_for_overwrite(key, ttl)?,
@@ -324,16 +338,16 @@ impl<'a> Draft<'a> {
 
     /// Replaces the string that the command read with `data`, and keeps its time to live, as APPEND does. Its siblings are kept:
     /// they may be acknowledged writes, and `data` was not derived from them.
-    pub(crate) fn replace_winner(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
-        self.replace_winner_text(key, data.into())
+    pub(crate) fn replace_winning_value(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
+        self.replace_winning_data(key, data.into())
     }
 
-    fn replace_winner_text(&mut self, key: &[u8], data: Text) -> Result<(), Fault> {
+    fn replace_winning_data(&mut self, key: &[u8], data: StringData) -> Result<(), Fault> {
         self.has_read = true;
         if self.row(key)?.more {
             self.clear_for_overwrite(key, Ttl::Keep)?;
         }
-        self.edit(key)?.replace_winner(data);
+        self.edit(key)?.replace_winning_value(data);
         Ok(())
     }
 
@@ -375,12 +389,12 @@ impl<'a> Draft<'a> {
         Ok(true)
     }
 
-    /// Replaces all content of `key` with the values in `image`, preserving siblings.
-    pub fn put_string_siblings(&mut self, key: &[u8], image: &VisibleValues) -> Result<(), Fault> {
+    /// Replaces all content of `key` with `values`, preserving siblings.
+    pub fn put_string_siblings(&mut self, key: &[u8], values: &VisibleValues) -> Result<(), Fault> {
         if self.row(key)?.more {
             self.clear_for_overwrite(key, Ttl::Set(Deadline::Never))?;
         }
-        self.edit(key)?.put_visible_values(image);
+        self.edit(key)?.put_visible_values(values);
         Ok(())
     }
 
@@ -414,17 +428,21 @@ impl<'a> Draft<'a> {
         Ok(row.visible().is_some())
     }
 
-    /// Deletes the expired data of `key`, and returns whether there was any. The predicate `may` selects which expired hash
-    /// fields to delete.
+    /// Deletes the expired data of `key`, and returns whether there was any. The predicate `should_delete_field` selects which
+    /// expired hash fields to delete.
     pub fn delete_expired(
         &mut self,
         key: &[u8],
-        may: impl Fn(&Bytes) -> bool,
+        should_delete_field: impl Fn(&Bytes) -> bool,
     ) -> Result<bool, Fault> {
         self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.delete_expired_collections(key, &may, super::key_reader::PAGE_ROWS as u64);
+            return self.delete_expired_collections(
+                key,
+                &should_delete_field,
+                super::key_reader::PAGE_ROWS as u64,
+            );
         }
         let spent = |version: &Version| version.payload.is_tombstone();
         if row.row.versions().all(spent) || row.visible().is_some() {
@@ -457,18 +475,18 @@ impl<'a> Draft<'a> {
     }
 
     fn row(&mut self, key: &[u8]) -> Result<&Row, Fault> {
-        let at = self.editor().locate_head(key)?;
+        let at = self.editor().find_or_load_head(key)?;
         Ok(self.rows.row_at(at))
     }
 
-    fn edit(&mut self, key: &[u8]) -> Result<Edit<'_>, Fault> {
-        let at = self.editor().locate_head(key)?;
+    fn edit(&mut self, key: &[u8]) -> Result<RowEdit<'_>, Fault> {
+        let at = self.editor().find_or_load_head(key)?;
         Ok(self.rows.edit(at, &mut self.scope))
     }
 
     /// Rejects a context that contains a dot which this actor has not issued yet.
     fn check_dots_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
-        let DraftContext { actor, counter, .. } = self.context_of(key)?;
+        let DraftContext { actor, counter, .. } = self.draft_context_of_key(key)?;
         let Context { seen, clear, .. } = context;
         let shares = seen.iter().map(|(share, at, _)| Dot::new(share.actor, *at));
         self.names_unissued |= clear.iter().any(|it| it.highest_counter(actor) > counter);
@@ -504,7 +522,11 @@ impl Row {
             "a pending write at {actor}:{counter} produced unexpected dots: {:?}",
             self.made
         );
-        for dot in self.before.dots().filter(|dot| !self.cell.holds(*dot)) {
+        for dot in self
+            .before
+            .dots()
+            .filter(|dot| !self.cell.contains_dot(*dot))
+        {
             check!(
                 self.superseded.contains(&dot),
                 "version {dot} was removed from its row but is not marked as superseded"
@@ -512,7 +534,7 @@ impl Row {
         }
         for dot in &self.superseded {
             check!(
-                !self.cell.holds(*dot),
+                !self.cell.contains_dot(*dot),
                 "version {dot} is marked as superseded but is still in its row"
             );
             // A client's context must not supersede a dot that is not issued yet. See rule 8 (client contexts).
@@ -522,7 +544,7 @@ impl Row {
             );
         }
         let versions = self.cell.versions().iter();
-        for version in versions.filter(|version| !self.before.holds(version.dot)) {
+        for version in versions.filter(|version| !self.before.contains_dot(version.dot)) {
             let dot = version.dot;
             check!(
                 self.made.contains(&dot),
@@ -530,7 +552,7 @@ impl Row {
             );
             // An actor may add only to its own counter share, and only if this node certainly has that share's latest sum. Adding
             // to an outdated sum would lose increments. See rule 3 (counters).
-            if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
+            if let Some((share, _)) = counter_share_of(version).filter(|(share, _)| *share != dot) {
                 check!(
                     share.actor == actor && share.counter > context.forgot,
                     "version {dot} extends counter share {share}, which may be newer on other nodes"
@@ -549,14 +571,18 @@ impl Row {
         }
     }
 
-    /// Removes the versions that match `replaced`, and records their dots as superseded. Range tombstones are kept: see
+    /// Removes the versions that match `should_supersede`, and records their dots as superseded. Range tombstones are kept: see
     /// [`Row::supersede_range_tombstones`].
-    fn supersede(&mut self, replaced: impl Fn(&Version) -> bool) {
-        let replaced = |version: &Version| {
-            !matches!(version.payload, Payload::RangeTombstone(_)) && replaced(version)
+    fn supersede(&mut self, should_supersede: impl Fn(&Version) -> bool) {
+        let should_supersede = |version: &Version| {
+            !matches!(version.payload, Payload::RangeTombstone(_)) && should_supersede(version)
         };
         let before = self.superseded.len();
-        let going = self.cell.versions().iter().filter(|it| replaced(it));
+        let going = self
+            .cell
+            .versions()
+            .iter()
+            .filter(|it| should_supersede(it));
         self.superseded.extend(going.map(|version| version.dot));
         match self.superseded.len() - before {
             0 => {}
@@ -564,7 +590,7 @@ impl Row {
             all if all == self.cell.versions().len() && self.cell.summary().is_none() => {
                 self.cell = Arc::default()
             }
-            _ => Arc::make_mut(&mut self.cell).retain(|version| !replaced(version)),
+            _ => Arc::make_mut(&mut self.cell).retain(|version| !should_supersede(version)),
         }
     }
 
@@ -579,7 +605,7 @@ impl Row {
 }
 
 /// A row being edited, with the context that issues dots for new versions.
-struct Edit<'d> {
+struct RowEdit<'d> {
     row: &'d mut Row,
     context: &'d mut DraftContext,
     /// For an element row, the expiry of its key.
@@ -588,10 +614,10 @@ struct Edit<'d> {
     earliest: Stamp,
 }
 
-/// Returns whether `cell` holds a version of the counter share `name`.
-fn has_share(cell: &Cell, name: Dot) -> bool {
-    let mut shares = cell.versions().iter().filter_map(share_of);
-    shares.any(|(other, _)| other == name)
+/// Returns whether `cell` holds a version of the counter share `share_id`.
+fn has_counter_share(cell: &Cell, share_id: Dot) -> bool {
+    let mut shares = cell.versions().iter().filter_map(counter_share_of);
+    shares.any(|(other, _)| other == share_id)
 }
 
 #[cfg(test)]

@@ -124,8 +124,8 @@ impl Rows {
     }
 }
 
-fn sealer() -> Sealer {
-    Sealer {
+fn sealer() -> ContextSigner {
+    ContextSigner {
         cluster: ClusterId(1),
         key: ContextKey::derive(b"test"),
     }
@@ -333,7 +333,7 @@ fn append_keeps_siblings_and_its_result_remains_the_winning_value() {
         one.edit(|draft| {
             let old = draft.string_bytes(b"k").unwrap().unwrap();
             draft
-                .replace_winner(b"k", [&old[..], word.as_bytes()].concat().into())
+                .replace_winning_value(b"k", [&old[..], word.as_bytes()].concat().into())
                 .unwrap();
         });
         assert_eq!(one.text("k").as_deref(), Some(value));
@@ -356,7 +356,7 @@ fn append_keeps_the_deadline_of_the_value_that_it_replaces() {
         draft
             .put_with_context(b"k", "b".into(), Deadline::At(NOW + 7), &Context::default())
             .unwrap();
-        draft.replace_winner(b"k", "bc".into()).unwrap();
+        draft.replace_winning_value(b"k", "bc".into()).unwrap();
         assert_eq!(draft.string_bytes(b"k"), Ok(Some("bc".into())));
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 7))));
     });
@@ -389,9 +389,9 @@ fn copying_a_key_preserves_siblings_and_deadlines() {
 fn a_write_supersedes_the_versions_in_its_context_even_if_they_are_replicated_later() {
     let (mut one, mut other) = (Rows::new(1), Rows::new(2));
     let early = one.edit(|draft| set(draft, "k", "early"));
-    let text = one.read(|draft| draft.seal_context(b"k").unwrap());
+    let text = one.read(|draft| draft.signed_causal_context(b"k").unwrap());
     let put = other.edit(|draft| {
-        let context = draft.open_context(b"k", text.as_bytes()).unwrap();
+        let context = draft.verify_causal_context(b"k", text.as_bytes()).unwrap();
         draft
             .put_with_context(b"k", "late".into(), Deadline::Never, &context)
             .unwrap();
@@ -469,8 +469,8 @@ fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
                 .unwrap();
         }
         Verb::Replace => {
-            let sealed = draft.seal_context(key).unwrap();
-            let context = draft.open_context(key, sealed.as_bytes()).unwrap();
+            let sealed = draft.signed_causal_context(key).unwrap();
+            let context = draft.verify_causal_context(key, sealed.as_bytes()).unwrap();
             draft
                 .put_with_context(key, text(&0), Deadline::Never, &context)
                 .unwrap();

@@ -19,7 +19,7 @@ impl VisibleValues {
     /// Returns the visible values of a [loaded](super::ReadText::load_cell) cell at `now`, or `None` if the key is absent.
     pub fn from_cell(cell: &Cell, now: u64) -> Option<VisibleValues> {
         let visible = VisibleRow::of(cell, now)?;
-        let first = visible.winner().map(|(version, _)| version.dot);
+        let first = visible.winning_sibling().map(|(version, _)| version.dot);
         let siblings = visible
             .values()
             .filter(|(version, _)| Some(version.dot) != first)

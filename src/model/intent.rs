@@ -5,14 +5,14 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::draft::RegionChanges;
-use super::text::load_unbudgeted;
+use super::text::load_without_memory_budget;
 use super::{ChangedRow, Delta, Fault, RowKey};
 use crate::base::codec::{DecodeError, Reader, put_bytes};
 use crate::base::id::{ActorId, Db, Partition, Region, Term};
 use crate::base::wire::wire;
-use crate::causality::cell::texts_of;
-use crate::causality::text::{LargeText, Loan};
-use crate::causality::{Clock, Dot, Text};
+use crate::causality::cell::value_data_by_dot;
+use crate::causality::text::{LargeString, Loan};
+use crate::causality::{Clock, Dot, StringData};
 use crate::ring::Token;
 use crate::ring::partition::Partitions;
 
@@ -44,7 +44,7 @@ impl KeyId {
 /// The part of an atomic step that falls in one region. The step commits if and only if every part is chosen, that is, stored by
 /// a majority of its owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Part {
+pub struct IntentPart {
     pub region: Region,
     /// The term in which the coordinator proposes this part.
     pub term: Term,
@@ -52,10 +52,10 @@ pub struct Part {
     pub dot: Dot,
 }
 
-impl Part {
+impl IntentPart {
     /// Returns whether this part needs a majority of its region's owners to commit. A part written to a sloppy quorum does not,
     /// and has no term: see rule 20 (sloppy parts).
-    pub(crate) fn is_fenced(&self) -> bool {
+    pub(crate) fn needs_majority(&self) -> bool {
         self.term != Term::NONE
     }
 }
@@ -64,48 +64,48 @@ impl Part {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Intent {
     /// The first part, which identifies the intent.
-    pub id: Part,
+    pub id: IntentPart,
     /// The intent's parts after the first.
-    pub further: Vec<Part>,
+    pub further: Vec<IntentPart>,
     /// If the step has several intents, the parts that the others contain. The step's outcome depends on those parts too.
-    pub elsewhere: Vec<Part>,
+    pub elsewhere: Vec<IntentPart>,
     /// The replies to forwarded commands, each stored as an attempt id followed by the encoded reply. The step's
-    /// [messages](put_messages) may precede them.
+    /// [messages](put_pubsub_messages) may precede them.
     pub replies: Bytes,
     /// The deltas' large values, followed by the encoded deltas, which refer to those values by index.
-    pub pieces: Vec<Text>,
+    pub pieces: Vec<StringData>,
 }
 
 impl Intent {
     /// Returns the parts stored in this intent.
-    pub fn parts(&self) -> impl Iterator<Item = &Part> {
+    pub fn parts(&self) -> impl Iterator<Item = &IntentPart> {
         std::iter::once(&self.id).chain(&self.further)
     }
 
     /// Returns the partition and term of each part in this intent that has a term.
     pub fn terms(&self) -> impl Iterator<Item = (Partition, Term)> {
         self.parts()
-            .filter(|part| part.is_fenced())
+            .filter(|part| part.needs_majority())
             .map(|part| (part.region.partition, part.term))
     }
 
     /// Returns the parts of this intent's step that a majority must store for the step to commit, including parts in the step's
     /// other intents.
-    pub fn fenced_step_parts(&self) -> Vec<Part> {
+    pub fn parts_needing_majority(&self) -> Vec<IntentPart> {
         self.parts()
             .chain(&self.elsewhere)
             .copied()
-            .filter(Part::is_fenced)
+            .filter(IntentPart::needs_majority)
             .collect()
     }
 
     /// Returns whether other nodes store or apply other parts of the step, so that losing this intent alone would split it. See
     /// rule 23 (power cuts).
-    pub(crate) fn needs_sync(&self) -> bool {
-        !self.elsewhere.is_empty() || !self.id.is_fenced()
+    pub(crate) fn needs_fsync(&self) -> bool {
+        !self.elsewhere.is_empty() || !self.id.needs_majority()
     }
 
-    pub(crate) fn has_messages(&self) -> bool {
+    pub(crate) fn has_pubsub_messages(&self) -> bool {
         self.replies.starts_with(&MESSAGES_MARKER.to_be_bytes())
     }
 
@@ -124,11 +124,11 @@ impl Intent {
     }
 
     /// Encodes `deltas` for an intent: first their large values, then the deltas, which refer to those values by index.
-    pub fn encode_deltas(deltas: &[Delta]) -> Result<Vec<Text>, Fault> {
+    pub fn encode_deltas(deltas: &[Delta]) -> Result<Vec<StringData>, Fault> {
         let mut pieces = Vec::new();
         let mut body = BytesMut::with_capacity(deltas.iter().map(Delta::approx_bytes).sum());
         for delta in deltas {
-            if delta.large_texts().next().is_none() {
+            if delta.large_values().next().is_none() {
                 delta.put(&mut body);
                 continue;
             }
@@ -150,13 +150,13 @@ impl Intent {
         let invalid =
             || Fault::Store("a stored transaction record (intent) cannot be decoded".into());
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
-        let mut reader = Reader::new(load_unbudgeted(body)?);
+        let mut reader = Reader::new(load_without_memory_budget(body)?);
         let lent = |loan: &Loan| values.get(loan.number as usize).ok_or_else(invalid);
-        let value = |_: &Bytes, piece: &Text| match piece.large() {
-            Some(LargeText::Lent(loan)) => Ok(Some(lent(loan)?.clone())),
+        let value = |_: &Bytes, piece: &StringData| match piece.large() {
+            Some(LargeString::Lent(loan)) => Ok(Some(lent(loan)?.clone())),
             _ => Ok(None),
         };
-        let read = |part: &Part| {
+        let read = |part: &IntentPart| {
             let delta = Delta::read(&mut reader)
                 .ok()
                 .filter(|it| it.region == part.region);
@@ -171,36 +171,40 @@ impl Intent {
 const MESSAGES_MARKER: u64 = u64::MAX;
 
 /// Begins [`Intent::replies`] with the encoded messages that the step publishes.
-pub(crate) fn put_messages(replies: &mut BytesMut, messages: &[u8]) {
+pub(crate) fn put_pubsub_messages(replies: &mut BytesMut, messages: &[u8]) {
     replies.put_u64(MESSAGES_MARKER);
     put_bytes(replies, messages);
 }
 
 /// Returns the reply that an intent stores for one attempt of a forwarded write.
-pub(crate) fn reply_to(replies: &Bytes, attempt: u64) -> Option<Bytes> {
-    replies_in(replies).find_map(|(number, reply)| (number == attempt).then_some(reply))
+pub(crate) fn reply_for_attempt(replies: &Bytes, attempt_id: u64) -> Option<Bytes> {
+    replies_by_attempt(replies).find_map(|(number, reply)| (number == attempt_id).then_some(reply))
 }
 
 /// Returns the replies that an intent stores, each with the number of its attempt.
-pub(crate) fn replies_in(replies: &Bytes) -> impl Iterator<Item = (u64, Bytes)> + use<> {
+pub(crate) fn replies_by_attempt(replies: &Bytes) -> impl Iterator<Item = (u64, Bytes)> + use<> {
     let mut reader = Reader::new(replies.clone());
     std::iter::from_fn(move || Some((reader.u64().ok()?, reader.bytes().ok()?)))
 }
 
-/// Creates a placeholder for a large value of `len` bytes that is kept outside the delta under the id `number`.
-pub(crate) fn value_placeholder(number: u64, len: usize) -> Text {
-    LargeText::Lent(Loan { number, len }).into()
+/// Creates a placeholder for a large value of `len` bytes that is kept outside the delta under the id `loan_id`.
+pub(crate) fn value_placeholder(loan_id: u64, len: usize) -> StringData {
+    LargeString::Lent(Loan {
+        number: loan_id,
+        len,
+    })
+    .into()
 }
 
-/// Changes how a delta's new values are represented. Calls `other` with the row key and each value (for a patch, each written
-/// range), and replaces that data if `other` returns `Some`.
+/// Changes how a delta's new values are represented. Calls `replacement_for` with the row key and each value (for a patch, each
+/// written range), and replaces that data if `replacement_for` returns `Some`.
 pub fn replace_value_data(
     delta: &mut Delta,
-    mut other: impl FnMut(&Bytes, &Text) -> Result<Option<Text>, Fault>,
+    mut replacement_for: impl FnMut(&Bytes, &StringData) -> Result<Option<StringData>, Fault>,
 ) -> Result<(), Fault> {
     for (row, change) in &mut delta.rows {
-        for (_, text) in texts_of(&mut change.new) {
-            text.replace_pieces(&mut |piece| other(row, piece))?;
+        for (_, text) in value_data_by_dot(&mut change.new) {
+            text.replace_patch_writes_or_self(&mut |piece| replacement_for(row, piece))?;
         }
     }
     Ok(())
@@ -210,10 +214,10 @@ pub fn replace_value_data(
 /// otherwise issue a dot, but each part of a step needs one as its id, and `WAIT` needs one to tell from a replica's clock
 /// whether it has applied the deletion. A patch needs one too: a replica may drop the patch, and must still know that the part
 /// committed.
-pub(crate) fn issue_marker_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
+pub(crate) fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     let needs_marker = |row: &&mut ChangedRow| {
-        row.made.is_empty() || row.after.texts().any(|it| it.patch().is_some())
+        row.made.is_empty() || row.after.value_data().any(|it| it.patch().is_some())
     };
     if let Some(row) = changed.iter_mut().find(needs_marker) {
         *counter += 1;
@@ -222,15 +226,15 @@ pub(crate) fn issue_marker_dot(actor: ActorId, (changed, counter): &mut RegionCh
     }
 }
 
-/// Builds the delta for a step's changed rows in one region. `first` is the first dot that the step issued there.
-pub(crate) fn build_region_delta(region: Region, first: Dot, changed: &[ChangedRow]) -> Delta {
-    let is_own = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
+/// Builds the delta for a step's changed rows in one region. `first_dot` is the first dot that the step issued there.
+pub(crate) fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]) -> Delta {
+    let is_own = |dot: &Dot| dot.actor == first_dot.actor && dot.counter >= first_dot.counter;
     let has_unused =
         changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));
     let rows = changed.iter().map(|it| (it.row.clone(), it.change()));
     Delta {
         rows: rows.collect(),
-        first: has_unused.then_some(first),
+        first: has_unused.then_some(first_dot),
         ..Delta::new(region)
     }
 }
@@ -246,7 +250,7 @@ pub struct Fence {
 impl Fence {
     /// Returns whether this fence rejects `part`: it was proposed in an earlier term, and is not among the parts that the new
     /// coordinator accepted.
-    pub fn rejects(&self, part: &Part) -> bool {
+    pub fn rejects(&self, part: &IntentPart) -> bool {
         part.term < self.term && !self.kept.contains(part.dot)
     }
 }
@@ -264,13 +268,13 @@ pub struct DotSource {
 
 wire!(struct Dot { actor, counter });
 wire!(Clock, |it, out| it.put(out), |reader| Clock::read(reader)?);
-wire!(struct Part { region, term, dot });
+wire!(struct IntentPart { region, term, dot });
 wire!(struct Intent { id, further, elsewhere, replies, pieces });
 wire!(struct Fence { term, kept });
 wire!(struct DotSource { last, forgot, clock });
-wire!(Text, |it, out| it.put(out), |reader| {
-    let piece = Text::decode(reader)?;
-    let is_piece = matches!(piece.large(), None | Some(LargeText::Lent(_)));
+wire!(StringData, |it, out| it.put(out), |reader| {
+    let piece = StringData::decode(reader)?;
+    let is_piece = matches!(piece.large(), None | Some(LargeString::Lent(_)));
     is_piece
         .then_some(piece)
         .ok_or(DecodeError::Invalid("piece"))?

@@ -46,7 +46,7 @@ impl KeyFilter {
         }
     }
 
-    pub(crate) fn admits_name(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches_name(&self, key: &[u8]) -> bool {
         let pattern = self.pattern.as_ref();
         pattern.is_none_or(|pattern| glob::matches(pattern, key))
     }
@@ -54,7 +54,7 @@ impl KeyFilter {
 
 /// How a step can empty a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flush {
+pub enum FlushMethod {
     /// The row source deletes all stored rows with range tombstones when the step commits.
     AtCommit,
     /// The step has not locked all of the database, and must delete the keys that it can list.

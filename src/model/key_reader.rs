@@ -13,10 +13,10 @@ use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
-use super::view::{CellScroll, Fault, View};
+use super::view::{Fault, KeyedCellIter, View};
 use super::visible::VisibleRow;
-use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::expiry::{Deadline, elements_hidden_until, key_level_deadline};
+use crate::base::kind::{Kind, RowRole, RowTag};
+use crate::causality::expiry::{Deadline, elements_expired_up_to_ms, key_level_deadline};
 use crate::causality::{Cell, KindSummary, Payload, Version};
 
 /// The default number of rows per page. Most collections fit in one page.
@@ -69,7 +69,7 @@ impl KeyContents {
 
 /// Returns a key's type from its head row alone. Elements with their own deadlines count as present until they are deleted.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
-    let past = elements_hidden_until(head.versions(), now);
+    let past = elements_expired_up_to_ms(head.versions(), now);
     let there = |part: &&KindSummary| part.exists() && past.is_none_or(|past| part.latest > past);
     let last = summaries_of(head).iter().rfind(there);
     let text = || VisibleRow::of(head, now).map(|_| Kind::Text);
@@ -128,14 +128,18 @@ pub struct Element {
 
 impl Element {
     /// Returns the element's winning value, including counter increments.
-    pub fn text(&self, now: u64) -> Bytes {
+    pub fn visible_value(&self, now: u64) -> Bytes {
         VisibleRow::of(&self.cell, now)
             .map(|visible| visible.resolved_value().inline_bytes().clone())
             .unwrap_or_default()
     }
 
-    fn from_row_if_visible((row, cell): KeyedCell, held: CollectionInfo, now: u64) -> Option<Self> {
-        unexpired_cell(cell, held, now).map(|cell| long_member::row_to_element(&row, cell))
+    fn from_row_if_visible(
+        (row, cell): KeyedCell,
+        collection: CollectionInfo,
+        now: u64,
+    ) -> Option<Self> {
+        unexpired_cell(cell, collection, now).map(|cell| long_member::row_to_element(&row, cell))
     }
 }
 
@@ -154,7 +158,7 @@ impl<'a> ElementRange<'a> {
     }
 
     /// Converts the span to a half-open range of row keys.
-    fn row_bounds(&self, head: &Bytes, tag: Tag) -> (Bytes, Bytes) {
+    fn row_bounds(&self, head: &Bytes, tag: RowTag) -> (Bytes, Bytes) {
         let to = self.to.map_or_else(
             || RowKey::tag_upper_bound(head, tag),
             |to| RowKey::element(head, tag, to),
@@ -167,12 +171,12 @@ impl<'a> ElementRange<'a> {
 const DEADLINE_PREFIX_BYTES: usize = 8;
 
 /// A page of elements, and a cursor if there may be more.
-pub type Elements = (Vec<Element>, Option<Bytes>);
+pub type ElementPage = (Vec<Element>, Option<Bytes>);
 
 /// A collection row that is being copied to another key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedElement {
-    pub(crate) tag: Tag,
+    pub(crate) tag: RowTag,
     /// The encoded member, field or list position.
     pub name: Bytes,
     /// The element's visible values, including siblings.
@@ -183,13 +187,13 @@ pub struct ExportedElement {
 pub(crate) type KindSummaries = SmallVec<[KindSummary; 1]>;
 
 /// A key's head row with the summaries of its collections.
-pub struct HeadFacts {
+pub struct HeadWithSummaries {
     pub head: Arc<Cell>,
     /// The collection summaries including a draft's uncommitted changes. If `None`, the summary stored in the head row applies.
     pub(crate) changed: Option<KindSummaries>,
 }
 
-impl HeadFacts {
+impl HeadWithSummaries {
     /// Returns the summaries of the key's collections, ignoring expiry.
     pub fn kind_summaries(&self) -> &[KindSummary] {
         let stored = || summaries_of(&self.head);
@@ -223,31 +227,35 @@ pub trait KeyReader: ReadText {
     /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// Returns the first or last row with the prefix `kin`, if it is cached.
-    fn cached_end_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<KeyedCell>, Fault>;
+    /// Returns the first or last row with `row_prefix`, if it is cached.
+    fn cached_end_row(
+        &mut self,
+        row_prefix: &Bytes,
+        from_back: bool,
+    ) -> Result<Option<KeyedCell>, Fault>;
 
     /// Counts the rows of the same collection or index that sort before `row`, which need not exist.
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
 
-    /// Returns the row at the zero-based `rank` among the rows with the prefix `kin`.
-    fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
+    /// Returns the row at the zero-based `rank` among the rows with `row_prefix`.
+    fn row_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// Returns a key's head row and the summaries of its collections.
-    fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault>;
+    fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault>;
 
     /// Returns the summary of the key's collection of type `kind`.
     fn kind_summary(&mut self, key: &[u8], kind: Kind) -> Result<Option<KindSummary>, Fault> {
-        let facts = self.head_facts(key)?;
+        let facts = self.head_with_summaries(key)?;
         let mut parts = facts.kind_summaries().iter();
         Ok(parts.find(|part| part.kind == kind).cloned())
     }
 
     /// Returns the data types that `key` holds, with their sizes and expiry.
     fn contents(&mut self, key: &[u8]) -> Result<KeyContents, Fault> {
-        let (known, now) = (self.head_facts(key)?, self.now());
+        let (known, now) = (self.head_with_summaries(key)?, self.now());
         let text = VisibleRow::of(&known.head, now).is_some();
         let mut ends = key_level_deadline(known.head.versions());
-        let past = ends.expired_cutoff_ms(known.head.versions(), now);
+        let past = ends.expired_writes_up_to_ms(known.head.versions(), now);
         let mut parts = SmallVec::new();
         for part in known.kind_summaries() {
             parts.extend(self.collection_info(key, part, past)?);
@@ -258,29 +266,29 @@ pub trait KeyReader: ReadText {
         Ok(KeyContents { text, parts, ends })
     }
 
-    /// Counts the unexpired elements of a collection. Those written up to `past` have expired with the key.
+    /// Counts the unexpired elements of a collection. Those written up to `expired_until_ms` have expired with the key.
     fn collection_info(
         &mut self,
         key: &[u8],
-        part: &KindSummary,
-        past: Option<u64>,
+        summary: &KindSummary,
+        expired_until_ms: Option<u64>,
     ) -> Result<Option<CollectionInfo>, Fault> {
-        let kind = part.kind;
+        let kind = summary.kind;
         let now = self.now();
-        let hidden_until = past.filter(|past| part.latest > *past);
-        if !part.exists() || (past.is_some() && hidden_until.is_none()) {
+        let hidden_until = expired_until_ms.filter(|until| summary.latest > *until);
+        if !summary.exists() || (expired_until_ms.is_some() && hidden_until.is_none()) {
             return Ok(None);
         }
         let held = CollectionInfo {
             kind,
-            count: part.count,
+            count: summary.count,
             hidden_until,
         };
-        if hidden_until.is_none() && (part.ending == 0 || part.next_end >= now) {
+        if hidden_until.is_none() && (summary.ending == 0 || summary.next_end >= now) {
             return Ok(Some(held));
         }
         let count = match hidden_until {
-            None => part
+            None => summary
                 .count
                 .saturating_sub(self.expired_fields(key, kind, u64::MAX)?.len() as u64),
             Some(_) => {
@@ -293,18 +301,18 @@ pub trait KeyReader: ReadText {
                 count
             }
         };
-        Ok((count > 0 || part.side > 0).then_some(CollectionInfo { count, ..held }))
+        Ok((count > 0 || summary.side > 0).then_some(CollectionInfo { count, ..held }))
     }
 
-    /// Returns the names of up to `most` hash fields that have expired but are not deleted yet.
-    fn expired_fields(&mut self, key: &[u8], kind: Kind, most: u64) -> Result<Vec<Bytes>, Fault> {
+    /// Returns the names of up to `limit` hash fields that have expired but are not deleted yet.
+    fn expired_fields(&mut self, key: &[u8], kind: Kind, limit: u64) -> Result<Vec<Bytes>, Fault> {
         let mut ended = Vec::new();
         if kind != Kind::Hash {
             return Ok(ended);
         }
         let (head, now) = (self.head_row(key), self.now());
-        let mut from = Some(RowKey::element(&head, Tag::HASH_ENDS, b""));
-        let end = RowKey::element(&head, Tag::HASH_ENDS, &now.to_be_bytes());
+        let mut from = Some(RowKey::element(&head, RowTag::HASH_ENDS, b""));
+        let end = RowKey::element(&head, RowTag::HASH_ENDS, &now.to_be_bytes());
         while let Some(first) = from {
             let (rows, next) = self.rows(&first, &end, PAGE_ROWS)?;
             for (row, _) in rows {
@@ -314,11 +322,11 @@ pub trait KeyReader: ReadText {
                 // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
                 // change.
                 let there = |at| VisibleRow::of(&cell, at).is_some();
-                if there(0) && !there(now) && (ended.len() as u64) < most {
+                if there(0) && !there(now) && (ended.len() as u64) < limit {
                     ended.push(name);
                 }
             }
-            from = next.filter(|_| (ended.len() as u64) < most);
+            from = next.filter(|_| (ended.len() as u64) < limit);
         }
         Ok(ended)
     }
@@ -340,23 +348,23 @@ pub trait KeyReader: ReadText {
     fn element(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
+        collection: CollectionInfo,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
-        self.tagged_element(key, held, held.kind.tag(), name)
+        self.element_with_tag(key, collection, collection.kind.tag(), name)
     }
 
     /// Looks up one of a collection's rows, such as a metadata row, by row type (`tag`) and name.
-    fn tagged_element(
+    fn element_with_tag(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
         let row = long_member::element_row_key(&self.head_row(key), tag, name);
         let (cell, now) = (self.row(&row)?, self.now());
-        Ok(unexpired_cell(cell, held, now).map(|cell| Element {
+        Ok(unexpired_cell(cell, collection, now).map(|cell| Element {
             name: Bytes::copy_from_slice(name),
             cell,
         }))
@@ -366,24 +374,24 @@ pub trait KeyReader: ReadText {
     fn page(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
+        collection: CollectionInfo,
         span: ElementRange,
         limit: usize,
-    ) -> Result<Elements, Fault> {
-        self.tagged_page(key, held, held.kind.tag(), span, limit)
+    ) -> Result<ElementPage, Fault> {
+        self.read_page_with_tag(key, collection, collection.kind.tag(), span, limit)
     }
 
     /// Reads about `limit` of a collection's rows of type `tag`, in ascending order.
-    fn tagged_page(
+    fn read_page_with_tag(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         span: ElementRange,
         limit: usize,
-    ) -> Result<Elements, Fault> {
+    ) -> Result<ElementPage, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
-        Ok(visible_page(self.rows(&from, &to, limit)?, held, now))
+        Ok(visible_page(self.rows(&from, &to, limit)?, collection, now))
     }
 
     /// Reads about `limit` elements from the end of `span`, descending. If there may be more, also returns the end of the next
@@ -391,41 +399,45 @@ pub trait KeyReader: ReadText {
     fn page_back(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
+        collection: CollectionInfo,
         span: ElementRange,
         limit: usize,
-    ) -> Result<Elements, Fault> {
-        self.tagged_page_back(key, held, held.kind.tag(), span, limit)
+    ) -> Result<ElementPage, Fault> {
+        self.read_page_with_tag_back(key, collection, collection.kind.tag(), span, limit)
     }
 
     /// Reads about `limit` of a collection's rows of type `tag`, in descending order.
-    fn tagged_page_back(
+    fn read_page_with_tag_back(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         span: ElementRange,
         limit: usize,
-    ) -> Result<Elements, Fault> {
+    ) -> Result<ElementPage, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
-        Ok(visible_page(self.rows_back(&from, &to, limit)?, held, now))
+        Ok(visible_page(
+            self.rows_back(&from, &to, limit)?,
+            collection,
+            now,
+        ))
     }
 
     /// Returns the first or last element if it is cached. On `None`, the caller must read a page.
     fn cached_end_element(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        last: bool,
+        collection: CollectionInfo,
+        from_back: bool,
     ) -> Result<Option<Element>, Fault> {
-        let kin = RowKey::element(&self.head_row(key), held.kind.tag(), b"");
+        let kin = RowKey::element(&self.head_row(key), collection.kind.tag(), b"");
         let now = self.now();
-        let known = self.cached_end_row(&kin, last)?;
-        Ok(known.and_then(|row| Element::from_row_if_visible(row, held, now)))
+        let known = self.cached_end_row(&kin, from_back)?;
+        Ok(known.and_then(|row| Element::from_row_if_visible(row, collection, now)))
     }
 
     /// Returns the name under which the row `name` is stored, for use as a bound. It differs only for a [`long_member`].
-    fn stored_name(&self, key: &[u8], tag: Tag, name: Bytes) -> Bytes {
+    fn stored_name(&self, key: &[u8], tag: RowTag, name: Bytes) -> Bytes {
         match long_member::stored_name(&self.head_row(key), tag, &name) {
             Cow::Owned(abbreviated) => abbreviated.into(),
             Cow::Borrowed(_) => name,
@@ -436,18 +448,18 @@ pub trait KeyReader: ReadText {
     fn rank(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         name: &[u8],
     ) -> Result<u64, Fault> {
-        if held.hidden_until.is_none() {
+        if collection.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
         }
         let mut from = Some(Bytes::new());
         let mut rank = 0;
         while let Some(first) = from {
             let span = ElementRange::new(&first, Some(name));
-            let (page, next) = self.tagged_page(key, held, tag, span, PAGE_ROWS)?;
+            let (page, next) = self.read_page_with_tag(key, collection, tag, span, PAGE_ROWS)?;
             (from, rank) = (next, rank + page.len() as u64);
         }
         Ok(rank)
@@ -457,15 +469,15 @@ pub trait KeyReader: ReadText {
     fn at_rank(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
-        let from_end = held.count.saturating_sub(rank);
+        let from_end = collection.count.saturating_sub(rank);
         if from_end == 0 {
             return Ok(None);
         }
-        if held.hidden_until.is_none()
+        if collection.hidden_until.is_none()
             && rank >= MAX_ROWS_SCANNED_FROM_END
             && from_end > MAX_ROWS_SCANNED_FROM_END
         {
@@ -479,9 +491,21 @@ pub trait KeyReader: ReadText {
             let limit = (left + 1).min(PAGE_ROWS as u64) as usize;
             let (page, next) = if back {
                 let to = Some(&place[..]).filter(|place| !place.is_empty());
-                self.tagged_page_back(key, held, tag, ElementRange { from: b"", to }, limit)?
+                self.read_page_with_tag_back(
+                    key,
+                    collection,
+                    tag,
+                    ElementRange { from: b"", to },
+                    limit,
+                )?
             } else {
-                self.tagged_page(key, held, tag, ElementRange::new(&place, None), limit)?
+                self.read_page_with_tag(
+                    key,
+                    collection,
+                    tag,
+                    ElementRange::new(&place, None),
+                    limit,
+                )?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
                 return Ok(Some(self.stored_name(key, tag, element.name.clone())));
@@ -492,21 +516,21 @@ pub trait KeyReader: ReadText {
     }
 
     /// Counts the collection's rows with `tag` in `span`.
-    fn count_in(
+    fn count_in_range(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         span: ElementRange,
     ) -> Result<u64, Fault> {
         let before = if span.from.is_empty() {
             0
         } else {
-            self.rank(key, held, tag, span.from)?
+            self.rank(key, collection, tag, span.from)?
         };
-        let until = span
-            .to
-            .map_or(Ok(held.count), |to| self.rank(key, held, tag, to))?;
+        let until = span.to.map_or(Ok(collection.count), |to| {
+            self.rank(key, collection, tag, to)
+        })?;
         Ok(until.saturating_sub(before))
     }
 
@@ -533,29 +557,33 @@ pub trait KeyReader: ReadText {
         Ok((exported_elements.collect(), next))
     }
 
-    /// Calls `each` with every element of a collection, in order.
+    /// Calls `visit` with every element of a collection, in order.
     fn for_each_element<E: From<Fault>>(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        each: impl FnMut(Element) -> Result<(), E>,
+        collection: CollectionInfo,
+        visit: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.for_each_in_span(key, held, ElementRange::default(), each)
+        self.for_each_in_range(key, collection, ElementRange::default(), visit)
     }
 
-    /// Calls `each` with every element in a span, in order.
-    fn for_each_in_span<E: From<Fault>>(
+    /// Calls `visit` with every element in a span, in order.
+    fn for_each_in_range<E: From<Fault>>(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
+        collection: CollectionInfo,
         span: ElementRange,
-        mut each: impl FnMut(Element) -> Result<(), E>,
+        mut visit: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut from = Some(Bytes::copy_from_slice(span.from));
         while let Some(first) = from {
-            let (elements, next) =
-                self.page(key, held, ElementRange::new(&first, span.to), PAGE_ROWS)?;
-            elements.into_iter().try_for_each(&mut each)?;
+            let (elements, next) = self.page(
+                key,
+                collection,
+                ElementRange::new(&first, span.to),
+                PAGE_ROWS,
+            )?;
+            elements.into_iter().try_for_each(&mut visit)?;
             from = next;
         }
         Ok(())
@@ -571,10 +599,10 @@ pub type KeyedCell = (Bytes, Arc<Cell>);
 /// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
 pub(crate) fn unexpired_cell(
     mut cell: Arc<Cell>,
-    held: CollectionInfo,
+    collection: CollectionInfo,
     now: u64,
 ) -> Option<Arc<Cell>> {
-    if let Some(until) = held.hidden_until
+    if let Some(until) = collection.hidden_until
         && cell.versions().iter().any(|it| it.stamp.ms() <= until)
     {
         Arc::make_mut(&mut cell).retain(|version| version.stamp.ms() > until);
@@ -588,46 +616,46 @@ impl View<'_> {
     pub fn iter_elements(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         span: ElementRange,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.row_bounds(&self.head_row(key), tag);
-        let rows = self.source().scroll(&from, &to)?;
-        Ok(visible_elements(rows, held, View::now(self)))
+        let rows = self.source().iter_rows(&from, &to)?;
+        Ok(visible_elements(rows, collection, View::now(self)))
     }
 
     /// Iterates in descending order over a snapshot of the collection's rows with `tag` in `span`.
     pub(crate) fn iter_elements_rev(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        tag: Tag,
+        collection: CollectionInfo,
+        tag: RowTag,
         span: ElementRange,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.row_bounds(&self.head_row(key), tag);
-        let rows = self.source().scroll_back(&from, &to)?;
-        Ok(visible_elements(rows, held, View::now(self)))
+        let rows = self.source().iter_rows_back(&from, &to)?;
+        Ok(visible_elements(rows, collection, View::now(self)))
     }
 }
 
 /// Converts rows to visible elements. Ends after yielding the first read error, because a scan that continued could silently omit
 /// rows.
 fn visible_elements(
-    rows: CellScroll,
-    held: CollectionInfo,
+    rows: KeyedCellIter,
+    collection: CollectionInfo,
     now: u64,
 ) -> impl Iterator<Item = Result<Element, Fault>> + Send {
     let mut has_failed = false;
     let rows = rows.take_while(move |row| !std::mem::replace(&mut has_failed, row.is_err()));
     rows.filter_map(move |row| {
-        row.map(|row| Element::from_row_if_visible(row, held, now))
+        row.map(|row| Element::from_row_if_visible(row, collection, now))
             .transpose()
     })
 }
 
-fn visible_page((rows, next): RowPage, held: CollectionInfo, now: u64) -> Elements {
-    let visible = |row| Element::from_row_if_visible(row, held, now);
+fn visible_page((rows, next): RowPage, collection: CollectionInfo, now: u64) -> ElementPage {
+    let visible = |row| Element::from_row_if_visible(row, collection, now);
     let elements = rows.into_iter().filter_map(visible).collect();
     (elements, next.map(|row| RowKey::element_of(&row)))
 }
@@ -666,8 +694,12 @@ impl KeyReader for View<'_> {
         Ok((rows, next))
     }
 
-    fn cached_end_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<KeyedCell>, Fault> {
-        let mut found = self.source().cached_end_row(kin, last)?;
+    fn cached_end_row(
+        &mut self,
+        row_prefix: &Bytes,
+        from_back: bool,
+    ) -> Result<Option<KeyedCell>, Fault> {
+        let mut found = self.source().cached_end_row(row_prefix, from_back)?;
         self.load_elements(found.as_mut_slice())?;
         Ok(found)
     }
@@ -676,12 +708,12 @@ impl KeyReader for View<'_> {
         self.source().rank(row)
     }
 
-    fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.source().at_rank(kin, rank)
+    fn row_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        self.source().at_rank(row_prefix, rank)
     }
 
-    fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
-        Ok(HeadFacts {
+    fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault> {
+        Ok(HeadWithSummaries {
             head: self.cell(key)?,
             changed: None,
         })

@@ -13,9 +13,9 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use super::name::HASH_BYTES;
 use super::score::SCORE_BYTES;
 use super::{Element, RowKey};
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
-use crate::causality::{Cell, Text};
+use crate::causality::{Cell, StringData};
 
 /// The length of what precedes the member in a name: its hash, or in the index its score.
 const PREFIX_BYTES: usize = HASH_BYTES;
@@ -26,14 +26,14 @@ const ABBREVIATION_KEPT_BYTES: usize = 1024;
 
 /// Returns the member in `name` if the name needs an abbreviation under the key whose head row is `head`.
 #[inline]
-pub(crate) fn member_if_long<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn member_if_long<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Option<&'a [u8]> {
     let is_long = head.len() + name.len() > MAX_ROW_KEY_BYTES && is_of_sorted_set(tag);
     name.get(PREFIX_BYTES..).filter(|_| is_long)
 }
 
 /// Returns the name under which an element or its index row is stored.
 #[inline]
-pub(crate) fn stored_name<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Cow<'a, [u8]> {
+pub(crate) fn stored_name<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Cow<'a, [u8]> {
     match member_if_long(head, tag, name).zip(name.get(..PREFIX_BYTES + ABBREVIATION_KEPT_BYTES)) {
         Some((member, kept)) => [kept, digest(&SHA256, member).as_ref()].concat().into(),
         None => name.into(),
@@ -42,20 +42,23 @@ pub(crate) fn stored_name<'a>(head: &[u8], tag: Tag, name: &'a [u8]) -> Cow<'a, 
 
 /// Returns the row key of the element `name`.
 #[inline]
-pub(crate) fn element_row_key(head: &[u8], tag: Tag, name: &[u8]) -> Bytes {
+pub(crate) fn element_row_key(head: &[u8], tag: RowTag, name: &[u8]) -> Bytes {
     RowKey::element(head, tag, &stored_name(head, tag, name))
 }
 
 /// Appends `member` to the scores in its cell that lack it.
-pub(crate) fn attach_member(cell: &mut Cell, member: &[u8]) {
-    for text in cell.texts_mut().filter(|text| text.len() == SCORE_BYTES) {
-        *text = Text::Whole([&text.inline_bytes()[..], member].concat().into());
+pub(crate) fn append_member_to_scores(cell: &mut Cell, member: &[u8]) {
+    for text in cell
+        .value_data_mut()
+        .filter(|text| text.len() == SCORE_BYTES)
+    {
+        *text = StringData::Whole([&text.inline_bytes()[..], member].concat().into());
     }
 }
 
 /// Returns the member that is attached to a cell of a sorted set, if it has one.
-pub(crate) fn attached_member(cell: &Cell) -> Option<Bytes> {
-    let mut values = cell.texts().map(Text::inline_bytes);
+pub(crate) fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
+    let mut values = cell.value_data().map(StringData::inline_bytes);
     let value = values.find(|value| value.len() > SCORE_BYTES)?;
     Some(value.slice(SCORE_BYTES..))
 }
@@ -66,17 +69,17 @@ pub(crate) fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     let mut name = RowKey::element_of(row);
     if name.len() == PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN
         && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_of_sorted_set(tag))
-        && let Some(member) = attached_member(&cell)
+        && let Some(member) = member_stored_in_cell(&cell)
     {
         name = [&name[..PREFIX_BYTES], &member[..]].concat().into();
-        for text in Arc::make_mut(&mut cell).texts_mut() {
+        for text in Arc::make_mut(&mut cell).value_data_mut() {
             let value = text.inline_bytes();
-            *text = Text::Whole(value.slice(..SCORE_BYTES.min(value.len())));
+            *text = StringData::Whole(value.slice(..SCORE_BYTES.min(value.len())));
         }
     }
     Element { name, cell }
 }
 
-fn is_of_sorted_set(tag: Tag) -> bool {
-    tag == Kind::Zset.tag() || tag == Tag::ZSET_INDEX
+fn is_of_sorted_set(tag: RowTag) -> bool {
+    tag == Kind::Zset.tag() || tag == RowTag::ZSET_INDEX
 }

@@ -16,12 +16,14 @@ pub(crate) const MAX_ORDERED_ELEMENTS: u64 = 512;
 const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
 
 /// Returns a synthetic dot with which an overwritten element keeps its place in insertion order. It is unique to the write
-/// `next`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element, because
-/// counters of different actors are not comparable.
-pub(crate) fn order_preserving_dot(cell: &Cell, next: Dot) -> Option<Dot> {
+/// `next_dot`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element,
+/// because counters of different actors are not comparable.
+pub(crate) fn order_preserving_dot(cell: &Cell, next_dot: Dot) -> Option<Dot> {
     let (first, _) = first_insertion(cell)?;
-    let unique = Rng::new(next.actor.0).next_u64().wrapping_add(next.counter);
-    (first.actor == next.actor)
+    let unique = Rng::new(next_dot.actor.0)
+        .next_u64()
+        .wrapping_add(next_dot.counter);
+    (first.actor == next_dot.actor)
         .then(|| Dot::new(ActorId(unique), first.counter | SYNTHETIC_DOT_BIT))
 }
 

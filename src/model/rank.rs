@@ -13,18 +13,18 @@ use super::visible::VisibleRow;
 use crate::causality::Cell;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
-pub(crate) fn has_rank(cell: &Cell) -> bool {
+pub(crate) fn holds_element(cell: &Cell) -> bool {
     VisibleRow::of(cell, 0).is_some()
 }
 
-/// Calls `each` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
+/// Calls `visit` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
 pub(crate) fn scan_elements(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
-    each: impl FnMut(&Bytes) -> ControlFlow<()>,
+    visit: impl FnMut(&Bytes) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    scan_elements_paged(row_source, from, to, PAGE_ROWS, each)
+    scan_elements_paged(row_source, from, to, PAGE_ROWS, visit)
 }
 
 /// Scans the rows in `[from, to)` that hold an element, reading pages of the given size.
@@ -32,14 +32,14 @@ fn scan_elements_paged(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
-    page: usize,
-    mut each: impl FnMut(&Bytes) -> ControlFlow<()>,
+    page_rows: usize,
+    mut visit: impl FnMut(&Bytes) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
     let mut from = Some(from.clone());
     while let Some(first) = from {
-        let (rows, next) = row_source.range(&first, to, page)?;
-        let mut ranked = rows.iter().filter(|(_, cell)| has_rank(cell));
-        if ranked.try_for_each(|(row, _)| each(row)).is_break() {
+        let (rows, next) = row_source.range(&first, to, page_rows)?;
+        let mut ranked = rows.iter().filter(|(_, cell)| holds_element(cell));
+        if ranked.try_for_each(|(row, _)| visit(row)).is_break() {
             return Ok(());
         }
         from = next;
@@ -66,10 +66,10 @@ pub(crate) fn rank_by_scan(
 /// Finds the row at a given rank by scanning.
 pub(crate) fn row_at_rank_by_scan(
     row_source: &mut (impl RowSource + ?Sized),
-    kin: &Bytes,
+    row_prefix: &Bytes,
     rank: u64,
 ) -> Result<Option<Bytes>, Fault> {
-    let Some((first, end)) = RowKey::collection_bounds(kin) else {
+    let Some((first, end)) = RowKey::collection_bounds(row_prefix) else {
         return Ok(None);
     };
     nth_row(row_source, &first, &end, rank)
@@ -122,15 +122,15 @@ impl RankedRows {
         self.0.get(usize::try_from(rank).ok()?)
     }
 
-    /// Returns the number of leading rows that satisfy `holds`, using binary search.
+    /// Returns the number of leading rows that satisfy `predicate`, using binary search.
     fn count_while(
         &self,
-        mut holds: impl FnMut(&Bytes) -> Result<bool, Fault>,
+        mut predicate: impl FnMut(&Bytes) -> Result<bool, Fault>,
     ) -> Result<u64, Fault> {
         let (mut low, mut high) = (0, self.0.len());
         while low < high {
             let middle = usize::midpoint(low, high);
-            if holds(&self.0[middle])? {
+            if predicate(&self.0[middle])? {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -157,14 +157,14 @@ pub struct RankChanges {
 impl RankChanges {
     /// Returns the rank of `row`, adjusted for the rows that the draft added and removed.
     pub(crate) fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
-        Ok(self.count_kept_before(stored, row)? + self.added.rank(row))
+        Ok(self.count_unremoved_before(stored, row)? + self.added.rank(row))
     }
 
     /// Returns the row at `rank`, adjusted for the rows that the draft added and removed.
     pub(crate) fn at_rank(
         &self,
         stored: &mut dyn RowSource,
-        kin: &Bytes,
+        row_prefix: &Bytes,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
         let added = self
@@ -178,12 +178,16 @@ impl RankChanges {
         let kept = rank.saturating_sub(added);
         let removed = self
             .removed
-            .count_while(|row| Ok(self.count_kept_before(stored, row)? <= kept))?;
-        stored.at_rank(kin, kept.saturating_add(removed))
+            .count_while(|row| Ok(self.count_unremoved_before(stored, row)? <= kept))?;
+        stored.at_rank(row_prefix, kept.saturating_add(removed))
     }
 
     /// Counts the stored rows that sort before `row`, excluding those in `self.removed`.
-    fn count_kept_before(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
+    fn count_unremoved_before(
+        &self,
+        stored: &mut dyn RowSource,
+        row: &Bytes,
+    ) -> Result<u64, Fault> {
         Ok(stored.rank(row)?.saturating_sub(self.removed.rank(row)))
     }
 }

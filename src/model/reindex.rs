@@ -8,25 +8,29 @@ use bytes::Bytes;
 
 use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
-use super::summarize::{TouchedRow, index_row_of, indexed_element_row, without_hidden};
+use super::summarize::{TouchedRow, index_row_of, indexed_element_row, without_tombstoned};
 use super::view::{Fault, RowSource};
-use crate::base::kind::{RowRole, Tag};
+use crate::base::kind::{RowRole, RowTag};
 use crate::causality::{Cell, Clock};
 
 /// Rows to write. An empty cell deletes its row.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
-/// Returns the index updates for a key that the range tombstone `clear` partly deletes. The caller updates the index rows of
+/// Returns the index updates for a key that `range_tombstone` partly deletes. The caller updates the index rows of
 /// `touched` elements.
 pub fn index_updates_for_key(
     row_source: &mut impl RowSource,
     head: &Bytes,
-    clear: Option<&Clock>,
+    range_tombstone: Option<&Clock>,
     touched: &[TouchedRow],
 ) -> Result<Rows, Fault> {
     let mut rebuilt = Vec::new();
     let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
-    for tag in [Tag::HASH_ENDS, Tag::ZSET_INDEX, Tag::STREAM_PENDING] {
+    for tag in [
+        RowTag::HASH_ENDS,
+        RowTag::ZSET_INDEX,
+        RowTag::STREAM_PENDING,
+    ] {
         let mut from = Some(RowKey::element(head, tag, b""));
         let end = RowKey::tag_upper_bound(head, tag);
         while let Some(first) = from {
@@ -35,7 +39,7 @@ pub fn index_updates_for_key(
                 if !indexed_element_row(head, &row, &cell)
                     .is_some_and(|element| changes.contains(&element))
                 {
-                    rebuilt.extend(repairs_for_row(row_source, &row, clear)?);
+                    rebuilt.extend(repairs_for_index_row(row_source, &row, range_tombstone)?);
                 }
             }
             from = next;
@@ -46,10 +50,10 @@ pub fn index_updates_for_key(
 
 /// Checks an index row against its element, and returns the row changes that repair it. The result is empty if `row` is correct
 /// or is not an index row.
-pub(crate) fn repairs_for_row(
+pub(crate) fn repairs_for_index_row(
     row_source: &mut impl RowSource,
     row: &Bytes,
-    clear: Option<&Clock>,
+    range_tombstone: Option<&Clock>,
 ) -> Result<Rows, Fault> {
     let is_index =
         RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index);
@@ -60,12 +64,12 @@ pub(crate) fn repairs_for_row(
     let Some(element) = indexed_element_row(&head, row, &index) else {
         return Ok(Vec::new());
     };
-    let clears: Vec<&Clock> = clear.into_iter().collect();
-    if without_hidden(&index, &clears).is_empty() {
+    let clears: Vec<&Clock> = range_tombstone.into_iter().collect();
+    if without_tombstoned(&index, &clears).is_empty() {
         return Ok(Vec::new());
     }
     let cell = row_source.read_row(&element)?;
-    let cell = without_hidden(&cell, &clears);
+    let cell = without_tombstoned(&cell, &clears);
     let right = RowKey::tag_and_element(&element)
         .and_then(|(tag, _)| index_row_of(&head, tag, &element, &cell));
     let right = right.map(|(row, cell)| (row, Arc::new(cell)));

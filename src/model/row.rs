@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{Db, Region};
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::base::scratch::carve;
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
@@ -25,26 +25,28 @@ pub struct RowKey {
 impl RowKey {
     /// Encodes the row key of the head row of `key`.
     pub fn head(db: Db, key: &[u8]) -> Bytes {
-        Self::head_at(db, Token::of(key), key)
+        Self::head_with_token(db, Token::of(key), key)
     }
 
     /// Like [`RowKey::head`], for a caller that already has the key's token.
-    pub(crate) fn head_at(db: Db, token: Token, key: &[u8]) -> Bytes {
-        carve(key.len() + 16, |out| Self::put_head_at(db, token, key, out))
+    pub(crate) fn head_with_token(db: Db, token: Token, key: &[u8]) -> Bytes {
+        carve(key.len() + 16, |out| {
+            Self::put_head_with_token(db, token, key, out)
+        })
     }
 
     /// Appends the encoded key of a head row.
-    pub(crate) fn put_head_at(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
+    pub(crate) fn put_head_with_token(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
         let mut prefix = [db.0; 9];
         prefix[1..].copy_from_slice(&token.raw().to_be_bytes());
         out.put_slice(&prefix);
         put_varint(out, key.len() as u64);
         out.put_slice(key);
-        out.put_u8(Tag::HEAD.byte());
+        out.put_u8(RowTag::HEAD.byte());
     }
 
     /// Returns the smallest row key at `token`, for use as a range bound.
-    pub fn token_bound(db: Db, token: u64) -> Bytes {
+    pub fn token_lower_bound(db: Db, token: u64) -> Bytes {
         let mut out = BytesMut::with_capacity(9);
         out.put_u8(db.0);
         out.put_u64(token);
@@ -52,7 +54,7 @@ impl RowKey {
     }
 
     /// Encodes the row key for `tag` and `element` under the key whose head row is `head`.
-    pub(crate) fn element(head: &[u8], tag: Tag, element: &[u8]) -> Bytes {
+    pub(crate) fn element(head: &[u8], tag: RowTag, element: &[u8]) -> Bytes {
         let key = head.split_last().map(|(_, key)| key).unwrap_or_default();
         carve(head.len() + element.len(), |out| {
             out.put_slice(key);
@@ -75,7 +77,7 @@ impl RowKey {
     }
 
     /// Returns the exclusive upper bound of the rows with `tag` under the key whose head row is `head`.
-    pub(crate) fn tag_upper_bound(head: &[u8], tag: Tag) -> Bytes {
+    pub(crate) fn tag_upper_bound(head: &[u8], tag: RowTag) -> Bytes {
         with_last_byte(head, tag.byte().saturating_add(1))
     }
 
@@ -107,7 +109,7 @@ impl RowKey {
     /// Returns whether `row` is the head row of `key`, in any database.
     pub(crate) fn is_head_of(row: &[u8], key: &[u8]) -> bool {
         let named = Self::key_byte_range(row).filter(|at| row.get(at.clone()) == Some(key));
-        named.is_some_and(|at| row.get(at.end..) == Some(&[Tag::HEAD.byte()]))
+        named.is_some_and(|at| row.get(at.end..) == Some(&[RowTag::HEAD.byte()]))
     }
 
     /// Returns whether `row` belongs to the key whose head row is `head`.
@@ -117,9 +119,9 @@ impl RowKey {
     }
 
     /// Returns a row's tag and element. `None` for an invalid row key.
-    pub fn tag_and_element(row: &[u8]) -> Option<(Tag, &[u8])> {
+    pub fn tag_and_element(row: &[u8]) -> Option<(RowTag, &[u8])> {
         let (tag, element) = row.get(Self::tag_offset(row)?..)?.split_first()?;
-        Some((Tag::of(*tag)?, element))
+        Some((RowTag::of(*tag)?, element))
     }
 
     /// Returns the element name in a row key.
@@ -128,13 +130,13 @@ impl RowKey {
     }
 
     pub fn is_head(row: &[u8]) -> bool {
-        row.last() == Some(&Tag::HEAD.byte())
+        row.last() == Some(&RowTag::HEAD.byte())
             && Self::tag_offset(row).is_some_and(|at| at + 1 == row.len())
     }
 
     /// Returns the head row of a row's key. `None` for an invalid row key.
     pub fn head_of(row: &[u8]) -> Option<Bytes> {
-        Self::collection_prefix(row).map(|prefix| with_last_byte(prefix, Tag::HEAD.byte()))
+        Self::collection_prefix(row).map(|prefix| with_last_byte(prefix, RowTag::HEAD.byte()))
     }
 
     pub fn decode(row: Bytes) -> Decoded<RowKey> {
@@ -198,7 +200,7 @@ mod tests {
             let row = |element: &[u8]| RowKey::element(&head, Kind::Set.tag(), element);
             prop_assert_eq!(row(&a).cmp(&row(&b)), a.cmp(&b));
             prop_assert!(head < row(&a) && row(&a) < RowKey::tag_upper_bound(&head, Kind::Set.tag()));
-            prop_assert!(RowKey::tag_upper_bound(&head, Tag::ZSET_INDEX) <= RowKey::key_upper_bound(&head));
+            prop_assert!(RowKey::tag_upper_bound(&head, RowTag::ZSET_INDEX) <= RowKey::key_upper_bound(&head));
             prop_assert_eq!(RowKey::head_of(&row(&a)), Some(head.clone()));
             prop_assert_eq!(RowKey::head_of(&head), Some(head.clone()));
             prop_assert!(RowKey::is_head_of(&head, &key) && !RowKey::is_head_of(&row(&a), &key));
@@ -225,7 +227,7 @@ mod tests {
         #[test]
         fn row_keys_sort_within_the_range_bounds_of_their_token(db in 0u8..3, key: Vec<u8>) {
             let (row, token) = (RowKey::head(Db(db), &key), Token::of(&key).raw());
-            prop_assert!(RowKey::token_bound(Db(db), token) <= row && row < RowKey::token_bound(Db(db), token + 1));
+            prop_assert!(RowKey::token_lower_bound(Db(db), token) <= row && row < RowKey::token_lower_bound(Db(db), token + 1));
         }
     }
 }

@@ -21,11 +21,11 @@ pub fn to_sort_key(score: f64) -> u64 {
 }
 
 /// Converts a sort key back to its score; the inverse of [`to_sort_key`].
-pub(crate) fn from_sort_key(place: u64) -> f64 {
-    f64::from_bits(if place >> 63 == 1 {
-        place & !(1 << 63)
+pub(crate) fn from_sort_key(sort_key: u64) -> f64 {
+    f64::from_bits(if sort_key >> 63 == 1 {
+        sort_key & !(1 << 63)
     } else {
-        !place
+        !sort_key
     })
 }
 
@@ -48,7 +48,9 @@ pub fn from_value(value: &[u8]) -> f64 {
 impl VisibleRow<'_> {
     /// Returns the score of a sorted-set member.
     pub fn score(&self) -> f64 {
-        let winner = self.winner().map(|(_, value)| value.data.inline_bytes());
+        let winner = self
+            .winning_sibling()
+            .map(|(_, value)| value.data.inline_bytes());
         score_of(self.versions(), winner.map(|data| from_value(data)))
     }
 }

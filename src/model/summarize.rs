@@ -15,15 +15,15 @@ use super::row::RowKey;
 use super::score::{SCORE_BYTES, to_sort_key};
 use super::visible::VisibleRow;
 use crate::base::invariant::check;
-use crate::base::kind::{Kind, RowRole, Tag};
-use crate::causality::counter::{CancelledSums, cancelled_by_version, share_of};
+use crate::base::kind::{Kind, RowRole, RowTag};
+use crate::causality::counter::{CancelledIncrements, cancelled_by_version, counter_share_of};
 use crate::causality::key_summary::{KeySummary, KindSummary};
-use crate::causality::{Cell, Clock, Dot, Payload, Text, Value, Version};
+use crate::causality::{Cell, Clock, Dot, Payload, StringData, Value, Version};
 
 /// A collection row before and after a change, excluding versions that a range tombstone already hid.
 #[derive(Debug, Clone)]
 pub struct TouchedRow {
-    pub(crate) tag: Tag,
+    pub(crate) tag: RowTag,
     pub row: Bytes,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
@@ -31,8 +31,8 @@ pub struct TouchedRow {
 
 /// Computes a key's new summary when its head row changes from `before` to `after` and its `touched` rows change. `clock` is the
 /// region's clock before the change, and `hash` digests a row. Returns `None` if versions may survive a new range tombstone; the
-/// caller must then [`summary_for_recount`] the rows.
-pub fn summarize(
+/// caller must then [`summary_with_zero_counts`] the rows.
+pub fn updated_key_summary(
     before: &Cell,
     after: &Cell,
     touched: &[TouchedRow],
@@ -53,8 +53,8 @@ pub fn summarize(
     }
     for change @ TouchedRow { tag, row, .. } in touched {
         let Some(kind) = tag.kind() else { continue };
-        let before = without_hidden(&change.before, &fresh);
-        let after = without_hidden(&change.after, &fresh);
+        let before = without_tombstoned(&change.before, &fresh);
+        let after = without_tombstoned(&change.after, &fresh);
         let part = summary.kind_summary_mut(kind);
         let name = RowKey::tag_and_element(row).map_or(&[][..], |(_, name)| name);
         summarize_row_change(part, *tag, name, &before, &after);
@@ -74,7 +74,7 @@ pub fn summarize(
 }
 
 /// Starts a summary with zero counts for a key whose head row changes from `before` to `after`. Add each row with [`add_row_to_summary`].
-pub fn summary_for_recount(before: &Cell, after: &Cell) -> KeySummary {
+pub fn summary_with_zero_counts(before: &Cell, after: &Cell) -> KeySummary {
     let mut summary = before.summary().cloned().unwrap_or_default();
     (summary.parts, summary.under) = Default::default();
     for clear in added_tombstones(before, after) {
@@ -105,7 +105,7 @@ pub fn add_row_to_summary(
 pub fn added_tombstones<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
     after
         .range_tombstones()
-        .filter(|(dot, _)| !before.holds(*dot))
+        .filter(|(dot, _)| !before.contains_dot(*dot))
         .map(|(_, clock)| clock)
 }
 
@@ -119,18 +119,20 @@ pub fn added_tombstone_union(before: &Cell, after: &Cell) -> Option<Clock> {
 
 /// Returns the key and cell of an element's index row, if it has one. The cell has the element's dots, so a tombstone that hides
 /// all versions also hides the index row. If only some are hidden, the index row must be rebuilt.
-pub fn index_row_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes, Cell)> {
+pub fn index_row_of(head: &[u8], tag: RowTag, row: &[u8], cell: &Cell) -> Option<(Bytes, Cell)> {
     let index = match tag.kind()? {
-        Kind::Hash => Tag::HASH_ENDS,
-        Kind::Zset => Tag::ZSET_INDEX,
-        Kind::Stream if tag == Tag::STREAM_SIDE => Tag::STREAM_PENDING,
+        Kind::Hash => RowTag::HASH_ENDS,
+        Kind::Zset => RowTag::ZSET_INDEX,
+        Kind::Stream if tag == RowTag::STREAM_SIDE => RowTag::STREAM_PENDING,
         _ => return None,
     };
     let visible = VisibleRow::of(cell, 0)?;
     let (_, name) = RowKey::tag_and_element(row).filter(|_| tag.role() != RowRole::Index)?;
     let name = match index {
-        Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
-        Tag::STREAM_PENDING => pending_index_name(name, visible.winner()?.1.data.inline_bytes())?,
+        RowTag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
+        RowTag::STREAM_PENDING => {
+            stream_pel_index_name(name, visible.winning_sibling()?.1.data.inline_bytes())?
+        }
         _ => [
             &to_sort_key(visible.score()).to_be_bytes(),
             name.get(HASH_BYTES..)?,
@@ -141,8 +143,8 @@ pub fn index_row_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(B
         |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
     let stands_for = cell.versions().iter().filter(says).map(|version| {
         // The index row of a long member repeats the value, which holds the member.
-        let value = version.payload.text().map(Text::inline_bytes);
-        let long = value.filter(|it| index == Tag::ZSET_INDEX && it.len() > SCORE_BYTES);
+        let value = version.payload.text().map(StringData::inline_bytes);
+        let long = value.filter(|it| index == RowTag::ZSET_INDEX && it.len() > SCORE_BYTES);
         Version {
             dot: version.dot,
             stamp: version.stamp,
@@ -159,7 +161,7 @@ pub(crate) const PENDING_ROW: u8 = 3;
 const ID_BYTES: usize = 16;
 
 /// Returns the name of the index row of a pending entry: group, consumer (from the start of the row's value), then the id.
-fn pending_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
+fn stream_pel_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (group, id) = name
         .strip_prefix(&[PENDING_ROW])?
         .split_last_chunk::<ID_BYTES>()?;
@@ -167,15 +169,15 @@ fn pending_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     Some([group, data.get(..2 + len)?, id].concat())
 }
 
-/// Inverts [`pending_index_name`]: returns the row name of the pending entry that an index row refers to.
-fn pending_entry_name(index: &[u8]) -> Option<Vec<u8>> {
+/// Inverts [`stream_pel_index_name`]: returns the row name of the pending entry that an index row refers to.
+fn stream_pel_entry_name(index: &[u8]) -> Option<Vec<u8>> {
     let len = usize::from(u16::from_be_bytes(*index.first_chunk()?));
     let (_, id) = index.split_last_chunk::<ID_BYTES>()?;
     Some([&[PENDING_ROW][..], index.get(..2 + len)?, id].concat())
 }
 
 /// Appends a name with a 16-bit length prefix. A name too long for the prefix would not fit in a row key either.
-pub(crate) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
+pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, name: &[u8]) {
     out.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend(name);
 }
@@ -186,12 +188,14 @@ pub(crate) fn indexed_element_row(head: &[u8], index: &[u8], cell: &Cell) -> Opt
     // Get the element's name by skipping the score or deadline by which the index is sorted. Both take `SCORE_BYTES`.
     let named = || place.get(SCORE_BYTES..);
     Some(match tag {
-        Tag::ZSET_INDEX => {
-            let long = long_member::attached_member(cell);
+        RowTag::ZSET_INDEX => {
+            let long = long_member::member_stored_in_cell(cell);
             let name = with_hash_prefix(long.as_deref().or_else(named)?);
             long_member::element_row_key(head, Kind::Zset.tag(), &name)
         }
-        Tag::STREAM_PENDING => RowKey::element(head, Tag::STREAM_SIDE, &pending_entry_name(place)?),
+        RowTag::STREAM_PENDING => {
+            RowKey::element(head, RowTag::STREAM_SIDE, &stream_pel_entry_name(place)?)
+        }
         _ => RowKey::element(head, Kind::Hash.tag(), named()?),
     })
 }
@@ -207,14 +211,15 @@ struct RowContribution {
 }
 
 impl RowContribution {
-    fn from_cell(tag: Tag, cell: &Cell) -> RowContribution {
+    fn from_cell(tag: RowTag, cell: &Cell) -> RowContribution {
         if cell.is_empty() {
             return RowContribution::default();
         }
         // Evaluate at time 0, so that expired elements count until they are deleted.
         let visible = VisibleRow::of(cell, 0);
         let there = |role| u64::from(visible.is_some() && tag.role() == role);
-        let counts = |it: &Version| share_of(it).is_some() || cancelled_by_version(it).is_some();
+        let counts =
+            |it: &Version| counter_share_of(it).is_some() || cancelled_by_version(it).is_some();
         RowContribution {
             rows: 1,
             count: there(RowRole::Element),
@@ -227,8 +232,8 @@ impl RowContribution {
 
 /// Updates a collection's summary, except its digest, for a change to one row.
 pub(super) fn summarize_row_change(
-    part: &mut KindSummary,
-    tag: Tag,
+    summary: &mut KindSummary,
+    tag: RowTag,
     name: &[u8],
     before: &Cell,
     after: &Cell,
@@ -242,33 +247,34 @@ pub(super) fn summarize_row_change(
     };
     let old = RowContribution::from_cell(tag, before);
     let new = RowContribution::from_cell(tag, after);
-    part.rows = moved(part.rows, old.rows, new.rows);
-    part.count = moved(part.count, old.count, new.count);
-    part.side = moved(part.side, old.side, new.side);
-    part.shares = moved(part.shares, old.shares, new.shares);
+    summary.rows = moved(summary.rows, old.rows, new.rows);
+    summary.count = moved(summary.count, old.count, new.count);
+    summary.side = moved(summary.side, old.side, new.side);
+    summary.shares = moved(summary.shares, old.shares, new.shares);
     let ending = |row: &RowContribution| u64::from(row.end.is_some());
-    part.ending = moved(part.ending, ending(&old), ending(&new));
-    part.next_end = if part.ending == 0 {
+    summary.ending = moved(summary.ending, ending(&old), ending(&new));
+    summary.next_end = if summary.ending == 0 {
         u64::MAX
     } else {
-        new.end.map_or(part.next_end, |end| end.min(part.next_end))
+        new.end
+            .map_or(summary.next_end, |end| end.min(summary.next_end))
     };
     for version in after.versions() {
-        part.record_write(version.dot, version.stamp.ms());
+        summary.record_write(version.dot, version.stamp.ms());
     }
     // A version that overwrote a counter lists each actor's increments that it replaced. Add those actors to the key summary, so
     // that deleting the collection keeps that list and the increments cannot reappear.
     let sums = after.versions().iter().filter_map(cancelled_by_version);
-    let seen = sums.flat_map(CancelledSums::iter);
-    seen.for_each(|(share, counter, _)| part.record_write(Dot::new(share.actor, *counter), 0));
-    if part.kind == Kind::List && !after.is_empty() {
-        part.widen_bounds(name);
+    let seen = sums.flat_map(CancelledIncrements::iter);
+    seen.for_each(|(share, counter, _)| summary.record_write(Dot::new(share.actor, *counter), 0));
+    if summary.kind == Kind::List && !after.is_empty() {
+        summary.widen_list_bounds(name);
     }
 }
 
-/// Returns `cell` without the versions that the range tombstones `clears` cover.
-pub(super) fn without_hidden<'a>(cell: &'a Cell, clears: &[&Clock]) -> Cow<'a, Cell> {
-    let goes = |dot: Dot| clears.iter().any(|clear| clear.contains(dot));
+/// Returns `cell` without the versions that `range_tombstones` cover.
+pub(super) fn without_tombstoned<'a>(cell: &'a Cell, range_tombstones: &[&Clock]) -> Cow<'a, Cell> {
+    let goes = |dot: Dot| range_tombstones.iter().any(|clear| clear.contains(dot));
     if !cell.dots().any(goes) {
         return Cow::Borrowed(cell);
     }

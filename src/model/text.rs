@@ -7,14 +7,16 @@ use bytes::Bytes;
 
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
-use crate::causality::text::{EditedText, LargeText, TextError, TextSource, copy_overlap};
-use crate::causality::{Cell, Text};
+use crate::causality::text::{
+    EditedString, LargeString, StringReadError, TextSource, copy_overlap,
+};
+use crate::causality::{Cell, StringData};
 use crate::memory::{Budget, COUNTED_FROM};
 
 /// Thresholds, in bytes or rows, above which values and messages are handled in parts. No format depends on them, so nodes need
 /// not agree, and the simulator uses tiny ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TextSizes {
+pub struct SizeThresholds {
     /// A value above this size is stored in pages once a command modifies part of it. Writing only the changed sectors is then
     /// cheaper than rewriting the whole value.
     pub edited: usize,
@@ -32,9 +34,9 @@ pub struct TextSizes {
     pub long_rows: usize,
 }
 
-impl Default for TextSizes {
+impl Default for SizeThresholds {
     fn default() -> Self {
-        TextSizes {
+        SizeThresholds {
             edited: 4 << 10,
             paged: 16 << 10,
             blob: 4 << 20,
@@ -45,10 +47,15 @@ impl Default for TextSizes {
     }
 }
 
-/// Splits `range` into consecutive ranges of at most `part` bytes.
-pub(crate) fn split_range(range: Range<usize>, part: usize) -> impl Iterator<Item = Range<usize>> {
+/// Splits `range` into consecutive ranges of at most `chunk_bytes` bytes.
+pub(crate) fn split_range(
+    range: Range<usize>,
+    chunk_bytes: usize,
+) -> impl Iterator<Item = Range<usize>> {
     let end = range.end;
-    range.step_by(part).map(move |at| at..end.min(at + part))
+    range
+        .step_by(chunk_bytes)
+        .map(move |at| at..end.min(at + chunk_bytes))
 }
 
 /// Reads the bytes of row values, including large ones.
@@ -56,12 +63,12 @@ pub trait ReadText {
     fn source(&mut self) -> &mut dyn RowSource;
 
     /// Reads a small range of a value, clamped to the value's length.
-    fn read_part(&mut self, text: &Text, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_part(&mut self, text: &StringData, range: Range<usize>) -> Result<Bytes, Fault> {
         let range = range.start.min(text.len())..range.end.min(text.len());
         match text.large() {
             _ if range.is_empty() => Ok(Bytes::new()),
-            Some(LargeText::Paged(paged)) => self.source().read_pages(paged, range),
-            Some(LargeText::Edited(edited)) => {
+            Some(LargeString::Paged(paged)) => self.source().read_pages(paged, range),
+            Some(LargeString::Edited(edited)) => {
                 let base = edited.base.as_ref();
                 let below = base.map(|(_, base)| self.read_part(base, range.clone()));
                 Ok(apply_edits_to_range(edited, below.transpose()?, range))
@@ -74,9 +81,9 @@ pub trait ReadText {
     ///
     /// # Errors
     /// [`Fault::NoMemory`] if the buffer does not fit the budget for in-flight data.
-    fn read_text(&mut self, text: &Text, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_text(&mut self, text: &StringData, range: Range<usize>) -> Result<Bytes, Fault> {
         let range = range.start.min(text.len())..range.end.min(text.len());
-        let (part, budget) = (self.source().text_sizes().part, self.source().budget());
+        let (part, budget) = (self.source().size_thresholds().part, self.source().budget());
         if text.large().is_none() || range.len() <= part {
             return self.read_part(text, range);
         }
@@ -86,9 +93,9 @@ pub trait ReadText {
     }
 
     /// Loads all bytes of a value.
-    fn load_text(&mut self, text: &Text) -> Result<Bytes, Fault> {
+    fn load_text(&mut self, text: &StringData) -> Result<Bytes, Fault> {
         match text {
-            Text::Whole(bytes) => Ok(bytes.clone()),
+            StringData::Whole(bytes) => Ok(bytes.clone()),
             large => self.read_text(large, 0..large.len()),
         }
     }
@@ -96,7 +103,7 @@ pub trait ReadText {
     /// Returns the cell with all its large values loaded into memory.
     fn load_cell(&mut self, mut cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         if cell.has_large_value() {
-            for text in Arc::make_mut(&mut cell).texts_mut() {
+            for text in Arc::make_mut(&mut cell).value_data_mut() {
                 *text = self.load_text(text)?.into();
             }
         }
@@ -121,12 +128,15 @@ pub trait ReadText {
     }
 
     /// Returns a snapshot of the value that can be read after the region's lock is released.
-    fn open_text(&mut self, text: &Text) -> Result<Text, Fault> {
+    fn open_snapshot_of(&mut self, text: &StringData) -> Result<StringData, Fault> {
         match text.large() {
-            Some(LargeText::Paged(paged)) => self.source().open_pages(paged),
-            Some(LargeText::Edited(edited)) => {
-                let base = edited.base.as_ref().map(|(_, base)| self.open_text(base));
-                Ok(Text::from_source(Arc::new(OpenEdited {
+            Some(LargeString::Paged(paged)) => self.source().open_pages(paged),
+            Some(LargeString::Edited(edited)) => {
+                let base = edited
+                    .base
+                    .as_ref()
+                    .map(|(_, base)| self.open_snapshot_of(base));
+                Ok(StringData::from_source(Arc::new(EditedStringSnapshot {
                     base: base.transpose()?,
                     edited: edited.clone(),
                     len: text.len(),
@@ -140,7 +150,7 @@ pub trait ReadText {
 /// Reads `range` part by part into one buffer, which is charged to `budget`.
 pub(crate) fn read_into_buffer(
     range: Range<usize>,
-    part: usize,
+    chunk_bytes: usize,
     budget: Option<&Arc<Budget>>,
     mut read: impl FnMut(Range<usize>) -> Result<Bytes, Fault>,
 ) -> Result<Bytes, Fault> {
@@ -150,8 +160,8 @@ pub(crate) fn read_into_buffer(
     let mut all = Vec::new();
     all.try_reserve_exact(range.len())
         .map_err(|_| Fault::NoMemory)?;
-    for part in split_range(range, part) {
-        all.extend_from_slice(&read(part)?);
+    for chunk in split_range(range, chunk_bytes) {
+        all.extend_from_slice(&read(chunk)?);
     }
     Ok(match share {
         Some(share) => share.attach(all),
@@ -160,17 +170,21 @@ pub(crate) fn read_into_buffer(
 }
 
 /// Loads all bytes of an inline or opened value without charging the memory budget, for work that must not be refused.
-pub(crate) fn load_unbudgeted(text: &Text) -> Result<Bytes, Fault> {
-    if let Text::Whole(bytes) = text {
+pub(crate) fn load_without_memory_budget(text: &StringData) -> Result<Bytes, Fault> {
+    if let StringData::Whole(bytes) = text {
         return Ok(bytes.clone());
     }
-    let part = TextSizes::default().part;
+    let part = SizeThresholds::default().part;
     read_into_buffer(0..text.len(), part, None, |part| Ok(text.read(part)?))
 }
 
-/// Returns a range of an edited value. `below` holds the base value's bytes in that range.
-fn apply_edits_to_range(edited: &EditedText, below: Option<Bytes>, range: Range<usize>) -> Bytes {
-    let mut out = below.map(Vec::from).unwrap_or_default();
+/// Returns a range of an edited value. `base_bytes` holds the base value's bytes in that range.
+fn apply_edits_to_range(
+    edited: &EditedString,
+    base_bytes: Option<Bytes>,
+    range: Range<usize>,
+) -> Bytes {
+    let mut out = base_bytes.map(Vec::from).unwrap_or_default();
     out.resize(range.len(), 0);
     for (offset, bytes) in edited.writes_in(range.clone()) {
         copy_overlap(&mut out, range.start, (offset, bytes));
@@ -178,18 +192,18 @@ fn apply_edits_to_range(edited: &EditedText, below: Option<Bytes>, range: Range<
     out.into()
 }
 
-struct OpenEdited {
-    base: Option<Text>,
-    edited: EditedText,
+struct EditedStringSnapshot {
+    base: Option<StringData>,
+    edited: EditedString,
     len: usize,
 }
 
-impl TextSource for OpenEdited {
+impl TextSource for EditedStringSnapshot {
     fn size(&self) -> usize {
         self.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError> {
         let below = self.base.as_ref().map(|base| base.read(range.clone()));
         let below = below.transpose()?;
         Ok(apply_edits_to_range(&self.edited, below, range))

@@ -8,19 +8,19 @@ use bytes::Bytes;
 use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::VisibleValues;
-use super::key_list::{Flush, KeyPage, PageRequest};
+use super::key_list::{FlushMethod, KeyPage, PageRequest};
 use super::key_reader::{KeyReader, KeyedCell, PAGE_ROWS, RowPage, may_have_expired_data};
 use super::rank;
 use super::row::RowKey;
-use super::text::{ReadText, TextSizes};
+use super::text::{ReadText, SizeThresholds};
 use super::visible::VisibleRow;
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::context::{Context, Sealer};
+use crate::causality::context::{Context, ContextSigner};
 use crate::causality::expiry::Deadline;
-use crate::causality::text::{PagedText, TextError};
-use crate::causality::{Cell, Clock, Moment, Text};
+use crate::causality::text::{PagedString, StringReadError};
+use crate::causality::{Cell, Clock, Moment, StringData};
 use crate::memory::{Budget, NO_MEMORY, NoHeadroom};
 
 /// Why rows could not be read or changed, through no fault of the command.
@@ -58,8 +58,8 @@ pub enum Fault {
     Busy(String),
 }
 
-impl From<TextError> for Fault {
-    fn from(error: TextError) -> Fault {
+impl From<StringReadError> for Fault {
+    fn from(error: StringReadError) -> Fault {
         Fault::Store(error.to_string())
     }
 }
@@ -77,7 +77,7 @@ pub(crate) const UNISSUED_DOT_MESSAGE: &str =
 const NO_PAGES: &str = "internal error: this row source cannot read the pages of a large value";
 
 /// A lazy iterator over rows in order.
-pub type CellScroll = Box<dyn Iterator<Item = Result<KeyedCell, Fault>> + Send>;
+pub type KeyedCellIter = Box<dyn Iterator<Item = Result<KeyedCell, Fault>> + Send>;
 
 /// Provides rows to views and drafts. A missing row reads as an empty cell.
 pub trait RowSource {
@@ -96,8 +96,12 @@ pub trait RowSource {
         Ok((rows, more))
     }
 
-    /// Returns the first or last row with the prefix `kin`, if it is cached.
-    fn cached_end_row(&mut self, _kin: &[u8], _last: bool) -> Result<Option<KeyedCell>, Fault> {
+    /// Returns the first or last row with `row_prefix`, if it is cached.
+    fn cached_end_row(
+        &mut self,
+        _row_prefix: &[u8],
+        _from_back: bool,
+    ) -> Result<Option<KeyedCell>, Fault> {
         Ok(None)
     }
 
@@ -106,36 +110,36 @@ pub trait RowSource {
         rank::rank_by_scan(self, row)
     }
 
-    /// Returns the row at the zero-based `rank` among the rows with the prefix `kin`, or `None` if that is out of range.
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        rank::row_at_rank_by_scan(self, kin, rank)
+    /// Returns the row at the zero-based `rank` among the rows with `row_prefix`, or `None` if that is out of range.
+    fn at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        rank::row_at_rank_by_scan(self, row_prefix, rank)
     }
 
     /// Iterates over a snapshot of one key's rows in `[from, to)`.
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+    fn iter_rows(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
         let rows = read_all_pages(from, |first| self.range(first, to, PAGE_ROWS))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
     /// Iterates in descending order over a snapshot of one key's rows in `[from, to)`.
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+    fn iter_rows_back(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
         let rows = read_all_pages(to, |end| self.range_back(from, end, PAGE_ROWS))?;
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
     /// Reads a small byte range of a paged value.
-    fn read_pages(&mut self, _paged: &PagedText, _range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, _paged: &PagedString, _range: Range<usize>) -> Result<Bytes, Fault> {
         Err(Fault::Store(NO_PAGES.into()))
     }
 
     /// Opens a snapshot of a paged value, which later writes do not affect.
-    fn open_pages(&mut self, _paged: &PagedText) -> Result<Text, Fault> {
+    fn open_pages(&mut self, _paged: &PagedString) -> Result<StringData, Fault> {
         Err(Fault::Store(NO_PAGES.into()))
     }
 
     /// Returns the size thresholds for large values.
-    fn text_sizes(&self) -> TextSizes {
-        TextSizes::default()
+    fn size_thresholds(&self) -> SizeThresholds {
+        SizeThresholds::default()
     }
 
     /// Returns the memory budget to which loaded large values are charged.
@@ -165,8 +169,8 @@ pub trait RowSource {
     }
 
     /// Has the step delete all stored rows of a database, if it can. This cannot be undone short of discarding the draft.
-    fn flush(&mut self, _db: Db) -> Result<Flush, Fault> {
-        Ok(Flush::ByListing)
+    fn flush(&mut self, _db: Db) -> Result<FlushMethod, Fault> {
+        Ok(FlushMethod::ByListing)
     }
 
     /// Returns the regions that were locked or read, in order of first access.
@@ -179,8 +183,8 @@ pub trait RowSource {
         0
     }
 
-    fn shared_features(&self) -> SharedFeatures {
-        SharedFeatures::default()
+    fn shared_features(&self) -> ClusterWideFeatures {
+        ClusterWideFeatures::default()
     }
 
     fn type_settings(&self) -> TypeSettings {
@@ -217,16 +221,16 @@ fn read_all_pages(
 
 /// What all members of the cluster support. The default is everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SharedFeatures {
+pub struct ClusterWideFeatures {
     /// The short cursors of scans.
     pub(crate) short_cursors: bool,
     /// Long members of sorted sets, and expiries that are stamped after their deadline.
     pub(crate) new_rows: bool,
 }
 
-impl Default for SharedFeatures {
+impl Default for ClusterWideFeatures {
     fn default() -> Self {
-        SharedFeatures {
+        ClusterWideFeatures {
             short_cursors: true,
             new_rows: true,
         }
@@ -257,7 +261,7 @@ impl KeyUsage {
 /// A read-only view of one database at one point in time.
 pub struct View<'a> {
     row_source: &'a mut dyn RowSource,
-    sealer: &'a Sealer,
+    sealer: &'a ContextSigner,
     db: Db,
     moment: Moment,
     has_met_expired: bool,
@@ -266,13 +270,13 @@ pub struct View<'a> {
 impl<'a> View<'a> {
     pub fn new(
         row_source: &'a mut dyn RowSource,
-        sealer: &'a Sealer,
+        signer: &'a ContextSigner,
         db: Db,
         moment: Moment,
     ) -> Self {
         View {
             row_source,
-            sealer,
+            sealer: signer,
             db,
             moment,
             has_met_expired: false,
@@ -280,16 +284,16 @@ impl<'a> View<'a> {
     }
 
     /// Returns the signed causal context for a client that has read `cell` under `key`.
-    pub fn seal_context(&self, key: &[u8], cell: &Cell) -> String {
+    pub fn signed_causal_context(&self, key: &[u8], cell: &Cell) -> String {
         let more = cell.summary().is_some_and(|it| !it.parts.is_empty());
         let clear = more.then(|| self.row_source.clock(&RowKey::head(self.db, key)));
         let context = Context::from_versions(cell.versions());
-        Context { clear, ..context }.seal(self.sealer, self.db, key)
+        Context { clear, ..context }.sign_and_encode(self.sealer, self.db, key)
     }
 
     /// Returns the signed causal context for a client that has read one row of a collection.
-    pub(crate) fn seal_row_context(&self, row: &[u8], cell: &Cell) -> String {
-        Context::from_versions(cell.versions()).seal(self.sealer, self.db, row)
+    pub(crate) fn signed_row_causal_context(&self, row: &[u8], cell: &Cell) -> String {
+        Context::from_versions(cell.versions()).sign_and_encode(self.sealer, self.db, row)
     }
 
     pub(crate) fn db(&self) -> Db {
@@ -309,7 +313,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns whether the view has read a key with expired data that is not deleted yet.
-    pub(crate) fn has_read_expired(&self) -> bool {
+    pub(crate) fn has_read_expired_key(&self) -> bool {
         self.has_met_expired
     }
 
@@ -327,7 +331,7 @@ impl<'a> View<'a> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
         let cell = self.cell(key)?;
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);

@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::score;
 use crate::base::num::parse_i64;
-use crate::causality::counter::{cancelled_by_versions, net_total, share_of};
+use crate::causality::counter::{cancelled_by_versions, counter_share_of, net_total};
 use crate::causality::expiry::{Deadline, latest_deadline, value_deadline};
-use crate::causality::{Cell, Payload, Text, Value, Version};
+use crate::causality::{Cell, Payload, StringData, Value, Version};
 
 /// The visible state of an existing key or element.
 #[derive(Debug, Clone)]
@@ -18,22 +18,22 @@ pub struct VisibleRow<'a> {
 }
 
 impl<'a> VisibleRow<'a> {
-    /// Evaluates `row` at `now` (milliseconds since the epoch). Returns `None` if the key is absent.
-    pub fn from_versions(row: &'a [Version], now: u64) -> Option<VisibleRow<'a>> {
+    /// Evaluates a row's `versions` at `now` (milliseconds since the epoch). Returns `None` if the key is absent.
+    pub fn from_versions(versions: &'a [Version], now: u64) -> Option<VisibleRow<'a>> {
         // Fast path: nearly every key has one value and no deadline.
-        if let [only] = row
+        if let [only] = versions
             && let Payload::Value(value) = &only.payload
             && value.deadline.is_none()
         {
             return Some(VisibleRow {
-                row,
+                row: versions,
                 now,
                 winner: Some((only, value)),
                 shares: None,
             });
         }
         let mut visible = VisibleRow {
-            row,
+            row: versions,
             now,
             winner: None,
             shares: None,
@@ -41,9 +41,11 @@ impl<'a> VisibleRow<'a> {
         visible.winner = visible
             .values()
             .max_by_key(|(version, _)| (version.stamp, version.dot));
-        let end = latest_deadline(row);
-        let seen = cancelled_by_versions(row.iter());
-        let unexpired = row.iter().filter(|it| !end.hides(it.stamp, row, now));
+        let end = latest_deadline(versions);
+        let seen = cancelled_by_versions(versions.iter());
+        let unexpired = versions
+            .iter()
+            .filter(|it| !end.has_expired_write(it.stamp, versions, now));
         visible.shares = net_total(unexpired, &seen);
         (visible.winner.is_some() || visible.shares.is_some()).then_some(visible)
     }
@@ -60,7 +62,11 @@ impl<'a> VisibleRow<'a> {
         row.iter()
             .filter_map(move |version| match &version.payload {
                 Payload::Value(value)
-                    if !value_deadline(version, value, row).hides(version.stamp, row, now) =>
+                    if !value_deadline(version, value, row).has_expired_write(
+                        version.stamp,
+                        row,
+                        now,
+                    ) =>
                 {
                     Some((version, value))
                 }
@@ -70,7 +76,7 @@ impl<'a> VisibleRow<'a> {
 
     /// Returns the value that a plain read sees: the highest stamp wins, then the highest dot. Returns `None` for a counter
     /// without a base value.
-    pub(crate) fn winner(&self) -> Option<(&'a Version, &'a Value)> {
+    pub(crate) fn winning_sibling(&self) -> Option<(&'a Version, &'a Value)> {
         self.winner
     }
 
@@ -81,16 +87,16 @@ impl<'a> VisibleRow<'a> {
 
     /// Returns the sum of the live counter increments, or `None` if there are none.
     #[cfg(test)]
-    pub fn shares(&self) -> Option<i128> {
+    pub fn sum_of_increments(&self) -> Option<i128> {
         self.shares
     }
 
     /// Returns the value that clients see: the winning sibling, plus any counter increments if it is an integer. For a sorted set
     /// member whose score was incremented, returns the resulting score in its stored encoding.
-    pub fn resolved_value(&self) -> Text {
+    pub fn resolved_value(&self) -> StringData {
         let spelled = |number: i128| Bytes::from(number.to_string()).into();
         let of_score = || {
-            let mut shares = self.row.iter().filter_map(share_of);
+            let mut shares = self.row.iter().filter_map(counter_share_of);
             shares.any(|(_, share)| share.reached.is_some())
         };
         match (self.winner, self.shares) {

@@ -32,8 +32,8 @@ use parking_lot::Mutex;
 pub(crate) use self::backup_error::BackupError;
 pub(super) use self::inventory::read_catalog;
 pub(crate) use self::inventory::{BackupCoverage, BackupInventory};
+use self::job::BackupJob;
 pub use self::job::BackupTrigger;
-use self::job::Job;
 pub(crate) use self::listing::Listing;
 use self::site::BackupSite;
 use super::handoff::Handoff;
@@ -54,7 +54,7 @@ const LAST_GOOD_KEY: &[u8] = b"last-backup";
 /// The settings that backups use and contain. The server has them, and outlives the node.
 pub trait BackupHost: Send + Sync {
     /// Returns where backups go, and how many bytes they must leave free on the data disk.
-    fn destination(&self) -> (BackupConfig, u64);
+    fn config_and_disk_reserve(&self) -> (BackupConfig, u64);
 
     /// Returns the value of each cluster-wide setting.
     fn shared_settings(&self) -> BTreeMap<String, String>;
@@ -168,7 +168,7 @@ pub struct Backups {
     handoff: Arc<Handoff>,
     host: OnceLock<Weak<dyn BackupHost>>,
     /// What the running backup has yet to do. Lock it before `backup`.
-    job: Mutex<Job>,
+    job: Mutex<BackupJob>,
     backup: Mutex<BackupStatus>,
     /// The results of the most recent backups, loaded from the store on first use.
     last_backup: OnceLock<Mutex<LastBackup>>,
@@ -212,15 +212,17 @@ impl Backups {
         *self.last_backup_mutex().lock()
     }
 
-    /// Records a backup attempt. `good_ms` is its start time if it succeeded, and `None` if it failed.
-    pub(crate) fn note_backup_result(&self, good_ms: Option<u64>) {
+    /// Records a backup attempt. `success_started_ms` is its start time if it succeeded, and `None` if it failed.
+    pub(crate) fn note_backup_result(&self, success_started_ms: Option<u64>) {
         let mut last = self.last_backup_mutex().lock();
         *last = LastBackup {
-            good_ms: good_ms.or(last.good_ms),
-            failed: good_ms.is_none(),
+            good_ms: success_started_ms.or(last.good_ms),
+            failed: success_started_ms.is_none(),
             ..*last
         };
-        let Some(good_ms) = good_ms else { return };
+        let Some(good_ms) = success_started_ms else {
+            return;
+        };
         let change = Change::put(Space::Node, LAST_GOOD_KEY, good_ms.to_be_bytes().to_vec());
         if let Err(error) = self.core.replica().committer().submit([change], &[]) {
             tracing::warn!("the time of the last backup could not be stored: {error}");
@@ -254,14 +256,14 @@ impl Backups {
         Ok(())
     }
 
-    fn mark_finished(&self, done: BackupResult<()>) {
+    fn mark_finished(&self, result: BackupResult<()>) {
         let mut status = self.backup.lock();
         status.ended_ms = self.core.env.now_ms().max(1);
         let was_writing = status.stage.is_backing_up();
         if was_writing {
-            self.note_backup_result(done.is_ok().then_some(status.began_ms));
+            self.note_backup_result(result.is_ok().then_some(status.began_ms));
         }
-        match done {
+        match result {
             Ok(()) if was_writing => status.stage = BackupStage::Written,
             Ok(()) => status.stage = BackupStage::Restored,
             Err(error) => {
@@ -298,24 +300,24 @@ fn list_data_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Reads the frame at `place` in a backup file, and returns it with the position of the next frame. Returns `None` at the end of
-/// the file, or for position 0 of a file that does not exist.
+/// Reads the frame at `position` in a backup file, and returns it with the position of the next frame. Returns `None` at the end
+/// of the file, or for position 0 of a file that does not exist.
 pub(super) fn read_frame(
     directory: &Path,
-    number: u32,
-    place: FramePosition,
+    file_index: u32,
+    position: FramePosition,
 ) -> io::Result<Option<(Bytes, FramePosition)>> {
     let files = list_data_files(directory).or_else(|error| match error.kind() {
         io::ErrorKind::NotFound => Ok(Vec::new()),
         _ => Err(error),
     })?;
-    let Some(file) = files.get(number as usize) else {
-        return if place.at == 0 {
+    let Some(file) = files.get(file_index as usize) else {
+        return if position.at == 0 {
             Ok(None)
         } else {
             Err(io::Error::other(BackupError::FileRemoved))
         };
     };
-    let mut reader = BackupReader::resume(file, place)?;
+    let mut reader = BackupReader::resume(file, position)?;
     Ok(reader.read()?.map(|frame| (frame, reader.position())))
 }

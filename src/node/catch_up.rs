@@ -27,7 +27,7 @@ use super::watch::Liveness;
 use crate::base::id::{ActorId, NodeId, Partition, Region};
 use crate::cluster::ClusterView;
 use crate::env::blocking;
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::replication::leadership::term::GrantedTerm;
 use crate::replication::repair::sync::SyncError;
 use crate::replication::shared::quorum::min_overlapping_owners;
@@ -108,7 +108,7 @@ impl CatchUp {
             if self.core.replica().identity().is_actor_suspended()
                 || self.members.take_disk_outdated_flag()
             {
-                if !self.become_amnesiac().await {
+                if !self.leave_quorums_until_caught_up().await {
                     sleep(POLL_INTERVAL).await;
                     continue;
                 }
@@ -125,17 +125,17 @@ impl CatchUp {
     }
 
     /// Takes a new actor id and stops counting in quorums, because a peer has shown that this node's disk is outdated.
-    async fn become_amnesiac(&self) -> bool {
+    async fn leave_quorums_until_caught_up(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
-        self.core.mark_behind();
-        let taken = self.take_new_actor(true).await;
+        self.core.mark_not_caught_up();
+        let taken = self.switch_to_new_actor_id(true).await;
         self.members.refresh_view(false);
         taken
     }
 
-    async fn take_new_actor(&self, amnesiac: bool) -> bool {
+    async fn switch_to_new_actor_id(&self, amnesiac: bool) -> bool {
         let replica = self.core.replica().clone();
         let fresh = ActorId(self.core.env.random());
         match blocking(&*self.core.env, move || {
@@ -155,8 +155,12 @@ impl CatchUp {
     /// Pulls missing writes from the live owners, for the partitions in which this node is behind or may have lost data.
     /// Partitions that it coordinates come first, and their terms are claimed before the pull, so that no write is missed. The
     /// slower pull of the rest is interrupted when this node has to claim another term.
-    async fn catch_up(self: &Arc<Self>, recollection: &mut RecoveryProgress) {
-        if !self.core.replica().intake().accepts(Intake::Removals)
+    async fn catch_up(self: &Arc<Self>, progress: &mut RecoveryProgress) {
+        if !self
+            .core
+            .replica()
+            .write_admission()
+            .accepts(AcceptedWrites::Removals)
             || self.liveness.is_discovering_peers()
         {
             return;
@@ -165,7 +169,7 @@ impl CatchUp {
             .terms()
             .reconfirm_grants(&self.coordinated_partitions())
             .await;
-        let (behind, coordinated) = self.partitions_to_catch_up();
+        let (behind, coordinated) = self.stale_and_unclaimed_partitions();
         let trusts_itself = self.is_recovered();
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
             return self.become_ready();
@@ -173,14 +177,17 @@ impl CatchUp {
         if !behind.is_empty() && !self.liveness.is_seen_live_by_all() {
             // Postpone the sync until all peers consider this node live. Until then they send it no new writes, so it would fall
             // behind again.
-            return self.replace_unproven_actor(recollection).await;
+            return self.replace_unconfirmed_actor_id(progress).await;
         }
         let supported = self.core.terms().claimable_partitions(&coordinated).await;
         let holds = self.core.terms().claim(&supported).await;
-        self.pull_partitions(&coordinated, &holds, WorkPriority::CatchUp, recollection)
+        self.pull_partitions(&coordinated, &holds, WorkPriority::CatchUp, progress)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
-            self.partitions_to_catch_up().0.into_iter().collect()
+            self.stale_and_unclaimed_partitions()
+                .0
+                .into_iter()
+                .collect()
         } else {
             self.owned_or_pending_partitions().into_iter().collect()
         };
@@ -188,22 +195,26 @@ impl CatchUp {
         let unclaimed = BTreeMap::new();
         tokio::select! {
             biased;
-            () = self.until_term_claim_is_due(&coordinated) => return self.core.catch_up_due.notify_one(),
-            () = self.pull_partitions(&left, &unclaimed, WorkPriority::Repair, recollection) => {}
+            () = self.wait_until_term_claim_is_due(&coordinated) => return self.core.catch_up_due.notify_one(),
+            () = self.pull_partitions(&left, &unclaimed, WorkPriority::Repair, progress) => {}
         }
-        self.advance_recovery(recollection).await;
-        self.replace_unproven_actor(recollection).await;
+        self.advance_recovery(progress).await;
+        self.replace_unconfirmed_actor_id(progress).await;
         self.become_ready();
     }
 
-    /// Waits until some partition needs this node to claim a term. Partitions in `tried`, whose claim was already attempted,
-    /// count only after [`CLAIM_RETRY_INTERVAL`] has passed.
-    async fn until_term_claim_is_due(&self, tried: &[Partition]) {
+    /// Waits until some partition needs this node to claim a term. Partitions in `already_tried`, whose claim was already
+    /// attempted, count only after [`CLAIM_RETRY_INTERVAL`] has passed.
+    async fn wait_until_term_claim_is_due(&self, already_tried: &[Partition]) {
         let began = Instant::now();
         loop {
-            let unclaimed = self.partitions_to_catch_up().1;
+            let unclaimed = self.stale_and_unclaimed_partitions().1;
             let again = began.elapsed() >= CLAIM_RETRY_INTERVAL && !unclaimed.is_empty();
-            if again || unclaimed.iter().any(|partition| !tried.contains(partition)) {
+            if again
+                || unclaimed
+                    .iter()
+                    .any(|partition| !already_tried.contains(partition))
+            {
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -214,9 +225,9 @@ impl CatchUp {
     async fn pull_partitions(
         self: &Arc<Self>,
         partitions: &[Partition],
-        holds: &BTreeMap<Partition, GrantedTerm>,
-        work: WorkPriority,
-        recollection: &mut RecoveryProgress,
+        granted_terms: &BTreeMap<Partition, GrantedTerm>,
+        priority: WorkPriority,
+        progress: &mut RecoveryProgress,
     ) {
         let mut away = BTreeSet::new();
         for group in partitions.chunks(PARTITIONS_PER_BATCH) {
@@ -225,18 +236,18 @@ impl CatchUp {
             let needed: BTreeSet<Partition> = group
                 .iter()
                 .copied()
-                .filter(|at| self.needs_fresh_pull(*at, holds))
+                .filter(|at| self.must_pull_partition_again(*at, granted_terms))
                 .collect();
             for (peer, mut partitions) in self.partitions_by_live_owner(group) {
                 partitions.retain(|partition| {
-                    needed.contains(partition) || !recollection.has_pulled(peer, *partition)
+                    needed.contains(partition) || !progress.has_pulled(peer, *partition)
                 });
                 if partitions.is_empty() || away.contains(&peer) {
                     continue;
                 }
                 if !self.is_recovered()
                     && !takeover::copy_fences_and_intents(
-                        self.core.coordinator.steps(),
+                        self.core.coordinator.step_engine(),
                         peer,
                         &partitions,
                     )
@@ -245,14 +256,14 @@ impl CatchUp {
                     away.insert(peer);
                     continue;
                 }
-                let pulled = self.core.sync_with(peer, &partitions, work).await;
+                let pulled = self.core.sync_with(peer, &partitions, priority).await;
 
                 if pulled.ended == Some(SyncError::Away) {
                     away.insert(peer);
                 }
                 self.sync_schedule.record_synced(peer, &pulled.partitions);
                 for partition in pulled.partitions {
-                    recollection
+                    progress
                         .responders
                         .entry(partition)
                         .or_default()
@@ -261,43 +272,43 @@ impl CatchUp {
                         responders.entry(partition).or_default().push(peer);
                     }
                 }
-                self.finish_catch_up(&responders, holds);
+                self.mark_caught_up_partitions(&responders, granted_terms);
             }
-            self.finish_catch_up(&responders, holds);
+            self.mark_caught_up_partitions(&responders, granted_terms);
         }
     }
 
     /// Returns whether a partition must be pulled even from peers that it was pulled from before. That is so if this node has
-    /// just obtained a term for it (listed in `holds`), or has not yet caught up on it.
-    fn needs_fresh_pull(
+    /// just obtained a term for it (listed in `granted_terms`), or has not yet caught up on it.
+    fn must_pull_partition_again(
         &self,
         partition: Partition,
-        holds: &BTreeMap<Partition, GrantedTerm>,
+        granted_terms: &BTreeMap<Partition, GrantedTerm>,
     ) -> bool {
-        holds.contains_key(&partition) || !self.core.terms().is_caught_up(partition)
+        granted_terms.contains_key(&partition) || !self.core.terms().is_caught_up(partition)
     }
 
-    fn finish_catch_up(
+    fn mark_caught_up_partitions(
         &self,
         responders: &BTreeMap<Partition, Vec<NodeId>>,
-        holds: &BTreeMap<Partition, GrantedTerm>,
+        granted_terms: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in responders {
             if self
                 .core
                 .terms()
-                .meets_all_write_quorums(*partition, others)
+                .intersects_all_write_quorums(*partition, others)
                 || self.all_other_owners_responded(*partition, others)
             {
                 self.core.terms().set_caught_up(*partition, true);
             }
-            let Some(granted_term) = holds.get(partition) else {
+            let Some(granted_term) = granted_terms.get(partition) else {
                 continue;
             };
             let mut granted = others.clone();
             granted.retain(|peer| granted_term.granted.contains(peer));
             let terms = self.core.terms();
-            if terms.meets_all_write_quorums(*partition, &granted) {
+            if terms.intersects_all_write_quorums(*partition, &granted) {
                 terms.set_authoritative(*partition, granted_term);
             }
         }
@@ -323,16 +334,18 @@ impl CatchUp {
     /// Advances this node's recovery after a start. Once it has synced from enough owners, it may write under its actor id again.
     /// If it may have lost data, it counts in quorums only after it has also synced from all stand-ins and relearned the terms
     /// that it granted.
-    async fn advance_recovery(self: &Arc<Self>, recollection: &mut RecoveryProgress) {
+    async fn advance_recovery(self: &Arc<Self>, progress: &mut RecoveryProgress) {
         if self.is_recovered() || self.core.replica().identity().is_actor_suspended() {
             return;
         }
-        if !self.knows_current_layout(recollection).await || !self.has_pulled_enough(recollection) {
+        if !self.knows_current_layout(progress).await
+            || !self.has_pulled_from_enough_owners(progress)
+        {
             return;
         }
         self.core.replica().identity().confirm_actor();
         if !self.core.replica().identity().is_amnesiac()
-            || !self.pull_from_stand_ins(recollection).await
+            || !self.pull_from_stand_ins(progress).await
         {
             return;
         }
@@ -362,16 +375,16 @@ impl CatchUp {
 
     /// Whether this node has learned the current layout from a voting member, or else from all members. After data loss its
     /// stored layout may be stale, and may assign it no partitions, in which case no sync would reveal the newer layout.
-    async fn knows_current_layout(&self, recollection: &mut RecoveryProgress) -> bool {
+    async fn knows_current_layout(&self, progress: &mut RecoveryProgress) -> bool {
         let mut missing = self.core.peer_ids();
-        missing.retain(|peer| !recollection.informants.contains(peer));
-        recollection
+        missing.retain(|peer| !progress.informants.contains(peer));
+        progress
             .informants
             .extend(self.members.exchange_members_with_all(missing).await);
         // Read the member list again, since the exchange with the peers may have added members.
         let others = self.core.peer_ids();
         let view = self.core.view();
-        let has_reported = |peer: &NodeId| recollection.informants.contains(peer);
+        let has_reported = |peer: &NodeId| progress.informants.contains(peer);
         let counts = |peer: &NodeId| {
             view.nodes
                 .get(peer)
@@ -384,10 +397,10 @@ impl CatchUp {
     /// Returns whether this node has synced enough to recover the writes that it may have lost: each partition from N − W + 1
     /// voting owners, or from all other owners. During a layout change, this must hold for each owner set, old and new, that
     /// includes this node. Removed members are ignored.
-    fn has_pulled_enough(&self, recollection: &RecoveryProgress) -> bool {
+    fn has_pulled_from_enough_owners(&self, progress: &RecoveryProgress) -> bool {
         let view = self.core.view();
         let enough = |region: Region, owners: &[NodeId], need: usize| {
-            let responders = |id: &NodeId| recollection.responders.get(&region.partition)?.get(id);
+            let responders = |id: &NodeId| progress.responders.get(&region.partition)?.get(id);
             let is_there = |id: &&NodeId| **id != self.core.me && view.nodes.contains_key(id);
             let votes = owners
                 .iter()
@@ -403,25 +416,27 @@ impl CatchUp {
                         .filter(is_there)
                         .all(|id| responders(id).is_some()))
         };
-        !self.any_owner_set(&view, |region, owners, need| !enough(region, owners, need))
+        !self.any_local_owner_set_matches(&view, |region, owners, need| {
+            !enough(region, owners, need)
+        })
     }
 
     /// Whether so many owners were removed that the remaining owners may lack an acknowledged write.
-    fn too_many_owners_removed(&self, recollection: &RecoveryProgress) -> bool {
+    fn too_many_owners_removed(&self, progress: &RecoveryProgress) -> bool {
         let view = self.core.view();
         let lacks = |region: Region, owners: &[NodeId], need: usize| {
             let votes = owners
                 .iter()
-                .filter(|id| recollection.has_pulled(**id, region.partition))
+                .filter(|id| progress.has_pulled(**id, region.partition))
                 .count();
             votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
-        self.any_owner_set(&view, lacks)
+        self.any_local_owner_set_matches(&view, lacks)
     }
 
     /// Whether `test` holds for any current or future owner set that includes this node. `test` receives the region, its owners,
     /// and the number of other owners needed to intersect every write quorum.
-    fn any_owner_set(
+    fn any_local_owner_set_matches(
         &self,
         view: &ClusterView,
         test: impl Fn(Region, &[NodeId], usize) -> bool,
@@ -435,7 +450,7 @@ impl CatchUp {
             let sets = [view.ring.owners_of(region), view.pending_owners(region)];
             let mut mine = sets.into_iter().filter(|owners| owners.contains(&view.me));
             mine.any(|owners| {
-                let write = self.core.coordinator.min_copies(owners.len(), write);
+                let write = self.core.coordinator.guaranteed_copies(owners.len(), write);
                 let need = min_overlapping_owners(owners.len(), write).min(owners.len() - 1);
                 test(region, owners, need)
             })
@@ -445,30 +460,30 @@ impl CatchUp {
     /// Pulls this node's partitions from all live members, which may hold data as stand-ins or former owners. Returns whether all
     /// pulls succeeded. If too few owners remain to recover from, returns false until every member has been pulled from,
     /// including those now down.
-    async fn pull_from_stand_ins(self: &Arc<Self>, recollection: &mut RecoveryProgress) -> bool {
+    async fn pull_from_stand_ins(self: &Arc<Self>, progress: &mut RecoveryProgress) -> bool {
         let mine = self.owned_or_pending_partitions();
         for peer in self.core.live_peers_except(self.core.me) {
-            if recollection.stand_ins.contains(&peer) {
+            if progress.stand_ins.contains(&peer) {
                 continue;
             }
             let pulled = self.core.sync_with(peer, &mine, WorkPriority::Repair).await;
             if pulled.ended.is_some() {
                 return false;
             }
-            recollection.stand_ins.insert(peer);
+            progress.stand_ins.insert(peer);
         }
-        !self.too_many_owners_removed(recollection)
+        !self.too_many_owners_removed(progress)
             || self
                 .core
                 .peer_ids()
                 .iter()
-                .all(|peer| recollection.stand_ins.contains(peer))
+                .all(|peer| progress.stand_ins.contains(peer))
     }
 
     /// Takes a new actor id if no peer confirms in time that this node's data is current. Writing under the old id could then
     /// reuse the dots of lost writes, whereas a new id has issued none.
-    async fn replace_unproven_actor(&self, recollection: &RecoveryProgress) {
-        let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
+    async fn replace_unconfirmed_actor_id(&self, progress: &RecoveryProgress) {
+        let waited = progress.began.elapsed() >= self.core.options.peer_timeout;
         if self.core.replica().identity().is_actor_confirmed()
             || !waited
             || !self.coordinates_anything()
@@ -478,7 +493,7 @@ impl CatchUp {
         tracing::info!(
             "No other node is available to confirm that this node's data is current: it takes a new actor id for its writes"
         );
-        self.take_new_actor(false).await;
+        self.switch_to_new_actor_id(false).await;
     }
 
     fn coordinates_anything(&self) -> bool {
@@ -497,11 +512,11 @@ impl CatchUp {
             || view.nodes.values().any(|standing| !standing.live)
                 && self.core.health().votes
                 && !self.core.replica().damage().affects_whole_store()
-                && self.partitions_to_catch_up().0.is_empty()
+                && self.stale_and_unclaimed_partitions().0.is_empty()
     }
 
     fn become_ready(self: &Arc<Self>) {
-        let (view, behind) = (self.core.view(), self.partitions_to_catch_up().0);
+        let (view, behind) = (self.core.view(), self.stale_and_unclaimed_partitions().0);
         // A partition that has lost its other owners must not keep a returning node from the rest of its partitions.
         let is_orphaned = |at: &Partition| {
             let mut others = view.ring.owners(*at).iter().filter(|id| **id != view.me);
@@ -523,7 +538,7 @@ impl CatchUp {
 
     /// Returns the owned partitions that are not caught up, and the coordinated partitions in which this node is not
     /// authoritative.
-    fn partitions_to_catch_up(&self) -> (Vec<Partition>, Vec<Partition>) {
+    fn stale_and_unclaimed_partitions(&self) -> (Vec<Partition>, Vec<Partition>) {
         let (mut behind, mut unclaimed) = (self.owned_partitions(), self.coordinated_partitions());
         behind.retain(|at| !self.core.terms().is_caught_up(*at));
         unclaimed.retain(|at| !self.core.terms().is_authoritative(*at));

@@ -19,7 +19,7 @@ pub(crate) trait StatusSource: Send + Sync {
 
 /// Why a member's status is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoDescription {
+pub(crate) enum StatusFetchError {
     /// The member is considered down, and was not asked.
     #[error("the node is unreachable")]
     Unreached,
@@ -30,8 +30,8 @@ pub(crate) enum NoDescription {
 
 impl Node {
     /// Sets the source of this node's status report. Only the first call has an effect.
-    pub(crate) fn set_status_source(&self, by: Weak<dyn StatusSource>) {
-        let _ = self.described_by.set(by);
+    pub(crate) fn set_status_source(&self, source: Weak<dyn StatusSource>) {
+        let _ = self.described_by.set(source);
     }
 
     /// Returns this node's status, or nil if no server is attached.
@@ -43,7 +43,7 @@ impl Node {
     /// Requests the status of every member, and returns the results by node id.
     pub(crate) async fn fetch_status_reports(
         &self,
-    ) -> BTreeMap<String, Result<Reply, NoDescription>> {
+    ) -> BTreeMap<String, Result<Reply, StatusFetchError>> {
         let view = self.coordinator.view().load_full();
         let ids = view.nodes.keys();
         let asked =
@@ -55,17 +55,17 @@ impl Node {
         &self,
         view: &ClusterView,
         id: NodeId,
-    ) -> Result<Reply, NoDescription> {
+    ) -> Result<Reply, StatusFetchError> {
         if id == self.me {
             return Ok(self.status_report());
         }
         if !view.is_live(id) {
-            return Err(NoDescription::Unreached);
+            return Err(StatusFetchError::Unreached);
         }
         let request = Request::Cluster(ClusterRequest::Describe);
         match self.call_peer(id, request).await {
             Some(Response::Reply { reply, .. }) => Ok(reply),
-            _ => Err(NoDescription::Slow),
+            _ => Err(StatusFetchError::Slow),
         }
     }
 }

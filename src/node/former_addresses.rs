@@ -20,11 +20,11 @@ pub(super) struct FormerAddresses(VecDeque<String>);
 
 impl FormerAddresses {
     /// Loads the members' former addresses, and adds the old address of each member that has moved between the stored membership
-    /// and `now`. Unreadable data is ignored, since the addresses only help to find peers.
+    /// and `current`. Unreadable data is ignored, since the addresses only help to find peers.
     pub(crate) fn load(
         store: &dyn Store,
         membership_key: &[u8],
-        now: &Membership,
+        current: &Membership,
     ) -> FormerAddresses {
         let stored = |key: &[u8]| store.get(Space::Node, key).ok().flatten();
         let bytes = stored(KEY).unwrap_or_default();
@@ -32,23 +32,23 @@ impl FormerAddresses {
         let mut former = FormerAddresses(text.lines().map(str::to_owned).collect());
         let mut reader = Reader::new(stored(membership_key).unwrap_or_default());
         if let Ok(before) = Membership::read(&mut reader) {
-            former.note_moves(&before, now);
+            former.record_address_changes(&before, current);
         }
         former
     }
 
-    /// Records the old peer address of each member whose address differs between `before` and `now`. Drops the oldest addresses
-    /// if there are too many.
-    pub(crate) fn note_moves(&mut self, before: &Membership, now: &Membership) {
+    /// Records the old peer address of each member whose address differs between `before` and `current`. Drops the oldest
+    /// addresses if there are too many.
+    pub(crate) fn record_address_changes(&mut self, before: &Membership, current: &Membership) {
         for was in before.current_members().filter(|it| !it.host.is_empty()) {
-            let is = now.members.get(&was.id);
+            let is = current.members.get(&was.id);
             if is.is_some_and(|is| is.host != was.host || is.peer_port != was.peer_port) {
                 let left = was.peer_addr();
                 self.0.retain(|known| *known != left);
                 self.0.push_back(left);
             }
         }
-        let most = MAX_ADDRESSES_PER_MEMBER * now.current_members().count();
+        let most = MAX_ADDRESSES_PER_MEMBER * current.current_members().count();
         self.0.drain(..self.0.len().saturating_sub(most));
     }
 

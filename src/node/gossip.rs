@@ -108,7 +108,7 @@ impl Gossip {
         let leases = self.core.coordinator.leases().build_request(peer);
         let digest = self.members.digest();
         let outlook = Some(self.ping_report());
-        let assessment = self.leadership.assessment_for(peer);
+        let assessment = self.leadership.assessment_to_send(peer);
         let request = Request::Cluster(ClusterRequest::Ping {
             digest,
             health: self.core.health(),
@@ -138,7 +138,7 @@ impl Gossip {
                     .detector()
                     .note_health_reply(peer, self.liveness.now(), health);
                 self.note_ping_report(peer, outlook, &theirs);
-                self.compare_clocks(peer, now_ms, asked_ms);
+                self.estimate_peer_clock_offset(peer, now_ms, asked_ms);
                 self.members.refresh_view(false);
                 self.note_layout_mismatch(peer, digest.has_layout_mismatch(&theirs));
                 if theirs.members != digest.members {
@@ -168,26 +168,26 @@ impl Gossip {
     pub(super) fn note_ping_report(
         &self,
         peer: NodeId,
-        outlook: PingReport,
-        theirs: &MembershipDigest,
+        report: PingReport,
+        peer_digest: &MembershipDigest,
     ) {
-        let PingReport { uptime_ms, misses } = outlook;
-        let uptimes = self.core.coordinator.uptimes();
+        let PingReport { uptime_ms, misses } = report;
+        let uptimes = self.core.coordinator.peer_uptimes();
         uptimes.record_uptime(peer, uptime_ms, self.core.env.uptime_ms());
         // Trust the peer's list of unavailable members only if both nodes have the same membership.
-        let misses = (theirs.members == self.members.digest().members).then_some(misses);
+        let misses = (peer_digest.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
             .note_unavailable_report(peer, self.liveness.now(), misses);
     }
 
-    /// Estimates a peer's clock offset. Its clock showed `theirs_ms` at some time since `asked_ms`,
+    /// Estimates a peer's clock offset. Its clock showed `peer_now_ms` at some time since `ping_sent_ms`,
     /// so the round trip bounds the error. An excessive offset is logged once, since one node then
     /// rejects the other's stamps.
-    fn compare_clocks(&self, peer: NodeId, theirs_ms: u64, asked_ms: u64) {
-        let theirs_ms = theirs_ms.cast_signed();
-        let ahead_of = |here_ms: u64| theirs_ms.saturating_sub(here_ms.cast_signed());
-        let [a, b] = [self.core.env.now_ms(), asked_ms].map(ahead_of);
+    fn estimate_peer_clock_offset(&self, peer: NodeId, peer_now_ms: u64, ping_sent_ms: u64) {
+        let peer_now_ms = peer_now_ms.cast_signed();
+        let ahead_of = |here_ms: u64| peer_now_ms.saturating_sub(here_ms.cast_signed());
+        let [a, b] = [self.core.env.now_ms(), ping_sent_ms].map(ahead_of);
         let mut detector = self.liveness.detector();
         let known = detector.clock_offset_ms(peer);
         // The peer read its clock at an unknown moment of the round trip, so only a range of clock offsets is known. Choose the
@@ -209,31 +209,31 @@ impl Gossip {
 
     /// Logs once if a peer has the same members but another layout: the two nodes would write to
     /// different owners.
-    fn note_layout_mismatch(&self, peer: NodeId, disputes: bool) {
+    fn note_layout_mismatch(&self, peer: NodeId, layouts_differ: bool) {
         let mut disputed = self.disputed.lock();
-        if disputes && disputed.insert(peer) {
+        if layouts_differ && disputed.insert(peer) {
             let name = self.core.name_of(peer);
             tracing::warn!(
                 "Node {name} ({peer}) has the same member list as this node but a different layout"
             );
         }
-        if !disputes {
+        if !layouts_differ {
             disputed.remove(&peer);
         }
     }
 
     /// Returns the milliseconds since a member last responded. Returns `None` if it never did, is known to be down, or has an
     /// incarnation later than `incarnation`.
-    pub(super) fn ms_since_last_reply(&self, about: NodeId, incarnation: u64) -> Option<u64> {
-        if self.members.incarnation_of(about) > Some(incarnation) {
+    pub(super) fn ms_since_last_reply(&self, member: NodeId, incarnation: u64) -> Option<u64> {
+        if self.members.incarnation_of(member) > Some(incarnation) {
             return None;
         }
-        if about == self.core.me {
+        if member == self.core.me {
             return Some(0);
         }
         self.liveness
             .detector()
-            .time_since_reply(about, self.liveness.now())
+            .time_since_reply(member, self.liveness.now())
             .map(|silence| silence.as_millis() as u64)
     }
 
@@ -244,7 +244,7 @@ impl Gossip {
 
     /// Records a new link to `peer` as evidence that it is live. Its health arrives with the next ping.
     pub fn note_link_up(&self, peer: NodeId) {
-        self.core.coordinator.uptimes().mark_stale(peer);
+        self.core.coordinator.peer_uptimes().mark_stale(peer);
         self.liveness
             .detector()
             .note_response(peer, self.liveness.now());

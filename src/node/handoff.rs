@@ -47,15 +47,15 @@ impl<K: Ord + Copy> BackOff<K> {
         BackOff(BTreeMap::new())
     }
 
-    fn is_due(&self, what: K) -> bool {
-        let retry = self.0.get(&what);
+    fn is_due(&self, key: K) -> bool {
+        let retry = self.0.get(&key);
         retry.is_none_or(|(at, _)| Instant::now() >= *at)
     }
 
-    fn note_attempt(&mut self, what: K, succeeded: bool) {
-        let last = self.0.get(&what).filter(|_| !succeeded);
+    fn note_attempt(&mut self, key: K, succeeded: bool) {
+        let last = self.0.get(&key).filter(|_| !succeeded);
         let pause = last.map_or(INITIAL_BACKOFF, |&(_, last)| (last * 2).min(MAX_BACKOFF));
-        self.0.insert(what, (Instant::now() + pause, pause));
+        self.0.insert(key, (Instant::now() + pause, pause));
     }
 }
 
@@ -122,7 +122,7 @@ impl Handoff {
         let mut after = None;
         for _ in 0..MAX_BATCHES_PER_DELIVERY {
             let read = move |it: &Replica| it.hints().read_after(owner, after, WINDOW_BYTES);
-            let read = self.core.on_replica(read).await;
+            let read = self.core.run_blocking_on_replica(read).await;
             let Some(Ok(hints)) = read else { return false };
             let Some((last, ..)) = hints.last() else {
                 return true;
@@ -196,11 +196,11 @@ impl Handoff {
             .collect()
     }
 
-    async fn delete_delivered_hints(&self, owner: NodeId, delivered: Vec<u64>) -> bool {
-        if delivered.is_empty() {
+    async fn delete_delivered_hints(&self, owner: NodeId, hint_ids: Vec<u64>) -> bool {
+        if hint_ids.is_empty() {
             return true;
         }
-        let deleted = self.core.replica().hints().delete(owner, &delivered);
+        let deleted = self.core.replica().hints().delete(owner, &hint_ids);
         self.core.handed_off.notify_waiters();
         match deleted {
             Ok(ticket) => self.core.replica().committer().wait(ticket).await.is_ok(),
@@ -233,8 +233,8 @@ impl Handoff {
                 } else if Instant::now() >= rests_until {
                     let began = Instant::now();
                     let forgotten = self.drop_if_unchanged(region, given.digest).await;
-                    rests_until =
-                        Instant::now() + self.pause_after_drop(began.elapsed(), is_restoring());
+                    rests_until = Instant::now()
+                        + self.pause_after_region_drop(began.elapsed(), is_restoring());
                     back_off.note_attempt(region, forgotten);
                 }
             }
@@ -243,8 +243,8 @@ impl Handoff {
     }
 
     /// Returns how long handoff pauses after dropping a region, so that clients are not slowed down. The pause grows with the
-    /// time that the drop `took`, and is zero if no clients could be delayed.
-    fn pause_after_drop(&self, took: Duration, restoring: bool) -> Duration {
+    /// time that the drop took, and is zero if no clients could be delayed.
+    fn pause_after_region_drop(&self, drop_time: Duration, restoring: bool) -> Duration {
         if restoring {
             // Do not pause while a backup is being restored: the restore waits for the handoff, and would take seconds longer per
             // region.
@@ -252,7 +252,7 @@ impl Handoff {
         }
         let slice = self.core.coordinator.throttle().current_rate();
         if slice.foreground.is_some() && !self.core.partitions_where(ClusterView::owns).is_empty() {
-            (took * DROP_PAUSE_FACTOR).min(MAX_DROP_PAUSE)
+            (drop_time * DROP_PAUSE_FACTOR).min(MAX_DROP_PAUSE)
         } else {
             Duration::ZERO
         }
@@ -261,14 +261,23 @@ impl Handoff {
     fn regions_to_hand_off(&self) -> Vec<Region> {
         let view = self.core.view();
         let all_live = |region| view.joint_owners(region).iter().all(|id| view.is_live(*id));
-        let mut held = self.core.stored_regions_except(|it| self.must_keep(it));
-        held.retain(|it| all_live(*it) || !self.core.replica().hints().any_in(it.partition));
+        let mut held = self
+            .core
+            .stored_regions_except(|it| self.must_keep_region(it));
+        held.retain(|it| {
+            all_live(*it)
+                || !self
+                    .core
+                    .replica()
+                    .hints()
+                    .has_hints_for_partition(it.partition)
+        });
         held
     }
 
     /// Whether this node must keep its copy of a region instead of handing it off. It must if it is one of the region's replicas,
     /// or if it coordinates the region while the owners are not ready, since it then evaluates commands on that copy.
-    fn must_keep(&self, region: Region) -> bool {
+    fn must_keep_region(&self, region: Region) -> bool {
         let view = self.core.view();
         view.is_joint_owner(region)
             || (view.owns_partition_but_not_region(region)
@@ -280,12 +289,16 @@ impl Handoff {
     async fn hand_off_region(
         self: &Arc<Self>,
         region: Region,
-        given: &mut HandoffProgress,
+        progress: &mut HandoffProgress,
     ) -> bool {
-        let digest = self.core.replica().reclaimer().digest(region);
-        if given.digest != digest {
-            given.digest = digest;
-            given.to.clear();
+        let digest = self
+            .core
+            .replica()
+            .reclaimer()
+            .merkle_root_and_clock_hash(region);
+        if progress.digest != digest {
+            progress.digest = digest;
+            progress.to.clear();
         }
         // Owners pull from the store, so pending writes must be committed first.
         if self.core.wait_for_commits().await.is_err() {
@@ -294,9 +307,10 @@ impl Handoff {
         let Some(live) = self.live_owners_if_quorum(region) else {
             return false;
         };
-        self.request_pulls(region, &live, given).await;
+        self.ask_remaining_owners_to_pull(region, &live, progress)
+            .await;
         live.iter()
-            .all(|(owner, incarnation)| given.to.get(owner) == Some(incarnation))
+            .all(|(owner, incarnation)| progress.to.get(owner) == Some(incarnation))
     }
 
     /// Drops a region if it still has this digest. Returns whether it was dropped.
@@ -306,9 +320,9 @@ impl Handoff {
         let this = self.clone();
         let forget = move |it: &Replica| {
             it.reclaimer()
-                .forget_region(region, digest, || this.must_keep(region))
+                .drop_region_if_unchanged(region, digest, || this.must_keep_region(region))
         };
-        let Some(Ok(Some(ticket))) = self.core.on_replica(forget).await else {
+        let Some(Ok(Some(ticket))) = self.core.run_blocking_on_replica(forget).await else {
             return false;
         };
         let stored = committer.wait(ticket).await.is_ok();
@@ -328,26 +342,26 @@ impl Handoff {
         (votes >= need).then_some(live)
     }
 
-    async fn request_pulls(
+    async fn ask_remaining_owners_to_pull(
         &self,
         region: Region,
-        owners: &BTreeMap<NodeId, u64>,
-        given: &mut HandoffProgress,
+        owner_incarnations: &BTreeMap<NodeId, u64>,
+        progress: &mut HandoffProgress,
     ) {
         let time_limit =
-            timeouts::node::region_pull(self.core.coordinator.timeout(), given.timeouts);
+            timeouts::node::region_pull(self.core.coordinator.timeout(), progress.timeouts);
         let began = Instant::now();
-        let left = owners
+        let left = owner_incarnations
             .iter()
-            .filter(|(owner, incarnation)| given.to.get(owner) != Some(incarnation));
+            .filter(|(owner, incarnation)| progress.to.get(owner) != Some(incarnation));
         let pulls = left.map(|(owner, incarnation)| async move {
             let request = Request::Sync(SyncRequest::Pull(region));
             let answer = timeout(time_limit, self.core.env.call(*owner, &request)).await;
             matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *incarnation))
         });
         let pulled = join_all(pulls.collect::<Vec<_>>()).await;
-        given.timeouts += u32::from(began.elapsed() >= time_limit);
-        given.to.extend(pulled.into_iter().flatten());
+        progress.timeouts += u32::from(began.elapsed() >= time_limit);
+        progress.to.extend(pulled.into_iter().flatten());
     }
 
     /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
@@ -361,7 +375,8 @@ impl Handoff {
             timeouts: timeouts::node::PULL_DOUBLINGS,
             ..HandoffProgress::default()
         };
-        self.request_pulls(region, &live, &mut given).await;
+        self.ask_remaining_owners_to_pull(region, &live, &mut given)
+            .await;
         given.to.len() == live.len()
     }
 
@@ -375,7 +390,7 @@ impl Handoff {
         {
             return Response::Refused(PeerRefusal::NotOwner(region));
         }
-        let syncs = self.core.coordinator.syncs();
+        let syncs = self.core.coordinator.anti_entropy_puller();
         match syncs.sync_region(from, region, WorkPriority::Repair).await {
             Ok(_) => Response::Done,
             Err(error) => Response::Refused(PeerRefusal::failed(error)),

@@ -15,7 +15,7 @@ use super::watch::Liveness;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::base::timeouts;
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{EditTarget, Member, MemberState, Membership, Placement, ProposalError};
+use crate::cluster::{LayoutEditTarget, Member, MemberState, Membership, Placement, ProposalError};
 use crate::metrics;
 use crate::replication::repair::sync::{PullResult, SyncVolume};
 use crate::replication::shared::throttle::WorkPriority;
@@ -155,7 +155,7 @@ impl LayoutChanges {
     fn advance_change(self: &Arc<Self>) -> bool {
         let mut membership = self.members.lock();
         self.note_transfer_start(&membership);
-        let changing = membership.layouts.change().is_some();
+        let changing = membership.layouts.change_in_progress().is_some();
         if !membership.is_present(self.core.me) {
             return false;
         }
@@ -163,12 +163,13 @@ impl LayoutChanges {
         if membership.has_provisional_layout() {
             return false;
         }
-        let drained =
-            changing && self.view_reflects(&membership) && self.members.past_epochs_have_ended();
+        let drained = changing
+            && self.view_matches_membership(&membership)
+            && self.members.are_old_epoch_commands_done();
         let before = membership.active_layout().version();
         let news = founded
-            | membership.advance_change(self.core.me, drained)
-            | self.make_automatic_changes(&mut membership);
+            | membership.advance_layout_change(self.core.me, drained)
+            | self.auto_apply_joins_and_leaves(&mut membership);
         if !news {
             return changing;
         }
@@ -218,11 +219,14 @@ impl LayoutChanges {
 
     /// Whether a client command needs this node to stay a member. Peers accept two-phase commit requests only from members, and only
     /// members receive the progress reports that extend the timeout of a long operation.
-    fn commands_need_membership(&self) -> bool {
+    fn has_commands_blocking_leave(&self) -> bool {
         let coordinator = &self.core.coordinator;
-        coordinator.steps().runs_a_step()
+        coordinator.step_engine().is_driving_two_phase_commit()
             || coordinator.in_flight_budget().shares() > 0
-                && coordinator.progress().extended_deadline(None).is_some()
+                && coordinator
+                    .progress_tracker()
+                    .extended_deadline(None)
+                    .is_some()
     }
 
     /// Waits until no client command is in progress, for at most the peer timeout.
@@ -232,15 +236,15 @@ impl LayoutChanges {
     }
 
     /// Whether the current cluster view reflects the partition ownership in `membership`.
-    fn view_reflects(&self, membership: &Membership) -> bool {
+    fn view_matches_membership(&self, membership: &Membership) -> bool {
         let view = self.core.view();
         OwnershipEpoch::new(membership.current_owners(), Some(&view.epoch)) == *view.epoch
     }
 
     /// Makes the changes that need no operator: entering the layout after joining, completing a departure, and taking removed
     /// members out of the layout. Returns whether the membership changed.
-    fn make_automatic_changes(&self, membership: &mut Membership) -> bool {
-        if membership.layouts.change().is_some() || !self.core.is_ready() {
+    fn auto_apply_joins_and_leaves(&self, membership: &mut Membership) -> bool {
+        if membership.layouts.change_in_progress().is_some() || !self.core.is_ready() {
             return false;
         }
         let Some(own) = membership.members.get(&self.core.me).cloned() else {
@@ -248,13 +252,16 @@ impl LayoutChanges {
         };
         let latest = membership.latest_layout();
         let has_place = latest.member(self.core.me).is_some();
-        if membership.state_of(&own) == MemberState::Leaving && !has_place && self.holds_nothing() {
-            return !self.commands_need_membership() && membership.remove(self.core.me);
+        if membership.state_of(&own) == MemberState::Leaving
+            && !has_place
+            && self.holds_no_regions_or_hints()
+        {
+            return !self.has_commands_blocking_leave() && membership.remove(self.core.me);
         }
         let mut news = false;
         if own.state == MemberState::Up && !has_place && !membership.has_staged_edit(self.core.me) {
             let Member { weight, zone, .. } = own;
-            membership.stage_edit(self.core.me, Some(Placement { weight, zone }));
+            membership.stage_placement(self.core.me, Some(Placement { weight, zone }));
             news = true;
         }
         let staged = membership.staged_edits();
@@ -269,8 +276,8 @@ impl LayoutChanges {
             && has_met
             && self.liveness.is_seen_live_by_all();
         let joins = |id: &NodeId| *id == self.core.me && takes_place;
-        let due = |subject: &EditTarget| matches!(subject, EditTarget::Member(id) if removed(id) || joins(id));
-        let due: Vec<EditTarget> = staged.into_iter().filter(due).collect();
+        let due = |subject: &LayoutEditTarget| matches!(subject, LayoutEditTarget::Member(id) if removed(id) || joins(id));
+        let due: Vec<LayoutEditTarget> = staged.into_iter().filter(due).collect();
         if !due.is_empty()
             && let Ok(next) = membership.propose(&due)
         {
@@ -281,7 +288,7 @@ impl LayoutChanges {
     }
 
     /// Whether this node has handed off all its regions and hints.
-    fn holds_nothing(&self) -> bool {
+    fn holds_no_regions_or_hints(&self) -> bool {
         let hints = self.core.replica().hints().stats();
         hints.values().all(|kept| kept.count == 0)
             && self.core.stored_regions_except(|_| false).is_empty()
@@ -329,13 +336,13 @@ impl LayoutChanges {
     /// Pulls newly assigned partitions from all their owners. Returns whether this call completed all of them.
     async fn pull_new_partitions(
         self: &Arc<Self>,
-        next: &Layout,
-        wanted: BTreeMap<Partition, Vec<NodeId>>,
+        target: &Layout,
+        sources: BTreeMap<Partition, Vec<NodeId>>,
     ) -> bool {
-        let wanted: Vec<(Partition, Vec<NodeId>)> = wanted.into_iter().collect();
-        self.transfer.lock().begin(next.version());
+        let sources: Vec<(Partition, Vec<NodeId>)> = sources.into_iter().collect();
+        self.transfer.lock().begin(target.version());
         let mut all = true;
-        for group in wanted.chunks(PARTITIONS_PER_REPORT) {
+        for group in sources.chunks(PARTITIONS_PER_REPORT) {
             let mut responders: BTreeMap<Partition, usize> = BTreeMap::new();
             // Pull each partition from its owners in turn. The owner asked first sends the most data, so vary it by partition to
             // spread the load.
@@ -360,7 +367,7 @@ impl LayoutChanges {
             let whole: Vec<Partition> = group.iter().filter(whole).map(|(at, _)| *at).collect();
             // Report success only if every partition of the group was pulled and new progress was recorded. Otherwise, with no
             // owner left to pull from, the caller would retry without pausing.
-            all &= self.note_pulled(next, &whole) && whole.len() == group.len();
+            all &= self.record_copied_partitions(target, &whole) && whole.len() == group.len();
         }
         all
     }
@@ -368,9 +375,9 @@ impl LayoutChanges {
     /// Pulls the intents and rows of partitions from an owner, and the terms that it has granted.
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> PullResult {
         let coordinator = &self.core.coordinator;
-        let syncs = coordinator.syncs();
+        let syncs = coordinator.anti_entropy_puller();
         let has_intents =
-            takeover::copy_fences_and_intents(coordinator.steps(), owner, partitions).await;
+            takeover::copy_fences_and_intents(coordinator.step_engine(), owner, partitions).await;
         let mut pulled = syncs
             .sync_with(owner, partitions, WorkPriority::Repair)
             .await;
@@ -382,13 +389,17 @@ impl LayoutChanges {
         pulled
     }
 
-    /// Records in the membership that this node has copied `partitions` for the layout `next`, and notifies its peers. Returns
+    /// Records in the membership that this node has copied `partitions` for the layout `target`, and notifies its peers. Returns
     /// whether the membership changed.
-    fn note_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) -> bool {
+    fn record_copied_partitions(
+        self: &Arc<Self>,
+        target: &Layout,
+        partitions: &[Partition],
+    ) -> bool {
         let mut membership = self.members.lock();
-        // The partitions were pulled for the layout `next`. Record nothing if another proposed layout has replaced it
+        // The partitions were pulled for the layout `target`. Record nothing if another proposed layout has replaced it
         // meanwhile.
-        let is_same = *membership.latest_layout() == *next;
+        let is_same = *membership.latest_layout() == *target;
         if !is_same || partitions.is_empty() || !membership.record_copied(self.core.me, partitions)
         {
             return false;
@@ -423,7 +434,7 @@ impl LayoutChanges {
         let proposed = self.update_membership(|next| {
             next.freeze_layout(next.active_layout());
             let subjects = self.stage_edit_in(next, edit)?;
-            let has_owners = |edits: &[EditTarget]| {
+            let has_owners = |edits: &[LayoutEditTarget]| {
                 let planned = next.plan_layout(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
@@ -448,17 +459,17 @@ impl LayoutChanges {
     pub fn preview_edit(
         &self,
         edit: &LayoutRequest,
-    ) -> Result<(Membership, Vec<EditTarget>), LayoutError> {
+    ) -> Result<(Membership, Vec<LayoutEditTarget>), LayoutError> {
         let mut next = self.members.membership();
         next.freeze_layout(next.active_layout());
         let subjects = self.stage_edit_in(&mut next, edit)?;
         Ok((next, subjects))
     }
 
-    /// Starts the staged layout changes selected by `subjects`, or all staged changes if `subjects` is empty.
-    pub fn commit(self: &Arc<Self>, subjects: &[EditTarget]) -> Result<(), LayoutError> {
+    /// Starts the staged layout changes selected by `targets`, or all staged changes if `targets` is empty.
+    pub fn commit(self: &Arc<Self>, targets: &[LayoutEditTarget]) -> Result<(), LayoutError> {
         self.check_caught_up()?;
-        self.update_membership(|next| propose_layout(next, subjects))
+        self.update_membership(|next| propose_layout(next, targets))
     }
 
     /// Discards the staged changes.
@@ -485,12 +496,12 @@ impl LayoutChanges {
     /// Updates the membership atomically, stores it, and notifies the peers.
     fn update_membership<T>(
         self: &Arc<Self>,
-        decide: impl FnOnce(&mut Membership) -> Result<T, LayoutError>,
+        update: impl FnOnce(&mut Membership) -> Result<T, LayoutError>,
     ) -> Result<T, LayoutError> {
         let mut membership = self.members.lock();
         let mut next = membership.clone();
-        let decided = decide(&mut next)?;
-        self.members.note_incarnations(&next, &membership);
+        let decided = update(&mut next)?;
+        self.members.note_restarts_and_removals(&next, &membership);
         self.members.store_membership(&next);
         *membership = next;
         drop(membership);
@@ -498,16 +509,18 @@ impl LayoutChanges {
         Ok(decided)
     }
 
-    /// Stages a layout edit in the membership `next`, and returns the members or replication factors that it changes.
+    /// Stages a layout edit in `membership`, and returns the members or replication factors that it changes.
     fn stage_edit_in(
         &self,
-        next: &mut Membership,
+        membership: &mut Membership,
         edit: &LayoutRequest,
-    ) -> Result<Vec<EditTarget>, LayoutError> {
+    ) -> Result<Vec<LayoutEditTarget>, LayoutError> {
         match edit {
             LayoutRequest::Join { node, weight, zone } => {
-                let own = configured_placement(next, *node)?;
-                let place = next.staged_placement(*node).unwrap_or_else(|| own.clone());
+                let own = configured_placement(membership, *node)?;
+                let place = membership
+                    .staged_placement(*node)
+                    .unwrap_or_else(|| own.clone());
                 // Without an explicit weight, a member keeps its current one. If that is 0, so that it owns no data, use the
                 // weight from its configuration.
                 let usual = if place.weight == 0 {
@@ -517,61 +530,65 @@ impl LayoutChanges {
                 };
                 let weight = weight.unwrap_or(usual);
                 let zone = zone.clone().unwrap_or(place.zone);
-                next.stage_edit(*node, Some(Placement { weight, zone }));
-                Ok(vec![EditTarget::Member(*node)])
+                membership.stage_placement(*node, Some(Placement { weight, zone }));
+                Ok(vec![LayoutEditTarget::Member(*node)])
             }
             LayoutRequest::Zone { node, zone } => {
-                let own = configured_placement(next, *node)?;
-                let place = next.staged_placement(*node).unwrap_or(own);
+                let own = configured_placement(membership, *node)?;
+                let place = membership.staged_placement(*node).unwrap_or(own);
                 let zone = zone.clone();
-                next.stage_edit(*node, Some(Placement { zone, ..place }));
-                Ok(vec![EditTarget::Member(*node)])
+                membership.stage_placement(*node, Some(Placement { zone, ..place }));
+                Ok(vec![LayoutEditTarget::Member(*node)])
             }
             LayoutRequest::Leave(node) => {
-                configured_placement(next, *node)?;
-                next.stage_departure(*node);
-                Ok(vec![EditTarget::Member(*node)])
+                configured_placement(membership, *node)?;
+                membership.stage_departure(*node);
+                Ok(vec![LayoutEditTarget::Member(*node)])
             }
-            LayoutRequest::Remove(node) => self.stage_removal_in(next, *node),
+            LayoutRequest::Remove(node) => self.stage_removal_in(membership, *node),
             LayoutRequest::RemoveAll(nodes) => {
-                let each = nodes.iter().map(|node| self.stage_removal_in(next, *node));
+                let each = nodes
+                    .iter()
+                    .map(|node| self.stage_removal_in(membership, *node));
                 Ok(each.collect::<Result<Vec<_>, _>>()?.concat())
             }
             LayoutRequest::Replace { gone, by } => {
-                let place = next
+                let place = membership
                     .placement_of(*gone)
                     .ok_or(LayoutError::NothingToReplace)?;
-                if next.members.get(by).map(|it| next.state_of(it)) != Some(MemberState::Up) {
+                if membership.members.get(by).map(|it| membership.state_of(it))
+                    != Some(MemberState::Up)
+                {
                     return Err(LayoutError::NoReplacement);
                 }
-                let mut subjects = self.stage_removal_in(next, *gone)?;
-                next.stage_edit(*by, Some(place));
-                subjects.push(EditTarget::Member(*by));
+                let mut subjects = self.stage_removal_in(membership, *gone)?;
+                membership.stage_placement(*by, Some(place));
+                subjects.push(LayoutEditTarget::Member(*by));
                 Ok(subjects)
             }
             LayoutRequest::Replicas(replicas) => {
-                next.stage_replicas(*replicas);
-                Ok(vec![EditTarget::Replicas])
+                membership.stage_replication_factor(*replicas);
+                Ok(vec![LayoutEditTarget::Replicas])
             }
             LayoutRequest::ReplicasOf(db, replicas) => {
-                next.stage_replicas_of(*db, *replicas);
-                Ok(vec![EditTarget::ReplicasOf(*db)])
+                membership.stage_db_replication_factor(*db, *replicas);
+                Ok(vec![LayoutEditTarget::ReplicasOf(*db)])
             }
         }
     }
 
     fn stage_removal_in(
         &self,
-        next: &mut Membership,
+        membership: &mut Membership,
         id: NodeId,
-    ) -> Result<Vec<EditTarget>, LayoutError> {
+    ) -> Result<Vec<LayoutEditTarget>, LayoutError> {
         if id == self.core.me || self.core.view().is_live(id) {
-            let member = next.members.get(&id);
+            let member = membership.members.get(&id);
             let name = member.map(|it| it.name.clone()).unwrap_or_default();
             return Err(LayoutError::Live { name, id });
         }
-        if next.remove(id) {
-            Ok(vec![EditTarget::Member(id)])
+        if membership.remove(id) {
+            Ok(vec![LayoutEditTarget::Member(id)])
         } else {
             Err(LayoutError::NoMember(id))
         }
@@ -593,11 +610,13 @@ impl LayoutChanges {
         self.pulling.lock().map(|(_, since)| since.elapsed())
     }
 
-    /// Estimates the remaining transfer time of a new owner that has received `held` of its `due` partitions. Returns `None` if
-    /// it has received none or all.
-    pub fn transfer_time_left(&self, (due, held): (usize, usize)) -> Option<Duration> {
-        let took = self.transfer_elapsed().filter(|_| 0 < held && held < due)?;
-        Some(took.mul_f64((due - held) as f64 / held as f64))
+    /// Estimates the remaining transfer time of a new owner that has received `copied` of its `total` partitions. Returns `None`
+    /// if it has received none or all.
+    pub fn transfer_time_left(&self, (total, copied): (usize, usize)) -> Option<Duration> {
+        let took = self
+            .transfer_elapsed()
+            .filter(|_| 0 < copied && copied < total)?;
+        Some(took.mul_f64((total - copied) as f64 / copied as f64))
     }
 
     /// Returns the progress of this node's latest partition transfer.
@@ -612,21 +631,24 @@ impl LayoutChanges {
     }
 }
 
-/// Proposes a layout with the staged changes selected by `subjects`, or with all of them if `subjects` is empty.
-fn propose_layout(next: &mut Membership, subjects: &[EditTarget]) -> Result<(), LayoutError> {
-    let mut wanted = next.staged_edits();
-    wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
+/// Proposes a layout with the staged changes selected by `targets`, or with all of them if `targets` is empty.
+fn propose_layout(
+    membership: &mut Membership,
+    targets: &[LayoutEditTarget],
+) -> Result<(), LayoutError> {
+    let mut wanted = membership.staged_edits();
+    wanted.retain(|at| targets.is_empty() || targets.contains(at));
     if !wanted.is_empty() {
-        let proposed = next.propose(&wanted)?;
+        let proposed = membership.propose(&wanted)?;
         log_proposal(&proposed);
-    } else if subjects.is_empty() {
+    } else if targets.is_empty() {
         return Err(LayoutError::NothingStaged);
     }
     Ok(())
 }
 
-fn log_proposal(next: &Layout) {
-    let (version, hash) = (next.version(), next.hash());
+fn log_proposal(target: &Layout) {
+    let (version, hash) = (target.version(), target.hash());
     tracing::info!("Layout {version} ({hash:032x}) is being applied");
 }
 

@@ -15,22 +15,22 @@ use crate::base::id::{NodeId, Partition};
 use crate::base::timeouts;
 use crate::cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
 use crate::cluster::{
-    Assessment, ClusterView, DEMOTIONS, Demotion, DemotionPhase, DemotionReason, Demotions,
-    Detector,
+    ClusterView, DEMOTIONS, Demotion, DemotionPhase, DemotionReason, Demotions, Detector,
+    HealthAssessment,
 };
 use crate::metrics;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// This node's part in choosing the coordinators.
 pub struct Leadership {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
     /// Locked after the failure detector.
-    state: Mutex<State>,
+    state: Mutex<LeadershipState>,
 }
 
 #[derive(Default)]
-struct State {
+struct LeadershipState {
     demotions: Demotions,
     /// The incarnation in which each member was last ready. Only these members are demoted for being away, so that the order in
     /// which the nodes of a cluster start does not matter.
@@ -44,7 +44,7 @@ struct State {
     /// How long the last sampled write took to be stored.
     disk_wait: Duration,
     /// The last committed ticket, while later ones wait.
-    stall: ConditionTimer<Ticket>,
+    stall: ConditionTimer<CommitTicket>,
     cut_off: ConditionTimer<()>,
     /// The number of this node's demotion, while it is well.
     recovery: ConditionTimer<u64>,
@@ -99,13 +99,13 @@ impl Leadership {
     }
 
     /// Returns what to add to a ping to `peer`, or to the response to its ping; `None` if it could not decode that.
-    pub(super) fn assessment_for(&self, peer: NodeId) -> Option<Assessment> {
+    pub(super) fn assessment_to_send(&self, peer: NodeId) -> Option<HealthAssessment> {
         if !self.core.view().supports(peer, DEMOTIONS) {
             return None;
         }
         let (now, used) = (self.liveness.now(), self.core.env.cpu_time());
         let mut state = self.state.lock();
-        Some(Assessment {
+        Some(HealthAssessment {
             is_busy: state.cpu.record_and_check_busy(now, used),
             disk_wait_ms: state.disk_wait.as_millis() as u64,
             slow: state.slow.get(&self.core.me).cloned().unwrap_or_default(),
@@ -117,19 +117,22 @@ impl Leadership {
     pub(super) fn note_assessment(
         &self,
         peer: NodeId,
-        theirs: Assessment,
+        assessment: HealthAssessment,
         round_trip: Option<Duration>,
     ) {
         let (now, timeout) = (self.liveness.now(), self.core.options.failure_timeout);
         // Pings and writes may wait behind the data of a large command.
-        let (is_busy, disk_wait) = if self.has_large_work() {
+        let (is_busy, disk_wait) = if self.is_long_operation_running() {
             (true, Duration::ZERO)
         } else {
-            (theirs.is_busy, Duration::from_millis(theirs.disk_wait_ms))
+            (
+                assessment.is_busy,
+                Duration::from_millis(assessment.disk_wait_ms),
+            )
         };
         let mut state = self.state.lock();
-        state.demotions.merge(&theirs.demotions);
-        state.slow.insert(peer, theirs.slow);
+        state.demotions.merge(&assessment.demotions);
+        state.slow.insert(peer, assessment.slow);
         if let Some(took) = round_trip {
             let sent = now.saturating_sub(took);
             let disk_delay = disk_wait.saturating_sub(timeouts::node::usual_disk_wait(timeout));
@@ -146,7 +149,7 @@ impl Leadership {
             if !self.core.view().is_sole_member() {
                 // A sample at a random moment sees only the rest of a wait, or an idle disk, and so can miss a slow one.
                 if Instant::now() < suspect_until {
-                    self.await_next_write().await;
+                    self.wait_for_next_store_write().await;
                 }
                 let waited = self.measure_disk_wait().await;
                 self.state.lock().disk_wait = waited;
@@ -176,7 +179,7 @@ impl Leadership {
     }
 
     /// Returns when a write is submitted, or none has come for a while. It polls, so that writes pay nothing for it.
-    async fn await_next_write(&self) {
+    async fn wait_for_next_store_write(&self) {
         let committer = self.core.replica().committer();
         let (interval, limit) = timeouts::node::next_write(self.core.options.failure_timeout);
         let (before, began) = (committer.last_submitted(), Instant::now());
@@ -185,10 +188,10 @@ impl Leadership {
         }
     }
 
-    fn has_large_work(&self) -> bool {
+    fn is_long_operation_running(&self) -> bool {
         self.core
             .coordinator
-            .progress()
+            .progress_tracker()
             .extended_deadline(None)
             .is_some()
     }
@@ -211,7 +214,7 @@ impl Leadership {
         };
         review.observe_peers();
         review.demote_faulty_peers();
-        review.update_own_demotion(self.has_large_work());
+        review.update_own_demotion(self.is_long_operation_running());
         state.demotions.clone()
     }
 
@@ -224,8 +227,9 @@ impl Leadership {
         if !view.reaches_most_members() {
             return Err(FailoverError::NoMajority);
         }
-        let is_well =
-            |node: &NodeId| view.can_coordinate(*node) && view.active_fault(*node).is_none();
+        let is_well = |node: &NodeId| {
+            view.can_coordinate(*node) && view.active_demotion_reason(*node).is_none()
+        };
         let well: Vec<NodeId> = view.nodes.keys().copied().filter(is_well).collect();
         let co_owners = |node: NodeId| {
             let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
@@ -242,7 +246,7 @@ impl Leadership {
                 return Err(FailoverError::NoSuccessor);
             }
             // A sick node is already last, and must stay marked as sick.
-            Failover::From(node) if view.active_fault(node).is_some() => {}
+            Failover::From(node) if view.active_demotion_reason(node).is_some() => {}
             Failover::From(node) => demotions.demote(&[node], DemotionReason::Request, now_ms),
             Failover::To(node)
                 if !well.contains(&node) || view.ring.layout().share(node).owned == 0 =>
@@ -314,7 +318,7 @@ struct DemotionReview<'a> {
     now: Duration,
     /// The peers that respond.
     live: Vec<NodeId>,
-    state: &'a mut State,
+    state: &'a mut LeadershipState,
 }
 
 impl DemotionReview<'_> {
@@ -337,7 +341,7 @@ impl DemotionReview<'_> {
     /// Demotes each peer that a majority of the members, including this node, misses or finds slow.
     fn demote_faulty_peers(&mut self) {
         for peer in self.core.peer_ids() {
-            if self.state.demotions.active_fault(peer).is_some() {
+            if self.state.demotions.active_demotion_reason(peer).is_some() {
                 continue;
             }
             if let Some(reason) = self.absence_reason(peer)
@@ -366,9 +370,12 @@ impl DemotionReview<'_> {
 
     fn update_own_demotion(&mut self, has_large_work: bool) {
         let (me, is_ready) = (self.core.me, self.core.is_ready());
-        let (ailment, own) = (self.own_fault(has_large_work), self.state.demotions.get(me));
+        let (ailment, own) = (
+            self.reason_to_demote_self(has_large_work),
+            self.state.demotions.get(me),
+        );
         match (ailment, own) {
-            (Some(reason), _) if own.and_then(Demotion::active_fault) != ailment => {
+            (Some(reason), _) if own.and_then(Demotion::active_demotion_reason) != ailment => {
                 self.demote(me, reason)
             }
             (Some(_), _) => {}
@@ -387,7 +394,7 @@ impl DemotionReview<'_> {
     }
 
     /// Returns the fault that this node notices in itself, if any.
-    fn own_fault(&mut self, has_large_work: bool) -> Option<DemotionReason> {
+    fn reason_to_demote_self(&mut self, has_large_work: bool) -> Option<DemotionReason> {
         let (options, committer) = (&self.core.options, self.core.replica().committer());
         let committed = committer.committed();
         let waits =
@@ -429,7 +436,10 @@ impl DemotionReview<'_> {
         let is_reached = |node: &NodeId| *node == me || self.live.contains(node);
         let is_running = |node: &NodeId| {
             let is_relayed = view.next_hop(*node) != *node;
-            is_reached(node) || self.detector.runs_out_of_reach(*node, is_relayed, self.now)
+            is_reached(node)
+                || self
+                    .detector
+                    .is_alive_but_unreachable(*node, is_relayed, self.now)
         };
         let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
         owners.filter(|it| it.contains(&me)).any(|owners| {
@@ -491,7 +501,7 @@ impl DemotionReview<'_> {
                 .saturating_sub((self.state.restarted_after == number).into()),
         };
         let probation = timeouts::node::probation(self.core.options.failure_timeout, strikes);
-        if well_for >= Some(probation) && self.view.coordinates_some_not_all(me) {
+        if well_for >= Some(probation) && self.view.shares_coordinator_load(me) {
             self.state.demotions.advance(me, DemotionPhase::Lifted);
         }
     }
@@ -507,8 +517,8 @@ impl DemotionReview<'_> {
         self.state.demotions.demote(&[node], reason, now_ms);
     }
 
-    fn is_majority(&self, members: usize) -> bool {
-        members > self.view.nodes.len() / 2
+    fn is_majority(&self, member_count: usize) -> bool {
+        member_count > self.view.nodes.len() / 2
     }
 
     /// Counts the live peers, other than `node`, that report `node` as unreachable or not ready.

@@ -11,7 +11,7 @@ use super::shared::NodeCore;
 use crate::base::id::Region;
 use crate::model::Fault;
 use crate::peer::{LargeRequest, Request};
-use crate::replica::{Intake, Replica};
+use crate::replica::{AcceptedWrites, Replica};
 use crate::replication::shared::throttle::INTERVAL;
 use crate::storage::MAX_PAGE_BYTES;
 
@@ -54,10 +54,17 @@ impl PeriodicJobs {
     pub(super) async fn expiry_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
-            coordinator.reaper().record_restarts_and_leaves();
-            let is_behind = self.core.replica().intake().accepts(Intake::Removals)
+            coordinator.reaper().record_restarted_or_left_nodes();
+            let is_behind = self
+                .core
+                .replica()
+                .write_admission()
+                .accepts(AcceptedWrites::Removals)
                 && self.reaping.load(Ordering::Relaxed)
-                && coordinator.reaper().reap(self.core.options.max_skew).await;
+                && coordinator
+                    .reaper()
+                    .delete_expired_key_batch(self.core.options.max_skew)
+                    .await;
             sleep(if is_behind {
                 Duration::from_millis(1)
             } else {
@@ -73,14 +80,18 @@ impl PeriodicJobs {
         while !self.core.is_stopping() {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(ITERATIONS_PER_TOMBSTONE_DROP);
-            let takes = self.core.replica().intake().accepts(Intake::Removals);
+            let takes = self
+                .core
+                .replica()
+                .write_admission()
+                .accepts(AcceptedWrites::Removals);
 
             let regions = self.core.replica().regions().filter(|_| takes);
             for region in regions.collect::<Vec<_>>() {
-                if let Err(fault) = self.purge_hidden_rows(region).await {
+                if let Err(fault) = self.purge_tombstoned_rows(region).await {
                     tracing::debug!(%region, %fault, "could not purge deleted rows");
                 }
-                if let Err(fault) = self.purge_keys(region, forgets).await {
+                if let Err(fault) = self.purge_deleted_elements(region, forgets).await {
                     tracing::debug!(%region, %fault, "could not purge deleted keys");
                 }
             }
@@ -97,8 +108,13 @@ impl PeriodicJobs {
     }
 
     /// Deletes the rows that a region's range tombstone hides, and then drops the tombstone.
-    async fn purge_hidden_rows(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
-        let Some(ticket) = self.core.replica().reclaimer().pending_purge_ticket(region) else {
+    async fn purge_tombstoned_rows(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
+        let Some(ticket) = self
+            .core
+            .replica()
+            .reclaimer()
+            .commit_to_await_before_purge(region)
+        else {
             return Ok(());
         };
         self.core.replica().committer().wait(ticket).await?;
@@ -107,9 +123,9 @@ impl PeriodicJobs {
             self.core.pace_repair(PURGE_BATCH_ROWS, 0).await;
             let purge = move |it: &Replica| {
                 it.reclaimer()
-                    .purge_hidden_rows(region, ticket, &row, PURGE_BATCH_ROWS)
+                    .purge_tombstoned_rows(region, ticket, &row, PURGE_BATCH_ROWS)
             };
-            let step = self.core.on_replica(purge).await;
+            let step = self.core.run_blocking_on_replica(purge).await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
             self.wait_for_commit_queue().await?;
@@ -118,35 +134,58 @@ impl PeriodicJobs {
         self.core.replica().reclaimer().drop_range_tombstone(region)
     }
 
-    /// Deletes the collection elements that range tombstones hide. If `forgets` is set, also removes the range tombstones that
-    /// every owner has seen.
-    async fn purge_keys(self: &Arc<Self>, region: Region, forgets: bool) -> Result<(), Fault> {
-        let ended = self.core.replica().reclaimer().keys_to_clean_up(region);
+    /// Deletes the collection elements that range tombstones hide. If `remove_tombstones` is set, also removes the range
+    /// tombstones that every owner has seen.
+    async fn purge_deleted_elements(
+        self: &Arc<Self>,
+        region: Region,
+        remove_tombstones: bool,
+    ) -> Result<(), Fault> {
+        let ended = self
+            .core
+            .replica()
+            .reclaimer()
+            .keys_needing_tombstone_cleanup(region);
         for head in &ended {
-            self.purge_key(region, head).await?;
+            self.purge_deleted_elements_of_key(region, head).await?;
         }
-        if !ended.is_empty() && forgets {
-            let tombstones = self.core.coordinator.tombstones();
-            tombstones.reconcile_counters(region, &ended).await?;
-            tombstones.remove_seen_tombstones(region, &ended).await?;
+        if !ended.is_empty() && remove_tombstones {
+            let tombstones = self.core.coordinator.tombstone_cleaner();
+            tombstones
+                .reconcile_deleted_counters(region, &ended)
+                .await?;
+            tombstones
+                .remove_tombstones_seen_by_all(region, &ended)
+                .await?;
         }
         Ok(())
     }
 
-    async fn purge_key(self: &Arc<Self>, region: Region, head: &Bytes) -> Result<(), Fault> {
+    async fn purge_deleted_elements_of_key(
+        self: &Arc<Self>,
+        region: Region,
+        head_row: &Bytes,
+    ) -> Result<(), Fault> {
         let replica = self.core.replica();
-        let Some(hidden) = replica.reclaimer().unpurged_dots(region, head)? else {
+        let Some(hidden) = replica
+            .reclaimer()
+            .unpurged_tombstoned_dots(region, head_row)?
+        else {
             return Ok(());
         };
         self.core.wait_for_commits().await?;
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            let head = head.clone();
+            let head_row = head_row.clone();
             let purge = move |it: &Replica| {
-                it.reclaimer()
-                    .purge_key(region, &head, &row, PURGE_BATCH_ROWS)
+                it.reclaimer().purge_tombstoned_rows_of_key(
+                    region,
+                    &head_row,
+                    &row,
+                    PURGE_BATCH_ROWS,
+                )
             };
-            let step = self.core.on_replica(purge).await;
+            let step = self.core.run_blocking_on_replica(purge).await;
             // The node is stopping and hidden rows may remain, so the key is not marked as purged.
             let Some(step) = step else { return Ok(()) };
             from = step?;
@@ -157,22 +196,26 @@ impl PeriodicJobs {
         // Wait until the deletions are committed before marking the key as purged, so that no hidden row is still in the store by
         // then.
         self.core.wait_for_commits().await?;
-        replica.reclaimer().finish_key_purge(region, head, &hidden)
+        replica
+            .reclaimer()
+            .finish_key_purge(region, head_row, &hidden)
     }
 
     /// Adjusts the rate of background work several times a second.
-    pub(super) async fn throttle_loop(self: Arc<Self>) {
+    pub(super) async fn background_throttle_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(INTERVAL).await;
-            self.core.coordinator.throttle().end_interval();
+            self.core.coordinator.throttle().recompute_rate();
         }
     }
 
     /// Reclaims the disk space of deleted large values.
-    pub(super) async fn reclaim_loop(self: Arc<Self>) {
+    pub(super) async fn disk_space_reclaim_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let has_more = if self.core.replica().reclaimer().has_space_to_reclaim() {
-                let turn = self.core.on_replica(|it| it.reclaimer().reclaim_space());
+                let turn = self
+                    .core
+                    .run_blocking_on_replica(|it| it.reclaimer().reclaim_space());
                 turn.await.unwrap_or(Ok(false))
             } else {
                 Ok(false)
@@ -192,30 +235,45 @@ impl PeriodicJobs {
     pub(super) async fn progress_report_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
-            let regions = coordinator.progress().next_report().await;
+            let regions = coordinator
+                .progress_tracker()
+                .await_regions_to_report()
+                .await;
             let request = Request::Large(LargeRequest::Progress(regions));
             let view = coordinator.view().load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
-            for node in others.filter(|node| coordinator.transfers().can_lend_to(**node)) {
+            for node in others.filter(|node| coordinator.transfers().can_peer_fetch_chunks(**node))
+            {
                 drop(self.core.env.call(*node, &request));
             }
         }
     }
 
-    pub(super) async fn waiter_repair_loop(self: Arc<Self>) {
+    pub(super) async fn repair_blocked_client_queues_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(WAITER_REPAIR_INTERVAL).await;
-            self.core.coordinator.waiters().repair_queues().await;
+            self.core
+                .coordinator
+                .waiters()
+                .recheck_blocked_clients()
+                .await;
         }
     }
 
     /// Warms the row cache for the regions that startup loaded from a checkpoint without reading their rows.
-    pub(super) async fn warm_up_loop(self: Arc<Self>) {
+    pub(super) async fn cache_warm_up_loop(self: Arc<Self>) {
         while !self.core.is_stopping()
-            && self.core.replica().row_cache().is_cold()
-            && self.core.replica().intake().check_operational().is_ok()
+            && self.core.replica().row_cache().is_warming_up()
+            && self
+                .core
+                .replica()
+                .write_admission()
+                .check_operational()
+                .is_ok()
         {
-            let warming = self.core.on_replica(|it| it.checkpoints().warm_next_keys());
+            let warming = self
+                .core
+                .run_blocking_on_replica(|it| it.checkpoints().warm_cache_with_next_batch());
             match warming.await {
                 Some(Ok(_)) => {}
                 Some(Err(fault)) => {
@@ -230,12 +288,19 @@ impl PeriodicJobs {
     pub(super) async fn housekeeping_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         // Stop when the store fails: it will be reopened, or the process will exit.
-        while !self.core.is_stopping() && self.core.replica().intake().check_operational().is_ok() {
+        while !self.core.is_stopping()
+            && self
+                .core
+                .replica()
+                .write_admission()
+                .check_operational()
+                .is_ok()
+        {
             turn = turn.wrapping_add(1);
-            self.core.coordinator.long_replies().forget_idle();
-            self.core.coordinator.transfers().forget_idle();
+            self.core.coordinator.long_replies().remove_idle_replies();
+            self.core.coordinator.transfers().remove_idle_transfers();
             let tidy = turn.is_multiple_of(ITERATIONS_PER_CHECKPOINT);
-            let done = self.core.on_replica(move |replica| {
+            let done = self.core.run_blocking_on_replica(move |replica| {
                 replica.run_maintenance()?;
                 if tidy || replica.checkpoints().is_due() {
                     let _ = replica.checkpoints().write();

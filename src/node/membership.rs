@@ -97,7 +97,7 @@ impl Members {
     }
 
     /// Merges a peer's membership into this node's.
-    pub fn merge_membership(&self, theirs: &Membership) {
+    pub fn merge_membership(&self, incoming: &Membership) {
         // Ignore gossip while stopping. Reopening the store creates a new `Node`, which this one would mistake for another
         // process that uses its id.
         if self.core.is_stopping() {
@@ -105,12 +105,14 @@ impl Members {
         }
         let mut mine = self.membership.lock();
         let before = mine.clone();
-        if mine.merge(theirs) {
+        if mine.merge(incoming) {
             self.reconcile_own_record(&mut mine, before.members.get(&self.core.me).cloned());
-            self.note_incarnations(&mine, &before);
+            self.note_restarts_and_removals(&mine, &before);
             self.freeze_layout_if_has_data(&mut mine, &before);
-            self.note_lost_proposal(&mine, &before);
-            self.former_addresses.lock().note_moves(&before, &mine);
+            self.warn_if_layout_proposal_lost(&mine, &before);
+            self.former_addresses
+                .lock()
+                .record_address_changes(&before, &mine);
             self.store_membership(&mine);
             drop(mine);
             self.refresh_view(true);
@@ -132,9 +134,13 @@ impl Members {
 
     /// Logs a warning and increments a metric if the layout proposal in `before` has lost to a concurrent proposal with the same
     /// version number.
-    fn note_lost_proposal(&self, members: &Membership, before: &Membership) {
-        let next =
-            |members: &Membership| members.layouts.change().map(|change| change.next.clone());
+    fn warn_if_layout_proposal_lost(&self, members: &Membership, before: &Membership) {
+        let next = |members: &Membership| {
+            members
+                .layouts
+                .change_in_progress()
+                .map(|change| change.next.clone())
+        };
         if let (Some(lost), Some(won)) = (next(before), next(members))
             && lost != won
             && lost.version() == won.version()
@@ -150,7 +156,7 @@ impl Members {
     }
 
     /// Resets the failure detector's knowledge of members that restarted or were removed.
-    pub(super) fn note_incarnations(&self, members: &Membership, before: &Membership) {
+    pub(super) fn note_restarts_and_removals(&self, members: &Membership, before: &Membership) {
         let mut detector = self.liveness.detector();
         for (id, former) in &before.members {
             match members.members.get(id) {
@@ -166,17 +172,19 @@ impl Members {
     /// Compares this node's member record with the one received from peers. Shuts the node down if it was removed, or if a later
     /// incarnation with its id runs at another address. If the higher incarnation number is that of an earlier run, for
     /// example because the clock was set back, the node takes a still higher one.
-    fn reconcile_own_record(&self, members: &mut Membership, own: Option<Member>) {
+    fn reconcile_own_record(&self, members: &mut Membership, own_record: Option<Member>) {
         // Do nothing if this node has left the cluster voluntarily, since it is already shutting down.
-        let own = own.filter(Member::is_present);
-        let (Some(own), Some(recorded)) = (own, members.members.get_mut(&self.core.me)) else {
+        let own_record = own_record.filter(Member::is_present);
+        let (Some(own_record), Some(recorded)) =
+            (own_record, members.members.get_mut(&self.core.me))
+        else {
             return;
         };
         if !recorded.is_present() {
-            self.dismiss_self(&removal_message(self.core.me));
-        } else if recorded.incarnation > own.incarnation {
-            let is_here = recorded.peer_port == own.peer_port
-                && (recorded.host == own.host || own.host.is_empty());
+            self.end_own_membership(&removal_message(self.core.me));
+        } else if recorded.incarnation > own_record.incarnation {
+            let is_here = recorded.peer_port == own_record.peer_port
+                && (recorded.host == own_record.host || own_record.host.is_empty());
             if is_here || self.predecessor.get() >= Some(&recorded.incarnation) {
                 self.mark_disk_outdated();
                 let incarnation = recorded.incarnation.saturating_add(1);
@@ -184,16 +192,16 @@ impl Members {
                     incarnation,
                     state: recorded.state,
                     decision: recorded.decision,
-                    ..own
+                    ..own_record
                 };
             } else if self.predecessor.get().is_none()
                 && self.liveness.now() < self.core.options.failure_timeout
             {
                 // This node has just started, and a peer is about to tell it whether that incarnation still runs.
-                *recorded = own;
+                *recorded = own_record;
             } else {
                 let place = recorded.peer_addr();
-                self.dismiss_self(&format!(
+                self.end_own_membership(&format!(
                     "another node took the place of this one: it is at {place} under the same id"
                 ));
             }
@@ -207,9 +215,14 @@ impl Members {
     }
 
     /// Merges the membership from a handshake. It is valid even if a different member than the dialled one sent it.
-    pub fn merge_from_handshake(&self, membership: &Membership, former: Option<u64>) {
-        self.detect_outdated_disk(former);
-        self.predecessor.get_or_init(|| former.unwrap_or_default());
+    pub fn merge_from_handshake(
+        &self,
+        membership: &Membership,
+        last_seen_incarnation: Option<u64>,
+    ) {
+        self.detect_outdated_disk(last_seen_incarnation);
+        self.predecessor
+            .get_or_init(|| last_seen_incarnation.unwrap_or_default());
         self.merge_membership(membership);
     }
 
@@ -232,13 +245,14 @@ impl Members {
         addresses
     }
 
-    /// Marks the disk as outdated if `former`, the last incarnation of this node that a peer knows, is later than the one
-    /// recorded on disk. The disk is then an old copy, or another process used this node's id, so acknowledged writes may be
-    /// missing.
-    fn detect_outdated_disk(&self, former: Option<u64>) {
+    /// Marks the disk as outdated if `last_seen_incarnation`, the last incarnation of this node that a peer knows, is later than
+    /// the one recorded on disk. The disk is then an old copy, or another process used this node's id, so acknowledged writes may
+    /// be missing.
+    fn detect_outdated_disk(&self, last_seen_incarnation: Option<u64>) {
         let own = self.incarnation_of(self.core.me);
-        if former.is_some_and(|former| former > self.last_incarnation.load(Ordering::Relaxed))
-            && former != own
+        if last_seen_incarnation
+            .is_some_and(|seen| seen > self.last_incarnation.load(Ordering::Relaxed))
+            && last_seen_incarnation != own
         {
             self.mark_disk_outdated();
         }
@@ -254,7 +268,7 @@ impl Members {
     }
 
     /// Ends this node's membership, so that it shuts down and reports `why`.
-    pub fn dismiss_self(&self, why: &str) {
+    pub fn end_own_membership(&self, why: &str) {
         self.signal_departure(Departure::Dismissed(why.to_owned()));
     }
 
@@ -279,7 +293,7 @@ impl Members {
     }
 
     /// Returns why this node's membership ended, or `None` while it is a member.
-    pub fn why_dismissed(&self) -> Option<&str> {
+    pub fn why_membership_ended(&self) -> Option<&str> {
         self.dismissed.get().map(|departure| match departure {
             Departure::Left => LEFT_CLUSTER_MESSAGE,
             Departure::Dismissed(why) => why.as_str(),
@@ -287,9 +301,9 @@ impl Members {
     }
 
     /// Waits until this node's membership ends, and returns the reason.
-    pub async fn wait_for_dismissal(&self) -> String {
+    pub async fn wait_until_membership_ends(&self) -> String {
         loop {
-            if let Some(why) = self.why_dismissed() {
+            if let Some(why) = self.why_membership_ended() {
                 return why.to_owned();
             }
             self.dismissal.notified().await;
@@ -305,7 +319,7 @@ impl Members {
     ) -> Result<AdmitOutcome, HandshakeRefusal> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
-            if let Some(why) = self.reason_to_dismiss(&member, &newcomer).await? {
+            if let Some(why) = self.reason_to_reject_rejoin(&member, &newcomer).await? {
                 return Ok(AdmitOutcome::Dismissed(why));
             }
             next.members.insert(newcomer.id, newcomer);
@@ -352,7 +366,7 @@ impl Members {
     /// A member that has just moved still appears live at its old address. So the connecting node is dismissed as a duplicate
     /// only if the old address responds to a new call from this node. If only other nodes report reaching it, the connection is
     /// merely refused, and the connecting node tries again.
-    async fn reason_to_dismiss(
+    async fn reason_to_reject_rejoin(
         &self,
         member: &Member,
         newcomer: &Member,
@@ -464,8 +478,8 @@ impl Members {
         };
         let mut ids = old.nodes.keys();
         let is_missed = ids.any(|id| serves(&old, id) && !serves(&view, id));
-        self.revoke_authority(&old, &view);
-        coordinator.steps().on_view_change(&old, &view);
+        self.update_terms_on_view_change(&old, &view);
+        coordinator.step_engine().on_view_change(&old, &view);
         coordinator.leases().on_view_change(&old, &view);
         coordinator.set_view(view);
         if is_missed || is_reranked {
@@ -477,7 +491,7 @@ impl Members {
     }
 
     /// Requires a catch-up for partitions that this node begins to coordinate or own, since it may have missed their writes.
-    fn revoke_authority(&self, old: &ClusterView, new: &ClusterView) {
+    fn update_terms_on_view_change(&self, old: &ClusterView, new: &ClusterView) {
         let terms = self.core.terms();
         let incarnation = |view: &ClusterView, id| {
             Some(view.nodes.get(id).filter(|it| it.live)?.member.incarnation)
@@ -496,7 +510,7 @@ impl Members {
             |partition: &Partition| old.coordinator(*partition) != new.coordinator(*partition);
         let changed = new.partitions().filter(changes_hands);
         let left = changed.filter_map(|at| Some((at, new.coordinator(at)?)));
-        terms.hand_over(left.filter(|(_, next)| *next != self.core.me));
+        terms.send_terms_to_successors(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.partitions() {
             let mine = new.coordinator(partition) == Some(self.core.me);
             // Catch up only if the owners changed outside a layout change, since a layout change itself transfers all data to the
@@ -594,7 +608,7 @@ impl Members {
     }
 
     /// Whether all commands that started before the latest change of partition ownership have ended.
-    pub(super) fn past_epochs_have_ended(&self) -> bool {
+    pub(super) fn are_old_epoch_commands_done(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
         // Also wait until the read leases that this node granted have expired. A removed node that is unaware of the new layout
@@ -657,18 +671,18 @@ impl PeerStatus {
     }
 }
 
-/// Returns the status of every member, using `own` for this node and `others` for its peers.
+/// Returns the status of every member, using `own_health` for this node and `peer_status` for its peers.
 pub(crate) fn member_statuses(
     membership: &Membership,
-    (me, own): (NodeId, Health),
+    (me, own_health): (NodeId, Health),
     demotions: &Demotions,
-    others: impl Fn(NodeId) -> PeerStatus,
+    peer_status: impl Fn(NodeId) -> PeerStatus,
 ) -> BTreeMap<NodeId, MemberStatus> {
     let standing = |member: &Member| {
         let seen = if member.id == me {
-            PeerStatus::live(own)
+            PeerStatus::live(own_health)
         } else {
-            others(member.id)
+            peer_status(member.id)
         };
         let PeerStatus { live, health, via } = seen;
         let status = MemberStatus {

@@ -39,14 +39,14 @@ impl MissedUpdates {
         }
     }
 
-    /// Records that the rows in `new` have missed an earlier update, and so must be fetched from a peer. Returns the rows of
-    /// `delta` that await such a fetch, including those recorded by earlier calls.
-    pub(super) fn note_missed_rows(&self, delta: &Delta, new: Vec<Bytes>) -> Vec<Bytes> {
+    /// Records that the rows in `newly_missed` have missed an earlier update, and so must be fetched from a peer. Returns the
+    /// rows of `delta` that await such a fetch, including those recorded by earlier calls.
+    pub(super) fn note_missed_rows(&self, delta: &Delta, newly_missed: Vec<Bytes>) -> Vec<Bytes> {
         let mut open = self.open.lock();
-        if new.is_empty() && open.is_empty() {
-            return new;
+        if newly_missed.is_empty() && open.is_empty() {
+            return newly_missed;
         }
-        for row in new {
+        for row in newly_missed {
             metrics::GAPS.increment();
             if open.len() >= MAX_PENDING_ROWS {
                 open.pop_first();
@@ -75,7 +75,10 @@ impl Node {
     async fn fetch_row(&self, from: NodeId, region: Region, row: Bytes) -> bool {
         let fetching = async {
             let _place = self.missed_updates.places.acquire().await;
-            self.coordinator.syncs().sync_row(from, region, &row).await
+            self.coordinator
+                .anti_entropy_puller()
+                .sync_row(from, region, &row)
+                .await
         };
         match self
             .coordinator

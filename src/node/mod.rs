@@ -52,7 +52,7 @@ use self::missed_updates::MissedUpdates;
 use self::services::batches::DelayedAnswers;
 use self::services::intents;
 pub(crate) use self::verify::{SyncAge, SyncSchedule};
-use self::watch::{ClockedDetector, MonitoredEnv};
+use self::watch::{MonitoredEnv, SharedFailureDetector};
 use crate::base::id::NodeId;
 use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{ClusterView, Demotions, Health, Member, Membership};
@@ -160,9 +160,9 @@ impl Node {
         let view = ClusterView::new(me, epoch, nodes);
         let (read, write) = (options.read_quorum, options.write_quorum);
         let quorums = Quorums::new(options.databases, read, write);
-        quorums.set(read, write, &options.database_quorums);
+        quorums.set_r_and_w(read, write, &options.database_quorums);
         quorums.set_strict(|db| options.strict.contains(db.0));
-        let watch = ClockedDetector::new(options.failure_timeout);
+        let watch = SharedFailureDetector::new(options.failure_timeout);
         let watched = MonitoredEnv {
             env: env.clone(),
             watch: watch.clone(),
@@ -179,7 +179,9 @@ impl Node {
         if alone {
             coordinator.replica().identity().confirm_actor();
             for partition in coordinator.replica().partitions().iter() {
-                coordinator.terms().set_authoritative_alone(partition);
+                coordinator
+                    .terms()
+                    .set_authoritative_as_sole_node(partition);
             }
         }
         let core = NodeCore::new(me, coordinator, env, options, alone);
@@ -221,7 +223,7 @@ impl Node {
 
     /// Starts the background loops, such as pings, anti-entropy, expiry and housekeeping.
     pub fn start(self: &Arc<Self>) {
-        self.spawn(self.chores.clone().throttle_loop());
+        self.spawn(self.chores.clone().background_throttle_loop());
         self.spawn(self.gossip.clone().ping_loop());
         self.spawn(self.gossip.clone().lease_loop());
         self.spawn(self.leadership.clone().disk_wait_loop());
@@ -236,10 +238,10 @@ impl Node {
         self.spawn(self.chores.clone().expiry_loop());
         self.spawn(self.chores.clone().purge_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
-        self.spawn(self.chores.clone().reclaim_loop());
-        self.spawn(self.chores.clone().warm_up_loop());
+        self.spawn(self.chores.clone().disk_space_reclaim_loop());
+        self.spawn(self.chores.clone().cache_warm_up_loop());
         self.spawn(self.chores.clone().progress_report_loop());
-        self.spawn(self.chores.clone().waiter_repair_loop());
+        self.spawn(self.chores.clone().repair_blocked_client_queues_loop());
         self.spawn(intents::resolve_loop(self.clone()));
     }
 

@@ -52,12 +52,12 @@ pub(crate) fn check_not_sole_owner(
 impl Node {
     /// Checks that this node's damaged store may now be replaced with an empty one, which the other owners refill.
     ///
-    /// `is_in_the_way` means that the damage makes reads fail, so peers cannot sync from this store. The store may then be
+    /// `damage_blocks_reads` means that the damage makes reads fail, so peers cannot sync from this store. The store may then be
     /// replaced in two cases: undamaged owners have all its data; or every write reached a second node, and this node has the
     /// lowest id of the damaged owners.
-    pub(crate) async fn check_replaceable(
+    pub(crate) async fn check_store_replaceable(
         &self,
-        is_in_the_way: bool,
+        damage_blocks_reads: bool,
     ) -> Result<(), ReplacementRefusal> {
         check_not_sole_owner(&self.membership(), self.me)?;
         // Exchange health states first. If two nodes are damaged, at least one then knows of the other, so they do not both
@@ -69,12 +69,13 @@ impl Node {
             !(is_ready_voter(&view, *id) || view.counts_in_quorum(*id) && *id > self.me)
         });
         let is_turn = awaited.is_empty();
-        awaited.retain(|id| !(is_in_the_way && view.is_live(*id)));
+        awaited.retain(|id| !(damage_blocks_reads && view.is_live(*id)));
         if let Some(id) = awaited.first() {
             return Err(ReplacementRefusal::WaitsFor(self.name_of(*id)));
         }
-        let trusts_quorums =
-            is_in_the_way && is_turn && view.nodes.keys().all(|id| view.counts_in_quorum(*id));
+        let trusts_quorums = damage_blocks_reads
+            && is_turn
+            && view.nodes.keys().all(|id| view.counts_in_quorum(*id));
         for region in self.replica().regions().collect::<Vec<_>>() {
             let mut sources = view.live_joint_peers(region);
             sources.retain(|id| view.counts_in_quorum(*id));

@@ -32,7 +32,7 @@ impl Resignation {
 
 impl Node {
     /// Hands coordination over to peers where possible. This node then forwards new commands to them.
-    pub(crate) async fn resign(self: &Arc<Self>) {
+    pub(crate) async fn resign_as_coordinator(self: &Arc<Self>) {
         self.resignation.given.store(true, Ordering::Relaxed);
         self.gossip.ping_all().await;
     }

@@ -15,7 +15,7 @@ use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::coordinator::Coordinator;
 use crate::env::{Env, blocking};
 use crate::peer::{Request, Response};
-use crate::replica::{Intake, Replica};
+use crate::replica::{AcceptedWrites, Replica};
 use crate::replication::leadership::term::HeldTerms;
 use crate::replication::repair::sync::PullResult;
 use crate::replication::shared::throttle::WorkPriority;
@@ -70,7 +70,7 @@ impl NodeCore {
     }
 
     /// Marks this node as not ready, and all partitions as not caught up.
-    pub(super) fn mark_behind(&self) {
+    pub(super) fn mark_not_caught_up(&self) {
         self.set_ready(false);
         for partition in self.replica().partitions().iter() {
             self.terms().set_caught_up(partition, false);
@@ -80,7 +80,7 @@ impl NodeCore {
     /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
     pub(crate) fn catch_up_again(&self) {
         if !self.view().is_sole_member() {
-            self.mark_behind();
+            self.mark_not_caught_up();
             self.catch_up_due.notify_one();
         }
     }
@@ -113,7 +113,7 @@ impl NodeCore {
     }
 
     /// Runs `work` on a thread that may block. Returns `None` if the node is stopping.
-    pub(super) async fn on_replica<T: Send + 'static>(
+    pub(super) async fn run_blocking_on_replica<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Replica) -> T + Send + 'static,
     ) -> Option<T> {
@@ -163,19 +163,26 @@ impl NodeCore {
     pub(super) async fn sync_with(
         &self,
         peer: NodeId,
-        some: &[Partition],
-        work: WorkPriority,
+        partitions: &[Partition],
+        priority: WorkPriority,
     ) -> PullResult {
-        let pulled = self.coordinator.syncs().sync_with(peer, some, work).await;
+        let pulled = self
+            .coordinator
+            .anti_entropy_puller()
+            .sync_with(peer, partitions, priority)
+            .await;
         if let Some(error) = &pulled.ended {
             tracing::debug!(%peer, %error, "a sync with another node ended unexpectedly");
         }
         pulled
     }
 
-    /// Returns the stored regions for which `keeps` is false.
-    pub(super) fn stored_regions_except(&self, keeps: impl Fn(Region) -> bool) -> Vec<Region> {
-        self.replica().reclaimer().unowned_regions(keeps)
+    /// Returns the stored regions for which `is_excluded` is false.
+    pub(super) fn stored_regions_except(
+        &self,
+        is_excluded: impl Fn(Region) -> bool,
+    ) -> Vec<Region> {
+        self.replica().reclaimer().unowned_regions(is_excluded)
     }
 
     /// Returns the partitions that satisfy `test` in the current view.
@@ -206,17 +213,17 @@ impl NodeCore {
         let is_damaged =
             replica.damage().affects_whole_store() || !replica.intents().damaged_blobs().is_empty();
         may && (!is_damaged || self.view().is_sole_member())
-            && replica.intake().accepts(Intake::All)
+            && replica.write_admission().accepts(AcceptedWrites::All)
     }
 
     /// Returns the health state that this node reports to its peers.
     pub fn health(&self) -> Health {
         // Low disk space does not exclude a node from quorums: it still serves reads, and stores its peers' deltas while it can.
-        let intake = self.replica().intake();
+        let intake = self.replica().write_admission();
         let votes = intake.check_operational().is_ok() && !self.replica().identity().is_amnesiac();
-        let room = if intake.accepts(Intake::Leaving) {
+        let room = if intake.accepts(AcceptedWrites::Leaving) {
             FreeSpaceLevel::Enough
-        } else if intake.accepts(Intake::Removals) {
+        } else if intake.accepts(AcceptedWrites::Removals) {
             FreeSpaceLevel::Short
         } else {
             FreeSpaceLevel::Full
@@ -249,17 +256,17 @@ impl NodeCore {
         members.filter(|id| *id != self.me).collect()
     }
 
-    pub(super) fn live_peers_except(&self, but: NodeId) -> Vec<NodeId> {
+    pub(super) fn live_peers_except(&self, excluded: NodeId) -> Vec<NodeId> {
         let view = self.view();
         let mut peers = self.peer_ids();
-        peers.retain(|id| *id != but && view.is_live(*id));
+        peers.retain(|id| *id != excluded && view.is_live(*id));
         peers
     }
 
-    /// At most `most` live peers other than `but`, chosen at random.
-    pub(super) fn random_live_peers(&self, but: NodeId, most: usize) -> Vec<NodeId> {
-        let mut others = self.live_peers_except(but);
-        while others.len() > most {
+    /// At most `max_count` live peers other than `excluded`, chosen at random.
+    pub(super) fn random_live_peers(&self, excluded: NodeId, max_count: usize) -> Vec<NodeId> {
+        let mut others = self.live_peers_except(excluded);
+        while others.len() > max_count {
             others.swap_remove(self.env.random() as usize % others.len());
         }
         others

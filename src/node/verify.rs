@@ -22,7 +22,7 @@ const PARTITIONS_PER_BATCH: usize = 32;
 type SyncPair = (Partition, NodeId);
 
 #[derive(Default)]
-struct State {
+struct SyncScheduleState {
     verified: BTreeMap<SyncPair, Instant>,
     /// The (partition, peer) pairs for which immediate anti-entropy was requested.
     wanted: BTreeSet<SyncPair>,
@@ -65,7 +65,7 @@ pub struct SyncStatus {
 pub struct SyncSchedule {
     core: Arc<NodeCore>,
     began: Instant,
-    state: Mutex<State>,
+    state: Mutex<SyncScheduleState>,
     wakeup: Notify,
 }
 
@@ -88,7 +88,7 @@ impl SyncSchedule {
             );
             let _ = timeout(pause + jitter, self.wakeup.notified()).await;
             let mut away = BTreeSet::new();
-            for (peer, partitions) in self.due_comparisons() {
+            for (peer, partitions) in self.partitions_due_for_sync() {
                 if !away.contains(&peer) && !self.sync_with_peer(peer, &partitions).await {
                     away.insert(peer);
                 }
@@ -97,7 +97,7 @@ impl SyncSchedule {
     }
 
     /// Returns the comparisons that are due, as batches of partitions per peer, oldest first.
-    fn due_comparisons(&self) -> Vec<(NodeId, Vec<Partition>)> {
+    fn partitions_due_for_sync(&self) -> Vec<(NodeId, Vec<Partition>)> {
         let after =
             self.core.options.sync_interval - self.core.options.sync_interval / CHECKS_PER_PERIOD;
         let wanted = self.state.lock().wanted.clone();

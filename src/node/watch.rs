@@ -19,7 +19,7 @@ use crate::peer::{ClusterRequest, Request, Response};
 const INDIRECT_PROBE_PEERS: usize = 3;
 
 /// The failure detector and its clock.
-pub(super) struct ClockedDetector {
+pub(super) struct SharedFailureDetector {
     detector: Mutex<Detector>,
     /// When the clock was last read, and what it showed.
     clock: Mutex<(Instant, Duration)>,
@@ -31,9 +31,9 @@ pub(super) struct ClockedDetector {
     pinged: Notify,
 }
 
-impl ClockedDetector {
-    pub(crate) fn new(timeout: Duration) -> Arc<ClockedDetector> {
-        Arc::new(ClockedDetector {
+impl SharedFailureDetector {
+    pub(crate) fn new(timeout: Duration) -> Arc<SharedFailureDetector> {
+        Arc::new(SharedFailureDetector {
             detector: Mutex::new(Detector::new(timeout)),
             clock: Mutex::new((Instant::now(), Duration::ZERO)),
             longest_step: timeouts::node::own_pause(timeout),
@@ -52,11 +52,11 @@ impl ClockedDetector {
     }
 
     /// Marks a peer as suspect, and wakes the ping loop to check it.
-    fn mark_suspect(&self, peer: NodeId, doubt: SuspicionCause) {
+    fn mark_suspect(&self, peer: NodeId, cause: SuspicionCause) {
         if self
             .detector
             .lock()
-            .note_failed_call(peer, self.now(), doubt)
+            .note_failed_call(peer, self.now(), cause)
         {
             self.wakeup.notify_one();
         }
@@ -67,14 +67,14 @@ impl ClockedDetector {
 /// detector.
 pub(super) struct MonitoredEnv {
     pub env: Arc<dyn Env>,
-    pub(crate) watch: Arc<ClockedDetector>,
+    pub(crate) watch: Arc<SharedFailureDetector>,
     /// How long a call may go unanswered before the peer becomes suspect.
     pub timeout: Duration,
 }
 
 /// A pending call to a peer. Dropping it after the timeout counts as a failed call.
 struct MonitoredCall {
-    watch: Arc<ClockedDetector>,
+    watch: Arc<SharedFailureDetector>,
     peer: NodeId,
     began: Instant,
     timeout: Duration,
@@ -157,11 +157,11 @@ impl Env for MonitoredEnv {
 /// Tracks which peers this node considers live, and asks other nodes about peers that stop responding.
 pub struct Liveness {
     core: Arc<NodeCore>,
-    watch: Arc<ClockedDetector>,
+    watch: Arc<SharedFailureDetector>,
 }
 
 impl Liveness {
-    pub(super) fn new(core: &Arc<NodeCore>, watch: &Arc<ClockedDetector>) -> Arc<Liveness> {
+    pub(super) fn new(core: &Arc<NodeCore>, watch: &Arc<SharedFailureDetector>) -> Arc<Liveness> {
         Arc::new(Liveness {
             core: core.clone(),
             watch: watch.clone(),
@@ -169,9 +169,9 @@ impl Liveness {
     }
 
     /// Asks a few peers for their last contact with a silent member. The results only inform operators.
-    pub(super) async fn probe_via_random_peers(self: Arc<Self>, about: NodeId) {
-        let witnesses = self.core.random_live_peers(about, INDIRECT_PROBE_PEERS);
-        self.probe(about, u64::MAX, witnesses).await;
+    pub(super) async fn probe_via_random_peers(self: Arc<Self>, member: NodeId) {
+        let witnesses = self.core.random_live_peers(member, INDIRECT_PROBE_PEERS);
+        self.probe(member, u64::MAX, witnesses).await;
     }
 
     /// Calls `node`, and returns whether it responds and has not restarted since `incarnation`.
@@ -180,34 +180,34 @@ impl Liveness {
         matches!(answer, Some(Response::LastContact(Some(_))))
     }
 
-    /// Asks the peer `at` for its last contact with `node`.
+    /// Asks the peer `witness` for its last contact with `node`.
     async fn ask_last_contact(
         &self,
-        at: NodeId,
+        witness: NodeId,
         node: NodeId,
         incarnation: u64,
     ) -> Option<Response> {
         let probe = ClusterRequest::Probe { node, incarnation };
-        self.core.call_peer(at, Request::Cluster(probe)).await
+        self.core.call_peer(witness, Request::Cluster(probe)).await
     }
 
-    /// Returns whether the member `about` still appears to be running: this node or a live peer reaches it, or it still pings
+    /// Returns whether `member` still appears to be running: this node or a live peer reaches it, or it still pings
     /// this node. Peers ignore runs of the member that are later than `incarnation`.
-    pub(super) async fn is_reached_by_anyone(&self, about: NodeId, incarnation: u64) -> bool {
+    pub(super) async fn is_reached_by_anyone(&self, member: NodeId, incarnation: u64) -> bool {
         let began = self.watch.now();
-        let witnesses = || self.core.live_peers_except(about);
-        if self.is_live(about) || self.probe(about, incarnation, witnesses()).await {
+        let witnesses = || self.core.live_peers_except(member);
+        if self.is_live(member) || self.probe(member, incarnation, witnesses()).await {
             return true;
         }
         // No node reaches the member, but it may still be able to send. Count it as alive if it pings this node again within one
         // failure timeout of its last ping.
         loop {
             let pinged = self.watch.pinged.notified();
-            let expiry = self.detector().ping_expiry(about);
+            let expiry = self.detector().sees_me_live_until(member);
             let Some(expiry) = expiry.filter(|expiry| self.now() < *expiry) else {
                 return false;
             };
-            if self.detector().saw_me_live_since(about, began) {
+            if self.detector().saw_me_live_since(member, began) {
                 return true;
             }
             let _ = timeout(expiry.saturating_sub(self.now()), pinged).await;
@@ -215,21 +215,22 @@ impl Liveness {
     }
 
     /// Records a ping from `peer`.
-    pub(super) fn note_ping(&self, peer: NodeId, health: Health, sees_me: bool) {
-        self.detector().note_ping(peer, self.now(), health, sees_me);
+    pub(super) fn note_ping(&self, peer: NodeId, health: Health, sees_me_live: bool) {
+        self.detector()
+            .note_ping(peer, self.now(), health, sees_me_live);
         self.watch.pinged.notify_waiters();
     }
 
     /// Asks `witnesses` for their last contact with a member. Returns whether any of them reaches it.
-    async fn probe(&self, about: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
+    async fn probe(&self, member: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
-            let answer = self.ask_last_contact(witness, about, incarnation).await;
+            let answer = self.ask_last_contact(witness, member, incarnation).await;
             let Some(Response::LastContact(ago)) = answer else {
                 return false;
             };
             let ago = ago.map(Duration::from_millis);
             self.detector()
-                .note_indirect_probe(about, witness, self.now(), ago);
+                .note_indirect_probe(member, witness, self.now(), ago);
             ago.is_some_and(|ago| ago <= self.core.options.failure_timeout)
         });
         join_all(asked).await.into_iter().any(|reached| reached)
@@ -263,7 +264,7 @@ impl Liveness {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         let mut peers = self.core.peer_ids().into_iter();
-        peers.any(|id| detector.is_unknown(id, now))
+        peers.any(|id| detector.is_liveness_unknown(id, now))
     }
 
     /// Triggers the next round of pings at once.
@@ -283,8 +284,8 @@ impl Liveness {
     }
 
     /// Marks a peer as suspect.
-    pub(super) fn mark_suspect(&self, peer: NodeId, doubt: SuspicionCause) {
-        self.watch.mark_suspect(peer, doubt);
+    pub(super) fn mark_suspect(&self, peer: NodeId, cause: SuspicionCause) {
+        self.watch.mark_suspect(peer, cause);
     }
 
     pub(super) fn is_live(&self, peer: NodeId) -> bool {

@@ -4,7 +4,7 @@ use crate::base::wire::wire;
 
 /// The response to [`ClusterRequest::Fill`](super::ClusterRequest::Fill). Sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct FillReport {
+pub struct DataUsageReport {
     /// The size of the regions that the reporting node owns.
     pub data: u64,
     /// The bytes of the reporting node's data that are in regions which the requester coordinates.
@@ -20,9 +20,9 @@ pub struct FillReport {
     pub(crate) is_exhausted: bool,
 }
 
-wire!(struct FillReport { data, yours, max_data, disk_bound, disk_space, is_exhausted });
+wire!(struct DataUsageReport { data, yours, max_data, disk_bound, disk_space, is_exhausted });
 
-impl FillReport {
+impl DataUsageReport {
     /// The size of the data above which keys are evicted.
     pub fn eviction_threshold(&self) -> Option<u64> {
         self.max_data.into_iter().chain(self.disk_bound).min()

@@ -9,7 +9,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::replica::{
-    DescribedRange, HeldVersions, KeyRange, PageEnd, RangeContents, RangeFindings,
+    DescribedRange, HeldVersions, KeyRange, PartialResponseEnd, RangeContents, RangeDifferences,
 };
 
 pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) {
@@ -69,7 +69,7 @@ fn read_prefix_compressed(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     }
 }
 
-pub(super) fn put_findings(out: &mut BytesMut, found: &RangeFindings) {
+pub(super) fn put_findings(out: &mut BytesMut, found: &RangeDifferences) {
     found.rows.put(out);
     for places in [&found.lacking, &found.differing, &found.empty] {
         put_all(out, places, |out, place| put_varint(out, (*place).into()));
@@ -81,7 +81,7 @@ pub(super) fn put_findings(out: &mut BytesMut, found: &RangeFindings) {
     }
 }
 
-pub(super) fn read_findings(reader: &mut Reader) -> Decoded<RangeFindings> {
+pub(super) fn read_findings(reader: &mut Reader) -> Decoded<RangeDifferences> {
     let place = |reader: &mut Reader| {
         u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
     };
@@ -91,8 +91,12 @@ pub(super) fn read_findings(reader: &mut Reader) -> Decoded<RangeFindings> {
     let empty = reader.list(place)?;
     let end = Option::<Bytes>::read(reader)?;
     let incarnation = reader.u64()?;
-    let reached = end.map(|row| reader.u32().map(|key_range| PageEnd { key_range, row }));
-    Ok(RangeFindings {
+    let reached = end.map(|row| {
+        reader
+            .u32()
+            .map(|key_range| PartialResponseEnd { key_range, row })
+    });
+    Ok(RangeDifferences {
         rows,
         lacking,
         differing,

@@ -30,7 +30,7 @@ pub(crate) use batch::{AckException, BatchWriter, ChangeBatch};
 pub(crate) use changed_keys::{ChangedKeys, KeyLogPage};
 pub(crate) use export::FeedPlan;
 pub use export::FeedStep;
-pub(crate) use fill::FillReport;
+pub(crate) use fill::DataUsageReport;
 pub use objection::HandshakeRefusal;
 pub(crate) use question::RowQuestion;
 pub use refusal::PeerRefusal;

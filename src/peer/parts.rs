@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{Compact, codec};
 use super::{
-    FillReport, KeyLogPage, PeerRefusal, ServerRequest, StepOptions, StepRequest, StepResponse,
+    DataUsageReport, KeyLogPage, PeerRefusal, ServerRequest, StepOptions, StepRequest, StepResponse,
 };
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -15,13 +15,13 @@ use crate::base::wire::{Wire, wire};
 use crate::causality::cell::RowChange;
 use crate::causality::text::Loan;
 use crate::causality::{Cell, Clock, Dot};
-use crate::cluster::{Assessment, Health, Membership, MembershipDigest, PingReport};
+use crate::cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::config::SettingRecord;
 use crate::model::{Delta, KeySet};
-use crate::replica::{KeyCounts, Snapshot};
+use crate::replica::{KeyCounts, RegionSyncSnapshot};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
 use crate::storage::backup::catalog::CatalogEntry;
@@ -33,8 +33,8 @@ macro_rules! encoded_by {
     };
 }
 
-encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome, Assessment);
-encoded_by!(encode, decode: FillReport, KeyLogPage, SettingRecord, ServerRequest, StepOptions, StepRequest, StepResponse);
+encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome, HealthAssessment);
+encoded_by!(encode, decode: DataUsageReport, KeyLogPage, SettingRecord, ServerRequest, StepOptions, StepRequest, StepResponse);
 encoded_by!(put, read: Cell, Clock, Delta, MembershipDigest, Dot, Health, KeySet, Loan, Membership, PingReport, Reply, RowChange);
 encoded_by!(encode_into, decode: CatalogEntry);
 
@@ -53,7 +53,7 @@ codec!(
     |reader| BTreeSet::from_iter(Vec::<u16>::read(reader)?)
 );
 codec!(struct FramePosition { at, frames });
-codec!(struct Snapshot { incarnation as Compact, clock, clear, branches });
+codec!(struct RegionSyncSnapshot { incarnation as Compact, clock, clear, branches });
 codec!(struct KeyCounts { keys, expiring, tombstones, next_deadline, siblings });
 wire! { Quorum, |it, out| put_quorum(*it, out), |reader| read_quorum(reader)? }
 

@@ -7,7 +7,7 @@ use super::Request;
 use super::codec::codec;
 use crate::base::id::Region;
 use crate::causality::Dot;
-use crate::causality::cell::RowAnswer;
+use crate::causality::cell::DotComparison;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::peer::SyncRequest;
 
@@ -31,4 +31,4 @@ impl RowQuestion {
 
 codec!(struct RowQuestion { region, row, dots });
 codec! { SmallVec<[Dot; 2]>, |it, out| put_dots(out, it), |reader| read_dots(reader)? }
-codec!(struct RowAnswer { change, unseen, digest });
+codec!(struct DotComparison { change, unseen, digest });

@@ -7,17 +7,17 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 
 use super::codec::{Codec, Trailing, codec, messages};
 use super::key_ranges::{put_findings, read_findings};
-use super::{Acknowledgement, FillReport, KeyLogPage, PeerRefusal, StepResponse};
+use super::{Acknowledgement, DataUsageReport, KeyLogPage, PeerRefusal, StepResponse};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::causality::Dot;
-use crate::causality::cell::RowAnswer;
+use crate::causality::cell::DotComparison;
 use crate::causality::text::Loan;
-use crate::cluster::{Assessment, Health, Membership, MembershipDigest, PingReport};
+use crate::cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::config::SettingRecord;
-use crate::replica::{HeldVersions, KeyCounts, RangeFindings, Snapshot};
+use crate::replica::{HeldVersions, KeyCounts, RangeDifferences, RegionSyncSnapshot};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
 use crate::storage::backup::catalog::CatalogEntry;
@@ -56,14 +56,14 @@ messages! {
             /// The read leases granted, if any were requested.
             leased: Option<GrantedLeases> as Trailing,
             /// Sent only together with `leased`.
-            assessment: Option<Assessment> as Trailing,
+            assessment: Option<HealthAssessment> as Trailing,
         },
         /// The responder's membership after the merge.
         2 => Members(members: Membership),
         /// The milliseconds since the probed node last responded; `None` if there is no contact.
         18 => LastContact(ago_ms: Option<u64>),
         /// The responder's data size and limits.
-        69 => Fill(report: FillReport),
+        69 => Fill(report: DataUsageReport),
         /// For each owner, the bytes of its data that the responder coordinates.
         93 => Coordinated(owned: Vec<(NodeId, u64)>),
         /// A command's reply and whether it took effect.
@@ -74,7 +74,7 @@ messages! {
             reply: Reply,
         },
         /// A result in RESP form. It answers requests other than forwarded commands, and forwarded commands from a peer that
-        /// cannot decode `Finished`.
+        /// cannot decode `CommandResult`.
         3 => Reply {
             /// The region and last dot of the command's write, if any, so that a later `WAIT` can count its replicas.
             wrote: Option<(Region, Dot)>,
@@ -89,7 +89,7 @@ messages! {
         /// A reply of name-value pairs whose values are fetched separately. Each entry has the name, the value's RESP type, and
         /// the id with which to fetch the value.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
-        /// The requested regions were flushed. Lists the [dot](crate::model::Delta::marker_dot) of each region's flush, for
+        /// The requested regions were flushed. Lists the [dot](crate::model::Delta::dot_of_flush_or_empty_delta) of each region's flush, for
         /// `WAIT`.
         32 => Cleared(dots: Vec<(Region, Dot)>),
         /// One page of a key scan.
@@ -110,10 +110,10 @@ messages! {
         /// The latest coordinator term that the responder knows for each of these partitions.
         17 => Terms(terms: Vec<(Partition, Term)>),
         /// The differences between the responder's and the requester's versions of a row.
-        6 => Row(answer: RowAnswer),
+        6 => Row(answer: DotComparison),
         /// One result per requested row. `None` if the result is large or would have to wait; that row must be requested
         /// separately.
-        30 => Rows(answers: Vec<Option<RowAnswer>>),
+        30 => Rows(answers: Vec<Option<DotComparison>>),
         /// The Merkle roots of the requested partitions.
         7 => Roots {
             /// Whether the responder counts in quorums, that is, holds every write that it has acknowledged.
@@ -122,7 +122,7 @@ messages! {
             regions: Vec<(Region, u128, u64)>,
         },
         /// A region's clock and other metadata at the start of a sync.
-        8 => Snapshot(snapshot: Snapshot),
+        8 => Snapshot(snapshot: RegionSyncSnapshot),
         /// The Merkle tree's leaf hashes under the requested branches, in request order.
         9 => Leaves(hashes: Vec<u128>),
         /// The subset of the requested versions that the responder holds as live versions.
@@ -158,7 +158,7 @@ messages! {
     }
     irregular(put_compared, read_compared) {
         /// The differences found in the compared key ranges, and the position at which to resume.
-        21 | 23 => Compared(RangeFindings),
+        21 | 23 => Compared(RangeDifferences),
     }
 }
 

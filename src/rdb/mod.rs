@@ -108,7 +108,7 @@ impl fmt::Display for StreamId {
 /// A piece of a value. Times are Unix milliseconds.
 ///
 /// A stream has its entries in ascending order, then one `StreamState`, then each `Group` followed by its consumers, each
-/// `Consumer` followed by its `Pending` entries. Empty collections and repeated members are passed on as they are.
+/// `Consumer` followed by its `StepResponseFuture` entries. Empty collections and repeated members are passed on as they are.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
     /// A string. A [`DumpPayload`] yields it whole, a [`SnapshotReader`] yields a long one in consecutive parts.

@@ -16,24 +16,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use self::dot_changes::{apply_row_change, assert_dots_match_rows, heads_first, superseded_dots};
+use self::dot_changes::{
+    apply_row_change, assert_dots_match_rows, head_rows_first, superseded_dots,
+};
 pub(super) use self::several::RegionDraft;
-use self::storing::{encode_row_change, stored_form};
+use self::storing::{encode_cell_for_storage, encode_row_change};
 use super::cache::ranks::RankUpdates;
-use super::cache::row_cache::NewHead;
-use super::checkpoint::region_notes::{begin_derived_note, put_dots_note};
+use super::cache::row_cache::HeadRowToCache;
+use super::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
 use super::checkpoint::{self, CheckpointState};
 use super::data_size::DataSize;
 use super::doubt::version_has_unissued_dot;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
 use super::pages::{PageChanges, may_be_paged};
-use super::region::{RegionState, leaf_of, merkle_hash_change};
-use super::stamps::Stamps;
+use super::region::{RegionState, merkle_hash_change, merkle_leaf_of};
+use super::stamps::HybridTimestampSource;
 use super::{Applied, Replica};
 use crate::base::id::Region;
 use crate::base::invariant::{self, check, enforce};
-use crate::base::kind::{Kind, RowRole, Tag};
+use crate::base::kind::{Kind, RowRole, RowTag};
 use crate::causality::{Cell, Clock, Dot, KnownDots, RowChange, Version};
 use crate::metrics;
 use crate::model::draft::ChangedRow;
@@ -44,18 +46,18 @@ use crate::replica::cache::row_cache::RowCache;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{
-    ChangeTrackers, Hints, Identity, IntakeGate, LongWorkRegistry, Pages, RemoteWriteCounts,
-    RowReader, Watches,
+    ChangeTrackers, Hints, Identity, LargeValueStore, LongWorkRegistry, RemoteWriteCounts,
+    RowReader, Watches, WriteAdmissionGate,
 };
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
-use crate::storage::{Change, Committer, Space, Ticket};
+use crate::storage::{Change, CommitTicket, Committer, Space};
 
 /// A row's state before and after the change being applied.
 pub(super) struct RowUpdate {
     pub(crate) row: Bytes,
     token: Token,
-    pub(crate) tag: Tag,
+    pub(crate) tag: RowTag,
     pub(crate) before: Arc<Cell>,
     pub(crate) after: Arc<Cell>,
     /// For a head row: whether none of the key's previous element rows stays visible.
@@ -64,8 +66,10 @@ pub(super) struct RowUpdate {
 
 impl RowUpdate {
     /// Returns whether this is the head row of a key without collections, so that no other row changes with it.
-    fn is_standalone_head(&self) -> bool {
-        self.tag == Tag::HEAD && self.before.summary().is_none() && self.after.summary().is_none()
+    fn is_head_without_collections(&self) -> bool {
+        self.tag == RowTag::HEAD
+            && self.before.summary().is_none()
+            && self.after.summary().is_none()
     }
 }
 
@@ -86,7 +90,7 @@ impl EncodedRows {
     /// Returns the changes to write to the store, and their number. Call it only once: it takes the row keys from `self.heads`
     /// instead of copying them.
     #[inline]
-    fn take_changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
+    fn take_store_changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
         let heads = self.heads.iter_mut().zip(&self.marks);
         let heads = heads.map(|(head, mark)| Change {
@@ -99,7 +103,7 @@ impl EncodedRows {
 }
 
 /// Changes rows, together with the clock, Merkle tree, counts and row cache.
-pub(super) struct ApplyPath<'a> {
+pub(super) struct RowWriter<'a> {
     reader: RowReader<'a>,
     committer: &'a Committer,
     partitions: Partitions,
@@ -107,11 +111,11 @@ pub(super) struct ApplyPath<'a> {
     regions: &'a RegionTable,
     long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
-    pages: &'a Arc<Pages>,
+    pages: &'a Arc<LargeValueStore>,
     identity: &'a Identity,
-    intake: &'a IntakeGate,
+    intake: &'a WriteAdmissionGate,
     hints: &'a Hints,
-    stamps: &'a Stamps,
+    stamps: &'a HybridTimestampSource,
     taps: &'a ChangeTrackers,
     pub(super) watches: &'a Watches,
     observer: &'a ObserverSlot,
@@ -120,8 +124,8 @@ pub(super) struct ApplyPath<'a> {
 
 impl Replica {
     #[inline]
-    pub(super) fn apply_path(&self) -> ApplyPath<'_> {
-        ApplyPath {
+    pub(super) fn row_writer(&self) -> RowWriter<'_> {
+        RowWriter {
             reader: self.reader(),
             committer: &self.committer,
             partitions: self.partitions,
@@ -142,50 +146,56 @@ impl Replica {
     }
 }
 
-impl ApplyPath<'_> {
-    /// Commits a draft's changes. If the delta will be replicated, `fan_out` is `Some`, and says whether the write depended on
+impl RowWriter<'_> {
+    /// Commits a draft's changes. If the delta will be replicated, `replicate_as_conditional` is `Some`, and says whether the write depended on
     /// data that it read. With `None`, the returned delta has no rows.
     pub(super) fn commit_draft(
         &self,
         state: &mut RegionState,
         region: Region,
         changed: SmallVec<[ChangedRow; 1]>,
-        counter: u64,
-        fan_out: Option<bool>,
-    ) -> Result<(Delta, Ticket), Fault> {
-        let (delta, updates, gained) =
-            self.updates_of_draft(state, region, changed, counter, fan_out)?;
+        last_dot_counter: u64,
+        replicate_as_conditional: Option<bool>,
+    ) -> Result<(Delta, CommitTicket), Fault> {
+        let (delta, updates, gained) = self.draft_to_delta_and_updates(
+            state,
+            region,
+            changed,
+            last_dot_counter,
+            replicate_as_conditional,
+        )?;
         let ticket = self.apply_updates(state, region, updates, gained, None)?;
-        state.counter = counter;
+        state.counter = last_dot_counter;
         Ok((delta, ticket))
     }
 
     /// Converts a draft's changes into a delta, the row updates to apply, and the dots to add to the region's clock.
     #[inline(always)]
-    fn updates_of_draft(
+    fn draft_to_delta_and_updates(
         &self,
         state: &RegionState,
         region: Region,
         changed: SmallVec<[ChangedRow; 1]>,
-        counter: u64,
-        fan_out: Option<bool>,
+        last_dot_counter: u64,
+        replicate_as_conditional: Option<bool>,
     ) -> Result<(Delta, RowUpdates, GainedDots), Fault> {
         // The dot counter must never go back, or a dot would be issued twice. See rule 6 (amnesia).
         let last = state.dot(state.counter);
         enforce!(
-            counter >= last.counter,
-            "the write counter of {region} decreased from {last} to {counter}"
+            last_dot_counter >= last.counter,
+            "the write counter of {region} decreased from {last} to {last_dot_counter}"
         );
         enforce!(
-            counter == last.counter || state.clock.highest_counter(last.actor) <= last.counter,
+            last_dot_counter == last.counter
+                || state.clock.highest_counter(last.actor) <= last.counter,
             "{region} issues version numbers after {last}, but has already seen later ones"
         );
         check!(
-            counter == last.counter || counter <= self.identity.dot_lease_limit(),
-            "{region} issued version number {counter}, beyond its reserved range"
+            last_dot_counter == last.counter || last_dot_counter <= self.identity.dot_lease_limit(),
+            "{region} issued version number {last_dot_counter}, beyond its reserved range"
         );
         let mut gained = GainedDots::default();
-        (state.counter..counter).for_each(|n| gained.push(state.dot(n + 1)));
+        (state.counter..last_dot_counter).for_each(|n| gained.push(state.dot(n + 1)));
         let mut delta = Delta::new(region);
         let mut updates = RowUpdates::new();
         let first = state.dot(state.counter + 1);
@@ -206,22 +216,27 @@ impl ApplyPath<'_> {
                 let cells = (&*changed.before, &*changed.after);
                 self.watches
                     .invalidate_if_unseen_writes(&changed.row, cells, unseen, |_| {
-                        fan_out.is_some()
+                        replicate_as_conditional.is_some()
                     });
             }
-            if let Some(conditional) = fan_out {
-                self.make_values_sendable(state, &mut changed)?;
+            if let Some(conditional) = replicate_as_conditional {
+                self.prepare_large_values_for_peers(state, &mut changed)?;
                 delta.rows.push((changed.row.clone(), changed.change()));
                 let kept = changed.kept_dots().filter(|_| conditional);
                 delta.kept.extend(kept);
             }
-            updates.push(self.row_update(region, changed.row, changed.before, changed.after)?);
+            updates.push(self.validated_row_update(
+                region,
+                changed.row,
+                changed.before,
+                changed.after,
+            )?);
         }
         Ok((delta, updates, gained))
     }
 
     /// Converts the large values that a draft wrote into the form in which they are sent to peers.
-    fn make_values_sendable(
+    fn prepare_large_values_for_peers(
         &self,
         state: &RegionState,
         changed: &mut ChangedRow,
@@ -229,12 +244,12 @@ impl ApplyPath<'_> {
         if !self.pages.needs_paging(&changed.after) || !may_be_paged(&changed.row) {
             return Ok(());
         }
-        let texts = Arc::make_mut(&mut changed.after).dots_and_texts_mut();
+        let texts = Arc::make_mut(&mut changed.after).dots_and_value_data_mut();
         for (_, text) in texts.filter(|(dot, _)| changed.made.contains(dot)) {
-            text.replace_pieces(&mut |piece| {
+            text.replace_patch_writes_or_self(&mut |piece| {
                 let rows = piece.len() / ROW_BYTES;
-                state.effort.charge_rows(rows, self.long_work)?;
-                self.pages.sendable_form(piece)
+                state.effort.add_processed_rows(rows, self.long_work)?;
+                self.pages.prepare_value_for_peers(piece)
             })?;
         }
         Ok(())
@@ -242,13 +257,13 @@ impl ApplyPath<'_> {
 
     /// Fails if the delta contains a patch that must be applied but whose base version is missing here. Runs before any state
     /// changes.
-    fn check_patch_bases(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
-        for (row, dot, text) in delta.large_texts() {
+    fn check_patch_bases_exist(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
+        for (row, dot, text) in delta.large_values() {
             if let Some(base) = text.patch().and_then(|patch| patch.base)
                 && !state.clock.contains(dot)
-                && let hides = self.reader.hidden_dots(state, row)?
+                && let hides = self.reader.tombstoned_dots(state, row)?
                 && !hides.is_some_and(|it| it.contains(dot))
-                && !self.reader.rows(state).read_row(row)?.holds(base)
+                && !self.reader.rows(state).read_row(row)?.contains_dot(base)
             {
                 return Err(Fault::NoBase(row.clone()));
             }
@@ -256,48 +271,54 @@ impl ApplyPath<'_> {
         Ok(())
     }
 
-    /// Applies a peer's delta to a locked region, and stores `hint` in the same batch. If `conflicts_at` is set, also reports
+    /// Applies a peer's delta to a locked region, and stores `hint` in the same batch. If `check_conflicts_at_ms` is set, also reports
     /// whether the delta conflicts with a concurrent version that is visible at that time.
-    pub(super) fn apply_locked(
+    pub(super) fn apply_delta_locked(
         &self,
         state: &mut RegionState,
         delta: &Delta,
-        conflicts_at: Option<u64>,
+        check_conflicts_at_ms: Option<u64>,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
         let mut missed_updates = Vec::new();
         let mut conflict = false;
-        state.effort.charge_rows(delta.rows.len(), self.long_work)?;
-        self.check_patch_bases(state, delta)?;
+        state
+            .effort
+            .add_processed_rows(delta.rows.len(), self.long_work)?;
+        self.check_patch_bases_exist(state, delta)?;
         if let Some(clear) = &delta.clear {
             self.apply_peer_tombstone(state, delta.region, clear)?;
         }
         let mut updates = RowUpdates::new();
         let mut gained = GainedDots::default();
-        gained.extend(delta.marker_dot().filter(|dot| !state.clock.contains(*dot)));
-        for (row, change) in heads_first(&delta.rows) {
+        gained.extend(
+            delta
+                .dot_of_flush_or_empty_delta()
+                .filter(|dot| !state.clock.contains(*dot)),
+        );
+        for (row, change) in head_rows_first(&delta.rows) {
             let before = self.reader.rows(state).read_row(row)?;
-            let hides = self.hidden_dots_in_batch(state, row, &updates)?;
+            let hides = self.tombstoned_dots_with_batch(state, row, &updates)?;
             let known = gained.len();
             let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
             if self.watches.any_active() {
-                let (unseen, is_own) = (gained[known..].iter(), |dot| delta.is_own_dot(dot));
+                let (unseen, is_own) = (gained[known..].iter(), |dot| delta.has_issued_dot(dot));
                 self.watches
                     .invalidate_if_unseen_writes(row, (&before, stands), unseen, is_own);
             }
-            if let Some(now) = conflicts_at {
-                conflict |= delta.conflicts(change, stands, now);
+            if let Some(now) = check_conflicts_at_ms {
+                conflict |= delta.has_concurrent_version(change, stands, now);
             }
-            let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.is_own_dot(*dot);
+            let is_unknown = |dot: &Dot| !state.clock.contains(*dot) && !delta.has_issued_dot(*dot);
             let is_new = |dot: Dot| change.new.iter().any(|version| version.dot == dot);
             if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
                 missed_updates.push(row.clone());
             }
-            state.report_arrival_to_syncs(row, change, None);
+            state.notify_pulls_of_new_versions(row, change, None);
             if let Some(after) = after {
                 self.count_remote_write(row, &before, &after);
-                updates.push(self.row_update(
+                updates.push(self.validated_row_update(
                     delta.region,
                     row.clone(),
                     before,
@@ -333,25 +354,28 @@ impl ApplyPath<'_> {
     }
 
     /// Merges a peer's versions of a row. `peer` is the peer's clock at the start of the sync.
-    pub(super) fn merge_locked(
+    pub(super) fn merge_peer_row_locked(
         &self,
         state: &mut RegionState,
         region: Region,
         row: &Bytes,
-        theirs: &Cell,
+        peer_cell: &Cell,
         peer: KnownDots<'_>,
-    ) -> Result<Option<Ticket>, Fault> {
+    ) -> Result<Option<CommitTicket>, Fault> {
         let before = self.reader.rows(state).read_row(row)?;
-        state.syncs_in_flight.mark_compared(row, peer.clock);
+        state.syncs_in_flight.mark_row_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
             .dots()
-            .filter(|dot| !theirs.holds(*dot) && peer.contains(*dot));
+            .filter(|dot| !peer_cell.contains_dot(*dot) && peer.contains(*dot));
         change.superseded.extend(mine_gone);
-        let new = theirs.versions().iter().filter(|it| !before.holds(it.dot));
+        let new = peer_cell
+            .versions()
+            .iter()
+            .filter(|it| !before.contains_dot(it.dot));
         change.new.extend(new.cloned());
         let mut gained = GainedDots::default();
-        let hides = self.reader.hidden_dots(state, row)?;
+        let hides = self.reader.tombstoned_dots(state, row)?;
         let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
             return Ok(None);
@@ -361,21 +385,26 @@ impl ApplyPath<'_> {
             self.watches
                 .invalidate_if_unseen_writes(row, cells, gained.iter(), |_| false);
         }
-        state.report_arrival_to_syncs(row, &change, Some(peer.clock));
+        state.notify_pulls_of_new_versions(row, &change, Some(peer.clock));
         state
             .syncs_in_flight
             .record_deleted_by_pull(&change.superseded, peer.clock);
         let mut updates = RowUpdates::new();
         if let Some(after) = after {
             self.count_remote_write(row, &before, &after);
-            updates.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
+            updates.push(self.validated_row_update(
+                region,
+                row.clone(),
+                before,
+                Arc::new(after),
+            )?);
         }
         self.apply_updates(state, region, updates, gained, None)
             .map(Some)
     }
 
     fn count_remote_write(&self, row: &Bytes, before: &Cell, after: &Cell) {
-        if after.dots().any(|dot| !before.holds(dot)) {
+        if after.dots().any(|dot| !before.contains_dot(dot)) {
             self.arrivals.record(row);
         }
     }
@@ -395,13 +424,13 @@ impl ApplyPath<'_> {
         let before = self.reader.rows(&state).read_row(row)?;
         let mut after = Cell::clone(&before);
         let mut gained = GainedDots::default();
-        for version in versions.filter(|version| !before.holds(version.dot)) {
+        for version in versions.filter(|version| !before.contains_dot(version.dot)) {
             after.insert(version.clone());
             gained.push(version.dot);
         }
         gained.retain(|dot| !state.clock.contains(*dot));
         self.count_remote_write(row, &before, &after);
-        let update = self.row_update(region, row.clone(), before, Arc::new(after))?;
+        let update = self.validated_row_update(region, row.clone(), before, Arc::new(after))?;
         self.apply_updates(&mut state, region, [update].into(), gained, None)
             .map(drop)
     }
@@ -412,14 +441,18 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        clear: &Clock,
+        range_tombstone: &Clock,
     ) -> Result<(), Fault> {
-        if state.clear.as_ref().is_some_and(|it| it.covers(clear)) {
+        if state
+            .clear
+            .as_ref()
+            .is_some_and(|it| it.covers(range_tombstone))
+        {
             return Ok(());
         }
         state.record_remote_change();
-        let hides_all = clear.covers(&state.clock);
-        self.store_range_tombstone(state, region, clear)?;
+        let hides_all = range_tombstone.covers(&state.clock);
+        self.store_range_tombstone(state, region, range_tombstone)?;
         if hides_all {
             state.reset_derived_state();
         } else {
@@ -433,37 +466,37 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        clear: &Clock,
-    ) -> Result<Ticket, Fault> {
-        self.extend_range_tombstone(state, region, clear)?;
-        let ticket = self.write_region_record(state, region)?;
+        range_tombstone: &Clock,
+    ) -> Result<CommitTicket, Fault> {
+        self.extend_range_tombstone(state, region, range_tombstone)?;
+        let ticket = self.persist_region_clock(state, region)?;
         state.hidden_until = Some(ticket);
         Ok(ticket)
     }
 
-    /// Adds `clear` to a region's range tombstone. The caller stores the region's record before it unlocks the region.
+    /// Adds `range_tombstone` to a region's range tombstone. The caller stores the region's record before it unlocks the region.
     fn extend_range_tombstone(
         &self,
         state: &mut RegionState,
         region: Region,
-        clear: &Clock,
+        range_tombstone: &Clock,
     ) -> Result<(), Fault> {
         self.observer.notify_region_cleared(region);
         self.taps
-            .mark_all_keys_dirty(region, || self.reader.stored_rows(region));
+            .mark_all_keys_dirty(region, || self.reader.stored_row_keys(region));
         if state.checkpoint != CheckpointState::Absent {
             self.intake
                 .submit([checkpoint::checkpoint_deletion(region)], &[])?;
             state.checkpoint = CheckpointState::Absent;
         }
         let mut all = state.clear.clone().unwrap_or_default();
-        all.join(clear);
-        state.syncs_in_flight.record_superseded(clear);
+        all.join(range_tombstone);
+        state.syncs_in_flight.record_superseded(range_tombstone);
         state.set_range_tombstone(Some(all));
         Ok(())
     }
 
-    fn row_update(
+    fn validated_row_update(
         &self,
         region: Region,
         row: Bytes,
@@ -494,19 +527,19 @@ impl ApplyPath<'_> {
     }
 
     /// Returns the dots that range tombstones hide in a row, including the tombstones in the current batch.
-    fn hidden_dots_in_batch(
+    fn tombstoned_dots_with_batch(
         &self,
         state: &RegionState,
         row: &Bytes,
         updates: &[RowUpdate],
     ) -> Result<Option<Clock>, Fault> {
-        let mut hides = self.reader.hidden_dots(state, row)?;
+        let mut hides = self.reader.tombstoned_dots(state, row)?;
         if updates.is_empty() || RowKey::is_head(row) {
             return Ok(hides);
         }
         let head = RowKey::head_of(row);
         // The updates are ordered with head rows first, so stop at the first other row.
-        let heads = updates.iter().take_while(|it| it.tag == Tag::HEAD);
+        let heads = updates.iter().take_while(|it| it.tag == RowTag::HEAD);
         for update in heads.filter(|it| Some(&it.row) == head.as_ref()) {
             if let Some(clear) = added_tombstone_union(&update.before, &update.after) {
                 hides.get_or_insert_default().join(&clear);
@@ -523,10 +556,11 @@ impl ApplyPath<'_> {
         updates: RowUpdates,
         gained: GainedDots,
         hint: Option<NewHint>,
-    ) -> Result<Ticket, Fault> {
+    ) -> Result<CommitTicket, Fault> {
         let mut pages = PageChanges::default();
         let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
-        let ticket = self.submit((state, region), &mut ready, pages, &gained, hint)?;
+        let ticket =
+            self.submit_rows_to_store((state, region), &mut ready, pages, &gained, hint)?;
         self.update_memory_state(state, ready, gained, ticket);
         Ok(ticket)
     }
@@ -555,11 +589,12 @@ impl ApplyPath<'_> {
                 .record_superseded(&superseded_dots(&updates, gained));
         }
         let mut growth = DataSize::default();
-        let (mut heads, cells, moved) = if updates.iter().all(RowUpdate::is_standalone_head) {
-            (updates, NonHeadRows::new(), RankUpdates::new())
-        } else {
-            self.add_derived_rows(state, updates, &mut growth)?
-        };
+        let (mut heads, cells, moved) =
+            if updates.iter().all(RowUpdate::is_head_without_collections) {
+                (updates, NonHeadRows::new(), RankUpdates::new())
+            } else {
+                self.add_summaries_and_index_rows(state, updates, &mut growth)?
+            };
         let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             if self.watches.any_active() {
@@ -573,7 +608,7 @@ impl ApplyPath<'_> {
             let difference =
                 merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
             let hash = self.row_cache.hash(&head.row);
-            marks.push((hash, difference, stored_form(&head.after)));
+            marks.push((hash, difference, encode_cell_for_storage(&head.after)));
         }
         for (row, mut cell) in cells {
             self.store_large_values(state, pages, (&row, None), &mut cell)?;
@@ -583,15 +618,15 @@ impl ApplyPath<'_> {
             // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
             // empty and this key needs no cleanup.
             if after.needs_collection_cleanup() || !state.ended.is_empty() {
-                state.update_cleanup_list(row, after);
+                state.update_tombstone_cleanup_list(row, after);
             }
         }
         let mut notes = Vec::with_capacity(64);
-        put_dots_note(region, gained, &mut notes);
+        put_new_dots_log_entry(region, gained, &mut notes);
         let derived_at = notes.len();
-        if let Some(mut entries) = begin_derived_note(state, region, &mut notes) {
+        if let Some(mut entries) = begin_derived_state_log_entry(state, region, &mut notes) {
             for (head, (_, hash, _)) in heads.iter().zip(&marks) {
-                let leaf = leaf_of(self.partitions, head.token);
+                let leaf = merkle_leaf_of(self.partitions, head.token);
                 entries.put_head_change(leaf, *hash, &head.before, &head.after);
             }
             entries.put_size(&growth);
@@ -613,19 +648,21 @@ impl ApplyPath<'_> {
     fn update_memory_state(
         &self,
         state: &mut RegionState,
-        ready: EncodedRows,
+        encoded_rows: EncodedRows,
         gained: GainedDots,
-        ticket: Ticket,
+        ticket: CommitTicket,
     ) {
-        state.size.add(&ready.growth);
+        state.size.add(&encoded_rows.growth);
         state.last = ticket;
-        for (head, (hash, difference, stored)) in ready.heads.into_iter().zip(ready.marks) {
-            let leaf = leaf_of(self.partitions, head.token);
+        for (head, (hash, difference, stored)) in
+            encoded_rows.heads.into_iter().zip(encoded_rows.marks)
+        {
+            let leaf = merkle_leaf_of(self.partitions, head.token);
             state.tree.xor_into_leaf(leaf, difference);
-            if state.count_head_change(head.token, &head.before, &head.after) {
+            if state.update_key_counts_and_expiry(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
-            let new = NewHead {
+            let new = HeadRowToCache {
                 hash,
                 cell: head.after,
                 stored: stored.as_deref().unwrap_or_default(),
@@ -633,12 +670,15 @@ impl ApplyPath<'_> {
             };
             self.row_cache.put_head(new, ticket);
         }
-        for row in ready.others {
+        for row in encoded_rows.others {
             self.cache_element(state, row, ticket);
         }
-        if !ready.moved.is_empty() {
+        if !encoded_rows.moved.is_empty() {
             let mut rows = self.reader.rows(state);
-            state.ranks.borrow_mut().apply(&mut rows, ready.moved);
+            state
+                .ranks
+                .borrow_mut()
+                .apply(&mut rows, encoded_rows.moved);
         }
         state.noted |= !gained.is_empty();
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
@@ -651,12 +691,12 @@ impl ApplyPath<'_> {
     fn rebuild_derived_state(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
         state.reset_derived_state();
         let mut fault = None;
-        for row in self.reader.stored_rows(region)? {
+        for row in self.reader.stored_row_keys(region)? {
             match self.reader.rows(state).read_row(&row) {
                 Ok(cell) => self.add_head_to_derived_state(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let rebuilt = reindex::repairs_for_row(&mut self.reader.rows(state), &row, None);
+            let rebuilt = reindex::repairs_for_index_row(&mut self.reader.rows(state), &row, None);
             rebuilt
                 .and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
@@ -674,16 +714,21 @@ impl ApplyPath<'_> {
         let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
             return;
         };
-        state.update_cleanup_list(row, cell);
-        let leaf = leaf_of(self.partitions, token);
+        state.update_tombstone_cleanup_list(row, cell);
+        let leaf = merkle_leaf_of(self.partitions, token);
         let hash = merkle_hash_change(self.hash_seed, row, &Cell::default(), cell);
         state.tree.xor_into_leaf(leaf, hash);
-        state.count_head_change(token, &Cell::default(), cell);
+        state.update_key_counts_and_expiry(token, &Cell::default(), cell);
         state.size.count_head_change(row, &Cell::default(), cell);
     }
 
     /// Adds a stored row of any kind to a derived state that is computed from scratch.
-    pub(super) fn count_stored_row(&self, state: &mut RegionState, row: &Bytes, cell: &Cell) {
+    pub(super) fn add_row_to_derived_state(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        cell: &Cell,
+    ) {
         self.add_head_to_derived_state(state, row, cell);
         state.size.count_element_change(row, &Cell::default(), cell);
     }
@@ -696,7 +741,7 @@ impl ApplyPath<'_> {
         row: Bytes,
         (before, after): (Arc<Cell>, Arc<Cell>),
     ) -> Result<(), Fault> {
-        let update = self.row_update(region, row, before, after)?;
+        let update = self.validated_row_update(region, row, before, after)?;
         self.apply_updates(state, region, [update].into(), GainedDots::new(), None)
             .map(drop)
     }

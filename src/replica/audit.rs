@@ -19,7 +19,7 @@ use crate::causality::{Cell, KeySummary, KindSummary};
 use crate::model::summarize::{add_row_to_summary, index_row_of};
 use crate::model::{Fault, RowKey};
 use crate::replica::read::row_bounds;
-use crate::storage::{Space, Ticket};
+use crate::storage::{CommitTicket, Space};
 
 /// An audit run ends after this many rows, and skips any region that has more.
 const MAX_AUDITED_ROWS: usize = 2_000;
@@ -30,13 +30,14 @@ type Rows = Vec<(Bytes, Cell)>;
 
 impl Replica {
     /// Checks the in-memory terms, and some of the regions changed since their last check, against the store.
-    pub(super) fn audit(&self) {
+    pub(super) fn audit_memory_against_store(&self) {
         let committed = self.committer.committed();
         self.terms
             .assert_grants_stored(&*self.store, self.partitions, committed);
         let due = |region| {
             let state = self.regions.try_lock_existing(region)?;
-            let version = stable_region_version(&state).filter(|(_, last)| *last <= committed)?;
+            let version =
+                region_version_if_auditable(&state).filter(|(_, last)| *last <= committed)?;
             match state.audited {
                 AuditStatus::Never => Some((None, region, version)),
                 AuditStatus::At(before) if before != state.last => {
@@ -55,7 +56,7 @@ impl Replica {
             };
             let state = self.regions.try_lock_existing(region);
             if let Some(mut state) =
-                state.filter(|state| stable_region_version(state) == Some(version))
+                state.filter(|state| region_version_if_auditable(state) == Some(version))
             {
                 state.audited = rows.map_or(AuditStatus::TooLarge, |rows| {
                     self.audit_region(&state, region, &rows);
@@ -68,8 +69,12 @@ impl Replica {
         }
     }
 
-    /// Returns a region's stored rows, or `None` if there are too many. Adds their number to `read`.
-    fn read_stored_rows(&self, region: Region, read: &mut usize) -> Result<Option<Rows>, Fault> {
+    /// Returns a region's stored rows, or `None` if there are too many. Adds their number to `rows_read`.
+    fn read_stored_rows(
+        &self,
+        region: Region,
+        rows_read: &mut usize,
+    ) -> Result<Option<Rows>, Fault> {
         let [from, to] = row_bounds(self.partitions, region);
         let (mut rows, mut weight) = (Vec::new(), 0);
         self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
@@ -80,7 +85,7 @@ impl Replica {
             rows.push(decode(raw).map(|cell| (Bytes::copy_from_slice(row), cell)));
             ControlFlow::Continue(())
         })?;
-        *read += weight.max(1);
+        *rows_read += weight.max(1);
         (weight <= MAX_AUDITED_ROWS)
             .then(|| rows.into_iter().collect())
             .transpose()
@@ -95,7 +100,8 @@ impl Replica {
                     "version {dot} is stored in {region} but is missing from its clock"
                 );
             }
-            self.apply_path().count_stored_row(&mut derived, row, cell);
+            self.row_writer()
+                .add_row_to_derived_state(&mut derived, row, cell);
         }
         // The in-memory counts and Merkle tree must match the stored rows. See rule 9 (digests).
         let counts = |state: &RegionState| KeyCounts {
@@ -119,7 +125,7 @@ impl Replica {
         );
         // The expiry index must match the stored deadlines. See rule 10 (expiry).
         check!(
-            state.expiry_index.sum() == derived.expiry_index.sum(),
+            state.expiry_index.deadline_sum() == derived.expiry_index.deadline_sum(),
             "the expiry index of {region} does not match its rows"
         );
         for of_key in rows.chunk_by(|_, next| !RowKey::is_head(&next.0)) {
@@ -132,7 +138,7 @@ impl Replica {
         let Some(((head_row, head), others)) = rows.split_first() else {
             return;
         };
-        let hides = head.hidden_dots();
+        let hides = head.tombstoned_dots();
         let mut stored = KeySummary::default();
         let (mut indexed, mut to_index) = (BTreeSet::new(), Vec::new());
         for (row, cell) in others {
@@ -172,6 +178,6 @@ impl Replica {
 
 /// Returns a value that changes whenever a region's rows do. Returns `None` while the stored rows may legitimately differ from
 /// the in-memory state: during a reservation, or while the region has a range tombstone.
-fn stable_region_version(state: &RegionState) -> Option<(u64, Ticket)> {
+fn region_version_if_auditable(state: &RegionState) -> Option<(u64, CommitTicket)> {
     (state.fence.is_none() && state.clear.is_none()).then_some((state.incarnation, state.last))
 }

@@ -80,25 +80,25 @@ impl DataSize {
 
     /// Resets the size of the visible rows to zero. The totals of stored elements are kept, because they include rows that a
     /// range tombstone hides.
-    pub(crate) fn reset_visible(&mut self) {
+    pub(crate) fn reset_visible_row_totals(&mut self) {
         (self.head_bytes, self.visible_elements) = (0, 0);
     }
 
     /// Bytes of the visible rows.
     pub(crate) fn bytes(&self) -> u64 {
-        self.plus_average_elements(self.head_bytes, self.visible_elements)
+        self.estimate_bytes_with_elements(self.head_bytes, self.visible_elements)
     }
 
     /// Estimates the bytes of one key from its head row.
     pub(crate) fn estimate_key_bytes(&self, row: &[u8], head: &Cell) -> u64 {
         let elements = element_count(head);
-        self.plus_average_elements(row_bytes(row, head, elements), elements)
+        self.estimate_bytes_with_elements(row_bytes(row, head, elements), elements)
     }
 
-    fn plus_average_elements(&self, bytes: i64, count: i64) -> u64 {
-        let all = i128::from(self.element_bytes) * i128::from(count);
+    fn estimate_bytes_with_elements(&self, head_bytes: i64, elements: i64) -> u64 {
+        let all = i128::from(self.element_bytes) * i128::from(elements);
         let share = all.checked_div(self.stored_elements.into()).unwrap_or(0);
-        u64::try_from(i128::from(bytes) + share).unwrap_or(0)
+        u64::try_from(i128::from(head_bytes) + share).unwrap_or(0)
     }
 }
 

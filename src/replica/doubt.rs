@@ -6,7 +6,7 @@
 //! leased counters after an unclean stop, and the dots of a former actor count as foreign.
 
 use super::region::RegionState;
-use crate::causality::counter::CancelledSums;
+use crate::causality::counter::CancelledIncrements;
 use crate::causality::{Cell, Clock, Dot, KnownDots, Payload, Version};
 use crate::model::Delta;
 
@@ -14,7 +14,11 @@ use crate::model::Delta;
 pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool {
     let unissued = |dot: &Dot| state.is_unissued(*dot);
     matches!(&delta.clear, Some(clear) if state.has_unissued_dots(clear))
-        || delta.kept.iter().chain(&delta.marker_dot()).any(unissued)
+        || delta
+            .kept
+            .iter()
+            .chain(&delta.dot_of_flush_or_empty_delta())
+            .any(unissued)
         || delta.rows.iter().any(|(_, change)| {
             change.superseded.iter().any(unissued) || any_has_unissued_dot(state, &change.new)
         })
@@ -31,14 +35,16 @@ pub(super) fn peer_has_unissued_dot(state: &RegionState, cell: &Cell, peer: Know
     any_has_unissued_dot(state, cell.versions()) || clock_has_unissued_dot(state, peer)
 }
 
-fn any_has_unissued_dot(state: &RegionState, all: &[Version]) -> bool {
-    all.iter().any(|it| version_has_unissued_dot(state, it))
+fn any_has_unissued_dot(state: &RegionState, versions: &[Version]) -> bool {
+    versions
+        .iter()
+        .any(|it| version_has_unissued_dot(state, it))
 }
 
 /// Returns whether a version refers to a dot of this node that the node never issued.
 pub(super) fn version_has_unissued_dot(state: &RegionState, version: &Version) -> bool {
     let unissued = |dot: Dot| state.is_unissued(dot);
-    let seen_unissued = |seen: &CancelledSums| {
+    let seen_unissued = |seen: &CancelledIncrements| {
         seen.iter()
             .any(|&(share, counter, _)| unissued(Dot { counter, ..share }) || unissued(share))
     };

@@ -5,7 +5,7 @@
 //! row just as quickly. A stored index would add two rows to every write with a deadline, and would have to be kept consistent
 //! with the rows.
 //!
-//! If the index takes too much memory, the entries with the latest deadlines are [spilled](ExpiryIndex::spill): only their
+//! If the index takes too much memory, the entries with the latest deadlines are [spilled](ExpiryIndex::evict_latest_deadlines): only their
 //! earliest deadline per Merkle leaf is kept. When that deadline passes, the leaf's rows are scanned for expired keys and the
 //! next deadline. Keys that expire soon thus keep exact entries, and the others cost nothing until they are due.
 
@@ -58,9 +58,9 @@ impl SpilledDeadlines {
         })
     }
 
-    fn record_deadline(&mut self, leaf: usize, end: u64) {
-        self.earliest[leaf] = self.earliest[leaf].min(end);
-        self.first = self.first.min(end);
+    fn record_deadline(&mut self, leaf: usize, deadline_ms: u64) {
+        self.earliest[leaf] = self.earliest[leaf].min(deadline_ms);
+        self.first = self.first.min(deadline_ms);
     }
 }
 
@@ -77,12 +77,15 @@ pub(crate) struct ExpirySum {
 
 impl ExpiryIndex {
     /// Creates an expiry index from a checkpoint, which has only the earliest deadline of each Merkle leaf.
-    pub(crate) fn from_checkpoint(sum: ExpirySum, earliest: BTreeMap<usize, u64>) -> ExpiryIndex {
+    pub(crate) fn from_checkpoint(
+        sum: ExpirySum,
+        earliest_by_leaf: BTreeMap<usize, u64>,
+    ) -> ExpiryIndex {
         let mut index = ExpiryIndex {
             sum,
             ..ExpiryIndex::default()
         };
-        for (leaf, end) in earliest {
+        for (leaf, end) in earliest_by_leaf {
             let spilled = index.spilled.get_or_insert_with(SpilledDeadlines::new);
             spilled.record_deadline(leaf, end);
         }
@@ -102,30 +105,30 @@ impl ExpiryIndex {
     }
 
     /// Adds exact per-key expiry times to an index that was restored from a checkpoint, which holds only a lower bound per Merkle
-    /// leaf. `is_last` marks the final batch, after which those bounds are dropped. Does nothing if the index has been reset or
+    /// leaf. `is_last_batch` marks the final batch, after which those bounds are dropped. Does nothing if the index has been reset or
     /// trimmed since the restore.
     pub(crate) fn load_exact_deadlines(
         &mut self,
         entries: BTreeMap<(u64, Token), u32>,
-        is_last: bool,
+        is_last_batch: bool,
     ) {
         if self.spilled.as_ref().is_some_and(|it| it.is_restored) {
             self.keys.extend(entries);
-            self.spilled.take_if(|_| is_last);
+            self.spilled.take_if(|_| is_last_batch);
         }
     }
 
     /// Returns an index that buffers a reservation's deadline changes until [`ExpiryIndex::merge_back`] applies them.
-    pub(crate) fn new_change_buffer() -> ExpiryIndex {
+    pub(crate) fn new_deadline_change_buffer() -> ExpiryIndex {
         ExpiryIndex {
             moves: Some(Vec::new()),
             ..ExpiryIndex::default()
         }
     }
 
-    /// Applies the expiry time changes that a long command buffered in `part` while it ran without the region's lock.
-    pub(crate) fn merge_back(&mut self, part: &ExpiryIndex) {
-        for &(token, before, after) in part.moves.iter().flatten() {
+    /// Applies the expiry time changes that a long command buffered in `split_part` while it ran without the region's lock.
+    pub(crate) fn merge_back(&mut self, split_part: &ExpiryIndex) {
+        for &(token, before, after) in split_part.moves.iter().flatten() {
             self.update_deadline(token, before, after);
         }
     }
@@ -163,13 +166,13 @@ impl ExpiryIndex {
     /// Removes a key's expiry index entry, and returns whether one was found. Entries hold only a deadline and a token, so if
     /// this key's entry was dropped to save memory, a colliding key's entry may be removed instead. That key still expires,
     /// because the Merkle leaf of a dropped entry is scanned at its deadline.
-    fn remove(&mut self, end: u64, token: Token) -> bool {
-        let Some(keys) = self.keys.get_mut(&(end, token)) else {
+    fn remove(&mut self, deadline_ms: u64, token: Token) -> bool {
+        let Some(keys) = self.keys.get_mut(&(deadline_ms, token)) else {
             return false;
         };
         *keys = keys.saturating_sub(1);
         if *keys == 0 {
-            self.keys.remove(&(end, token));
+            self.keys.remove(&(deadline_ms, token));
         }
         true
     }
@@ -178,10 +181,14 @@ impl ExpiryIndex {
         self.keys.len()
     }
 
-    /// Shrinks the expiry index to the `most` entries that expire first. Of the evicted entries, only the earliest expiry time in
+    /// Shrinks the expiry index to the `max_entries` entries that expire first. Of the evicted entries, only the earliest expiry time in
     /// each Merkle leaf is kept, so that the leaf can be scanned when that time passes.
-    pub(crate) fn spill(&mut self, most: usize, leaf_of: impl Fn(Token) -> usize) {
-        while self.keys.len() > most
+    pub(crate) fn evict_latest_deadlines(
+        &mut self,
+        max_entries: usize,
+        leaf_of: impl Fn(Token) -> usize,
+    ) {
+        while self.keys.len() > max_entries
             && let Some(((end, token), _)) = self.keys.pop_last()
         {
             let spilled = self.spilled.get_or_insert_with(SpilledDeadlines::new);
@@ -215,15 +222,20 @@ impl ExpiryIndex {
         if begun.0 == leaf { begun.1 } else { 0 }
     }
 
-    /// Records the result of scanning part of a Merkle leaf's keys for expiry times: the `earliest` one found, and the token at
+    /// Records the result of scanning part of a Merkle leaf's keys for expiry times: the earliest one found, and the token at
     /// which to resume, if any.
-    pub(crate) fn end_leaf_scan(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
+    pub(crate) fn end_leaf_scan(
+        &mut self,
+        leaf: usize,
+        earliest_deadline_ms: u64,
+        resume_token: Option<u64>,
+    ) {
         let Some(spilled) = &mut self.spilled else {
             return;
         };
-        spilled.record_deadline(leaf, earliest);
+        spilled.record_deadline(leaf, earliest_deadline_ms);
         if spilled.visit.is_some_and(|(visited, _)| visited == leaf) {
-            spilled.visit = next.map(|next| (leaf, next));
+            spilled.visit = resume_token.map(|resume_token| (leaf, resume_token));
         }
         spilled.first = spilled.earliest.iter().copied().min().unwrap_or(u64::MAX);
         if spilled.first == u64::MAX && spilled.visit.is_none() {
@@ -231,7 +243,7 @@ impl ExpiryIndex {
         }
     }
 
-    pub(crate) fn sum(&self) -> ExpirySum {
+    pub(crate) fn deadline_sum(&self) -> ExpirySum {
         self.sum
     }
 
@@ -273,7 +285,7 @@ fn collections_deadline(row: &Cell, summary: &KeySummary) -> Option<u64> {
     let there = || summary.parts.iter().filter(|part| part.exists());
     let end = key_level_deadline(row.versions());
     let whole = end
-        .write_cutoff_ms(row.versions())
+        .expires_writes_up_to_ms(row.versions())
         .filter(|reach| there().next().is_some() && there().all(|part| part.latest <= *reach))
         .and(end.ms());
     let own = there().filter(|it| it.ending > 0).map(|it| it.next_end);

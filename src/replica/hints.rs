@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::intake::{Intake, IntakeGate};
+use super::intake::{AcceptedWrites, WriteAdmissionGate};
 use super::read::break_if;
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition};
@@ -25,7 +25,7 @@ use crate::metrics;
 use crate::model::delta::read_region;
 use crate::model::{Delta, Fault};
 use crate::ring::partition::Partitions;
-use crate::storage::{Change, Space, Store, StoreError, Ticket};
+use crate::storage::{Change, CommitTicket, Space, Store, StoreError};
 
 /// The maximum size in bytes of a delta that is kept as a hint.
 const MAX_HINT_BYTES: usize = 1 << 20;
@@ -56,7 +56,7 @@ pub(super) struct NewHint {
 /// The hints that this node keeps for other owners.
 pub struct Hints {
     store: Arc<dyn Store>,
-    intake: Arc<IntakeGate>,
+    intake: Arc<WriteAdmissionGate>,
     inner: Mutex<HintIndex>,
     limit_bytes: AtomicU64,
 }
@@ -88,7 +88,9 @@ struct Entry {
 impl NewHint {
     /// Encodes a hint. Returns `None` if the delta is too large for one row.
     pub(super) fn new(owner: NodeId, delta: &Delta, now: u64) -> Option<NewHint> {
-        let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
+        let mut pieces = delta
+            .large_values()
+            .flat_map(|(.., text)| text.patch_writes_or_self());
         if pieces.any(|piece| piece.large().is_some()) || delta.approx_bytes() > MAX_HINT_BYTES {
             metrics::HINTS_SKIPPED.increment();
             return None;
@@ -110,7 +112,7 @@ impl Hints {
     pub(super) fn open(
         store: Arc<dyn Store>,
         partitions: Partitions,
-        intake: Arc<IntakeGate>,
+        intake: Arc<WriteAdmissionGate>,
     ) -> Result<Hints, StoreError> {
         let mut inner = HintIndex {
             owners: BTreeMap::new(),
@@ -119,7 +121,7 @@ impl Hints {
         };
         let mut odd = false;
         store.visit(Space::Hints, &[], &[], &mut |key, raw| {
-            match (owner_and_number(key), read_header(raw)) {
+            match (parse_hint_key(key), read_header(raw)) {
                 (Some((owner, number)), Ok((ms, partition))) => {
                     inner.add(owner, number, ms, key.len() + raw.len(), partition);
                 }
@@ -145,8 +147,8 @@ impl Hints {
         owner: NodeId,
         delta: &Delta,
         now: u64,
-    ) -> Result<Ticket, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+    ) -> Result<CommitTicket, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         self.submit_with_hint([], &[], NewHint::new(owner, delta, now))
     }
 
@@ -168,7 +170,7 @@ impl Hints {
         self.store
             .visit(Space::Hints, &from, &to, &mut |key, raw| {
                 bytes = bytes.saturating_add(raw.len());
-                match (owner_and_number(key), decode_hint(raw)) {
+                match (parse_hint_key(key), decode_hint(raw)) {
                     (Some((_, number)), Ok((ms, delta))) => hints.push((number, ms, delta)),
                     (_, read) => odd = Some(format!("a hint cannot be read: {:?}", read.err())),
                 }
@@ -178,13 +180,15 @@ impl Hints {
     }
 
     /// Deletes hints that `owner` has received or will never need.
-    pub fn delete(&self, owner: NodeId, numbers: &[u64]) -> Result<Ticket, Fault> {
+    pub fn delete(&self, owner: NodeId, sequence_numbers: &[u64]) -> Result<CommitTicket, Fault> {
         let mut inner = self.inner.lock();
-        let removed = numbers
+        let removed = sequence_numbers
             .iter()
             .map(|number| Change::remove(Space::Hints, hint_key(owner, *number)));
         let ticket = self.intake.submit(removed, &[])?;
-        numbers.iter().for_each(|it| inner.remove(owner, *it));
+        sequence_numbers
+            .iter()
+            .for_each(|it| inner.remove(owner, *it));
         Ok(ticket)
     }
 
@@ -198,7 +202,7 @@ impl Hints {
     }
 
     /// Returns whether any hint belongs to this partition.
-    pub(crate) fn any_in(&self, partition: Partition) -> bool {
+    pub(crate) fn has_hints_for_partition(&self, partition: Partition) -> bool {
         let counts = &self.inner.lock().partitions;
         matches!(counts.get(usize::from(partition.0)), Some(1..))
     }
@@ -212,31 +216,40 @@ impl Hints {
     pub(super) fn submit_with_hint(
         &self,
         changes: impl IntoIterator<Item = Change>,
-        note: &[u8],
+        clock_log_entry: &[u8],
         hint: Option<NewHint>,
-    ) -> Result<Ticket, Fault> {
+    ) -> Result<CommitTicket, Fault> {
         let Some(hint) = hint else {
-            return self.intake.submit(changes, note);
+            return self.intake.submit(changes, clock_log_entry);
         };
         // Hold the lock while submitting, so that hint numbers follow commit order.
         let mut inner = self.inner.lock();
         if inner.bytes >= self.limit_bytes.load(Ordering::Relaxed) {
             inner.owners.entry(hint.owner).or_default().stats.skipped += 1;
             metrics::HINTS_SKIPPED.increment();
-            return self.intake.submit(changes, note);
+            return self.intake.submit(changes, clock_log_entry);
         }
         let queue = inner.owners.entry(hint.owner).or_default();
         let number = queue.last.saturating_add(1);
         let row = Change::put(Space::Hints, hint_key(hint.owner, number), hint.value);
         let weight = row.size_bytes();
-        let ticket = self.intake.submit(changes.into_iter().chain([row]), note)?;
+        let ticket = self
+            .intake
+            .submit(changes.into_iter().chain([row]), clock_log_entry)?;
         inner.add(hint.owner, number, hint.ms, weight, hint.partition);
         Ok(ticket)
     }
 }
 
 impl HintIndex {
-    fn add(&mut self, owner: NodeId, number: u64, ms: u64, bytes: usize, partition: Partition) {
+    fn add(
+        &mut self,
+        owner: NodeId,
+        number: u64,
+        arrival_ms: u64,
+        bytes: usize,
+        partition: Partition,
+    ) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes = self.bytes.saturating_add(bytes.into());
         if let Some(count) = self.partitions.get_mut(usize::from(partition.0)) {
@@ -251,7 +264,7 @@ impl HintIndex {
         queue.last = number;
         queue.entries.push_back(Entry {
             number,
-            ms,
+            ms: arrival_ms,
             bytes,
             partition,
             gone: false,
@@ -305,7 +318,7 @@ fn key_upper_bound(owner: NodeId) -> Bytes {
     next.map_or_else(Bytes::new, |next| next.to_be_bytes().to_vec().into())
 }
 
-fn owner_and_number(key: &[u8]) -> Option<(NodeId, u64)> {
+fn parse_hint_key(key: &[u8]) -> Option<(NodeId, u64)> {
     let (owner, number) = key.split_first_chunk()?;
     let owner = NodeId(u64::from_be_bytes(*owner));
     Some((owner, u64::from_be_bytes(number.try_into().ok()?)))

@@ -121,7 +121,7 @@ impl Identity {
     /// Resumes the stored identity, or creates a new one.
     pub(super) fn open(
         store: Arc<dyn Store>,
-        given: StartupConditions,
+        conditions: StartupConditions,
     ) -> Result<Identity, StoreError> {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         let mark = store.mark()?.map(IdentityRecord::decode).transpose();
@@ -132,19 +132,19 @@ impl Identity {
         let amnesiac = match (known, mark) {
             (Some(mark), _) => mark.amnesiac || mark.may_have_lost_unsynced_writes(boot),
             (None, Some(_)) => true,
-            (None, None) => given.has_rows || given.returning,
+            (None, None) => conditions.has_rows || conditions.returning,
         };
         if amnesiac {
-            tracing::warn!("{}", why_amnesiac(mark, known, given, boot));
+            tracing::warn!("{}", data_loss_explanation(mark, known, conditions, boot));
         }
-        let nonce = xxh3_64(&given.fresh.0.to_be_bytes());
+        let nonce = xxh3_64(&conditions.fresh.0.to_be_bytes());
         let (actor, floor) = match known {
             Some(mark) if mark.clean => (mark.actor, mark.floor),
             Some(mark) => (
                 mark.actor,
                 mark.ceiling.saturating_add(nonce >> RESTART_GAP_SHIFT),
             ),
-            None => (given.fresh, 0),
+            None => (conditions.fresh, 0),
         };
         // Start the dot lease above the previous run's, even if the actor has changed. The shutdown record identifies a run by
         // the upper limit of its lease, so no two runs may have the same limit.
@@ -168,7 +168,7 @@ impl Identity {
             boot,
             continued: known.is_some(),
             amnesiac: AtomicBool::new(amnesiac),
-            synced: AtomicBool::new(given.synced),
+            synced: AtomicBool::new(conditions.synced),
             marking: Mutex::new(()),
             trusted: Notify::new(),
         };
@@ -254,22 +254,22 @@ impl Identity {
         Err(Fault::NoDots(why))
     }
 
-    /// Reserves more dot counters if `highest`, the highest counter of any region, is near the limit. Blocks on the disk.
-    pub(super) fn renew_dot_lease(&self, highest: u64) -> Result<(), StoreError> {
+    /// Reserves more dot counters if `highest_counter`, the highest counter of any region, is near the limit. Blocks on the disk.
+    pub(super) fn renew_dot_lease(&self, highest_counter: u64) -> Result<(), StoreError> {
         let ceiling = self.dot_lease_limit();
-        if highest.saturating_add(DOTS_PER_LEASE / 2) > ceiling {
-            self.extend_dot_lease(highest.max(ceiling).saturating_add(DOTS_PER_LEASE))?;
+        if highest_counter.saturating_add(DOTS_PER_LEASE / 2) > ceiling {
+            self.extend_dot_lease(highest_counter.max(ceiling).saturating_add(DOTS_PER_LEASE))?;
         }
         Ok(())
     }
 
-    /// Switches permanently to the actor `fresh`, an unused random id. Each region switches when it is next locked. `amnesiac`
+    /// Switches permanently to the actor `new_actor`, an unused random id. Each region switches when it is next locked. `amnesiac`
     /// flags possible data loss; false does not clear that flag. Blocks on the disk.
-    pub fn switch_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
+    pub fn switch_actor(&self, new_actor: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let ceiling = self.dot_lease_limit().saturating_add(DOTS_PER_LEASE);
         let incarnation = ActorIncarnation {
-            actor: fresh,
+            actor: new_actor,
             floor: 0,
             skipped: (1, 0),
             nonce: self.incarnation().nonce,
@@ -299,7 +299,7 @@ impl Identity {
     }
 
     /// Returns whether the identity file states that every acknowledged write was synced.
-    pub fn is_marked_always_synced(&self) -> bool {
+    pub fn is_fsync_always_recorded(&self) -> bool {
         self.synced.load(Ordering::Acquire)
     }
 
@@ -328,14 +328,14 @@ impl Identity {
     }
 
     /// Fails if a request contains a dot under this node's actor id that the node has no record of issuing. This reveals data
-    /// loss, so the node also stops issuing dots until it has a new actor id. The callback `names` tests for such a dot, under
+    /// loss, so the node also stops issuing dots until it has a new actor id. The callback `has_unissued_dot` tests for such a dot, under
     /// the region's lock.
     pub(super) fn reject_unissued_dot(
         &self,
         state: &RegionState,
-        names: impl FnOnce() -> bool,
+        has_unissued_dot: impl FnOnce() -> bool,
     ) -> Result<(), Fault> {
-        if !names() {
+        if !has_unissued_dot() {
             return Ok(());
         }
         if state.actor.is_some_and(|actor| self.suspend_actor(actor)) {
@@ -346,14 +346,21 @@ impl Identity {
         Err(Fault::NoDots(UNISSUED_DOT_MESSAGE))
     }
 
-    fn extend_dot_lease(&self, ceiling: u64) -> Result<(), StoreError> {
+    fn extend_dot_lease(&self, dot_lease_limit: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         // Never lower the stored limit of the dot lease: a concurrent switch to a new actor may already have raised it further.
         let now = self.current_record();
-        let ceiling = ceiling.max(now.ceiling);
-        self.store
-            .set_mark(&IdentityRecord { ceiling, ..now }.encode())?;
-        self.incarnation().ceiling.store(ceiling, Ordering::Release);
+        let dot_lease_limit = dot_lease_limit.max(now.ceiling);
+        self.store.set_mark(
+            &IdentityRecord {
+                ceiling: dot_lease_limit,
+                ..now
+            }
+            .encode(),
+        )?;
+        self.incarnation()
+            .ceiling
+            .store(dot_lease_limit, Ordering::Release);
         Ok(())
     }
 
@@ -362,16 +369,16 @@ impl Identity {
         self.record_for(&incarnation, incarnation.ceiling.load(Ordering::Acquire))
     }
 
-    fn record_for(&self, incarnation: &ActorIncarnation, ceiling: u64) -> IdentityRecord {
+    fn record_for(&self, incarnation: &ActorIncarnation, dot_lease_limit: u64) -> IdentityRecord {
         // The stored limit of the dot lease must never decrease. After a crash, dots resume above it, so a lower limit would
         // issue dots twice.
         enforce!(
-            ceiling >= self.dot_lease_limit().max(incarnation.floor),
-            "the limit of reserved version numbers decreased to {ceiling}"
+            dot_lease_limit >= self.dot_lease_limit().max(incarnation.floor),
+            "the limit of reserved version numbers decreased to {dot_lease_limit}"
         );
         IdentityRecord {
             actor: incarnation.actor,
-            ceiling,
+            ceiling: dot_lease_limit,
             floor: incarnation.floor,
             clean: false,
             fingerprint: self.fingerprint,
@@ -418,30 +425,30 @@ impl IdentityRecord {
 
     /// Returns whether a machine crash may have lost acknowledged writes. Killing the process loses none: the kernel still has
     /// them.
-    fn may_have_lost_unsynced_writes(&self, boot: u128) -> bool {
-        let same_boot = self.boot != 0 && self.boot == boot;
+    fn may_have_lost_unsynced_writes(&self, boot_id: u128) -> bool {
+        let same_boot = self.boot != 0 && self.boot == boot_id;
         !self.clean && !self.synced && !same_boot
     }
 }
 
 /// Returns a log message that explains why this node may have lost data.
-fn why_amnesiac(
-    mark: Option<IdentityRecord>,
-    known: Option<IdentityRecord>,
-    given: StartupConditions,
-    boot: u128,
+fn data_loss_explanation(
+    stored_record: Option<IdentityRecord>,
+    own_record: Option<IdentityRecord>,
+    conditions: StartupConditions,
+    boot_id: u128,
 ) -> &'static str {
-    match known {
-        Some(mark) if mark.may_have_lost_unsynced_writes(boot) => {
+    match own_record {
+        Some(record) if record.may_have_lost_unsynced_writes(boot_id) => {
             "the machine may have gone down before all writes were synced: this node catches up with the others first"
         }
         Some(_) => {
             "this node lost data and stopped before it had caught up: it catches up with the others first"
         }
-        None if mark.is_some() => {
+        None if stored_record.is_some() => {
             "the data directory was copied or moved from elsewhere: this node takes a new actor id"
         }
-        None if given.has_rows => {
+        None if conditions.has_rows => {
             "the data directory has rows but no MARK file: this node takes a new actor id"
         }
         None => {
@@ -450,11 +457,14 @@ fn why_amnesiac(
     }
 }
 
-/// Checks the marker row that a clean shutdown writes last. If it is missing or does not match `mark`, the end of the WAL was
+/// Checks the marker row that a clean shutdown writes last. If it is missing or does not match `stored_record`, the end of the WAL was
 /// lost, and the store is reported as damaged.
-fn check_shutdown_marker(store: &dyn Store, mark: &IdentityRecord) -> Result<(), StoreError> {
+fn check_shutdown_marker(
+    store: &dyn Store,
+    stored_record: &IdentityRecord,
+) -> Result<(), StoreError> {
     match store.get(Space::Node, SHUTDOWN_MARKER_KEY)?.as_deref() {
-        Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
+        Some(last) if last == stored_record.ceiling.to_be_bytes() => Ok(()),
         _ => Err(StoreError::Damaged(
             "rows that existed at shutdown are missing at the end of the last segment in journal/"
                 .into(),
@@ -520,7 +530,7 @@ mod tests {
             boot: 7,
             ..IdentityRecord::decode(store.mark().unwrap().unwrap()).unwrap()
         };
-        let why = |boot| why_amnesiac(Some(mark), Some(mark), given(3), boot);
+        let why = |boot| data_loss_explanation(Some(mark), Some(mark), given(3), boot);
         assert!(why(7).contains("lost data and stopped"), "killed");
         assert!(why(8).contains("machine"), "restarted");
         assert!(why(0).contains("machine"), "nobody knows");

@@ -14,11 +14,11 @@ use smallvec::SmallVec;
 use super::region::RegionState;
 use crate::model::draft::ChangedRow;
 use crate::model::{Fault, VisibleRow};
-use crate::storage::{Change, Committer, Ticket};
+use crate::storage::{Change, CommitTicket, Committer};
 
 /// Which changes a replica accepts, depending on its free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Intake {
+pub enum AcceptedWrites {
     #[default]
     All,
     /// Still accepts all changes, but reports itself unhealthy, so that peers take over coordination before it has to refuse
@@ -30,19 +30,19 @@ pub enum Intake {
 }
 
 /// Decides whether a replica accepts a change, and passes changes on to the committer.
-pub struct IntakeGate {
+pub struct WriteAdmissionGate {
     committer: Committer,
     /// The node has stopped and may issue no more dots.
     retired: AtomicBool,
     /// The current restriction on changes, if any, and its reason.
-    limit: ArcSwapOption<(Intake, String)>,
+    limit: ArcSwapOption<(AcceptedWrites, String)>,
     /// Whether `limit` was ever set. Each write checks the limit twice, and this flag is far cheaper to read.
     was_limited: AtomicBool,
 }
 
-impl IntakeGate {
-    pub(super) fn new(committer: Committer) -> IntakeGate {
-        IntakeGate {
+impl WriteAdmissionGate {
+    pub(super) fn new(committer: Committer) -> WriteAdmissionGate {
+        WriteAdmissionGate {
             committer,
             retired: AtomicBool::new(false),
             limit: ArcSwapOption::empty(),
@@ -59,33 +59,33 @@ impl IntakeGate {
     pub(super) fn submit(
         &self,
         changes: impl IntoIterator<Item = Change>,
-        note: &[u8],
-    ) -> Result<Ticket, Fault> {
-        Ok(self.committer.submit(changes, note)?)
+        clock_log_entry: &[u8],
+    ) -> Result<CommitTicket, Fault> {
+        Ok(self.committer.submit(changes, clock_log_entry)?)
     }
 
     /// Returns the commit ticket of the most recently queued change.
-    pub(super) fn last_submitted(&self) -> Ticket {
+    pub(super) fn last_submitted_ticket(&self) -> CommitTicket {
         self.committer.last_submitted()
     }
 
-    /// Restricts the kinds of changes that the replica accepts. `why` becomes the error text of refused changes.
-    pub fn set(&self, intake: Intake, why: impl Into<String>) {
-        let why = why.into();
+    /// Restricts the kinds of changes that the replica accepts. `reason` becomes the error text of refused changes.
+    pub fn set_accepted_writes(&self, intake: AcceptedWrites, reason: impl Into<String>) {
+        let reason = reason.into();
         self.was_limited
-            .fetch_or(intake != Intake::All, Ordering::SeqCst);
+            .fetch_or(intake != AcceptedWrites::All, Ordering::SeqCst);
         self.limit
-            .store((intake != Intake::All).then(|| Arc::new((intake, why))));
+            .store((intake != AcceptedWrites::All).then(|| Arc::new((intake, reason))));
     }
 
-    /// Returns whether the replica accepts at least the kinds of changes that `least` allows.
-    pub(crate) fn accepts(&self, least: Intake) -> bool {
-        self.check_accepts(least).is_ok()
+    /// Returns whether the replica accepts at least the kinds of changes that `required` allows.
+    pub(crate) fn accepts(&self, required: AcceptedWrites) -> bool {
+        self.check_accepts(required).is_ok()
     }
 
     /// Fails unless the replica accepts all kinds of writes and is not about to restrict them.
-    pub(crate) fn check_unrestricted(&self) -> Result<(), Fault> {
-        self.check_accepts(Intake::All)
+    pub(crate) fn check_accepts_all_writes(&self) -> Result<(), Fault> {
+        self.check_accepts(AcceptedWrites::All)
     }
 
     /// Fails after a failed commit, or once the node has stopped.
@@ -102,27 +102,30 @@ impl IntakeGate {
     }
 
     #[inline]
-    fn restriction(&self) -> Option<Arc<(Intake, String)>> {
+    fn write_restriction(&self) -> Option<Arc<(AcceptedWrites, String)>> {
         let was_limited = self.was_limited.load(Ordering::SeqCst);
         was_limited.then(|| self.limit.load_full()).flatten()
     }
 
-    /// Fails if the store has failed, or if the replica currently restricts writes more tightly than the level `least`.
+    /// Fails if the store has failed, or if the replica currently restricts writes more tightly than the level `required`.
     #[inline]
-    pub(crate) fn check_accepts(&self, least: Intake) -> Result<(), Fault> {
+    pub(crate) fn check_accepts(&self, required: AcceptedWrites) -> Result<(), Fault> {
         self.check_operational()?;
-        match self.restriction() {
-            Some(held) if held.0 > least => Err(Fault::NoWrites(held.1.clone())),
+        match self.write_restriction() {
+            Some(held) if held.0 > required => Err(Fault::NoWrites(held.1.clone())),
             _ => Ok(()),
         }
     }
 
     /// Fails if disk space is low and a command's changes are not all deletions.
-    pub(super) fn check_space_for(&self, changed: &SmallVec<[ChangedRow; 1]>) -> Result<(), Fault> {
+    pub(super) fn check_disk_space_for(
+        &self,
+        changed: &SmallVec<[ChangedRow; 1]>,
+    ) -> Result<(), Fault> {
         let gone =
             |changed: &ChangedRow| VisibleRow::from_versions(changed.after.versions(), 0).is_none();
-        match self.restriction() {
-            Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => {
+        match self.write_restriction() {
+            Some(held) if held.0 > AcceptedWrites::Leaving && !changed.iter().all(gone) => {
                 Err(Fault::NoWrites(held.1.clone()))
             }
             _ => Ok(()),

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::{Intake, IntakeGate, Pages, TermTable};
+use super::{AcceptedWrites, LargeValueStore, TermTable, WriteAdmissionGate};
 use crate::base::codec::DecodeError;
 use crate::base::id::{Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::model::Fault;
-use crate::model::intent::{Fence, Intent, Part};
-use crate::storage::{Change, DamagedPart, Space, Store, StoreError, Ticket};
+use crate::model::intent::{Fence, Intent, IntentPart};
+use crate::storage::{Change, CommitTicket, DamagedPart, Space, Store, StoreError};
 
 /// The range of row keys in [`Space::Node`] under which fences and intents are stored.
 pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCE_PREFIX..b"stepj";
@@ -35,14 +35,14 @@ pub enum Rejection {
 pub struct IntentLog {
     state: Mutex<State>,
     terms: Arc<TermTable>,
-    pages: Arc<Pages>,
-    intake: Arc<IntakeGate>,
+    pages: Arc<LargeValueStore>,
+    intake: Arc<WriteAdmissionGate>,
 }
 
 #[derive(Default)]
 struct State {
     /// Each intent with the number of its stored record.
-    intents: BTreeMap<Part, (u64, Arc<Intent>)>,
+    intents: BTreeMap<IntentPart, (u64, Arc<Intent>)>,
     fences: BTreeMap<Region, Fence>,
     free: BTreeSet<u64>,
     highest: u64,
@@ -52,8 +52,8 @@ impl IntentLog {
     pub(super) fn open(
         store: &dyn Store,
         terms: Arc<TermTable>,
-        pages: Arc<Pages>,
-        intake: Arc<IntakeGate>,
+        pages: Arc<LargeValueStore>,
+        intake: Arc<WriteAdmissionGate>,
     ) -> Result<IntentLog, StoreError> {
         let damaged = |_: DecodeError| {
             StoreError::Damaged(
@@ -84,11 +84,11 @@ impl IntentLog {
     }
 
     /// Stores a coordinator's intent, unless a later term is known for one of its parts.
-    pub fn accept(&self, intent: Arc<Intent>) -> Result<Ticket, Rejection> {
+    pub fn accept(&self, intent: Arc<Intent>) -> Result<CommitTicket, Rejection> {
         // A new coordinator is granted its term first, and then reads the intents under this lock. So either that coordinator
         // sees this intent, or the check below sees the new term and rejects the intent.
         let mut state = self.state.lock();
-        self.check_terms(intent.terms())?;
+        self.check_terms_are_current(intent.terms())?;
         self.store(&mut state, [intent], Vec::new())
             .map_err(Rejection::Fault)
     }
@@ -98,9 +98,9 @@ impl IntentLog {
         &self,
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
-    ) -> Result<Ticket, Rejection> {
+    ) -> Result<CommitTicket, Rejection> {
         let mut state = self.state.lock();
-        self.check_terms(fences.iter().map(|(at, fence)| (at.partition, fence.term)))?;
+        self.check_terms_are_current(fences.iter().map(|(at, fence)| (at.partition, fence.term)))?;
         self.store(&mut state, intents.into_iter().map(Arc::new), fences)
             .map_err(Rejection::Fault)
     }
@@ -110,19 +110,19 @@ impl IntentLog {
         &self,
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
-    ) -> Result<Ticket, Fault> {
+    ) -> Result<CommitTicket, Fault> {
         let intents = intents.into_iter().map(Arc::new);
         self.store(&mut self.state.lock(), intents, fences)
     }
 
     /// Removes an intent whose deltas are applied, or whose step is aborted. Returns whether it was there.
-    pub fn remove(&self, id: &Part) -> Result<bool, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+    pub fn remove(&self, id: &IntentPart) -> Result<bool, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut state = self.state.lock();
         let Some((number, intent)) = state.intents.get(id).cloned() else {
             return Ok(false);
         };
-        let removal = Change::remove(Space::Node, key(INTENT_PREFIX, &number));
+        let removal = Change::remove(Space::Node, record_key(INTENT_PREFIX, &number));
         let ticket = self.intake.submit([removal], &[])?;
         self.pages.release_intent_blobs(&intent.pieces, ticket);
         state.intents.remove(id);
@@ -130,7 +130,7 @@ impl IntentLog {
         Ok(true)
     }
 
-    pub fn get(&self, id: &Part) -> Option<Arc<Intent>> {
+    pub fn get(&self, id: &IntentPart) -> Option<Arc<Intent>> {
         let intents = &self.state.lock().intents;
         intents.get(id).map(|(_, intent)| intent.clone())
     }
@@ -149,20 +149,20 @@ impl IntentLog {
         self.all().into_iter().flat_map(damaged).collect()
     }
 
-    /// Returns a consistent snapshot of the fences and intents of the regions that `is_wanted` selects. An intent is omitted if
+    /// Returns a consistent snapshot of the fences and intents of the regions that `region_filter` selects. An intent is omitted if
     /// all its parts in those regions use a sloppy quorum.
     pub fn snapshot_regions(
         &self,
-        is_wanted: impl Fn(Region) -> bool,
+        region_filter: impl Fn(Region) -> bool,
     ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
-        let fences = state.fences.iter().filter(|(at, _)| is_wanted(**at));
+        let fences = state.fences.iter().filter(|(at, _)| region_filter(**at));
         let fences = fences.map(|(region, fence)| (*region, fence.clone()));
         let intents = state.intents.values().map(|(_, intent)| &**intent);
         let intents = intents.filter(|intent| {
             intent
                 .parts()
-                .any(|it| it.is_fenced() && is_wanted(it.region))
+                .any(|it| it.needs_majority() && region_filter(it.region))
         });
         (fences.collect(), intents.cloned().collect())
     }
@@ -172,7 +172,10 @@ impl IntentLog {
         self.state.lock().fences.get(&region).cloned()
     }
 
-    fn check_terms(&self, terms: impl Iterator<Item = (Partition, Term)>) -> Result<(), Rejection> {
+    fn check_terms_are_current(
+        &self,
+        terms: impl Iterator<Item = (Partition, Term)>,
+    ) -> Result<(), Rejection> {
         let mut later = Vec::new();
         for (partition, term) in terms {
             let known = self.terms.latest(partition);
@@ -180,7 +183,7 @@ impl IntentLog {
                 later.push((partition, known));
             } else if known < term {
                 self.terms
-                    .adopt(partition, term)
+                    .adopt_term_if_newer(partition, term)
                     .map_err(Rejection::Fault)?;
             }
         }
@@ -197,8 +200,8 @@ impl IntentLog {
         state: &mut State,
         intents: impl IntoIterator<Item = Arc<Intent>>,
         mut fences: Vec<(Region, Fence)>,
-    ) -> Result<Ticket, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+    ) -> Result<CommitTicket, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         for intent in intents {
             if state.intents.contains_key(&intent.id) {
                 continue;
@@ -206,7 +209,7 @@ impl IntentLog {
             let number = state.free.pop_first().unwrap_or(state.highest + 1);
             state.highest = state.highest.max(number);
             let encoded = self.encode_for_storage(&intent)?;
-            let record = Change::put(Space::Node, key(INTENT_PREFIX, &number), encoded);
+            let record = Change::put(Space::Node, record_key(INTENT_PREFIX, &number), encoded);
             self.intake.submit([record], &[])?;
             state.intents.insert(intent.id, (number, intent));
         }
@@ -216,12 +219,16 @@ impl IntentLog {
         });
         if !fences.is_empty() {
             let record = |(region, fence): &(Region, Fence)| {
-                Change::put(Space::Node, key(FENCE_PREFIX, region), fence.to_bytes())
+                Change::put(
+                    Space::Node,
+                    record_key(FENCE_PREFIX, region),
+                    fence.to_bytes(),
+                )
             };
             self.intake.submit(fences.iter().map(record), &[])?;
             state.fences.extend(fences);
         }
-        Ok(self.intake.last_submitted())
+        Ok(self.intake.last_submitted_ticket())
     }
 
     fn encode_for_storage(&self, intent: &Intent) -> Result<Bytes, Fault> {
@@ -238,7 +245,7 @@ impl IntentLog {
     }
 }
 
-fn key(prefix: &[u8], name: &impl Wire) -> Bytes {
+fn record_key(prefix: &[u8], name: &impl Wire) -> Bytes {
     let mut key = BytesMut::with_capacity(16);
     key.extend_from_slice(prefix);
     name.encode(&mut key);

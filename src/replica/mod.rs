@@ -6,7 +6,7 @@
 //! merge  (a sync's row)      ┘
 //! ```
 //!
-//! A change is applied and queued for commit atomically, under the region's lock or a [reservation](long_work) of its keys, and
+//! A change is applied and queued for commit atomically, under the region's lock or a [reservation](long_work_registry) of its keys, and
 //! is visible to the next reader. A caller that needs durability waits for the [`Commit`]'s ticket. Changes therefore commit in
 //! the order in which they were applied, and a connection's next command need not wait for the disk.
 //!
@@ -50,12 +50,12 @@ use smallvec::SmallVec;
 
 use crate::base::id::{ActorId, Db, NodeId, Region};
 use crate::base::invariant;
-use crate::causality::context::Sealer;
+use crate::causality::context::ContextSigner;
 use crate::causality::{Cell, Clock, Dot, Moment, Stamp};
 use crate::model::key_reader::RowPage;
 use crate::model::{ChangedRow, Delta, Draft, Fault, KeySet, RowSource, View};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Damage, Store, StoreError, SyncPolicy, Ticket};
+use crate::storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncPolicy};
 
 pub(crate) use self::arrivals::RemoteWriteCounts;
 use self::cache::access_stats::AccessStats;
@@ -66,14 +66,14 @@ use self::hints::NewHint;
 pub(crate) use self::hints::{HintStats, Hints};
 pub(crate) use self::identity::Identity;
 pub use self::identity::SHUTDOWN_MARKER_KEY;
-pub(crate) use self::intake::{Intake, IntakeGate};
+pub(crate) use self::intake::{AcceptedWrites, WriteAdmissionGate};
 pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 use self::long_work::RegionAccess;
 pub(crate) use self::long_work::{AccessRequest, ExpectedDuration, LongWorkRegistry, ROW_BYTES};
 pub(crate) use self::observer::{ObservedRow, RowObserver};
 pub use self::open::Options;
 pub(crate) use self::open::ReplicaOpenError;
-pub(crate) use self::pages::Pages;
+pub(crate) use self::pages::LargeValueStore;
 pub use self::pages::load_paged_values;
 use self::policy_switch::FsyncPolicySwitch;
 pub(crate) use self::read::RowReader;
@@ -86,21 +86,21 @@ use self::reclaim::value_space::OversizedRows;
 pub(crate) use self::reclaim::victims::{RegionSize, Victim, VictimPicker};
 pub use self::region::KeyCounts;
 use self::region::RegionState;
-pub(crate) use self::region_table::BusyCheck;
+pub(crate) use self::region_table::BusyScriptCheck;
 use self::region_table::RegionTable;
-use self::stamps::Stamps;
+use self::stamps::HybridTimestampSource;
 pub(crate) use self::step::StepScope;
 pub use self::sync::compare::LeafRows;
 pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;
-pub use self::sync::pulling::PullGuard;
+pub use self::sync::pulling::AntiEntropyPullGuard;
 pub use self::sync::range_digests::{
-    ComparisonAction, DescribedRange, RangeComparison, RangeFindings, described_row_count,
+    ComparisonAction, DescribedRange, RangeComparison, RangeDifferences, described_row_count,
 };
-pub(crate) use self::sync::range_digests::{KeyRange, PageEnd, RangeContents};
-pub use self::sync::region_snapshot::Snapshot;
+pub(crate) use self::sync::range_digests::{KeyRange, PartialResponseEnd, RangeContents};
+pub use self::sync::region_snapshot::RegionSyncSnapshot;
 pub(crate) use self::sync::weight::{ROW_COST_BYTES, row_and_byte_counts};
-pub(crate) use self::tap::{ChangeTracker, ChangeTrackers, TapError};
+pub(crate) use self::tap::{ChangeTracker, ChangeTrackerError, ChangeTrackers};
 pub(crate) use self::terms::{TERM_KEYS, TermTable};
 pub use self::watches::RegionWatches;
 pub(crate) use self::watches::{Watches, fingerprint};
@@ -112,17 +112,17 @@ pub struct Replica {
     store: Arc<dyn Store>,
     committer: Committer,
     partitions: Partitions,
-    sealer: Sealer,
+    sealer: ContextSigner,
     hash_seed: u64,
 
     regions: RegionTable,
     long_work: Arc<LongWorkRegistry>,
     row_cache: RowCache,
-    pages: Arc<Pages>,
+    pages: Arc<LargeValueStore>,
     identity: Arc<Identity>,
-    intake: Arc<IntakeGate>,
+    intake: Arc<WriteAdmissionGate>,
     policy: FsyncPolicySwitch,
-    stamps: Stamps,
+    stamps: HybridTimestampSource,
     terms: Arc<TermTable>,
     intents: IntentLog,
     hints: Hints,
@@ -142,7 +142,7 @@ pub struct Commit<S> {
     /// The last dot that the change issued.
     pub last: Dot,
     /// Pass this to [`Committer::wait`] to wait until the change is stored.
-    pub ticket: Ticket,
+    pub ticket: CommitTicket,
     /// The value returned by the caller's `replicate` callback, which sends the delta to peers; `None` without a callback.
     pub replicated: Option<S>,
     /// Whether the command depended on data that it read, so that unseen versions are conflicts.
@@ -156,7 +156,7 @@ pub struct Commit<S> {
 #[derive(Debug, Clone)]
 pub struct Applied {
     /// Pass this to [`Committer::wait`] to wait until the delta is stored, even if it was a duplicate.
-    pub(crate) ticket: Ticket,
+    pub(crate) ticket: CommitTicket,
     /// Rows that missed an earlier update and may still hold a version that it replaced. They must be fetched from the sender
     /// immediately. See rule 11 (missed updates).
     pub(crate) missed_updates: Vec<bytes::Bytes>,
@@ -182,7 +182,7 @@ impl Replica {
         &self.identity
     }
 
-    pub fn intake(&self) -> &IntakeGate {
+    pub fn write_admission(&self) -> &WriteAdmissionGate {
         &self.intake
     }
 
@@ -204,11 +204,11 @@ impl Replica {
     }
 
     /// Returns the storage for large values.
-    pub(crate) fn pages(&self) -> &Arc<Pages> {
+    pub(crate) fn large_values(&self) -> &Arc<LargeValueStore> {
         &self.pages
     }
 
-    pub(crate) fn long_work(&self) -> &LongWorkRegistry {
+    pub(crate) fn long_work_registry(&self) -> &LongWorkRegistry {
         &self.long_work
     }
 
@@ -222,7 +222,7 @@ impl Replica {
     }
 
     /// Returns the registry of taps, which record changed keys for Redis replicas.
-    pub(crate) fn taps(&self) -> &ChangeTrackers {
+    pub(crate) fn change_trackers(&self) -> &ChangeTrackers {
         &self.taps
     }
 
@@ -235,13 +235,13 @@ impl Replica {
     /// Applies a pending fsync policy, renews the dot lease, and audits some rows if invariants are checked. Blocks on the disk.
     /// Call it a few times a second.
     pub fn run_maintenance(&self) -> Result<(), StoreError> {
-        self.row_cache.free_garbage();
+        self.row_cache.free_deleted_collections();
         self.policy.apply_pending()?;
-        let counter = |region| self.peek(region, |state| state.counter);
+        let counter = |region| self.read_region_state(region, |state| state.counter);
         let farthest = self.regions().map(counter).max().unwrap_or(0);
         self.identity.renew_dot_lease(farthest)?;
         if invariant::is_checking() {
-            self.audit();
+            self.audit_memory_against_store();
         }
         Ok(())
     }
@@ -264,7 +264,7 @@ impl Replica {
     }
 
     /// Returns the key and cluster id that authenticate clients' causal contexts.
-    pub(crate) fn sealer(&self) -> &Sealer {
+    pub(crate) fn causal_context_sealer(&self) -> &ContextSigner {
         &self.sealer
     }
 
@@ -277,11 +277,11 @@ impl Replica {
         }
     }
 
-    /// Runs `read` on a read-only view of the keys in `demand`. `read` may be called again from the start: if it runs long and
+    /// Runs `read` on a read-only view of the keys in `access_request`. `read` may be called again from the start: if it runs long and
     /// must reserve its keys, or if a rank query releases the region's lock while counting a large collection.
     pub(crate) fn view_keys<T>(
         &self,
-        (region, demand): (Region, AccessRequest),
+        (region, access_request): (Region, AccessRequest),
         now: u64,
         mut read: impl FnMut(&mut View) -> T,
     ) -> T {
@@ -292,8 +292,11 @@ impl Replica {
         }
         loop {
             let attempt =
-                |state: &mut RegionAccess| Ok(self.read_or_request_retry(state, &mut read));
-            match self.regions.with_access(region, demand, attempt) {
+                |state: &mut RegionAccess| Ok(self.read_with_batched_rank_build(state, &mut read));
+            match self
+                .regions
+                .with_exclusive_key_access(region, access_request, attempt)
+            {
                 Ok((answer, false)) => return answer,
                 Ok((_, true)) => {}
                 Err(busy) => return read(&mut EmptyRowSource(Err(busy))),
@@ -302,14 +305,14 @@ impl Replica {
     }
 
     /// Runs `read` once. Also returns whether it must be retried because a rank query has not finished counting rows.
-    fn read_or_request_retry<T>(
+    fn read_with_batched_rank_build<T>(
         &self,
         state: &RegionState,
         read: impl FnOnce(&mut dyn RowSource) -> T,
     ) -> (T, bool) {
-        state.ranks.borrow_mut().set_batched_counting(true);
+        state.ranks.borrow_mut().set_build_in_batches(true);
         let answer = self.read_locked(state, read);
-        (answer, state.ranks.borrow_mut().set_batched_counting(false))
+        (answer, state.ranks.borrow_mut().set_build_in_batches(false))
     }
 
     fn read_locked<T>(&self, state: &RegionState, read: impl FnOnce(&mut dyn RowSource) -> T) -> T {
@@ -335,82 +338,89 @@ impl Replica {
         self.update_keys(whole, now, || Ok(()), once, replicate)
     }
 
-    /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `admit` runs each time the
+    /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `check_admission` runs each time the
     /// keys are acquired, and may refuse the command.
     pub(crate) fn update_keys<T, S, E: From<Fault>>(
         &self,
-        (region, demand): (Region, AccessRequest),
+        (region, access_request): (Region, AccessRequest),
         now: u64,
-        admit: impl Fn() -> Result<(), E>,
+        check_admission: impl Fn() -> Result<(), E>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
         mut replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
-        self.intake.check_accepts(Intake::Removals)?;
-        self.regions.with_access(region, demand, |state| {
-            admit()?;
-            loop {
-                let mut row_source = self.reader().rows(state);
-                let context = state.draft_context(region, self.partitions, self.stamps.tick(now));
-                let mut draft = Draft::new(&mut row_source, &self.sealer, context);
-                let answer = change(&mut draft);
-                let (unissued, conditional) = (draft.saw_unissued_dot(), draft.is_conditional());
-                let (changed, counter) = draft.finish();
-                self.identity.reject_unissued_dot(state, || unissued)?;
-                let answer = answer?;
-                if changed.is_empty() {
-                    return Ok((answer, None));
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
+        self.regions
+            .with_exclusive_key_access(region, access_request, |state| {
+                check_admission()?;
+                loop {
+                    let mut row_source = self.reader().rows(state);
+                    let context =
+                        state.draft_context(region, self.partitions, self.stamps.tick(now));
+                    let mut draft = Draft::new(&mut row_source, &self.sealer, context);
+                    let answer = change(&mut draft);
+                    let (unissued, conditional) =
+                        (draft.client_sent_unissued_dot(), draft.depends_on_reads());
+                    let (changed, counter) = draft.finish();
+                    self.identity.reject_unissued_dot(state, || unissued)?;
+                    let answer = answer?;
+                    if changed.is_empty() {
+                        return Ok((answer, None));
+                    }
+                    state
+                        .effort
+                        .add_processed_rows(changed.len(), &self.long_work)?;
+                    state.effort.claim_commit_memory(changed.len())?;
+                    if state.effort.interrupt_reason().is_some() {
+                        return Err(Fault::Stopped.into());
+                    }
+                    self.intake.check_disk_space_for(&changed)?;
+                    if state.try_claim_dots(counter) {
+                        let draft = (changed, counter, conditional);
+                        let commit = self.commit(state, region, draft, replicate.take())?;
+                        return Ok((answer, Some(commit)));
+                    }
                 }
-                state.effort.charge_rows(changed.len(), &self.long_work)?;
-                state.effort.claim_commit_memory(changed.len())?;
-                if state.effort.interrupt_reason().is_some() {
-                    return Err(Fault::Stopped.into());
-                }
-                self.intake.check_space_for(&changed)?;
-                if state.try_claim_dots(counter) {
-                    let draft = (changed, counter, conditional);
-                    let commit = self.commit(state, region, draft, replicate.take())?;
-                    return Ok((answer, Some(commit)));
-                }
-            }
-        })
+            })
     }
 
-    /// Commits the rows of a draft that has used the dots up to `counter`.
+    /// Commits the rows of a draft that has used the dots up to `last_dot_counter`.
     #[inline]
     fn commit<S>(
         &self,
         state: &mut RegionAccess,
         region: Region,
-        (changed, counter, conditional): (SmallVec<[ChangedRow; 1]>, u64, bool),
+        (changed, last_dot_counter, is_conditional_write): (SmallVec<[ChangedRow; 1]>, u64, bool),
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
         state.effort.forbid_interrupts();
-        let last = state.dot(counter);
-        if counter > state.counter {
-            self.identity.check_may_issue_dots(last.actor, counter)?;
+        let last = state.dot(last_dot_counter);
+        if last_dot_counter > state.counter {
+            self.identity
+                .check_may_issue_dots(last.actor, last_dot_counter)?;
         }
-        let fan_out = replicate.is_some().then_some(conditional);
+        let fan_out = replicate.is_some().then_some(is_conditional_write);
         let took_sums = changed.iter().any(ChangedRow::cancels_increments);
-        let path = self.apply_path();
-        let (delta, ticket) = path.commit_draft(state, region, changed, counter, fan_out)?;
+        let path = self.row_writer();
+        let (delta, ticket) =
+            path.commit_draft(state, region, changed, last_dot_counter, fan_out)?;
         Ok(Commit {
             last,
             ticket,
-            replicated: replicate.map(|replicate| replicate(delta, conditional)),
-            conditional,
+            replicated: replicate.map(|replicate| replicate(delta, is_conditional_write)),
+            conditional: is_conditional_write,
             took_sums,
         })
     }
 
     /// Deletes all data of a region for `FLUSHDB`, by writing its clock as a range tombstone, and passes the delta to
-    /// `replicate`. With `issues_dot` the tombstone gets its own [dot](Delta::marker_dot).
+    /// `replicate`. With `tombstone_gets_dot` the tombstone gets its own [dot](Delta::dot_of_flush_or_empty_delta).
     pub fn clear_region<S>(
         &self,
         region: Region,
-        issues_dot: bool,
+        tombstone_gets_dot: bool,
         replicate: impl FnOnce(Delta) -> S,
-    ) -> Result<Option<(Ticket, S)>, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+    ) -> Result<Option<(CommitTicket, S)>, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
@@ -418,11 +428,11 @@ impl Replica {
             return Ok(None);
         }
         let clear = state.clock.clone();
-        let first = issues_dot.then(|| state.dot(state.counter + 1));
+        let first = tombstone_gets_dot.then(|| state.dot(state.counter + 1));
         if let Some(dot) = first {
             self.identity.check_may_issue_dots(dot.actor, dot.counter)?;
         }
-        let path = self.apply_path();
+        let path = self.row_writer();
         let mut ticket = path.store_range_tombstone(&mut state, region, &clear)?;
         state.reset_derived_state();
         if let Some(dot) = first {
@@ -437,10 +447,15 @@ impl Replica {
         Ok(Some((ticket, replicate(delta))))
     }
 
-    /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. `conditional` means that the write depended on
+    /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. `is_conditional_write` means that the write depended on
     /// data that it read; this replica then also reports conflicting versions that the write had not seen.
-    pub fn apply(&self, delta: &Delta, now: u64, conditional: bool) -> Result<Applied, Fault> {
-        self.acquire_and_apply(delta, now, conditional, None)
+    pub fn apply(
+        &self,
+        delta: &Delta,
+        now: u64,
+        is_conditional_write: bool,
+    ) -> Result<Applied, Fault> {
+        self.lock_and_apply_delta(delta, now, is_conditional_write, None)
     }
 
     /// Like [`Replica::apply`], but also stores the delta as a hint for the unreachable `owner`, in the same batch.
@@ -449,9 +464,14 @@ impl Replica {
         owner: NodeId,
         delta: &Delta,
         now: u64,
-        conditional: bool,
+        is_conditional_write: bool,
     ) -> Result<Applied, Fault> {
-        self.acquire_and_apply(delta, now, conditional, NewHint::new(owner, delta, now))
+        self.lock_and_apply_delta(
+            delta,
+            now,
+            is_conditional_write,
+            NewHint::new(owner, delta, now),
+        )
     }
 
     /// Applies deltas of one region in order, under one lock. A delta's flag is true if its command depended on data that it
@@ -470,15 +490,15 @@ impl Replica {
         deltas.map(apply).collect()
     }
 
-    fn acquire_and_apply(
+    fn lock_and_apply_delta(
         &self,
         delta: &Delta,
         now: u64,
-        conditional: bool,
+        is_conditional_write: bool,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
         let mut state = self.lock_or_reserve_for(delta.region, std::iter::once(delta))?;
-        self.receive_delta(&mut state, delta, now, conditional, hint)
+        self.receive_delta(&mut state, delta, now, is_conditional_write, hint)
     }
 
     /// Obtains exclusive access for applying `deltas`. Normally this locks the region. If a delta has many rows, only the deltas'
@@ -488,11 +508,11 @@ impl Replica {
         region: Region,
         deltas: impl Iterator<Item = &'d Delta> + Clone,
     ) -> Result<RegionAccess<'_>, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let is_long = deltas.clone().all(|delta| delta.clear.is_none())
             && deltas
                 .clone()
-                .any(|delta| self.long_work.is_long(delta.rows.len()));
+                .any(|delta| self.long_work.is_long_running(delta.rows.len()));
         let keys = || {
             let joined = deltas.clone().map(Delta::keys).reduce(|mut all, keys| {
                 all.join(&keys);
@@ -519,14 +539,18 @@ impl Replica {
         state: &mut RegionState,
         delta: &Delta,
         now: u64,
-        conditional: bool,
+        is_conditional_write: bool,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
         self.stamps.observe(delta, now);
         self.identity
             .reject_unissued_dot(state, || delta_has_unissued_dot(state, delta))?;
-        self.apply_path()
-            .apply_locked(state, delta, conditional.then_some(now), hint)
+        self.row_writer().apply_delta_locked(
+            state,
+            delta,
+            is_conditional_write.then_some(now),
+            hint,
+        )
     }
 
     pub fn clock(&self, region: Region) -> Clock {
@@ -535,7 +559,7 @@ impl Replica {
 
     /// Returns whether the region's clock contains `dot`.
     pub fn has_seen_dot(&self, region: Region, dot: Dot) -> bool {
-        self.peek(region, |state| {
+        self.read_region_state(region, |state| {
             // Check for data loss: if `dot` has this node's actor id but the node has no record of issuing it, this call stops
             // the node from issuing more dots under that id. The error can be ignored, since the clock lacks such a dot and the
             // result is false.
@@ -547,22 +571,26 @@ impl Replica {
     }
 
     /// Returns the commit ticket of a region's latest change.
-    pub(crate) fn last_ticket(&self, region: Region) -> Ticket {
-        self.peek(region, |state| state.last)
+    pub(crate) fn last_commit_ticket(&self, region: Region) -> CommitTicket {
+        self.read_region_state(region, |state| state.last)
     }
 
     /// Returns a region's key counts.
     pub fn key_counts(&self, region: Region) -> KeyCounts {
-        self.peek(region, |state| state.key_counts())
+        self.read_region_state(region, |state| state.key_counts())
     }
 
     /// Returns the number of expiring keys in a region, and the sum of their deadlines.
     pub(crate) fn expiry_sum(&self, region: Region) -> ExpirySum {
-        self.peek(region, |state| state.expiry_index.sum())
+        self.read_region_state(region, |state| state.expiry_index.deadline_sum())
     }
 
     /// Calls `read` under the region's lock, without waiting for reserved keys. A region that does not exist gives the default.
-    fn peek<T: Default>(&self, region: Region, read: impl FnOnce(&RegionState) -> T) -> T {
+    fn read_region_state<T: Default>(
+        &self,
+        region: Region,
+        read: impl FnOnce(&RegionState) -> T,
+    ) -> T {
         let state = self.regions.lock_existing_ignoring_reservation(region);
         state.map_or_else(T::default, |state| read(&state))
     }
@@ -593,12 +621,17 @@ impl Replica {
 
     /// Sets the callback that supplies the error for requests waiting on a region that a script has held for too long. Call it
     /// once.
-    pub(crate) fn set_busy_check(&self, busy: BusyCheck) {
-        self.regions.set_busy_check(busy);
+    pub(crate) fn set_busy_script_check(&self, busy: BusyScriptCheck) {
+        self.regions.set_busy_script_check(busy);
     }
 }
 
-fn view_of<'a>(rows: &'a mut dyn RowSource, sealer: &'a Sealer, db: Db, now: u64) -> View<'a> {
+fn view_of<'a>(
+    rows: &'a mut dyn RowSource,
+    sealer: &'a ContextSigner,
+    db: Db,
+    now: u64,
+) -> View<'a> {
     let stamp = Stamp::first_in_ms(now);
     View::new(rows, sealer, db, Moment { now, stamp })
 }

@@ -10,22 +10,22 @@ use self::ReplicaOpenError::Damaged;
 use super::Replica;
 use super::cache::row_cache::{RowCache, decode};
 use super::checkpoint::has_blob;
-use super::checkpoint::region_notes::ReplayedNotes;
+use super::checkpoint::region_notes::ReplayedClockLog;
 use super::hints::Hints;
 use super::identity::{Identity, StartupConditions};
-use super::intake::IntakeGate;
+use super::intake::WriteAdmissionGate;
 use super::long_work::LongWorkRegistry;
-use super::pages::{Pages, may_be_paged};
+use super::pages::{LargeValueStore, may_be_paged};
 use super::policy_switch::FsyncPolicySwitch;
 use super::read::break_if;
-use super::region::{RegionState, leaf_of};
+use super::region::{RegionState, merkle_leaf_of};
 use super::region_table::RegionTable;
-use super::stamps::Stamps;
+use super::stamps::HybridTimestampSource;
 use super::terms::TermTable;
 use crate::base::id::{ActorId, Db, Partition, Region};
-use crate::causality::context::Sealer;
+use crate::causality::context::ContextSigner;
 use crate::causality::{Cell, Clock, Stamp};
-use crate::model::{Fault, RowKey, RowSource, TextSizes};
+use crate::model::{Fault, RowKey, RowSource, SizeThresholds};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, replay_notes};
 
@@ -41,7 +41,7 @@ pub struct Options {
     /// The capacity of the row cache.
     pub cache_bytes: u64,
     /// The key and cluster id that authenticate clients' causal contexts.
-    pub sealer: Sealer,
+    pub sealer: ContextSigner,
     /// The seed of the Merkle tree hashes; the same on all nodes of a cluster.
     pub hash_seed: u64,
     /// The actor id to use if the stored one cannot be reused. It must be random and differ at each start.
@@ -53,7 +53,7 @@ pub struct Options {
     /// When commits are synced to disk.
     pub sync: SyncPolicy,
     /// The size thresholds at which values move into pages and blobs.
-    pub text_sizes: TextSizes,
+    pub text_sizes: SizeThresholds,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -96,11 +96,11 @@ impl Replica {
         // later would.
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
-        let intake = Arc::new(IntakeGate::new(committer.clone()));
+        let intake = Arc::new(WriteAdmissionGate::new(committer.clone()));
         let long_work = LongWorkRegistry::new(sizes.long_rows);
         let incarnation = options.fresh_actor.0.to_be_bytes();
         let first_id = xxh3_64_with_seed(&incarnation, committer.current_batch());
-        let pages = Pages::new(store.clone(), committer.clone(), sizes, first_id);
+        let pages = LargeValueStore::new(store.clone(), committer.clone(), sizes, first_id);
         let pages = Arc::new(pages);
         let terms = Arc::new(TermTable::open(&*store, partitions, intake.clone())?);
         let replica = Replica {
@@ -119,7 +119,7 @@ impl Replica {
             pages,
             row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
             policy: FsyncPolicySwitch::new(identity.clone(), committer.clone()),
-            stamps: Stamps::new(options.max_skew_ms),
+            stamps: HybridTimestampSource::new(options.max_skew_ms),
             terms,
             hints: Hints::open(store.clone(), partitions, intake.clone())?,
             pins: Default::default(),
@@ -152,7 +152,7 @@ impl Replica {
         Ok(replica)
     }
 
-    fn load_clocks(&self, gained: BTreeMap<Region, Clock>) -> Result<(), ReplicaOpenError> {
+    fn load_clocks(&self, logged_dots: BTreeMap<Region, Clock>) -> Result<(), ReplicaOpenError> {
         let mut states: BTreeMap<Region, RegionState> = BTreeMap::new();
         for (key, record) in self.store.range(Space::Clocks, b"R", b"S", usize::MAX)? {
             let region = region_of_record(&key).ok_or_else(|| {
@@ -163,7 +163,7 @@ impl Replica {
                 .map_err(|error| Damaged(format!("cannot read the clock of {region}: {error}")))?;
             states.insert(region, state);
         }
-        for (region, clock) in gained {
+        for (region, clock) in logged_dots {
             let state = states.entry(region).or_default();
             state.noted = true;
             state.clock.join(&clock);
@@ -174,8 +174,8 @@ impl Replica {
         Ok(())
     }
 
-    fn replay_clock_log(&self) -> Result<ReplayedNotes, ReplicaOpenError> {
-        let mut noted = ReplayedNotes::default();
+    fn replay_clock_log(&self) -> Result<ReplayedClockLog, ReplicaOpenError> {
+        let mut noted = ReplayedClockLog::default();
         let mut damage = None;
         replay_notes(&*self.store, |batch, notes| {
             if let Err(error) = noted.replay_batch(notes) {
@@ -216,7 +216,8 @@ impl Replica {
                 Ok(stamp) => {
                     (latest, rows) = (latest.max(stamp), rows + 1);
                     if rows.is_multiple_of(ROWS_UNTIL_SPILL) {
-                        self.reclaimer().spill_deadlines(self.row_cache.capacity());
+                        self.reclaimer()
+                            .trim_expiry_indexes(self.row_cache.capacity());
                     }
                 }
                 Err(error) => fault = Some(error),
@@ -246,11 +247,11 @@ impl Replica {
         let mut state = self.regions.lock(region);
         if cell.has_large_value() {
             state.has_pages = true;
-            let leaf = has_blob(&cell).then(|| leaf_of(self.partitions, token));
+            let leaf = has_blob(&cell).then(|| merkle_leaf_of(self.partitions, token));
             state.blob_leaves.extend(leaf);
             self.pages.count_blob_references(&cell);
         }
-        if raw.len() >= self.pages.sizes().message && may_be_paged(&row) {
+        if raw.len() >= self.pages.size_thresholds().message && may_be_paged(&row) {
             self.overgrown.add(region, row.clone());
         }
         let latest = |cell: &Cell| {
@@ -265,7 +266,7 @@ impl Replica {
         }
         self.row_cache.preload_head(&row, &cell, raw);
         let visible = self.reader().rows(&state).read_row(&row)?;
-        self.apply_path()
+        self.row_writer()
             .add_head_to_derived_state(&mut state, &row, &visible);
         Ok(latest(&visible))
     }

@@ -4,31 +4,31 @@
 use super::{Commit, Replica};
 use crate::base::id::Region;
 use crate::causality::Dot;
-use crate::model::{Delta, Draft, Fault, KeySet, RowSource, WriteOutcome};
+use crate::model::{ConflictStatus, Delta, Draft, Fault, KeySet, RowSource};
 
 impl Replica {
-    /// Returns whether the versions that `attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If the
+    /// Returns whether the versions that `earlier_attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If the
     /// outcome differs between rows, a conflict takes precedence, then a replacement. Call it after merging the peers' rows.
-    pub fn outcome_of_attempt(
+    pub fn outcome_of_write_attempt(
         &self,
         region: Region,
-        attempt: &Delta,
+        earlier_attempt: &Delta,
         now: u64,
-    ) -> Result<WriteOutcome, Fault> {
-        let keys = || attempt.keys();
+    ) -> Result<ConflictStatus, Fault> {
+        let keys = || earlier_attempt.keys();
         let Some(state) = self.regions.lock_existing_for_keys(region, &keys)? else {
-            return Ok(WriteOutcome::Replaced);
+            return Ok(ConflictStatus::Replaced);
         };
-        let mut worst = WriteOutcome::Stands;
-        for (row, change) in &attempt.rows {
+        let mut worst = ConflictStatus::Stands;
+        for (row, change) in &earlier_attempt.rows {
             let cell = self.reader().rows(&state).read_row(row)?;
-            worst = worst.max(attempt.write_outcome(change, &cell, now));
+            worst = worst.max(earlier_attempt.conflict_status(change, &cell, now));
         }
         Ok(worst)
     }
 
     /// Returns an upper bound on the dots that this node's actor has issued in a region.
-    pub(crate) fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
+    pub(crate) fn last_issued_dot(&self, region: Region) -> Result<Dot, Fault> {
         let state = self
             .regions
             .lock_existing_for_keys(region, &KeySet::default)?;
@@ -46,18 +46,18 @@ impl Replica {
             .is_none_or(|state| state.has_remote_changes_since(dot))
     }
 
-    /// Like [`Replica::update`], but first withdraws the command's earlier `attempt` in the same draft. The new delta supersedes
+    /// Like [`Replica::update`], but first withdraws the command's `earlier_attempt` in the same draft. The new delta supersedes
     /// the versions that the attempt wrote or superseded. Increments are not withdrawn (see [`Delta::has_only_increments`]).
     pub fn retry_update<T, S, E: From<Fault>>(
         &self,
         region: Region,
         now: u64,
-        attempt: &Delta,
+        earlier_attempt: &Delta,
         change: impl FnOnce(&mut Draft) -> Result<T, E>,
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         let again = |draft: &mut Draft| {
-            draft.editor().undo_attempt(attempt)?;
+            draft.editor().undo_attempt(earlier_attempt)?;
             change(draft)
         };
         self.update(region, now, again, replicate)

@@ -31,7 +31,7 @@ impl FsyncPolicySwitch {
     /// [`FsyncPolicySwitch::apply_pending`] has updated that file.
     pub(crate) fn set(&self, policy: SyncPolicy) {
         let mut wanted = self.wanted.lock();
-        *wanted = (policy != SyncPolicy::Always && self.identity.is_marked_always_synced())
+        *wanted = (policy != SyncPolicy::Always && self.identity.is_fsync_always_recorded())
             .then_some(policy);
         if wanted.is_none() {
             self.committer.set_policy(policy);

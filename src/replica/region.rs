@@ -18,7 +18,7 @@ use super::data_size::DataSize;
 use super::expiry_index::{ExpiryIndex, head_deadline};
 use super::identity::ActorIncarnation;
 use super::long_work::{InterruptReason, WorkMeter};
-use super::sync::in_flight::SyncsInFlight;
+use super::sync::in_flight::ActiveAntiEntropyPulls;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::base::invariant::{check, enforce};
@@ -27,11 +27,11 @@ use crate::causality::{
 };
 use crate::model::delta::put_region;
 use crate::model::key_reader::{earliest_deadline, kind_of_head};
-use crate::model::{Backing, DraftContext, Fault, KeySet, VisibleRow};
+use crate::model::{DraftContext, Fault, KeySet, ReplicaBacking, VisibleRow};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
-use crate::storage::{Change, HashTree, Space, Ticket};
+use crate::storage::{Change, CommitTicket, HashTree, Space};
 
 /// A region's in-memory state, apart from its rows.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ pub(crate) struct RegionState {
     pub(crate) clear: Option<Clock>,
     /// Set while rows hidden by the range tombstone remain to be purged. Once this ticket is committed, all those rows have
     /// reached the store, where the purge can find them.
-    pub(crate) hidden_until: Option<Ticket>,
+    pub(crate) hidden_until: Option<CommitTicket>,
     /// The actor that issues dots here; `None` in a record of the old format.
     pub(crate) actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
@@ -78,13 +78,13 @@ pub(crate) struct RegionState {
     pub(crate) ranks: RefCell<RankIndex>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
-    pub(crate) last: Ticket,
+    pub(crate) last: CommitTicket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
     pub(crate) ended: BTreeSet<Bytes>,
     /// Whether the list of keys that await tombstone cleanup was trimmed to save memory, and must be reloaded from the store.
     pub(crate) has_unlisted: bool,
     /// The anti-entropy pulls of this region that are in progress.
-    pub(crate) syncs_in_flight: SyncsInFlight,
+    pub(crate) syncs_in_flight: ActiveAntiEntropyPulls,
     /// Whether any row may have a paged value. Only then must a write check for pages to free.
     pub(crate) has_pages: bool,
     /// The Merkle leaves whose rows may refer to blobs.
@@ -105,7 +105,7 @@ pub(super) enum AuditStatus {
     #[default]
     Never,
     /// The region was last checked against the store at this commit ticket.
-    At(Ticket),
+    At(CommitTicket),
     /// The region has too many rows to audit.
     TooLarge,
 }
@@ -167,10 +167,17 @@ impl RegionState {
     }
 
     /// Adapts a region's state, as loaded from disk, to the new process. Resets the dot counter if the actor id has changed.
-    /// `same` is whether the node kept its actor id, and is used only if the state records no actor.
-    pub(crate) fn resume_after_restart(&mut self, incarnation: &ActorIncarnation, same: bool) {
+    /// `is_same_actor` is whether the node kept its actor id, and is used only if the state records no actor.
+    pub(crate) fn resume_after_restart(
+        &mut self,
+        incarnation: &ActorIncarnation,
+        is_same_actor: bool,
+    ) {
         self.incarnation = incarnation.nonce;
-        if self.actor.map_or(!same, |actor| actor != incarnation.actor) {
+        if self
+            .actor
+            .map_or(!is_same_actor, |actor| actor != incarnation.actor)
+        {
             (self.counter, self.forgot) = (0, 0);
         }
         self.adopt_actor(incarnation);
@@ -198,18 +205,19 @@ impl RegionState {
         self.learned = self.counter;
     }
 
-    /// Reports versions received from another node to the anti-entropy syncs in progress. `by` identifies the sync that delivered
+    /// Reports versions received from another node to the anti-entropy syncs in progress. `source_peer_clock` identifies the sync that delivered
     /// them, if any, by its peer's clock.
-    pub(crate) fn report_arrival_to_syncs(
+    pub(crate) fn notify_pulls_of_new_versions(
         &mut self,
         row: &Bytes,
         change: &RowChange,
-        by: Option<&Clock>,
+        source_peer_clock: Option<&Clock>,
     ) {
         if !self.syncs_in_flight.is_empty() {
             let dots = change.new.iter().map(|version| version.dot);
             let new: SmallVec<[Dot; 2]> = dots.filter(|dot| !self.clock.contains(*dot)).collect();
-            self.syncs_in_flight.record_arrival(row, &new, by);
+            self.syncs_in_flight
+                .record_received_versions(row, &new, source_peer_clock);
         }
     }
 
@@ -223,14 +231,17 @@ impl RegionState {
     }
 
     /// Returns whether the region has seen neither a dot nor a range tombstone.
-    pub(crate) fn is_blank(&self) -> bool {
+    pub(crate) fn has_no_history(&self) -> bool {
         self.clock.is_empty() && self.clear.is_none()
     }
 
     /// Returns the region's clock together with the dots that range tombstones hide from a row.
-    pub(crate) fn known_dots<'a>(&'a self, clear: Option<&'a Clock>) -> KnownDots<'a> {
+    pub(crate) fn known_dots<'a>(&'a self, range_tombstone: Option<&'a Clock>) -> KnownDots<'a> {
         let clock = &self.clock;
-        KnownDots { clock, clear }
+        KnownDots {
+            clock,
+            clear: range_tombstone,
+        }
     }
 
     /// Returns whether `dot` belongs to this node's actor but was not issued here (see rule 6 (amnesia)).
@@ -258,13 +269,13 @@ impl RegionState {
     }
 
     /// Replaces or removes the region's range tombstone.
-    pub(crate) fn set_range_tombstone(&mut self, clear: Option<Clock>) {
+    pub(crate) fn set_range_tombstone(&mut self, range_tombstone: Option<Clock>) {
         // A range tombstone must never shrink, and may be removed only once its rows are purged and the clock covers it.
         // Otherwise deleted rows could reappear. See rule 2 (range tombstones).
         if let Some(former) = &self.clear {
-            match &clear {
-                Some(clear) => check!(
-                    clear.covers(former),
+            match &range_tombstone {
+                Some(range_tombstone) => check!(
+                    range_tombstone.covers(former),
                     "the range covered by a deletion marker (range tombstone) has shrunk"
                 ),
                 None => enforce!(
@@ -273,22 +284,22 @@ impl RegionState {
                 ),
             }
         }
-        self.restore_range_tombstone(clear);
+        self.restore_range_tombstone(range_tombstone);
     }
 
     /// Sets the range tombstone without checks, to undo a change that was not submitted.
-    pub(crate) fn restore_range_tombstone(&mut self, clear: Option<Clock>) {
-        self.under = clear.as_ref().map_or(0, |clear| {
+    pub(crate) fn restore_range_tombstone(&mut self, range_tombstone: Option<Clock>) {
+        self.under = range_tombstone.as_ref().map_or(0, |range_tombstone| {
             let mut raw = Vec::new();
-            clear.put(&mut raw);
+            range_tombstone.put(&mut raw);
             xxh3_64(&raw).max(1)
         });
-        self.clear = clear;
+        self.clear = range_tombstone;
     }
 
     /// Adds a key to the list of keys that await range tombstone cleanup, or removes it if its head row shows that none is
     /// needed.
-    pub(crate) fn update_cleanup_list(&mut self, row: &Bytes, head: &Cell) {
+    pub(crate) fn update_tombstone_cleanup_list(&mut self, row: &Bytes, head: &Cell) {
         if head.needs_collection_cleanup() {
             self.ended.insert(row.clone());
         } else if !self.ended.is_empty() {
@@ -321,7 +332,7 @@ impl RegionState {
 
     /// Stops the operation if the key of `row` is reserved by another operation, or lies outside its own reservation.
     #[inline]
-    pub(crate) fn check_reservation(&self, row: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn check_reservation_allows_row(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
             None => Ok(()),
             Some(ReservedKeys::Within(keys)) if keys.has_row(row) => Ok(()),
@@ -349,7 +360,7 @@ impl RegionState {
             tree: HashTree::new(),
             counts: self.counts,
             size: DataSize::default(),
-            expiry_index: ExpiryIndex::new_change_buffer(),
+            expiry_index: ExpiryIndex::new_deadline_change_buffer(),
             noted: false,
             under: self.under,
             pending: self.pending.get_mut().split_off(keys).into(),
@@ -368,37 +379,37 @@ impl RegionState {
         }
     }
 
-    /// Copies the actor and dot counter from the region's shared state `whole` into this reservation's private state, so that the
+    /// Copies the actor and dot counter from the region's `shared_state` into this reservation's private state, so that the
     /// reservation's next dots follow those already issued.
-    pub(crate) fn copy_dot_counter_from(&mut self, whole: &RegionState) {
-        (self.actor, self.counter) = (whole.actor, whole.counter);
-        (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
+    pub(crate) fn copy_dot_counter_from(&mut self, shared_state: &RegionState) {
+        (self.actor, self.counter) = (shared_state.actor, shared_state.counter);
+        (self.forgot, self.skipped) = (shared_state.forgot, shared_state.skipped);
     }
 
-    /// Merges `part`, the private region state that a long command used for its reserved keys, back into this state. `before`
-    /// holds the key counts from when `part` was created, so that only the difference is added.
-    pub(crate) fn merge_back(&mut self, part: &mut RegionState, before: &KeyCounts) {
+    /// Merges `split_part`, the private region state that a long command used for its reserved keys, back into this state. `counts_at_split`
+    /// holds the key counts from when `split_part` was created, so that only the difference is added.
+    pub(crate) fn merge_back(&mut self, split_part: &mut RegionState, counts_at_split: &KeyCounts) {
         // The region cannot have been dropped or cleared meanwhile, because those operations wait until no keys are reserved.
         check!(
-            (self.incarnation, self.under) == (part.incarnation, part.under),
+            (self.incarnation, self.under) == (split_part.incarnation, split_part.under),
             "a region was dropped or cleared while a large write had reserved it"
         );
         check!(
-            self.actor != part.actor || self.counter >= part.counter,
+            self.actor != split_part.actor || self.counter >= split_part.counter,
             "a large write used version numbers that it had not reserved"
         );
-        self.clock.join(&part.clock);
-        if part.learned != NO_REMOTE_CHANGE {
+        self.clock.join(&split_part.clock);
+        if split_part.learned != NO_REMOTE_CHANGE {
             self.record_remote_change();
         }
-        self.tree.xor_with(&part.tree);
+        self.tree.xor_with(&split_part.tree);
         let count = |of: fn(&KeyCounts) -> u64| {
-            let sum = of(&self.counts) + of(&part.counts);
+            let sum = of(&self.counts) + of(&split_part.counts);
             check!(
-                sum >= of(before),
+                sum >= of(counts_at_split),
                 "a large write removed rows that were not counted"
             );
-            sum.saturating_sub(of(before))
+            sum.saturating_sub(of(counts_at_split))
         };
         self.counts = KeyCounts {
             keys: count(|it| it.keys),
@@ -407,17 +418,20 @@ impl RegionState {
             siblings: count(|it| it.siblings),
             next_deadline: 0,
         };
-        self.size.add(&part.size);
-        self.expiry_index.merge_back(&part.expiry_index);
-        self.noted |= part.noted;
-        self.pending.get_mut().merge_back(part.pending.get_mut());
-        self.ranks.get_mut().merge_back(part.ranks.get_mut());
-        self.last = self.last.max(part.last);
-        self.ended.append(&mut part.ended);
-        self.syncs_in_flight.merge_back(&mut part.syncs_in_flight);
-        self.has_pages |= part.has_pages;
-        self.blob_leaves.append(&mut part.blob_leaves);
-        self.checkpoint = self.checkpoint.max(part.checkpoint);
+        self.size.add(&split_part.size);
+        self.expiry_index.merge_back(&split_part.expiry_index);
+        self.noted |= split_part.noted;
+        self.pending
+            .get_mut()
+            .merge_back(split_part.pending.get_mut());
+        self.ranks.get_mut().merge_back(split_part.ranks.get_mut());
+        self.last = self.last.max(split_part.last);
+        self.ended.append(&mut split_part.ended);
+        self.syncs_in_flight
+            .merge_back(&mut split_part.syncs_in_flight);
+        self.has_pages |= split_part.has_pages;
+        self.blob_leaves.append(&mut split_part.blob_leaves);
+        self.checkpoint = self.checkpoint.max(split_part.checkpoint);
     }
 
     pub(crate) fn key_counts(&self) -> KeyCounts {
@@ -428,7 +442,12 @@ impl RegionState {
     }
 
     /// Updates the key counts and expiry index for a changed head row. Returns whether the key has just gained siblings.
-    pub(crate) fn count_head_change(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
+    pub(crate) fn update_key_counts_and_expiry(
+        &mut self,
+        token: Token,
+        before: &Cell,
+        after: &Cell,
+    ) -> bool {
         let (changes @ [.., siblings], may_expire) = key_count_changes(before, after);
         if changes != [0; 4] {
             self.add_to_key_counts(changes);
@@ -462,7 +481,7 @@ impl RegionState {
         self.tree = HashTree::new();
         self.counts = KeyCounts::default();
         self.is_miscounted = false;
-        self.size.reset_visible();
+        self.size.reset_visible_row_totals();
         self.expiry_index = ExpiryIndex::default();
         self.ranks = RefCell::default();
     }
@@ -483,7 +502,7 @@ impl RegionState {
     }
 
     /// Returns the change that stores the region's record.
-    pub(crate) fn record_change(&self, region: Region) -> Change {
+    pub(crate) fn to_store_change(&self, region: Region) -> Change {
         Change::put(Space::Clocks, record_key(region), self.to_record())
     }
 
@@ -503,7 +522,7 @@ impl RegionState {
         };
         let mut state = RegionState {
             clock,
-            hidden_until: clear.is_some().then_some(Ticket(0)),
+            hidden_until: clear.is_some().then_some(CommitTicket(0)),
             actor,
             counter,
             forgot: reader.varint()?,
@@ -531,7 +550,7 @@ impl RegionState {
             actor: self.dot(0).actor,
             counter: self.counter,
             forgot: self.forgot,
-            backing: Backing::Owners,
+            backing: ReplicaBacking::Owners,
         }
     }
 }
@@ -552,7 +571,7 @@ pub(crate) fn record_key(region: Region) -> Bytes {
 }
 
 /// Returns a token's Merkle leaf. The leaves divide a partition into equal token ranges.
-pub(crate) fn leaf_of(partitions: Partitions, token: Token) -> usize {
+pub(crate) fn merkle_leaf_of(partitions: Partitions, token: Token) -> usize {
     let (first, width) = token_span(partitions, partitions.of_token(token));
     // Divide by the number of tokens per leaf. That is a power of two, so a shift suffices.
     ((token.raw() - first) >> width.ilog2().saturating_sub(LEAVES.ilog2())) as usize
@@ -707,13 +726,13 @@ mod tests {
         ];
         for (before, after, made, siblings) in steps {
             assert_eq!(
-                state.count_head_change(Token::MAX, &row(before), &row(after)),
+                state.update_key_counts_and_expiry(Token::MAX, &row(before), &row(after)),
                 made,
                 "{before} to {after}"
             );
             assert_eq!(state.key_counts().siblings, siblings, "{before} to {after}");
         }
-        state.count_head_change(Token::MAX, &row(0), &row(2));
+        state.update_key_counts_and_expiry(Token::MAX, &row(0), &row(2));
         let mut sum = state.key_counts();
         sum.add(&state.key_counts());
         assert_eq!((sum.siblings, sum.keys), (2, 2));
@@ -735,8 +754,14 @@ mod tests {
                 );
                 for leaf in [0, 1, 511, LEAVES - 1] {
                     let (first, end) = tokens_of_leaf(partitions, partition, leaf);
-                    assert_eq!(leaf_of(partitions, Token::from_raw(first).unwrap()), leaf);
-                    assert_eq!(leaf_of(partitions, Token::from_raw(end - 1).unwrap()), leaf);
+                    assert_eq!(
+                        merkle_leaf_of(partitions, Token::from_raw(first).unwrap()),
+                        leaf
+                    );
+                    assert_eq!(
+                        merkle_leaf_of(partitions, Token::from_raw(end - 1).unwrap()),
+                        leaf
+                    );
                 }
             }
         }

@@ -17,7 +17,7 @@ use crate::model::{Fault, KeySet};
 use crate::ring::partition::Partitions;
 
 /// Returns the error text for a region's waiters if a script has held the region for too long.
-pub type BusyCheck = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
+pub type BusyScriptCheck = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
 
 /// Returns the keys that an operation needs. Called only if some keys of the region are reserved.
 type LazyKeys<'a> = &'a dyn Fn() -> KeySet;
@@ -28,7 +28,7 @@ pub(super) struct RegionTable {
     states: Vec<OnceLock<Box<Mutex<RegionState>>>>,
     partitions: Partitions,
     identity: Arc<Identity>,
-    busy: OnceLock<BusyCheck>,
+    busy: OnceLock<BusyScriptCheck>,
     long_work: Arc<LongWorkRegistry>,
 }
 
@@ -107,8 +107,8 @@ impl RegionTable {
             && (region.db == Db::OWN || self.index_of(region) < own)
     }
 
-    /// Installs the check for regions that a script has locked for too long, which [`RegionTable::lock_unless_busy`] uses.
-    pub(crate) fn set_busy_check(&self, busy: BusyCheck) {
+    /// Installs the check for regions that a script has locked for too long, which [`RegionTable::lock_unless_script_busy`] uses.
+    pub(crate) fn set_busy_script_check(&self, busy: BusyScriptCheck) {
         let _ = self.busy.set(busy);
     }
 
@@ -143,7 +143,7 @@ impl RegionTable {
         let state = self.state(region);
         let locked = state.try_lock().or_else(|| self.lock_with_timeout(region));
         let locked = locked.unwrap_or_else(|| block_in_place(|| state.lock()));
-        self.prepare_locked(region, locked)
+        self.init_region_lock_guard(region, locked)
     }
 
     /// Locks a region if it exists, without waiting for a long command to release its reserved keys. The caller must not read
@@ -158,7 +158,10 @@ impl RegionTable {
 
     /// Like [`RegionTable::lock`], for requests of clients and peers: fails with [`Fault::Busy`]
     /// once a script has held the region for too long.
-    pub(crate) fn lock_unless_busy(&self, region: Region) -> Result<LockedRegion<'_>, Fault> {
+    pub(crate) fn lock_unless_script_busy(
+        &self,
+        region: Region,
+    ) -> Result<LockedRegion<'_>, Fault> {
         self.lock_for_keys(region, &KeySet::all)
     }
 
@@ -174,7 +177,7 @@ impl RegionTable {
             let locked = state
                 .try_lock()
                 .map_or_else(|| self.wait_for_lock(region), Ok)?;
-            let locked = self.prepare_locked(region, locked);
+            let locked = self.init_region_lock_guard(region, locked);
             if let Some(state) = self.keep_lock_or_wait_for_keys(region, locked, keys) {
                 return Ok(state);
             }
@@ -182,19 +185,20 @@ impl RegionTable {
     }
 
     /// Locks a region for a caller that already holds others. Returns `None` instead of waiting for a long-running operation.
-    /// Unless all held regions sort before this one (`in_order`), waiting could deadlock, so the timeout is very short.
+    /// Unless all held regions sort before this one (`is_in_lock_order`), waiting could deadlock, so the timeout is very short.
     pub(crate) fn try_lock_additional(
         &self,
         region: Region,
         keys: LazyKeys,
-        in_order: bool,
+        is_in_lock_order: bool,
     ) -> Option<LockedRegion<'_>> {
         let locked = self.state(region).try_lock_for(OUT_OF_ORDER_LOCK_WAIT);
-        let locked = locked.or_else(|| in_order.then(|| self.lock_with_timeout(region))?)?;
+        let locked =
+            locked.or_else(|| is_in_lock_order.then(|| self.lock_with_timeout(region))?)?;
         let is_free = locked
             .reserved_keys()
             .is_none_or(|it| !it.overlaps(&keys()));
-        is_free.then(|| self.prepare_locked(region, locked))
+        is_free.then(|| self.init_region_lock_guard(region, locked))
     }
 
     /// Locks a region if it exists, once none of `keys` is reserved. Fails if a script has held the region for too long.
@@ -210,17 +214,17 @@ impl RegionTable {
     /// Returns whether a region has ever been used.
     #[inline]
     pub(crate) fn exists(&self, region: Region) -> bool {
-        self.existing(region).is_some()
+        self.existing_state(region).is_some()
     }
 
     /// Locks a region if it exists and is free. The caller must issue no dots, because the state's actor may be outdated.
     pub(crate) fn try_lock_existing(&self, region: Region) -> Option<LockedRegion<'_>> {
-        self.existing(region)?.try_lock().map(LockedRegion)
+        self.existing_state(region)?.try_lock().map(LockedRegion)
     }
 
     /// Returns whether a slow operation holds the region's lock or any of these keys.
     pub(crate) fn is_held_by_long_work(&self, region: Region, keys: LazyKeys) -> bool {
-        let state = self.existing(region);
+        let state = self.existing_state(region);
         self.long_work.holds_keys(region, keys)
             || state.is_some_and(|it| it.is_locked() && self.lock_with_timeout(region).is_none())
     }
@@ -279,41 +283,43 @@ impl RegionTable {
         first + usize::from(region.partition.0)
     }
 
-    /// Runs `work` with exclusive access to the keys in `demand`. Restarts it if it is stopped for running long or for using an
+    /// Runs `work` with exclusive access to the keys in `access_request`. Restarts it if it is stopped for running long or for using an
     /// undeclared key, so a stopped run must change nothing.
     #[inline]
-    pub(super) fn with_access<T, E: From<Fault>>(
+    pub(super) fn with_exclusive_key_access<T, E: From<Fault>>(
         &self,
         region: Region,
-        mut demand: AccessRequest,
+        mut access_request: AccessRequest,
         mut work: impl FnMut(&mut RegionAccess) -> Result<T, E>,
     ) -> Result<T, E> {
         loop {
-            let mut access = self.acquire_access(region, demand)?;
+            let mut access = self.acquire_access(region, access_request)?;
             let done = work(&mut access);
             match access.effort.interrupt_reason() {
                 None => return done,
-                Some(InterruptReason::Long) => demand.length = ExpectedDuration::Long,
-                Some(InterruptReason::Strayed) => demand.keys = &KeySet::all,
+                Some(InterruptReason::Long) => access_request.length = ExpectedDuration::Long,
+                Some(InterruptReason::Strayed) => access_request.keys = &KeySet::all,
                 Some(InterruptReason::NoMemory) => return Err(Fault::NoMemory.into()),
             }
         }
     }
 
-    /// Waits until the keys in `demand` are free, then locks the region or reserves the keys.
+    /// Waits until the keys in `access_request` are free, then locks the region or reserves the keys.
     #[inline]
     pub(super) fn acquire_access(
         &self,
         region: Region,
-        demand: AccessRequest,
+        access_request: AccessRequest,
     ) -> Result<RegionAccess<'_>, Fault> {
-        let mut access = if demand.length == ExpectedDuration::Long {
-            RegionAccess::reserve(self, region, (demand.keys)())?
+        let mut access = if access_request.length == ExpectedDuration::Long {
+            RegionAccess::reserve_keys(self, region, (access_request.keys)())?
         } else {
-            RegionAccess::Locked(self.lock_for_keys(region, demand.keys)?)
+            RegionAccess::Locked(self.lock_for_keys(region, access_request.keys)?)
         };
-        let when_long = demand.length == ExpectedDuration::Unknown;
-        access.effort.allow_interrupts(when_long, demand.may_refuse);
+        let when_long = access_request.length == ExpectedDuration::Unknown;
+        access
+            .effort
+            .allow_interrupts(when_long, access_request.may_refuse);
         Ok(access)
     }
 
@@ -323,13 +329,13 @@ impl RegionTable {
     }
 
     #[inline]
-    fn existing(&self, region: Region) -> Option<&Mutex<RegionState>> {
+    fn existing_state(&self, region: Region) -> Option<&Mutex<RegionState>> {
         Some(self.states.get(self.index_of(region))?.get()?)
     }
 
     /// Prepares a region that was just locked: switches it to the node's current actor, and starts counting the rows that the
     /// lock holder processes, to detect a long-running operation.
-    fn prepare_locked<'a>(
+    fn init_region_lock_guard<'a>(
         &self,
         region: Region,
         mut state: MutexGuard<'a, RegionState>,
@@ -339,7 +345,7 @@ impl RegionTable {
         LockedRegion(state)
     }
 
-    pub(crate) fn long_work(&self) -> &Arc<LongWorkRegistry> {
+    pub(crate) fn long_work_registry(&self) -> &Arc<LongWorkRegistry> {
         &self.long_work
     }
 }

@@ -7,14 +7,14 @@ use crate::model::Delta;
 const LEEWAY_MS: u64 = 10_000;
 
 /// The source of this replica's timestamps.
-pub(super) struct Stamps {
+pub(super) struct HybridTimestampSource {
     hlc: Hlc,
     max_skew_ms: u64,
 }
 
-impl Stamps {
-    pub(crate) fn new(max_skew_ms: u64) -> Stamps {
-        Stamps {
+impl HybridTimestampSource {
+    pub(crate) fn new(max_skew_ms: u64) -> HybridTimestampSource {
+        HybridTimestampSource {
             hlc: Hlc::default(),
             max_skew_ms,
         }

@@ -19,21 +19,23 @@ use std::sync::Arc;
 use self::held::HeldRegions;
 use super::apply::RegionDraft;
 use super::long_work::{InterruptReason, ROW_BYTES};
-use super::{AccessRequest, ExpectedDuration, Intake, Replica};
+use super::{AcceptedWrites, AccessRequest, ExpectedDuration, Replica};
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
 use crate::causality::Dot;
-use crate::causality::context::Sealer;
+use crate::causality::context::ContextSigner;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::{Backing, Draft, DraftContext, Fault, KeySet, View};
-use crate::replica::apply::ApplyPath;
+use crate::model::{Draft, DraftContext, Fault, KeySet, ReplicaBacking, View};
+use crate::replica::apply::RowWriter;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region_table::RegionTable;
-use crate::replica::stamps::Stamps;
-use crate::replica::{Identity, IntakeGate, LongWorkRegistry, Pages, RowReader, view_of};
+use crate::replica::stamps::HybridTimestampSource;
+use crate::replica::{
+    Identity, LargeValueStore, LongWorkRegistry, RowReader, WriteAdmissionGate, view_of,
+};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Ticket};
+use crate::storage::{CommitTicket, Committer};
 
 /// The maximum number of regions in which a long-running step exchanges its region locks for key reservations. With more regions
 /// it keeps the locks, because making the reservations would take too long.
@@ -62,31 +64,31 @@ pub(crate) struct StepCommit {
     /// committed in the same batch.
     pub(crate) last: (Region, Dot),
     /// Pass this to [`Committer::wait`](crate::storage::Committer::wait) to wait until the step is stored.
-    pub(crate) ticket: Ticket,
+    pub(crate) ticket: CommitTicket,
     pub(crate) has_flushed: bool,
 }
 
 /// Evaluates steps over the rows of several regions.
 pub(crate) struct StepEvaluator<'a> {
     reader: RowReader<'a>,
-    apply_path: ApplyPath<'a>,
+    apply_path: RowWriter<'a>,
     committer: &'a Committer,
     partitions: Partitions,
-    sealer: &'a Sealer,
+    sealer: &'a ContextSigner,
     regions: &'a RegionTable,
     long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
-    pages: &'a Arc<Pages>,
+    pages: &'a Arc<LargeValueStore>,
     identity: &'a Identity,
-    intake: &'a IntakeGate,
-    stamps: &'a Stamps,
+    intake: &'a WriteAdmissionGate,
+    stamps: &'a HybridTimestampSource,
 }
 
 impl Replica {
     pub(crate) fn evaluator(&self) -> StepEvaluator<'_> {
         StepEvaluator {
             reader: self.reader(),
-            apply_path: self.apply_path(),
+            apply_path: self.row_writer(),
             committer: &self.committer,
             partitions: self.partitions,
             sealer: &self.sealer,
@@ -103,7 +105,7 @@ impl Replica {
 
 impl StepEvaluator<'_> {
     /// Runs `read` on an atomic view of a database, in which it may read keys of any region. `read` may be called more than once.
-    pub(crate) fn view_step<T, E: From<Fault>>(
+    pub(crate) fn run_read_only_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut read: impl FnMut(&mut View) -> Result<T, E>,
@@ -116,7 +118,7 @@ impl StepEvaluator<'_> {
 
     /// Runs `change` over a draft of any keys, and commits the result atomically. `change` may be restarted, and only its last
     /// draft is committed.
-    pub(crate) fn update_step<T, E: From<Fault>>(
+    pub(crate) fn run_and_commit_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
@@ -124,7 +126,8 @@ impl StepEvaluator<'_> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
         self.with_regions_held(scope, None, |held| {
             loop {
-                let (answer, changes) = self.evaluate(held, (db, databases, now()), &mut change)?;
+                let (answer, changes) =
+                    self.evaluate_in_draft(held, (db, databases, now()), &mut change)?;
                 if !held.flushed.is_empty() {
                     held.hold_flushed_databases()?;
                 } else if changes.is_empty() {
@@ -139,7 +142,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Runs `change` over a draft with `db` selected, and returns its changes by region.
-    fn evaluate<T, E: From<Fault>>(
+    fn evaluate_in_draft<T, E: From<Fault>>(
         &self,
         held: &mut HeldRegions,
         (db, databases, now): (Db, u16, u64),
@@ -153,11 +156,11 @@ impl StepEvaluator<'_> {
             actor: self.identity.actor(),
             counter: 0,
             forgot: 0,
-            backing: Backing::Owners,
+            backing: ReplicaBacking::Owners,
         };
         let mut draft = Draft::new(held, self.sealer, context).allow_any_region(databases);
         let answer = change(&mut draft);
-        let unissued = draft.saw_unissued_dot();
+        let unissued = draft.client_sent_unissued_dot();
         let changes = draft.into_changes_by_region();
         if let Some(state) = held.states.values().next() {
             self.identity.reject_unissued_dot(state, || unissued)?;
@@ -170,7 +173,7 @@ impl StepEvaluator<'_> {
     fn with_regions_held<T, E: From<Fault>>(
         &self,
         scope: StepScope,
-        used: Option<&RefCell<Vec<KeyId>>>,
+        accessed_keys: Option<&RefCell<Vec<KeyId>>>,
         mut work: impl FnMut(&mut HeldRegions) -> Result<T, E>,
     ) -> Result<T, E> {
         let (mut regions, mut demand, mut surprises) = (scope.regions, scope.demand, 0);
@@ -178,8 +181,10 @@ impl StepEvaluator<'_> {
             if regions.len() > MAX_RESERVED_REGIONS {
                 demand.length = ExpectedDuration::Any;
             }
-            let mut held = HeldRegions::new(self, demand, used);
-            let locked = regions.iter().try_for_each(|region| held.hold(*region));
+            let mut held = HeldRegions::new(self, demand, accessed_keys);
+            let locked = regions
+                .iter()
+                .try_for_each(|region| held.lock_or_reserve_region(*region));
             let done = locked.map_err(E::from).and_then(|()| work(&mut held));
             let (stopped, contended) = (held.stop_reason(), held.contended);
             match stopped {
@@ -214,7 +219,7 @@ impl StepEvaluator<'_> {
     ) -> Result<(), Fault> {
         let rows = || changes.values().flat_map(|(changed, _)| changed);
         let count = rows().count();
-        let texts = rows().flat_map(|row| row.after.texts());
+        let texts = rows().flat_map(|row| row.after.value_data());
         let bytes: usize = texts.map(|text| text.approx_bytes()).sum();
         held.add_processed_rows(count + bytes / ROW_BYTES)?;
         held.effort.claim_commit_memory(count)?;
@@ -223,10 +228,10 @@ impl StepEvaluator<'_> {
         if held.stop_reason().is_some() || held.contended.is_some() {
             return Err(Fault::Stopped);
         }
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         changes
             .values()
-            .try_for_each(|(changed, _)| self.intake.check_space_for(changed))
+            .try_for_each(|(changed, _)| self.intake.check_disk_space_for(changed))
     }
 
     fn commit_step(

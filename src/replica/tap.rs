@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::apply::RowUpdate;
 use crate::base::id::{Db, Partition, Region};
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::model::dirty::DirtyKey;
 use crate::model::summarize::added_tombstones;
 use crate::model::{Fault, RowKey, RowSource};
@@ -30,12 +30,12 @@ pub(crate) struct ChangeTrackers {
 pub struct ChangeTracker {
     partitions: BTreeSet<Partition>,
     limit: usize,
-    noted: Mutex<Result<RecordedChanges, TapError>>,
+    noted: Mutex<Result<RecordedChanges, ChangeTrackerError>>,
 }
 
 /// Why the recording of changed keys failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TapError {
+pub enum ChangeTrackerError {
     /// The recorded changes exceeded the memory limit.
     #[error("the follower is too far behind: the changes buffered for it exceed the memory limit")]
     Overflow,
@@ -63,11 +63,11 @@ impl ChangeTrackers {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Starts recording the changes of some partitions, using up to `limit` bytes.
-    pub(crate) fn open(&self, partitions: &[Partition], limit: usize) -> Arc<ChangeTracker> {
+    /// Starts recording the changes of some partitions, using up to `max_bytes` bytes.
+    pub(crate) fn open(&self, partitions: &[Partition], max_bytes: usize) -> Arc<ChangeTracker> {
         let tap = Arc::new(ChangeTracker {
             partitions: partitions.iter().copied().collect(),
-            limit,
+            limit: max_bytes,
             noted: Mutex::new(Ok(RecordedChanges::default())),
         });
         let mut all = self.all.lock();
@@ -84,7 +84,7 @@ impl ChangeTrackers {
         region: Region,
         rows: &[RowUpdate],
     ) {
-        self.record_in_each(region, |dirty| {
+        self.record_in_each_tracker(region, |dirty| {
             rows.iter()
                 .try_for_each(|row| dirty.mark_row_dirty(row_source, row))
         });
@@ -97,7 +97,7 @@ impl ChangeTrackers {
         region: Region,
         stored_rows: impl Fn() -> Result<Vec<Bytes>, Fault>,
     ) {
-        self.record_in_each(region, |dirty| {
+        self.record_in_each_tracker(region, |dirty| {
             for head in stored_rows()?.into_iter().filter(|it| RowKey::is_head(it)) {
                 dirty.bytes += ENTRY_BYTES + head.len();
                 dirty.keys.insert(head, DirtyKey::Whole);
@@ -106,12 +106,12 @@ impl ChangeTrackers {
         });
     }
 
-    /// Calls `note` to record a change in each [`ChangeTracker`] (a Redis replica's set of unsent changes) that covers `region`. An error
+    /// Calls `record_change` to record a change in each [`ChangeTracker`] (a Redis replica's set of unsent changes) that covers `region`. An error
     /// invalidates that tap, but never fails the write.
-    fn record_in_each(
+    fn record_in_each_tracker(
         &self,
         region: Region,
-        mut note: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>,
+        mut record_change: impl FnMut(&mut DirtyRegion) -> Result<(), Fault>,
     ) {
         let mut all = self.all.lock();
         all.retain(|tap| tap.strong_count() > 0);
@@ -126,24 +126,27 @@ impl ChangeTrackers {
         drop(all);
         for tap in taps {
             // Move the region's set of changed keys out of the mutex that all regions share, so that other regions are not
-            // blocked while `note` reads the store.
-            let Ok(mut dirty) = tap.check_out_changes(region) else {
+            // blocked while `record_change` reads the store.
+            let Ok(mut dirty) = tap.take_region_changes(region) else {
                 continue;
             };
-            let noted = note(&mut dirty).map(|()| dirty);
-            tap.return_changes(region, noted);
+            let noted = record_change(&mut dirty).map(|()| dirty);
+            tap.put_back_region_changes(region, noted);
         }
     }
 }
 
 impl ChangeTracker {
     /// Returns the regions in which something has changed.
-    pub(crate) fn dirty_regions(&self) -> Result<Vec<Region>, TapError> {
+    pub(crate) fn dirty_regions(&self) -> Result<Vec<Region>, ChangeTrackerError> {
         self.with_changes(|noted| noted.regions.keys().copied().collect())
     }
 
     /// Takes the changed keys of a region, by head row. The caller holds the region's lock.
-    pub fn take_dirty_keys(&self, region: Region) -> Result<BTreeMap<Bytes, DirtyKey>, TapError> {
+    pub fn take_dirty_keys(
+        &self,
+        region: Region,
+    ) -> Result<BTreeMap<Bytes, DirtyKey>, ChangeTrackerError> {
         self.with_changes(|noted| {
             let dirty = noted.regions.remove(&region).unwrap_or_default();
             noted.bytes -= dirty.bytes;
@@ -151,9 +154,9 @@ impl ChangeTracker {
         })
     }
 
-    /// Removes and returns a region's recorded changes. The caller must return them with [`ChangeTracker::return_changes`]; the region stays
+    /// Removes and returns a region's recorded changes. The caller must return them with [`ChangeTracker::put_back_region_changes`]; the region stays
     /// listed as changed meanwhile.
-    fn check_out_changes(&self, region: Region) -> Result<DirtyRegion, TapError> {
+    fn take_region_changes(&self, region: Region) -> Result<DirtyRegion, ChangeTrackerError> {
         self.with_changes(|noted| {
             let dirty = std::mem::take(noted.regions.entry(region).or_default());
             noted.bytes -= dirty.bytes;
@@ -161,7 +164,7 @@ impl ChangeTracker {
         })
     }
 
-    fn return_changes(&self, region: Region, dirty: Result<DirtyRegion, Fault>) {
+    fn put_back_region_changes(&self, region: Region, dirty: Result<DirtyRegion, Fault>) {
         let mut state = self.noted.lock();
         let Ok(noted) = &mut *state else { return };
         match dirty {
@@ -169,12 +172,15 @@ impl ChangeTracker {
                 noted.bytes += dirty.bytes;
                 noted.regions.insert(region, dirty);
             }
-            Ok(_) => *state = Err(TapError::Overflow),
+            Ok(_) => *state = Err(ChangeTrackerError::Overflow),
             Err(fault) => *state = Err(fault.into()),
         }
     }
 
-    fn with_changes<T>(&self, work: impl FnOnce(&mut RecordedChanges) -> T) -> Result<T, TapError> {
+    fn with_changes<T>(
+        &self,
+        work: impl FnOnce(&mut RecordedChanges) -> T,
+    ) -> Result<T, ChangeTrackerError> {
         let mut noted = self.noted.lock();
         noted.as_mut().map(work).map_err(|error| error.clone())
     }
@@ -209,8 +215,8 @@ impl DirtyRegion {
         };
         // Updates for a follower are normally derived by comparing an element's old and new value. The pages of a large old value
         // are freed before then, so resend the whole key instead.
-        let was_large = *tag != Tag::HEAD && before.has_large_value();
-        if was_large || *tag == Tag::HEAD && added_tombstones(before, after).next().is_some() {
+        let was_large = *tag != RowTag::HEAD && before.has_large_value();
+        if was_large || *tag == RowTag::HEAD && added_tombstones(before, after).next().is_some() {
             *dirty = DirtyKey::Whole;
         } else if tag.kind() == Some(*kind) && !former.contains_key(row) {
             let versions = before.versions();

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, RwLock};
 
-use super::intake::{Intake, IntakeGate};
+use super::intake::{AcceptedWrites, WriteAdmissionGate};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::invariant::{check, enforce};
 use crate::model::Fault;
 use crate::ring::partition::Partitions;
-use crate::storage::{Change, Space, Store, StoreError, Ticket};
+use crate::storage::{Change, CommitTicket, Space, Store, StoreError};
 
 /// The key prefix of stored terms in [`Space::Node`]; the partition number follows.
 const PREFIX: &[u8] = b"term";
@@ -24,8 +24,8 @@ pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..PREFIX_END;
 pub struct TermTable {
     latest: RwLock<Vec<Term>>,
     /// The commit ticket of the latest term change, until [`TermTable::assert_grants_stored`] checks that the change is in the store.
-    unaudited: Mutex<Option<Ticket>>,
-    intake: Arc<IntakeGate>,
+    unaudited: Mutex<Option<CommitTicket>>,
+    intake: Arc<WriteAdmissionGate>,
 }
 
 impl TermTable {
@@ -33,7 +33,7 @@ impl TermTable {
     pub(super) fn open(
         store: &dyn Store,
         partitions: Partitions,
-        intake: Arc<IntakeGate>,
+        intake: Arc<WriteAdmissionGate>,
     ) -> Result<TermTable, StoreError> {
         Ok(TermTable {
             latest: RwLock::new(load_terms(store, partitions)?),
@@ -48,7 +48,7 @@ impl TermTable {
         &self,
         store: &dyn Store,
         partitions: Partitions,
-        committed: Ticket,
+        committed: CommitTicket,
     ) {
         let granted = {
             let terms = self.latest.read();
@@ -76,34 +76,41 @@ impl TermTable {
     /// Grants each claim unless a later term is known, skipping unknown partitions. Returns the partitions' latest terms,
     /// including those just granted, and a commit ticket to wait for before responding. A claim of [`Term::NONE`] is only a
     /// query, and succeeds even while the store refuses writes.
-    pub fn grant(
+    pub fn grant_terms(
         &self,
         claims: &[(Partition, Term)],
-    ) -> Result<(Vec<(Partition, Term)>, Ticket), Fault> {
-        let submitted = self.advance(claims)?;
+    ) -> Result<(Vec<(Partition, Term)>, CommitTicket), Fault> {
+        let submitted = self.store_newer_terms(claims)?;
         let terms = self.latest.read();
         let known = |(partition, _): &(Partition, Term)| {
             Some((*partition, *terms.get(usize::from(partition.0))?))
         };
         // Return a ticket to wait for even if no term changed: an earlier grant of the same term may not be committed yet.
-        let ticket = submitted.unwrap_or_else(|| self.intake.last_submitted());
+        let ticket = submitted.unwrap_or_else(|| self.intake.last_submitted_ticket());
         Ok((claims.iter().filter_map(known).collect(), ticket))
     }
 
     /// Records a term that a peer uses. Returns `None` if it is no later than the known one.
-    pub fn adopt(&self, partition: Partition, term: Term) -> Result<Option<Ticket>, Fault> {
+    pub fn adopt_term_if_newer(
+        &self,
+        partition: Partition,
+        term: Term,
+    ) -> Result<Option<CommitTicket>, Fault> {
         if term <= self.latest(partition) {
             Ok(None)
         } else {
-            self.advance(&[(partition, term)])
+            self.store_newer_terms(&[(partition, term)])
         }
     }
 
-    fn advance(&self, claims: &[(Partition, Term)]) -> Result<Option<Ticket>, Fault> {
+    fn store_newer_terms(
+        &self,
+        claims: &[(Partition, Term)],
+    ) -> Result<Option<CommitTicket>, Fault> {
         if claims.iter().all(|(_, term)| *term == Term::NONE) {
             return Ok(None);
         }
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         // Hold the lock while submitting, so that terms are stored in ascending order.
         let mut terms = self.latest.write();
         let later = |(partition, term): &&(Partition, Term)| {

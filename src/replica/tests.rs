@@ -13,7 +13,7 @@ use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextKey};
 use crate::causality::expiry::Deadline;
 use crate::causality::{Clock, Payload, RowChange, Version};
-use crate::model::{RowKey, Ttl, VisibleRow, WriteOutcome};
+use crate::model::{ConflictStatus, RowKey, Ttl, VisibleRow};
 use crate::storage::tree::LEAVES;
 use crate::storage::{Change, Durability, MemoryStore, Space};
 
@@ -26,8 +26,8 @@ const OWNER: NodeId = NodeId(7);
 /// The replicated delta, if any, and whether its command was conditional.
 type Outgoing = Option<(Delta, bool)>;
 
-fn sealer() -> Sealer {
-    Sealer {
+fn sealer() -> ContextSigner {
+    ContextSigner {
         cluster: ClusterId(7),
         key: ContextKey::derive(b"secret"),
     }
@@ -151,7 +151,10 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     set(&replica, "k", "1");
     replica.clear_region(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
-    let found = replica.reclaimer().pending_purge_ticket(REGION).unwrap();
+    let found = replica
+        .reclaimer()
+        .commit_to_await_before_purge(REGION)
+        .unwrap();
     // Write a row and flush the region again. The purge's scan misses this row, which is still uncommitted, so the second flush's
     // range tombstone must remain to hide it.
     let later = |draft: &mut Draft| write(draft, "l", "2");
@@ -162,25 +165,28 @@ fn range_tombstone_written_during_a_purge_outlives_that_purge() {
     assert_eq!(
         replica
             .reclaimer()
-            .purge_hidden_rows(REGION, found, &Bytes::new(), 10),
+            .purge_tombstoned_rows(REGION, found, &Bytes::new(), 10),
         Ok(None)
     );
     replica.committer.commit_pending();
     replica.reclaimer().drop_range_tombstone(REGION).unwrap();
     assert_eq!((text(&replica, "k"), text(&replica, "l")), (None, None));
 
-    let found = replica.reclaimer().pending_purge_ticket(REGION).unwrap();
+    let found = replica
+        .reclaimer()
+        .commit_to_await_before_purge(REGION)
+        .unwrap();
     assert_eq!(
         replica
             .reclaimer()
-            .purge_hidden_rows(REGION, found, &Bytes::new(), 10),
+            .purge_tombstoned_rows(REGION, found, &Bytes::new(), 10),
         Ok(None)
     );
     replica.committer.commit_pending();
     replica.reclaimer().drop_range_tombstone(REGION).unwrap();
     assert_eq!(
         (
-            replica.reclaimer().pending_purge_ticket(REGION),
+            replica.reclaimer().commit_to_await_before_purge(REGION),
             text(&replica, "l")
         ),
         (None, None)
@@ -221,11 +227,14 @@ fn duplicate_delta_is_not_acknowledged_before_the_original_is_stored() {
             assert!(other.apply(&delta, 0, false).unwrap().ticket > other.committer.committed());
         }
         assert!(
-            other.last_ticket(REGION) > other.committer.committed(),
+            other.last_commit_ticket(REGION) > other.committer.committed(),
             "nor is it said that it is there"
         );
         other.committer.commit_pending();
-        assert_eq!(other.last_ticket(REGION), other.committer.committed());
+        assert_eq!(
+            other.last_commit_ticket(REGION),
+            other.committer.committed()
+        );
     }
 }
 
@@ -250,13 +259,13 @@ proptest! {
             match step {
                 0..3 => {
                     // If one request claims a partition twice, the higher term wins regardless of order.
-                    let (answer, _) = replica.terms().grant(&[claim, (claim.0, Term { number: 0, ..term })]).unwrap();
+                    let (answer, _) = replica.terms().grant_terms(&[claim, (claim.0, Term { number: 0, ..term })]).unwrap();
                     let latest = known.get(at_most).map(|term| (claim.0, *term));
                     prop_assert_eq!(answer, latest.into_iter().chain(latest).collect::<Vec<_>>());
                 }
                 3 | 4 => {
                     let news = before.is_some_and(|before| before < term);
-                    prop_assert_eq!(replica.terms().adopt(claim.0, term).unwrap().is_some(), news);
+                    prop_assert_eq!(replica.terms().adopt_term_if_newer(claim.0, term).unwrap().is_some(), news);
                 }
                 _ => {
                     replica.committer.commit_pending();
@@ -279,10 +288,14 @@ fn log_replay_does_not_restore_the_clock_of_a_dropped_region() {
     set(&replica, "b", "2");
     let notes = |store: &MemoryStore| store.range(Space::Clocks, b"L", b"M", 99).unwrap().len();
     let before = notes(&store);
-    let incarnation = replica.anti_entropy().incarnation(REGION);
+    let incarnation = replica.anti_entropy().region_incarnation(REGION);
     replica
         .reclaimer()
-        .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
+        .drop_region_if_unchanged(
+            REGION,
+            replica.reclaimer().merkle_root_and_clock_hash(REGION),
+            || false,
+        )
         .unwrap()
         .unwrap();
     assert_eq!(
@@ -291,7 +304,10 @@ fn log_replay_does_not_restore_the_clock_of_a_dropped_region() {
         "at once"
     );
     replica.committer.commit_pending();
-    assert_ne!(replica.anti_entropy().incarnation(REGION), incarnation);
+    assert_ne!(
+        replica.anti_entropy().region_incarnation(REGION),
+        incarnation
+    );
     assert!(notes(&store) > before, "the older notes are still there");
     let later = set(&replica, "c", "3");
     drop(replica);
@@ -319,7 +335,11 @@ fn dots_are_not_reused_after_a_region_is_dropped() {
     for incarnation in 2..5 {
         replica
             .reclaimer()
-            .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
+            .drop_region_if_unchanged(
+                REGION,
+                replica.reclaimer().merkle_root_and_clock_hash(REGION),
+                || false,
+            )
             .unwrap()
             .unwrap();
         replica = stop_and_start(&store, &replica, incarnation);
@@ -341,7 +361,11 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
     apply(&owner, &incr(&stand_in, "n", 5));
     stand_in
         .reclaimer()
-        .forget_region(REGION, stand_in.reclaimer().digest(REGION), || false)
+        .drop_region_if_unchanged(
+            REGION,
+            stand_in.reclaimer().merkle_root_and_clock_hash(REGION),
+            || false,
+        )
         .unwrap()
         .unwrap();
     let stand_in = stop_and_start(&store, &stand_in, 3);
@@ -410,11 +434,15 @@ fn hincrby_recovered_after_its_hash_was_deleted_does_not_resurrect_earlier_incre
 fn region_is_not_dropped_until_its_last_pin_is_released() {
     let replica = Arc::new(new(1).1);
     set(&replica, "k", "v");
-    for pinned in [replica.pin(REGION), replica.pin(REGION)] {
+    for pinned in [replica.pin_region(REGION), replica.pin_region(REGION)] {
         assert_eq!(
             replica
                 .reclaimer()
-                .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
+                .drop_region_if_unchanged(
+                    REGION,
+                    replica.reclaimer().merkle_root_and_clock_hash(REGION),
+                    || false
+                )
                 .unwrap(),
             None
         );
@@ -423,7 +451,11 @@ fn region_is_not_dropped_until_its_last_pin_is_released() {
     assert!(
         replica
             .reclaimer()
-            .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
+            .drop_region_if_unchanged(
+                REGION,
+                replica.reclaimer().merkle_root_and_clock_hash(REGION),
+                || false
+            )
             .unwrap()
             .is_some()
     );
@@ -437,7 +469,11 @@ fn region_drop_is_cancelled_if_the_region_changed_or_is_reassigned_to_this_node(
     assert_eq!(
         replica
             .reclaimer()
-            .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
+            .drop_region_if_unchanged(
+                REGION,
+                replica.reclaimer().merkle_root_and_clock_hash(REGION),
+                || false
+            )
             .unwrap(),
         None,
         "there is nothing"
@@ -446,7 +482,11 @@ fn region_drop_is_cancelled_if_the_region_changed_or_is_reassigned_to_this_node(
     assert_eq!(
         replica
             .reclaimer()
-            .forget_region(REGION, replica.reclaimer().digest(REGION), || true)
+            .drop_region_if_unchanged(
+                REGION,
+                replica.reclaimer().merkle_root_and_clock_hash(REGION),
+                || true
+            )
             .unwrap(),
         None,
         "it is to own it again"
@@ -454,7 +494,7 @@ fn region_drop_is_cancelled_if_the_region_changed_or_is_reassigned_to_this_node(
     assert_eq!(text(&replica, "k").as_deref(), Some("v"));
     set(&replica, "k", "v");
     for change in 0..3 {
-        let before = replica.reclaimer().digest(REGION);
+        let before = replica.reclaimer().merkle_root_and_clock_hash(REGION);
         match change {
             0 => drop(set(&replica, "k", "w")),
             1 => apply(&replica, &set(&other, "l", "v")),
@@ -474,7 +514,7 @@ fn region_drop_is_cancelled_if_the_region_changed_or_is_reassigned_to_this_node(
         assert_eq!(
             replica
                 .reclaimer()
-                .forget_region(REGION, before, || false)
+                .drop_region_if_unchanged(REGION, before, || false)
                 .unwrap(),
             None,
             "change {change}"
@@ -496,10 +536,17 @@ fn unowned_region_is_listed_for_cleanup_and_dropping_it_keeps_its_hints() {
     assert_eq!(replica.reclaimer().unowned_regions(|_| true), []);
     replica
         .reclaimer()
-        .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
+        .drop_region_if_unchanged(
+            REGION,
+            replica.reclaimer().merkle_root_and_clock_hash(REGION),
+            || false,
+        )
         .unwrap();
     assert_eq!(replica.reclaimer().unowned_regions(|_| false), []);
-    assert!(replica.hints().any_in(REGION.partition), "hints stay");
+    assert!(
+        replica.hints().has_hints_for_partition(REGION.partition),
+        "hints stay"
+    );
 }
 
 #[test]
@@ -508,7 +555,7 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
     let (store, mine) = new(2);
     set(&peer, "k", "v");
     let (snapshot, _) = peer.anti_entropy().snapshot(REGION).unwrap();
-    let began = mine.anti_entropy().incarnation(REGION);
+    let began = mine.anti_entropy().region_incarnation(REGION);
     assert_eq!(
         mine.anti_entropy()
             .merge_peer_clock(REGION, &snapshot, began, snapshot.incarnation + 1)
@@ -532,7 +579,7 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
     );
     // A sync into a region that does not exist yet must succeed: creating the region does not change its incarnation.
     let (_, mine) = new(4);
-    let began = mine.anti_entropy().incarnation(REGION);
+    let began = mine.anti_entropy().region_incarnation(REGION);
     mine.anti_entropy()
         .merge_rows(
             REGION,
@@ -542,7 +589,7 @@ fn peer_clock_is_not_merged_if_either_incarnation_changed_during_the_sync() {
         .unwrap();
     assert!(
         mine.anti_entropy()
-            .merge_copy_clock(REGION, &snapshot, began)
+            .merge_backup_clock(REGION, &snapshot, began)
             .unwrap()
             .is_some()
     );
@@ -560,11 +607,11 @@ fn stale_row_received_during_a_sync_does_not_resurrect_a_deleted_key() {
     let [old, current] =
         [&former, &owner].map(|peer| Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0));
     let (began, cell) = (
-        mine.anti_entropy().incarnation(REGION),
+        mine.anti_entropy().region_incarnation(REGION),
         |peer: &Replica, key| (*peer.reader().cell(REGION, &row(key)).unwrap()).clone(),
     );
     let pulling = mine.begin_pull(REGION, &current);
-    let bring = |peer: &Replica, snapshot: &Snapshot| {
+    let bring = |peer: &Replica, snapshot: &RegionSyncSnapshot| {
         let rows = ["k", "other"].map(|key| (row(key), cell(peer, key)));
         mine.anti_entropy()
             .merge_rows(REGION, &rows, snapshot.known_dots())
@@ -670,7 +717,7 @@ fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
     let (_, replica) = new(1);
     let delta = set(&replica, "k", "v");
     let busy = || Fault::Busy("BUSY".into());
-    replica.set_busy_check(Box::new(|region| (region == REGION).then(|| "BUSY".into())));
+    replica.set_busy_script_check(Box::new(|region| (region == REGION).then(|| "BUSY".into())));
     let ((holds, held), (end, ended)) = (channel(), channel::<()>());
     std::thread::scope(|threads| {
         let script = move |_: &mut Draft| {

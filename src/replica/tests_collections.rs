@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use self::ranks::check_ranks;
 use super::*;
-use crate::base::kind::{Kind, RowRole, Tag};
+use crate::base::kind::{Kind, RowRole, RowTag};
 use crate::base::rng::Rng;
 use crate::causality::{KeySummary, KnownDots};
 use crate::model::key_reader::PAGE_ROWS;
@@ -92,20 +92,22 @@ fn summary(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
 
 fn stored(replica: &Replica) -> usize {
     replica.committer.commit_pending();
-    replica.reader().stored_rows(REGION).unwrap().len()
+    replica.reader().stored_row_keys(REGION).unwrap().len()
 }
 
 /// Purges the rows of all deleted collections.
 pub(super) fn sweep(replica: &Replica) {
     let reclaimer = replica.reclaimer();
-    for head in reclaimer.keys_to_clean_up(REGION) {
-        let Some(hidden) = reclaimer.unpurged_dots(REGION, &head).unwrap() else {
+    for head in reclaimer.keys_needing_tombstone_cleanup(REGION) {
+        let Some(hidden) = reclaimer.unpurged_tombstoned_dots(REGION, &head).unwrap() else {
             continue;
         };
         replica.committer.commit_pending();
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            from = reclaimer.purge_key(REGION, &head, &row, 3).unwrap();
+            from = reclaimer
+                .purge_tombstoned_rows_of_key(REGION, &head, &row, 3)
+                .unwrap();
         }
         reclaimer.finish_key_purge(REGION, &head, &hidden).unwrap();
         replica.committer.commit_pending();
@@ -177,8 +179,8 @@ fn deleting_a_large_set_replicates_a_single_row_and_purges_the_members_later() {
         "it comes after its end"
     );
     assert_eq!(
-        mine.reclaimer().digest(REGION),
-        theirs.reclaimer().digest(REGION)
+        mine.reclaimer().merkle_root_and_clock_hash(REGION),
+        theirs.reclaimer().merkle_root_and_clock_hash(REGION)
     );
     add(&mine, "k", "new").unwrap();
     [&mine, &theirs].iter().for_each(|replica| sweep(replica));
@@ -263,13 +265,16 @@ fn flush_deletes_collections_but_keeps_concurrently_added_elements() {
         (members(&again, "k"), again.key_counts(REGION).keys),
         (vec!["beside".to_owned()], 1)
     );
-    let found = again.reclaimer().pending_purge_ticket(REGION).unwrap();
+    let found = again
+        .reclaimer()
+        .commit_to_await_before_purge(REGION)
+        .unwrap();
     let mut from = Some(Bytes::new());
     while let Some(row) = from {
         again.committer.commit_pending();
         from = again
             .reclaimer()
-            .purge_hidden_rows(REGION, found, &row, 7)
+            .purge_tombstoned_rows(REGION, found, &row, 7)
             .unwrap();
     }
     again.committer.commit_pending();
@@ -421,7 +426,7 @@ impl World {
             replica.committer.commit_pending();
         }
         let snapshot = theirs.anti_entropy().snapshot(REGION).unwrap().0;
-        let incarnation = mine.anti_entropy().incarnation(REGION);
+        let incarnation = mine.anti_entropy().region_incarnation(REGION);
         let leaves = (0..LEAVES as u16).filter(|leaf| differs(mine, theirs, *leaf));
         let mut comparison = RangeComparison::from_ranges(
             leaves.map(|leaf| mine.anti_entropy().key_range_of_leaf(REGION, leaf)),
@@ -429,7 +434,7 @@ impl World {
         loop {
             let rows = match comparison.next_action(mine, REGION, &snapshot).unwrap() {
                 ComparisonAction::Ask(key_ranges) => comparison
-                    .handle_findings(
+                    .handle_peer_differences(
                         theirs
                             .anti_entropy()
                             .compare_ranges(REGION, &key_ranges, 100)
@@ -444,7 +449,7 @@ impl World {
                 .unwrap();
         }
         mine.anti_entropy()
-            .merge_copy_clock(REGION, &snapshot, incarnation)
+            .merge_backup_clock(REGION, &snapshot, incarnation)
             .unwrap();
         mine.committer.commit_pending();
     }
@@ -452,7 +457,10 @@ impl World {
     /// Removes the range tombstones that all replicas have seen.
     pub fn forget(&mut self, me: usize) {
         let clocks: Vec<Clock> = self.replicas.iter().map(clock).collect();
-        for head in self.replicas[me].reclaimer().keys_to_clean_up(REGION) {
+        for head in self.replicas[me]
+            .reclaimer()
+            .keys_needing_tombstone_cleanup(REGION)
+        {
             let clears = self.replicas[me]
                 .reclaimer()
                 .removable_tombstones(REGION, &head)
@@ -467,11 +475,11 @@ impl World {
                 .all(|clock| self.replicas[me].reclaimer().clock_covers(REGION, clock));
             let mut keeps = self.replicas[me]
                 .reclaimer()
-                .has_cancelled_sums(REGION, &head)
+                .has_deleted_counter_totals(REGION, &head)
                 .unwrap();
             while keeps && knows_all && clears.iter().all(|(dot, clear)| seen(dot, clear)) {
                 let (more, commit) = self.replicas[me]
-                    .subtract_cancelled_sums(REGION, &head, 0, 3, |delta, _| delta)
+                    .subtract_deleted_counter_totals(REGION, &head, 0, 3, |delta, _| delta)
                     .unwrap();
                 commit
                     .and_then(|commit| commit.replicated)
@@ -503,7 +511,7 @@ impl World {
     fn live(&self, of: usize) -> BTreeSet<Dot> {
         let rows = self.replicas[of]
             .reader()
-            .stored_rows(REGION)
+            .stored_row_keys(REGION)
             .unwrap()
             .into_iter();
         let rows = rows.filter(|row| {
@@ -551,12 +559,14 @@ impl World {
                 facts(&counted),
                 "{key} at {of}"
             );
-            for tag in [SET.tag(), Tag::ZSET_INDEX] {
+            for tag in [SET.tag(), RowTag::ZSET_INDEX] {
                 check_ranks(replica, &state, &RowKey::element(&row(key), tag, b""));
             }
             check_index(replica, &state, &row(key));
-            let leaf =
-                super::region::leaf_of(replica.partitions, RowKey::token_of(&row(key)).unwrap());
+            let leaf = super::region::merkle_leaf_of(
+                replica.partitions,
+                RowKey::token_of(&row(key)).unwrap(),
+            );
             tree.xor_into_leaf(
                 leaf,
                 super::region::merkle_hash_change(1, &row(key), &Cell::default(), &head),
@@ -579,7 +589,7 @@ fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
             .unwrap()
             .0
     };
-    let indexed: BTreeSet<Bytes> = rows(Tag::ZSET_INDEX)
+    let indexed: BTreeSet<Bytes> = rows(RowTag::ZSET_INDEX)
         .into_iter()
         .map(|(row, _)| row)
         .collect();
@@ -637,8 +647,14 @@ fn check_losses(seeds: std::ops::Range<u64>) {
             world.check_facts(of);
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");
             assert_eq!(
-                world.replicas[of].reclaimer().digest(REGION).0,
-                world.replicas[0].reclaimer().digest(REGION).0,
+                world.replicas[of]
+                    .reclaimer()
+                    .merkle_root_and_clock_hash(REGION)
+                    .0,
+                world.replicas[0]
+                    .reclaimer()
+                    .merkle_root_and_clock_hash(REGION)
+                    .0,
                 "seed {seed}"
             );
         }
@@ -656,7 +672,7 @@ fn check_losses(seeds: std::ops::Range<u64>) {
             assert!(
                 world.replicas[of]
                     .reclaimer()
-                    .keys_to_clean_up(REGION)
+                    .keys_needing_tombstone_cleanup(REGION)
                     .is_empty(),
                 "seed {seed}, replica {of}"
             );

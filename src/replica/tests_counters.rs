@@ -3,7 +3,7 @@
 
 use super::collections::{World, sweep};
 use super::*;
-use crate::causality::counter::share_of;
+use crate::causality::counter::counter_share_of;
 use crate::model::KeyReader;
 
 const KEY: &[u8] = b"a";
@@ -63,8 +63,11 @@ impl Counters {
                 .rows
                 .iter()
                 .flat_map(|(_, change)| &change.new)
-                .find(|version| share_of(version).is_some());
-            let (dot, run) = (version.unwrap().dot, version.and_then(share_of).unwrap().0);
+                .find(|version| counter_share_of(version).is_some());
+            let (dot, run) = (
+                version.unwrap().dot,
+                version.and_then(counter_share_of).unwrap().0,
+            );
             self.counted.push(Increment {
                 field,
                 dot,
@@ -130,7 +133,10 @@ impl Counters {
             };
             view.for_each_element(KEY, held, |element| {
                 let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-                shown.insert(text(&element.name), text(&element.text(0)).parse().unwrap());
+                shown.insert(
+                    text(&element.name),
+                    text(&element.visible_value(0)).parse().unwrap(),
+                );
                 Ok::<(), Fault>(())
             })
         });

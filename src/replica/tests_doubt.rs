@@ -1,8 +1,8 @@
 //! Tests when an actor may issue dots, and how a node detects that it has lost data.
 
 use super::*;
-use crate::causality::RowAnswer;
-use crate::causality::counter::CancelledSums;
+use crate::causality::DotComparison;
+use crate::causality::counter::CancelledIncrements;
 use crate::causality::{CounterShare, Expiry, Value};
 use crate::storage::{Fingerprint, StoreError};
 
@@ -39,7 +39,7 @@ const SAYINGS: usize = 17;
 
 fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     let other = Dot::new(ActorId(99), 1 + which as u64);
-    let mut seen = CancelledSums::default();
+    let mut seen = CancelledIncrements::default();
     seen.record_sum(Dot::new(dot.actor, 1), dot.counter, 3);
     let named: Clock = [dot].into_iter().collect();
     let (snapshot, _) = replica.anti_entropy().snapshot(REGION)?;
@@ -48,9 +48,11 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     let new = |payload| apply(change([version(other, payload)], &[]));
     let plain = || Value::plain("v".into());
     let put = |context: Context| {
-        let sealed = context.seal(&sealer(), REGION.db, b"k");
+        let sealed = context.sign_and_encode(&sealer(), REGION.db, b"k");
         let put = |draft: &mut Draft| {
-            let context = draft.open_context(b"k", sealed.as_bytes()).unwrap();
+            let context = draft
+                .verify_causal_context(b"k", sealed.as_bytes())
+                .unwrap();
             draft.put_with_context(b"k", "v".into(), Deadline::Never, &context)
         };
         run(replica, put).map(drop)
@@ -93,7 +95,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             )
             .map(drop),
         12 => {
-            let peer = Snapshot {
+            let peer = RegionSyncSnapshot {
                 clock: named,
                 ..snapshot
             };
@@ -104,9 +106,9 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
         }
         13 => replica
             .anti_entropy()
-            .merge_copy_clock(
+            .merge_backup_clock(
                 REGION,
-                &Snapshot {
+                &RegionSyncSnapshot {
                     clock: named,
                     ..snapshot
                 },
@@ -115,9 +117,9 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             .map(drop),
         14 => replica
             .anti_entropy()
-            .merge_copy_clock(
+            .merge_backup_clock(
                 REGION,
-                &Snapshot {
+                &RegionSyncSnapshot {
                     clear: Some(named),
                     ..snapshot
                 },
@@ -194,7 +196,7 @@ fn node_suspects_data_loss_when_asked_about_an_own_dot_that_it_has_no_record_of(
     let (_, replica) = new(1);
     replica
         .anti_entropy()
-        .change_for_peer(REGION, &row("k"), &RowAnswer::default())
+        .change_for_peer(REGION, &row("k"), &DotComparison::default())
         .unwrap();
     assert!(!replica.identity().is_actor_suspended());
 }

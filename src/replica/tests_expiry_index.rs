@@ -66,7 +66,7 @@ impl Side {
                 .drain(..)
                 .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
-            Step::Spill(kept) => self.replica.reclaimer().spill_deadlines(kept * 8 * 32),
+            Step::Spill(kept) => self.replica.reclaimer().trim_expiry_indexes(kept * 8 * 32),
             Step::FindExpired => drop(
                 self.replica
                     .reclaimer()
@@ -186,7 +186,7 @@ fn keys_trimmed_from_the_expiry_index_still_expire_on_time() {
     for key in 0..600 {
         side.change(Step::Set(Some(10 + key)), &name(key), 0);
     }
-    side.replica.reclaimer().spill_deadlines(50 * 8 * 32);
+    side.replica.reclaimer().trim_expiry_indexes(50 * 8 * 32);
     let entries = |side: &Side| side.replica.regions.lock(REGION).expiry_index.entry_count();
     assert_eq!(
         (entries(&side), side.replica.expiry_sum(REGION).keys),
@@ -284,19 +284,22 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
         run(&replica, add).unwrap();
         run(&replica, |draft| draft.remove(&key)).unwrap();
     }
-    let all = replica.reclaimer().keys_to_clean_up(REGION);
+    let all = replica.reclaimer().keys_needing_tombstone_cleanup(REGION);
     replica.reclaimer().shrink_region_caches();
     assert_eq!(
         (
             all.len(),
-            replica.reclaimer().keys_to_clean_up(REGION).len()
+            replica
+                .reclaimer()
+                .keys_needing_tombstone_cleanup(REGION)
+                .len()
         ),
         (7, 1)
     );
     let mut listed = BTreeSet::new();
     for _ in 0..7 {
         collections::sweep(&replica);
-        for head in replica.reclaimer().keys_to_clean_up(REGION) {
+        for head in replica.reclaimer().keys_needing_tombstone_cleanup(REGION) {
             let clears = replica
                 .reclaimer()
                 .removable_tombstones(REGION, &head)
@@ -309,10 +312,10 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
             listed.insert(head);
         }
         assert_eq!(
-            replica.reclaimer().keys_to_clean_up(REGION),
+            replica.reclaimer().keys_needing_tombstone_cleanup(REGION),
             Vec::<Bytes>::new()
         );
-        replica.reclaimer().reload_cleanup_keys().unwrap();
+        replica.reclaimer().reload_tombstone_cleanup_list().unwrap();
     }
     assert_eq!(listed, all.into_iter().collect());
 }

@@ -71,7 +71,7 @@ proptest! {
                 let stored = store.range(Space::Hints, &owner.0.to_be_bytes(), &(owner.0 + 1).to_be_bytes(), 99).unwrap();
                 prop_assert_eq!(stats.bytes, stored.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>());
             }
-            prop_assert_eq!(replica.hints().any_in(REGION.partition), kept.values().any(|hints| !hints.is_empty()));
+            prop_assert_eq!(replica.hints().has_hints_for_partition(REGION.partition), kept.values().any(|hints| !hints.is_empty()));
         }
     }
 

@@ -6,7 +6,7 @@ use super::*;
 fn change(
     replica: &Replica,
     command: impl FnOnce(&mut Draft) -> Result<(), Fault>,
-) -> Result<Ticket, Fault> {
+) -> Result<CommitTicket, Fault> {
     let (_, commit) = replica.update(REGION, 0, command, None::<fn(Delta, bool)>)?;
     Ok(commit.unwrap().ticket)
 }
@@ -33,7 +33,7 @@ fn writes_of_a_failed_commit_are_invisible_to_clients_and_peers() {
     assert_eq!(text(&replica, "old").as_deref(), Some("stored"));
     assert_eq!(text(&replica, "gone").as_deref(), Some("stored"));
     assert_eq!(text(&replica, "new"), None);
-    let (keys, _) = replica.reader().scan(REGION, 0, 10, 0, None).unwrap();
+    let (keys, _) = replica.reader().scan_keys(REGION, 0, 10, 0, None).unwrap();
     assert_eq!(keys.len(), 2);
     assert!(no_writes(change(&replica, |draft| write(
         draft, "late", "x"
@@ -80,7 +80,7 @@ fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
     ));
     assert!(
         no_writes(replica.reader().cell(REGION, &row("k")))
-            && no_writes(replica.reader().scan(REGION, 0, 10, 0, None))
+            && no_writes(replica.reader().scan_keys(REGION, 0, 10, 0, None))
     );
     store.stop_failing_writes();
     assert_eq!(text(&open(&store, 2), "k").as_deref(), Some("v"));
@@ -93,13 +93,17 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     let (_, replica) = new(1);
     set(&replica, "k", "v");
     set(&replica, "other", "v");
-    replica.intake().set(Intake::Leaving, "little room");
+    replica
+        .write_admission()
+        .set_accepted_writes(Intake::Leaving, "little room");
     assert!(
-        no_writes(replica.intake().check_unrestricted()),
+        no_writes(replica.write_admission().check_accepts_all_writes()),
         "others are to take over"
     );
     set(&replica, "k", "w");
-    replica.intake().set(Intake::Removals, "little room");
+    replica
+        .write_admission()
+        .set_accepted_writes(Intake::Removals, "little room");
     assert_eq!(
         change(&replica, |draft| write(draft, "k", "x")),
         Err(Fault::NoWrites("little room".into()))
@@ -119,7 +123,9 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
         (text(&replica, "k"), text(&replica, "theirs").as_deref()),
         (None, Some("x"))
     );
-    replica.intake().set(Intake::Nothing, "no room");
+    replica
+        .write_admission()
+        .set_accepted_writes(Intake::Nothing, "no room");
     assert!(no_writes(change(&replica, |draft| draft
         .remove(b"other")
         .map(drop))));
@@ -128,10 +134,12 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
             && no_writes(replica.clear_region(REGION, false, drop))
     );
     assert!(
-        replica.intake().check_operational().is_ok()
+        replica.write_admission().check_operational().is_ok()
             && replica.anti_entropy().snapshot(REGION).is_ok(),
         "what is stored is sent"
     );
-    replica.intake().set(Intake::All, "");
+    replica
+        .write_admission()
+        .set_accepted_writes(Intake::All, "");
     set(&replica, "k", "again");
 }

@@ -46,7 +46,8 @@ fn surprises(deed: Deed, known: &BTreeSet<Dot>, after: &Cell) -> bool {
         .flat_map(|visible| visible.values())
         .any(|(version, _)| unknown(&version));
     let sum = |cell: &Cell| {
-        VisibleRow::from_versions(cell.versions(), 0).and_then(|visible| visible.shares())
+        VisibleRow::from_versions(cell.versions(), 0)
+            .and_then(|visible| visible.sum_of_increments())
     };
     let adds = |version: &Version| {
         let mut without = after.clone();
@@ -141,28 +142,28 @@ fn replica_reports_whether_a_write_is_still_current_has_a_sibling_or_was_overwri
     let (one, other) = (new(1).1, new(2).1);
     let attempt = set(&one, "k", "mine");
     assert_eq!(
-        one.outcome_of_attempt(REGION, &attempt, 0),
+        one.outcome_of_write_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Stands)
     );
     apply(&one, &set(&other, "k", "theirs"));
     assert_eq!(
-        one.outcome_of_attempt(REGION, &attempt, 0),
+        one.outcome_of_write_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Contested)
     );
     set(&one, "k", "later");
     assert_eq!(
-        one.outcome_of_attempt(REGION, &attempt, 0),
+        one.outcome_of_write_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced)
     );
     assert_eq!(
-        new(3).1.outcome_of_attempt(REGION, &attempt, 0),
+        new(3).1.outcome_of_write_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced),
         "nothing is known of it"
     );
     let removal = run(&one, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     set(&one, "k", "again");
     assert_eq!(
-        one.outcome_of_attempt(REGION, &removal, 0),
+        one.outcome_of_write_attempt(REGION, &removal, 0),
         Ok(WriteOutcome::Stands),
         "what is gone is gone"
     );
@@ -176,7 +177,7 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
     let append = |replica: &Replica, word: &str| {
         let command = |draft: &mut Draft| {
             let before = draft.string_bytes(b"k")?.unwrap_or_default();
-            draft.replace_winner(b"k", [&before[..], word.as_bytes()].concat().into())
+            draft.replace_winning_value(b"k", [&before[..], word.as_bytes()].concat().into())
         };
         run(replica, command).unwrap().1.unwrap().0
     };
@@ -194,7 +195,7 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
         "until the gap is filled"
     );
     assert_eq!(
-        one.outcome_of_attempt(REGION, &attempt, 0),
+        one.outcome_of_write_attempt(REGION, &attempt, 0),
         Ok(WriteOutcome::Replaced)
     );
 }
@@ -219,9 +220,12 @@ fn replica_detects_remote_writes_and_deletions_received_after_a_given_local_writ
     );
     apply(&other, &set(&one, "k", "outgoing"));
     let snapshot = || other.anti_entropy().snapshot(REGION).unwrap().0;
-    let joined = |peer: &Snapshot| {
-        one.anti_entropy()
-            .merge_copy_clock(REGION, peer, one.anti_entropy().incarnation(REGION))
+    let joined = |peer: &RegionSyncSnapshot| {
+        one.anti_entropy().merge_backup_clock(
+            REGION,
+            peer,
+            one.anti_entropy().region_incarnation(REGION),
+        )
     };
     joined(&snapshot()).unwrap().unwrap();
     assert!(

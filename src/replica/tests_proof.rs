@@ -3,11 +3,11 @@
 use super::*;
 
 /// Returns the peer's rows that the pull has yet to deliver.
-fn missing(pulling: &PullGuard, peer: &Replica) -> Vec<Bytes> {
+fn missing(pulling: &AntiEntropyPullGuard, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
         .anti_entropy()
-        .list_held_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
+        .list_stored_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
         .unwrap();
     pulling.missing_rows(&held.rows).unwrap()
 }
@@ -32,7 +32,7 @@ fn row_deleted_by_a_concurrent_sync_is_not_reported_as_missing() {
             .merge_peer_clock(
                 REGION,
                 &other,
-                me.anti_entropy().incarnation(REGION),
+                me.anti_entropy().region_incarnation(REGION),
                 other.incarnation
             )
             .unwrap()
@@ -56,7 +56,7 @@ fn check_for_missing_rows_returns_an_error_after_a_failed_commit() {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
         .anti_entropy()
-        .list_held_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
+        .list_stored_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
         .unwrap();
     assert!(pulling.missing_rows(&held.rows).is_err(), "it had come");
 }

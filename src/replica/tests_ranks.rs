@@ -88,7 +88,7 @@ fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
     let kin = RowKey::element(&row("k"), SET.tag(), b"");
     let turn = || {
         let state = replica.regions.lock(REGION);
-        replica.read_or_request_retry(&state, |rows| rows.at_rank(&kin, 70))
+        replica.read_with_batched_rank_build(&state, |rows| rows.at_rank(&kin, 70))
     };
     while let (found, true) = turn() {
         assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
@@ -137,7 +137,7 @@ fn check_places(
         there.range(..name.clone()).count() as u64
     );
     assert_eq!(
-        reader.count_in(b"k", held, SET.tag(), span)?,
+        reader.count_in_range(b"k", held, SET.tag(), span)?,
         there.range(name.clone()..).count() as u64
     );
     Ok(())

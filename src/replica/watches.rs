@@ -207,12 +207,13 @@ impl Watches {
             return;
         }
         let is_written = |watch: &mut Watch| {
-            let mut gone = new_dots
-                .filter(|dot| !after.holds(**dot) && !watch.checked_elsewhere.contains(**dot));
+            let mut gone = new_dots.filter(|dot| {
+                !after.contains_dot(**dot) && !watch.checked_elsewhere.contains(**dot)
+            });
             match (gone.next(), gone.next()) {
                 (None, _) => false,
                 (Some(dot), None) => {
-                    !may_be_marker(*dot) || before.dots().all(|it| after.holds(it))
+                    !may_be_marker(*dot) || before.dots().all(|it| after.contains_dot(it))
                 }
                 _ => true,
             }

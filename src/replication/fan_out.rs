@@ -23,11 +23,11 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use super::CoordinatorCore;
-use super::leadership::term::{HeldTerms, SlowWrite};
-use super::shared::change_stream::{Call, ChangeStreams, Delivery, Receipt};
-use super::shared::large::Transfers;
+use super::leadership::term::{HeldTerms, LargeWriteGuard};
+use super::shared::change_stream::{ChangeStreams, DeliveryReceipt, DeliveryState, PeerCallFuture};
+use super::shared::large::LargeTransfers;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::quorum::{Nodes, RequiredQuorum, voters};
+use super::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -39,7 +39,7 @@ use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
 use crate::model::Delta;
 use crate::peer::{AckException, DeltaRequest, Request};
-use crate::storage::{CommitWait, Ticket};
+use crate::storage::{CommitTicket, CommitWait};
 
 /// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
 /// it does not delay the batch.
@@ -51,11 +51,11 @@ type Ack = Result<Option<AckException>, CallError>;
 /// The source of a pending acknowledgement.
 enum AckSource {
     /// The response to a batch in the change stream.
-    Streamed(Receipt),
+    Streamed(DeliveryReceipt),
     /// The response to a request that was sent individually, outside the change stream.
-    Called(Call),
+    Called(PeerCallFuture),
     /// The commit of the write to this node's own store.
-    Committed(Ticket, CommitWait),
+    Committed(CommitTicket, CommitWait),
 }
 
 /// The result of polling the pending acknowledgements.
@@ -81,7 +81,7 @@ pub(in crate::replication) struct SendOptions {
 
 impl SendOptions {
     /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
-    pub(crate) fn without_stand_in_check(term: Option<Term>) -> SendOptions {
+    pub(crate) fn no_stand_in_conflict_check(term: Option<Term>) -> SendOptions {
         SendOptions {
             term,
             stand_ins_check: false,
@@ -95,7 +95,7 @@ pub(in crate::replication) struct FanOut {
     /// Large deltas are excluded from the peers' latency statistics.
     is_large: bool,
     /// A guard that delays a new coordinator's takeover while replicas fetch this large write and its client waits.
-    slow: Option<SlowWrite>,
+    slow: Option<LargeWriteGuard>,
     conditional: bool,
     stand_ins_check: bool,
     /// The replicas that have not answered yet.
@@ -133,7 +133,7 @@ pub(in crate::replication) struct Replicator {
     core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
     streams: Arc<ChangeStreams>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<LargeTransfers>,
     peer_latencies: Arc<PeerLatencies>,
     behind: Arc<Budget>,
 }
@@ -143,9 +143,9 @@ impl Replicator {
         core: &Arc<CoordinatorCore>,
         terms: &Arc<HeldTerms>,
         streams: &Arc<ChangeStreams>,
-        transfers: &Arc<Transfers>,
+        transfers: &Arc<LargeTransfers>,
         peer_latencies: &Arc<PeerLatencies>,
-        behind: &Arc<Budget>,
+        backlog_budget: &Arc<Budget>,
     ) -> Arc<Self> {
         Arc::new(Replicator {
             core: core.clone(),
@@ -153,7 +153,7 @@ impl Replicator {
             streams: streams.clone(),
             transfers: transfers.clone(),
             peer_latencies: peer_latencies.clone(),
-            behind: behind.clone(),
+            behind: backlog_budget.clone(),
         })
     }
 
@@ -163,10 +163,10 @@ impl Replicator {
         &self,
         slots: &ReplicaSlots,
         delta: Delta,
-        under: SendOptions,
+        options: SendOptions,
         conditional: bool,
     ) -> Box<FanOut> {
-        if let Some(owner) = self.replica_slot_here(slots).stands_in_for {
+        if let Some(owner) = self.local_replica_slot(slots).stands_in_for {
             let hints = self.core.replica.hints();
             // Ignore a failure to store the hint: the owner still receives the change when this stand-in hands off the region.
             let _ = hints.store_for_own_write(owner, &delta, self.core.env.now_ms());
@@ -174,17 +174,17 @@ impl Replicator {
         let view = self.core.view.load();
         // The term must be recorded before use, or this node could claim it again after a restart. See rule 7 (terms).
         check!(
-            under.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
+            options.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
             "a write was sent under term {:?}, which this node has not stored",
-            under.term
+            options.term
         );
         let is_large = self.transfers.is_large(&delta);
-        let is_slow = is_large || delta.large_texts().next().is_some();
+        let is_slow = is_large || delta.large_values().next().is_some();
         let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= MAX_STREAMED_ROWS;
-        let slow = is_slow.then(|| self.terms.begin_slow_write(delta.region.partition));
+        let slow = is_slow.then(|| self.terms.begin_large_write(delta.region.partition));
         let mut request = Request::Delta(DeltaRequest::Apply {
             delta,
-            term: under.term,
+            term: options.term,
             conditional,
         });
         let others = || slots.iter().filter(|it| it.node != view.me);
@@ -207,11 +207,11 @@ impl Replicator {
             pending.push((*owner, expected));
         }
         let mut fan_out = Box::new(FanOut {
-            delta: delta_in(request),
+            delta: delta_of_request(request),
             is_large,
             slow,
             conditional,
-            stand_ins_check: conditional && under.stand_ins_check,
+            stand_ins_check: conditional && options.stand_ins_check,
             pending,
             used: slots.iter().map(|it| it.node).collect(),
             replaced: SmallVec::new(),
@@ -223,7 +223,7 @@ impl Replicator {
             deposed: None,
             conflicts: SmallVec::new(),
         });
-        trace::note(TraceEvent::Replicates(others().count()));
+        trace::record_event(TraceEvent::Replicates(others().count()));
         for slot in others() {
             if let Some(owner) = slot.stands_in_for {
                 fan_out.send_hint(self, *slot, owner);
@@ -239,23 +239,23 @@ impl Replicator {
         need: RequiredQuorum,
     ) -> Result<Nodes, WriteError> {
         let slots = self.core.view.load().replica_slots(delta.region);
-        let under = SendOptions::without_stand_in_check(None);
+        let under = SendOptions::no_stand_in_conflict_check(None);
         let mut fan_out = self.start_fan_out(&slots, delta, under, false);
         let ticket = self.core.replica.committer().last_submitted();
-        self.add_local_commit(&mut fan_out, &slots, ticket);
+        self.add_local_commit_as_ack(&mut fan_out, &slots, ticket);
         let deadline = self.core.call_deadline();
         let copies = match fan_out.await_acks(self, need, deadline).await {
             FanOutResult::Enough => Ok(fan_out.stored.iter().map(|it| it.node).collect()),
             _ => Err(fan_out.quorum_error(self, need)),
         };
-        self.finish_fan_out(fan_out);
+        self.finish_fan_out_in_background(fan_out);
         copies
     }
 
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
     /// stand-in.
-    pub(crate) fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
-        fan_out.release_term();
+    pub(crate) fn finish_fan_out_in_background(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
+        fan_out.stop_delaying_takeover();
         // Do not keep a very large delta in memory. Anti-entropy repairs any replica that misses it.
         if fan_out.is_large && fan_out.delta.approx_bytes() > COUNTED_FROM {
             return self.core.env.drop_aside(fan_out);
@@ -264,7 +264,7 @@ impl Replicator {
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
         // Await the remaining responses if a stand-in could replace a replica that fails. Also await those to requests sent
         // outside a batch, because they are used to measure the peer's latency and health.
-        let is_watched = has_stand_ins || !fan_out.has_no_pending_calls();
+        let is_watched = has_stand_ins || !fan_out.has_no_pending_direct_calls();
         if is_watched
             && !fan_out.pending.is_empty()
             && let Some(entered) = self.behind.enter(fan_out.delta.approx_bytes())
@@ -275,15 +275,15 @@ impl Replicator {
 
     /// Collects a write's outstanding replica acknowledgements in the background. As long as all are responses to stream batches
     /// that are not overdue, it waits with a callback, to save the cost of a task. Otherwise it spawns a task.
-    fn collect_late_acks(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
+    fn collect_late_acks(self: Arc<Self>, mut fan_out: Box<FanOut>, budget_share: Share) {
         let mut context = Context::from_waker(Waker::noop());
-        while fan_out.has_no_pending_calls() {
-            match fan_out.poll(&self, false, &mut context) {
+        while fan_out.has_no_pending_direct_calls() {
+            match fan_out.poll_next_ack(&self, false, &mut context) {
                 AckPoll::Answer(at, ack) => fan_out.handle_ack(&self, at, ack),
                 AckPoll::Timely => {
-                    if let Some(receipt) = fan_out.first_receipt() {
+                    if let Some(receipt) = fan_out.first_pending_stream_receipt() {
                         receipt.on_response_or_overdue(move || {
-                            self.resume_ack_collection(fan_out, entered)
+                            self.resume_ack_collection(fan_out, budget_share)
                         });
                     }
                     return;
@@ -292,21 +292,21 @@ impl Replicator {
             }
         }
         if !fan_out.pending.is_empty() {
-            self.spawn_ack_collector(fan_out, entered);
+            self.spawn_ack_collector(fan_out, budget_share);
         }
     }
 
     /// Resumes collecting a write's acknowledgements, after the batch that carried it to a replica was acknowledged or became
     /// overdue. For an overdue batch, a separate task continues the wait.
-    fn resume_ack_collection(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
-        let receipt = fan_out.first_receipt();
+    fn resume_ack_collection(self: Arc<Self>, fan_out: Box<FanOut>, budget_share: Share) {
+        let receipt = fan_out.first_pending_stream_receipt();
         match receipt.map(|it| it.poll_delivery(Waker::noop())) {
-            Some(Delivery::Late) => self.spawn_ack_collector(fan_out, entered),
-            _ => self.collect_late_acks(fan_out, entered),
+            Some(DeliveryState::Late) => self.spawn_ack_collector(fan_out, budget_share),
+            _ => self.collect_late_acks(fan_out, budget_share),
         }
     }
 
-    fn spawn_ack_collector(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
+    fn spawn_ack_collector(self: Arc<Self>, mut fan_out: Box<FanOut>, budget_share: Share) {
         self.core.env.clone().spawn(Box::pin(async move {
             let deadline = fan_out.began + self.core.timeout;
             // No client is waiting, so give slow replicas the full timeout before using stand-ins.
@@ -318,7 +318,7 @@ impl Replicator {
                 fan_out.clear_conflict_reports();
             }
             fan_out.hedge_with_stand_ins(&self);
-            drop(entered);
+            drop(budget_share);
         }));
     }
 
@@ -344,7 +344,7 @@ impl Replicator {
             .for_each(|peer| drop(self.transfers.call(*peer, &request)));
     }
 
-    fn replica_slot_here(&self, slots: &[ReplicaSlot]) -> ReplicaSlot {
+    fn local_replica_slot(&self, slots: &[ReplicaSlot]) -> ReplicaSlot {
         let me = self.core.view.load().me;
         let none = ReplicaSlot {
             node: me,
@@ -356,13 +356,13 @@ impl Replicator {
     }
 
     /// Adds the local commit to a fan-out as this node's acknowledgement.
-    pub(crate) fn add_local_commit(
+    pub(crate) fn add_local_commit_as_ack(
         &self,
         fan_out: &mut FanOut,
         slots: &[ReplicaSlot],
-        ticket: Ticket,
+        ticket: CommitTicket,
     ) {
-        let slot = self.replica_slot_here(slots);
+        let slot = self.local_replica_slot(slots);
         let expected = AckSource::Committed(ticket, CommitWait::default());
         fan_out.used.push(slot.node);
         fan_out.pending.insert(0, (slot, expected));
@@ -383,20 +383,21 @@ impl FanOut {
                 return FanOutResult::Doubted;
             }
             let enough = need.is_met(self.owners, |side| self.ack_count(side, need.strict));
-            if enough && (need.zones <= 1 || !self.cover_missing_zones(replicator, need)) {
+            if enough && (need.zones <= 1 || !self.send_to_missing_zones(replicator, need)) {
                 return FanOutResult::Enough;
             }
             if self.pending.is_empty() {
                 return FanOutResult::Short;
             }
             let awaits_commit = self.stored.len() + 1 >= need.replicas;
-            let timely = poll_fn(
-                |context| match self.poll(replicator, awaits_commit, context) {
-                    AckPoll::Answer(at, ack) => Poll::Ready(Some((at, ack))),
-                    AckPoll::Timely => Poll::Pending,
-                    AckPoll::Unwatched => Poll::Ready(None),
-                },
-            );
+            let timely =
+                poll_fn(
+                    |context| match self.poll_next_ack(replicator, awaits_commit, context) {
+                        AckPoll::Answer(at, ack) => Poll::Ready(Some((at, ack))),
+                        AckPoll::Timely => Poll::Pending,
+                        AckPoll::Unwatched => Poll::Ready(None),
+                    },
+                );
             if let Some((at, ack)) = timely.await {
                 self.handle_ack(replicator, at, ack);
                 continue;
@@ -406,10 +407,12 @@ impl FanOut {
             } else {
                 self.stand_in_deadline(replicator).min(deadline)
             };
-            let answer = poll_fn(|context| match self.poll(replicator, true, context) {
-                AckPoll::Answer(at, ack) => Poll::Ready((at, ack)),
-                _ => Poll::Pending,
-            });
+            let answer = poll_fn(
+                |context| match self.poll_next_ack(replicator, true, context) {
+                    AckPoll::Answer(at, ack) => Poll::Ready((at, ack)),
+                    _ => Poll::Pending,
+                },
+            );
             match Box::pin(timeout_at(until, answer)).await {
                 Ok((at, ack)) => self.handle_ack(replicator, at, ack),
                 Err(_) if until < deadline => match progress.extended_deadline(region) {
@@ -424,30 +427,30 @@ impl FanOut {
         }
     }
 
-    /// Polls for the next acknowledgement from a replica. Unless `awaits_commit` is set, this node's own commit is reported only
-    /// if it is already complete; waiting for it is left to the task that sends the batch of deltas.
-    fn poll(
+    /// Polls for the next acknowledgement from a replica. Unless `awaits_local_commit` is set, this node's own commit is reported
+    /// only if it is already complete; waiting for it is left to the task that sends the batch of deltas.
+    fn poll_next_ack(
         &mut self,
         replicator: &Replicator,
-        awaits_commit: bool,
+        awaits_local_commit: bool,
         context: &mut Context<'_>,
     ) -> AckPoll {
         let (committer, mut polled) = (replicator.core.replica.committer(), AckPoll::Unwatched);
         for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
             let ack = match expected {
                 AckSource::Streamed(receipt) => match receipt.poll_delivery(context.waker()) {
-                    Delivery::Answered(ack) => Poll::Ready(ack),
-                    Delivery::Timely => {
+                    DeliveryState::Answered(ack) => Poll::Ready(ack),
+                    DeliveryState::Timely => {
                         polled = AckPoll::Timely;
                         Poll::Pending
                     }
-                    Delivery::Late => Poll::Pending,
+                    DeliveryState::Late => Poll::Pending,
                 },
                 AckSource::Called(call) => call
                     .poll_unpin(context)
                     .map_ok(|it| AckException::from_response(&it)),
                 AckSource::Committed(ticket, wait)
-                    if awaits_commit || *ticket <= committer.committed() =>
+                    if awaits_local_commit || *ticket <= committer.committed() =>
                 {
                     let stored = committer.poll_committed(*ticket, wait, context);
                     stored.map_ok(|()| None).map_err(|_| CallError::NoAnswer)
@@ -472,12 +475,12 @@ impl FanOut {
         *self.late_at.get_or_insert(self.began + late)
     }
 
-    fn has_no_pending_calls(&self) -> bool {
+    fn has_no_pending_direct_calls(&self) -> bool {
         let mut expected = self.pending.iter().map(|(_, expected)| expected);
         !expected.any(|expected| matches!(expected, AckSource::Called(_)))
     }
 
-    fn first_receipt(&self) -> Option<Receipt> {
+    fn first_pending_stream_receipt(&self) -> Option<DeliveryReceipt> {
         self.pending.iter().find_map(|it| match &it.1 {
             AckSource::Streamed(receipt) => Some(receipt.clone()),
             _ => None,
@@ -486,15 +489,15 @@ impl FanOut {
 
     /// Returns whether too few zones have stored the delta. In a sloppy quorum, also sends it to a stand-in in each zone not yet
     /// reached.
-    fn cover_missing_zones(&mut self, replicator: &Replicator, need: RequiredQuorum) -> bool {
+    fn send_to_missing_zones(&mut self, replicator: &Replicator, need: RequiredQuorum) -> bool {
         let view = replicator.core.view.load();
         let region = self.delta.region;
-        if need.lacks_zones(&view, region, &self.stored).is_none() {
+        if need.zone_shortfall(&view, region, &self.stored).is_none() {
             return false;
         }
         let pending = self.pending.iter().map(|(slot, _)| slot);
         let sent: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
-        if !need.strict && need.lacks_zones(&view, region, &sent).is_some() {
+        if !need.strict && need.zone_shortfall(&view, region, &sent).is_some() {
             let mut reached = view.zones_of(sent.iter().map(|slot| slot.node));
             for owner in view.joint_owners(region) {
                 let is_free = |node| !self.used.contains(&node);
@@ -509,14 +512,14 @@ impl FanOut {
     }
 
     /// Counts the acknowledgements toward the quorum of the current owners (side 0) or pending owners (side 1).
-    pub(crate) fn ack_count(&self, side: usize, strict: bool) -> usize {
-        voters(&self.stored, side, strict).count()
+    pub(crate) fn ack_count(&self, joint_quorum_side: usize, strict: bool) -> usize {
+        nodes_counted_in_quorum(&self.stored, joint_quorum_side, strict).count()
     }
 
     /// Returns the error that describes the missed quorum.
     pub(super) fn quorum_error(&self, replicator: &Replicator, need: RequiredQuorum) -> WriteError {
         let view = replicator.core.view.load();
-        let lacks = need.lacks_zones(&view, self.delta.region, &self.stored);
+        let lacks = need.zone_shortfall(&view, self.delta.region, &self.stored);
         let (have, need) = (self.ack_count(0, need.strict), need.replicas);
         match lacks {
             Some(zones) => WriteError::FewZoneAcks { have, need, zones },
@@ -535,7 +538,7 @@ impl FanOut {
 
     /// Drops the guard that delays a new coordinator's takeover while replicas fetch this large write. Call it once no client
     /// waits for the write.
-    pub(super) fn release_term(&mut self) {
+    pub(super) fn stop_delaying_takeover(&mut self) {
         self.slow = None;
     }
 
@@ -548,7 +551,7 @@ impl FanOut {
     }
 
     /// Returns whether the write depends on data that its command read.
-    pub(super) fn is_conditional(&self) -> bool {
+    pub(super) fn is_conditional_write(&self) -> bool {
         self.conditional
     }
 
@@ -563,7 +566,7 @@ impl FanOut {
     }
 
     /// Returns the replicas that reported versions concurrent with this write.
-    pub(super) fn conflicts(&self) -> &[NodeId] {
+    pub(super) fn nodes_with_conflicts(&self) -> &[NodeId] {
         &self.conflicts
     }
 
@@ -586,9 +589,9 @@ impl FanOut {
         self.pending.push((slot, AckSource::Called(call)));
     }
 
-    /// Handles the response of the replica at index `at` of `pending`.
-    fn handle_ack(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
-        let (slot, expected) = self.pending.remove(at);
+    /// Handles the response of the replica at index `pending_index` of `pending`.
+    fn handle_ack(&mut self, replicator: &Replicator, pending_index: usize, ack: Ack) {
+        let (slot, expected) = self.pending.remove(pending_index);
         let node = slot.node;
         check!(
             self.stored.iter().all(|it| it.node != node),
@@ -602,7 +605,7 @@ impl FanOut {
         if ack.is_ok() && matches!(expected, AckSource::Called(_)) && !self.is_large {
             replicator.peer_latencies.record(node, self.began.elapsed());
         }
-        trace::note(match (ack, expected) {
+        trace::record_event(match (ack, expected) {
             (Ok(None), AckSource::Committed(..)) => TraceEvent::Stored,
             (Ok(None), _) => TraceEvent::Has(node, slot.stands_in_for),
             _ => TraceEvent::Refused(node),
@@ -653,7 +656,7 @@ impl FanOut {
     }
 }
 
-fn delta_in(request: Request) -> Delta {
+fn delta_of_request(request: Request) -> Delta {
     match request {
         Request::Delta(DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. }) => {
             delta

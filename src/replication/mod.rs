@@ -26,9 +26,9 @@ pub mod step;
 pub(crate) mod unfenced;
 
 pub(crate) use self::shared::core::{CoordinatorCore, MAX_HOPS};
-pub use self::shared::finished::Finished;
+pub use self::shared::finished::CommandResult;
 pub(crate) use self::shared::quorum::{Quorums, RequiredQuorum};
 pub(crate) use self::shared::task::{MANY_ARGUMENTS, WriteCommand, arguments};
-pub use self::shared::task::{Started, Task};
+pub use self::shared::task::{StartedCommand, Task};
 pub(crate) use self::shared::wrote::CommandWrites;
 pub use self::shared::wrote::ConnectionWrites;

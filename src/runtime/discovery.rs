@@ -190,7 +190,7 @@ async fn search_members_at(name: &str, introduction: &HandshakeContext, node: &N
                 node.members.merge_from_handshake(&welcome.membership, welcome.former);
                 return true;
             }
-            Ok(Err(error)) if error.kind() == DISMISSED_ERROR => node.members.dismiss_self(&error.to_string()),
+            Ok(Err(error)) if error.kind() == DISMISSED_ERROR => node.members.end_own_membership(&error.to_string()),
             Ok(Err(error)) => tracing::debug!(%address, %error, "no member found"),
             Err(_) => tracing::debug!(%address, "no member found in time: the connection attempt timed out"),
         }

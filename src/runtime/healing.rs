@@ -24,7 +24,7 @@ use crate::cluster::Membership;
 use crate::config::Config;
 use crate::metrics;
 use crate::node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_not_sole_owner};
-use crate::replica::{Intake, STEP_KEYS, TERM_KEYS};
+use crate::replica::{AcceptedWrites, STEP_KEYS, TERM_KEYS};
 use crate::server::Server;
 use crate::storage::capacity::DiskCapacity;
 use crate::storage::{Batch, Change, DAMAGE_HELP, Space, StoreError, StoreFileVerifier, aside};
@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// and therefore no longer counts in quorums.
 const MIN_REPLACEMENT_DELAY: Duration = Duration::from_secs(2);
 /// If reads still fail on a damaged store after this long, peers are unlikely to be able to copy its data. The conditions for
-/// replacing it with an empty store are then relaxed: see [`Node::check_replaceable`].
+/// replacing it with an empty store are then relaxed: see [`Node::check_store_replaceable`].
 const RELAX_CONDITIONS_AFTER: Duration = Duration::from_secs(60);
 
 /// Whether the node has completed its startup. Before that, replacing a damaged store requires repeating the startup; afterwards
@@ -113,7 +113,7 @@ pub async fn healing_loop(server: Arc<Server>) {
         if let Some(what) = damage.first_file_error() {
             let waited = undamaged_at.elapsed();
             let is_in_the_way = fails_reads && waited >= RELAX_CONDITIONS_AFTER;
-            let checked = node.check_replaceable(is_in_the_way).await;
+            let checked = node.check_store_replaceable(is_in_the_way).await;
             let kept = checked.and_then(|()| check_peers_can_refill(&dir)).err();
             match (server.scrubs().set_kept(kept.clone()), kept) {
                 (_, None) => reason_to_replace = (waited >= MIN_REPLACEMENT_DELAY).then_some(what),
@@ -145,13 +145,13 @@ fn advance_store_replacement(
     // If the replacement store runs out of disk space while it is refilled from intact owners, delete the data kept in
     // `damaged/`. Do so even if the replacement has failed, since its recovery may need the space.
     if replica.damage().is_refilling()
-        && !replica.intake().accepts(Intake::All)
+        && !replica.write_admission().accepts(AcceptedWrites::All)
         && is_short_of_space(node, dir)
         && node.are_other_owners_intact()
     {
         aside::truncate_damaged_stores(dir)?;
     }
-    if replica.intake().check_operational().is_err() {
+    if replica.write_admission().check_operational().is_err() {
         return Ok(());
     }
     if replica.damage().is_refilling() {
@@ -170,7 +170,7 @@ fn advance_store_replacement(
 
 /// Returns whether low disk space is the reason why writes are being refused.
 fn is_short_of_space(node: &Node, dir: &Path) -> bool {
-    node.replica().intake().check_operational().is_ok()
+    node.replica().write_admission().check_operational().is_ok()
         || DiskCapacity::measure(dir).is_ok_and(|disk| disk.free < disk.size / 20)
 }
 

@@ -34,7 +34,7 @@ use crate::cluster::Membership;
 use crate::config::{Config, Settings};
 use crate::metrics;
 use crate::node::{CurrentNode, DiskMeasurement, Node};
-use crate::replica::{Intake, Replica};
+use crate::replica::{AcceptedWrites, Replica};
 use crate::server::observe::system::now_ms;
 use crate::server::{DiskSpace, Server};
 use crate::storage::capacity::DiskCapacity;
@@ -82,7 +82,7 @@ pub(crate) struct StoreMonitor {
     recovered: Option<Instant>,
     space: DiskCallRunner<std::io::Result<(DiskCapacity, StoreUsage)>>,
     probes: DiskCallRunner<std::io::Result<()>>,
-    intake: Intake,
+    intake: AcceptedWrites,
     intake_since: Instant,
     space_is_tight: bool,
     pause: Duration,
@@ -107,7 +107,7 @@ impl StoreMonitor {
             recovered: None,
             space: DiskCallRunner::default(),
             probes: DiskCallRunner::default(),
-            intake: Intake::All,
+            intake: AcceptedWrites::All,
             intake_since: Instant::now(),
             space_is_tight: false,
             pause: INITIAL_PROBE_BACKOFF,
@@ -120,11 +120,11 @@ impl StoreMonitor {
         let mut reported = Instant::now();
         loop {
             let node = self.current.get();
-            let closely =
-                self.space_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
+            let closely = self.space_is_tight
+                && matches!(self.intake, AcceptedWrites::All | AcceptedWrites::Leaving);
             tokio::select! {
                 biased;
-                why = node.members.wait_for_dismissal() => return StopReason::Dismissed(why),
+                why = node.members.wait_until_membership_ends() => return StopReason::Dismissed(why),
                 () = sleep(if closely { SHORT_CHECK_INTERVAL } else { CHECK_INTERVAL }) => drop(node),
             }
             self.check_disk_space().await;
@@ -165,37 +165,41 @@ impl StoreMonitor {
         let mut next = match (self.intake, needs.allowed_intake(space.free, self.intake)) {
             // Keep accepting writes briefly while reporting this node as unhealthy, so that peers take over before any write is
             // refused.
-            (Intake::All, Intake::Removals) => Intake::Leaving,
-            (Intake::Leaving, Intake::Removals) if may_wait => Intake::Leaving,
+            (AcceptedWrites::All, AcceptedWrites::Removals) => AcceptedWrites::Leaving,
+            (AcceptedWrites::Leaving, AcceptedWrites::Removals) if may_wait => {
+                AcceptedWrites::Leaving
+            }
             (_, next) => next,
         };
         let no_memory = indexes
             .restriction_message(self.intake)
-            .filter(|_| next < Intake::Removals);
+            .filter(|_| next < AcceptedWrites::Removals);
         if no_memory.is_some() {
-            next = Intake::Removals;
+            next = AcceptedWrites::Removals;
         }
-        if next == Intake::All && self.intake == next {
+        if next == AcceptedWrites::All && self.intake == next {
             return;
         }
         let node = self.current.get();
         let why = no_memory.unwrap_or_else(|| needs.restriction_message(space.free));
         // Update even if the restriction is unchanged, since the figures in the message may differ.
-        node.replica().intake().set(next, why.clone());
+        node.replica()
+            .write_admission()
+            .set_accepted_writes(next, why.clone());
         if next == self.intake {
             return;
         }
         match next {
-            Intake::All => {
+            AcceptedWrites::All => {
                 let free = format_megabytes(space.free);
                 tracing::info!("All writes are accepted again: {free} of the disk are free")
             }
-            Intake::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
-            Intake::Removals => tracing::warn!("Only deletions are accepted: {why}"),
-            Intake::Nothing => tracing::warn!("No writes are accepted: {why}"),
+            AcceptedWrites::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
+            AcceptedWrites::Removals => tracing::warn!("Only deletions are accepted: {why}"),
+            AcceptedWrites::Nothing => tracing::warn!("No writes are accepted: {why}"),
         }
         (self.intake, self.intake_since) = (next, Instant::now());
-        if next == Intake::All {
+        if next == AcceptedWrites::All {
             node.catch_up_again();
         }
         gossip_to_all_peers(node);
@@ -234,7 +238,7 @@ impl StoreMonitor {
         drop(old);
         self.install_node(node).await;
         self.recovered = Some(Instant::now());
-        self.intake = Intake::All;
+        self.intake = AcceptedWrites::All;
         metrics::STORE_RECOVERIES.increment();
         tracing::info!(
             "The store takes writes again, {:.1} s after it failed",
@@ -258,7 +262,7 @@ impl StoreMonitor {
                 .await;
             // Consider the disk recovered once it has enough free space to accept deletions, since clients can then free more.
             let has_space = self.measure_space().await.is_some_and(|(space, needs, _)| {
-                needs.allowed_intake(space.free, Intake::Nothing) != Intake::Nothing
+                needs.allowed_intake(space.free, AcceptedWrites::Nothing) != AcceptedWrites::Nothing
             });
             match writes {
                 Some(Ok(())) if left && has_space => return Ok(()),
@@ -322,19 +326,22 @@ impl StoreMonitor {
             least: needs.min_free_bytes(),
         });
         if !self.server.is_starting() {
-            self.current.get().evictor.note_disk(DiskMeasurement {
-                size: space.size,
-                free: space.free,
-                stored: usage.disk_bytes,
-                reserve: needs.free_bytes_to_resume(),
-                is_compacting: usage.compactions_running + usage.flushes_pending > 0,
-            });
+            self.current
+                .get()
+                .evictor
+                .record_disk_measurement(DiskMeasurement {
+                    size: space.size,
+                    free: space.free,
+                    stored: usage.disk_bytes,
+                    reserve: needs.free_bytes_to_resume(),
+                    is_compacting: usage.compactions_running + usage.flushes_pending > 0,
+                });
         }
         // A running compaction is counted twice: in the used disk space, and in the free space required to accept writes. Under
         // an eviction policy the disk stays nearly full, so every compaction would cause writes to be refused. In that case omit
         // it from the required space; writers wait for space instead.
         let evicts = self.settings.config().eviction.policy.is_some();
-        if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
+        if evicts && self.intake == AcceptedWrites::All && usage.compactions_running > 0 {
             needs = needs.without_merge_space();
         }
         let indexes = IndexMemory::from_usage(self.settings.config().maxmemory, &usage);

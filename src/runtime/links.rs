@@ -334,7 +334,7 @@ impl Link {
                     }
                 }
                 Err(error) if error.kind() == DISMISSED_ERROR => {
-                    return current.get().members.dismiss_self(&error.to_string());
+                    return current.get().members.end_own_membership(&error.to_string());
                 }
                 // A rejection persists until an operator acts, so log it once.
                 Err(error) if is_refusal(&error) && logged != error.to_string() => {

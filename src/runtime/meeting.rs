@@ -345,7 +345,7 @@ pub(crate) async fn accept_handshake(
     };
     let membership = node.membership();
     let is_member = membership.members.contains_key(&member.id);
-    let access = node.coordinator.access().filter(|_| is_joining);
+    let access = node.coordinator.access_control().filter(|_| is_joining);
     let users = access.map(|access| access.all_users().records());
     for record in users.unwrap_or_default() {
         send(stream, &HandshakeStep::User(record)).await?;

@@ -59,11 +59,11 @@ use crate::base::timeouts::server::{
     BE_CLAIMED_TIMEOUT, BE_KNOWN_TIMEOUT, COMMITTER_STOP_TIMEOUT, DIRECTORY_LOCK_RETRY,
     DIRECTORY_LOCK_TIMEOUT, LISTENER_CLOSE_TIMEOUT,
 };
-use crate::causality::context::{ContextKey, Sealer};
+use crate::causality::context::{ContextKey, ContextSigner};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::config::{Config, Settings};
 use crate::memory::index_bytes;
-use crate::model::TextSizes;
+use crate::model::SizeThresholds;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
@@ -244,7 +244,7 @@ async fn serve(
     tokio::select! {
         biased;
         () = stop.notified() => return Ok(shut_down(&node, open)?),
-        why = node.members.wait_for_dismissal() => return Ok(shut_down_dismissed(&node, open, why)?),
+        why = node.members.wait_until_membership_ends() => return Ok(shut_down_dismissed(&node, open, why)?),
         claim = introduction.wait_for_cluster_claim(&current) => return Err(match load {
             // Another cluster lists this node as a member. The store can be discarded to join it, because all its keys were
             // imported from a Redis file that still exists.
@@ -447,7 +447,7 @@ fn build_replica(
         databases: database_count(config),
         partitions: membership.partitions,
         cache_bytes: memory_shares(config).rows,
-        sealer: Sealer {
+        sealer: ContextSigner {
             cluster: membership.cluster,
             key: ContextKey::derive(&membership.key),
         },
@@ -456,7 +456,7 @@ fn build_replica(
             .map_or(0, |raw| u64::from_be_bytes(*raw)),
         fresh_actor: ActorId(random()),
         returning,
-        text_sizes: TextSizes::default(),
+        text_sizes: SizeThresholds::default(),
         max_skew_ms: config.max_clock_skew.as_millis() as u64,
         sync: sync_policy(config.fsync),
     };

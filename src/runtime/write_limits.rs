@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::memory::index_limit;
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::storage::StoreUsage;
 
 /// The watchdog counts at most this much stall time between two checks, so that a process that was suspended is not considered
@@ -99,14 +99,15 @@ impl DiskNeeds {
 
     /// Which changes to accept with `free` bytes left, given the previous level `before`. A
     /// restriction is lifted only with some margin, so that it does not flap.
-    pub(crate) fn allowed_intake(&self, free: u64, before: Intake) -> Intake {
+    pub(crate) fn allowed_intake(&self, free: u64, before: AcceptedWrites) -> AcceptedWrites {
         let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
-        if self.is_congested || free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
-            Intake::Nothing
-        } else if free < self.min_free_bytes() + spare(before != Intake::All) {
-            Intake::Removals
+        if self.is_congested || free < self.least / 2 + spare(before == AcceptedWrites::Nothing) / 2
+        {
+            AcceptedWrites::Nothing
+        } else if free < self.min_free_bytes() + spare(before != AcceptedWrites::All) {
+            AcceptedWrites::Removals
         } else {
-            Intake::All
+            AcceptedWrites::All
         }
     }
 
@@ -169,8 +170,8 @@ impl IndexMemory {
     }
 
     /// Returns why only deletions are accepted, if so. The restriction is lifted with some margin, so that it does not flap.
-    pub(crate) fn restriction_message(&self, before: Intake) -> Option<String> {
-        let margin = if before == Intake::All {
+    pub(crate) fn restriction_message(&self, before: AcceptedWrites) -> Option<String> {
+        let margin = if before == AcceptedWrites::All {
             0
         } else {
             self.limit / 8
@@ -208,13 +209,17 @@ mod tests {
                 .restriction_message(before)
                 .is_some()
         };
-        assert!(refuses(Some(256), 33, Intake::All) && !refuses(Some(256), 32, Intake::All));
         assert!(
-            refuses(Some(256), 29, Intake::Removals) && !refuses(Some(256), 28, Intake::Removals)
+            refuses(Some(256), 33, AcceptedWrites::All)
+                && !refuses(Some(256), 32, AcceptedWrites::All)
         );
-        assert!(!refuses(Some(512), 33, Intake::Removals), "raised");
-        assert!(!refuses(Some(128), 32, Intake::All), "lowered");
-        assert!(!refuses(None, 1_000, Intake::All));
+        assert!(
+            refuses(Some(256), 29, AcceptedWrites::Removals)
+                && !refuses(Some(256), 28, AcceptedWrites::Removals)
+        );
+        assert!(!refuses(Some(512), 33, AcceptedWrites::Removals), "raised");
+        assert!(!refuses(Some(128), 32, AcceptedWrites::All), "lowered");
+        assert!(!refuses(None, 1_000, AcceptedWrites::All));
     }
 
     #[test]
@@ -258,7 +263,7 @@ mod tests {
 
     #[test]
     fn low_disk_space_restricts_writes_with_hysteresis() {
-        use Intake::{All, Leaving, Nothing, Removals};
+        use AcceptedWrites::{All, Leaving, Nothing, Removals};
         let needs = DiskNeeds::from_usage(
             800,
             1 << 40,
@@ -316,8 +321,8 @@ mod tests {
         for set in [0, DEFAULT_MIN_FREE_BYTES] {
             let needs = DiskNeeds::from_usage(set, 1 << 40, &usage);
             assert_eq!(
-                needs.allowed_intake(60 * MIB, Intake::Removals),
-                Intake::Nothing
+                needs.allowed_intake(60 * MIB, AcceptedWrites::Removals),
+                AcceptedWrites::Nothing
             );
             let message = needs.restriction_message(60 * MIB);
             assert!(

@@ -10,7 +10,7 @@ use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use crate::commands::{Call, CommandError, Session};
 use crate::coordinator::access::AccessControl;
 use crate::peer::{Response, ServerRequest};
-use crate::storage::{StoreError, Ticket};
+use crate::storage::{CommitTicket, StoreError};
 
 impl Server {
     /// Checks that the client may run this command in `db`.
@@ -69,11 +69,11 @@ impl AccessControl for Server {
         self.accounts.users()
     }
 
-    fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
+    fn merge_peer_users(&self, records: &[UserRecord]) -> Result<Option<CommitTicket>, StoreError> {
         self.accounts.merge_users(records)
     }
 
-    fn publish_users(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn store_and_broadcast_users(&self) -> BoxFuture<'_, Result<(), StoreError>> {
         self.accounts.enforce(None);
         Box::pin(self.accounts.spread_users())
     }

@@ -14,7 +14,7 @@ use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::ClientMode;
 use crate::config::{BackupConfig, Config};
 use crate::node::{BackupHost, Node};
-use crate::replication::Finished;
+use crate::replication::CommandResult;
 use crate::replication::step::scanner::ScanScope;
 use crate::resp::Reply;
 
@@ -29,7 +29,7 @@ impl Server {
     pub(super) fn start_save(
         &self,
         mode: ClientMode,
-    ) -> Result<BoxFuture<'static, Finished>, CommandError> {
+    ) -> Result<BoxFuture<'static, CommandResult>, CommandError> {
         let (node, config) = (self.node(), self.settings.config());
         let synced_s = self.sampler.samples().synced_s;
         let saving = self.saves.begin(SaveOrder {
@@ -52,7 +52,7 @@ impl Server {
 }
 
 impl BackupHost for Server {
-    fn destination(&self) -> (BackupConfig, u64) {
+    fn config_and_disk_reserve(&self) -> (BackupConfig, u64) {
         (self.settings.config().backup.clone(), self.disk_reserve())
     }
 

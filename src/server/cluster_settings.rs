@@ -162,7 +162,7 @@ impl ClusterSettings {
         let (replica, quorums) = (node.replica(), node.coordinator.quorums());
         match reload {
             Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
-            Reload::Quorums => quorums.set(
+            Reload::Quorums => quorums.set_r_and_w(
                 config.read_quorum,
                 config.write_quorum,
                 &config.database_quorums,
@@ -329,7 +329,9 @@ impl ClusterSettings {
 pub(super) fn configure(node: &Node, config: &Config) {
     let coordinator = &node.coordinator;
     coordinator.throttle().set_settings(rules(config));
-    coordinator.quorums().set_zones(config.write_zones);
+    coordinator
+        .quorums()
+        .set_required_write_zones(config.write_zones);
     let tracking = coordinator.tracking();
     tracking.table().set_max_keys(config.tracked_keys);
     coordinator.leases().set_enabled(config.read_leases);

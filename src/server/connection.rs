@@ -55,9 +55,9 @@ use crate::metrics;
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
 use crate::replication::shared::trace::{Trace, trace_events};
-use crate::replication::{ConnectionWrites, Finished, MANY_ARGUMENTS, Started};
+use crate::replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand};
 use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
-use crate::storage::{StoreError, Ticket};
+use crate::storage::{CommitTicket, StoreError};
 use crate::tls::Stream;
 
 /// Replies of a pipeline are written when they reach this size, not only at its end.
@@ -147,7 +147,7 @@ impl Server {
         let is_pending = !session.authenticated || tls == Requirement::Yes;
         self.logins.limits().set_pending(id, is_pending);
         let mut decoder = Decoder::new(self.limits(&session));
-        decoder.set_budget(self.node().replica().pages().budget().clone());
+        decoder.set_budget(self.node().replica().large_values().memory_budget().clone());
         let mut connection = Box::new(Connection {
             requests: RequestReader::new(decoder),
             trusted: session.authenticated,
@@ -476,12 +476,12 @@ impl Connection {
         let metered = self.server.key_costs.begin(call);
         let exported = self.server.spans.draw();
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
-        let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
+        let trace = followed.then(|| (Trace::begin_with_queue_time(began.elapsed()), exported));
         let (server, session) = (&self.server, &mut self.session);
         let (started, ran) = if let Some(spec) = spec.filter(|_| is_pipelined) {
             let (finished, ran) =
                 server.start_pipelined(node, session, (spec, args), &mut self.pipeline);
-            (finished.map(Started::Done), ran)
+            (finished.map(StartedCommand::Done), ran)
         } else {
             let start = || server.start(node, session, called, args, &self.wrote);
             let (started, ran) = match &trace {
@@ -506,13 +506,13 @@ impl Connection {
                     self.wait_if_nothing(started, waiting, running, began),
                 ));
             }
-            (Some(Started::Done(finished)), None) => {
+            (Some(StartedCommand::Done(finished)), None) => {
                 self.take_answer(finished, None, running, began)
             }
-            (Some(Started::Committed(finished, ticket)), None) => {
+            (Some(StartedCommand::Committed(finished, ticket)), None) => {
                 self.take_answer(finished, Some(ticket), running, began)
             }
-            (Some(Started::Later(later)), None) => {
+            (Some(StartedCommand::Later(later)), None) => {
                 return Some(Box::pin(async move {
                     let finished = unless_too_large(later.await, running.spec);
                     self.take_answer(finished, None, running, began);
@@ -525,7 +525,7 @@ impl Connection {
     /// Blocks the client if a blocking command has found no data.
     async fn wait_if_nothing(
         &mut self,
-        started: Started,
+        started: StartedCommand,
         waiting: Waiting,
         running: Running,
         began: &mut Instant,
@@ -541,8 +541,8 @@ impl Connection {
     /// Buffers a finished command's reply, or queues it if earlier replies are still pending.
     fn take_answer(
         &mut self,
-        finished: Finished,
-        ticket: Option<Ticket>,
+        finished: CommandResult,
+        ticket: Option<CommitTicket>,
         running: Running,
         began: &mut Instant,
     ) {
@@ -559,17 +559,22 @@ impl Connection {
     }
 
     /// Like [`Self::take_answer`], for a command that is neither traced nor considered for the slow log.
-    fn take_unwatched(&mut self, done: Finished, spec: Option<&'static Spec>, began: &mut Instant) {
+    fn take_unwatched(
+        &mut self,
+        done: CommandResult,
+        spec: Option<&'static Spec>,
+        began: &mut Instant,
+    ) {
         self.take_answer(done, None, Running::unwatched(spec, *began), began);
     }
 
-    fn complete(&mut self, finished: Finished, running: Running, now: Instant) {
+    fn complete(&mut self, finished: CommandResult, running: Running, now: Instant) {
         // A client that has closed only its own direction still reads. ioredis does so when a node leaves the slot map: it repeats
         // an unanswered command at another node, but would pass an error on to the application.
         if finished.lacked_replicas() && self.is_abandoned() {
             self.replies.end_here();
         }
-        let Finished { reply, wrote, .. } = finished;
+        let CommandResult { reply, wrote, .. } = finished;
         self.wrote.record(&wrote, self.is_alone);
         let took = now.saturating_duration_since(running.began);
         if let Some(spec) = running.spec {
@@ -698,7 +703,7 @@ impl Server {
     }
 
     /// Waits for the commit that a batch's replies depend on.
-    async fn committed(&self, node: &Node, ticket: Ticket) -> Result<(), StoreError> {
+    async fn committed(&self, node: &Node, ticket: CommitTicket) -> Result<(), StoreError> {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One latency sample covers the batch, since all its writes waited for the same commit.

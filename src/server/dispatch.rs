@@ -24,7 +24,7 @@ use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
 use crate::replication::shared::trace::{Trace, events_to_reply, finish_with_trace};
-use crate::replication::{ConnectionWrites, Finished, Started, Task};
+use crate::replication::{CommandResult, ConnectionWrites, StartedCommand, Task};
 use crate::resp::{Arguments, Reply};
 
 impl Server {
@@ -46,7 +46,7 @@ impl Server {
         called: Result<&'static Spec, CommandError>,
         args: Arguments,
         wrote: &ConnectionWrites,
-    ) -> (Started, Option<&'static Spec>) {
+    ) -> (StartedCommand, Option<&'static Spec>) {
         let spec = match called {
             Ok(spec) if spec.allows(args.len()) => spec,
             Ok(spec) => {
@@ -88,7 +88,7 @@ impl Server {
         session: &mut Session,
         (spec, args): (&'static Spec, Arguments),
         pipeline: &mut Pipeline,
-    ) -> (Option<Finished>, Option<&'static Spec>) {
+    ) -> (Option<CommandResult>, Option<&'static Spec>) {
         let call = Call { spec, args: &args };
         if let Err(error) = self.admits(session, &call, session.db) {
             self.stats.rejected(spec);
@@ -109,7 +109,7 @@ impl Server {
         args: Arguments,
         quorum: Quorum,
         wrote: &ConnectionWrites,
-    ) -> Started {
+    ) -> StartedCommand {
         let call = Call { spec, args: &args };
         if let Err(error) = debug::admits(spec, session, &**self) {
             return done(error.into_reply());
@@ -140,7 +140,7 @@ impl Server {
                 }
                 Ok(ClusterCall::Save) => self
                     .start_save(session.mode)
-                    .map_or_else(|error| done(error.into_reply()), Started::Later),
+                    .map_or_else(|error| done(error.into_reply()), StartedCommand::Later),
                 Ok(ClusterCall::Ready) => self.start_ready(),
                 Ok(ClusterCall::Status) => self.start_status(node),
                 Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
@@ -173,7 +173,7 @@ impl Server {
         spec: &Spec,
         session: &mut Session,
         run: impl FnOnce(&mut Session) -> Answer,
-    ) -> Started {
+    ) -> StartedCommand {
         let generation = self.accounts.users().generation();
         let listened = (session.subscribed, session.monitors);
         let settings = spec
@@ -204,7 +204,7 @@ impl Server {
             self.refresh(session);
             let (server, node) = (self.clone(), self.node());
             let spread = self.accounts.after_spreading(reply);
-            return Started::Later(Box::pin(async move {
+            return StartedCommand::Later(Box::pin(async move {
                 if let Some(change) = change {
                     server.shared.share(change).await;
                 }
@@ -216,7 +216,7 @@ impl Server {
         }
         match std::mem::take(&mut session.delay) {
             Duration::ZERO => done(reply),
-            delay => Started::Later(Box::pin(async move {
+            delay => StartedCommand::Later(Box::pin(async move {
                 sleep(delay).await;
                 reply.into()
             })),
@@ -224,11 +224,11 @@ impl Server {
     }
 
     /// `CLIENT UNBLOCK`: replies once the other client's command has ended, so that it is counted and takes no later element.
-    fn start_unblock(&self, call: &Call, run: impl FnOnce(&Call) -> Answer) -> Started {
+    fn start_unblock(&self, call: &Call, run: impl FnOnce(&Call) -> Answer) -> StartedCommand {
         let client = parse_u64(call.arg(2)).and_then(|id| self.clients.get(id));
         let ended = client.and_then(|it| Some(it.state.lock().unblock.as_ref()?.ended.clone()));
         match (run(call), ended) {
-            (Ok(reply), Some(mut ended)) => Started::Later(Box::pin(async move {
+            (Ok(reply), Some(mut ended)) => StartedCommand::Later(Box::pin(async move {
                 let _ = timeout(UNBLOCK, ended.changed()).await;
                 reply.into()
             })),
@@ -237,13 +237,13 @@ impl Server {
     }
 
     /// `DEBUG SLEEP`: pauses all clients, then replies. An earlier pause resumes afterwards.
-    fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
+    fn start_sleep(self: &Arc<Self>, ms: u64) -> StartedCommand {
         let asleep = Pause {
             until_ms: self.now_ms().saturating_add(ms),
             holds: PauseScope::All,
         };
         let (before, this) = (self.pause.replace(Some(asleep)), self.clone());
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             sleep(Duration::from_millis(ms)).await;
             this.pause.replace(before);
             Reply::ok().into()
@@ -257,7 +257,7 @@ impl Server {
         session: &mut Session,
         prefixed: Prefixed,
         wrote: &ConnectionWrites,
-    ) -> Started {
+    ) -> StartedCommand {
         let spec = prefixed.inner.spec;
         let args: Arguments = prefixed.inner.args.iter().cloned().collect();
         let quorum = prefixed.quorum.or(session.quorum);
@@ -270,7 +270,7 @@ impl Server {
             let started = self.start_admitted(node, session, spec, args, quorum, wrote);
             (started, ())
         });
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             explain(&coordinator, &trace, started).await
         }))
     }
@@ -285,7 +285,11 @@ fn task_of(session: &Session, spec: &'static Spec, args: Arguments, quorum: Quor
 }
 
 /// A command's reply together with its trace.
-async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started) -> Finished {
+async fn explain(
+    coordinator: &Arc<Coordinator>,
+    trace: &Trace,
+    started: StartedCommand,
+) -> CommandResult {
     let (finished, steps) = finish_with_trace(coordinator, trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
     let reply = Reply::map([
@@ -293,18 +297,21 @@ async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started
         ("took-us", Reply::Int(took_us)),
         ("steps", events_to_reply(steps)),
     ]);
-    Finished { reply, ..finished }
+    CommandResult { reply, ..finished }
 }
 
 /// `WATCH`: reads the state of the keys, and stores it in the session.
-fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Started {
+fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> StartedCommand {
     let (coordinator, db, quorum) = (node.coordinator.clone(), session.db, session.quorum);
     let watched = session.watched.get_or_insert_default().clone();
-    Started::Later(Box::pin(async move {
+    StartedCommand::Later(Box::pin(async move {
         let in_db = |known: &WatchedKey| (known.db == db).then(|| known.key.clone());
         let known: HashSet<Bytes> = watched.lock().iter().filter_map(in_db).collect();
         let keys: Vec<Bytes> = keys.into_iter().filter(|it| !known.contains(it)).collect();
-        match coordinator.fetch_fingerprints(db, quorum, &keys).await {
+        match coordinator
+            .fetch_watched_key_fingerprints(db, quorum, &keys)
+            .await
+        {
             Ok(seen) => {
                 watched.lock().extend(seen);
                 Reply::ok().into()
@@ -315,7 +322,7 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
 }
 
 /// Rejects an unknown command or a wrong argument count. As in Redis, an unauthenticated client gets `NOAUTH` instead.
-fn uncallable(session: &Session, error: CommandError) -> Started {
+fn uncallable(session: &Session, error: CommandError) -> StartedCommand {
     if session.authenticated {
         done(error.into_reply())
     } else {
@@ -323,8 +330,8 @@ fn uncallable(session: &Session, error: CommandError) -> Started {
     }
 }
 
-fn done(reply: Reply) -> Started {
-    Started::Done(Finished::from_reply(reply))
+fn done(reply: Reply) -> StartedCommand {
+    StartedCommand::Done(CommandResult::from_reply(reply))
 }
 
 #[cfg(test)]
@@ -389,7 +396,7 @@ mod tests {
             &Default::default(),
         );
         assert!(
-            matches!(started, Started::Later(_)),
+            matches!(started, StartedCommand::Later(_)),
             "it is answered when that is over"
         );
         let pause = server.pause.latest().expect("others wait");

@@ -133,7 +133,7 @@ impl Handover {
         }) {
             return;
         }
-        node.resign().await;
+        node.resign_as_coordinator().await;
         self.last_notice.store(now_ms(), Ordering::Relaxed);
         // Notify repeatedly, because some clients reconnect to this node before they process the notification.
         let notified = node.wait_until(self.clients.changes(), || {

@@ -144,7 +144,7 @@ impl Host for Server {
 
     fn receivers_elsewhere(&self, news: &News) -> usize {
         let node = self.current.load();
-        node.coordinator.publisher().receivers_elsewhere(news)
+        node.coordinator.publisher().count_remote_subscribers(news)
     }
 
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {
@@ -372,7 +372,7 @@ mod tests {
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.throttle().end_interval();
+        coordinator.throttle().recompute_rate();
         assert_eq!(
             coordinator.throttle().current_rate().reason,
             ThrottleReason::Unlimited

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::operate::{find_member, int, millis, name_of, names, node_or_nil};
 use super::removal_loss::{RemovalLoss, removal_loss};
 use crate::base::id::{Db, NodeId, Partition};
-use crate::cluster::{ClusterView, EditTarget, Member, Membership};
+use crate::cluster::{ClusterView, LayoutEditTarget, Member, Membership};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
 use crate::node::{LayoutError, LayoutRequest, Node};
@@ -88,7 +88,7 @@ fn layout(node: &Node) -> Reply {
         let (place, share) = (settled.member(member.id), settled.share(member.id));
         let zone = place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone()));
         let weight = place.map_or(Reply::Nil, |place| int(place.weight.into()));
-        let coordinated = view.usual_coordinated_count(member.id);
+        let coordinated = view.partitions_normally_coordinated(member.id);
         Reply::map([
             ("node", node_or_nil(&view, Some(member.id))),
             ("state", Reply::bulk_static(members.state_of(member).name())),
@@ -115,7 +115,7 @@ fn layout(node: &Node) -> Reply {
 
 /// Describes the layout change in progress; nil if there is none.
 fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
-    if members.layouts.change().is_none() {
+    if members.layouts.change_in_progress().is_none() {
         return Reply::Nil;
     }
     let (next, changing) = (members.latest_layout(), members.changing_partitions().len());
@@ -143,7 +143,7 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
             (members, staged)
         }
     };
-    let next = match members.layouts.change() {
+    let next = match members.layouts.change_in_progress() {
         Some(_) if change.is_none() => members.latest_layout(),
         _ => members.plan_layout(&subjects).into(),
     };
@@ -233,7 +233,7 @@ fn transfers(node: &Node) -> Reply {
     let own = node.layout.transfer_progress();
     let elapsed = node.layout.transfer_elapsed().unwrap_or_default();
     let took = elapsed.as_secs_f64().max(0.001);
-    let gains = members.transfer_counts();
+    let gains = members.gained_and_copied_partitions();
     let (settled, latest) = (members.active_layout(), members.latest_layout());
     let bytes = bytes_of(node, &settled, &latest);
     let moves = settled.moves(&latest);
@@ -282,7 +282,7 @@ fn transfers(node: &Node) -> Reply {
 
 /// Returns the number of partitions that this node has yet to fetch, and the estimated time at the current rate.
 pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
-    let counts = node.membership().transfer_counts();
+    let counts = node.membership().gained_and_copied_partitions();
     let (due, held) = counts.get(&node.me).copied().unwrap_or_default();
     let eta = node.layout.transfer_time_left((due, held));
     ((due - held) as u64, eta)
@@ -329,20 +329,20 @@ impl Bytes {
     }
 }
 
-fn staged_list(members: &Membership, view: &ClusterView, subjects: Vec<EditTarget>) -> Reply {
+fn staged_list(members: &Membership, view: &ClusterView, subjects: Vec<LayoutEditTarget>) -> Reply {
     Reply::array(subjects.into_iter().map(|it| staged(members, view, it)))
 }
 
 /// Formats a staged layout change as the command arguments that stage it.
-fn staged(members: &Membership, view: &ClusterView, subject: EditTarget) -> Reply {
+fn staged(members: &Membership, view: &ClusterView, subject: LayoutEditTarget) -> Reply {
     let id = match subject {
-        EditTarget::Member(id) => id,
-        EditTarget::Replicas => {
-            return Reply::bulk(format!("REPLICAS {}", members.staged_replicas()));
+        LayoutEditTarget::Member(id) => id,
+        LayoutEditTarget::Replicas => {
+            return Reply::bulk(format!("REPLICAS {}", members.staged_replication_factor()));
         }
-        EditTarget::ReplicasOf(Db(db)) => {
+        LayoutEditTarget::ReplicasOf(Db(db)) => {
             let own = members
-                .staged_replicas_of(Db(db))
+                .staged_db_replication_factor(Db(db))
                 .map_or("-".into(), |replicas| replicas.to_string());
             return Reply::bulk(format!("REPLICAS {own} DB {db}"));
         }

@@ -29,7 +29,10 @@ pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
 /// Applies the memory limits in `shares` to a node's queues, large values in flight and access statistics.
 pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
     let replica = node.replica();
-    replica.pages().budget().set_limit(shares.in_flight);
+    replica
+        .large_values()
+        .memory_budget()
+        .set_limit(shares.in_flight);
     replica.committer().set_capped_queue_limit(shares.commits);
     node.evictor.set_stats_memory_limit(shares.key_stats);
     node.coordinator
@@ -71,7 +74,7 @@ impl Server {
 /// system, then shrinks the row cache, then the in-memory indexes. Otherwise lets them grow again. Blocks the thread.
 fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     let replica = node.replica();
-    let in_flight = replica.pages().budget().used() as u64;
+    let in_flight = replica.large_values().memory_budget().used() as u64;
     let resident = || system::resident().saturating_sub(if shares.is_set { 0 } else { in_flight });
     if resident() > shares.tight() {
         system::purge();
@@ -82,10 +85,10 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     if next != capacity {
         cache.resize(next);
     }
-    replica.reclaimer().spill_deadlines(shares.rows);
+    replica.reclaimer().trim_expiry_indexes(shares.rows);
     if next == shares.min_rows && HEADROOM.is_tight() {
         replica.reclaimer().shrink_region_caches();
-    } else if let Err(fault) = replica.reclaimer().reload_cleanup_keys() {
+    } else if let Err(fault) = replica.reclaimer().reload_tombstone_cleanup_list() {
         tracing::debug!(%fault, "could not list range tombstones");
     }
 }

@@ -153,7 +153,9 @@ impl Server {
         let pubsub = Arc::new(PubSub::new(settings.clone()));
         let node = current.get();
         cluster_settings::configure(&node, &settings.config());
-        node.coordinator.publisher().set_audience(pubsub.clone());
+        node.coordinator
+            .publisher()
+            .set_local_subscribers(pubsub.clone());
         let tracking = node.coordinator.tracking().table();
         let spikes = Arc::new(Spikes::default());
         spikes.set_threshold(settings.config().latency_threshold_ms);
@@ -207,7 +209,7 @@ impl Server {
         cluster_settings::configure(&node, &self.settings.config());
         node.coordinator
             .publisher()
-            .set_audience(self.pubsub.clone());
+            .set_local_subscribers(self.pubsub.clone());
         self.register_with(&node);
         let (former, tracking) = (self.node(), node.coordinator.tracking().clone());
         self.current.replace(node);

@@ -117,10 +117,10 @@ fn local_only_fields(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
 
     let (replica, ring) = (node.replica(), node.coordinator.view().load().ring.clone());
     let hash = format!("{:032x}", ring.layout().hash());
-    let intake = replica.intake();
+    let intake = replica.write_admission();
     [
         ("amnesiac", own_bool(replica.identity().is_amnesiac())),
-        ("sick", own_bool(intake.check_unrestricted().is_err())),
+        ("sick", own_bool(intake.check_accepts_all_writes().is_err())),
         ("alone", own_bool(node.members.has_lost_all_peers())),
         ("layout-hash", own(Reply::bulk(hash))),
     ]
@@ -532,7 +532,7 @@ mod tests {
             .node()
             .replica()
             .terms()
-            .grant(&[(Partition(3), Term { number: 7, node })])
+            .grant_terms(&[(Partition(3), Term { number: 7, node })])
             .unwrap();
         let of_three = array(run(&server, "DYNAMO.TERMS 3"));
         let [term] = &of_three[..] else { panic!("one") };

@@ -155,7 +155,7 @@ impl PubSub {
 
     /// Whether a `MONITOR` client on any node receives this node's commands.
     pub(crate) fn is_monitored(&self) -> bool {
-        self.monitored.load(Ordering::Relaxed) || self.subscribers.is_monitored()
+        self.monitored.load(Ordering::Relaxed) || self.subscribers.has_monitor_clients()
     }
 
     /// Delivers `MONITOR` lines from another node.
@@ -266,12 +266,12 @@ impl LocalSubscribers for PubSub {
         &self.subscribers
     }
 
-    fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
+    fn script_call_monitor_line(&self, db: Db, call: &Call) -> Option<Bytes> {
         self.is_monitored()
             .then(|| monitor::line_of_script(db, call))
     }
 
-    fn show(&self, lines: &[Bytes]) {
+    fn send_monitor_lines(&self, lines: &[Bytes]) {
         self.show_to(lines, |_| true);
     }
 
@@ -306,7 +306,7 @@ impl LocalSubscribers for PubSub {
         received
     }
 
-    fn listening(&self, asked: &Listening) -> Reply {
+    fn answer_pubsub_query(&self, asked: &Listening) -> Reply {
         let register = self.register.read();
         match asked {
             Listening::Channels { shard, pattern } => {

@@ -34,7 +34,7 @@ use crate::coordinator::migrate::DumpedKey;
 use crate::memory::HEADROOM;
 use crate::model::{Draft, KeyReader};
 use crate::node::Node;
-use crate::replication::{Finished, Task};
+use crate::replication::{CommandResult, Task};
 use crate::resp::{Arguments, Reply};
 
 /// A step whose questions differ each time, as when they depend on the time, is refused after this many evaluations.
@@ -110,13 +110,13 @@ struct Question {
 }
 
 impl Server {
-    /// Runs a step that [needs more](Finished::needs_wider_scope) than its coordinator can give.
+    /// Runs a step that [needs more](CommandResult::needs_other_regions) than its coordinator can give.
     pub(super) async fn run_with_questions(
         self: &Arc<Self>,
         node: &Arc<Node>,
         session: &Session,
         mut task: Task,
-    ) -> Finished {
+    ) -> CommandResult {
         let form = Quorum {
             report: std::mem::take(&mut task.quorum.report),
             ..Quorum::PLAIN
@@ -140,20 +140,22 @@ impl Server {
         task.require_local_evaluation(questions.clone());
         for _ in 0..MAX_EVALUATIONS {
             if !task.allows_retry(false) {
-                return Finished::abandoned();
+                return CommandResult::client_disconnected();
             }
             let finished = coordinator
-                .await_finished(coordinator.start_step(task.clone(), session.mode))
+                .await_finished(
+                    coordinator.start_atomic_task_on_any_keys(task.clone(), session.mode),
+                )
                 .await;
             let (is_open, sends) = (
-                finished.needs_wider_scope(),
+                finished.needs_other_regions(),
                 questions.state.lock().most_sends,
             );
             if sends > 0 && matches!(finished.reply, Reply::NilArray) || sends >= TRIES && is_open {
                 return Reply::error(COPIES_REMAIN_ERROR).into();
             }
             if !is_open {
-                return Finished {
+                return CommandResult {
                     reply: Prefixed::reply_within_step(form, finished.reply),
                     ..finished
                 };

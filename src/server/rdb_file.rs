@@ -9,7 +9,7 @@ use crate::base::version::redis_version;
 use crate::commands::node::follow::Follower;
 use crate::commands::node::info::OWN_VERSION;
 use crate::coordinator::Coordinator;
-use crate::coordinator::export::{Export, ExportError, ExportPass, ExportSummary};
+use crate::coordinator::export::{Export, ExportError, ExportReadPass, ExportSummary};
 use crate::rdb::write::{END, RdbVersion, put_aux, put_header, put_library};
 
 /// An RDB file that is read in pieces.
@@ -20,7 +20,7 @@ pub(super) struct RdbFile<'a> {
     pub(super) libraries: Vec<Bytes>,
     preamble: Option<Bytes>,
     /// `None` once the file has ended.
-    records: Option<ExportPass<'a>>,
+    records: Option<ExportReadPass<'a>>,
     checksum: u64,
 }
 
@@ -33,7 +33,7 @@ impl<'a> RdbFile<'a> {
     ) -> Result<RdbFile<'a>, ExportError> {
         let libraries = coordinator.libraries().library_codes(coordinator).await;
         let libraries = libraries.ok_or(ExportError::NoFunctions)?;
-        let mut summary = export.measure_snapshots().await?;
+        let mut summary = export.total_snapshot_summary().await?;
         let wanted = if wants.without_functions {
             &[]
         } else {
@@ -52,7 +52,7 @@ impl<'a> RdbFile<'a> {
             summary,
             libraries,
             preamble: Some(preamble.into()),
-            records: Some(export.next_pass()),
+            records: Some(export.next_read_pass()),
             checksum: 0,
         })
     }

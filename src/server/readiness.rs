@@ -11,10 +11,10 @@ use super::observe::facts::{flag, or_empty};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::view::MemberStatus;
-use crate::cluster::{EditTarget, FreeSpaceLevel, MemberState};
+use crate::cluster::{FreeSpaceLevel, LayoutEditTarget, MemberState};
 use crate::node::Node;
 use crate::replication::routing::availability::Availability;
-use crate::replication::{Finished, Started};
+use crate::replication::{CommandResult, StartedCommand};
 use crate::resp::Reply;
 
 /// The logged reasons why this node cannot join its cluster or connect to a peer.
@@ -89,11 +89,11 @@ impl Server {
     }
 
     /// `DYNAMO.READY`.
-    pub(super) fn start_ready(self: &Arc<Self>) -> Started {
+    pub(super) fn start_ready(self: &Arc<Self>) -> StartedCommand {
         let server = self.clone();
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             let health = server.probed_health(PROBE_WAIT).await;
-            health.map_or_else(Finished::too_few_replicas, |()| Reply::ok().into())
+            health.map_or_else(CommandResult::too_few_replicas, |()| Reply::ok().into())
         }))
     }
 
@@ -135,7 +135,7 @@ impl Server {
             && members.placement_of(node.me).is_none()
             && (members
                 .staged_edits()
-                .contains(&EditTarget::Member(node.me))
+                .contains(&LayoutEditTarget::Member(node.me))
                 || node
                     .own_member()
                     .is_some_and(|own| own.state == MemberState::Up));
@@ -193,7 +193,7 @@ impl Server {
 }
 
 fn check_probes(node: &Node) -> Result<(), Unready> {
-    let mut failed = node.coordinator.unexplained_probe_errors(node.health());
+    let mut failed = node.coordinator.probe_errors_despite_quorum(node.health());
     failed.pop_first().map_or(Ok(()), |(coordinator, why)| {
         let view = node.coordinator.view().load();
         let name = view.nodes.get(&coordinator).map(|it| &it.member.name);
@@ -203,6 +203,6 @@ fn check_probes(node: &Node) -> Result<(), Unready> {
 }
 
 fn check_store(node: &Node) -> Result<(), Unready> {
-    let checked = node.replica().intake().check_unrestricted();
+    let checked = node.replica().write_admission().check_accepts_all_writes();
     checked.map_err(|fault| Unready::Store(fault.to_string()))
 }

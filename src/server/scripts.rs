@@ -17,7 +17,7 @@ use crate::coordinator::scripts::script::{self, ResolvedScript};
 use crate::lua::{self, Called, ScriptHost};
 use crate::node::Node;
 use crate::replication::shared::running_scripts;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::{Arguments, Reply};
 
 /// A client's call of a script or function, with everything needed to run it.
@@ -38,7 +38,7 @@ impl Server {
         called: ScriptCall,
         args: Arguments,
         quorum: Quorum,
-    ) -> Started {
+    ) -> StartedCommand {
         let catalog = node.coordinator.script_catalog();
         let known = catalog.resolve_locally(&called.script);
         let (script, coordinator) = (called.script.clone(), node.coordinator.clone());
@@ -53,10 +53,10 @@ impl Server {
         };
         match known {
             Ok(found) => calling(found).start(session),
-            Err(Some(refused)) => Started::Done(refused.into()),
+            Err(Some(refused)) => StartedCommand::Done(refused.into()),
             Err(None) => {
                 let session = session.clone();
-                Started::Later(Box::pin(async move {
+                StartedCommand::Later(Box::pin(async move {
                     match coordinator.script_catalog().find_script(&script).await {
                         Ok(found) => calling(found).run(session).await,
                         Err(refused) => refused.into(),
@@ -139,39 +139,41 @@ impl Calling {
         forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(too_long)
     }
 
-    async fn run(self, session: Session) -> Finished {
+    async fn run(self, session: Session) -> CommandResult {
         let node = self.node.clone();
         node.coordinator.await_finished(self.start(&session)).await
     }
 
-    fn start(self, session: &Session) -> Started {
+    fn start(self, session: &Session) -> StartedCommand {
         if let Some(refused) = self.refusal(session) {
-            return Started::Done(refused.into());
+            return StartedCommand::Done(refused.into());
         }
         let coordinator = self.node.coordinator.clone();
         let place = match self.keys().first() {
             None if self.quorum.report || !coordinator.view().load().is_sole_member() => {
                 match self.first_key(session) {
                     Ok(place) => place,
-                    Err(reply) => return Started::Done(reply.into()),
+                    Err(reply) => return StartedCommand::Done(reply.into()),
                 }
             }
             first => first.cloned(),
         };
         let place = place.unwrap_or_default();
-        let started = match coordinator.start_step(self.task(session, &place), session.mode) {
-            Started::Done(finished) if !finished.needs_wider_scope() => {
-                return Started::Done(self.for_client(session, finished));
+        let started = match coordinator
+            .start_atomic_task_on_any_keys(self.task(session, &place), session.mode)
+        {
+            StartedCommand::Done(finished) if !finished.needs_other_regions() => {
+                return StartedCommand::Done(self.for_client(session, finished));
             }
-            Started::Committed(finished, ticket) => {
-                return Started::Committed(self.for_client(session, finished), ticket);
+            StartedCommand::Committed(finished, ticket) => {
+                return StartedCommand::Committed(self.for_client(session, finished), ticket);
             }
             started => started,
         };
         let session = session.clone();
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             let mut finished = coordinator.await_finished(started).await;
-            if finished.needs_wider_scope() {
+            if finished.needs_other_regions() {
                 let task = self.task(&session, &place);
                 finished =
                     Box::pin(self.server.run_with_questions(&self.node, &session, task)).await;
@@ -223,22 +225,27 @@ impl Calling {
             (keys, rest),
         );
         // This node has just confirmed or withdrawn its finding that the data is too large; the coordinator's may be outdated.
-        let credit = self.node.coordinator.credit();
-        if self.found.permissions.allow_oom || credit.is_on() && !credit.is_data_limit_reached() {
-            script::ignore_data_limit(&mut task);
+        let credit = self.node.coordinator.write_credit();
+        if self.found.permissions.allow_oom
+            || credit.is_throttling_writes() && !credit.is_data_limit_reached()
+        {
+            script::exempt_from_max_data(&mut task);
         }
         task.requester.clone_from(&session.requester);
         if lists_reads(session, self.quorum) {
-            script::request_read_keys(&mut task);
+            script::enable_read_key_reporting(&mut task);
         }
         task
     }
 
     /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
-    fn for_client(&self, session: &Session, mut finished: Finished) -> Finished {
+    fn for_client(&self, session: &Session, mut finished: CommandResult) -> CommandResult {
         if lists_reads(session, self.quorum) {
-            finished.reply =
-                read_keys::track_and_strip_keys(finished.reply, &self.server.tracking, session.id);
+            finished.reply = read_keys::track_and_strip_read_keys(
+                finished.reply,
+                &self.server.tracking,
+                session.id,
+            );
         }
         finished
     }

@@ -17,8 +17,8 @@ use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
 use crate::node::{CurrentNode, Node, ReplacementRefusal};
-use crate::replica::Intake;
-use crate::replication::repair::large_values::ValueScope;
+use crate::replica::AcceptedWrites;
+use crate::replication::repair::large_values::ValueScrubScope;
 use crate::resp::Reply;
 use crate::storage::{Change, DamagedPart, Space, StoreFileVerifier};
 
@@ -119,7 +119,9 @@ impl Scrubs {
                 continue;
             }
             let scrubber = node.coordinator.value_scrubber();
-            let repaired = scrubber.check_values(ValueScope::Damaged).await;
+            let repaired = scrubber
+                .verify_and_repair_values(ValueScrubScope::Damaged)
+                .await;
             self.state.lock().unrepaired = repaired.unwrap_or_else(|fault| {
                 tracing::debug!(%fault, "damaged values were not repaired");
                 damaged
@@ -153,9 +155,11 @@ impl Scrubs {
             let verify = move || replica.checkpoints().verify(region);
             let verified = blocking(&**node.coordinator.env(), verify).await;
             let bytes = verified.ok_or(Fault::Stopped)??;
-            scrubber.note_scrubbed(bytes).await;
+            scrubber.count_bytes_and_throttle(bytes).await;
         }
-        scrubber.check_values(ValueScope::All).await?;
+        scrubber
+            .verify_and_repair_values(ValueScrubScope::All)
+            .await?;
         // Forget which repairs have failed, so that the repair loop rechecks all damaged values soon and clears the damage
         // records of those that were replaced.
         self.state.lock().unrepaired.clear();
@@ -175,9 +179,14 @@ impl Scrubs {
             let (step, rest) = stepped.ok_or(Fault::Stopped)?;
             check = rest;
             // Stop the scrub if the store has failed: recovery may move the files that remain to be checked.
-            node.replica().intake().check_operational()?;
+            node.replica().write_admission().check_operational()?;
             match step {
-                Some(Ok(bytes)) => node.coordinator.value_scrubber().note_scrubbed(bytes).await,
+                Some(Ok(bytes)) => {
+                    node.coordinator
+                        .value_scrubber()
+                        .count_bytes_and_throttle(bytes)
+                        .await
+                }
                 Some(Err(bad)) if bad.is_damaged() => {
                     let part = DamagedPart::File(bad.path.clone());
                     unconfirmed.remove(&part);
@@ -249,7 +258,11 @@ fn damaged_values(node: &Node) -> BTreeSet<DamagedPart> {
 
 /// Flushes the memtables to tables. This makes any damaged write-ahead log obsolete, without needing another replica.
 async fn flush_wal(node: &Node) {
-    if !node.replica().intake().accepts(Intake::All) {
+    if !node
+        .replica()
+        .write_admission()
+        .accepts(AcceptedWrites::All)
+    {
         return;
     }
     let store = node.replica().store().clone();

@@ -90,14 +90,14 @@ impl Sentinel {
                     view.can_coordinate(member.id),
                     health.votes,
                     Reverse(Demotion::owner_sort_key(view.demotion(member.id))),
-                    view.usual_coordinated_count(member.id),
+                    view.partitions_normally_coordinated(member.id),
                     // Break ties by lowest name. When one node coordinates all partitions, its successor is chosen in the same
                     // order.
                     Reverse(member.name.clone()),
                 )
             })?;
         let node = self.current.get();
-        let has_quorum = node.coordinator.writer().reaches_a_write_quorum();
+        let has_quorum = node.coordinator.writer().is_any_write_quorum_reachable();
         has_quorum.then_some(member)
     }
 

@@ -21,7 +21,7 @@ use crate::commands::core::host::{Pause, PauseScope};
 use crate::coordinator::pubsub::publish::LocalSubscribers;
 use crate::node::CurrentNode;
 use crate::peer::{Response, ServerRequest};
-use crate::replication::Started;
+use crate::replication::StartedCommand;
 use crate::resp::Reply;
 use crate::storage::{Store, StoreError};
 
@@ -96,14 +96,18 @@ impl SharedState {
     }
 
     /// Delays a reply until the live peers have received the command's change.
-    pub(super) fn after_sharing(self: &Arc<Self>, change: SharedChange, reply: Reply) -> Started {
+    pub(super) fn after_sharing(
+        self: &Arc<Self>,
+        change: SharedChange,
+        reply: Reply,
+    ) -> StartedCommand {
         let (this, node) = (self.clone(), self.current.get());
         if node.coordinator.view().load().is_sole_member()
             && !matches!(change, SharedChange::Settings)
         {
-            return Started::Done(reply.into());
+            return StartedCommand::Done(reply.into());
         }
-        Started::Later(node.coordinator.spawn_detached(async move {
+        StartedCommand::Later(node.coordinator.spawn_detached(async move {
             this.share(change).await;
             reply.into()
         }))

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use super::Server;
 use super::rename::Renames;
 use crate::base::id::{ActorId, ClusterId, NodeId};
-use crate::causality::context::{ContextKey, Sealer};
+use crate::causality::context::{ContextKey, ContextSigner};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::commands::Session;
 use crate::config::Sources;
@@ -18,7 +18,7 @@ use crate::env::{CallError, Env};
 use crate::node::{CurrentNode, Node, NodeOptions};
 use crate::peer::{Request, Response};
 use crate::replica::{Options, Replica};
-use crate::replication::Started;
+use crate::replication::StartedCommand;
 use crate::resp::Reply;
 use crate::ring::Partitions;
 use crate::storage::{MemoryStore, SyncPolicy};
@@ -73,7 +73,7 @@ pub(crate) fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<Memo
         databases: 16,
         partitions,
         cache_bytes: 1 << 20,
-        sealer: Sealer {
+        sealer: ContextSigner {
             cluster: ClusterId(7),
             key: ContextKey::derive(b"secret"),
         },
@@ -149,8 +149,8 @@ pub fn run(server: &Arc<Server>, command: &str) -> Reply {
         &Default::default(),
     );
     let reply = match started {
-        Started::Done(finished) | Started::Committed(finished, _) => finished.reply,
-        Started::Later(_) => panic!("{command} needs others"),
+        StartedCommand::Done(finished) | StartedCommand::Committed(finished, _) => finished.reply,
+        StartedCommand::Later(_) => panic!("{command} needs others"),
     };
     if let Some(spec) = spec {
         server

@@ -13,9 +13,9 @@ use crate::commands::core::caching::TrackingOptions;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::{Call, Session};
-use crate::coordinator::tracking::{HoldBack, Invalidation, InvalidationQueue};
+use crate::coordinator::tracking::{Invalidation, InvalidationDelay, InvalidationQueue};
 use crate::node::Node;
-use crate::replication::Started;
+use crate::replication::StartedCommand;
 use crate::resp::{Protocol, Reply, encode};
 
 /// The invalidations queued for a connection. They are encoded only when written, since the protocol may change until then.
@@ -87,7 +87,7 @@ impl Server {
     pub(super) fn stop_tracking(&self, session: &mut Session) {
         session.quorum.writer = None;
         self.tracking
-            .delay_invalidations(session.id, HoldBack::Nothing);
+            .delay_invalidations(session.id, InvalidationDelay::Nothing);
         self.tracking.disable(session.id);
     }
 
@@ -98,7 +98,7 @@ impl Server {
         options: &Arc<TrackingOptions>,
         is_new: bool,
         reply: Reply,
-    ) -> Started {
+    ) -> StartedCommand {
         let id = session.id;
         if let Some(client) = self.clients.get(id) {
             self.tracking
@@ -106,8 +106,8 @@ impl Server {
         }
         let table = self.tracking.clone();
         let tracking = self.node().coordinator.tracking().clone();
-        Started::Later(Box::pin(async move {
-            tracking.await_first_polls().await;
+        StartedCommand::Later(Box::pin(async move {
+            tracking.await_all_peers_polled().await;
             if is_new {
                 table.discard_invalidations(id);
             }
@@ -142,7 +142,7 @@ impl Server {
         let Some(tracking) = session.tracking.as_ref().filter(|_| uses_keys) else {
             return;
         };
-        table.delay_invalidations(id, HoldBack::Everything);
+        table.delay_invalidations(id, InvalidationDelay::Everything);
         if flags.has(Flags::READONLY) {
             if !is_script && tracking.remembers() {
                 table.track_keys(id, call.keys());

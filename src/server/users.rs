@@ -37,9 +37,9 @@ use crate::config::{self, Config, Settings};
 use crate::metrics;
 use crate::node::CurrentNode;
 use crate::peer::{ClientRequest, Request, Response};
-use crate::replication::{Finished, Started};
+use crate::replication::{CommandResult, StartedCommand};
 use crate::resp::Reply;
-use crate::storage::{Change, Durability, Space, Store, StoreError, Ticket};
+use crate::storage::{Change, CommitTicket, Durability, Space, Store, StoreError};
 
 /// Keys in [`Space::Node`]: the key range of ACL user records, and the digests of the configured users and of `requirepass`.
 const RECORDS: (&[u8], &[u8]) = (b"user:", b"user;");
@@ -197,7 +197,7 @@ impl Accounts {
     }
 
     /// Writes the changed ACL user records to the store, or every record if `all` is set.
-    pub(super) fn store_users(&self, all: bool) -> Result<Option<Ticket>, StoreError> {
+    pub(super) fn store_users(&self, all: bool) -> Result<Option<CommitTicket>, StoreError> {
         let node = self.current.get();
         let submit = |records: Vec<&UserRecord>| {
             node.replica()
@@ -210,7 +210,10 @@ impl Accounts {
     }
 
     /// Merges and stores the user records received from a peer.
-    pub(super) fn merge_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
+    pub(super) fn merge_users(
+        &self,
+        records: &[UserRecord],
+    ) -> Result<Option<CommitTicket>, StoreError> {
         let changed = self.users.merge(records);
         for record in changed.iter().filter(|record| record.is_in_conflict()) {
             let name = record.name.escape_ascii();
@@ -225,12 +228,12 @@ impl Accounts {
     }
 
     /// Holds back the reply to a command that changed users until the change is on this disk and at all live nodes.
-    pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> Started {
+    pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> StartedCommand {
         let this = self.clone();
-        Started::Later(self.current.get().coordinator.spawn_detached(async move {
+        StartedCommand::Later(self.current.get().coordinator.spawn_detached(async move {
             this.spread_users()
                 .await
-                .map_or_else(Finished::unknown_outcome, |()| reply.into())
+                .map_or_else(CommandResult::unknown_outcome, |()| reply.into())
         }))
     }
 

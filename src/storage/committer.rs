@@ -71,7 +71,7 @@ pub enum SyncPolicy {
 
 /// A submission's sequence number in commit order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Ticket(pub u64);
+pub struct CommitTicket(pub u64);
 
 /// Cumulative commit counters, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -174,7 +174,7 @@ impl Committer {
         &self,
         changes: impl IntoIterator<Item = Change>,
         note: &[u8],
-    ) -> Result<Ticket, StoreError> {
+    ) -> Result<CommitTicket, StoreError> {
         self.enqueue(|queue| {
             queue.notes.extend_from_slice(note);
             queue.extend(changes)
@@ -183,7 +183,11 @@ impl Committer {
 
     /// Like [`submit`](Self::submit), for a batch large enough to stall other writers. Blocks until the batch is staged and
     /// committed after all earlier submissions. A commit error is returned when the caller waits for the ticket.
-    pub(crate) fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
+    pub(crate) fn commit_large(
+        &self,
+        mut batch: Batch,
+        note: &[u8],
+    ) -> Result<CommitTicket, StoreError> {
         keep_last_change_per_row(&mut batch);
         // Memtable insertion is faster in key order.
         batch.sort_by(|a, b| a.key.cmp(&b.key));
@@ -197,7 +201,7 @@ impl Committer {
         self.0.last.fetch_max(queue.last, Ordering::SeqCst);
         let own = queue.take();
         drop(queue);
-        let ticket = Ticket(own.last);
+        let ticket = CommitTicket(own.last);
         if !before.changes.is_empty() {
             self.0.commit(before, None);
         }
@@ -215,7 +219,7 @@ impl Committer {
         &self,
         changes: impl IntoIterator<Item = Change>,
         before: u64,
-    ) -> Result<(Ticket, bool), StoreError> {
+    ) -> Result<(CommitTicket, bool), StoreError> {
         let mut more = false;
         let ticket = self.enqueue(|queue| {
             queue.extend(changes)?;
@@ -239,30 +243,30 @@ impl Committer {
     }
 
     /// Returns the last ticket written to the store.
-    pub fn committed(&self) -> Ticket {
-        Ticket(self.0.committed.reached())
+    pub fn committed(&self) -> CommitTicket {
+        CommitTicket(self.0.committed.reached())
     }
 
     /// Returns the last ticket synced to disk.
-    pub(crate) fn synced(&self) -> Ticket {
-        Ticket(self.0.synced.reached())
+    pub(crate) fn synced(&self) -> CommitTicket {
+        CommitTicket(self.0.synced.reached())
     }
 
     /// Returns the ticket of the last submission.
-    pub fn last_submitted(&self) -> Ticket {
-        Ticket(self.0.last.load(Ordering::SeqCst))
+    pub fn last_submitted(&self) -> CommitTicket {
+        CommitTicket(self.0.last.load(Ordering::SeqCst))
     }
 
     /// Waits until `ticket` is committed. After an error, the write may or may not exist when the store is reopened. Cancel-safe
     /// and independent of the async runtime.
-    pub async fn wait(&self, ticket: Ticket) -> Result<(), StoreError> {
+    pub async fn wait(&self, ticket: CommitTicket) -> Result<(), StoreError> {
         self.wait_for(&self.0.committed, ticket).await
     }
 
     /// The polling form of [`wait`](Self::wait).
     pub(crate) fn poll_committed(
         &self,
-        ticket: Ticket,
+        ticket: CommitTicket,
         wait: &mut CommitWait,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), StoreError>> {
@@ -270,7 +274,7 @@ impl Committer {
     }
 
     /// Waits until `ticket` is synced to disk. Under [`SyncPolicy::No`] this requires a call to [`sync`](Self::sync).
-    pub(crate) async fn wait_synced(&self, ticket: Ticket) -> Result<(), StoreError> {
+    pub(crate) async fn wait_synced(&self, ticket: CommitTicket) -> Result<(), StoreError> {
         self.wait_for(&self.0.synced, ticket).await
     }
 
@@ -405,7 +409,7 @@ impl Committer {
     fn enqueue(
         &self,
         fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>,
-    ) -> Result<Ticket, StoreError> {
+    ) -> Result<CommitTicket, StoreError> {
         self.failure().map_or(Ok(()), Err)?;
         let mut queue = self.0.queue.lock();
         let (ticket, added, waker) = queue.add(fill)?;
@@ -422,7 +426,7 @@ impl Committer {
         Ok(ticket)
     }
 
-    async fn wait_for(&self, number: &Waiters, ticket: Ticket) -> Result<(), StoreError> {
+    async fn wait_for(&self, number: &Waiters, ticket: CommitTicket) -> Result<(), StoreError> {
         let mut waiting = CommitWait::default();
         poll_fn(|context| self.poll_reached(number, ticket, &mut waiting, context)).await
     }
@@ -430,7 +434,7 @@ impl Committer {
     fn poll_reached(
         &self,
         number: &Waiters,
-        ticket: Ticket,
+        ticket: CommitTicket,
         waiting: &mut CommitWait,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), StoreError>> {
@@ -638,7 +642,7 @@ impl Queue {
     fn add(
         &mut self,
         fill: impl FnOnce(&mut Queue) -> Result<(), StoreError>,
-    ) -> Result<(Ticket, usize, Option<Waker>), StoreError> {
+    ) -> Result<(CommitTicket, usize, Option<Waker>), StoreError> {
         let before = (self.changes.len(), self.notes.len(), self.bytes);
         if let Err(error) = fill(self) {
             self.changes.truncate(before.0);
@@ -647,13 +651,13 @@ impl Queue {
             return Err(error);
         }
         if (self.changes.len(), self.notes.len()) == (before.0, before.1) {
-            return Ok((Ticket(self.last), 0, None));
+            return Ok((CommitTicket(self.last), 0, None));
         }
         let note_bytes = self.notes.len().saturating_sub(before.1);
         self.bytes = self.bytes.saturating_add(note_bytes);
         self.last = self.last.saturating_add(1);
         let added = self.bytes.saturating_sub(before.2);
-        Ok((Ticket(self.last), added, self.waker.take()))
+        Ok((CommitTicket(self.last), added, self.waker.take()))
     }
 
     fn extend(&mut self, changes: impl IntoIterator<Item = Change>) -> Result<(), StoreError> {

@@ -48,7 +48,7 @@ use bytes::Bytes;
 
 pub(crate) use blobs::BlobWriter;
 pub use blobs::Blobs;
-pub(crate) use committer::{CommitWait, Ticket};
+pub(crate) use committer::{CommitTicket, CommitWait};
 pub use committer::{Committer, SyncPolicy};
 pub(crate) use damage::{DAMAGE_HELP, Damage, DamagedPart};
 pub use disk::DiskStore;

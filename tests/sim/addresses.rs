@@ -101,7 +101,7 @@ fn a_node_whose_clock_once_was_ahead_returns_from_an_old_disk_at_a_new_address()
         world.start(1);
         sleep(Duration::from_secs(10)).await;
         let own = world.node(1).unwrap().0;
-        assert_eq!(own.members.why_dismissed(), None);
+        assert_eq!(own.members.why_membership_ended(), None);
         assert_eq!(own.own_member().unwrap().incarnation, 502);
         assert_heals(&world).await;
         world.end();

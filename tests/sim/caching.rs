@@ -22,7 +22,7 @@ use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
 use redynamo::coordinator::Coordinator;
 use redynamo::coordinator::scripts::{read_keys, script};
-use redynamo::coordinator::tracking::{HoldBack, Invalidation, TrackingTable};
+use redynamo::coordinator::tracking::{Invalidation, InvalidationDelay, TrackingTable};
 use redynamo::env::{CallError, Env};
 use redynamo::lua::Program;
 use redynamo::node::NodeOptions;
@@ -295,9 +295,10 @@ impl Client {
                     Invalidation::All => tally.by_all += std::mem::take(&mut *cache).len() as u64,
                 }
             });
-        self.coordinator.tracking().await_first_polls().await;
+        self.coordinator.tracking().await_all_peers_polled().await;
         self.table.discard_invalidations(self.id);
-        self.table.delay_invalidations(self.id, HoldBack::Nothing);
+        self.table
+            .delay_invalidations(self.id, InvalidationDelay::Nothing);
         let world = &self.run.world;
         while Instant::now() < self.run.end && world.below(200) > 0 {
             let key = KEYS[world.below(KEYS.len() as u64) as usize];
@@ -322,7 +323,7 @@ impl Client {
         let Client { run, table, id, .. } = self;
         let (name, remembers) = (Bytes::from(key), self.options.mode == TrackingMode::Reads);
         if run.bug != Some(Bug::NotHeldBack) {
-            table.delay_invalidations(*id, HoldBack::Everything);
+            table.delay_invalidations(*id, InvalidationDelay::Everything);
         }
         let reply = if remembers && run.world.below(4) == 0 {
             self.read_by_script(key).await
@@ -337,7 +338,7 @@ impl Client {
         if !reply.is_error() {
             self.cache.lock().insert(name, reply);
         }
-        table.delay_invalidations(*id, HoldBack::Nothing);
+        table.delay_invalidations(*id, InvalidationDelay::Nothing);
     }
 
     async fn read_by_script(&self, key: &'static str) -> Reply {
@@ -352,8 +353,10 @@ impl Client {
             &key.into(),
             (&[], &args),
         );
-        script::request_read_keys(&mut task);
-        let started = self.coordinator.start_step(task, ClientMode::Standalone);
+        script::enable_read_key_reporting(&mut task);
+        let started = self
+            .coordinator
+            .start_atomic_task_on_any_keys(task, ClientMode::Standalone);
         let result = self
             .coordinator
             .await_finished(started)
@@ -364,9 +367,9 @@ impl Client {
         self.await_connection().await;
         if self.run.bug == Some(Bug::ScriptUnchecked) {
             self.table
-                .delay_invalidations(self.id, HoldBack::Everything);
+                .delay_invalidations(self.id, InvalidationDelay::Everything);
         }
-        read_keys::track_and_strip_keys(result, &self.table, self.id)
+        read_keys::track_and_strip_read_keys(result, &self.table, self.id)
     }
 
     /// Simulates the delay of a reply while its connection waits to be scheduled or finishes a pipeline.

@@ -164,7 +164,7 @@ fn a_contested_script_runs_again_unless_it_counted_or_built_on_a_value() {
                 (&keys, &[]),
             );
             let coordinator = cluster.node(0).coordinator.clone();
-            let started = coordinator.start_step(task, ClientMode::Standalone);
+            let started = coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
             let reply = coordinator.await_finished(started).await.reply;
             assert!(!reply.is_error(), "{source}: {reply:?}");
             assert_siblings(&cluster, values).await;
@@ -195,7 +195,7 @@ fn a_large_write_stays_reported_as_in_progress_while_it_is_retried_after_a_confl
                     first
                         .coordinator
                         .terms()
-                        .partitions_with_slow_writes(&[partition])
+                        .partitions_with_large_writes(&[partition])
                         .len(),
                 ),
             }

@@ -19,7 +19,7 @@ use redynamo::node::Failover;
 use redynamo::peer::{CommandRequest, Request as PeerRequest};
 use redynamo::replication::routing::pipeline::Pipeline;
 use redynamo::replication::shared::transaction;
-use redynamo::replication::{Finished, Task};
+use redynamo::replication::{CommandResult, Task};
 use redynamo::resp::{Arguments, Reply};
 use simulator::World;
 use simulator::net::{Cut, PendingCall};
@@ -244,7 +244,7 @@ impl Run {
 
 impl SimConnection {
     /// Runs commands at the node, as a connection runs the requests of one read.
-    fn start_pipeline(&self, tasks: Vec<Task>) -> oneshot::Receiver<Vec<Finished>> {
+    fn start_pipeline(&self, tasks: Vec<Task>) -> oneshot::Receiver<Vec<CommandResult>> {
         let (coordinator, flaw) = (self.node.coordinator.clone(), self.flaw);
         let (tell, told) = oneshot::channel();
         self.env.spawn(Box::pin(async move {
@@ -258,17 +258,17 @@ impl SimConnection {
     }
 }
 
-async fn run_in_order(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<Finished> {
+async fn run_in_order(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<CommandResult> {
     let mut pipeline = Pipeline::default();
     let at_once = tasks
         .into_iter()
         .filter_map(|it| pipeline.add(coordinator, it));
-    let mut results: Vec<Finished> = at_once.collect();
+    let mut results: Vec<CommandResult> = at_once.collect();
     results.extend(pipeline.run(coordinator).await);
     results
 }
 
-async fn run_apart(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<Finished> {
+async fn run_apart(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<CommandResult> {
     let (mut results, mut running, mut keys) = (Vec::new(), Vec::new(), Vec::new());
     for task in tasks {
         if keys.contains(&task.args[1]) {
@@ -324,7 +324,7 @@ fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
         let (watcher, quorum) = (cluster.node(2).coordinator.clone(), Quorum::default());
         let keys = ["quiet", "written"].map(Bytes::from);
         let watched = watcher
-            .fetch_fingerprints(Db(0), quorum, &keys)
+            .fetch_watched_key_fingerprints(Db(0), quorum, &keys)
             .await
             .unwrap();
         sleep(Duration::from_millis(100)).await;
@@ -335,7 +335,7 @@ fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
         cluster.kill(0);
         cluster.follows(2, 1).await;
         for (key, is_aborted) in watched.chunks(1).zip([false, true]) {
-            let task = transaction::exec_task(Db(0), quorum, key, std::iter::empty());
+            let task = transaction::build_exec_task(Db(0), quorum, key, std::iter::empty());
             let reply = watcher.run(task).await.reply;
             assert!(!reply.is_error(), "{reply:?}");
             assert_eq!(reply == Reply::NilArray, is_aborted, "{key:?}");
@@ -358,7 +358,7 @@ async fn check_watch(world: &World, key: String, pause: Duration) {
     }
     let keys = [Bytes::from(key.clone())];
     let watched = watcher
-        .fetch_fingerprints(Db(0), quorum, &keys)
+        .fetch_watched_key_fingerprints(Db(0), quorum, &keys)
         .await
         .unwrap();
     let is_written = world.below(3) == 0;
@@ -367,7 +367,7 @@ async fn check_watch(world: &World, key: String, pause: Duration) {
         write("SREM # member").await;
     }
     sleep(pause).await;
-    let task = transaction::exec_task(Db(0), quorum, &watched, std::iter::empty());
+    let task = transaction::build_exec_task(Db(0), quorum, &watched, std::iter::empty());
     let reply = watcher.run(task).await.reply;
     assert!(!reply.is_error(), "{reply:?}");
     assert_eq!(reply == Reply::NilArray, is_written, "{key}");

@@ -84,7 +84,7 @@ fn deleting_a_large_hash_keeps_only_concurrent_increments() {
                         .node(at)
                         .replica()
                         .reclaimer()
-                        .keys_to_clean_up(region)
+                        .keys_needing_tombstone_cleanup(region)
                         .is_empty(),
                     "seed {seed}, {at}"
                 )

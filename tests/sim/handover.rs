@@ -97,7 +97,7 @@ fn a_former_coordinator_forwards_a_flush_without_claiming_a_term() {
             assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
             let other = world.node(other).unwrap().0.coordinator.clone();
             let cleared = other
-                .clearer()
+                .database_flusher()
                 .clear_here(&[Region { db, partition }], None)
                 .await;
             assert_eq!(cleared.map(|dots| dots.len()), Ok(1));

@@ -379,7 +379,7 @@ fn the_first_attempt_of_a_write_is_refused_after_the_retry_even_if_w_equals_n() 
                 .0
                 .coordinator
                 .quorums()
-                .set(2, 3, &[])
+                .set_r_and_w(2, 3, &[])
         });
         arrives_after_its_repetition(rig).await
     });
@@ -472,7 +472,7 @@ fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless()
             .unwrap()
             .0
             .coordinator
-            .progress()
+            .progress_tracker()
             .begin(region);
         // Two of the transactions contend for the lock on `c` before they wait for `b`.
         let both = [format!("SET {b} 1"), format!("SET {c} 1")];

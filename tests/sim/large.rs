@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use redynamo::base::id::Db;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
-use redynamo::model::TextSizes;
+use redynamo::model::SizeThresholds;
 use redynamo::node::{Failover, LayoutRequest};
 use redynamo::peer::{Request, Response, StepRequest};
 use redynamo::replication::Task;
@@ -31,7 +31,7 @@ async fn slow_cluster(seed: u64) -> (Arc<World>, String, String) {
 }
 
 async fn slow_cluster_of(config: SimConfig, seed: u64) -> (Arc<World>, String, String) {
-    let text_sizes = TextSizes {
+    let text_sizes = SizeThresholds {
         edited: 100,
         paged: 100,
         blob: 1_000,
@@ -229,7 +229,7 @@ fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
         let is_waited_for = || {
             !coordinator
                 .terms()
-                .partitions_with_slow_writes(&[partition])
+                .partitions_with_large_writes(&[partition])
                 .is_empty()
         };
         let latest = |at: usize| {
@@ -248,7 +248,10 @@ fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
         let rival = latest(1).next(world.id(2));
         for at in [0, 2, 3] {
             let node = world.node(at).unwrap().0;
-            node.replica().terms().adopt(partition, rival).unwrap();
+            node.replica()
+                .terms()
+                .adopt_term_if_newer(partition, rival)
+                .unwrap();
         }
         while latest(1) <= rival {
             assert!(!large.is_finished());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::{EditTarget, Membership};
+use redynamo::cluster::{LayoutEditTarget, Membership};
 use redynamo::config::StrictDatabases;
 use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
@@ -199,7 +199,7 @@ fn every_node_estimates_the_remaining_transfer_time_of_a_new_owner() {
             for at in 0..4 {
                 let gains = node(&world, at)
                     .membership()
-                    .transfer_counts()
+                    .gained_and_copied_partitions()
                     .get(&world.id(3))
                     .copied()
                     .unwrap_or_default();
@@ -252,7 +252,7 @@ fn one_of_two_concurrent_layout_changes_applies_and_the_other_stays_staged() {
         let refused = if weights[0] == 3 { 3 } else { 1 };
         assert_eq!(
             settled.staged_edits(),
-            [EditTarget::Member(world.id(refused))]
+            [LayoutEditTarget::Member(world.id(refused))]
         );
         node(&world, 3).layout.commit(&[]).unwrap();
         world.rests(LONG).await.unwrap();
@@ -452,7 +452,7 @@ fn an_isolated_node_delays_a_layout_change_but_no_commands() {
         sleep(Duration::from_secs(10)).await;
         let members = node(&world, 0).membership();
         assert!(
-            members.layouts.change().is_some()
+            members.layouts.change_in_progress().is_some()
                 && members.nodes_blocking_change().contains(&world.id(4))
         );
         for key in 0..KEYS {
@@ -623,7 +623,13 @@ fn a_layout_change_finishes_after_its_only_pending_owner_is_removed() {
             sleep(Duration::from_millis(1)).await;
         }
         world.crash(3, Crash::Wipe);
-        assert!(node(&world, 0).membership().layouts.change().is_some());
+        assert!(
+            node(&world, 0)
+                .membership()
+                .layouts
+                .change_in_progress()
+                .is_some()
+        );
         sleep(Duration::from_secs(5)).await;
         node(&world, 0)
             .layout

@@ -70,7 +70,9 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
     connection.env.spawn(Box::pin(async move {
         let finished = if moves || is_step {
             coordinator
-                .await_finished(coordinator.start_step(task, ClientMode::Standalone))
+                .await_finished(
+                    coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone),
+                )
                 .await
         } else {
             coordinator

@@ -218,7 +218,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
         assert!(
             node(&world, 3)
                 .members
-                .wait_for_dismissal()
+                .wait_until_membership_ends()
                 .await
                 .contains("was removed from its cluster")
         );
@@ -322,7 +322,7 @@ fn a_node_overrides_its_stale_member_record_but_stops_if_another_takes_its_id() 
         other.members.merge_membership(&twin);
         assert!(
             own.members
-                .wait_for_dismissal()
+                .wait_until_membership_ends()
                 .await
                 .contains("another node took the place of this one")
         );

@@ -106,12 +106,12 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     let (node, env) = world.node(at)?;
     let increment = |key: &String| Arguments::from_iter(["INCR".into(), key.clone().into()]);
     let mut commands = Vec::from_iter(keys.iter().map(increment));
-    commands.push(transaction::publish_arguments(message(text)));
+    commands.push(transaction::encode_publish_call(message(text)));
     let in_database = commands.iter().map(|args| (Db(0), args));
-    let task = transaction::exec_task(Db(0), Quorum::PLAIN, &[], in_database);
+    let task = transaction::build_exec_task(Db(0), Quorum::PLAIN, &[], in_database);
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_step(task, ClientMode::Standalone);
+        let started = coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
         let _ = tell.send(coordinator.await_finished(started).await.reply);
     }));
     match told.await.ok()? {

@@ -179,7 +179,10 @@ impl Cluster {
             .latest(Partition(0))
             .next(second.me);
         for node in (1..self.order.len()).map(|place| self.node(place)) {
-            node.replica().terms().adopt(Partition(0), term).unwrap();
+            node.replica()
+                .terms()
+                .adopt_term_if_newer(Partition(0), term)
+                .unwrap();
         }
     }
 

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use redynamo::base::id::Partition;
-use redynamo::cluster::EditTarget;
+use redynamo::cluster::LayoutEditTarget;
 use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
 use simulator::World;
@@ -37,7 +37,8 @@ async fn filled(nodes: usize) -> Arc<World> {
 async fn go_on_alone(world: &World, left: usize) {
     let rests = |at| {
         let members = node(world, at).membership();
-        members.layouts.change().is_none() && members.active_layout().members().len() == left
+        members.layouts.change_in_progress().is_none()
+            && members.active_layout().members().len() == left
     };
     let began = Instant::now();
     while !(0..left).all(rests) {
@@ -107,17 +108,17 @@ fn a_removed_node_does_not_busy_loop_when_it_has_no_peer_to_fetch_a_partition_fr
         let owner = world.owners(Partition(0))[0];
         let removed = node(&world, owner);
         let mut members = removed.membership();
-        members.stage_replicas(2);
-        members.propose(&[EditTarget::Replicas]).unwrap();
+        members.stage_replication_factor(2);
+        members.propose(&[LayoutEditTarget::Replicas]).unwrap();
         members.remove(removed.me);
-        members.advance_change(world.id(1 - owner), true);
+        members.advance_layout_change(world.id(1 - owner), true);
         assert_eq!(
             members.partitions_to_pull(removed.me),
             [(Partition(0), vec![])].into()
         );
         removed.members.merge_membership(&members);
         sleep(Duration::from_secs(1)).await;
-        assert!(removed.members.why_dismissed().is_some());
+        assert!(removed.members.why_membership_ended().is_some());
         world.end();
     };
     let (tell, told) = mpsc::channel();

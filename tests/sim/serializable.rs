@@ -27,7 +27,7 @@ use redynamo::env::Env;
 use redynamo::lua::Program;
 use redynamo::node::{Node, NodeOptions};
 use redynamo::replication::shared::transaction;
-use redynamo::replication::{Finished, Task};
+use redynamo::replication::{CommandResult, Task};
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
 use simulator::config::{Faults, Weather};
@@ -514,9 +514,9 @@ impl Connection for SimConnection {
 }
 
 /// Returns a result as its client sees it. `None` if a streamed reply fails midway, which closes a real connection.
-pub async fn received(finished: Finished) -> Option<Result<Value, Outcome>> {
+pub async fn received(finished: CommandResult) -> Option<Result<Value, Outcome>> {
     let was_error = finished.reply.is_error();
-    let Finished { outcome, reply, .. } = finished.fetch_whole_reply().await;
+    let CommandResult { outcome, reply, .. } = finished.fetch_whole_reply().await;
     (was_error || !reply.is_error()).then(|| match (outcome, value_of(reply)) {
         (CommandOutcome::Done, reply) => Ok(reply),
         (CommandOutcome::NotDone(Obstacle::Rejected), it) => Err(Outcome::Malformed(it.text())),
@@ -531,7 +531,7 @@ async fn serve(
     spread: Keys,
     watched: &mut Vec<WatchedKey>,
     request: Request,
-) -> Finished {
+) -> CommandResult {
     let quorum = Quorum::default();
     let bytes = |words: Vec<String>| words.into_iter().map(Bytes::from).collect::<Arguments>();
     let task = match request {
@@ -542,7 +542,7 @@ async fn serve(
         }
         Request::Watch { db, key } => {
             match coordinator
-                .fetch_fingerprints(Db(db), quorum, &[key.into()])
+                .fetch_watched_key_fingerprints(Db(db), quorum, &[key.into()])
                 .await
             {
                 Ok(seen) => watched.extend(seen),
@@ -554,7 +554,7 @@ async fn serve(
             let commands = commands.into_iter().map(|it| (Db(it.db), bytes(it.words)));
             let commands: Vec<_> = commands.collect();
             let queued = commands.iter().map(|(db, args)| (*db, args));
-            transaction::exec_task(commands[0].0, quorum, &std::mem::take(watched), queued)
+            transaction::build_exec_task(commands[0].0, quorum, &std::mem::take(watched), queued)
         }
         Request::Script { db, keys, args } => {
             let (keys, args) = (bytes(keys), bytes(args));
@@ -576,7 +576,7 @@ async fn serve(
         }
     };
     let started = match spread {
-        Keys::Anywhere => coordinator.start_step(task, ClientMode::Standalone),
+        Keys::Anywhere => coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone),
         Keys::OneSlot => coordinator.start(task),
     };
     coordinator.await_finished(started).await

@@ -415,7 +415,7 @@ fn locks_broken_by_a_fast_clock(config: SimConfig) -> (usize, Option<DemotionRea
             broken += usize::from(send(&world, 1, &format!("EXISTS {key}")).await != Reply::Int(1));
         }
         let view = world.node(1).unwrap().0.coordinator.view().load_full();
-        let fault = view.active_fault(world.id(0));
+        let fault = view.active_demotion_reason(world.id(0));
         world.end();
         (broken, fault)
     })
@@ -561,7 +561,7 @@ fn refuse_connection(world: &World, from: usize, to: usize) {
 fn own_faults(world: &World) -> Vec<DemotionReason> {
     let fault = |at| {
         let view = world.node(at).unwrap().0.coordinator.view().load_full();
-        view.active_fault(view.me)
+        view.active_demotion_reason(view.me)
     };
     (0..3).filter_map(fault).collect()
 }

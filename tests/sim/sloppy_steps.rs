@@ -75,7 +75,7 @@ pub async fn exec_with_reply(
             .collect()
     };
     let commands: Vec<Arguments> = lines.iter().map(words).collect();
-    let task = transaction::exec_task(
+    let task = transaction::build_exec_task(
         Db(0),
         Quorum::PLAIN,
         &[],
@@ -83,7 +83,7 @@ pub async fn exec_with_reply(
     );
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_step(task, ClientMode::Standalone);
+        let started = coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
         let finished = coordinator.await_finished(started).await;
         let _ = tell.send((finished.outcome, finished.reply));
     }));

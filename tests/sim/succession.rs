@@ -42,7 +42,7 @@ fn claim_unnoticed(cluster: &Cluster) -> Term {
         let node = cluster.node(place);
         node.replica()
             .terms()
-            .grant(&[(REGION.partition, term)])
+            .grant_terms(&[(REGION.partition, term)])
             .unwrap();
     }
     term

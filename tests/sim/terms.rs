@@ -25,8 +25,18 @@ fn a_coordinator_learns_a_later_term_from_its_peers_before_writing() {
             let node = cluster.world.id(cluster.order[2]);
             let term = |number| [(Partition(0), Term { number, node })];
             // The third owner has claimed terms 8 and 9, but the first has received only the claim for 8.
-            cluster.node(2).replica().terms().grant(&term(9)).unwrap();
-            cluster.node(0).replica().terms().grant(&term(8)).unwrap();
+            cluster
+                .node(2)
+                .replica()
+                .terms()
+                .grant_terms(&term(9))
+                .unwrap();
+            cluster
+                .node(0)
+                .replica()
+                .terms()
+                .grant_terms(&term(8))
+                .unwrap();
             assert_eq!(
                 cluster.ask(0, STRICT, "DYNAMO.WITH W 3 GETSET k b").await,
                 bulk("a"),
@@ -55,7 +65,7 @@ fn a_strict_write_succeeds_after_an_owner_that_claimed_a_term_while_isolated_ret
                 .node(1)
                 .replica()
                 .terms()
-                .grant(&[(partition, Term { number, node })])
+                .grant_terms(&[(partition, Term { number, node })])
                 .unwrap();
             cluster.heal().await;
             assert_eq!(
@@ -84,7 +94,7 @@ async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> boo
         .node(1)
         .replica()
         .terms()
-        .grant(&[(partition, Term { number, node })])
+        .grant_terms(&[(partition, Term { number, node })])
         .unwrap();
     cluster.world.net.heal_all();
     cluster
@@ -264,7 +274,7 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
                 other
                     .replica()
                     .terms()
-                    .adopt(lost.partition, theirs)
+                    .adopt_term_if_newer(lost.partition, theirs)
                     .unwrap();
                 other.replica().apply(&delta, 0, false).unwrap();
             }
@@ -274,12 +284,15 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
                 first
                     .replica()
                     .terms()
-                    .adopt(lost.partition, theirs)
+                    .adopt_term_if_newer(lost.partition, theirs)
                     .unwrap();
                 first.coordinator.terms().claim(&[lost.partition]).await
             };
             let regions = [lost, pulled];
-            let flush = first.coordinator.clearer().clear_here(&regions, None);
+            let flush = first
+                .coordinator
+                .database_flusher()
+                .clear_here(&regions, None);
             assert_eq!(tokio::join!(biased; flush, claim_again).0.err(), None);
             sleep(Duration::from_secs(5)).await;
             assert_eq!(send(&world, 1, &format!("GET {key}")).await, Reply::Nil);

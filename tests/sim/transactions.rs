@@ -57,7 +57,7 @@ async fn execute<const N: usize>(
             .map(|word| Bytes::copy_from_slice(word.as_bytes()))
             .collect()
     });
-    let task = transaction::exec_task(
+    let task = transaction::build_exec_task(
         Db(0),
         quorum,
         &[],

@@ -113,7 +113,7 @@ fn miss_writes(config: &SimConfig) {
             let behind = cluster.node(2);
             behind
                 .coordinator
-                .syncs()
+                .anti_entropy_puller()
                 .sync_with(node.me, &[Partition(0)], WorkPriority::CatchUp)
                 .await;
             assert_eq!(

@@ -173,7 +173,8 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
         );
         let coordinator = world.node(0).unwrap().0.coordinator.clone();
         for round in 0..20 {
-            let running = coordinator.start_step(task.clone(), ClientMode::Standalone);
+            let running =
+                coordinator.start_atomic_task_on_any_keys(task.clone(), ClientMode::Standalone);
             let writing = async {
                 sleep(Duration::from_millis(round % 5)).await;
                 send(world, 1, &format!("SET {busy} client")).await
@@ -234,7 +235,7 @@ fn a_flush_request_sent_to_a_non_coordinator_succeeds() {
         );
         assert_eq!(
             asked
-                .clearer()
+                .database_flusher()
                 .clear_here(&regions, Some(asked.env().uptime_ms()))
                 .await
                 .map(drop),

@@ -25,7 +25,7 @@ async fn two_zones(asked: u8) -> Arc<World> {
             .0
             .coordinator
             .quorums()
-            .set_zones(asked)
+            .set_required_write_zones(asked)
     });
     world
 }
@@ -81,7 +81,7 @@ fn a_two_zone_write_is_refused_without_effect_if_only_one_zone_is_reachable() {
                 .0
                 .coordinator
                 .quorums()
-                .set_zones(1)
+                .set_required_write_zones(1)
         });
         assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
         world.end();

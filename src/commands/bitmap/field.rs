@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::offset;
-use crate::causality::Text;
+use crate::causality::StringData;
 use crate::commands::core::call::{Call, Cursor, int_as, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault, ReadText, View};
@@ -230,7 +230,7 @@ pub(super) fn bitfield_ro(call: &Call, view: &mut View) -> Answer {
 fn run_all(
     steps: &[Step],
     reader: &mut impl ReadText,
-    text: &Text,
+    text: &StringData,
 ) -> Result<(Reply, BTreeMap<usize, u8>), Fault> {
     let (mut replies, mut written) = (Vec::new(), BTreeMap::new());
     for step in steps {

@@ -18,10 +18,10 @@ use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
-use crate::causality::Text;
+use crate::causality::StringData;
 use crate::causality::expiry::Deadline;
-use crate::causality::text::{TextError, TextSource};
-use crate::model::text::{load_unbudgeted, split_range};
+use crate::causality::text::{StringReadError, TextSource};
+use crate::model::text::{load_without_memory_budget, split_range};
 use crate::model::{Draft, ReadText, Ttl, View};
 use crate::resp::Reply;
 
@@ -162,7 +162,7 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::Int(0));
     };
     let mut count = 0;
-    for part in split_range(span.bytes(), view.source().text_sizes().part) {
+    for part in split_range(span.bytes(), view.source().size_thresholds().part) {
         count += span.count(part.start, &view.read_part(&text, part)?);
     }
     Ok(Reply::Int(count as i64))
@@ -198,7 +198,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
     let Some(span) = Span::of(text.len(), start, end, unit) else {
         return Ok(Reply::Int(-1));
     };
-    for part in split_range(span.bytes(), view.source().text_sizes().part) {
+    for part in split_range(span.bytes(), view.source().size_thresholds().part) {
         if let Some(found) = span.find(part.start, &view.read_part(&text, part)?, set) {
             return Ok(Reply::Int(found as i64));
         }
@@ -304,17 +304,17 @@ fn bitop(call: &Call, draft: &mut Draft) -> Answer {
     let mut texts = Vec::new();
     for key in call.cursor(3).rest() {
         let text = draft.string(key)?.unwrap_or_default();
-        texts.push(draft.open_text(&text)?);
+        texts.push(draft.open_snapshot_of(&text)?);
     }
-    let mut out = Text::from_source(Arc::new(Combined { operation, texts }));
+    let mut out = StringData::from_source(Arc::new(Combined { operation, texts }));
     let (key, len) = (call.arg(2), out.len());
-    if len < draft.source().text_sizes().blob {
-        out = load_unbudgeted(&out)?.into();
+    if len < draft.source().size_thresholds().blob {
+        out = load_without_memory_budget(&out)?.into();
     }
     if out.is_empty() {
         draft.remove(key)?;
     } else {
-        draft.set_text(key, out, Ttl::Set(Deadline::Never))?;
+        draft.set_string_data(key, out, Ttl::Set(Deadline::Never))?;
     }
     Ok(Reply::Int(len as i64))
 }
@@ -322,15 +322,15 @@ fn bitop(call: &Call, draft: &mut Draft) -> Answer {
 /// The result of `BITOP`, computed chunk by chunk while it is stored.
 struct Combined {
     operation: Operation,
-    texts: Vec<Text>,
+    texts: Vec<StringData>,
 }
 
 impl TextSource for Combined {
     fn size(&self) -> usize {
-        self.texts.iter().map(Text::len).max().unwrap_or(0)
+        self.texts.iter().map(StringData::len).max().unwrap_or(0)
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError> {
         let parts = self.texts.iter().map(|text| text.read(range.clone()));
         let parts = parts.collect::<Result<Vec<_>, _>>()?;
         Ok(self.operation.of(&parts).into())

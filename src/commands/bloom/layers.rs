@@ -87,7 +87,7 @@ impl Layer {
 /// Decodes the next metadata row (a layer's parameters or item count) into `layers`.
 pub(super) fn read_layer(layers: &mut Vec<Layer>, row: &Element, now: u64) -> Result<(), Fault> {
     if let Some(Ok(id)) = row.name.get(1..).map(<[u8; ID_BYTES]>::try_from) {
-        let layer = BloomHeader::decode(&row.text(now)).and_then(|header| {
+        let layer = BloomHeader::decode(&row.visible_value(now)).and_then(|header| {
             Some(Layer {
                 id,
                 scaling: header.scaling,
@@ -98,7 +98,7 @@ pub(super) fn read_layer(layers: &mut Vec<Layer>, row: &Element, now: u64) -> Re
     } else if let Some(layer) = layers.last_mut()
         && row.name == layer.counter_name()
     {
-        layer.shape.items = parse_u64(&row.text(now)).unwrap_or(0);
+        layer.shape.items = parse_u64(&row.visible_value(now)).unwrap_or(0);
     }
     Ok(())
 }

@@ -66,7 +66,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         let mut layers = Vec::new();
         if let Some(held) = held {
             let span = ElementRange::new(b"", Some(BLOCKS));
-            reader.for_each_in_span(key, held, span, |row| read_layer(&mut layers, &row, now))?;
+            reader.for_each_in_range(key, held, span, |row| read_layer(&mut layers, &row, now))?;
         }
         Ok(Filter {
             reader,
@@ -105,7 +105,7 @@ impl<'a, L: KeyReader> Filter<'a, L> {
         let from = layer.block_name(first);
         let to = layer.block_name(end.div_ceil(BLOCK_BYTES));
         let span = ElementRange::new(&from, Some(&to));
-        self.reader.for_each_in_span(self.key, held, span, |row| {
+        self.reader.for_each_in_range(self.key, held, span, |row| {
             read_block(&row, now, first, &mut bits);
             Ok::<(), Fault>(())
         })?;

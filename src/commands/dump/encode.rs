@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::kind::{Kind, RowRole, Tag};
+use crate::base::kind::{Kind, RowRole, RowTag};
 use crate::causality::Cell;
-use crate::causality::expiry::{elements_hidden_until, key_level_deadline};
+use crate::causality::expiry::{elements_expired_up_to_ms, key_level_deadline};
 use crate::commands::bloom::BloomEncoder;
 use crate::commands::elements::piece;
 use crate::commands::json::JsonRows;
@@ -68,15 +68,15 @@ impl KeyEncoder {
         let tag = RowKey::tag_and_element(row)
             .map(|(tag, _)| tag)
             .filter(|tag| tag.role() != RowRole::Index);
-        let Some((tag, kind)) = tag.zip(tag.and_then(Tag::kind)) else {
+        let Some((tag, kind)) = tag.zip(tag.and_then(RowTag::kind)) else {
             return Ok(());
         };
-        if tag == Tag::HEAD {
+        if tag == RowTag::HEAD {
             self.had_siblings = has_siblings(&cell, self.now);
             self.head = cell;
             return Ok(());
         }
-        let hidden_until = elements_hidden_until(self.head.versions(), self.now);
+        let hidden_until = elements_expired_up_to_ms(self.head.versions(), self.now);
         let held = CollectionInfo {
             kind,
             count: 0,
@@ -135,7 +135,7 @@ impl Collection {
         }
     }
 
-    fn add(&mut self, tag: Tag, element: Element, now: u64) -> Result<(), Fault> {
+    fn add(&mut self, tag: RowTag, element: Element, now: u64) -> Result<(), Fault> {
         match self.kind {
             Kind::Stream => return self.stream.add(tag, &element, now),
             Kind::Json => return self.json.add(&element, now),
@@ -216,9 +216,9 @@ pub(crate) fn encode_key(
     let mut encoder = KeyEncoder::new(view.now(), version);
     let cell = view.cell(key)?;
     encoder.add(&head, view.load_cell(cell)?)?;
-    let tags: &[Tag] = match kind {
+    let tags: &[RowTag] = match kind {
         Kind::Text => &[],
-        Kind::Stream => &[kind.tag(), Tag::STREAM_SIDE],
+        Kind::Stream => &[kind.tag(), RowTag::STREAM_SIDE],
         _ => &[kind.tag()],
     };
     // Scan each row type separately. A single scan could miss a stream's auxiliary rows, because a scan served from the element

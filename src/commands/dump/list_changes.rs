@@ -26,7 +26,7 @@ pub(super) fn list_changes(
         let position = RowKey::element_of(row);
         let element = view
             .element(key, held, &position)?
-            .map(|element| element.text(view.now()));
+            .map(|element| element.visible_value(view.now()));
         match (VisibleRow::from_versions(before.versions(), 0), element) {
             (None, Some(element)) => added.push((position, element)),
             (Some(_), Some(element)) => rewritten.push((position, element)),

@@ -28,7 +28,7 @@ use crate::base::kind::Kind;
 use crate::base::limits::MAX_SIBLINGS;
 use crate::base::num::{format_f64, parse_f64};
 use crate::causality::context::Context;
-use crate::causality::counter::share_of;
+use crate::causality::counter::counter_share_of;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
 use crate::model::ReadText;
@@ -131,7 +131,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
     if let Some(of) = Of::parse(&mut call.cursor(first(call) + 1))? {
         let of = of.settled(view, key)?;
         let cell = of.cell(view, key)?;
-        let context = view.seal_row_context(&of.row(view, key), &cell);
+        let context = view.signed_row_causal_context(&of.row(view, key), &cell);
         return Ok(Reply::map(shown(context, &cell, view.now(), of.kind)));
     }
     let (cell, parts) = (view.cell(key)?, view.contents(key)?.parts);
@@ -141,7 +141,12 @@ fn get(call: &Call, view: &mut View) -> Answer {
         Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
     });
     let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
-    let fields = shown(view.seal_context(key, &cell), &cell, view.now(), Kind::Text);
+    let fields = shown(
+        view.signed_causal_context(key, &cell),
+        &cell,
+        view.now(),
+        Kind::Text,
+    );
     Ok(Reply::map(fields.into_iter().chain(kinds)))
 }
 
@@ -256,7 +261,7 @@ fn runs(cell: &Cell) -> Reply {
     let live = cell
         .versions()
         .iter()
-        .filter_map(|version| Some((version, share_of(version)?)));
+        .filter_map(|version| Some((version, counter_share_of(version)?)));
     Reply::array(live.map(|(version, (name, run))| {
         let added = match run.reached {
             None => Bytes::from(run.sum.to_string()),
@@ -387,7 +392,7 @@ fn open(draft: &Draft, key: &[u8], text: &Bytes) -> Result<Context, CommandError
         return Ok(Context::default());
     }
     draft
-        .open_context(key, text)
+        .verify_causal_context(key, text)
         .map_err(|error| format!("ERR invalid context: {error}").into())
 }
 

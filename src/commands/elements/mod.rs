@@ -133,8 +133,9 @@ pub(crate) fn draw(
             let (mut drawn, mut growth, now) = (Vec::new(), HEADROOM.growth(), reader.now());
             for element in (0..count).filter_map(|_| rng.pick(&all)) {
                 // Reserve memory for every pick: an element that is picked repeatedly is copied into the reply each time.
-                growth
-                    .keep(3 * size_of::<Reply>() + element.name.len() + element.text(now).len())?;
+                growth.keep(
+                    3 * size_of::<Reply>() + element.name.len() + element.visible_value(now).len(),
+                )?;
                 drawn.push(element.clone());
             }
             Ok(drawn)

@@ -35,7 +35,7 @@ pub(crate) fn encoding(
     })?;
     let is_short = |element: &Element| {
         member_of(element).len() <= listpack.value
-            && (held.kind != Kind::Hash || element.text(now).len() <= listpack.value)
+            && (held.kind != Kind::Hash || element.visible_value(now).len() <= listpack.value)
     };
     let encoding = if held.count <= intset && elements.iter().all(is_integer) {
         "intset"

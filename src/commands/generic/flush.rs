@@ -5,7 +5,7 @@ use super::listing::list_up_to;
 use crate::base::id::Db;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
-use crate::model::key_list::{Flush, KeyFilter};
+use crate::model::key_list::{FlushMethod, KeyFilter};
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
@@ -22,7 +22,7 @@ pub(super) fn flushall(call: &Call, draft: &mut Draft) -> Answer {
 fn flush(call: &Call, draft: &mut Draft, dbs: impl IntoIterator<Item = Db>) -> Answer {
     check_flush(call)?;
     for_each_fetching(dbs, |db| {
-        if draft.editor().flush(db)? == Flush::AtCommit {
+        if draft.editor().flush(db)? == FlushMethod::AtCommit {
             return Ok(());
         }
         let now = draft.now();

@@ -52,7 +52,7 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
         }
     };
     if let Some(filter) = pattern.map(|pattern| KeyFilter::matching(db, &pattern)) {
-        keys.retain(|(_, key)| filter.admits_name(key));
+        keys.retain(|(_, key)| filter.matches_name(key));
     }
     let cursor = next.map_or(0, |token| Token::ORDER.cursor_at(token, are_short));
     let keys = Reply::array(keys.into_iter().map(|(_, key)| Reply::Bulk(key)));

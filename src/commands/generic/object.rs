@@ -3,7 +3,7 @@
 
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::causality::Text;
+use crate::causality::StringData;
 use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::Answer;
 use crate::commands::elements::piece;
@@ -84,7 +84,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
     Ok(int_reply(now.saturating_sub(used) / 1000))
 }
 
-fn of_text(call: &Call, view: &mut View, answer: impl Fn(&Text) -> Reply) -> Answer {
+fn of_text(call: &Call, view: &mut View, answer: impl Fn(&StringData) -> Reply) -> Answer {
     Ok(view
         .string(call.arg(2))?
         .map_or(Reply::Nil, |text| answer(&text)))

@@ -239,7 +239,7 @@ fn elements_of(
     let mut elements = Vec::new();
     reader.for_each_element(key, held, |element| {
         elements.push(if kind == Kind::List {
-            element.text(now)
+            element.visible_value(now)
         } else {
             member_of(&element)
         });
@@ -282,7 +282,7 @@ fn look_up(view: &mut View, pattern: &Pattern, element: &[u8]) -> Result<Option<
         (Some(Kind::Text), _, None) => view.string_bytes(&key),
         (Some(Kind::Hash), Some(held), Some(field)) => {
             let found = view.element(&key, held, &with_hash_prefix(&field))?;
-            Ok(found.map(|found| found.text(now)))
+            Ok(found.map(|found| found.visible_value(now)))
         }
         _ => Ok(None),
     }

@@ -155,7 +155,7 @@ impl TakenKey {
         if let Some(image) = &self.image {
             draft.put_string_siblings(key, image)?;
         }
-        draft.set_copy_deadline(key, self.holds.text, self.holds.ends)?;
+        draft.set_copied_key_deadline(key, self.holds.text, self.holds.ends)?;
         draft.editor().put_exported_elements(key, self.elements)
     }
 }

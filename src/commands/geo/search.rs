@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::hash::{Point, SearchShape, Tile};
 use super::polygon::Polygon;
 use super::{coordinates, distance, point, unit};
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
@@ -372,7 +372,7 @@ fn find_in(
         let Some(last) = page.last() else {
             return Ok(());
         };
-        let last = reader.stored_name(key, Tag::ZSET_INDEX, last.place());
+        let last = reader.stored_name(key, RowTag::ZSET_INDEX, last.place());
         from = [&last[..], &[0]].concat().into();
         for scored in page {
             let point = Point::of_score(scored.score);

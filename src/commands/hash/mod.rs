@@ -215,7 +215,7 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     }
     let sum = add_decimal(&current, by).map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.replace_element_winner(key, Kind::Hash, &with_hash_prefix(field), sum.clone())?;
+    draft.replace_element_value(key, Kind::Hash, &with_hash_prefix(field), sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 
@@ -226,7 +226,7 @@ fn text(
     held: Option<CollectionInfo>,
     field: &[u8],
 ) -> Result<Option<Bytes>, Fault> {
-    Ok(find_member(reader, key, held, field)?.map(|element| element.text(reader.now())))
+    Ok(find_member(reader, key, held, field)?.map(|element| element.visible_value(reader.now())))
 }
 
 /// Returns the value of the hash field that a call's first two arguments (`key field`) name.
@@ -279,7 +279,7 @@ fn hrandfield(call: &Call, view: &mut View) -> Answer {
 }
 
 fn value_reply(element: &Element, now: u64) -> Reply {
-    Reply::Bulk(element.text(now))
+    Reply::Bulk(element.visible_value(now))
 }
 
 fn hscan(call: &Call, view: &mut View) -> Answer {

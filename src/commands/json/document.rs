@@ -66,7 +66,7 @@ impl Effort {
     }
 
     fn read(&mut self, row: Element, now: u64) -> Result<(Address, Record)> {
-        self.spend(row.name.len() + row.cell.texts().map(|text| text.len()).sum::<usize>())?;
+        self.spend(row.name.len() + row.cell.value_data().map(|text| text.len()).sum::<usize>())?;
         let record = Record::of(&row, now)?;
         Ok((Address(row.name), record))
     }
@@ -143,9 +143,10 @@ impl<'a, L: KeyReader> Document<'a, L> {
         let range = node.children();
         Ok(match self.few(&range)? {
             Some(rows) => rows.len() as u64,
-            None => self
-                .reader
-                .count_in(self.key, self.held, Kind::Json.tag(), span(&range))?,
+            None => {
+                self.reader
+                    .count_in_range(self.key, self.held, Kind::Json.tag(), span(&range))?
+            }
         })
     }
 
@@ -244,7 +245,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
         let (mut rows, now) = (Vec::new(), self.reader.now());
         if !range.is_empty() {
             self.reader
-                .for_each_in_span(self.key, self.held, span(range), |row| {
+                .for_each_in_range(self.key, self.held, span(range), |row| {
                     self.effort.read(row, now).map(|row| rows.push(row))
                 })?;
         }

@@ -13,7 +13,7 @@ use super::stored_form::{Address, encode};
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
 use crate::causality::expiry::Deadline;
-use crate::causality::position::Position;
+use crate::causality::position::ListPosition;
 use crate::model::{CollectionInfo, Draft, Fault, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
@@ -87,13 +87,13 @@ impl<'a, 'd> Editor<'a, 'd> {
             .elements(array, index.saturating_sub(1)..index + 1)?;
         let mut positions = neighbours
             .iter()
-            .filter_map(|node| Position::decode(node.address.step_from(&array.address)));
+            .filter_map(|node| ListPosition::decode(node.address.step_from(&array.address)));
         let mut left = if index > 0 { positions.next() } else { None };
         let right = positions.next();
         self.renew(array)?;
         for value in values {
             let dot = self.document.reader.next_dot(self.document.key)?;
-            let position = Position::between(left.as_ref(), right.as_ref(), dot);
+            let position = ListPosition::between(left.as_ref(), right.as_ref(), dot);
             self.write(array.address.element(&position), 0, value, 0)?;
             left = Some(position);
         }

@@ -21,7 +21,7 @@ use super::json_value::Json;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::base::id::ActorId;
 use crate::causality::Dot;
-use crate::causality::position::Position;
+use crate::causality::position::ListPosition;
 use crate::model::{Element, Fault};
 use crate::rdb::write::EncodedValue;
 
@@ -45,7 +45,7 @@ impl Address {
         self.below(1, &[&[MEMBER], name.as_bytes(), &[0xff]])
     }
 
-    pub(crate) fn element(&self, position: &Position) -> Address {
+    pub(crate) fn element(&self, position: &ListPosition) -> Address {
         self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
     }
 
@@ -53,7 +53,7 @@ impl Address {
     /// writes of one document would duplicate its array elements.
     pub(crate) fn initial_element(&self, index: u64) -> Address {
         let dot = Dot::new(ActorId(0), index + 1);
-        self.element(&Position::between(None, None, dot))
+        self.element(&ListPosition::between(None, None, dot))
     }
 
     /// Returns the row range of the children of `container`, the array or object at this address.
@@ -148,10 +148,10 @@ impl Record {
                 Fault::Store(format!("invalid stored row of a JSON document: {error}"))
             })
         };
-        let mut record = decode(row.text(now))?;
+        let mut record = decode(row.visible_value(now))?;
         if row.cell.versions().len() > 1 {
             record.may_have_children = true;
-            for sibling in row.cell.texts() {
+            for sibling in row.cell.value_data() {
                 let sibling = decode(sibling.inline_bytes().clone())?;
                 record.next_ordinal = record.next_ordinal.max(sibling.next_ordinal);
             }

@@ -8,7 +8,7 @@ use super::End;
 use super::push_pop::{position_of, push, remove, remove_all};
 use super::walk::{from_end, slice, walk};
 use crate::base::kind::Kind;
-use crate::causality::Position;
+use crate::causality::ListPosition;
 use crate::commands::core::call::{Call, int_as, int_reply, keyword};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::elements::{
@@ -25,7 +25,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::Array(Vec::new()));
     };
     let (first, len) = index_range(start, stop, held.count);
-    let show = |element: &Element, now| [Reply::Bulk(element.text(now))];
+    let show = |element: &Element, now| [Reply::Bulk(element.visible_value(now))];
     if len > READ_AT_ONCE && held.hidden_until.is_none() {
         let start = slice(view, key, held, first, 1)?
             .pop()
@@ -59,7 +59,7 @@ pub(super) fn lindex(call: &Call, view: &mut View) -> Answer {
     };
     let element = at_index(view, key, held, call.int(2)?)?;
     Ok(Reply::bulk_or_nil(
-        element.map(|element| element.text(view.now())),
+        element.map(|element| element.visible_value(view.now())),
     ))
 }
 
@@ -86,7 +86,7 @@ fn seek(
             return ControlFlow::Break(());
         }
         distance += 1;
-        if element.text(now) == wanted {
+        if element.visible_value(now) == wanted {
             found(element, distance - 1)
         } else {
             ControlFlow::Continue(())
@@ -103,14 +103,14 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
     let Some((left, right)) = neighbours(draft, key, held, pivot, before)? else {
         return Ok(Reply::Int(-1));
     };
-    let position = Position::between(left.as_ref(), right.as_ref(), draft.next_dot(key)?);
+    let position = ListPosition::between(left.as_ref(), right.as_ref(), draft.next_dot(key)?);
     let element = kept(call.arg(4));
     put_persistent(draft, key, Kind::List, &position.encode(), element)?;
     Ok(int_reply(held.count.saturating_add(1)))
 }
 
 /// The positions of the elements on either side of an insertion point.
-type Neighbours = (Option<Position>, Option<Position>);
+type Neighbours = (Option<ListPosition>, Option<ListPosition>);
 
 fn neighbours(
     draft: &mut Draft,
@@ -127,7 +127,7 @@ fn neighbours(
             *next = Some(element.name);
             return ControlFlow::Break(());
         }
-        if element.text(now) == pivot {
+        if element.visible_value(now) == pivot {
             let at = Some(element.name);
             found = Some(if before {
                 (last.take(), at)

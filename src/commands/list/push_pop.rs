@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::end_of;
 use super::walk::from_end;
 use crate::base::kind::Kind;
-use crate::causality::Position;
+use crate::causality::ListPosition;
 use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::commands::core::spec::Keys;
@@ -22,8 +22,8 @@ pub enum End {
 }
 
 /// Decodes a list position from a row name. An invalid name is a storage fault.
-pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
-    Position::decode(name)
+pub(super) fn position_of(name: &[u8]) -> Result<ListPosition, Fault> {
+    ListPosition::decode(name)
         .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn push(
             End::Left => (None, outermost.as_ref()),
             End::Right => (outermost.as_ref(), None),
         };
-        let position = Position::between(left, right, draft.next_dot(key)?);
+        let position = ListPosition::between(left, right, draft.next_dot(key)?);
         put_persistent(draft, key, Kind::List, &position.encode(), kept(element))?;
         outermost = Some(position);
     }
@@ -92,7 +92,7 @@ pub(crate) fn pop_first<'k>(
             let popped = from_end(draft, key, held, end, count)?;
             remove(draft, key, held, &popped)?;
             let now = draft.now();
-            let texts = popped.iter().map(|element| element.text(now));
+            let texts = popped.iter().map(|element| element.visible_value(now));
             return Ok(Some((key, texts.collect())));
         }
     }
@@ -152,7 +152,9 @@ fn pop_some(call: &Call, draft: &mut Draft, end: End) -> Answer {
     let popped = from_end(draft, key, held, end, count.unwrap_or(1))?;
     remove(draft, key, held, &popped)?;
     let now = draft.now();
-    let mut popped = popped.iter().map(|element| Reply::Bulk(element.text(now)));
+    let mut popped = popped
+        .iter()
+        .map(|element| Reply::Bulk(element.visible_value(now)));
     Ok(match count {
         Some(_) => Reply::Array(popped.collect()),
         None => popped.next().unwrap_or(Reply::Nil),
@@ -210,7 +212,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
     let Some(element) = from_end(draft, source, held, from, 1)?.pop() else {
         return Ok(Reply::Nil);
     };
-    let text = element.text(draft.now());
+    let text = element.visible_value(draft.now());
     if source == target && (held.count == 1 || from == to) {
         // The move pops and pushes at the same position of one list, so rewrite the element in place.
         let name = &element.name;

@@ -89,7 +89,7 @@ pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, Comman
 fn row_bytes(row: &[u8], cell: &Cell) -> usize {
     let mut stored = BytesMut::new();
     cell.put(&mut stored);
-    let paged = cell.texts().filter(|text| text.large().is_some());
+    let paged = cell.value_data().filter(|text| text.large().is_some());
     row.len() + stored.len() + paged.map(|text| text.len()).sum::<usize>()
 }
 
@@ -181,7 +181,7 @@ mod tests {
 
     use super::*;
     use crate::base::id::{ActorId, ClusterId, Db};
-    use crate::causality::context::{ContextKey, Sealer};
+    use crate::causality::context::{ContextKey, ContextSigner};
     use crate::causality::hlc::Stamp;
     use crate::causality::{Cell, Clock, Dot, Moment, Payload, Value, Version};
     use crate::commands::resolve;
@@ -219,7 +219,7 @@ mod tests {
             payload,
         };
         let mut row_source = OneKey(Arc::new(Cell::from_versions([version])));
-        let sealer = Sealer {
+        let sealer = ContextSigner {
             cluster: ClusterId(1),
             key: ContextKey::derive(b"secret"),
         };

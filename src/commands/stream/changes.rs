@@ -6,7 +6,7 @@ use super::dump::log_of;
 use super::group::{LOG, SideRow};
 use super::id::Id;
 use super::opened::{Opened, field_texts};
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
 use crate::model::{Element, Fault, KeyReader, RowKey, View, VisibleRow};
@@ -27,7 +27,7 @@ pub(in crate::commands) fn stream_changes(
     let Some(stream) = Opened::read(view, key)? else {
         return Ok(Patch::Impossible);
     };
-    let log_row = RowKey::element(&view.head_row(key), Tag::STREAM_SIDE, LOG);
+    let log_row = RowKey::element(&view.head_row(key), RowTag::STREAM_SIDE, LOG);
     let cell = view.row(&log_row)?;
     let former_cell = former.get(&log_row).unwrap_or(&cell).clone();
     let log_in = |cell| {
@@ -72,7 +72,8 @@ impl Patcher<'_, '_> {
                 return Ok(Patch::Impossible);
             }
             Some(entry) => {
-                let fields: Vec<Bytes> = field_texts(&entry.text(self.view.now())).collect();
+                let fields: Vec<Bytes> =
+                    field_texts(&entry.visible_value(self.view.now())).collect();
                 let mut words = vec![&b"XADD"[..], self.key, text.as_bytes()];
                 words.extend(fields.iter().map(|field| &field[..]));
                 self.out.command(&words);

@@ -9,7 +9,7 @@ use super::opened::{
     Opened, WriteOrder, consumer_of, field_texts, pending_of, sides_of, write_order,
 };
 use super::producers::{Producers, Totals, is_recent, message_of, totals_of, window_of};
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::base::type_settings::IdempotencyWindow;
 use crate::commands::CommandError;
 use crate::commands::core::errors::BAD_FORMAT;
@@ -42,9 +42,9 @@ impl StreamEncoder {
     }
 
     /// Adds the next row. Skips rows of deleted groups, which concurrent changes can leave behind.
-    pub(crate) fn add(&mut self, tag: Tag, row: &Element, now: u64) -> Result<(), Fault> {
-        if tag != Tag::STREAM_SIDE {
-            let fields: Vec<Bytes> = field_texts(&row.text(now)).collect();
+    pub(crate) fn add(&mut self, tag: RowTag, row: &Element, now: u64) -> Result<(), Fault> {
+        if tag != RowTag::STREAM_SIDE {
+            let fields: Vec<Bytes> = field_texts(&row.visible_value(now)).collect();
             self.writer.entry(Id::of_name(&row.name).into(), &fields);
             return Ok(());
         }

@@ -13,7 +13,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 use crate::base::version;
 use crate::model::Fault;
-use crate::model::summarize::{PENDING_ROW, put_name};
+use crate::model::summarize::{PENDING_ROW, put_length_prefixed};
 
 const LOG_ROW: u8 = 0;
 const GROUP_ROW: u8 = 1;
@@ -110,15 +110,15 @@ pub(crate) fn pending_row(group: &[u8], id: Id) -> Vec<u8> {
 /// Returns the index row prefix of a consumer's pending entries.
 pub(crate) fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     let mut name = Vec::with_capacity(group.len() + consumer.len() + 4 + ID_BYTES);
-    put_name(&mut name, group);
-    put_name(&mut name, consumer);
+    put_length_prefixed(&mut name, group);
+    put_length_prefixed(&mut name, consumer);
     name
 }
 
 /// Returns a row name prefix: the row type byte `first`, then the consumer group or producer name `owner`.
 pub(crate) fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
     let mut name = vec![first];
-    put_name(&mut name, owner);
+    put_length_prefixed(&mut name, owner);
     name
 }
 
@@ -351,7 +351,7 @@ impl PendingEntry {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let consumer = self.consumer.as_deref().unwrap_or_default();
         let mut out = Vec::with_capacity(consumer.len() + 12);
-        put_name(&mut out, consumer);
+        put_length_prefixed(&mut out, consumer);
         put_varint(&mut out, self.delivered);
         put_varint(&mut out, self.times);
         out.extend(self.consumer.is_none().then_some(1u8));

@@ -29,7 +29,7 @@ use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, Wr
 use super::core::syntax::ArgumentKind;
 use super::elements::{READ_AT_ONCE, break_if};
 use super::help::spec as help;
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::model::{Draft, Fault, KeyTransition, RowKey, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
@@ -296,7 +296,7 @@ fn add_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
 /// no event.
 fn consumer_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
     let consumers = became.count_added_or_removed(now, true, |tag, name| {
-        tag == Tag::STREAM_SIDE && group::is_consumer(name)
+        tag == RowTag::STREAM_SIDE && group::is_consumer(name)
     });
     EventNames::from_elem("xgroup-createconsumer", consumers)
 }

@@ -15,7 +15,7 @@ use super::id::Id;
 use super::log::Log;
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::base::type_settings::IdempotencyWindow;
 use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use crate::model::{Draft, Element, Fault, KeyReader, View, VisibleRow};
@@ -136,11 +136,11 @@ impl<'k> Opened<'k> {
         row: &[u8],
         data: Vec<u8>,
     ) -> Result<(), Fault> {
-        draft.put_metadata_row(self.key, Tag::STREAM_SIDE, row, data.into())
+        draft.put_metadata_row(self.key, RowTag::STREAM_SIDE, row, data.into())
     }
 
     pub(super) fn remove_side(&self, draft: &mut Draft, row: &[u8]) -> Result<(), Fault> {
-        draft.remove_metadata_row(self.key, Tag::STREAM_SIDE, row)
+        draft.remove_metadata_row(self.key, RowTag::STREAM_SIDE, row)
     }
 
     /// Calls `each` for the stream's auxiliary (non-entry) rows whose names start with `prefix`, passing the rest of the name.
@@ -150,7 +150,7 @@ impl<'k> Opened<'k> {
         prefix: &[u8],
         mut each: impl FnMut(Bytes, &Element) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.beside(reader, Tag::STREAM_SIDE, prefix, Id::MIN, |name, row| {
+        self.beside(reader, RowTag::STREAM_SIDE, prefix, Id::MIN, |name, row| {
             each(name, row).map(ControlFlow::Continue)
         })
     }
@@ -164,7 +164,7 @@ impl<'k> Opened<'k> {
         each: impl FnMut(Bytes, &Element) -> Result<ControlFlow<()>, Fault>,
     ) -> Result<(), Fault> {
         let rows = pending_rows(&group.name);
-        self.beside(reader, Tag::STREAM_SIDE, &rows, from, each)
+        self.beside(reader, RowTag::STREAM_SIDE, &rows, from, each)
     }
 
     fn logs(&self, reader: &mut impl KeyReader) -> Result<SmallVec<[Log; 1]>, Fault> {
@@ -317,7 +317,7 @@ impl<'k> Opened<'k> {
     pub(super) fn beside(
         &self,
         reader: &mut impl KeyReader,
-        tag: Tag,
+        tag: RowTag,
         begin: &[u8],
         from: Id,
         mut each: impl FnMut(Bytes, &Element) -> Result<ControlFlow<()>, Fault>,
@@ -330,7 +330,8 @@ impl<'k> Opened<'k> {
         let (mut from, to) = (Some(Bytes::from(first)), behind(begin));
         while let Some(first) = from {
             let span = ElementRange::new(&first, Some(&to));
-            let (page, next) = reader.tagged_page(self.key, self.held, tag, span, PAGE_ROWS)?;
+            let (page, next) =
+                reader.read_page_with_tag(self.key, self.held, tag, span, PAGE_ROWS)?;
             for row in &page {
                 if each(row.name.slice(begin.len()..), row)?.is_break() {
                     return Ok(());
@@ -348,7 +349,7 @@ impl<'k> Opened<'k> {
         name: &[u8],
         decode: impl FnOnce(&Element, u64) -> Result<T, Fault>,
     ) -> Result<Option<T>, Fault> {
-        let row = reader.tagged_element(self.key, self.held, Tag::STREAM_SIDE, name)?;
+        let row = reader.element_with_tag(self.key, self.held, RowTag::STREAM_SIDE, name)?;
         row.map(|row| decode(&row, reader.now())).transpose()
     }
 
@@ -358,7 +359,7 @@ impl<'k> Opened<'k> {
         name: &[u8],
         read: impl Fn(&mut Reader) -> Decoded<T>,
     ) -> Result<Sides<T>, Fault> {
-        let row = reader.tagged_element(self.key, self.held, Tag::STREAM_SIDE, name)?;
+        let row = reader.element_with_tag(self.key, self.held, RowTag::STREAM_SIDE, name)?;
         row.map_or(Ok(Sides::new()), |row| sides_of(&row, reader.now(), read))
     }
 }
@@ -390,7 +391,7 @@ pub(super) fn consumer_of(row: &Element, now: u64) -> Result<Consumer, Fault> {
 /// Decodes a pending entry. If it was delivered to several consumers concurrently, the latest
 /// delivery wins.
 pub(super) fn pending_of(row: &Element, now: u64) -> Result<PendingEntry, Fault> {
-    PendingEntry::read(&mut Reader::new(row.text(now)))
+    PendingEntry::read(&mut Reader::new(row.visible_value(now)))
         .map_err(|error| Fault::Store(format!("invalid pending entry of a stream: {error}")))
 }
 

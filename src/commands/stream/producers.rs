@@ -21,7 +21,7 @@ use super::group::{MESSAGE_ROW, PLACE_ROW, QUEUE_ROW, SideRow, TOTALS_ROW, WINDO
 use super::id::Id;
 use super::opened::{Opened, sides_of};
 use crate::base::codec::{Reader, put_varint};
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::base::type_settings::IdempotencyWindow;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
@@ -166,7 +166,7 @@ impl<'s> Producers<'s> {
     ) -> Result<u64, Fault> {
         let (mut next, rows) = (places.end, rows_of(PLACE_ROW, producer));
         self.stream
-            .beside(draft, Tag::STREAM_SIDE, &rows, Id::MIN, |name, _| {
+            .beside(draft, RowTag::STREAM_SIDE, &rows, Id::MIN, |name, _| {
                 let number = name.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
                 if number <= places.start {
                     return Ok(ControlFlow::Continue(()));
@@ -182,7 +182,7 @@ impl<'s> Producers<'s> {
         let from = queue_row(&self.totals.sweep_from);
         let span = ElementRange::new(&from, Some(&[QUEUE_ROW + 1]));
         let Opened { key, held, .. } = *self.stream;
-        let (rows, next) = draft.tagged_page(key, held, Tag::STREAM_SIDE, span, SWEPT)?;
+        let (rows, next) = draft.read_page_with_tag(key, held, RowTag::STREAM_SIDE, span, SWEPT)?;
         let producer_of = |name: &[u8]| Bytes::copy_from_slice(name.get(1..).unwrap_or_default());
         for row in rows {
             let (producer, places) = (producer_of(&row.name), queue_of(&row, draft.now())?);

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::opened::Opened;
 use super::*;
 use crate::commands::harness::TestReplica;
-use crate::model::Backing;
+use crate::model::ReplicaBacking;
 
 #[test]
 fn xpending_skips_acknowledged_entries_but_finds_one_reclaimed_by_xclaim_force() {
@@ -114,7 +114,7 @@ fn producer_rows(replica: &mut TestReplica) -> usize {
         let (stream, mut count) = (Opened::read(view, b"s").unwrap().unwrap(), 0);
         for kind in [group::QUEUE_ROW, group::PLACE_ROW, group::MESSAGE_ROW] {
             stream
-                .beside(view, Tag::STREAM_SIDE, &[kind], Id::MIN, |_, _| {
+                .beside(view, RowTag::STREAM_SIDE, &[kind], Id::MIN, |_, _| {
                     count += 1;
                     Ok(ControlFlow::Continue(()))
                 })
@@ -166,7 +166,7 @@ fn owner_and_cut_off_node() -> [TestReplica; 2] {
     let (mut owner, mut away) = (TestReplica::new(1), TestReplica::new(2));
     owner.run("XGROUP CREATE s g 0 MKSTREAM");
     owner.send_to(&mut away);
-    away.backing = Backing::StandIns;
+    away.backing = ReplicaBacking::StandIns;
     [owner, away]
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::causality::Text;
+use crate::causality::StringData;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::model::text::split_range;
@@ -57,11 +57,11 @@ impl Comparison {
     }
 }
 
-fn equals(rows: &mut impl ReadText, text: &Text, operand: &[u8]) -> Result<bool, Fault> {
+fn equals(rows: &mut impl ReadText, text: &StringData, operand: &[u8]) -> Result<bool, Fault> {
     if text.len() != operand.len() {
         return Ok(false);
     }
-    for part in split_range(0..text.len(), rows.source().text_sizes().part) {
+    for part in split_range(0..text.len(), rows.source().size_thresholds().part) {
         if operand.get(part.clone()) != Some(&rows.read_part(text, part)?[..]) {
             return Ok(false);
         }
@@ -69,9 +69,9 @@ fn equals(rows: &mut impl ReadText, text: &Text, operand: &[u8]) -> Result<bool,
     Ok(true)
 }
 
-fn digest_of(rows: &mut impl ReadText, text: &Text) -> Result<String, Fault> {
+fn digest_of(rows: &mut impl ReadText, text: &StringData) -> Result<String, Fault> {
     let mut hash = Xxh3::new();
-    for part in split_range(0..text.len(), rows.source().text_sizes().part) {
+    for part in split_range(0..text.len(), rows.source().size_thresholds().part) {
         hash.update(&rows.read_part(text, part)?);
     }
     Ok(format!("{:0DIGEST_DIGITS$x}", hash.digest()))

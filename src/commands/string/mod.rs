@@ -19,7 +19,7 @@ use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use crate::base::num::add_decimal;
-use crate::causality::Text;
+use crate::causality::StringData;
 use crate::causality::expiry::Deadline;
 use crate::model::ReadText;
 use crate::model::text::split_range;
@@ -199,18 +199,18 @@ const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
 fn get(call: &Call, view: &mut View) -> Answer {
     match view.string(call.arg(1))? {
         None => Ok(Reply::Nil),
-        Some(Text::Whole(bytes)) => Ok(Reply::Bulk(bytes)),
+        Some(StringData::Whole(bytes)) => Ok(Reply::Bulk(bytes)),
         Some(large) => reply_with(view, &large, 0..large.len()),
     }
 }
 
 /// Replies with a byte range of a string. A large range is streamed from a snapshot.
-fn reply_with(view: &mut View, text: &Text, range: Range<usize>) -> Answer {
-    let sizes = view.source().text_sizes();
+fn reply_with(view: &mut View, text: &StringData, range: Range<usize>) -> Answer {
+    let sizes = view.source().size_thresholds();
     if text.large().is_none() || range.len() <= sizes.message {
         return Ok(Reply::Bulk(view.read_text(text, range)?));
     }
-    let (len, open) = (range.len() as u64, view.open_text(text)?);
+    let (len, open) = (range.len() as u64, view.open_snapshot_of(text)?);
     let pieces = split_range(range, sizes.part)
         .map(move |part| open.read(part))
         .map(|read| read.map_or_else(|why| Reply::error(why.to_string()), Reply::Bulk));
@@ -270,7 +270,7 @@ fn incrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let sum = add_decimal(&current, call.arg(2))
         .map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.replace_winner(key, sum.clone())?;
+    draft.replace_winning_value(key, sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::commands::core::errors::{Answer, CommandError};
 pub(crate) use crate::commands::elements::scored::Scored;
 pub use crate::commands::elements::scored::place_at;
@@ -71,9 +71,9 @@ impl RankWindow {
             let limit = wanted.clamp(1, PAGE_ROWS as u64) as usize;
             let span = ElementRange::new(&self.from, self.to.as_deref());
             let (page, next) = if self.back {
-                reader.tagged_page_back(key, held, Tag::ZSET_INDEX, span, limit)?
+                reader.read_page_with_tag_back(key, held, RowTag::ZSET_INDEX, span, limit)?
             } else {
-                reader.tagged_page(key, held, Tag::ZSET_INDEX, span, limit)?
+                reader.read_page_with_tag(key, held, RowTag::ZSET_INDEX, span, limit)?
             };
             let skipped = self.skip.min(page.len() as u64);
             self.skip -= skipped;
@@ -154,9 +154,9 @@ impl RankWindow {
     fn scroll(&self, view: &mut View, key: &[u8], held: CollectionInfo) -> Result<Elements, Fault> {
         let span = ElementRange::new(&self.from, self.to.as_deref());
         let rows: Elements = if self.back {
-            Box::new(view.iter_elements_rev(key, held, Tag::ZSET_INDEX, span)?)
+            Box::new(view.iter_elements_rev(key, held, RowTag::ZSET_INDEX, span)?)
         } else {
-            Box::new(view.iter_elements(key, held, Tag::ZSET_INDEX, span)?)
+            Box::new(view.iter_elements(key, held, RowTag::ZSET_INDEX, span)?)
         };
         let skip = self.skip as usize;
         let take = usize::try_from(self.take).unwrap_or(usize::MAX);
@@ -177,14 +177,14 @@ impl RankWindow {
         if self.skip <= MAX_ROWS_SCANNED_FROM_END {
             return Ok(true);
         }
-        let mut rank_of = |place: &Bytes| reader.rank(key, held, Tag::ZSET_INDEX, place);
+        let mut rank_of = |place: &Bytes| reader.rank(key, held, RowTag::ZSET_INDEX, place);
         let rank = match (&self.to, self.back) {
             (_, false) => Some(rank_of(&self.from)?.saturating_add(self.skip)),
             (None, true) => held.count.checked_sub(self.skip.saturating_add(1)),
             (Some(to), true) => rank_of(to)?.checked_sub(self.skip.saturating_add(1)),
         };
         let Some(rank) = rank else { return Ok(false) };
-        let Some(place) = reader.at_rank(key, held, Tag::ZSET_INDEX, rank)? else {
+        let Some(place) = reader.at_rank(key, held, RowTag::ZSET_INDEX, rank)? else {
             return Ok(false);
         };
         self.skip = 0;

@@ -19,7 +19,7 @@ use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX, wrong_arity};
 use super::core::notify::EventNames;
 use super::elements::scan;
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::base::num::{format_17, format_f64};
 use crate::commands::core::call::int_reply;
 use crate::model::{Fault, KeyReader, KeyTransition, View};
@@ -71,8 +71,8 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
         });
     };
     let member = member.clone();
-    let place = view.stored_name(key, Tag::ZSET_INDEX, Scored { member, score }.place());
-    let before = view.rank(key, held, Tag::ZSET_INDEX, &place)?;
+    let place = view.stored_name(key, RowTag::ZSET_INDEX, Scored { member, score }.place());
+    let before = view.rank(key, held, RowTag::ZSET_INDEX, &place)?;
     let rank = if back {
         held.count.saturating_sub(before + 1)
     } else {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::members::{RankWindow, Scored, place_at, replace, shown};
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
@@ -173,7 +173,7 @@ impl Range {
             Some((from, to)) if from >= to => Ok(0),
             Some((from, to)) => {
                 let span = ElementRange::new(&from, Some(&to));
-                reader.count_in(key, held, Tag::ZSET_INDEX, span)
+                reader.count_in_range(key, held, RowTag::ZSET_INDEX, span)
             }
             None => Ok(self.listed(reader, key, held, false)?.len() as u64),
         }
@@ -198,7 +198,7 @@ impl Range {
         };
         let (first, last) = (end(false)?, end(true)?);
         let at = first.filter(|_| first == last);
-        let stored = |place| reader.stored_name(key, Tag::ZSET_INDEX, place);
+        let stored = |place| reader.stored_name(key, RowTag::ZSET_INDEX, place);
         Ok(at.map(|at| (low.place(at, false, stored), high.place(at, true, stored))))
     }
 

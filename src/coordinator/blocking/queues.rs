@@ -82,12 +82,12 @@ impl WaitQueues {
     /// closes if the client is removed from the queue.
     pub(crate) fn enqueue_waiter(
         &self,
-        who: WaiterId,
+        waiter_id: WaiterId,
         awaited: AwaitedKeys,
     ) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
-        if let Some(waiter) = state.waiters.get(&who) {
+        if let Some(waiter) = state.waiters.get(&waiter_id) {
             waiter.register_wake_up(sender);
             return receiver;
         }
@@ -101,7 +101,7 @@ impl WaitQueues {
         };
         let place = state.last;
         let waiter = Arc::new(Waiter {
-            who,
+            who: waiter_id,
             place,
             db,
             keys: awaited.keys,
@@ -114,15 +114,15 @@ impl WaitQueues {
             let queue = state.queues.entry((db, key.clone(), kind)).or_default();
             queue.waiters.insert(place, waiter.clone());
         }
-        state.waiters.insert(who, waiter);
+        state.waiters.insert(waiter_id, waiter);
         self.any.store(true, Ordering::SeqCst);
         receiver
     }
 
     /// Takes a client out of all queues.
-    pub(crate) fn remove_waiter(&self, who: WaiterId) {
+    pub(crate) fn remove_waiter(&self, waiter_id: WaiterId) {
         let mut state = self.state.lock();
-        let Some(waiter) = state.waiters.remove(&who) else {
+        let Some(waiter) = state.waiters.remove(&waiter_id) else {
             return;
         };
         for key in &waiter.keys {
@@ -165,7 +165,7 @@ impl WaitQueues {
     }
 
     /// Returns the id of each queue of blocked clients, with a fingerprint of its key's contents at the last wake-up.
-    pub(crate) fn all_with_fingerprints(&self) -> Vec<(WaitQueueKey, Option<Bytes>)> {
+    pub(crate) fn keys_with_fingerprints(&self) -> Vec<(WaitQueueKey, Option<Bytes>)> {
         let state = self.state.lock();
         let queues = state.queues.iter();
         Vec::from_iter(queues.map(|(wanted, queue)| (wanted.clone(), queue.seen.clone())))
@@ -173,7 +173,7 @@ impl WaitQueues {
 
     /// Returns the number of keys with blocked clients, and how many of those have a client that is also unblocked if the key is
     /// deleted, as in `XREADGROUP`.
-    pub(crate) fn key_counts(&self) -> (u64, u64) {
+    pub(crate) fn blocking_key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         let keys: BTreeSet<(Db, &Bytes)> =
             state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
@@ -188,43 +188,49 @@ impl WaitQueues {
     /// Marks a key as changed. Returns the lock to hold while waking its clients.
     pub(super) fn mark_changed(
         &self,
-        wanted: &WaitQueueKey,
+        queue_key: &WaitQueueKey,
     ) -> Option<Arc<tokio::sync::Mutex<()>>> {
         let mut state = self.state.lock();
-        let queue = state.queues.get_mut(wanted)?;
+        let queue = state.queues.get_mut(queue_key)?;
         queue.stirred = true;
         Some(queue.serving.clone())
     }
 
-    /// Returns whether a key has changed since its blocked clients were last woken, and resets that flag. Also stores `seen`, the
-    /// fingerprint of the key's current contents.
-    pub(super) fn take_changed(&self, wanted: &WaitQueueKey, seen: Bytes) -> bool {
+    /// Returns whether a key has changed since its blocked clients were last woken, and resets that flag. Also stores the
+    /// `fingerprint` of the key's current contents.
+    pub(super) fn take_changed_flag(&self, queue_key: &WaitQueueKey, fingerprint: Bytes) -> bool {
         let mut state = self.state.lock();
-        state.queues.get_mut(wanted).is_some_and(|queue| {
-            queue.seen = Some(seen);
+        state.queues.get_mut(queue_key).is_some_and(|queue| {
+            queue.seen = Some(fingerprint);
             std::mem::take(&mut queue.stirred)
         })
     }
 
     /// Returns whether the key was marked as changed since its blocked clients were last woken.
-    pub(super) fn is_changed(&self, wanted: &WaitQueueKey) -> bool {
+    pub(super) fn is_changed(&self, queue_key: &WaitQueueKey) -> bool {
         let state = self.state.lock();
-        state.queues.get(wanted).is_some_and(|queue| queue.stirred)
+        state
+            .queues
+            .get(queue_key)
+            .is_some_and(|queue| queue.stirred)
     }
 
-    /// Returns the next blocked client after queue position `behind`. Skips clients whose command has just found no data for
-    /// another client; `in_vain` holds the hashes of those commands.
+    /// Returns the next blocked client after queue position `after_position`. Skips clients whose command has just found no data
+    /// for another client; `unmet_condition_hashes` holds the hashes of those commands.
     pub(in crate::coordinator) fn next_waiter(
         &self,
-        wanted: &WaitQueueKey,
-        behind: u64,
-        in_vain: &BTreeSet<u128>,
+        queue_key: &WaitQueueKey,
+        after_position: u64,
+        unmet_condition_hashes: &BTreeSet<u128>,
     ) -> Option<Arc<Waiter>> {
         let state = self.state.lock();
-        let waiters = &state.queues.get(wanted)?.waiters;
+        let waiters = &state.queues.get(queue_key)?.waiters;
         waiters
-            .range((Bound::Excluded(behind), Bound::Unbounded))
-            .find(|(_, it)| it.question.is_none_or(|hash| !in_vain.contains(&hash)))
+            .range((Bound::Excluded(after_position), Bound::Unbounded))
+            .find(|(_, it)| {
+                it.question
+                    .is_none_or(|hash| !unmet_condition_hashes.contains(&hash))
+            })
             .map(|(_, waiter)| waiter.clone())
     }
 }
@@ -252,7 +258,7 @@ impl Waiter {
 
     /// Returns the hash of the client's wait condition if its retry found no data and it is blocked again. Other clients with the
     /// same hash would find none either, and need not be woken.
-    pub(super) fn unmet_condition_hash(&self) -> Option<u128> {
+    pub(super) fn condition_hash_if_blocked(&self) -> Option<u128> {
         self.question
             .filter(|_| matches!(*self.turn.lock(), WakeState::Awaited(_)))
     }
@@ -272,9 +278,9 @@ impl Waiter {
     }
 }
 
-fn wake(sender: oneshot::Sender<u64>, key: u64) -> WakeState {
+fn wake(sender: oneshot::Sender<u64>, key_index: u64) -> WakeState {
     // Sending fails if the client has stopped waiting. It then never retries its command, and is dequeued after a timeout.
-    let _ = sender.send(key);
+    let _ = sender.send(key_index);
     WakeState::Taken
 }
 
@@ -315,7 +321,7 @@ mod tests {
                 ..awaited(&["b"], false)
             },
         );
-        assert_eq!(queues.key_counts(), (2, 1));
+        assert_eq!(queues.blocking_key_counts(), (2, 1));
         queues.remove_waiter((NODE, 4));
         let next = queues
             .next_waiter(&wanted("b"), 0, &BTreeSet::new())
@@ -338,7 +344,7 @@ mod tests {
                 && queues.queues_of_key(Db(0), &"a".into()).is_empty()
         );
         queues.remove_waiter((NODE, 3));
-        assert!(!queues.has_waiters() && queues.all_with_fingerprints().is_empty());
+        assert!(!queues.has_waiters() && queues.keys_with_fingerprints().is_empty());
     }
 
     #[test]

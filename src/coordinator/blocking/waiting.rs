@@ -46,7 +46,7 @@ use crate::model::key_reader::kind_of_head;
 use crate::peer::{AwaitedKeys, CommandRequest, Request, Response};
 use crate::replica::fingerprint;
 use crate::replication::shared::hooks::{BlockedClients, ReadyKeys};
-use crate::replication::{CoordinatorCore, Finished, Started, Task};
+use crate::replication::{CommandResult, CoordinatorCore, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// Queues blocked clients and wakes them.
@@ -64,37 +64,37 @@ impl Waiters {
         })
     }
 
-    fn queues_of_heads(&self, heads: Vec<Bytes>) -> Vec<WaitQueueKey> {
+    fn queues_of_head_rows(&self, heads: Vec<Bytes>) -> Vec<WaitQueueKey> {
         let keys = heads.into_iter().filter_map(|it| RowKey::decode(it).ok());
         keys.flat_map(|row| self.queues.queues_of_key(row.db, &row.key))
             .collect()
     }
 
-    /// Starts a task that wakes the clients blocked on the `wanted` keys. The returned future resolves when they have retried
+    /// Starts a task that wakes the clients blocked on `queue_keys`. The returned future resolves when they have retried
     /// their commands, or after `BLOCKED_TURN`. If another task is already waking a key's clients, the key is skipped unless
-    /// `patient` is set.
+    /// `wait_if_busy` is set.
     fn wake_queues(
         self: &Arc<Self>,
-        wanted: Vec<WaitQueueKey>,
-        patient: bool,
+        queue_keys: Vec<WaitQueueKey>,
+        wait_if_busy: bool,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (done, served) = oneshot::channel::<()>();
         let this = self.clone();
         self.core.env().spawn(Box::pin(async move {
-            for wanted in wanted {
-                this.wake_queue(&wanted, patient).await;
+            for queue_key in queue_keys {
+                this.wake_queue(&queue_key, wait_if_busy).await;
             }
             drop(done);
         }));
         async move { drop(timeout(BLOCKED_TURN, served).await) }
     }
 
-    async fn wake_queue(&self, wanted: &WaitQueueKey, patient: bool) {
-        let Some(serving) = self.queues.mark_changed(wanted) else {
+    async fn wake_queue(&self, queue_key: &WaitQueueKey, wait_if_busy: bool) {
+        let Some(serving) = self.queues.mark_changed(queue_key) else {
             return;
         };
         loop {
-            let held = if patient {
+            let held = if wait_if_busy {
                 serving.lock().await
             } else {
                 match serving.try_lock() {
@@ -104,14 +104,14 @@ impl Waiters {
             };
             while self
                 .queues
-                .take_changed(wanted, self.fingerprint_of(wanted))
+                .take_changed_flag(queue_key, self.fingerprint_of(queue_key))
             {
-                self.wake_in_order(wanted).await;
+                self.wake_in_order(queue_key).await;
             }
             drop(held);
             // Check again after unlocking. Another task may have changed the key, found the lock taken, and left it to this task
             // to wake the clients.
-            if !self.queues.is_changed(wanted) {
+            if !self.queues.is_changed(queue_key) {
                 return;
             }
         }
@@ -119,13 +119,13 @@ impl Waiters {
 
     /// Wakes the clients blocked on a key one at a time, in queue order, so that each can retry its command. Stops when the key
     /// no longer holds the type that they wait for.
-    async fn wake_in_order(&self, wanted: &WaitQueueKey) {
-        let (db, key, kind) = wanted;
+    async fn wake_in_order(&self, queue_key: &WaitQueueKey) {
+        let (db, key, kind) = queue_key;
         let (mut behind, mut in_vain) = (0, BTreeSet::new());
         while kind.is_none()
-            || kind_of_head(&self.head_of(*db, key), self.core.env().now_ms()) == *kind
+            || kind_of_head(&self.read_head_cell(*db, key), self.core.env().now_ms()) == *kind
         {
-            let Some(waiter) = self.queues.next_waiter(wanted, behind, &in_vain) else {
+            let Some(waiter) = self.queues.next_waiter(queue_key, behind, &in_vain) else {
                 return;
             };
             behind = waiter.position();
@@ -133,11 +133,11 @@ impl Waiters {
             if timeout(BLOCKED_TURN, waiter.await_retry()).await.is_err() {
                 self.queues.remove_waiter(waiter.id());
             }
-            in_vain.extend(waiter.unmet_condition_hash());
+            in_vain.extend(waiter.condition_hash_if_blocked());
         }
     }
 
-    fn head_of(&self, db: Db, key: &Bytes) -> Arc<Cell> {
+    fn read_head_cell(&self, db: Db, key: &Bytes) -> Arc<Cell> {
         self.core
             .replica()
             .reader()
@@ -146,12 +146,12 @@ impl Waiters {
     }
 
     fn fingerprint_of(&self, (db, key, _): &WaitQueueKey) -> Bytes {
-        fingerprint(&self.head_of(*db, key), self.core.env().now_ms(), 0)
+        fingerprint(&self.read_head_cell(*db, key), self.core.env().now_ms(), 0)
     }
 
     /// Wakes clients whose keys changed without a wake-up, and removes the clients of nodes that are down. Call about twice a
     /// second.
-    pub(crate) async fn repair_queues(self: &Arc<Self>) {
+    pub(crate) async fn recheck_blocked_clients(self: &Arc<Self>) {
         if !self.queues.has_waiters() {
             return;
         }
@@ -159,7 +159,7 @@ impl Waiters {
         let waiters = self.queues.waiters().into_iter();
         let lost = waiters.filter(|(node, _)| !view.is_live(*node));
         lost.for_each(|who| self.queues.remove_waiter(who));
-        let all = self.queues.all_with_fingerprints().into_iter();
+        let all = self.queues.keys_with_fingerprints().into_iter();
         let changed = all.filter(|(wanted, seen)| *seen != Some(self.fingerprint_of(wanted)));
         let changed: Vec<WaitQueueKey> = changed.map(|(wanted, _)| wanted).collect();
         if !changed.is_empty() {
@@ -176,7 +176,7 @@ impl Waiters {
         let question = waits.question.map(|of| of(&call));
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
-            let node = self.queue_node_of(&view, self.core.region_of(task.db, key));
+            let node = self.wait_queue_node(&view, self.core.region_of(task.db, key));
             let found = places.iter().position(|place| place.node == node);
             let known = found.unwrap_or_else(|| {
                 let here = (node == view.me).then(|| self.queues.clone());
@@ -209,18 +209,18 @@ impl Waiters {
     }
 
     /// Returns whether the client is still queued at the current coordinators of its keys.
-    fn is_queued_at_coordinators(&self, places: &WaitRegistrations) -> bool {
+    fn is_queued_at_coordinators(&self, registrations: &WaitRegistrations) -> bool {
         let view = self.core.view().load();
-        places.0.iter().all(|place| {
+        registrations.0.iter().all(|place| {
             let AwaitedKeys { db, keys, .. } = &place.awaited;
             let mut regions = keys.iter().map(|key| self.core.region_of(*db, key));
-            regions.all(|region| self.queue_node_of(&view, region) == place.node)
+            regions.all(|region| self.wait_queue_node(&view, region) == place.node)
         })
     }
 
     /// Returns the node that queues clients for a region: its coordinator or, if that is unreachable from here, a node that sees
     /// the region's changes.
-    fn queue_node_of(&self, view: &ClusterView, region: Region) -> NodeId {
+    fn wait_queue_node(&self, view: &ClusterView, region: Region) -> NodeId {
         view.coordinator(region.partition)
             .map_or(view.me, |node| view.next_hop(node))
     }
@@ -315,23 +315,23 @@ impl WaitRegistrations {
 }
 
 /// The result of one attempt at a blocking command.
-enum BlockingTryResult {
+enum BlockingAttemptResult {
     /// The command has a reply for the client.
-    Found(Finished),
+    Found(CommandResult),
     /// The keys had no data.
     Nothing,
     /// No node could run the command.
     Unreached,
 }
 
-async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> BlockingTryResult {
+async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> BlockingAttemptResult {
     let finished = coordinator.run(task).await;
     match finished.outcome {
-        _ if found_no_data(&finished.reply) => BlockingTryResult::Nothing,
+        _ if found_no_data(&finished.reply) => BlockingAttemptResult::Nothing,
         CommandOutcome::NotDone(
             Obstacle::NoReplicas | Obstacle::Unavailable | Obstacle::TooLate,
-        ) => BlockingTryResult::Unreached,
-        _ => BlockingTryResult::Found(finished),
+        ) => BlockingAttemptResult::Unreached,
+        _ => BlockingAttemptResult::Found(finished),
     }
 }
 
@@ -352,40 +352,40 @@ pub fn task_for_retry(task: Task, reply: Reply) -> Task {
     }
 }
 
-/// Blocks a command such as `BLPOP` until it finds data or `ended` resolves. `ended` is not polled while data may be on its way
-/// to the client, because cancelling then could lose a popped element. `current` returns this node's `Coordinator`, which may be
-/// replaced during the wait.
+/// Blocks a command such as `BLPOP` until it finds data or `cancelled` resolves. `cancelled` is not polled while data may be on
+/// its way to the client, because cancelling then could lose a popped element. `current_coordinator` returns this node's
+/// `Coordinator`, which may be replaced during the wait.
 pub async fn run_blocking_command<E>(
-    current: impl Fn() -> Arc<Coordinator>,
+    current_coordinator: impl Fn() -> Arc<Coordinator>,
     task: Task,
-    ended: impl Future<Output = E>,
-) -> Result<Finished, E> {
+    cancelled: impl Future<Output = E>,
+) -> Result<CommandResult, E> {
     let Some(waits) = task.spec.waits else {
-        return Ok(current().run(task).await);
+        return Ok(current_coordinator().run(task).await);
     };
-    let mut ended = pin!(ended);
+    let mut cancelled = pin!(cancelled);
     let mut pause = MIN_REQUEUE_BACKOFF;
     let period = (waits.retry_after)(&task.call());
     let next_retry = || OptionFuture::from(period.map(sleep));
     let mut retry = pin!(next_retry());
     loop {
-        let coordinator = current();
+        let coordinator = current_coordinator();
         let queues = coordinator.waiters.queues.clone();
         let mut places = coordinator.waiters.enqueue_client(&task, waits);
         // Try the command again: data that arrived just before the client was queued would not wake it.
         let mut tried = try_command(coordinator, task.clone()).await;
         loop {
             match tried {
-                BlockingTryResult::Found(finished) => return Ok(finished),
-                BlockingTryResult::Unreached => break,
-                BlockingTryResult::Nothing => {}
+                BlockingAttemptResult::Found(finished) => return Ok(finished),
+                BlockingAttemptResult::Unreached => break,
+                BlockingAttemptResult::Nothing => {}
             }
             let turn = tokio::select! {
                 biased;
-                end = &mut ended => return Err(end),
-                turn = next_wake_up(&current, &queues, &mut places) => turn,
+                end = &mut cancelled => return Err(end),
+                turn = next_wake_up(&current_coordinator, &queues, &mut places) => turn,
                 Some(()) = &mut retry => {
-                    tried = try_command(current(), task.clone()).await;
+                    tried = try_command(current_coordinator(), task.clone()).await;
                     retry.set(next_retry());
                     continue;
                 }
@@ -395,8 +395,8 @@ pub async fn run_blocking_command<E>(
             if let Some(key) = key {
                 woken.args = (waits.alone)(&task.call(), key);
             }
-            tried = try_command(current(), woken).await;
-            if matches!(tried, BlockingTryResult::Nothing) {
+            tried = try_command(current_coordinator(), woken).await;
+            if matches!(tried, BlockingAttemptResult::Nothing) {
                 places.0[place].register_wake_up();
                 pause = MIN_REQUEUE_BACKOFF;
             }
@@ -404,7 +404,7 @@ pub async fn run_blocking_command<E>(
         drop(places);
         tokio::select! {
             biased;
-            end = &mut ended => return Err(end),
+            end = &mut cancelled => return Err(end),
             () = sleep(pause) => pause = (pause * 2).min(MAX_REQUEUE_BACKOFF),
         }
     }
@@ -412,44 +412,47 @@ pub async fn run_blocking_command<E>(
 
 /// Waits until the blocked client is woken. Returns `None` if it loses its queue position or a key changes coordinator.
 async fn next_wake_up(
-    current: &impl Fn() -> Arc<Coordinator>,
+    current_coordinator: &impl Fn() -> Arc<Coordinator>,
     queues: &WaitQueues,
-    places: &mut WaitRegistrations,
+    registrations: &mut WaitRegistrations,
 ) -> Option<(usize, Option<usize>)> {
     loop {
         let mut moved = pin!(queues.moved.notified());
         moved.as_mut().enable();
-        if !current().waiters.is_queued_at_coordinators(places) {
+        if !current_coordinator()
+            .waiters
+            .is_queued_at_coordinators(registrations)
+        {
             return None;
         }
         tokio::select! {
             biased;
-            turn = places.await_wake_up() => return turn,
+            turn = registrations.await_wake_up() => return turn,
             () = moved => {}
         }
     }
 }
 
 impl BlockedClients for Waiters {
-    fn any(&self) -> bool {
+    fn has_blocked_clients(&self) -> bool {
         self.queues.has_waiters()
     }
 
-    fn is_awaited(&self, db: Db, call: &Call) -> bool {
+    fn any_blocked_on_keys_of(&self, db: Db, call: &Call) -> bool {
         let has_queue = |key| !self.queues.queues_of_key(db, key).is_empty();
         self.queues.has_waiters() && call.keys().any(has_queue)
     }
 
-    fn serve_before_reply(
+    fn serve_blocked_before_reply(
         self: Arc<Self>,
-        fed: ReadyKeys,
-        waits: bool,
-        started: Started,
-    ) -> Started {
-        let wanted = match fed {
-            ReadyKeys::Heads(heads) => self.queues_of_heads(heads),
+        ready_keys: ReadyKeys,
+        is_blocking_command: bool,
+        started: StartedCommand,
+    ) -> StartedCommand {
+        let wanted = match ready_keys {
+            ReadyKeys::Heads(heads) => self.queues_of_head_rows(heads),
             ReadyKeys::AllIn(region) => {
-                let all = self.queues.all_with_fingerprints().into_iter();
+                let all = self.queues.keys_with_fingerprints().into_iter();
                 all.map(|(wanted, _)| wanted)
                     .filter(|(db, key, _)| self.core.region_of(*db, key) == region)
                     .collect()
@@ -459,26 +462,27 @@ impl BlockedClients for Waiters {
             return started;
         }
         let this = self.clone();
-        Started::Later(match started {
-            Started::Done(finished) => {
-                Box::pin(self.wake_queues(wanted, !waits).map(|()| finished))
-            }
-            Started::Committed(finished, ticket) => {
-                let served = self.wake_queues(wanted, !waits);
+        StartedCommand::Later(match started {
+            StartedCommand::Done(finished) => Box::pin(
+                self.wake_queues(wanted, !is_blocking_command)
+                    .map(|()| finished),
+            ),
+            StartedCommand::Committed(finished, ticket) => {
+                let served = self.wake_queues(wanted, !is_blocking_command);
                 Box::pin(async move {
                     served.await;
                     this.core.await_commit(finished, ticket).await
                 })
             }
-            Started::Later(later) => Box::pin(async move {
+            StartedCommand::Later(later) => Box::pin(async move {
                 let finished = later.await;
-                this.wake_queues(wanted, !waits).await;
+                this.wake_queues(wanted, !is_blocking_command).await;
                 finished
             }),
         })
     }
 
-    fn recheck(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async move { self.repair_queues().await })
+    fn recheck_blocked_keys(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.recheck_blocked_clients().await })
     }
 }

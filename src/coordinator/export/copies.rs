@@ -17,7 +17,7 @@ use crate::replica::RegionCopy;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Point-in-time copies of all regions of this node. The store retains their data until they are dropped.
-pub(crate) struct ReplicaCopy {
+pub(crate) struct ReplicaSnapshot {
     /// The position among the copies that this node has taken, from 1. Cuts exclude each other, so all nodes copy for two cuts in
     /// the same order.
     pub(crate) serial: u64,
@@ -25,31 +25,31 @@ pub(crate) struct ReplicaCopy {
     pub(crate) regions: Vec<(Region, RegionCopy)>,
 }
 
-impl ReplicaCopy {
+impl ReplicaSnapshot {
     /// Copies the regions one after the other. Only during a cut do the copies show one moment.
-    pub(crate) async fn take(coordinator: &Coordinator) -> Result<ReplicaCopy, ExportError> {
-        let serial = coordinator.feeds.begin_copy();
+    pub(crate) async fn take(coordinator: &Coordinator) -> Result<ReplicaSnapshot, ExportError> {
+        let serial = coordinator.feeds.next_snapshot_serial();
         let replica = coordinator.replica().clone();
-        let copy = move || -> Result<ReplicaCopy, ExportError> {
+        let copy = move || -> Result<ReplicaSnapshot, ExportError> {
             let mut regions = Vec::new();
             for region in replica.regions() {
                 let copied = replica.reader().copy_region(region)?;
                 regions.extend(copied.map(|copied| (region, copied)));
             }
-            Ok(ReplicaCopy { serial, regions })
+            Ok(ReplicaSnapshot { serial, regions })
         };
         let copied = blocking(&**coordinator.env(), copy).await;
         copied.ok_or(ExportError::Lost)?
     }
 
     /// Returns the serial number of the latest copy that this node has begun.
-    pub(crate) fn latest_copy_number(coordinator: &Coordinator) -> u64 {
-        coordinator.feeds.copies_begun()
+    pub(crate) fn latest_snapshot_serial(coordinator: &Coordinator) -> u64 {
+        coordinator.feeds.latest_snapshot_serial()
     }
 
     /// Removes and returns the copy that this node took for the cut with this id.
-    pub(crate) fn take_from_cut(coordinator: &Coordinator, number: u64) -> Option<ReplicaCopy> {
-        coordinator.feeds.take_copy(number)
+    pub(crate) fn take_from_cut(coordinator: &Coordinator, cut_id: u64) -> Option<ReplicaSnapshot> {
+        coordinator.feeds.remove_backup_snapshot(cut_id)
     }
 
     /// Returns the regions whose copy has every step of the region's clock in `clocks`.
@@ -78,7 +78,10 @@ pub(super) async fn clocks_of(
 
 /// Waits briefly until this node's own regions have reached the coordinators' `clocks`. An owner learns the outcome of a step a
 /// moment after its coordinator has applied it.
-pub(super) async fn await_clocks(coordinator: &Arc<Coordinator>, clocks: &[(Region, Clock)]) {
+pub(super) async fn await_regions_caught_up(
+    coordinator: &Arc<Coordinator>,
+    clocks: &[(Region, Clock)],
+) {
     let deadline = Instant::now() + timeouts::node::replica_lag(coordinator.timeout());
     let mut behind = clocks.to_vec();
     behind.retain(|(region, _)| {

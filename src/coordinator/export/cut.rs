@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{sleep, timeout};
 
-use super::{ExportError, hold, run_feed_step};
+use super::{ExportError, handle_feed_request, hold};
 use crate::base::id::{NodeId, Partition, Region};
 use crate::base::timeouts;
 use crate::base::wire::Wire;
@@ -25,7 +25,7 @@ use crate::causality::Clock;
 use crate::commands::node::follow::Follower;
 use crate::coordinator::Coordinator;
 use crate::peer::{FeedPlan, FeedStep, FetchRequest, Response};
-use crate::replication::shared::fetch::{PartError, PartReader};
+use crate::replication::shared::fetch::{ChunkFetchError, PeerChunkReader};
 use crate::replication::step::scanner::{ScanScope, is_in_scope};
 use crate::resp::Reply;
 
@@ -64,7 +64,7 @@ impl CutPurpose<'_> {
         }
     }
 
-    fn open_request(self, partitions: Vec<Partition>) -> FeedStep {
+    fn open_feed_request(self, partitions: Vec<Partition>) -> FeedStep {
         match self {
             CutPurpose::Export(_, wants) => FeedStep::Open(FeedPlan {
                 partitions,
@@ -78,18 +78,18 @@ impl CutPurpose<'_> {
 }
 
 impl ClusterCut {
-    /// Takes a cut in which every live node copies all its regions. Retries only while `is_wanted` is true.
+    /// Takes a cut in which every live node copies all its regions. Retries only while `should_retry` is true.
     pub(crate) async fn for_backup(
         coordinator: &Arc<Coordinator>,
-        is_wanted: impl Fn() -> bool,
+        should_retry: impl Fn() -> bool,
     ) -> Result<ClusterCut, ExportError> {
-        ClusterCut::take(coordinator, CutPurpose::Backup, is_wanted).await
+        ClusterCut::take(coordinator, CutPurpose::Backup, should_retry).await
     }
 
     pub(super) async fn take(
         coordinator: &Arc<Coordinator>,
         purpose: CutPurpose<'_>,
-        is_wanted: impl Fn() -> bool,
+        should_retry: impl Fn() -> bool,
     ) -> Result<ClusterCut, ExportError> {
         let mut tried = 0;
         loop {
@@ -104,7 +104,7 @@ impl ClusterCut {
                 return Err(error);
             };
             sleep(Duration::from_millis(*pause)).await;
-            if !is_wanted() {
+            if !should_retry() {
                 return Err(error);
             }
             tried += 1;
@@ -130,38 +130,46 @@ impl ClusterCut {
             nodes,
             holders: Vec::new(),
         };
-        let open = |node| purpose.open_request(shares.get(&node).cloned().unwrap_or_default());
-        cut.ask_each(&shares, coordinator.timeout(), open).await?;
+        let open = |node| purpose.open_feed_request(shares.get(&node).cloned().unwrap_or_default());
+        cut.request_all_or_drop_nodes(&shares, coordinator.timeout(), open)
+            .await?;
         // Lock the nodes in the same order as transactions do, to avoid deadlocks.
         let mut held = Vec::new();
         for node in shares.keys() {
-            held.push(cut.ask(*node, FeedStep::Hold).await?);
+            held.push(cut.request_from_node(*node, FeedStep::Hold).await?);
         }
         match purpose {
-            CutPurpose::Export(..) => cut.ask_all(FeedStep::Cut).await?,
-            CutPurpose::Backup => cut.copy_replicas(&shares, held).await?,
+            CutPurpose::Export(..) => cut.request_from_all_nodes(FeedStep::Cut).await?,
+            CutPurpose::Backup => cut.snapshot_all_replicas(&shares, held).await?,
         }
-        try_join_all(shares.keys().map(|node| cut.ask(*node, FeedStep::Release))).await?;
+        try_join_all(
+            shares
+                .keys()
+                .map(|node| cut.request_from_node(*node, FeedStep::Release)),
+        )
+        .await?;
         if partitions_by_coordinator(coordinator, purpose.scope())? != shares {
             return Err(ExportError::LayoutChanged);
         }
         Ok(cut)
     }
 
-    /// Has every node copy its regions, and works out which copies are up to date with the clocks in `held`, the coordinators'
-    /// replies to [`FeedStep::Hold`].
-    async fn copy_replicas(
+    /// Has every node copy its regions, and works out which copies are up to date with the clocks in `pause_replies`, the
+    /// coordinators' replies to [`FeedStep::Hold`].
+    async fn snapshot_all_replicas(
         &mut self,
-        shares: &PartitionsByNode,
-        held: Vec<Reply>,
+        partitions_by_node: &PartitionsByNode,
+        pause_replies: Vec<Reply>,
     ) -> Result<(), ExportError> {
         let mut clocks = Vec::new();
-        for reply in held {
+        for reply in pause_replies {
             clocks.extend(decode_reply::<Vec<(Region, Clock)>>(reply)?);
         }
         let limit = timeouts::node::replica_snapshot(self.coordinator.timeout());
         let copy = |_| FeedStep::CutBackup(clocks.clone());
-        let replies = self.ask_each(shares, limit, copy).await?;
+        let replies = self
+            .request_all_or_drop_nodes(partitions_by_node, limit, copy)
+            .await?;
         let mut holders: BTreeMap<Region, Vec<NodeId>> =
             clocks.iter().map(|it| (it.0, Vec::new())).collect();
         for (node, reply) in self.nodes.iter().zip(replies) {
@@ -174,22 +182,22 @@ impl ClusterCut {
     }
 
     /// Sends a step to all nodes, and returns the replies of those that remain in the cut. A peer that coordinates nothing is
-    /// left out if it fails, or takes longer than `limit`.
-    async fn ask_each(
+    /// left out if it fails, or takes longer than `time_limit`.
+    async fn request_all_or_drop_nodes(
         &mut self,
-        shares: &PartitionsByNode,
-        limit: Duration,
-        step: impl Fn(NodeId) -> FeedStep,
+        partitions_by_node: &PartitionsByNode,
+        time_limit: Duration,
+        request_for: impl Fn(NodeId) -> FeedStep,
     ) -> Result<Vec<Reply>, ExportError> {
         let me = self.coordinator.view().load().me;
         let asked = self.nodes.iter().map(|node| {
-            let is_needed = *node == me || shares.contains_key(node);
-            let asking = self.ask(*node, step(*node));
+            let is_needed = *node == me || partitions_by_node.contains_key(node);
+            let asking = self.request_from_node(*node, request_for(*node));
             async move {
                 if is_needed {
                     asking.await.map(Some)
                 } else {
-                    Ok(timeout(limit, asking).await.ok().and_then(Result::ok))
+                    Ok(timeout(time_limit, asking).await.ok().and_then(Result::ok))
                 }
             }
         });
@@ -201,13 +209,20 @@ impl ClusterCut {
         Ok(answers.into_iter().flatten().collect())
     }
 
-    pub(super) async fn ask_all(&self, step: FeedStep) -> Result<(), ExportError> {
-        let asked = self.nodes.iter().map(|node| self.ask(*node, step.clone()));
+    pub(super) async fn request_from_all_nodes(&self, step: FeedStep) -> Result<(), ExportError> {
+        let asked = self
+            .nodes
+            .iter()
+            .map(|node| self.request_from_node(*node, step.clone()));
         try_join_all(asked).await.map(drop)
     }
 
-    pub(super) async fn ask(&self, node: NodeId, step: FeedStep) -> Result<Reply, ExportError> {
-        request_feed_step(&self.coordinator, node, self.number, step).await
+    pub(super) async fn request_from_node(
+        &self,
+        node: NodeId,
+        step: FeedStep,
+    ) -> Result<Reply, ExportError> {
+        send_feed_request(&self.coordinator, node, self.number, step).await
     }
 }
 
@@ -217,7 +232,7 @@ impl Drop for ClusterCut {
             let coordinator = self.coordinator.clone();
             let number = self.number;
             let close = async move {
-                drop(request_feed_step(&coordinator, node, number, FeedStep::Close).await)
+                drop(send_feed_request(&coordinator, node, number, FeedStep::Close).await)
             };
             self.coordinator.env().spawn(Box::pin(close));
         }
@@ -250,21 +265,24 @@ fn partitions_by_coordinator(
     Ok(shares)
 }
 
-async fn request_feed_step(
+async fn send_feed_request(
     coordinator: &Arc<Coordinator>,
     node: NodeId,
-    number: u64,
+    feed_id: u64,
     step: FeedStep,
 ) -> Result<Reply, ExportError> {
     if node == coordinator.view().load().me {
-        return run_feed_step(coordinator, number, step).await;
+        return handle_feed_request(coordinator, feed_id, step).await;
     }
-    let reader = PartReader::new(coordinator.env(), node, timeouts::node::FEED_STEP);
-    let request = FetchRequest::Feed { number, step };
+    let reader = PeerChunkReader::new(coordinator.env(), node, timeouts::node::FEED_STEP);
+    let request = FetchRequest::Feed {
+        number: feed_id,
+        step,
+    };
     let name = || coordinator.view().load().name_or_id(node);
     match reader.fetch_chunk(request).await {
         Ok(Response::Reply { reply, .. }) => Ok(reply),
-        Err(PartError::Refused(why)) => Err(ExportError::Refused(name(), why)),
+        Err(ChunkFetchError::Refused(why)) => Err(ExportError::Refused(name(), why)),
         _ => Err(ExportError::Silent(name())),
     }
 }

@@ -8,8 +8,8 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::copies::{self, ReplicaCopy};
-use super::hold::{CommandPause, check_owners, regions_of};
+use super::copies::{self, ReplicaSnapshot};
+use super::hold::{CommandPause, check_enough_owners_up, regions_of};
 use super::records::{RdbEncoder, decode_row};
 use super::{CHUNK_BYTES, ExportError};
 use crate::base::id::{Partition, Region};
@@ -24,7 +24,7 @@ use crate::peer::{FeedPlan, FeedStep};
 use crate::rdb::write::RdbVersion;
 use crate::replica::{ChangeTracker, RegionPin};
 use crate::replication::CoordinatorCore;
-use crate::replication::shared::fetch::SourceTable;
+use crate::replication::shared::fetch::TransferTable;
 use crate::replication::step::sloppy;
 use crate::resp::Reply;
 
@@ -34,11 +34,11 @@ pub(super) const MAX_FEEDS: usize = 8;
 /// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
 const MAX_UNSENT_CHANGE_BYTES: usize = 256 << 20;
 
-type FeedTable = SourceTable<Arc<Feed>, MAX_FEEDS>;
+type FeedTable = TransferTable<Arc<ExportFeed>, MAX_FEEDS>;
 
 /// The exports and backups to which this node is supplying a snapshot or changes (its feeds).
 #[derive(Default)]
-pub(crate) struct Feeds {
+pub(crate) struct ExportFeeds {
     exports: FeedTable,
     /// Backups have their own limit, so that Redis replicas cannot prevent them.
     backups: FeedTable,
@@ -46,29 +46,29 @@ pub(crate) struct Feeds {
     copies: AtomicU64,
 }
 
-impl Feeds {
+impl ExportFeeds {
     /// Counts a copy of this node's regions, and returns its serial number.
-    pub(super) fn begin_copy(&self) -> u64 {
+    pub(super) fn next_snapshot_serial(&self) -> u64 {
         self.copies.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    pub(super) fn copies_begun(&self) -> u64 {
+    pub(super) fn latest_snapshot_serial(&self) -> u64 {
         self.copies.load(Ordering::SeqCst)
     }
 
-    fn table_of(&self, number: u64) -> &FeedTable {
-        match self.backups.last_used(number) {
+    fn table_holding_feed(&self, feed_id: u64) -> &FeedTable {
+        match self.backups.last_used(feed_id) {
             Some(_) => &self.backups,
             None => &self.exports,
         }
     }
 
-    pub(super) fn take_copy(&self, number: u64) -> Option<ReplicaCopy> {
-        self.backups.touch(number)?.copy.lock().take()
+    pub(super) fn remove_backup_snapshot(&self, feed_id: u64) -> Option<ReplicaSnapshot> {
+        self.backups.get_and_touch(feed_id)?.copy.lock().take()
     }
 }
 
-struct Feed {
+struct ExportFeed {
     /// What an export has requested; `None` for a backup.
     plan: Option<FeedPlan>,
     /// The regions that this node coordinates in the cut.
@@ -76,7 +76,7 @@ struct Feed {
     hold: Mutex<Option<CommandPause>>,
     /// The data that remains to be exported. Lock it only on threads that may block.
     output: Mutex<FeedOutput>,
-    copy: Mutex<Option<ReplicaCopy>>,
+    copy: Mutex<Option<ReplicaSnapshot>>,
     /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
     /// its own regions just before, in which case neither copy would contain it.
     _pinned: Vec<RegionPin>,
@@ -94,47 +94,54 @@ struct FeedOutput {
 }
 
 /// Runs one operation on the feed with this id.
-pub(crate) async fn run_feed_step(
+pub(crate) async fn handle_feed_request(
     coordinator: &Arc<Coordinator>,
-    number: u64,
+    feed_id: u64,
     step: FeedStep,
 ) -> Result<Reply, ExportError> {
-    let open = coordinator.feeds.table_of(number);
-    let feed = open.with(number, |it| it.clone()).ok_or(ExportError::Lost);
+    let open = coordinator.feeds.table_holding_feed(feed_id);
+    let feed = open
+        .with_entry_mut(feed_id, |it| it.clone())
+        .ok_or(ExportError::Lost);
     match step {
         FeedStep::Open(plan) => {
-            open_feed(coordinator, number, plan.partitions.clone(), Some(plan)).await?;
+            open_feed(coordinator, feed_id, plan.partitions.clone(), Some(plan)).await?;
         }
         FeedStep::OpenBackup(partitions) => {
-            open_feed(coordinator, number, partitions, None).await?;
+            open_feed(coordinator, feed_id, partitions, None).await?;
         }
         FeedStep::Hold => return pause_writes(coordinator, &feed?).await,
-        FeedStep::Cut => return run_blocking(coordinator, feed?, Feed::take_snapshot).await,
-        FeedStep::CutBackup(clocks) => return copy_regions(coordinator, &feed?, &clocks).await,
+        FeedStep::Cut => return run_blocking(coordinator, feed?, ExportFeed::take_snapshot).await,
+        FeedStep::CutBackup(clocks) => {
+            return snapshot_for_backup(coordinator, &feed?, &clocks).await;
+        }
         FeedStep::Release => {
             let hold = feed?.hold.lock().take();
             hold.ok_or(ExportError::Slow)?.release(coordinator).await?;
         }
         FeedStep::Measure => {
-            return run_blocking(coordinator, feed?, |feed, _| feed.measure_next_chunk()).await;
+            return run_blocking(coordinator, feed?, |feed, _| feed.measure_next_rdb_chunk()).await;
         }
-        FeedStep::Read => return run_blocking(coordinator, feed?, Feed::next_chunk).await,
+        FeedStep::Read => return run_blocking(coordinator, feed?, ExportFeed::next_chunk).await,
         FeedStep::Keep => {
-            let feed = open.touch(number).ok_or(ExportError::Lost)?;
+            let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
-            coordinator.replica().intake().check_operational()?;
+            coordinator
+                .replica()
+                .write_admission()
+                .check_operational()?;
             if feed.plan()?.changes {
-                check_owners(coordinator, &feed.regions)?;
+                check_enough_owners_up(coordinator, &feed.regions)?;
             }
         }
-        FeedStep::Close => open.remove(number),
+        FeedStep::Close => open.remove(feed_id),
     }
     Ok(Reply::ok())
 }
 
 async fn open_feed(
     coordinator: &Arc<Coordinator>,
-    number: u64,
+    feed_id: u64,
     partitions: Vec<Partition>,
     plan: Option<FeedPlan>,
 ) -> Result<(), ExportError> {
@@ -143,16 +150,16 @@ async fn open_feed(
         regions.extend(regions_of(coordinator, partition));
     }
     regions.sort_unstable();
-    CommandPause::prepare(coordinator, &regions).await?;
+    CommandPause::take_over_and_catch_up(coordinator, &regions).await?;
     let (feeds, replica) = (&coordinator.feeds, coordinator.replica());
     let (table, _pinned) = match plan {
         Some(_) => (&feeds.exports, Vec::new()),
         None => (
             &feeds.backups,
-            replica.regions().map(|it| replica.pin(it)).collect(),
+            replica.regions().map(|it| replica.pin_region(it)).collect(),
         ),
     };
-    let feed = Feed {
+    let feed = ExportFeed {
         plan,
         regions,
         hold: Mutex::default(),
@@ -160,10 +167,10 @@ async fn open_feed(
         copy: Mutex::default(),
         _pinned,
     };
-    if !table.insert(number, Arc::new(feed)) {
+    if !table.insert(feed_id, Arc::new(feed)) {
         return Err(ExportError::TooMany);
     }
-    let watchdog = drop_when_abandoned(Arc::downgrade(coordinator), number);
+    let watchdog = drop_feed_when_idle(Arc::downgrade(coordinator), feed_id);
     coordinator.env().spawn(Box::pin(watchdog));
     Ok(())
 }
@@ -171,7 +178,7 @@ async fn open_feed(
 /// Pauses writes for the snapshot. For a backup, returns the clocks that the other owners have to reach.
 async fn pause_writes(
     coordinator: &Arc<Coordinator>,
-    feed: &Arc<Feed>,
+    feed: &Arc<ExportFeed>,
 ) -> Result<Reply, ExportError> {
     let hold = CommandPause::begin(coordinator, &feed.regions).await?;
     *feed.hold.lock() = Some(hold);
@@ -194,17 +201,17 @@ async fn pause_writes(
 }
 
 /// Takes this node's snapshot for a backup, and returns the regions in which it has reached the coordinators' `clocks`.
-async fn copy_regions(
+async fn snapshot_for_backup(
     coordinator: &Arc<Coordinator>,
-    feed: &Arc<Feed>,
+    feed: &Arc<ExportFeed>,
     clocks: &[(Region, Clock)],
 ) -> Result<Reply, ExportError> {
-    if sloppy::is_delivering(coordinator.steps()) {
+    if sloppy::has_undelivered_sloppy_intents(coordinator.step_engine()) {
         return Err(ExportError::Unsettled);
     }
-    copies::await_clocks(coordinator, clocks).await;
-    let copy = ReplicaCopy::take(coordinator).await?;
-    check_owners(coordinator, &feed.regions)?;
+    copies::await_regions_caught_up(coordinator, clocks).await;
+    let copy = ReplicaSnapshot::take(coordinator).await?;
+    check_enough_owners_up(coordinator, &feed.regions)?;
     let covered = copy.up_to_date_regions(clocks);
     *feed.copy.lock() = Some(copy);
     Ok(Reply::Bulk(covered.to_bytes()))
@@ -212,8 +219,8 @@ async fn copy_regions(
 
 async fn run_blocking(
     coordinator: &Arc<Coordinator>,
-    feed: Arc<Feed>,
-    work: fn(&Feed, &CoordinatorCore) -> Result<Reply, ExportError>,
+    feed: Arc<ExportFeed>,
+    work: fn(&ExportFeed, &CoordinatorCore) -> Result<Reply, ExportError>,
 ) -> Result<Reply, ExportError> {
     let owned = coordinator.clone();
     blocking(&**coordinator.env(), move || work(&feed, &owned))
@@ -221,41 +228,43 @@ async fn run_blocking(
         .ok_or(ExportError::Lost)?
 }
 
-async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
+async fn drop_feed_when_idle(coordinator: Weak<Coordinator>, feed_id: u64) {
     loop {
         sleep(timeouts::node::IDLE_FEED).await;
         let Some(coordinator) = coordinator.upgrade() else {
             return;
         };
-        let open = coordinator.feeds.table_of(number);
+        let open = coordinator.feeds.table_holding_feed(feed_id);
         let is_abandoned = |used: Instant| used.elapsed() >= timeouts::node::IDLE_FEED;
-        if open.last_used(number).is_none_or(is_abandoned) {
-            return open.remove(number);
+        if open.last_used(feed_id).is_none_or(is_abandoned) {
+            return open.remove(feed_id);
         }
     }
 }
 
-impl Feed {
+impl ExportFeed {
     fn plan(&self) -> Result<&FeedPlan, ExportError> {
         self.plan.as_ref().ok_or(ExportError::Lost)
     }
 
     fn take_snapshot(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let (replica, plan) = (coordinator.replica(), self.plan()?);
-        let taps = plan.changes.then(|| replica.taps());
+        let taps = plan.changes.then(|| replica.change_trackers());
         let tap = taps.map(|taps| taps.open(&plan.partitions, MAX_UNSENT_CHANGE_BYTES));
         let mut first = Vec::new();
         let mut second = Vec::new();
         for region in self.regions.iter().filter(|_| plan.snapshot) {
             let reader = replica.reader();
-            if let Some([one, other]) = reader.region_snapshot_pair(*region, tap.as_deref())? {
+            if let Some([one, other]) =
+                reader.two_identical_region_snapshots(*region, tap.as_deref())?
+            {
                 first.push(one);
                 second.push(other);
             }
         }
         // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
         // acknowledged writes.
-        check_owners(coordinator, &self.regions)?;
+        check_enough_owners_up(coordinator, &self.regions)?;
         let now = coordinator.env().now_ms();
         let records = |copies| Some(RdbEncoder::new(copies, now, plan.version));
         *self.output.lock() = FeedOutput {
@@ -267,7 +276,7 @@ impl Feed {
         Ok(Reply::ok())
     }
 
-    fn measure_next_chunk(&self) -> Result<Reply, ExportError> {
+    fn measure_next_rdb_chunk(&self) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
         let encoder = output.to_measure.as_mut().ok_or(ExportError::Lost)?;
         let (_, ended) = encoder.next_chunk()?;
@@ -325,15 +334,15 @@ impl FeedOutput {
 
 fn take_region_changes(
     view: &mut View,
-    tap: &ChangeTracker,
+    tracker: &ChangeTracker,
     region: Region,
     version: Option<RdbVersion>,
 ) -> Result<Changes, ExportError> {
-    // Read a dummy key to fail early if the region could not be locked. Failing after `tap.take` would lose the export's buffered
-    // changes.
+    // Read a dummy key to fail early if the region could not be locked. Failing after `tracker.take` would lose the export's
+    // buffered changes.
     view.cell(b"")?;
     let mut changes = Changes::new(version);
-    for (head, dirty) in tap.take_dirty_keys(region)? {
+    for (head, dirty) in tracker.take_dirty_keys(region)? {
         changes.add(view, &decode_row(&head)?.key, &dirty)?;
     }
     Ok(changes)

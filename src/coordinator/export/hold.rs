@@ -15,28 +15,28 @@ use crate::replication::CoordinatorCore;
 use crate::replication::repair::sync::CatchUpError;
 use crate::replication::shared::gate::WritePauseGuard;
 use crate::replication::shared::quorum::min_overlapping_owners;
-pub(crate) use crate::replication::step::locks::{Guard, KeyIds, Mode};
+pub(crate) use crate::replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use crate::replication::step::{entry, takeover};
 
 /// Pauses this node's commands while it exists.
 pub(super) struct CommandPause {
     _closed: WritePauseGuard,
-    _guard: Guard,
+    _guard: KeyLockGuard,
     /// The terms under which this node had applied all committed steps when the pause began.
     terms: Vec<(Region, Term)>,
 }
 
 impl CommandPause {
     /// Takes the regions over and catches up, so that the pause need not wait for that.
-    pub(super) async fn prepare(
+    pub(super) async fn take_over_and_catch_up(
         coordinator: &Arc<Coordinator>,
         regions: &[Region],
     ) -> Result<(), ExportError> {
-        check_owners(coordinator, regions)?;
-        if !takeover::await_earlier_steps_applied(coordinator.steps(), regions).await {
+        check_enough_owners_up(coordinator, regions)?;
+        if !takeover::await_earlier_steps_applied(coordinator.step_engine(), regions).await {
             return Err(CatchUpError::TooMuch.into());
         }
-        Ok(coordinator.syncs().catch_up(regions).await?)
+        Ok(coordinator.anti_entropy_puller().catch_up(regions).await?)
     }
 
     /// Waits for the running steps, and lets no new one begin.
@@ -44,12 +44,16 @@ impl CommandPause {
         coordinator: &Arc<Coordinator>,
         regions: &[Region],
     ) -> Result<CommandPause, ExportError> {
-        let (steps, deadline) = (coordinator.steps(), Instant::now() + coordinator.timeout());
-        let guard = entry::lock(steps, KeyIds::new(), Mode::Everything, deadline).await;
+        let (steps, deadline) = (
+            coordinator.step_engine(),
+            Instant::now() + coordinator.timeout(),
+        );
+        let guard = entry::lock(steps, KeyIds::new(), KeyLockMode::Everything, deadline).await;
         Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
             _closed: coordinator.gate().close(),
-            terms: takeover::fully_applied_terms(steps, regions).ok_or(ExportError::Unsettled)?,
+            terms: takeover::terms_if_all_steps_applied(steps, regions)
+                .ok_or(ExportError::Unsettled)?,
         })
     }
 
@@ -60,7 +64,8 @@ impl CommandPause {
     ) -> Result<(), ExportError> {
         let terms = std::mem::take(&mut self.terms);
         drop(self);
-        let is_confirmed = takeover::confirm_terms(coordinator.steps(), &terms).await;
+        let is_confirmed =
+            takeover::confirm_terms_are_current(coordinator.step_engine(), &terms).await;
         is_confirmed.then_some(()).ok_or(ExportError::Unsettled)
     }
 }
@@ -70,7 +75,7 @@ pub(super) fn regions_of(
     core: &CoordinatorCore,
     partition: Partition,
 ) -> impl Iterator<Item = Region> + use<> {
-    (0..core.databases()).map(move |db| Region {
+    (0..core.database_count()).map(move |db| Region {
         db: Db(db as u8),
         partition,
     })
@@ -94,8 +99,11 @@ pub(super) fn has_enough_owners(
 }
 
 /// Fails unless this node owns each region, and enough of its owners are up.
-pub(super) fn check_owners(core: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
-    core.replica().intake().check_operational()?;
+pub(super) fn check_enough_owners_up(
+    core: &CoordinatorCore,
+    regions: &[Region],
+) -> Result<(), ExportError> {
+    core.replica().write_admission().check_operational()?;
     let view = core.view().load();
     let speaks_for = |region: Region| {
         core.replica().is_valid_region(region)

@@ -17,18 +17,18 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
-pub(crate) use self::copies::ReplicaCopy;
+pub(crate) use self::copies::ReplicaSnapshot;
 pub(crate) use self::cut::ClusterCut;
 use self::cut::CutPurpose;
-pub(super) use self::feed::Feeds;
-pub(crate) use self::feed::run_feed_step;
+pub(super) use self::feed::ExportFeeds;
+pub(crate) use self::feed::handle_feed_request;
 pub use self::summary::ExportSummary;
 use super::Coordinator;
 use crate::base::id::NodeId;
 use crate::commands::node::follow::Follower;
 use crate::model::Fault;
 use crate::peer::{FeedStep, PeerRefusal};
-use crate::replica::TapError;
+use crate::replica::ChangeTrackerError;
 use crate::replication::repair::sync::CatchUpError;
 use crate::replication::step::scanner::ScanScope;
 use crate::resp::Reply;
@@ -78,7 +78,7 @@ pub enum ExportError {
     CatchUp(#[from] CatchUpError),
     /// Changes that were buffered for the export have been lost.
     #[error(transparent)]
-    Tap(#[from] TapError),
+    Tap(#[from] ChangeTrackerError),
     /// Rows could not be read.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -91,7 +91,7 @@ pub struct Export {
 
 /// One pass that reads from every node of an export. The first pass yields the snapshot; each later pass yields the changes since
 /// the previous one, including all that were made before it began.
-pub struct ExportPass<'a> {
+pub struct ExportReadPass<'a> {
     export: &'a Export,
     sources: &'a [NodeId],
 }
@@ -101,17 +101,18 @@ impl Export {
     pub async fn begin(
         coordinator: &Arc<Coordinator>,
         scope: ScanScope,
-        wants: &Follower,
+        follower: &Follower,
     ) -> Result<Export, ExportError> {
-        let cut = ClusterCut::take(coordinator, CutPurpose::Export(scope, wants), || true).await?;
+        let cut =
+            ClusterCut::take(coordinator, CutPurpose::Export(scope, follower), || true).await?;
         Ok(Export { cut })
     }
 
     /// Measures the snapshots of all nodes concurrently, and returns the totals.
-    pub(crate) async fn measure_snapshots(&self) -> Result<ExportSummary, ExportError> {
+    pub(crate) async fn total_snapshot_summary(&self) -> Result<ExportSummary, ExportError> {
         let parts = self.cut.nodes.iter().map(|node| async {
             loop {
-                match self.cut.ask(*node, FeedStep::Measure).await? {
+                match self.cut.request_from_node(*node, FeedStep::Measure).await? {
                     Reply::Nil => {}
                     reply => return ExportSummary::from_reply(&reply).ok_or(ExportError::Lost),
                 }
@@ -126,8 +127,8 @@ impl Export {
 
     /// Returns a reader that fetches the export's data from each node in turn: the snapshot on the first call, and new changes on
     /// later calls. The previous reader must have been read to its end.
-    pub fn next_pass(&self) -> ExportPass<'_> {
-        ExportPass {
+    pub fn next_read_pass(&self) -> ExportReadPass<'_> {
+        ExportReadPass {
             export: self,
             sources: &self.cut.nodes,
         }
@@ -137,21 +138,25 @@ impl Export {
     pub async fn keep_alive(&self) -> ExportError {
         loop {
             sleep(KEEPALIVE_INTERVAL).await;
-            if let Err(error) = self.cut.ask_all(FeedStep::Keep).await {
+            if let Err(error) = self.cut.request_from_all_nodes(FeedStep::Keep).await {
                 return error;
             }
         }
     }
 }
 
-impl ExportPass<'_> {
+impl ExportReadPass<'_> {
     /// Returns the export's next chunk, which may be empty, or `None` once every source node has finished its snapshot or current
     /// batch of changes.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
         let Some((node, others)) = self.sources.split_first() else {
             return Ok(None);
         };
-        let reply = self.export.cut.ask(*node, FeedStep::Read).await?;
+        let reply = self
+            .export
+            .cut
+            .request_from_node(*node, FeedStep::Read)
+            .await?;
         let [Reply::Bulk(bytes), Reply::Bool(ended)] = items(&reply) else {
             return Err(ExportError::Lost);
         };

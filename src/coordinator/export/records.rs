@@ -61,7 +61,7 @@ impl RdbEncoder {
             return Ok(false);
         };
         let RowKey { db, token, key } = decode_row(&first)?;
-        let head = RowKey::head_at(db, token, &key);
+        let head = RowKey::head_with_token(db, token, &key);
         let mut encoder = KeyEncoder::new(self.now, self.version);
         encoder.add(&first, Arc::new(cell))?;
         while let Some(read) = self

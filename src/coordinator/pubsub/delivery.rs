@@ -83,20 +83,20 @@ impl Outboxes {
     }
 
     /// Awaits the answers of a peer and resends batches, until all are confirmed or the outbox is gone.
-    async fn resend_until_confirmed(self: Arc<Self>, peer: NodeId, series: u64) {
+    async fn resend_until_confirmed(self: Arc<Self>, peer: NodeId, series_id: u64) {
         let env = &**self.core.env();
         while let Some(Some((number, call))) =
-            self.with_outbox(peer, series, Outbox::pop_pending_call)
+            self.with_outbox(peer, series_id, Outbox::pop_pending_call)
         {
             match call.await {
                 Ok(Response::Number(next)) if next > number => {
-                    self.with_outbox(peer, series, |it| it.note_confirmed(env, next));
+                    self.with_outbox(peer, series_id, |it| it.confirm_batches_before(env, next));
                 }
                 _ => {
-                    self.with_outbox(peer, series, Outbox::abandon_calls);
+                    self.with_outbox(peer, series_id, Outbox::abandon_pending_calls);
                     sleep(RESEND_MESSAGES).await;
                     self.drop_stale_outboxes();
-                    self.with_outbox(peer, series, |it| it.send_batches(env, 0..1));
+                    self.with_outbox(peer, series_id, |it| it.send_batches(env, 0..1));
                 }
             }
         }
@@ -105,12 +105,14 @@ impl Outboxes {
     fn with_outbox<T>(
         &self,
         peer: NodeId,
-        series: u64,
+        series_id: u64,
         work: impl FnOnce(&mut Outbox) -> T,
     ) -> Option<T> {
         let mut peers = self.peers.lock();
         let outbox = peers.get_mut(&peer);
-        outbox.filter(|it| it.position.series == series).map(work)
+        outbox
+            .filter(|it| it.position.series == series_id)
+            .map(work)
     }
 
     /// Drops the outboxes of peers that have restarted or left.
@@ -124,12 +126,12 @@ impl Outboxes {
 }
 
 impl Outbox {
-    fn new(peer: NodeId, incarnation: u64, series: u64) -> Outbox {
+    fn new(peer: NodeId, incarnation: u64, series_id: u64) -> Outbox {
         Outbox {
             peer,
             incarnation,
             position: BatchPosition {
-                series,
+                series: series_id,
                 ..BatchPosition::default()
             },
             kept: VecDeque::new(),
@@ -162,7 +164,7 @@ impl Outbox {
         }
     }
 
-    fn pop(&mut self) -> bool {
+    fn drop_oldest_batch(&mut self) -> bool {
         let Some(batch) = self.kept.pop_front() else {
             return false;
         };
@@ -171,8 +173,8 @@ impl Outbox {
         true
     }
 
-    fn drop_oldest(&mut self, most_bytes: usize) {
-        while self.bytes > most_bytes && self.pop() {}
+    fn drop_oldest(&mut self, max_bytes: usize) {
+        while self.bytes > max_bytes && self.drop_oldest_batch() {}
         // The answer to a later batch confirms the dropped ones too.
         while (self.calls.front()).is_some_and(|(number, _)| *number < self.position.oldest) {
             self.calls.pop_front();
@@ -185,16 +187,16 @@ impl Outbox {
         self.calls.pop_front()
     }
 
-    /// Notes that the peer has all batches before the one with the number `next`.
-    fn note_confirmed(&mut self, env: &dyn Env, next: u64) {
-        self.position.confirmed = self.position.confirmed.max(next);
-        while self.position.oldest < next && self.pop() {}
+    /// Notes that the peer has all batches before `next_batch_number`.
+    fn confirm_batches_before(&mut self, env: &dyn Env, next_batch_number: u64) {
+        self.position.confirmed = self.position.confirmed.max(next_batch_number);
+        while self.position.oldest < next_batch_number && self.drop_oldest_batch() {}
         if std::mem::take(&mut self.is_interrupted) {
             self.send_batches(env, 0..self.kept.len());
         }
     }
 
-    fn abandon_calls(&mut self) {
+    fn abandon_pending_calls(&mut self) {
         self.is_interrupted = true;
         self.calls.clear();
     }
@@ -210,7 +212,7 @@ pub(super) struct ReceivedBatches {
 
 /// What to do with a batch that has arrived.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Arrival {
+pub(super) struct BatchArrival {
     /// Whether the sender has dropped batches that never arrived.
     pub(super) follows_loss: bool,
     /// False for a repeated batch, and for one that has overtaken others. The sender repeats the latter.
@@ -218,7 +220,7 @@ pub(super) struct Arrival {
 }
 
 impl ReceivedBatches {
-    pub(super) fn record_arrival(&mut self, position: BatchPosition) -> Arrival {
+    pub(super) fn record_arrival(&mut self, position: BatchPosition) -> BatchArrival {
         if std::mem::replace(&mut self.series, position.series) != position.series {
             self.next = position.confirmed;
         }
@@ -228,7 +230,7 @@ impl ReceivedBatches {
         }
         let is_due = position.number == self.next;
         self.next = self.next.saturating_add(is_due.into());
-        Arrival {
+        BatchArrival {
             follows_loss,
             is_due,
         }

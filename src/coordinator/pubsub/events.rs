@@ -16,7 +16,7 @@ use crate::replication::shared::hooks::Subscribers;
 impl Publisher {
     /// Appends an event's message for each channel that is enabled.
     pub(super) fn append_event_messages(&self, event: Event, messages: &mut Vec<News>) {
-        let classes = self.classes();
+        let classes = self.enabled_event_classes();
         if !classes.has(event.class) {
             return;
         }
@@ -62,9 +62,9 @@ impl Publisher {
     }
 }
 
-fn event_channel_name(kind: &str, db: Db, of: &[u8]) -> Bytes {
-    let mut name = BytesMut::with_capacity(kind.len() + of.len() + 10);
+fn event_channel_name(kind: &str, db: Db, key_or_event: &[u8]) -> Bytes {
+    let mut name = BytesMut::with_capacity(kind.len() + key_or_event.len() + 10);
     name.put_slice(format!("__{kind}@{}__:", db.0).as_bytes());
-    name.put_slice(of);
+    name.put_slice(key_or_event);
     name.freeze()
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use self::delivery::{Outboxes, ReceivedBatches};
-use self::of_steps::StepsWithMessages;
+use self::of_steps::StepMessageDedup;
 use self::publish::LocalSubscribers;
 use crate::base::id::NodeId;
 use crate::memory::Budget;
@@ -31,7 +31,7 @@ pub struct Publisher {
     unconfirmed_lines: Arc<Budget>,
     outboxes: Arc<Outboxes>,
     received: Mutex<BTreeMap<NodeId, ReceivedBatches>>,
-    steps: Mutex<StepsWithMessages>,
+    steps: Mutex<StepMessageDedup>,
 }
 
 impl Publisher {

@@ -27,10 +27,10 @@ impl Publisher {
         let Some(audience) = self.audience.get() else {
             return;
         };
-        audience.show(lines);
+        audience.send_monitor_lines(lines);
         let view = self.core.view().load();
         for &peer in view.nodes.keys() {
-            if audience.subscribers().is_monitored_by(peer) && view.is_live(peer) {
+            if audience.subscribers().peer_has_monitor_clients(peer) && view.is_live(peer) {
                 lines
                     .chunks(MAX_LINES_PER_REQUEST)
                     .for_each(|lines| self.send_lines(peer, lines));
@@ -64,7 +64,7 @@ impl Publisher {
         answer: BoxFuture<'static, Response>,
     ) -> BoxFuture<'static, Response> {
         let audience = self.audience.get();
-        if audience.is_none_or(|it| !it.subscribers().is_monitored_by(peer)) {
+        if audience.is_none_or(|it| !it.subscribers().peer_has_monitor_clients(peer)) {
             return answer;
         }
         let this = self.clone();

@@ -13,9 +13,9 @@ use super::Publisher;
 use crate::base::id::NodeId;
 use crate::base::wire::Wire;
 use crate::cluster::NUMBERED_MESSAGES;
-use crate::model::intent::{Intent, Part, put_messages};
-use crate::replication::shared::effects::{MessageBatch, PendingEffects};
-use crate::replication::shared::hooks::{StepMessages, Subscribers};
+use crate::model::intent::{Intent, IntentPart, put_pubsub_messages};
+use crate::replication::shared::effects::{PendingEffects, PubSubBatch};
+use crate::replication::shared::hooks::{StepPubSub, Subscribers};
 
 /// The most messages and bytes that an intent carries. A step with more publishes them only from its coordinator.
 const MAX_INTENT_MESSAGES: usize = 4_096;
@@ -25,9 +25,9 @@ const MAX_IDS_PER_SENDER: usize = 4_096;
 
 /// What a node remembers of steps with messages.
 #[derive(Default)]
-pub(super) struct StepsWithMessages {
+pub(super) struct StepMessageDedup {
     /// The intents that this process has received from their coordinator. Others were found on a disk, and may be long published.
-    open: BTreeSet<Part>,
+    open: BTreeSet<IntentPart>,
     /// The steps that were delivered lately, by sender. Repeats are kept under `None`, where later traffic does not displace them.
     delivered: BTreeMap<Option<NodeId>, RecentIds>,
 }
@@ -38,13 +38,13 @@ struct RecentIds {
     order: VecDeque<u64>,
 }
 
-impl StepsWithMessages {
+impl StepMessageDedup {
     /// Notes the arrival of a step's messages, and returns whether it is the first.
-    pub(super) fn record_if_new(&mut self, from: Option<NodeId>, id: u64) -> bool {
-        let is_new = self.delivered.values().all(|it| !it.set.contains(&id));
+    pub(super) fn record_if_new(&mut self, from: Option<NodeId>, step_id: u64) -> bool {
+        let is_new = self.delivered.values().all(|it| !it.set.contains(&step_id));
         let recent = self.delivered.entry(from).or_default();
-        if recent.set.insert(id) {
-            recent.order.push_back(id);
+        if recent.set.insert(step_id) {
+            recent.order.push_back(step_id);
         }
         if recent.order.len() > MAX_IDS_PER_SENDER
             && let Some(oldest) = recent.order.pop_front()
@@ -55,39 +55,42 @@ impl StepsWithMessages {
     }
 }
 
-impl StepMessages for Publisher {
-    fn take_for_step(
+impl StepPubSub for Publisher {
+    fn take_messages_for_intent(
         &self,
-        noted: &mut [PendingEffects],
+        effects: &mut [PendingEffects],
         replies: &mut BytesMut,
         new_id: &dyn Fn() -> u64,
-    ) -> MessageBatch {
-        let count: usize = noted.iter().map(|it| it.events.len() + it.news.len()).sum();
-        let mut batch = MessageBatch::default();
+    ) -> PubSubBatch {
+        let count: usize = effects
+            .iter()
+            .map(|it| it.events.len() + it.news.len())
+            .sum();
+        let mut batch = PubSubBatch::default();
         if count == 0 || count > MAX_INTENT_MESSAGES {
             return batch;
         }
-        for noted in noted {
-            for event in noted.events.drain(..) {
+        for effects in effects {
+            for event in effects.events.drain(..) {
                 self.append_event_messages(event, &mut batch.news);
             }
-            batch.news.append(&mut noted.news);
+            batch.news.append(&mut effects.news);
         }
         let sizes = batch.news.iter().map(|it| it.weight());
         if sizes.sum::<usize>() <= MAX_INTENT_MESSAGE_BYTES
             && self.core.view().load().all_support(NUMBERED_MESSAGES)
-            && batch.news.iter().any(|it| self.receivers(it) > 0)
+            && batch.news.iter().any(|it| self.subscriber_count(it) > 0)
         {
             batch.step = Some(new_id());
-            put_messages(replies, &batch.to_bytes());
+            put_pubsub_messages(replies, &batch.to_bytes());
         }
         batch
     }
 
-    fn note_intent(&self, intent: &Intent, is_open: bool) {
-        if intent.has_messages() {
+    fn on_intent_stored_or_removed(&self, intent: &Intent, is_unresolved: bool) {
+        if intent.has_pubsub_messages() {
             let open = &mut self.steps.lock().open;
-            if is_open {
+            if is_unresolved {
                 open.insert(intent.id);
             } else {
                 open.remove(&intent.id);
@@ -95,10 +98,10 @@ impl StepMessages for Publisher {
         }
     }
 
-    fn repeat_messages(&self, intent: &Intent) {
+    fn republish_intent_messages(&self, intent: &Intent) {
         let is_open = self.steps.lock().open.remove(&intent.id);
         if let (true, (Some(messages), _)) = (is_open, intent.messages_and_replies())
-            && let Ok(mut batch) = MessageBatch::from_bytes(messages)
+            && let Ok(mut batch) = PubSubBatch::from_bytes(messages)
         {
             batch.is_repeat = true;
             self.publish_batch(&batch);

@@ -22,7 +22,7 @@ use crate::commands::events::{Classes, Event};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::metrics;
 use crate::peer::{BatchPosition, ClientRequest, Request, Response};
-use crate::replication::shared::effects::{MessageBatch, PendingEffects};
+use crate::replication::shared::effects::{PendingEffects, PubSubBatch};
 use crate::replication::shared::hooks::Subscribers;
 use crate::resp::Reply;
 
@@ -32,43 +32,48 @@ const EVENTS_PER_BATCH: usize = 64;
 /// The subscribers of this node.
 pub trait LocalSubscribers: Send + Sync {
     /// Delivers a message, and returns the number of receivers.
-    fn deliver(&self, news: &News) -> usize;
+    fn deliver(&self, message: &News) -> usize;
 
     /// Disconnects all subscribers, because they may have missed messages.
     fn disconnect_all(&self);
 
     /// Returns how many subscribers a message would reach.
-    fn count(&self, news: &News) -> usize;
+    fn count(&self, message: &News) -> usize;
 
     /// Returns the reply to a `PUBSUB` query.
-    fn listening(&self, asked: &Listening) -> Reply;
+    fn answer_pubsub_query(&self, query: &Listening) -> Reply;
 
     /// Returns the numbers of subscribers and monitors of all nodes.
     fn subscribers(&self) -> &SubscriberCounts;
 
     /// Returns the `MONITOR` line for a script's command, if any node has monitors.
-    fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes>;
+    fn script_call_monitor_line(&self, db: Db, call: &Call) -> Option<Bytes>;
 
     /// Sends lines to this node's `MONITOR` clients.
-    fn show(&self, lines: &[Bytes]);
+    fn send_monitor_lines(&self, lines: &[Bytes]);
 }
 
 impl Publisher {
     /// Registers this node's subscribers. Later calls have no effect, since a node belongs to one server.
-    pub fn set_audience(&self, audience: Arc<dyn LocalSubscribers>) {
-        let _ = self.audience.set(audience);
+    pub fn set_local_subscribers(&self, subscribers: Arc<dyn LocalSubscribers>) {
+        let _ = self.audience.set(subscribers);
     }
 
     /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
-    pub fn publish(&self, news: News) -> usize {
-        self.publish_batch(&MessageBatch {
-            news: vec![news],
-            ..MessageBatch::default()
+    pub fn publish(&self, message: News) -> usize {
+        self.publish_batch(&PubSubBatch {
+            news: vec![message],
+            ..PubSubBatch::default()
         })
     }
 
     /// Delivers a peer's batch of messages if it is due. Returns the number of the batch that is due afterwards.
-    pub(crate) fn receive(&self, from: NodeId, position: BatchPosition, batch: Bytes) -> u64 {
+    pub(crate) fn receive_peer_batch(
+        &self,
+        from: NodeId,
+        position: BatchPosition,
+        batch: Bytes,
+    ) -> u64 {
         // Deliver under the lock, since requests on an old and a new connection may be handled at the same time.
         let mut all = self.received.lock();
         let received = all.entry(from).or_default();
@@ -80,14 +85,14 @@ impl Publisher {
             audience.disconnect_all();
         }
         if arrival.is_due
-            && let Ok(batch) = MessageBatch::from_bytes(batch)
+            && let Ok(batch) = PubSubBatch::from_bytes(batch)
         {
             self.deliver_batch(from, &batch);
         }
         received.next
     }
 
-    fn deliver_batch(&self, from: NodeId, batch: &MessageBatch) -> usize {
+    fn deliver_batch(&self, from: NodeId, batch: &PubSubBatch) -> usize {
         let from = (!batch.is_repeat).then_some(from);
         let is_new = |id| self.steps.lock().record_if_new(from, id);
         if !batch.step.is_none_or(is_new) {
@@ -97,76 +102,79 @@ impl Publisher {
     }
 
     /// Returns how many subscribers of other nodes a message would reach.
-    pub(crate) fn receivers_elsewhere(&self, news: &News) -> usize {
+    pub(crate) fn count_remote_subscribers(&self, message: &News) -> usize {
         let view = self.core.view().load();
         let audience = self.audience.get().filter(|_| !view.is_sole_member());
-        audience.map_or(0, |it| it.subscribers().receivers(&view, news))
+        audience.map_or(0, |it| {
+            it.subscribers()
+                .count_matching_on_live_peers(&view, message)
+        })
     }
 
     /// Delivers a message to local subscribers, and returns their number.
-    pub(crate) fn deliver(&self, news: &News) -> usize {
-        self.audience.get().map_or(0, |it| it.deliver(news))
+    pub(crate) fn deliver(&self, message: &News) -> usize {
+        self.audience.get().map_or(0, |it| it.deliver(message))
     }
 
     /// Returns the reply to a `PUBSUB` query for this node alone.
-    pub(crate) fn query_local_subscriptions(&self, asked: &Listening) -> Reply {
-        let reply = self.audience.get().map(|it| it.listening(asked));
+    pub(crate) fn query_local_subscriptions(&self, query: &Listening) -> Reply {
+        let reply = self.audience.get().map(|it| it.answer_pubsub_query(query));
         reply.unwrap_or(Reply::Array(Vec::new()))
     }
 
     /// Answers `PUBSUB NUMSUB` without waiting, from the counts that the peers have sent.
-    pub(crate) fn count_subscribers(&self, asked: &Listening, mode: ClientMode) -> Reply {
-        let mut answers = vec![self.query_local_subscriptions(asked)];
+    pub(crate) fn count_subscribers(&self, query: &Listening, mode: ClientMode) -> Reply {
+        let mut answers = vec![self.query_local_subscriptions(query)];
         if let (Listening::Numbers { shard, channels }, Some(audience), ClientMode::Standalone) =
-            (asked, self.audience.get(), mode)
+            (query, self.audience.get(), mode)
         {
             let (counts, view) = (audience.subscribers(), self.core.view().load());
             answers.push(Reply::array(channels.iter().map(|name| {
                 int_reply(counts.peer_channel_subscribers(&view, *shard, name))
             })));
         }
-        asked.combine(answers)
+        query.combine(answers)
     }
 
     /// Combines the replies of all live nodes to a `PUBSUB` query. Nodes that time out are omitted.
-    pub(in crate::coordinator) async fn query_subscriptions(&self, asked: &Listening) -> Reply {
-        let here = self.query_local_subscriptions(asked);
-        let request = Request::Client(ClientRequest::Listening(asked.clone()));
-        let answers = self.core.ask_all(&request).await.into_iter();
+    pub(in crate::coordinator) async fn query_subscriptions(&self, query: &Listening) -> Reply {
+        let here = self.query_local_subscriptions(query);
+        let request = Request::Client(ClientRequest::Listening(query.clone()));
+        let answers = self.core.call_live_peers(&request).await.into_iter();
         let answers = answers.filter_map(|answer| match answer {
             Response::Reply { reply, .. } => Some(reply),
             _ => None,
         });
-        asked.combine([here].into_iter().chain(answers).collect())
+        query.combine([here].into_iter().chain(answers).collect())
     }
 
     /// Returns the `MONITOR` line for a script's command, if any node has monitors.
     pub(crate) fn script_monitor_line(&self, db: Db, call: &Call) -> Option<Bytes> {
-        self.audience.get()?.line_of_script(db, call)
+        self.audience.get()?.script_call_monitor_line(db, call)
     }
 }
 
 impl Subscribers for Publisher {
-    fn classes(&self) -> Classes {
+    fn enabled_event_classes(&self) -> Classes {
         Classes(self.classes.load(Ordering::Relaxed))
     }
 
-    fn publish_effects(&self, noted: PendingEffects) {
-        if noted.expired > 0 {
-            metrics::EXPIRED_KEYS.add(noted.expired as u64);
+    fn publish_effects(&self, effects: PendingEffects) {
+        if effects.expired > 0 {
+            metrics::EXPIRED_KEYS.add(effects.expired as u64);
         }
-        if !noted.monitored.lines.is_empty() {
-            self.send_to_monitors(&noted.monitored.lines);
+        if !effects.monitored.lines.is_empty() {
+            self.send_to_monitors(&effects.monitored.lines);
         }
-        self.notify(noted.events);
-        for news in noted.news {
+        self.notify(effects.events);
+        for news in effects.news {
             self.publish(news);
         }
     }
 
-    fn notify(&self, noted: Vec<Event>) {
-        let mut batch = MessageBatch::default();
-        for event in noted {
+    fn notify(&self, events: Vec<Event>) {
+        let mut batch = PubSubBatch::default();
+        for event in events {
             self.append_event_messages(event, &mut batch.news);
             if batch.news.len() >= EVENTS_PER_BATCH {
                 self.publish_batch(&std::mem::take(&mut batch));
@@ -177,12 +185,12 @@ impl Subscribers for Publisher {
         }
     }
 
-    fn receivers(&self, news: &News) -> usize {
-        let here = self.audience.get().map_or(0, |it| it.count(news));
-        here.saturating_add(self.receivers_elsewhere(news))
+    fn subscriber_count(&self, message: &News) -> usize {
+        let here = self.audience.get().map_or(0, |it| it.count(message));
+        here.saturating_add(self.count_remote_subscribers(message))
     }
 
-    fn publish_batch(&self, batch: &MessageBatch) -> usize {
+    fn publish_batch(&self, batch: &PubSubBatch) -> usize {
         if batch.news.is_empty() {
             return 0;
         }
@@ -193,7 +201,8 @@ impl Subscribers for Publisher {
         for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
             if view.supports(peer, NUMBERED_MESSAGES) {
                 let counts = self.audience.get().map(|it| it.subscribers());
-                let is_wanted = |news| counts.is_none_or(|it| it.receivers_on(peer, news) > 0);
+                let is_wanted =
+                    |news| counts.is_none_or(|it| it.count_matching_on_peer(peer, news) > 0);
                 let run = (peer, standing.member.incarnation);
                 let has_subscribers = || batch.news.iter().any(is_wanted);
                 self.outboxes.send(run, &encoded, has_subscribers);

@@ -26,14 +26,14 @@ type Counts = BTreeMap<Topic, usize>;
 /// The subscriber and monitor counts of this node and of its peers.
 #[derive(Default)]
 pub struct SubscriberCounts {
-    own: Mutex<LocalCounts>,
-    peers: RwLock<BTreeMap<NodeId, PeerCounts>>,
+    own: Mutex<LocalSubscriberCounts>,
+    peers: RwLock<BTreeMap<NodeId, PeerSubscriberCounts>>,
     /// Whether any peer may have monitors. Cached because every command checks it.
     is_monitored: AtomicBool,
 }
 
 #[derive(Default)]
-struct LocalCounts {
+struct LocalSubscriberCounts {
     counts: Counts,
     series: BTreeMap<NodeId, UpdateSeries>,
 }
@@ -46,7 +46,7 @@ struct UpdateSeries {
 }
 
 #[derive(Default)]
-struct PeerCounts {
+struct PeerSubscriberCounts {
     /// The series id and sequence number that the peer's next update must have.
     next: (u64, u64),
     counts: Counts,
@@ -148,10 +148,12 @@ impl SubscriberCounts {
     }
 
     /// Returns how many subscriptions on live peers match a message.
-    pub(crate) fn receivers(&self, view: &ClusterView, news: &News) -> usize {
+    pub(crate) fn count_matching_on_live_peers(&self, view: &ClusterView, message: &News) -> usize {
         let peers = self.peers.read();
         let live = peers.iter().filter(|(peer, _)| view.is_live(**peer));
-        live.fold(0, |sum, (_, it)| it.receivers(news).saturating_add(sum))
+        live.fold(0, |sum, (_, it)| {
+            it.count_matching_subscribers(message).saturating_add(sum)
+        })
     }
 
     /// Returns how many clients of live peers have subscribed to a channel by its name.
@@ -168,28 +170,30 @@ impl SubscriberCounts {
     }
 
     /// Returns how many subscriptions matched a message when a peer last reported them.
-    pub(super) fn receivers_on(&self, peer: NodeId, news: &News) -> usize {
+    pub(super) fn count_matching_on_peer(&self, peer: NodeId, message: &News) -> usize {
         let peers = self.peers.read();
-        peers.get(&peer).map_or(0, |it| it.receivers(news))
+        peers
+            .get(&peer)
+            .map_or(0, |it| it.count_matching_subscribers(message))
     }
 
     #[inline]
-    pub(crate) fn is_monitored(&self) -> bool {
+    pub(crate) fn has_monitor_clients(&self) -> bool {
         self.is_monitored.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn is_monitored_by(&self, peer: NodeId) -> bool {
-        let has_monitors = |it: &PeerCounts| it.counts.contains_key(&Topic::Commands);
-        self.is_monitored() && self.peers.read().get(&peer).is_some_and(has_monitors)
+    pub(crate) fn peer_has_monitor_clients(&self, peer: NodeId) -> bool {
+        let has_monitors = |it: &PeerSubscriberCounts| it.counts.contains_key(&Topic::Commands);
+        self.has_monitor_clients() && self.peers.read().get(&peer).is_some_and(has_monitors)
     }
 }
 
-impl PeerCounts {
-    fn receivers(&self, news: &News) -> usize {
-        let named = channel_topic(news.shard, &news.channel);
+impl PeerSubscriberCounts {
+    fn count_matching_subscribers(&self, message: &News) -> usize {
+        let named = channel_topic(message.shard, &message.channel);
         let fits = |topic: &Topic| {
-            !news.shard
-                && matches!(topic, Topic::Pattern { glob } if glob::matches(glob, &news.channel))
+            !message.shard
+                && matches!(topic, Topic::Pattern { glob } if glob::matches(glob, &message.channel))
         };
         let patterns = self.counts.range(Topic::Pattern { glob: Bytes::new() }..);
         patterns
@@ -199,7 +203,7 @@ impl PeerCounts {
     }
 }
 
-impl LocalCounts {
+impl LocalSubscriberCounts {
     /// Returns the next batch of subscriber counts to send to `peer`, and whether it is the last one pending.
     fn next_update(&mut self, env: &dyn Env, peer: NodeId) -> (CountUpdate, bool) {
         let series = self.series.entry(peer).or_insert_with(|| UpdateSeries {

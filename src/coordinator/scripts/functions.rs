@@ -24,7 +24,7 @@ use crate::memory::HEADROOM;
 use crate::rdb::DumpPayload;
 use crate::rdb::write::functions_payload;
 use crate::replication::shared::transaction;
-use crate::replication::{Finished, arguments};
+use crate::replication::{CommandResult, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The key whose fields are the libraries. It cannot collide with scripts, whose keys are 40 hex digits.
@@ -80,26 +80,26 @@ impl Libraries {
 
     /// Returns the cached function libraries, and how many times the cache has been invalidated. The count lets a reload detect a
     /// concurrent invalidation.
-    fn cached(&self) -> (Arc<LibrariesByName>, u64) {
+    fn cached_with_invalidation_count(&self) -> (Arc<LibrariesByName>, u64) {
         let kept = self.kept.lock();
         (kept.known.clone(), kept.changes)
     }
 
-    fn update_cache(&self, known: Arc<LibrariesByName>, changes: u64) {
+    fn update_cache(&self, libraries: Arc<LibrariesByName>, invalidation_count: u64) {
         let mut kept = self.kept.lock();
-        kept.read = (kept.changes == changes).then(Instant::now);
-        kept.known = known;
+        kept.read = (kept.changes == invalidation_count).then(Instant::now);
+        kept.known = libraries;
     }
 
     /// Returns how many libraries and functions there are.
     pub(crate) fn library_and_function_counts(&self) -> (u64, u64) {
-        let (known, _) = self.cached();
+        let (known, _) = self.cached_with_invalidation_count();
         let functions: usize = known.values().map(|library| library.functions.len()).sum();
         (known.len() as u64, functions as u64)
     }
 
     /// Returns whether a background reload is due. Only one caller gets true.
-    fn claim_due_reload(&self) -> bool {
+    fn claim_reload_if_due(&self) -> bool {
         let mut kept = self.kept.lock();
         let due = kept
             .read
@@ -121,8 +121,8 @@ impl Libraries {
     }
 }
 
-fn find(known: &LibrariesByName, name: &Bytes) -> Option<ResolvedScript> {
-    known.values().find_map(|library| {
+fn find(libraries: &LibrariesByName, name: &Bytes) -> Option<ResolvedScript> {
+    libraries.values().find_map(|library| {
         let function = library
             .functions
             .iter()
@@ -161,11 +161,13 @@ fn compile_library(code: &Bytes) -> Result<Library, CommandError> {
 }
 
 /// Checks that a library fits within `maxmemory`, and that no other library uses its function names.
-fn check_size_and_names(known: &LibrariesByName, library: &Library) -> Result<(), Reply> {
-    let others = known.values().filter(|other| other.name != library.name);
+fn check_size_and_names(libraries: &LibrariesByName, library: &Library) -> Result<(), Reply> {
+    let others = libraries
+        .values()
+        .filter(|other| other.name != library.name);
     let bytes: usize = others.clone().map(|other| other.approx_bytes()).sum();
     HEADROOM.check_kept(bytes + library.approx_bytes())?;
-    match conflicting_function(known, library) {
+    match conflicting_function(libraries, library) {
         Some(taken) => {
             let name = String::from_utf8_lossy(&taken.name);
             Err(Reply::error(format!("ERR Function {name} already exists")))
@@ -175,8 +177,13 @@ fn check_size_and_names(known: &LibrariesByName, library: &Library) -> Result<()
 }
 
 /// Returns a function of another library whose name collides with a function in `library`.
-fn conflicting_function<'k>(known: &'k LibrariesByName, library: &Library) -> Option<&'k Function> {
-    let others = known.values().filter(|other| other.name != library.name);
+fn conflicting_function<'k>(
+    libraries: &'k LibrariesByName,
+    library: &Library,
+) -> Option<&'k Function> {
+    let others = libraries
+        .values()
+        .filter(|other| other.name != library.name);
     others.flat_map(|other| &other.functions).find(|other| {
         library
             .functions
@@ -218,7 +225,7 @@ impl Libraries {
 
     /// Reloads the libraries in the background if the cache is old.
     pub(crate) fn refresh(&self, coordinator: &Arc<Coordinator>) {
-        if self.claim_due_reload() {
+        if self.claim_reload_if_due() {
             let shared = coordinator.clone();
             coordinator.env().spawn(Box::pin(async move {
                 drop(shared.libraries.read_libraries(&shared).await)
@@ -229,8 +236,8 @@ impl Libraries {
     async fn read_libraries(
         &self,
         coordinator: &Arc<Coordinator>,
-    ) -> Result<Arc<LibrariesByName>, Finished> {
-        let (before, changes) = self.cached();
+    ) -> Result<Arc<LibrariesByName>, CommandResult> {
+        let (before, changes) = self.cached_with_invalidation_count();
         let read = coordinator
             .script_catalog()
             .run_on_internal_db(&[b"HGETALL", LIBRARIES_KEY])
@@ -267,25 +274,29 @@ impl Libraries {
     pub(super) async fn run_subcommand(
         &self,
         coordinator: &Arc<Coordinator>,
-        asked: AboutFunctions,
-    ) -> Finished {
+        subcommand: AboutFunctions,
+    ) -> CommandResult {
         if !matches!(
-            asked,
+            subcommand,
             AboutFunctions::Load { .. }
                 | AboutFunctions::Restore { .. }
                 | AboutFunctions::Delete(_)
         ) {
-            return self.try_subcommand(coordinator, asked, &[]).await;
+            return self.run_subcommand_once(coordinator, subcommand, &[]).await;
         }
         // These depend on the libraries that exist, so they start over if another node changes those meanwhile.
         let _turn = self.adding.lock().await;
         loop {
             let finished = match coordinator
-                .fetch_fingerprints(Db::OWN, INTERNAL_DB_QUORUM, &[LIBRARIES_KEY.into()])
+                .fetch_watched_key_fingerprints(
+                    Db::OWN,
+                    INTERNAL_DB_QUORUM,
+                    &[LIBRARIES_KEY.into()],
+                )
                 .await
             {
                 Ok(watched) => {
-                    self.try_subcommand(coordinator, asked.clone(), &watched)
+                    self.run_subcommand_once(coordinator, subcommand.clone(), &watched)
                         .await
                 }
                 Err(failed) => failed,
@@ -296,17 +307,17 @@ impl Libraries {
         }
     }
 
-    async fn try_subcommand(
+    async fn run_subcommand_once(
         &self,
         coordinator: &Arc<Coordinator>,
-        asked: AboutFunctions,
+        subcommand: AboutFunctions,
         watched: &[WatchedKey],
-    ) -> Finished {
+    ) -> CommandResult {
         let known = match self.read_libraries(coordinator).await {
             Ok(known) => known,
             Err(failed) => return failed,
         };
-        let done = match asked {
+        let done = match subcommand {
             AboutFunctions::Load { code, replace } => {
                 self.load_library(coordinator, watched, &known, &code, replace)
                     .await
@@ -346,7 +357,7 @@ impl Libraries {
                 .await
             }
         };
-        done.map_or_else(|failed| failed, Finished::from_reply)
+        done.map_or_else(|failed| failed, CommandResult::from_reply)
     }
 
     /// Restores the function libraries of a backup. Unless `replace` is set, skips a library if its name, or the name of one of
@@ -356,7 +367,7 @@ impl Libraries {
         coordinator: &Arc<Coordinator>,
         codes: &[Bytes],
         replace: bool,
-    ) -> Result<RestoredNames, Finished> {
+    ) -> Result<RestoredNames, CommandResult> {
         let _turn = self.adding.lock().await;
         let known = self.read_libraries(coordinator).await?;
         let (mut restored, mut wanted) = (RestoredNames::default(), Vec::new());
@@ -391,16 +402,16 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         watched: &[WatchedKey],
-        known: &LibrariesByName,
+        libraries: &LibrariesByName,
         code: &Bytes,
         replace: bool,
-    ) -> Result<Reply, Finished> {
+    ) -> Result<Reply, CommandResult> {
         let (name, _) = read_library(code).map_err(Reply::error)?;
-        if let Some(there) = known.get(&name).filter(|_| !replace) {
+        if let Some(there) = libraries.get(&name).filter(|_| !replace) {
             return Err(already_exists_error(there).into());
         }
         let library = compile_library(code)?;
-        check_size_and_names(known, &library)?;
+        check_size_and_names(libraries, &library)?;
         self.change_libraries(
             coordinator,
             watched,
@@ -416,8 +427,8 @@ impl Libraries {
         coordinator: &Arc<Coordinator>,
         watched: &[WatchedKey],
         commands: &[Arguments],
-    ) -> Result<Reply, Finished> {
-        let change = transaction::exec_task(
+    ) -> Result<Reply, CommandResult> {
+        let change = transaction::build_exec_task(
             Db::OWN,
             INTERNAL_DB_QUORUM,
             watched,
@@ -430,13 +441,13 @@ impl Libraries {
                 .into_iter()
                 .find(Reply::is_error)
                 .map_or(Ok(Reply::ok()), |error| {
-                    Err(Finished::done(error, done.wrote))
+                    Err(CommandResult::done(error, done.wrote))
                 }),
             _ => Err(done),
         }
     }
 
-    fn function_stats(&self, coordinator: &Coordinator, known: &LibrariesByName) -> Reply {
+    fn function_stats(&self, coordinator: &Coordinator, libraries: &LibrariesByName) -> Reply {
         let running = coordinator
             .scripts
             .running()
@@ -454,9 +465,12 @@ impl Libraries {
                     ),
                 ])
             });
-        let functions: usize = known.values().map(|library| library.functions.len()).sum();
+        let functions: usize = libraries
+            .values()
+            .map(|library| library.functions.len())
+            .sum();
         let lua = Reply::map([
-            ("libraries_count", Reply::Int(known.len() as i64)),
+            ("libraries_count", Reply::Int(libraries.len() as i64)),
             ("functions_count", Reply::Int(functions as i64)),
         ]);
         Reply::map([
@@ -469,10 +483,10 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         watched: &[WatchedKey],
-        mut known: LibrariesByName,
+        mut existing: LibrariesByName,
         payload: &Bytes,
         policy: Policy,
-    ) -> Result<Reply, Finished> {
+    ) -> Result<Reply, CommandResult> {
         let codes = read_dump(payload)?;
         let libraries: Vec<Library> = codes
             .iter()
@@ -480,32 +494,32 @@ impl Libraries {
             .collect::<Result<_, _>>()?;
         let mut changes = Vec::new();
         if policy == Policy::Flush {
-            known.clear();
+            existing.clear();
             changes.push(copy_arguments(&[b"DEL", LIBRARIES_KEY]));
         }
         for library in &libraries {
-            if policy == Policy::Append && known.contains_key(&library.name) {
+            if policy == Policy::Append && existing.contains_key(&library.name) {
                 let name = String::from_utf8_lossy(&library.name);
                 return Err(Reply::error(format!("ERR Library {name} already exists")).into());
             }
-            known.remove(&library.name);
+            existing.remove(&library.name);
         }
         for library in libraries {
-            check_size_and_names(&known, &library)?;
+            check_size_and_names(&existing, &library)?;
             changes.push(copy_arguments(&[
                 b"HSET",
                 LIBRARIES_KEY,
                 &library.name,
                 &library.program.text,
             ]));
-            known.insert(library.name.clone(), Arc::new(library));
+            existing.insert(library.name.clone(), Arc::new(library));
         }
         self.change_libraries(coordinator, watched, &changes).await
     }
 }
 
-fn list(known: &LibrariesByName, pattern: Option<&Bytes>, with_code: bool) -> Reply {
-    let fitting = known
+fn list(libraries: &LibrariesByName, pattern: Option<&Bytes>, with_code: bool) -> Reply {
+    let fitting = libraries
         .values()
         .filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));
     Reply::array(fitting.map(|library| {
@@ -534,8 +548,8 @@ fn list(known: &LibrariesByName, pattern: Option<&Bytes>, with_code: bool) -> Re
     }))
 }
 
-fn dump(known: &LibrariesByName) -> Bytes {
-    functions_payload(known.values().map(|library| &library.program.text))
+fn dump(libraries: &LibrariesByName) -> Bytes {
+    functions_payload(libraries.values().map(|library| &library.program.text))
 }
 
 /// Parses a `FUNCTION DUMP` payload into the libraries' source code.

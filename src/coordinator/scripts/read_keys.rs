@@ -40,9 +40,9 @@ impl ReadKeys {
     }
 }
 
-/// Splits a script's result into its reply and [the keys that it read](super::script::request_read_keys). Tracks those keys for the
+/// Splits a script's result into its reply and [the keys that it read](super::script::enable_read_key_reporting). Tracks those keys for the
 /// client's cache, and returns the reply.
-pub fn track_and_strip_keys(result: Reply, table: &TrackingTable, client: u64) -> Reply {
+pub fn track_and_strip_read_keys(result: Reply, table: &TrackingTable, client: u64) -> Reply {
     // A non-array result is an error, and has no keys attached.
     let Reply::Array(mut parts) = result else {
         return result;

@@ -51,7 +51,7 @@ impl ScriptRunner for LuaRunner {
             questions,
         } = context;
         let mut publish = |message: News| {
-            let count = self.publisher.receivers(&message);
+            let count = self.publisher.subscriber_count(&message);
             news.push(message);
             count
         };
@@ -64,9 +64,9 @@ impl ScriptRunner for LuaRunner {
                 .unwrap_or_default(),
             is_function,
         );
-        run.0.note_regions(draft.regions());
+        run.0.record_locked_regions(draft.regions());
         let mut ran = |call: &Call, draft: &Draft| {
-            run.0.note_regions(draft.regions());
+            run.0.record_locked_regions(draft.regions());
             if let Some(line) = self.publisher.script_monitor_line(draft.db(), call) {
                 monitored.push(line);
             }
@@ -89,7 +89,7 @@ impl ScriptRunner for LuaRunner {
             publish: &mut publish,
             questions,
         };
-        if let Some(caller) = script::code_and_caller(call).1
+        if let Some(caller) = script::code_offset_and_acl_caller(call).1
             && let Some(access) = self.access.get().and_then(Weak::upgrade)
             && let Some((session, command)) = Session::of_caller(caller, access.all_users())
         {

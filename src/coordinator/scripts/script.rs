@@ -29,7 +29,7 @@ use crate::model::Draft;
 use crate::peer::{ClientRequest, Request};
 use crate::replication::shared::running_scripts::RunningScripts;
 use crate::replication::shared::script_call::{EVAL, KEY_COUNT_INDEX, key_count};
-use crate::replication::{Finished, Task, arguments};
+use crate::replication::{CommandResult, Task, arguments};
 use crate::resp::Reply;
 
 /// The length of a script's SHA-1 in hex digits.
@@ -121,19 +121,19 @@ impl Scripts {
     }
 }
 
-/// Builds the internal `.EVAL` command that runs a script. It is routed to the coordinator of the key given as `place`.
+/// Builds the internal `.EVAL` command that runs a script. It is routed to the coordinator of the key given as `routing_key`.
 pub fn eval_task(
     db: Db,
     quorum: Quorum,
-    found: &ResolvedScript,
+    script: &ResolvedScript,
     read_only: bool,
     caller: Option<Bytes>,
-    place: &Bytes,
+    routing_key: &Bytes,
     (keys, args): (&[Bytes], &[Bytes]),
 ) -> Task {
     let ResolvedScript {
         program, function, ..
-    } = found;
+    } = script;
     let number = |count: usize| Bytes::from(count.to_string());
     let mut rights = vec![if read_only { b'r' } else { b'w' }];
     rights.extend(function.iter().flatten());
@@ -147,7 +147,7 @@ pub fn eval_task(
         rights,
         code,
         program.text.clone(),
-        place.clone(),
+        routing_key.clone(),
     ];
     let rest = [number(keys.len())]
         .into_iter()
@@ -158,7 +158,7 @@ pub fn eval_task(
 
 /// Lets a script that may write do so even if the node that runs it takes the data limit to be reached. This is encoded as the
 /// access flag `o`, which an older node reads as `w`.
-pub(crate) fn ignore_data_limit(task: &mut Task) {
+pub(crate) fn exempt_from_max_data(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some(function) = rights.strip_prefix(b"w")
     {
@@ -168,7 +168,7 @@ pub(crate) fn ignore_data_limit(task: &mut Task) {
 
 /// Makes a script task also [return the keys that it reads](super::read_keys). This is encoded by capitalizing the
 /// access flag in its arguments.
-pub fn request_read_keys(task: &mut Task) {
+pub fn enable_read_key_reporting(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some((first, function)) = rights.split_first()
     {
@@ -179,20 +179,22 @@ pub fn request_read_keys(task: &mut Task) {
 /// Splits argument 3 of `.EVAL` into the offset at which the Lua code starts in the script's text and, if ACL rules restrict the
 /// user, the encoded [`caller`](crate::commands::core::session::Session::caller). They share one argument so that an older node
 /// without ACL support fails to parse it instead of running the script unchecked.
-pub(in crate::coordinator) fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
+pub(in crate::coordinator) fn code_offset_and_acl_caller<'a>(
+    call: &Call<'a>,
+) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())
 }
 
 /// Runs the script or function of an internal `.EVAL` command, collecting its writes in `draft`. Argument 2 is `r` (read-only),
-/// `w` or [`o`](ignore_data_limit), followed by the function name, if any.
+/// `w` or [`o`](exempt_from_max_data), followed by the function name, if any.
 pub(in crate::coordinator) fn run_eval(
     call: &Call,
     draft: &mut Draft,
     mut around: Around,
 ) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
-    let (code, caller) = code_and_caller(call);
+    let (code, caller) = code_offset_and_acl_caller(call);
     if caller.is_some() && around.caller.is_none() {
         return Err(
             "NOPERM the user who called this script is not known on the node that runs it".into(),
@@ -322,7 +324,7 @@ impl ScriptCatalog<'_> {
     }
 
     /// Runs a command on the cluster's internal database.
-    pub(in crate::coordinator) async fn run_on_internal_db(self, args: &[&[u8]]) -> Finished {
+    pub(in crate::coordinator) async fn run_on_internal_db(self, args: &[&[u8]]) -> CommandResult {
         let args = arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)));
         let spec = match crate::commands::resolve(&args) {
             Ok(spec) => spec,
@@ -336,8 +338,11 @@ impl ScriptCatalog<'_> {
     }
 
     /// Runs a `SCRIPT` or `FUNCTION` subcommand.
-    pub(in crate::coordinator) async fn run_subcommand(self, asked: AboutScripts) -> Finished {
-        match asked {
+    pub(in crate::coordinator) async fn run_subcommand(
+        self,
+        subcommand: AboutScripts,
+    ) -> CommandResult {
+        match subcommand {
             AboutScripts::Load(text) => self.load_script(text).await,
             AboutScripts::Exist(shas) => {
                 let mut known = Vec::with_capacity(shas.len());
@@ -358,16 +363,16 @@ impl ScriptCatalog<'_> {
             },
             AboutScripts::Flush => self.flush_scripts().await,
             AboutScripts::Kill { function } => self.kill_script(function).await,
-            AboutScripts::Functions(asked) => {
+            AboutScripts::Functions(subcommand) => {
                 self.coordinator
                     .libraries
-                    .run_subcommand(self.coordinator, asked)
+                    .run_subcommand(self.coordinator, subcommand)
                     .await
             }
         }
     }
 
-    async fn load_script(self, text: Bytes) -> Finished {
+    async fn load_script(self, text: Bytes) -> CommandResult {
         let program = match Program::new(text) {
             Ok(program) => program.owned(),
             Err(why) => return Reply::error(why).into(),
@@ -387,7 +392,7 @@ impl ScriptCatalog<'_> {
         Reply::Bulk(self.scripts.insert(program).sha.clone()).into()
     }
 
-    async fn flush_scripts(self) -> Finished {
+    async fn flush_scripts(self) -> CommandResult {
         let task = Task::new(&EVAL, arguments([]), Db::OWN, Quorum::default());
         let listed = Box::pin(self.coordinator.run_cluster_call(
             ClusterCall::Keys("*".into()),
@@ -413,9 +418,9 @@ impl ScriptCatalog<'_> {
         Reply::ok().into()
     }
 
-    /// Invalidates the script cache on all nodes, or the function cache if `scripts` is false.
-    pub(super) async fn invalidate_caches(self, scripts: bool) {
-        let notice = if scripts {
+    /// Invalidates the script cache on all nodes, or the function cache if `is_script_cache` is false.
+    pub(super) async fn invalidate_caches(self, is_script_cache: bool) {
+        let notice = if is_script_cache {
             Notice::ForgetScripts
         } else {
             Notice::ReadFunctions
@@ -425,7 +430,7 @@ impl ScriptCatalog<'_> {
     }
 
     /// Handles a peer's request to find, forget or kill scripts.
-    pub(crate) fn handle_notice(self, notice: &Notice) -> Finished {
+    pub(crate) fn handle_notice(self, notice: &Notice) -> CommandResult {
         match notice {
             Notice::Find(sha) => {
                 let text = self.scripts.get(sha).map(|program| program.text.clone());
@@ -441,22 +446,28 @@ impl ScriptCatalog<'_> {
     }
 
     /// Sends a request to find, forget or kill scripts to all live peers, and returns their results.
-    async fn broadcast_notice(self, notice: Notice) -> Vec<Finished> {
+    async fn broadcast_notice(self, notice: Notice) -> Vec<CommandResult> {
         let answers = self
             .coordinator
-            .ask_all(&Request::Client(ClientRequest::Scripts(notice)))
+            .call_live_peers(&Request::Client(ClientRequest::Scripts(notice)))
             .await;
-        let finished = |answer| Finished::from_response(answer, identity);
+        let finished = |answer| CommandResult::from_response(answer, identity);
         answers.into_iter().filter_map(finished).collect()
     }
 
     /// Kills the busy script, on whichever node it runs.
-    async fn kill_script(self, function: bool) -> Finished {
-        let here = self.handle_notice(&Notice::End { function });
+    async fn kill_script(self, is_function: bool) -> CommandResult {
+        let here = self.handle_notice(&Notice::End {
+            function: is_function,
+        });
         if !is_not_busy_error(&here) {
             return here;
         }
-        let answers = self.broadcast_notice(Notice::End { function }).await;
+        let answers = self
+            .broadcast_notice(Notice::End {
+                function: is_function,
+            })
+            .await;
         answers
             .into_iter()
             .find(|answer| !is_not_busy_error(answer))
@@ -465,7 +476,7 @@ impl ScriptCatalog<'_> {
 }
 
 /// Returns whether `SCRIPT KILL` or `FUNCTION KILL` failed with `NOTBUSY`, because there was no script to kill.
-fn is_not_busy_error(finished: &Finished) -> bool {
+fn is_not_busy_error(finished: &CommandResult) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 

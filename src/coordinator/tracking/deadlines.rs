@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::Tracking;
+use super::ClientCacheTracker;
 use super::queue::KEY_BYTES;
 use crate::base::timeouts::replication::{REAPER_OVERDUE, TRACKING_PAUSE};
 use crate::causality::expiry::value_deadline;
@@ -65,7 +65,7 @@ impl SiblingDeadlines {
     }
 }
 
-impl Tracking {
+impl ClientCacheTracker {
     pub(super) fn read_clocks(&self) -> TimeReading {
         TimeReading {
             now_ms: self.env.now_ms(),
@@ -74,15 +74,20 @@ impl Tracking {
     }
 
     /// If a row has several concurrent values, records when each expires, so that clients' cached copies of the key are
-    /// invalidated then. Ignores times before `from`.
-    pub(super) fn record_sibling_deadlines(&self, key: &[u8], cell: &Cell, from: impl Fn() -> u64) {
+    /// invalidated then. Ignores times before `earliest_ms`.
+    pub(super) fn record_sibling_deadlines(
+        &self,
+        key: &[u8],
+        cell: &Cell,
+        earliest_ms: impl Fn() -> u64,
+    ) {
         if cell.values().count() < 2 {
             return;
         }
         for version in cell.versions() {
             if let Payload::Value(value) = &version.payload
                 && let Some(deadline) = value_deadline(version, value, cell.versions()).ms()
-                && deadline >= from()
+                && deadline >= earliest_ms()
             {
                 self.state.lock().siblings.add(deadline, key);
             }
@@ -98,9 +103,11 @@ impl Tracking {
                 if this.replica.key_counts(region).siblings == 0 {
                     return Ok(());
                 }
-                this.replica.reader().each_head(region, |key, cell| {
-                    this.record_sibling_deadlines(key, cell, || since.now_ms)
-                })
+                this.replica
+                    .reader()
+                    .for_each_head_row(region, |key, cell| {
+                        this.record_sibling_deadlines(key, cell, || since.now_ms)
+                    })
             };
             if let Some(Err(fault)) = blocking(&*self.env, find).await {
                 tracing::debug!(%region, %fault, "could not read a key's siblings");
@@ -109,7 +116,7 @@ impl Tracking {
     }
 
     /// Invalidates keys in client caches as they expire. Never returns.
-    pub(super) async fn watch_deadlines(self: &Arc<Self>, mut last: TimeReading) {
+    pub(super) async fn run_expiry_invalidation(self: &Arc<Self>, mut last: TimeReading) {
         let mut reported_until = last.now_ms;
         loop {
             sleep(TRACKING_PAUSE).await;
@@ -123,7 +130,7 @@ impl Tracking {
             // earlier: keys that expired in that interval became visible again, and clients may have cached them.
             let period = reported_until.min(until.saturating_sub(elapsed))..until;
             (last, reported_until) = (clocks, until);
-            match blocking(&*self.env, move || this.report_expired(period)).await {
+            match blocking(&*self.env, move || this.invalidate_expired_keys(period)).await {
                 // The clock was set back, so expired but undeleted keys are visible again, and will expire again.
                 _ if is_set_back => {
                     self.invalidate_all();
@@ -135,18 +142,18 @@ impl Tracking {
         }
     }
 
-    fn report_expired(&self, period: Range<u64>) -> Result<(), Fault> {
+    fn invalidate_expired_keys(&self, period_ms: Range<u64>) -> Result<(), Fault> {
         let report = |keys| {
             self.report_changed_keys(&mut self.state.lock(), ChangedKeys { keys, writer: None })
         };
         let mut regions: Vec<_> = self.replica.regions().collect();
         let mut state = self.state.lock();
         regions.retain(|region| state.routing.coordinates(*region));
-        let siblings = state.siblings.take_due(period.end);
+        let siblings = state.siblings.take_due(period_ms.end);
         let is_healthy = state.routing.is_healthy;
         drop(state);
         siblings.map_or_else(|| self.invalidate_all(), report);
-        let overdue = period
+        let overdue = period_ms
             .end
             .saturating_sub(REAPER_OVERDUE.of(self.timeout).as_millis() as u64);
         for region in regions {
@@ -158,9 +165,9 @@ impl Tracking {
                 self.invalidate_all();
                 break;
             }
-            if (1..period.end).contains(&first) {
+            if (1..period_ms.end).contains(&first) {
                 let reader = self.replica.reader();
-                report(reader.keys_expiring(region, period.clone())?);
+                report(reader.keys_expiring(region, period_ms.clone())?);
             }
         }
         Ok(())

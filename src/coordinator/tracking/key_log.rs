@@ -22,11 +22,11 @@ pub(super) struct ChangedKeyLog {
 
 impl ChangedKeyLog {
     /// Creates a log with a random first position, so that a position from an earlier log is detected as a gap.
-    pub(crate) fn new(random: u64) -> ChangedKeyLog {
+    pub(crate) fn new(position_seed: u64) -> ChangedKeyLog {
         ChangedKeyLog {
             changes: VecDeque::new(),
             bytes: 0,
-            first: random >> 1,
+            first: position_seed >> 1,
             last_read: Instant::now(),
         }
     }
@@ -44,24 +44,30 @@ impl ChangedKeyLog {
 
     /// Discards the log and skips a position. Every polling peer then finds that it has missed changes, and invalidates all keys
     /// that its clients cache.
-    pub(crate) fn discard_and_leave_gap(&mut self) {
-        (self.first, self.bytes) = (self.end() + 1, 0);
+    pub(crate) fn clear_and_skip_position(&mut self) {
+        (self.first, self.bytes) = (self.end_position() + 1, 0);
         self.changes.clear();
     }
 
-    /// Returns a page of changed keys, starting at log position `from`. Its `changes` is `None` if the log does not contain that
+    /// Returns a page of changed keys, starting at `log_position`. Its `changes` is `None` if the log does not contain that
     /// position.
-    pub(crate) fn read_page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
+    pub(crate) fn read_page(
+        &mut self,
+        log_position: Option<u64>,
+        routing_digest: u64,
+    ) -> KeyLogPage {
         self.last_read = Instant::now();
-        let Some(from) = from.filter(|from| (self.first..=self.end()).contains(from)) else {
+        let Some(log_position) =
+            log_position.filter(|it| (self.first..=self.end_position()).contains(it))
+        else {
             return KeyLogPage {
-                routing,
+                routing: routing_digest,
                 changes: None,
-                next: self.end(),
+                next: self.end_position(),
             };
         };
         let (mut changes, mut bytes) = (Vec::new(), 0);
-        for changed in self.changes.range((from - self.first) as usize..) {
+        for changed in self.changes.range((log_position - self.first) as usize..) {
             changes.push(changed.clone());
             bytes += queued_bytes(&changed.keys);
             if bytes >= PAGE_BYTES {
@@ -69,13 +75,13 @@ impl ChangedKeyLog {
             }
         }
         KeyLogPage {
-            routing,
-            next: from + changes.len() as u64,
+            routing: routing_digest,
+            next: log_position + changes.len() as u64,
             changes: Some(changes),
         }
     }
 
-    fn end(&self) -> u64 {
+    fn end_position(&self) -> u64 {
         self.first + self.changes.len() as u64
     }
 }

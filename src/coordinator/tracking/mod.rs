@@ -30,7 +30,7 @@ use self::deadlines::SiblingDeadlines;
 use self::key_log::ChangedKeyLog;
 pub use self::queue::Invalidation;
 pub(crate) use self::queue::InvalidationQueue;
-pub use self::readers::{HoldBack, TrackingTable};
+pub use self::readers::{InvalidationDelay, TrackingTable};
 use self::routing::Routing;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FLUSH_INVALIDATION, KEY_LOG_KEPT, TRACKING_PAUSE};
@@ -46,7 +46,7 @@ use crate::replication::shared::hooks::ClientCaches;
 
 /// Invalidation for client-side caching (`CLIENT TRACKING`). Tells peers which keys this node has changed as coordinator, and
 /// collects the changed keys of all nodes to notify its own clients.
-pub struct Tracking {
+pub struct ClientCacheTracker {
     env: Arc<dyn Env>,
     replica: Arc<Replica>,
     timeout: Duration,
@@ -73,7 +73,7 @@ struct State {
 }
 
 /// A guard that, when dropped, tells the `CLIENT TRACKING` clients of all nodes to invalidate their whole caches.
-pub(super) struct InvalidateAllOnDrop<'a>(&'a Tracking);
+pub(super) struct InvalidateAllOnDrop<'a>(&'a ClientCacheTracker);
 
 impl Drop for InvalidateAllOnDrop<'_> {
     fn drop(&mut self) {
@@ -81,13 +81,13 @@ impl Drop for InvalidateAllOnDrop<'_> {
     }
 }
 
-impl Tracking {
+impl ClientCacheTracker {
     pub(super) fn new(
         env: Arc<dyn Env>,
         replica: Arc<Replica>,
         view: &ClusterView,
         timeout: Duration,
-    ) -> Arc<Tracking> {
+    ) -> Arc<ClientCacheTracker> {
         let state = State {
             routing: Routing::from_view(view),
             table: Arc::default(),
@@ -97,7 +97,7 @@ impl Tracking {
             is_active: false,
             flushing_until: None,
         };
-        Arc::new(Tracking {
+        Arc::new(ClientCacheTracker {
             env,
             replica,
             timeout,
@@ -151,7 +151,7 @@ impl Tracking {
         state.flushing_until = None;
         state.table.invalidate_all();
         if let Some(log) = &mut state.log {
-            log.discard_and_leave_gap();
+            log.clear_and_skip_position();
             self.logged.notify_waiters();
         }
     }
@@ -165,7 +165,7 @@ impl Tracking {
         }
         let is_needed = has_clients || state.log.is_some();
         if is_needed && !std::mem::replace(&mut state.is_active, true) {
-            let observer: Weak<Tracking> = Arc::downgrade(self);
+            let observer: Weak<ClientCacheTracker> = Arc::downgrade(self);
             self.replica.set_observer(Some(observer));
             let work = self.clone().run_background_work(self.read_clocks());
             self.env.spawn(Box::pin(work));
@@ -183,7 +183,7 @@ impl Tracking {
         let deadlines = async {
             tokio::join!(
                 self.scan_sibling_deadlines(began),
-                self.watch_deadlines(began)
+                self.run_expiry_invalidation(began)
             )
         };
         tokio::select! {
@@ -209,7 +209,7 @@ impl Tracking {
     }
 }
 
-impl RowObserver for Tracking {
+impl RowObserver for ClientCacheTracker {
     fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
         let (mut keys, mut writer) = (Vec::<Bytes>::new(), WriterScope::current_writer());
         for (row, before, after) in rows {
@@ -241,12 +241,12 @@ impl RowObserver for Tracking {
     }
 }
 
-impl ClientCaches for Tracking {
+impl ClientCaches for ClientCacheTracker {
     fn invalidate_all(&self) {
         self.report_all_keys_changed(&mut self.state.lock());
     }
 
-    fn note_unknown_write(&self, writer: WriterId) {
-        self.table().note_unknown_outcome(writer);
+    fn note_write_with_unknown_outcome(&self, writer: WriterId) {
+        self.table().invalidate_after_in_doubt_write(writer);
     }
 }

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use tokio::time::{sleep, timeout};
 
 use super::key_log::ChangedKeyLog;
-use super::{State, Tracking};
+use super::{ClientCacheTracker, State};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::{FIRST_POLLS, LONG_POLL, TRACKING_PAUSE};
 use crate::peer::{ClientRequest, KeyLogPage, Request, Response};
 
-impl Tracking {
+impl ClientCacheTracker {
     /// Waits until each live peer has been polled once for changed keys, since a peer's first poll invalidates all cached keys.
     /// Call it after registering a tracking client.
-    pub async fn await_first_polls(self: &Arc<Self>) {
+    pub async fn await_all_peers_polled(self: &Arc<Self>) {
         self.start_background_work(&mut self.state.lock());
         let is_connected = || self.state.lock().polled.values().all(|ended| *ended);
         loop {
@@ -29,25 +29,28 @@ impl Tracking {
         }
     }
 
-    /// Answers a peer's long poll for changed keys, starting at log position `from`. If there are none, waits for one for up to a
+    /// Answers a peer's long poll for changed keys, starting at `log_position`. If there are none, waits for one for up to a
     /// quarter of the peer timeout.
-    pub(crate) async fn answer_poll(self: Arc<Self>, from: Option<u64>) -> Response {
+    pub(crate) async fn answer_changed_keys_poll(
+        self: Arc<Self>,
+        log_position: Option<u64>,
+    ) -> Response {
         let logged = self.logged.notified();
-        let mut page = self.key_log_page(from);
-        if from == Some(page.next) {
+        let mut page = self.key_log_page(log_position);
+        if log_position == Some(page.next) {
             let _ = timeout(LONG_POLL.of(self.timeout), logged).await;
-            page = self.key_log_page(from);
+            page = self.key_log_page(log_position);
         }
         Response::KeyLog(page)
     }
 
-    fn key_log_page(self: &Arc<Self>, from: Option<u64>) -> KeyLogPage {
+    fn key_log_page(self: &Arc<Self>, log_position: Option<u64>) -> KeyLogPage {
         let mut state = self.state.lock();
         let routing = state.routing.digest;
         let log = state
             .log
             .get_or_insert_with(|| ChangedKeyLog::new(self.env.random()));
-        let page = log.read_page(from, routing);
+        let page = log.read_page(log_position, routing);
         if !state.is_active {
             self.start_background_work(&mut state);
         }
@@ -79,7 +82,7 @@ impl Tracking {
                 Some(changes) => changes.iter().for_each(|it| table.invalidate(it)),
                 None => table.invalidate_all(),
             }
-            if !self.end_poll(peer) {
+            if !self.record_poll_finished(peer) {
                 return;
             }
             if from.is_none() {
@@ -89,7 +92,7 @@ impl Tracking {
     }
 
     /// Records that a poll for changed keys has ended. Returns whether to poll the peer again.
-    fn end_poll(&self, peer: NodeId) -> bool {
+    fn record_poll_finished(&self, peer: NodeId) -> bool {
         let mut state = self.state.lock();
         let goes_on = state.table.has_clients() && state.routing.peers.contains(&peer);
         let had_ended = if goes_on {

@@ -24,7 +24,7 @@ const MEMORY_DIVISOR: usize = 16;
 
 /// Which invalidations are delayed until a client's replies have been sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HoldBack {
+pub enum InvalidationDelay {
     /// Delay no invalidations, because all replies have been sent.
     Nothing,
     /// Delay only the invalidations caused by the client's own writes. Used during a blocking command, which may wait too long
@@ -68,7 +68,7 @@ struct Entry {
 struct TrackingClient {
     options: Arc<TrackingOptions>,
     deliver: Box<dyn Fn(Invalidation) + Send>,
-    hold_back: HoldBack,
+    hold_back: InvalidationDelay,
     held: InvalidationQueue,
     /// The table's change counter (`time`) when the client's last command began. If the command reads a key that has changed
     /// since, the key is invalidated at once.
@@ -80,14 +80,16 @@ impl TrackingClient {
     fn send(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
         let is_own = writer == Some(self.options.writer());
         check!(
-            self.hold_back != HoldBack::Nothing || self.held.is_empty(),
+            self.hold_back != InvalidationDelay::Nothing || self.held.is_empty(),
             "an invalidation is still held back after the replies were sent"
         );
         match self.hold_back {
             _ if is_own && self.options.no_loop => return false,
-            HoldBack::OwnChanges if is_own => self.held.push(invalidation),
-            HoldBack::Everything => self.held.push(invalidation),
-            HoldBack::OwnChanges | HoldBack::Nothing => (self.deliver)(invalidation),
+            InvalidationDelay::OwnChanges if is_own => self.held.push(invalidation),
+            InvalidationDelay::Everything => self.held.push(invalidation),
+            InvalidationDelay::OwnChanges | InvalidationDelay::Nothing => {
+                (self.deliver)(invalidation)
+            }
         }
         true
     }
@@ -111,7 +113,7 @@ impl TrackingTable {
         let reader = TrackingClient {
             options,
             deliver: Box::new(deliver),
-            hold_back: HoldBack::Everything,
+            hold_back: InvalidationDelay::Everything,
             held: held.unwrap_or_default(),
             began_at: table.time,
         };
@@ -145,12 +147,12 @@ impl TrackingTable {
     }
 
     /// Sets which of a client's invalidations are delayed, so that they do not overtake its replies. Call it before the client's
-    /// command starts, and again with [`HoldBack::Nothing`] once the replies are queued for sending.
-    pub fn delay_invalidations(&self, client: u64, hold_back: HoldBack) {
+    /// command starts, and again with [`InvalidationDelay::Nothing`] once the replies are queued for sending.
+    pub fn delay_invalidations(&self, client: u64, hold_back: InvalidationDelay) {
         let Table { clients, time, .. } = &mut *self.0.lock();
         if let Some(reader) = clients.get_mut(&client) {
             (reader.hold_back, reader.began_at) = (hold_back, *time);
-            if hold_back == HoldBack::Nothing {
+            if hold_back == InvalidationDelay::Nothing {
                 reader.held.take().into_iter().for_each(&reader.deliver);
             }
         }
@@ -175,7 +177,7 @@ impl TrackingTable {
             let Some(reader) = table.clients.get_mut(&client) else {
                 return;
             };
-            reader.hold_back = HoldBack::Everything;
+            reader.hold_back = InvalidationDelay::Everything;
             let began_at = reader.began_at;
             table.insert(client, key);
             if table.changed_at[hash as usize % BUCKETS].max(table.all_changed_at) > began_at {
@@ -222,7 +224,7 @@ impl TrackingTable {
 
     /// Invalidates the whole cache of a client whose write has an unknown outcome, and gives the client a new writer id. If the
     /// write takes effect later, `NOLOOP` then does not suppress its invalidation.
-    pub(in crate::coordinator) fn note_unknown_outcome(&self, writer: WriterId) {
+    pub(in crate::coordinator) fn invalidate_after_in_doubt_write(&self, writer: WriterId) {
         let mut table = self.0.lock();
         let mut readers = table.clients.values_mut();
         if let Some(reader) = readers.find(|it| it.options.writer() == writer) {
@@ -325,24 +327,29 @@ impl Table {
         }
     }
 
-    /// Invalidates a key for all clients that track it, or just for the client in `only`. A `NOLOOP` client that wrote the key
-    /// keeps tracking it, since it may have read the key again.
-    fn invalidate_entry(&mut self, hash: u64, writer: Option<WriterId>, only: Option<u64>) {
-        let Some(Entry { key, clients }) = self.keys.get_mut(&hash) else {
+    /// Invalidates a key for all clients that track it, or just for the client in `only_client`. A `NOLOOP` client that wrote the
+    /// key keeps tracking it, since it may have read the key again.
+    fn invalidate_entry(
+        &mut self,
+        key_hash: u64,
+        writer: Option<WriterId>,
+        only_client: Option<u64>,
+    ) {
+        let Some(Entry { key, clients }) = self.keys.get_mut(&key_hash) else {
             return;
         };
         self.items -= clients.len();
         clients.retain(|id| {
-            only.is_some_and(|only| only != *id)
+            only_client.is_some_and(|only| only != *id)
                 || self.clients.get_mut(id).is_some_and(|reader| {
-                    (only.is_some() || reader.options.mode != TrackingMode::Broadcast)
+                    (only_client.is_some() || reader.options.mode != TrackingMode::Broadcast)
                         && !reader.send(Invalidation::Keys(vec![key.clone()]), writer)
                 })
         });
         self.items += clients.len();
         if clients.is_empty() {
             self.bytes -= ENTRY_BYTES + key.len();
-            self.keys.remove(&hash);
+            self.keys.remove(&key_hash);
         }
     }
 }

@@ -15,7 +15,7 @@
 //! timestamp would need a version in the head row that every creation writes and every removal races with.
 
 use super::*;
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::causality::{KeySummary, KindSummary};
 use crate::model::key_reader::{CollectionInfo, Element, KeyContents, KeyReader, PAGE_ROWS};
 
@@ -71,14 +71,16 @@ impl Draft<'_> {
         // Record the insertion order only for small hashes and sets. It takes extra bytes in each row, and only their replies
         // list elements in that order.
         let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
-            let head_at = self.editor().locate_head(key)?;
+            let head_at = self.editor().find_or_load_head(key)?;
             kind_summary_mut(&mut self.rows.collections_mut(head_at).parts, kind).count
                 <= order::MAX_ORDERED_ELEMENTS
         };
         self.editor().change_element(key, kind.tag(), name, |edit| {
             let new = edit.visible().is_none();
             match ttl {
-                Ttl::Set(deadline) if is_ordered && !new => edit.set_keeping_order(data, deadline),
+                Ttl::Set(deadline) if is_ordered && !new => {
+                    edit.set_keeping_insertion_order(data, deadline)
+                }
                 _ => edit.set(data.into(), ttl),
             }
             new
@@ -86,7 +88,7 @@ impl Draft<'_> {
     }
 
     /// Replaces the element value that the command read and keeps any siblings, as HINCRBYFLOAT does.
-    pub(crate) fn replace_element_winner(
+    pub(crate) fn replace_element_value(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -94,13 +96,13 @@ impl Draft<'_> {
         data: Bytes,
     ) -> Result<(), Fault> {
         self.editor().change_element(key, kind.tag(), name, |edit| {
-            edit.replace_winner(data.into())
+            edit.replace_winning_value(data.into())
         })
     }
 
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
-        let head_at = self.editor().locate_head(key)?;
+        let head_at = self.editor().find_or_load_head(key)?;
         let row = long_member::element_row_key(&self.rows.row_at(head_at).key, kind.tag(), name);
         if !self.editor().load_if_exists(&row)? {
             return Ok(false);
@@ -112,33 +114,35 @@ impl Draft<'_> {
     pub(crate) fn remove_scanned_element(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
+        collection: CollectionInfo,
         element: &Element,
     ) -> Result<bool, Fault> {
-        let head_at = self.editor().locate_head(key)?;
+        let head_at = self.editor().find_or_load_head(key)?;
         let head = &self.rows.row_at(head_at).key;
-        let row = RowKey::element(head, held.kind.tag(), &element.name);
+        let row = RowKey::element(head, collection.kind.tag(), &element.name);
         // Put the scanned cell into the draft, to avoid reading the row again. Do not if the cell may be incomplete, because the
         // scan omitted versions that expired with the key.
-        if held.hidden_until.is_none() && self.rows.position_of(&row).is_none() {
+        if collection.hidden_until.is_none() && self.rows.position_of(&row).is_none() {
             self.rows.push_row(row.clone(), element.cell.clone());
         }
-        self.remove_element_row(key, held.kind, (head_at, row))
+        self.remove_element_row(key, collection.kind, (head_at, row))
     }
 
     fn remove_element_row(
         &mut self,
         key: &[u8],
         kind: Kind,
-        (head_at, row): (usize, Bytes),
+        (head_index, row): (usize, Bytes),
     ) -> Result<bool, Fault> {
-        let removed = self.editor().change_row(head_at, kind.tag(), row, |edit| {
-            let there = edit.visible().is_some();
-            if there {
-                edit.delete_content();
-            }
-            there
-        })?;
+        let removed = self
+            .editor()
+            .change_row(head_index, kind.tag(), row, |edit| {
+                let there = edit.visible().is_some();
+                if there {
+                    edit.delete_content();
+                }
+                there
+            })?;
         if removed {
             self.clear_deadline_if_empty(key, kind)?;
         }
@@ -149,7 +153,7 @@ impl Draft<'_> {
     pub(crate) fn put_metadata_row(
         &mut self,
         key: &[u8],
-        tag: Tag,
+        tag: RowTag,
         name: &[u8],
         data: Bytes,
     ) -> Result<(), Fault> {
@@ -162,7 +166,7 @@ impl Draft<'_> {
     pub(crate) fn remove_metadata_row(
         &mut self,
         key: &[u8],
-        tag: Tag,
+        tag: RowTag,
         name: &[u8],
     ) -> Result<(), Fault> {
         self.editor()
@@ -200,46 +204,46 @@ impl Draft<'_> {
         })
     }
 
-    /// Moves the visible content of `key` to `new`, overwriting the destination.
-    pub fn rename(&mut self, key: &[u8], new: &[u8]) -> Result<(), Fault> {
-        self.copy(key, (self.db(), new))?;
+    /// Moves the visible content of `key` to `new_key`, overwriting the destination.
+    pub fn rename(&mut self, key: &[u8], new_key: &[u8]) -> Result<(), Fault> {
+        self.copy(key, (self.db(), new_key))?;
         self.remove(key).map(drop)
     }
 
-    /// Copies the visible content of `key` to `new` in `db`, overwriting the destination.
-    pub fn copy(&mut self, key: &[u8], (db, new): (Db, &[u8])) -> Result<(), Fault> {
+    /// Copies the visible content of `key` to `new_key` in `db`, overwriting the destination.
+    pub fn copy(&mut self, key: &[u8], (db, new_key): (Db, &[u8])) -> Result<(), Fault> {
         let (holds, image) = (self.contents(key)?, self.string_siblings(key)?);
         self.in_database(db, |draft| {
-            draft.editor().delete_collections(new)?;
-            draft.editor().clear_head_row(new)?;
+            draft.editor().delete_collections(new_key)?;
+            draft.editor().clear_head_row(new_key)?;
             if let Some(image) = &image {
-                draft.put_string_siblings(new, image)?;
+                draft.put_string_siblings(new_key, image)?;
             }
-            draft.set_copy_deadline(new, holds.text, holds.ends)
+            draft.set_copied_key_deadline(new_key, holds.text, holds.ends)
         })?;
         let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
         while let Some(first) = from {
             let (elements, next) = self.exported_elements(key, &first)?;
             self.in_database(db, |draft| {
-                draft.editor().put_exported_elements(new, elements)
+                draft.editor().put_exported_elements(new_key, elements)
             })?;
             from = next;
         }
         Ok(())
     }
 
-    /// Sets the expiry time of a copied collection to `ends`, that of its source. Set `beside_text` if the key also holds a
-    /// string, so that the expiry applies only to the collection.
-    pub fn set_copy_deadline(
+    /// Sets the expiry time of a copied collection to `deadline`, that of its source. Set `key_has_string` if the key also holds
+    /// a string, so that the expiry applies only to the collection.
+    pub fn set_copied_key_deadline(
         &mut self,
         key: &[u8],
-        beside_text: bool,
-        ends: Deadline,
+        key_has_string: bool,
+        deadline: Deadline,
     ) -> Result<(), Fault> {
-        if ends == Deadline::Never {
+        if deadline == Deadline::Never {
             return Ok(());
         }
-        let generations = if beside_text {
+        let generations = if key_has_string {
             vec![expiry::WHOLE_KEY]
         } else {
             Vec::new()
@@ -249,22 +253,22 @@ impl Draft<'_> {
         let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
         let shared = self.row_source.shared_features();
         self.edit(key)?
-            .write_expiry(ends, generations, latest, shared);
+            .write_expiry(deadline, generations, latest, shared);
         Ok(())
     }
 
-    /// Removes the element's versions in `context`, or replaces them with `put`. Other versions remain as siblings.
+    /// Removes the element's versions in `context`, or replaces them with `replacement`. Other versions remain as siblings.
     pub(crate) fn resolve_element_siblings(
         &mut self,
         key: &[u8],
         kind: Kind,
         name: &[u8],
         context: &Context,
-        put: Option<(Bytes, Deadline)>,
+        replacement: Option<(Bytes, Deadline)>,
     ) -> Result<(), Fault> {
         self.check_dots_issued(key, context)?;
         self.editor()
-            .change_element(key, kind.tag(), name, |edit| match put {
+            .change_element(key, kind.tag(), name, |edit| match replacement {
                 Some((data, deadline)) => edit.put_with_context(data, deadline, context),
                 None => edit.remove_with_context(context),
             })?;
@@ -314,12 +318,12 @@ impl Draft<'_> {
         Ok(true)
     }
 
-    /// Deletes an expired collection, or up to `most` elements whose own deadlines have passed.
+    /// Deletes an expired collection, or up to `limit` elements whose own deadlines have passed.
     pub(super) fn delete_expired_collections(
         &mut self,
         key: &[u8],
-        may: &dyn Fn(&Bytes) -> bool,
-        most: u64,
+        should_delete_field: &dyn Fn(&Bytes) -> bool,
+        limit: u64,
     ) -> Result<bool, Fault> {
         let (now, holds) = (self.now(), self.contents(key)?);
         if holds.kind().is_none() {
@@ -332,7 +336,7 @@ impl Draft<'_> {
         for held in holds.parts {
             let due = |part: KindSummary| part.ending > 0 && part.next_end < now;
             if self.kind_summary(key, held.kind)?.is_some_and(due) || held.hidden_until.is_some() {
-                reaped += self.delete_expired_elements(key, held, may, most)?;
+                reaped += self.delete_expired_elements(key, held, should_delete_field, limit)?;
             }
         }
         Ok(reaped > 0)
@@ -342,19 +346,19 @@ impl Draft<'_> {
     fn delete_expired_elements(
         &mut self,
         key: &[u8],
-        held: CollectionInfo,
-        may: &dyn Fn(&Bytes) -> bool,
-        most: u64,
+        collection: CollectionInfo,
+        should_delete_field: &dyn Fn(&Bytes) -> bool,
+        limit: u64,
     ) -> Result<usize, Fault> {
-        let tag = held.kind.tag();
-        let Some(until) = held.hidden_until else {
-            let mut ended = self.expired_fields(key, held.kind, most)?;
-            ended.retain(|name| may(name));
+        let tag = collection.kind.tag();
+        let Some(until) = collection.hidden_until else {
+            let mut ended = self.expired_fields(key, collection.kind, limit)?;
+            ended.retain(|name| should_delete_field(name));
             for name in &ended {
                 self.editor()
                     .change_element(key, tag, name, |edit| edit.delete_content())?;
             }
-            self.clear_deadline_if_empty(key, held.kind)?;
+            self.clear_deadline_if_empty(key, collection.kind)?;
             return Ok(ended.len());
         };
         let (head, now) = (self.head_row(key), self.now());
@@ -453,10 +457,10 @@ fn with_summary(cell: &Arc<Cell>, summary: Option<KeySummary>) -> Arc<Cell> {
     Arc::new(cell)
 }
 
-pub(super) fn kind_summary_mut(parts: &mut KindSummaries, kind: Kind) -> &mut KindSummary {
-    let at = parts.iter().take_while(|part| part.kind < kind).count();
-    if parts.get(at).is_none_or(|part| part.kind != kind) {
-        parts.insert(at, KindSummary::new(kind));
+pub(super) fn kind_summary_mut(summaries: &mut KindSummaries, kind: Kind) -> &mut KindSummary {
+    let at = summaries.iter().take_while(|part| part.kind < kind).count();
+    if summaries.get(at).is_none_or(|part| part.kind != kind) {
+        summaries.insert(at, KindSummary::new(kind));
     }
-    &mut parts[at]
+    &mut summaries[at]
 }

@@ -9,13 +9,13 @@ use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {
     /// Returns the head row keys of the accessed keys that hold expired data.
-    pub(crate) fn expired_keys(&self, is_meant: impl Fn(Region) -> bool) -> Vec<Bytes> {
+    pub(crate) fn expired_keys(&self, includes_region: impl Fn(Region) -> bool) -> Vec<Bytes> {
         let expired = self.rows.iter().filter(|row| {
             may_have_expired_data(&row.before, self.now())
                 && RowKey::is_head(&row.key)
                 && may_have_expired_data(&row.current_cell(), self.now())
                 && RowKey::region_of(&row.key, self.scope.context().partitions)
-                    .is_some_and(&is_meant)
+                    .is_some_and(&includes_region)
         });
         expired.map(|row| row.key.clone()).collect()
     }

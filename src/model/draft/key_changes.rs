@@ -9,13 +9,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{LINEAR_SEARCH_MAX_ROWS, Row};
-use crate::base::kind::{RowRole, Tag};
+use crate::base::kind::{RowRole, RowTag};
 use crate::causality::Cell;
 use crate::model::key_reader::{PAGE_ROWS, RowPage};
-use crate::model::rank::{RankChanges, has_rank};
+use crate::model::rank::{RankChanges, holds_element};
 use crate::model::row::{RowKey, next_row_key};
 use crate::model::summarize::index_row_of;
-use crate::model::view::{CellScroll, Fault, RowSource};
+use crate::model::view::{Fault, KeyedCellIter, RowSource};
 
 /// The rows of `[from, to)`, and the direction in which they are read.
 #[derive(Clone)]
@@ -26,11 +26,11 @@ pub(super) struct RowRange {
 }
 
 impl RowRange {
-    pub(crate) fn new(from: &Bytes, to: &Bytes, descends: bool) -> RowRange {
+    pub(crate) fn new(from: &Bytes, to: &Bytes, is_descending: bool) -> RowRange {
         RowRange {
             from: from.clone(),
             to: to.clone(),
-            descends,
+            descends: is_descending,
         }
     }
 
@@ -56,7 +56,7 @@ impl RowRange {
 
     /// Returns the start bound for a scan whose first result must be `row`. For a descending scan, that is the exclusive bound
     /// just above `row`.
-    fn bound_before(&self, row: &Bytes) -> Bytes {
+    fn start_bound_including(&self, row: &Bytes) -> Bytes {
         if self.descends {
             next_row_key(row)
         } else {
@@ -94,7 +94,7 @@ pub(super) struct KeyChanges {
 
 impl KeyChanges {
     /// Updates this sorted overlay with the rows that the draft has loaded or changed since the last call.
-    pub(crate) fn refresh_stale_rows(&mut self, head: &Bytes, rows: &[Row]) {
+    pub(crate) fn update_from_draft_rows(&mut self, head: &Bytes, rows: &[Row]) {
         // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is
         // cheaper than updating them row by row.
         if self.stale.len() > LINEAR_SEARCH_MAX_ROWS + self.rows.len() / 8 {
@@ -103,7 +103,7 @@ impl KeyChanges {
         for at in std::mem::take(&mut self.stale) {
             let row = &rows[at];
             if let Some((tag, _)) = RowKey::tag_and_element(&row.key)
-                && tag != Tag::HEAD
+                && tag != RowTag::HEAD
                 && tag.role() != RowRole::Index
             {
                 self.update_row(head, tag, row);
@@ -111,7 +111,7 @@ impl KeyChanges {
         }
     }
 
-    fn update_row(&mut self, head: &Bytes, tag: Tag, row: &Row) {
+    fn update_row(&mut self, head: &Bytes, tag: RowTag, row: &Row) {
         let with_index = |cell: Arc<Cell>| {
             let index = index_row_of(head, tag, &row.key, &cell);
             let own = (!cell.is_empty()).then(|| (row.key.clone(), cell));
@@ -120,7 +120,7 @@ impl KeyChanges {
         };
         if !self.replaced.contains_key(&row.key) {
             for (key, cell) in with_index(row.before.clone()) {
-                let is_ranked = has_rank(&cell);
+                let is_ranked = holds_element(&cell);
                 if is_ranked && let Some(moves) = self.cached_rank_changes(&key) {
                     moves.removed.insert(&key);
                 }
@@ -135,7 +135,10 @@ impl KeyChanges {
             self.rows.remove(&key);
         }
         for (key, cell) in with_index(row.cell.clone()) {
-            if let Some(moves) = self.cached_rank_changes(&key).filter(|_| has_rank(&cell)) {
+            if let Some(moves) = self
+                .cached_rank_changes(&key)
+                .filter(|_| holds_element(&cell))
+            {
                 moves.added.insert(&key);
             }
             self.rows.insert(key, cell);
@@ -152,7 +155,7 @@ impl KeyChanges {
         let (first, end) = RowKey::collection_bounds(row).unwrap_or_default();
         self.moves.entry(first.clone()).or_insert_with(|| {
             let added = self.rows.range::<Bytes, _>(&first..&end);
-            let added = added.filter(|(_, cell)| has_rank(cell));
+            let added = added.filter(|(_, cell)| holds_element(cell));
             let removed = self.replaced.range::<Bytes, _>(&first..&end);
             let removed = removed.filter(|(_, is_ranked)| **is_ranked);
             RankChanges {
@@ -194,7 +197,9 @@ impl KeyChanges {
         if range.descends {
             rows.reverse();
         }
-        let cut = rows.get(limit).map(|(row, _)| range.bound_before(row));
+        let cut = rows
+            .get(limit)
+            .map(|(row, _)| range.start_bound_including(row));
         rows.truncate(limit);
         (rows, cut.or(next))
     }
@@ -213,7 +218,7 @@ impl KeyChanges {
             // Remember ranges in which the draft has replaced every stored row, so that later scans skip them. With few replaced
             // rows, rereading them is cheaper, because the ends of a collection are cached.
             if self.replaced.len() > LINEAR_SEARCH_MAX_ROWS {
-                let found = page.first().map(|(row, _)| rest.bound_before(row));
+                let found = page.first().map(|(row, _)| rest.start_bound_including(row));
                 self.record_overridden_range(rest.truncated_at(found.as_ref().or(next.as_ref())));
             }
             rows.append(&mut page);
@@ -225,24 +230,27 @@ impl KeyChanges {
         }
     }
 
-    /// Lazily merges the draft's `own` rows into an iterator over stored rows.
+    /// Lazily merges `draft_rows` into an iterator over stored rows.
     pub(crate) fn merge_into_iter(
         &self,
-        stored: CellScroll,
-        own: Vec<(Bytes, Arc<Cell>)>,
-        descends: bool,
-    ) -> CellScroll {
+        stored: KeyedCellIter,
+        draft_rows: Vec<(Bytes, Arc<Cell>)>,
+        is_descending: bool,
+    ) -> KeyedCellIter {
         let replaced = self.replaced.clone();
         let stored =
             stored.filter(move |read| !matches!(read, Ok((row, _)) if replaced.contains_key(row)));
-        let (mut stored, mut own) = (stored.peekable(), own.into_iter().peekable());
+        let (mut stored, mut draft_rows) = (stored.peekable(), draft_rows.into_iter().peekable());
         Box::new(std::iter::from_fn(move || {
             let comes_first = |(row, _): &(Bytes, Arc<Cell>)| match stored.peek() {
-                Some(Ok((other, _))) => (row < other) != descends,
+                Some(Ok((other, _))) => (row < other) != is_descending,
                 Some(Err(_)) => false,
                 None => true,
             };
-            own.next_if(comes_first).map(Ok).or_else(|| stored.next())
+            draft_rows
+                .next_if(comes_first)
+                .map(Ok)
+                .or_else(|| stored.next())
         }))
     }
 
@@ -262,17 +270,17 @@ impl KeyChanges {
         }
     }
 
-    fn record_overridden_range(&mut self, mut gap: RowRange) {
-        if gap.is_empty() {
+    fn record_overridden_range(&mut self, mut range: RowRange) {
+        if range.is_empty() {
             return;
         }
-        while let Some((from, to)) = self.gaps.range::<Bytes, _>(..=&gap.to).next_back()
-            && *to >= gap.from
+        while let Some((from, to)) = self.gaps.range::<Bytes, _>(..=&range.to).next_back()
+            && *to >= range.from
         {
             let (from, to) = (from.clone(), to.clone());
             self.gaps.remove(&from);
-            (gap.from, gap.to) = (gap.from.min(from), gap.to.max(to));
+            (range.from, range.to) = (range.from.min(from), range.to.max(to));
         }
-        self.gaps.insert(gap.from, gap.to);
+        self.gaps.insert(range.from, range.to);
     }
 }

@@ -36,7 +36,7 @@ impl Draft<'_> {
             let is_listed = |it: &ChangedKey| {
                 it.kind.is_some()
                     && filter.kind.is_none_or(|kind| it.kind == Some(kind))
-                    && filter.admits_name(&it.key)
+                    && filter.matches_name(&it.key)
             };
             let listed = changed.into_iter().filter(is_listed);
             keys.extend(listed.map(|it| (it.token, it.key)));
@@ -63,12 +63,12 @@ impl Draft<'_> {
     fn changed_keys(
         &mut self,
         db: Db,
-        is_wanted: impl Fn(u64) -> bool,
+        includes_token: impl Fn(u64) -> bool,
     ) -> Result<Vec<ChangedKey>, Fault> {
         let is_meant = |row: &&Row| {
             (row.is_changed() || row.collections.is_some())
                 && row.key.first() == Some(&db.0)
-                && RowKey::token_of(&row.key).is_some_and(|token| is_wanted(token.raw()))
+                && RowKey::token_of(&row.key).is_some_and(|token| includes_token(token.raw()))
                 && RowKey::is_head(&row.key)
         };
         let heads = self.rows.iter().filter(is_meant).filter_map(|row| {

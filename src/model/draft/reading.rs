@@ -5,24 +5,24 @@ use std::ops::Range;
 use super::key_changes::RowRange;
 use super::*;
 use crate::causality::Clock;
-use crate::causality::text::PagedText;
+use crate::causality::text::PagedString;
 use crate::memory::Budget;
-use crate::model::TextSizes;
+use crate::model::SizeThresholds;
 use crate::model::compact::CompactLimits;
 use crate::model::key_list::{KeyPage, PageRequest};
-use crate::model::key_reader::{HeadFacts, KeyedCell, RowPage};
-use crate::model::view::{CellScroll, View};
+use crate::model::key_reader::{HeadWithSummaries, KeyedCell, RowPage};
+use crate::model::view::{KeyedCellIter, View};
 
 impl Draft<'_> {
     fn page_of_range(
         &mut self,
         (from, to): (&Bytes, &Bytes),
-        descends: bool,
+        is_descending: bool,
         limit: usize,
     ) -> Result<RowPage, Fault> {
         self.has_read = true;
         let (mut rows, next) = if !self.rows.elements_unchanged(from) {
-            let (range, limit) = (RowRange::new(from, to, descends), limit.max(1));
+            let (range, limit) = (RowRange::new(from, to, is_descending), limit.max(1));
             let is_cleared = self.rows.is_range_deleted(from);
             let changes = self.rows.changes_of(from);
             let stored = if is_cleared {
@@ -31,7 +31,7 @@ impl Draft<'_> {
                 changes.stored_page(self.row_source, &range, limit)?
             };
             changes.merge_into_page(stored, &range, limit)
-        } else if descends {
+        } else if is_descending {
             self.row_source.range_back(from, to, limit)?
         } else {
             self.row_source.range(from, to, limit)?
@@ -41,15 +41,15 @@ impl Draft<'_> {
     }
 
     /// Returns an iterator over a snapshot of `range`. Stored rows are read lazily.
-    pub(super) fn iter_range(&mut self, range: &RowRange) -> Result<CellScroll, Fault> {
+    pub(super) fn iter_range(&mut self, range: &RowRange) -> Result<KeyedCellIter, Fault> {
         self.has_read = true;
         let RowRange { from, to, descends } = range;
-        let stored: CellScroll = if self.rows.is_range_deleted(from) {
+        let stored: KeyedCellIter = if self.rows.is_range_deleted(from) {
             Box::new(std::iter::empty())
         } else if *descends {
-            self.row_source.scroll_back(from, to)?
+            self.row_source.iter_rows_back(from, to)?
         } else {
-            self.row_source.scroll(from, to)?
+            self.row_source.iter_rows(from, to)?
         };
         if self.rows.elements_unchanged(from) {
             return Ok(stored);
@@ -103,12 +103,16 @@ impl KeyReader for Draft<'_> {
         self.page_of_range((from, to), true, limit)
     }
 
-    fn cached_end_row(&mut self, kin: &Bytes, last: bool) -> Result<Option<KeyedCell>, Fault> {
+    fn cached_end_row(
+        &mut self,
+        row_prefix: &Bytes,
+        from_back: bool,
+    ) -> Result<Option<KeyedCell>, Fault> {
         self.has_read = true;
-        if !self.rows.elements_unchanged(kin) {
+        if !self.rows.elements_unchanged(row_prefix) {
             return Ok(None);
         }
-        let mut found = self.row_source.cached_end_row(kin, last)?;
+        let mut found = self.row_source.cached_end_row(row_prefix, from_back)?;
         self.load_elements(found.as_mut_slice())?;
         Ok(found)
     }
@@ -125,20 +129,20 @@ impl KeyReader for Draft<'_> {
         changes.rank_changes(row).rank(self.row_source, row)
     }
 
-    fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+    fn row_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         self.has_read = true;
-        if self.rows.elements_unchanged(kin) {
-            return self.row_source.at_rank(kin, rank);
+        if self.rows.elements_unchanged(row_prefix) {
+            return self.row_source.at_rank(row_prefix, rank);
         }
-        let is_cleared = self.rows.is_range_deleted(kin);
-        let changes = self.rows.changes_of(kin).rank_changes(kin);
+        let is_cleared = self.rows.is_range_deleted(row_prefix);
+        let changes = self.rows.changes_of(row_prefix).rank_changes(row_prefix);
         if is_cleared {
             return Ok(changes.added.at_rank(rank).cloned());
         }
-        changes.at_rank(self.row_source, kin, rank)
+        changes.at_rank(self.row_source, row_prefix, rank)
     }
 
-    fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+    fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault> {
         self.has_read = true;
         self.editor().head_facts(key)
     }
@@ -147,7 +151,7 @@ impl KeyReader for Draft<'_> {
 /// Reads rows with the draft's uncommitted changes applied.
 impl RowSource for Draft<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        let at = self.editor().locate_row(row.clone())?;
+        let at = self.editor().find_or_load_row(row.clone())?;
         Ok(self.rows.row_at(at).current_cell())
     }
 
@@ -163,20 +167,20 @@ impl RowSource for Draft<'_> {
         KeyReader::rank_of_row(self, row)
     }
 
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        KeyReader::row_at_rank(self, kin, rank)
+    fn at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        KeyReader::row_at_rank(self, row_prefix, rank)
     }
 
-    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         self.row_source.read_pages(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
         self.row_source.open_pages(paged)
     }
 
-    fn text_sizes(&self) -> TextSizes {
-        self.row_source.text_sizes()
+    fn size_thresholds(&self) -> SizeThresholds {
+        self.row_source.size_thresholds()
     }
 
     fn budget(&self) -> Option<Arc<Budget>> {
@@ -187,11 +191,11 @@ impl RowSource for Draft<'_> {
         self.row_source.clock(head)
     }
 
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+    fn iter_rows(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
         self.iter_range(&RowRange::new(from, to, false))
     }
 
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+    fn iter_rows_back(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
         self.iter_range(&RowRange::new(from, to, true))
     }
 
@@ -203,7 +207,7 @@ impl RowSource for Draft<'_> {
         self.count_keys_with_changes(db)
     }
 
-    fn shared_features(&self) -> SharedFeatures {
+    fn shared_features(&self) -> ClusterWideFeatures {
         self.row_source.shared_features()
     }
 

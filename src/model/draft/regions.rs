@@ -119,7 +119,7 @@ impl Draft<'_> {
     }
 
     /// Sets the backing of a draft that has one region.
-    pub(crate) fn set_backing(&mut self, backing: Backing) {
+    pub(crate) fn set_replica_backing(&mut self, backing: ReplicaBacking) {
         self.scope.context.backing = backing;
     }
 

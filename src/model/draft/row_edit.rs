@@ -2,12 +2,12 @@
 
 use super::*;
 
-impl Edit<'_> {
+impl RowEdit<'_> {
     pub(super) fn visible(&self) -> Option<VisibleRow<'_>> {
         VisibleRow::of(&self.row.cell, self.context.moment.now)
     }
 
-    pub(super) fn set(&mut self, data: Text, ttl: Ttl) {
+    pub(super) fn set(&mut self, data: StringData, ttl: Ttl) {
         let (deadline, generation, keeps_expiry) = match ttl {
             Ttl::Set(deadline) => (deadline, None, false),
             Ttl::Keep => self.inherited_ttl(),
@@ -17,7 +17,7 @@ impl Edit<'_> {
         } else {
             deadline
         };
-        let seen = self.supersede_and_cancel_sums(|version| {
+        let seen = self.supersede_and_cancel_increments(|version| {
             !(keeps_expiry && matches!(version.payload, Payload::Expiry(_)))
         });
         let value = value_payload(data, deadline, generation, seen);
@@ -25,21 +25,21 @@ impl Edit<'_> {
     }
 
     /// Overwrites an existing element, preserving its position in insertion order.
-    pub(super) fn set_keeping_order(&mut self, data: Bytes, deadline: Deadline) {
+    pub(super) fn set_keeping_insertion_order(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
         let generation = order::order_preserving_dot(&self.row.cell, next);
-        let seen = self.supersede_and_cancel_sums(|_| true);
+        let seen = self.supersede_and_cancel_increments(|_| true);
         let value = value_payload(data.into(), deadline, generation, seen);
         self.write_expiring(deadline, value);
     }
 
-    pub(super) fn replace_winner(&mut self, data: Text) {
+    pub(super) fn replace_winning_value(&mut self, data: StringData) {
         let Some((winner, mut stamp)) = self.winner_among_siblings() else {
             return self.set(data, Ttl::Keep);
         };
         let ((deadline, generation, _), until) =
             (self.inherited_ttl(), self.deadline().min(self.key_ends));
-        let seen = self.supersede_and_cancel_sums(|version| match version.payload {
+        let seen = self.supersede_and_cancel_increments(|version| match version.payload {
             Payload::Value(_) => version.dot == winner,
             Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
             Payload::Share(_) | Payload::CounterTombstone(_) => true,
@@ -51,7 +51,7 @@ impl Edit<'_> {
             .ms()
             .map_or(stamp, |ms| stamp.min(Stamp::last_in_ms(ms)));
         let value = value_payload(data, deadline, generation, seen);
-        self.write_at(stamp, value);
+        self.write_with_stamp(stamp, value);
     }
 
     pub(super) fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
@@ -62,58 +62,63 @@ impl Edit<'_> {
         };
         let current = visible.integer().ok_or(IncrError::NotAnInteger)?;
         let sum = current.checked_add(by).ok_or(IncrError::Overflow)?;
-        self.add_to_share(by);
+        self.add_to_own_counter_share(by);
         Ok(sum)
     }
 
-    /// Sets the deadline of the visible values. `collections` is the last write time of the key's collections, if it has any.
+    /// Sets the deadline of the visible values. `last_element_write_ms` is the last write time of the key's collections, if it
+    /// has any.
     pub(super) fn expire(
         &mut self,
         deadline: Deadline,
-        collections: Option<u64>,
-        shared: SharedFeatures,
+        last_element_write_ms: Option<u64>,
+        features: ClusterWideFeatures,
     ) {
         let values = self.visible().into_iter().flat_map(|it| it.values());
         let mut generations: Vec<Dot> = values
-            .map(|(version, value)| expiry::ttl_generation(version, value))
+            .map(|(version, value)| expiry::dot_of_last_ttl_reset(version, value))
             .collect();
-        if collections.is_some() && !generations.is_empty() {
+        if last_element_write_ms.is_some() && !generations.is_empty() {
             generations.push(expiry::WHOLE_KEY);
         }
         let stamps = self.row.versions().map(|it| it.stamp.ms());
-        let latest = stamps.chain(collections).max().unwrap_or_default();
+        let latest = stamps
+            .chain(last_element_write_ms)
+            .max()
+            .unwrap_or_default();
         self.row
             .supersede(|version| matches!(version.payload, Payload::Expiry(_)));
-        self.write_expiry(deadline, generations, latest, shared);
+        self.write_expiry(deadline, generations, latest, features);
     }
 
-    /// Writes an expiry for versions that were written up to `latest`. If their clock was ahead, that may be after the deadline.
-    /// The expiry then takes their stamp, so that they expire too. A node of 0.3.0 ignores it, and needs the deadline raised.
+    /// Writes an expiry for versions that were written up to `last_write_ms`. If their clock was ahead, that may be after the
+    /// deadline. The expiry then takes their stamp, so that they expire too. A node of 0.3.0 ignores it, and needs the deadline
+    /// raised.
     pub(super) fn write_expiry(
         &mut self,
         mut deadline: Deadline,
-        generations: Vec<Dot>,
-        latest: u64,
-        shared: SharedFeatures,
+        ttl_generations: Vec<Dot>,
+        last_write_ms: u64,
+        features: ClusterWideFeatures,
     ) {
-        if !shared.new_rows {
-            deadline = deadline.max(Deadline::At(latest));
+        if !features.new_rows {
+            deadline = deadline.max(Deadline::At(last_write_ms));
         }
         let expiry = Expiry {
             deadline: deadline.ms(),
-            generations,
+            generations: ttl_generations,
         };
         let stamp = self
             .stamp_capped_at(deadline)
-            .max(Stamp::first_in_ms(latest));
-        self.write_at(stamp, Payload::Expiry(expiry));
+            .max(Stamp::first_in_ms(last_write_ms));
+        self.write_with_stamp(stamp, Payload::Expiry(expiry));
     }
 
-    /// Replaces the row's content with the values in `image`.
-    pub(super) fn put_visible_values(&mut self, image: &VisibleValues) {
-        let seen = self.supersede_and_cancel_sums(|_| true);
+    /// Replaces the row's content with `values`.
+    pub(super) fn put_visible_values(&mut self, values: &VisibleValues) {
+        let seen = self.supersede_and_cancel_increments(|_| true);
         // Write the winning value last, because the higher dot wins among equal timestamps.
-        for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
+        for (data, deadline) in values.siblings.iter().chain([&values.winner]) {
             let value = value_payload(data.clone().into(), *deadline, None, seen.clone());
             self.write_expiring(*deadline, value);
         }
@@ -121,15 +126,15 @@ impl Edit<'_> {
 
     /// Writes a value that supersedes exactly the versions that the client has read.
     pub(super) fn put_with_context(&mut self, data: Bytes, deadline: Deadline, context: &Context) {
-        self.supersede_context(context);
-        let seen = self.retain_needed_sums(context.seen.clone());
+        self.supersede_dots_in_context(context);
+        let seen = self.drop_own_deleted_counter_shares(context.seen.clone());
         let value = value_payload(data.into(), deadline, None, seen);
         self.write_expiring(deadline, value);
     }
 
     pub(super) fn remove_with_context(&mut self, context: &Context) {
-        self.supersede_context(context);
-        self.leave_counter_tombstone(self.retain_needed_sums(context.seen.clone()));
+        self.supersede_dots_in_context(context);
+        self.leave_counter_tombstone(self.drop_own_deleted_counter_shares(context.seen.clone()));
     }
 
     pub(super) fn write(&mut self, payload: Payload) {
@@ -138,7 +143,7 @@ impl Edit<'_> {
 
     /// Writes a version that expires at the future `deadline`.
     pub(super) fn write_expiring(&mut self, deadline: Deadline, payload: Payload) {
-        self.write_at(self.stamp_capped_at(deadline), payload);
+        self.write_with_stamp(self.stamp_capped_at(deadline), payload);
     }
 
     /// Returns the stamp for a version that expires at `deadline`. It is capped at the deadline: stamps can run ahead of the wall
@@ -151,7 +156,7 @@ impl Edit<'_> {
         capped.max(self.earliest)
     }
 
-    fn write_at(&mut self, stamp: Stamp, payload: Payload) {
+    fn write_with_stamp(&mut self, stamp: Stamp, payload: Payload) {
         self.context.counter += 1;
         let dot = Dot::new(self.context.actor, self.context.counter);
         self.row.made.push(dot);
@@ -165,55 +170,61 @@ impl Edit<'_> {
     /// Returns the dot and stamp of the winning value, if the row has several concurrent values.
     fn winner_among_siblings(&self) -> Option<(Dot, Stamp)> {
         let visible = self.visible()?;
-        let (winner, _) = visible.winner()?;
+        let (winner, _) = visible.winning_sibling()?;
         (visible.values().count() > 1).then_some((winner.dot, winner.stamp))
     }
 
-    /// Supersedes the versions that match `replaced`, which must include all values, increments and counter tombstones. Returns
-    /// the per-actor counter sums that the new version cancels.
-    fn supersede_and_cancel_sums(&mut self, replaced: impl Fn(&Version) -> bool) -> CancelledSums {
+    /// Supersedes the versions that match `should_supersede`, which must include all values, increments and counter tombstones.
+    /// Returns the per-actor counter sums that the new version cancels.
+    fn supersede_and_cancel_increments(
+        &mut self,
+        should_supersede: impl Fn(&Version) -> bool,
+    ) -> CancelledIncrements {
         let seen = cancelled_by_replacing(self.row.versions());
-        self.row.supersede(replaced);
-        self.retain_needed_sums(seen)
+        self.row.supersede(should_supersede);
+        self.drop_own_deleted_counter_shares(seen)
     }
 
-    /// Reduces `seen`, the totals of deleted counter shares, to the shares that may have increments unknown to this node: those
-    /// of other actors, and this actor's from before a data loss. Shares still in the row are kept too. The rest need no record:
-    /// the local clock has all their dots, so merging removes any remaining copy.
-    pub(super) fn retain_needed_sums(&self, mut seen: CancelledSums) -> CancelledSums {
-        let live = |share| has_share(&self.row.cell, share);
+    /// Reduces `cancelled`, the totals of deleted counter shares, to the shares that may have increments unknown to this node:
+    /// those of other actors, and this actor's from before a data loss. Shares still in the row are kept too. The rest need no
+    /// record: the local clock has all their dots, so merging removes any remaining copy.
+    pub(super) fn drop_own_deleted_counter_shares(
+        &self,
+        mut cancelled: CancelledIncrements,
+    ) -> CancelledIncrements {
+        let live = |share| has_counter_share(&self.row.cell, share);
         let DraftContext { actor, forgot, .. } = *self.context;
-        seen.retain(|share| share.actor != actor || share.counter <= forgot || live(share));
-        seen
+        cancelled.retain(|share| share.actor != actor || share.counter <= forgot || live(share));
+        cancelled
     }
 
     /// Deletes the row's content. If other actors have incremented it, leaves a counter tombstone, which records the deleted sums
     /// so that they can be subtracted from shares incremented concurrently.
     pub(super) fn delete_content(&mut self) {
-        let seen = self.supersede_and_cancel_sums(|_| true);
+        let seen = self.supersede_and_cancel_increments(|_| true);
         self.leave_counter_tombstone(seen);
     }
 
     /// Writes a counter tombstone for the shares that were incremented concurrently with a deletion. It subtracts the sums that
-    /// the deletion saw (`seen`), so that only the concurrent increments remain.
-    pub(super) fn subtract_cancelled_sums(&mut self, seen: &CancelledSums) {
+    /// the deletion saw (`cancelled`), so that only the concurrent increments remain.
+    pub(super) fn subtract_deleted_increments(&mut self, cancelled: &CancelledIncrements) {
         let versions = self.row.cell.versions();
-        let mut torn = seen.clone();
+        let mut torn = cancelled.clone();
         let known = cancelled_by_versions(versions.iter());
         torn.retain(|share| {
-            let removed = seen.get(share).map_or(0, |(counter, _)| counter);
+            let removed = cancelled.get(share).map_or(0, |(counter, _)| counter);
             let went_on = versions.iter().any(|version| {
                 version.dot.counter > removed
-                    && share_of(version).is_some_and(|(name, _)| name == share)
+                    && counter_share_of(version).is_some_and(|(name, _)| name == share)
             });
             went_on && known.get(share).is_none_or(|(at, _)| at < removed)
         });
         self.leave_counter_tombstone(torn);
     }
 
-    pub(super) fn leave_counter_tombstone(&mut self, seen: CancelledSums) {
-        if !seen.is_empty() {
-            self.write(Payload::CounterTombstone(seen));
+    pub(super) fn leave_counter_tombstone(&mut self, cancelled: CancelledIncrements) {
+        if !cancelled.is_empty() {
+            self.write(Payload::CounterTombstone(cancelled));
         }
     }
 
@@ -223,10 +234,10 @@ impl Edit<'_> {
         let Some(visible) = self.visible() else {
             return (Deadline::Never, None, false);
         };
-        match visible.winner() {
+        match visible.winning_sibling() {
             Some((version, value)) => (
                 value.deadline.into(),
-                Some(expiry::ttl_generation(version, value)),
+                Some(expiry::dot_of_last_ttl_reset(version, value)),
                 true,
             ),
             // This counter consists only of increments, so there is no stored value whose expiry the new value could inherit by
@@ -242,31 +253,32 @@ impl Edit<'_> {
     }
 
     /// Adds `by` to this actor's share of the counter, starting a new share if necessary.
-    fn add_to_share(&mut self, by: i64) {
+    fn add_to_own_counter_share(&mut self, by: i64) {
         let until = expiry::latest_deadline(self.row.cell.versions());
-        let (first, sum) = self.supersede_own_share().unzip();
+        let (first, sum) = self.supersede_own_counter_share().unzip();
         let share = CounterShare::new(first, sum.unwrap_or(0).saturating_add(by.into()));
         self.write_expiring(until, Payload::Share(share));
     }
 
     /// Supersedes this actor's running sum in the counter, if any, and returns its id and value for the next increment.
-    pub(super) fn supersede_own_share(&mut self) -> Option<(Dot, i128)> {
+    pub(super) fn supersede_own_counter_share(&mut self) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
         let own_versions = self.row.versions().filter(|it| it.dot.actor == actor);
         // Find this actor's newest counter share. It comes last, because versions are sorted by dot.
         let (name, sum) = own_versions
-            .filter_map(share_of)
+            .filter_map(counter_share_of)
             .filter(|(share, _)| share.actor == actor && share.counter > forgot)
             .last()
             .map(|(name, share)| (name, share.sum))?;
         self.row.supersede(|version| {
-            version.dot.actor == actor && share_of(version).is_some_and(|(share, _)| share == name)
+            version.dot.actor == actor
+                && counter_share_of(version).is_some_and(|(share, _)| share == name)
         });
         Some((name, sum))
     }
 
     /// Supersedes exactly the versions that the client has read, including those that this replica has not received yet.
-    fn supersede_context(&mut self, context: &Context) {
+    fn supersede_dots_in_context(&mut self, context: &Context) {
         self.row
             .supersede(|version| context.dots.contains(&version.dot));
         self.row.mark_superseded(context.dots.iter().copied());
@@ -276,7 +288,8 @@ impl Edit<'_> {
         // Undoing a write leaves its counter shares and range tombstones in place. A range tombstone cannot be undone, because
         // the rows that it hid may already be purged.
         let stays = |version: &Version| {
-            share_of(version).is_some() || matches!(version.payload, Payload::RangeTombstone(_))
+            counter_share_of(version).is_some()
+                || matches!(version.payload, Payload::RangeTombstone(_))
         };
         let undone = change.new.iter().filter(|version| !stays(version));
         let withdrawn: SmallVec<[Dot; 2]> = undone.map(|version| version.dot).collect();
@@ -285,20 +298,20 @@ impl Edit<'_> {
         self.row.supersede(goes);
         self.row.mark_superseded(withdrawn.into_iter());
         self.row.mark_superseded(change.superseded.iter().copied());
-        self.leave_counter_tombstone(self.retain_needed_sums(seen));
+        self.leave_counter_tombstone(self.drop_own_deleted_counter_shares(seen));
     }
 }
 
 fn value_payload(
-    data: Text,
-    ends: Deadline,
+    data: StringData,
+    deadline: Deadline,
     generation: Option<Dot>,
-    seen: CancelledSums,
+    cancelled: CancelledIncrements,
 ) -> Payload {
     Payload::Value(Value {
         data,
-        deadline: ends.ms(),
+        deadline: deadline.ms(),
         generation,
-        seen,
+        seen: cancelled,
     })
 }

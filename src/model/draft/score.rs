@@ -1,21 +1,21 @@
 //! Scores of sorted sets in a draft.
 
 use super::*;
-use crate::causality::score::{ScoreReached, hash_other_dots};
+use crate::causality::score::{ScoreAfterIncrement, hash_dots_except};
 use crate::model::score::{normalize_zero, to_value};
 
 impl Draft<'_> {
-    /// Passes a member's score to `decide` and writes the result, if any. Returns the previous score.
+    /// Passes a member's score to `new_score_from` and writes the result, if any. Returns the previous score.
     pub(crate) fn update_score(
         &mut self,
         key: &[u8],
         name: &[u8],
-        decide: impl FnOnce(Option<f64>) -> Option<f64>,
+        new_score_from: impl FnOnce(Option<f64>) -> Option<f64>,
     ) -> Result<Option<f64>, Fault> {
         self.editor()
             .change_element(key, Kind::Zset.tag(), name, |edit| {
                 let now = edit.visible().map(|visible| visible.score());
-                if let Some(score) = decide(now) {
+                if let Some(score) = new_score_from(now) {
                     edit.set(to_value(score).into(), Ttl::Set(Deadline::Never));
                 }
                 now
@@ -37,15 +37,15 @@ impl Draft<'_> {
     }
 }
 
-impl Edit<'_> {
-    fn increment_score(&mut self, by: f64, is_long: bool) -> Option<f64> {
+impl RowEdit<'_> {
+    fn increment_score(&mut self, by: f64, is_long_member: bool) -> Option<f64> {
         let score = self.visible().map(|visible| visible.score());
         let sum = score.map_or(by, |score| score + by);
         if sum.is_nan() {
             return None;
         }
         // A counter share has no room for a long member, so its sum is written as a value.
-        if is_long {
+        if is_long_member {
             self.set(to_value(sum).into(), Ttl::Set(Deadline::Never));
             return Some(sum);
         }
@@ -53,11 +53,11 @@ impl Edit<'_> {
             self.delete_content();
         }
         let until = expiry::latest_deadline(self.row.cell.versions());
-        let (first, own) = self.supersede_own_share().unzip();
+        let (first, own) = self.supersede_own_counter_share().unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
-        let reached = ScoreReached {
+        let reached = ScoreAfterIncrement {
             score: normalize_zero(sum).to_bits(),
-            beside: hash_other_dots(self.row.cell.versions(), None),
+            beside: hash_dots_except(self.row.cell.versions(), None),
         };
         let added = if own.is_nan() { by } else { own };
         let share = CounterShare {

@@ -1,7 +1,7 @@
 //! Partial reads and writes of strings in a draft.
 
 use super::*;
-use crate::causality::text::{EditedText, LargeText, copy_overlap};
+use crate::causality::text::{EditedString, LargeString, copy_overlap};
 
 impl ReadText for Draft<'_> {
     fn source(&mut self) -> &mut dyn RowSource {
@@ -14,7 +14,7 @@ impl Draft<'_> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
         self.has_read = true;
         let now = self.now();
         if self.row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
@@ -40,41 +40,41 @@ impl Draft<'_> {
         let old = self.string(key)?.unwrap_or_default();
         let ends = writes.iter().map(|(offset, bytes)| offset + bytes.len());
         let len = ends.fold(old.len(), usize::max);
-        let text = if len <= self.row_source.text_sizes().edited {
+        let text = if len <= self.row_source.size_thresholds().edited {
             let mut text = Vec::with_capacity(len);
             text.extend_from_slice(&self.load_text(&old)?);
             text.resize(len, 0);
             for (offset, bytes) in writes {
                 copy_overlap(&mut text, 0, (*offset, bytes));
             }
-            Text::Whole(text.into())
+            StringData::Whole(text.into())
         } else {
             let mut edited = self.begin_partial_edit(key, &old)?;
             for (offset, bytes) in writes {
                 edited.write(*offset, bytes.clone());
             }
-            LargeText::Edited(edited).into()
+            LargeString::Edited(edited).into()
         };
-        self.replace_winner_text(key, text).map(|()| len)
+        self.replace_winning_data(key, text).map(|()| len)
     }
 
     /// Starts or continues a partial edit of `old`, the current string at `key`.
-    fn begin_partial_edit(&mut self, key: &[u8], old: &Text) -> Result<EditedText, Fault> {
-        if let Some(LargeText::Edited(edited)) = old.large() {
+    fn begin_partial_edit(&mut self, key: &[u8], old: &StringData) -> Result<EditedString, Fault> {
+        if let Some(LargeString::Edited(edited)) = old.large() {
             return Ok(edited.clone());
         }
         let now = self.now();
         let row = self.row(key)?;
-        let winner = VisibleRow::of(&row.cell, now).and_then(|visible| visible.winner());
+        let winner = VisibleRow::of(&row.cell, now).and_then(|visible| visible.winning_sibling());
         // Replicate the edit as a patch only if `old` is a committed version, which other replicas also store. An uncommitted
         // value or a counter's computed total must be written in full.
         let stored = winner
-            .filter(|(version, value)| row.before.holds(version.dot) && value.data == *old)
+            .filter(|(version, value)| row.before.contains_dot(version.dot) && value.data == *old)
             .map(|(version, _)| version.dot);
         if let Some(dot) = stored {
-            return Ok(EditedText::from_base(Some((dot, old.clone()))));
+            return Ok(EditedString::from_base(Some((dot, old.clone()))));
         }
-        let mut edited = EditedText::from_base(None);
+        let mut edited = EditedString::from_base(None);
         edited.write(0, self.load_text(old)?);
         Ok(edited)
     }
@@ -84,9 +84,9 @@ impl Draft<'_> {
 #[inline]
 pub(super) fn edits_to_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
     if cell.has_large_value() {
-        for text in Arc::make_mut(&mut cell).texts_mut() {
-            if let Some(LargeText::Edited(edited)) = text.large() {
-                *text = LargeText::Patch(edited.to_patch()).into();
+        for text in Arc::make_mut(&mut cell).value_data_mut() {
+            if let Some(LargeString::Edited(edited)) = text.large() {
+                *text = LargeString::Patch(edited.to_patch()).into();
             }
         }
     }

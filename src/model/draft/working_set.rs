@@ -10,7 +10,7 @@ mod savepoint;
 pub(crate) use self::savepoint::KeyTransition;
 use self::savepoint::Savepoint;
 use super::*;
-use crate::model::key_list::Flush;
+use crate::model::key_list::FlushMethod;
 
 /// The rows of a draft, in the order in which they were loaded.
 #[derive(Default)]
@@ -54,8 +54,8 @@ impl Draft<'_> {
 }
 
 impl WorkingSet {
-    pub(super) fn row_at(&self, at: usize) -> &Row {
-        &self.rows[at]
+    pub(super) fn row_at(&self, row_index: usize) -> &Row {
+        &self.rows[row_index]
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Row> {
@@ -75,10 +75,14 @@ impl WorkingSet {
         known.map_or_else(|| RowKey::head(db, key), |row| row.key.clone())
     }
 
-    pub(super) fn edit<'d>(&'d mut self, at: usize, scope: &'d mut DraftScope) -> Edit<'d> {
-        self.save_row(at);
-        let row = &mut self.rows[at];
-        Edit {
+    pub(super) fn edit<'d>(
+        &'d mut self,
+        row_index: usize,
+        scope: &'d mut DraftScope,
+    ) -> RowEdit<'d> {
+        self.save_row(row_index);
+        let row = &mut self.rows[row_index];
+        RowEdit {
             context: scope.context_for(&row.key),
             row,
             key_ends: Deadline::Never,
@@ -106,7 +110,7 @@ impl WorkingSet {
             kept: None,
         });
         let at = self.rows.len() - 1;
-        self.mark_stale(at);
+        self.mark_row_dirty_for_scans(at);
         at
     }
 
@@ -135,22 +139,22 @@ impl WorkingSet {
         let all = is_new.then(|| self.key_row_positions(&head));
         let changes = self.key_changes.entry(head.clone()).or_default();
         changes.stale.extend(all.into_iter().flatten());
-        changes.refresh_stale_rows(&head, &self.rows);
+        changes.update_from_draft_rows(&head, &self.rows);
         changes
     }
 
-    /// Records that the row at index `at` is new or changing, so that the next scan of its key sees the change.
+    /// Records that the row at `row_index` is new or changing, so that the next scan of its key sees the change.
     #[inline]
-    fn mark_stale(&mut self, at: usize) {
-        let row = &self.rows[at].key;
+    fn mark_row_dirty_for_scans(&mut self, row_index: usize) {
+        let row = &self.rows[row_index].key;
         if !self.key_changes.is_empty()
             && let Some((head, changes)) =
                 self.key_changes.range_mut::<Bytes, _>(..=row).next_back()
             && head != row
             && RowKey::belongs_to_key(row, head)
-            && changes.stale.last() != Some(&at)
+            && changes.stale.last() != Some(&row_index)
         {
-            changes.stale.push(at);
+            changes.stale.push(row_index);
         }
     }
 
@@ -180,11 +184,11 @@ impl WorkingSet {
             .collect()
     }
 
-    /// Returns the mutable collection state of the key whose head row is at index `head_at`.
-    pub(super) fn collections_mut(&mut self, head_at: usize) -> &mut Collections {
-        self.save_row(head_at);
-        let cleared = self.is_flushed(&self.rows[head_at].key);
-        let head = &mut self.rows[head_at];
+    /// Returns the mutable collection state of the key whose head row is at `head_index`.
+    pub(super) fn collections_mut(&mut self, head_index: usize) -> &mut Collections {
+        self.save_row(head_index);
+        let cleared = self.is_flushed(&self.rows[head_index].key);
+        let head = &mut self.rows[head_index];
         head.collections.get_or_insert_with(|| {
             let stored = head.before.summary().map(|summary| summary.parts.clone());
             Box::new(Collections {
@@ -235,17 +239,17 @@ impl RowEditor<'_> {
     pub(crate) fn undo_attempt(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.set.withdrew = true;
         for (key, change) in &attempt.rows {
-            let at = self.locate_row(key.clone())?;
+            let at = self.find_or_load_row(key.clone())?;
             self.set.edit(at, self.scope).undo_change(change);
         }
         Ok(())
     }
 
     /// Empties a database if the row source can. The draft then forgets its own changes there, and reuses their dots.
-    pub(crate) fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
+    pub(crate) fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
         if !self.set.has_flushed(db) {
-            if self.row_source.flush(db)? == Flush::ByListing {
-                return Ok(Flush::ByListing);
+            if self.row_source.flush(db)? == FlushMethod::ByListing {
+                return Ok(FlushMethod::ByListing);
             }
             self.set.flushed.push(db);
         }
@@ -260,15 +264,15 @@ impl RowEditor<'_> {
         self.set.key_changes.clear();
         self.set.build_row_index();
         self.set_savepoint();
-        Ok(Flush::AtCommit)
+        Ok(FlushMethod::AtCommit)
     }
 
     /// Returns the index of the key's head row in `rows`, loading the row if necessary.
-    pub(super) fn locate_head(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        self.locate_row(self.set.head_row(self.scope.context().region.db, key))
+    pub(super) fn find_or_load_head(&mut self, key: &[u8]) -> Result<usize, Fault> {
+        self.find_or_load_row(self.set.head_row(self.scope.context().region.db, key))
     }
 
-    pub(super) fn locate_row(&mut self, key: Bytes) -> Result<usize, Fault> {
+    pub(super) fn find_or_load_row(&mut self, key: Bytes) -> Result<usize, Fault> {
         if let Some(at) = self.set.position_of(&key) {
             return Ok(at);
         }

@@ -6,13 +6,13 @@ use bytes::{BufMut, Bytes};
 
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, Region};
-use crate::causality::text::{LargeText, Loan};
-use crate::causality::{Cell, Clock, Text};
+use crate::causality::text::{LargeString, Loan};
+use crate::causality::{Cell, Clock, StringData};
 use crate::commands::acl::UserRecord;
 use crate::model::Fault;
 use crate::model::delta::{put_region, read_region};
 use crate::model::text::split_range;
-use crate::replica::{CopiedRows, LeafRows, Snapshot};
+use crate::replica::{CopiedRows, LeafRows, RegionSyncSnapshot};
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, corruption_error};
 
@@ -29,7 +29,7 @@ pub(super) enum Frame {
     /// All ACL users. This frame precedes the first region, and is absent in version 1 of the backup format.
     Users(Vec<UserRecord>),
     /// The header of a region.
-    Region(Region, Snapshot),
+    Region(Region, RegionSyncSnapshot),
     /// Rows of the current region.
     Rows(LeafRows),
     /// A chunk of the large values of the next `Rows` frame, which holds placeholders for them in the same order. At the end of
@@ -54,7 +54,7 @@ fn read_page(
     {
         let (row, cell) = read?;
         let versions = cell.versions().iter();
-        let sizes = versions.map(|it| 32 + it.payload.text().map_or(0, Text::len));
+        let sizes = versions.map(|it| 32 + it.payload.text().map_or(0, StringData::len));
         bytes += row.len() + sizes.sum::<usize>();
         page.push((row, cell));
     }
@@ -68,11 +68,11 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
     });
     pages.flat_map(|mut page| {
         let rows = page.iter_mut().flatten();
-        let texts = rows.flat_map(|(_, cell)| cell.texts_mut());
+        let texts = rows.flat_map(|(_, cell)| cell.value_data_mut());
         let large = texts.filter(|text| text.large().is_some()).map(|text| {
             let len = text.len();
             let loan = Loan { number: 0, len };
-            std::mem::replace(text, LargeText::Lent(loan).into())
+            std::mem::replace(text, LargeString::Lent(loan).into())
         });
         let parts = large.collect::<Vec<_>>().into_iter().flat_map(|text| {
             let parts = split_range(0..text.len(), PAGE_BYTES);
@@ -96,7 +96,7 @@ impl LargeValueBuffer {
             }
             Frame::Rows(rows) => {
                 let mut parts = Reader::new(std::mem::take(&mut self.0).into());
-                let texts = rows.iter_mut().flat_map(|(_, cell)| cell.texts_mut());
+                let texts = rows.iter_mut().flat_map(|(_, cell)| cell.value_data_mut());
                 for text in texts.filter(|text| text.large().is_some()) {
                     *text = parts.take(text.len())?.into();
                 }
@@ -175,7 +175,7 @@ impl Frame {
             }
             REGION => {
                 let region = read_region(&mut reader)?;
-                let known = Snapshot {
+                let known = RegionSyncSnapshot {
                     incarnation: reader.u64()?,
                     clock: Clock::read(&mut reader)?,
                     clear: match reader.u8()? {

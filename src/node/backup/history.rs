@@ -17,7 +17,7 @@ use crate::base::id::{Partition, Region};
 use crate::base::timeouts;
 use crate::commands::acl::UserRecord;
 use crate::model::RowKey;
-use crate::replica::{LeafRows, RegionPin, Snapshot};
+use crate::replica::{LeafRows, RegionPin, RegionSyncSnapshot};
 use crate::ring::partition::Partitions;
 
 /// The pause before the owners are asked again to pull a restored region.
@@ -76,25 +76,28 @@ impl Backups {
     /// partitions.
     fn begin_region_restore(
         &self,
-        theirs: Partitions,
+        backup_partitions: Partitions,
         region: Region,
-        known: Snapshot,
+        backup_snapshot: RegionSyncSnapshot,
     ) -> BackupResult<RegionRestore> {
         let replica = self.core.replica();
-        let finer = replica.partitions().count() / theirs.count();
+        let finer = replica.partitions().count() / backup_partitions.count();
         let first = region.partition.0.saturating_mul(finer);
         let regions = (first..first + finer).map(|at| Region {
             db: region.db,
             partition: Partition(at),
         });
-        let _pinned = regions.clone().map(|region| replica.pin(region)).collect();
+        let _pinned = regions
+            .clone()
+            .map(|region| replica.pin_region(region))
+            .collect();
         let regions: BTreeMap<Region, u64> = regions
             .filter(|region| replica.is_valid_region(*region))
-            .map(|region| (region, replica.anti_entropy().incarnation(region)))
+            .map(|region| (region, replica.anti_entropy().region_incarnation(region)))
             .collect();
         if regions.len() == usize::from(finer) {
             Ok(RegionRestore {
-                known,
+                known: backup_snapshot,
                 regions,
                 reached: BTreeMap::new(),
                 _pinned,
@@ -104,7 +107,7 @@ impl Backups {
         }
     }
 
-    async fn restore_rows(&self, restored: &mut RegionRestore, rows: LeafRows) -> BackupResult<()> {
+    async fn restore_rows(&self, restore: &mut RegionRestore, rows: LeafRows) -> BackupResult<()> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
         self.core.pace_repair(rows.len(), bytes).await;
         let partitions = self.core.replica().partitions();
@@ -112,17 +115,17 @@ impl Backups {
         let count = rows.len() as u64;
         for (row, cell) in rows {
             let token = RowKey::token_of(&row).ok_or(BackupError::NoKey)?;
-            let first = restored.regions.keys().next();
+            let first = restore.regions.keys().next();
             let db = first.ok_or(BackupError::NoRegion)?.db;
             let partition = partitions.of_token(token);
             let region = Region { db, partition };
-            if !restored.regions.contains_key(&region) || row.first() != Some(&db.0) {
+            if !restore.regions.contains_key(&region) || row.first() != Some(&db.0) {
                 return Err(BackupError::OutsideRegion);
             }
             by_region.entry(region).or_default().push((row, cell));
         }
         for (region, rows) in by_region {
-            self.restore_page(restored, region, rows).await?;
+            self.merge_restored_rows(restore, region, rows).await?;
         }
         self.core.replica().wait_for_commit_queue().await;
         self.backup.lock().rows += count;
@@ -131,37 +134,37 @@ impl Backups {
 
     /// Merges the next page of a region's backed-up rows into the replica. An empty page marks the end of the region, and applies
     /// the backup's deletions to the remaining local rows.
-    async fn restore_page(
+    async fn merge_restored_rows(
         &self,
-        restored: &mut RegionRestore,
+        restore: &mut RegionRestore,
         region: Region,
         rows: LeafRows,
     ) -> BackupResult<()> {
         let replica = self.core.replica().clone();
-        let known = restored.known.clone();
-        let from = restored.reached.remove(&region).unwrap_or_default();
+        let known = restore.known.clone();
+        let from = restore.reached.remove(&region).unwrap_or_default();
         let merge = move || {
             let anti_entropy = replica.anti_entropy();
             anti_entropy.restore_rows(region, &from, rows, known.known_dots())
         };
         let reached = self.run_blocking(merge).await?;
-        restored.reached.insert(region, reached);
+        restore.reached.insert(region, reached);
         Ok(())
     }
 
     /// Finishes a region by merging the backup's clock, after all its rows are restored.
-    async fn finish_region_restore(&self, restored: Option<RegionRestore>) -> BackupResult<()> {
-        let Some(mut restored) = restored else {
+    async fn finish_region_restore(&self, restore: Option<RegionRestore>) -> BackupResult<()> {
+        let Some(mut restore) = restore else {
             return Ok(());
         };
-        for region in restored.regions.keys().copied().collect::<Vec<_>>() {
-            self.restore_page(&mut restored, region, LeafRows::new())
+        for region in restore.regions.keys().copied().collect::<Vec<_>>() {
+            self.merge_restored_rows(&mut restore, region, LeafRows::new())
                 .await?;
         }
-        let RegionRestore { known, regions, .. } = restored;
+        let RegionRestore { known, regions, .. } = restore;
         let anti_entropy = self.core.replica().anti_entropy();
         for (region, incarnation) in regions {
-            let joined = anti_entropy.merge_copy_clock(region, &known, incarnation);
+            let joined = anti_entropy.merge_backup_clock(region, &known, incarnation);
             let ticket = joined?.ok_or(BackupError::RegionDropped)?;
             self.core.replica().committer().wait(ticket).await?;
         }
@@ -209,7 +212,7 @@ impl Backups {
 
 /// The state of a backup region that is being restored.
 struct RegionRestore {
-    known: Snapshot,
+    known: RegionSyncSnapshot,
     /// The regions being restored into, each with its incarnation number, which reveals if the region is dropped meanwhile.
     regions: BTreeMap<Region, u64>,
     /// The row key up to which each target region has been restored.

@@ -12,7 +12,7 @@ use super::{BackupResult, BackupSite, Backups};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::peer::{FetchRequest, Response};
-use crate::replication::shared::fetch::PartReader;
+use crate::replication::shared::fetch::PeerChunkReader;
 use crate::storage::backup::catalog::{CatalogEntry, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupReader};
 
@@ -63,15 +63,17 @@ pub(crate) struct BackupInventory {
 
 impl BackupInventory {
     /// Returns whether `node` has a file of the same cut as `manifest`.
-    fn has_file_of_cut(&self, manifest: &Manifest, node: NodeId) -> bool {
+    fn has_file_of_same_snapshot(&self, manifest: &Manifest, node: NodeId) -> bool {
         let mut manifests = self.entry.manifests.iter();
         manifests.any(|it| it.node == node && it.cut_id() == manifest.cut_id())
     }
 
-    /// Returns whether the files that were found, and those that `others` may have, hold the whole cut of `manifest`. True if it
-    /// has no cut.
-    fn covers_whole_cut(&self, manifest: &Manifest, others: &[NodeId]) -> bool {
-        let has = |node| self.has_file_of_cut(manifest, node) || others.contains(&node);
+    /// Returns whether the files that were found, and those that `assumed_holders` may have, hold the whole cut of `manifest`.
+    /// True if it has no cut.
+    fn covers_cluster_snapshot(&self, manifest: &Manifest, assumed_holders: &[NodeId]) -> bool {
+        let has = |node| {
+            self.has_file_of_same_snapshot(manifest, node) || assumed_holders.contains(&node)
+        };
         manifest.cut.as_ref().is_none_or(|it| it.is_covered_by(has))
     }
 
@@ -79,7 +81,8 @@ impl BackupInventory {
     /// of the others. It never goes back beyond a reuse of the name, since the operator then expects the later data.
     fn choose_manifest(&self) -> Option<&Manifest> {
         let manifests = self.entry.manifests.iter();
-        let fit = manifests.filter(|it| it.name_reused || self.covers_whole_cut(it, &self.away));
+        let fit =
+            manifests.filter(|it| it.name_reused || self.covers_cluster_snapshot(it, &self.away));
         fit.max_by_key(|it| it.began_ms).or(self.entry.newest())
     }
 }
@@ -113,7 +116,7 @@ impl Backups {
         found.coverage = self.coverage(&found, site.shared);
         // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
         let leading = found.leading.as_ref();
-        let whole = leading.filter(|it| found.covers_whole_cut(it, &[]));
+        let whole = leading.filter(|it| found.covers_cluster_snapshot(it, &[]));
         let moment = whole.and_then(Manifest::cut_id);
         for (node, entry) in catalogs {
             let is_wanted = |(_, file): &(u32, String)| {
@@ -135,23 +138,26 @@ impl Backups {
             .await
     }
 
-    fn coverage(&self, found: &BackupInventory, shared: bool) -> BackupCoverage {
+    fn coverage(&self, inventory: &BackupInventory, is_shared_location: bool) -> BackupCoverage {
         let mut coverage = BackupCoverage::default();
-        let entry = &found.entry;
-        let Some(newest) = &found.leading else {
-            coverage.complete = shared.then_some(false);
+        let entry = &inventory.entry;
+        let Some(newest) = &inventory.leading else {
+            coverage.complete = is_shared_location.then_some(false);
             return coverage;
         };
-        let is_whole = found.covers_whole_cut(newest, &[]);
+        let is_whole = inventory.covers_cluster_snapshot(newest, &[]);
         for owner in &newest.owners {
             // In a node's own data directory, a backup file counts as complete even without a manifest, because it gets its final
             // name only after verification.
             let is_its_file = |file: &String| file.starts_with(&owner.to_string());
-            let has_file =
-                entry.has_file_from(*owner) || !shared && entry.files.iter().any(is_its_file);
+            let has_file = entry.has_file_from(*owner)
+                || !is_shared_location && entry.files.iter().any(is_its_file);
             let was_absent = newest.absent.contains(owner);
             let is_outdated = match newest.cut {
-                Some(_) => !found.has_file_of_cut(newest, *owner) && (was_absent || !is_whole),
+                Some(_) => {
+                    !inventory.has_file_of_same_snapshot(newest, *owner)
+                        && (was_absent || !is_whole)
+                }
                 None => was_absent && newest.name_reused,
             };
             if has_file && !is_outdated {
@@ -159,7 +165,7 @@ impl Backups {
             }
             let name = newest.names.get(owner).cloned();
             let name = name.unwrap_or_else(|| self.core.view().name_or_id(*owner));
-            if found.away.contains(owner) && !was_absent {
+            if inventory.away.contains(owner) && !was_absent {
                 coverage.unreachable.push(name);
             } else {
                 coverage.missing.push(name);
@@ -168,8 +174,8 @@ impl Backups {
         coverage.missing.sort();
         coverage.unreachable.sort();
         let tolerates = |nodes: usize| (nodes as u64) < newest.write_quorum;
-        let at_best =
-            tolerates(coverage.missing.len()) && found.covers_whole_cut(newest, &found.away);
+        let at_best = tolerates(coverage.missing.len())
+            && inventory.covers_cluster_snapshot(newest, &inventory.away);
         let at_worst = tolerates(coverage.missing.len() + coverage.unreachable.len()) && is_whole;
         coverage.complete = (at_best == at_worst).then_some(at_best);
         coverage
@@ -201,7 +207,7 @@ impl Backups {
         if !self.core.view().is_live(peer) {
             return None;
         }
-        let reader = PartReader::new(&self.core.env, peer, timeouts::node::BACKUP_PART);
+        let reader = PeerChunkReader::new(&self.core.env, peer, timeouts::node::BACKUP_PART);
         reader.fetch_chunk(request).await.ok()
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::{BackupError, BackupResult, BackupStage, Backups};
 use crate::base::id::NodeId;
 use crate::cluster::BACKUP_CUT;
-use crate::coordinator::export::{ClusterCut, ExportError, ReplicaCopy};
+use crate::coordinator::export::{ClusterCut, ExportError, ReplicaSnapshot};
 use crate::peer::{FetchRequest, Response};
 use crate::storage::backup::catalog::BackupCut;
 
@@ -30,7 +30,7 @@ pub enum BackupTrigger {
 
 /// A snapshot to write.
 pub(super) struct SnapshotToWrite {
-    pub(super) copy: ReplicaCopy,
+    pub(super) copy: ReplicaSnapshot,
     /// `None` while a member runs a version without cuts for backups.
     pub(super) cut: Option<BackupCut>,
     /// The nodes in the cut; `None` if this node copied its regions alone.
@@ -39,7 +39,7 @@ pub(super) struct SnapshotToWrite {
 
 /// The state of the running or most recent backup.
 #[derive(Default)]
-pub(super) struct Job {
+pub(super) struct BackupJob {
     /// `None` if only a peer has asked for the backup.
     occasion: Option<BackupTrigger>,
     next: Option<NextBackupAction>,
@@ -56,7 +56,7 @@ enum NextBackupAction {
 
 impl Backups {
     /// Starts a backup of the cluster.
-    pub fn begin_backup(self: &Arc<Self>, name: &str, occasion: BackupTrigger) -> BackupResult<()> {
+    pub fn begin_backup(self: &Arc<Self>, name: &str, trigger: BackupTrigger) -> BackupResult<()> {
         if self.core.replica().identity().is_amnesiac() {
             return Err(BackupError::Amnesiac);
         }
@@ -64,31 +64,31 @@ impl Backups {
         if !self.is_backing_up(name) || job.occasion.is_some() {
             self.start_job(&mut job, name)?;
         }
-        job.occasion = Some(occasion);
+        job.occasion = Some(trigger);
         job.next = Some(NextBackupAction::Cut);
-        job.outdated = ReplicaCopy::latest_copy_number(&self.core.coordinator);
+        job.outdated = ReplicaSnapshot::latest_snapshot_serial(&self.core.coordinator);
         self.backup.lock().stage = BackupStage::Snapshotting;
         Ok(())
     }
 
     /// Starts writing the snapshot that this node took for `cut`, in which `nodes` take part.
-    pub(crate) fn queue_cut_snapshot(
+    pub(crate) fn queue_cluster_snapshot_write(
         self: &Arc<Self>,
         name: &str,
         cut: BackupCut,
         nodes: Vec<NodeId>,
     ) -> BackupResult<()> {
-        let copy = ReplicaCopy::take_from_cut(&self.core.coordinator, cut.number);
+        let copy = ReplicaSnapshot::take_from_cut(&self.core.coordinator, cut.number);
         let order = SnapshotToWrite {
             copy: copy.ok_or(ExportError::Lost)?,
             cut: Some(cut),
             nodes: Some(nodes),
         };
-        self.queue_snapshot(name, order)
+        self.queue_snapshot_write(name, order)
     }
 
     /// Returns whether this node is still working on its file of the backup `name`.
-    pub(crate) fn is_writing_own_file(&self, name: &str) -> bool {
+    pub(crate) fn is_writing_local_backup(&self, name: &str) -> bool {
         let job = self.job.lock();
         self.is_backing_up(name) && (job.next.is_some() || !job.awaits_peers)
     }
@@ -98,30 +98,34 @@ impl Backups {
         status.is_running() && status.stage.is_backing_up() && status.name == name
     }
 
-    fn queue_snapshot(self: &Arc<Self>, name: &str, order: SnapshotToWrite) -> BackupResult<()> {
+    fn queue_snapshot_write(
+        self: &Arc<Self>,
+        name: &str,
+        snapshot: SnapshotToWrite,
+    ) -> BackupResult<()> {
         let mut job = self.job.lock();
-        if order.copy.serial <= job.outdated && self.backup.lock().name == name {
+        if snapshot.copy.serial <= job.outdated && self.backup.lock().name == name {
             return Err(BackupError::Superseded);
         }
         if !self.is_backing_up(name) {
             self.start_job(&mut job, name)?;
         }
-        self.backup.lock().cut = order.cut.as_ref().map(|cut| cut.number);
-        job.outdated = order.copy.serial;
-        job.next = Some(NextBackupAction::Write(order));
+        self.backup.lock().cut = snapshot.cut.as_ref().map(|cut| cut.number);
+        job.outdated = snapshot.copy.serial;
+        job.next = Some(NextBackupAction::Write(snapshot));
         Ok(())
     }
 
     /// Starts the task of a backup, unless a backup or restore is running. The task begins once `job` is unlocked.
-    fn start_job(self: &Arc<Self>, job: &mut Job, name: &str) -> BackupResult<()> {
+    fn start_job(self: &Arc<Self>, job: &mut BackupJob, name: &str) -> BackupResult<()> {
         self.try_mark_running(name, BackupStage::Writing)?;
-        *job = Job::default();
+        *job = BackupJob::default();
         let (this, name) = (self.clone(), name.to_owned());
         self.core.spawn(async move {
             let mut done = Ok(());
             while let Some(next) = this.next_action_or_finish(done) {
                 done = match next {
-                    NextBackupAction::Cut => this.take_cut(&name).await,
+                    NextBackupAction::Cut => this.take_cluster_snapshot(&name).await,
                     NextBackupAction::Write(order) => this.write_backup(&name, order).await,
                 };
             }
@@ -129,12 +133,12 @@ impl Backups {
         Ok(())
     }
 
-    /// Returns what the backup has to do next. If that is nothing, ends it with the result `done`.
-    fn next_action_or_finish(&self, done: BackupResult<()>) -> Option<NextBackupAction> {
+    /// Returns what the backup has to do next. If that is nothing, ends it with `result`.
+    fn next_action_or_finish(&self, result: BackupResult<()>) -> Option<NextBackupAction> {
         let mut job = self.job.lock();
         job.awaits_peers = false;
         match job.next {
-            None => self.mark_finished(done),
+            None => self.mark_finished(result),
             Some(NextBackupAction::Cut) => {}
             Some(NextBackupAction::Write(_)) => {
                 let mut status = self.backup.lock();
@@ -145,7 +149,7 @@ impl Backups {
     }
 
     /// Takes a cut, and has its nodes write it.
-    async fn take_cut(self: &Arc<Self>, name: &str) -> BackupResult<()> {
+    async fn take_cluster_snapshot(self: &Arc<Self>, name: &str) -> BackupResult<()> {
         if !self.core.view().all_support(BACKUP_CUT) {
             tracing::warn!(
                 "The backup {name} may hold parts of transactions, since a member runs 0.3.0 or older"
@@ -180,7 +184,7 @@ impl Backups {
             number: taken.number,
             holders: taken.holders.clone(),
         };
-        self.queue_cut_snapshot(name, cut, taken.nodes.clone())
+        self.queue_cluster_snapshot_write(name, cut, taken.nodes.clone())
     }
 
     async fn take_local_snapshot(
@@ -188,9 +192,9 @@ impl Backups {
         name: &str,
         cut: Option<BackupCut>,
     ) -> BackupResult<()> {
-        let copy = ReplicaCopy::take(&self.core.coordinator).await?;
+        let copy = ReplicaSnapshot::take(&self.core.coordinator).await?;
         let nodes = None;
-        self.queue_snapshot(name, SnapshotToWrite { copy, cut, nodes })
+        self.queue_snapshot_write(name, SnapshotToWrite { copy, cut, nodes })
     }
 
     /// Fails if the file that is being written has been superseded, or the store has failed: open snapshots prevent reopening it.
@@ -198,11 +202,11 @@ impl Backups {
         if self.job.lock().next.is_some() {
             return Err(BackupError::Superseded);
         }
-        Ok(self.core.replica().intake().check_operational()?)
+        Ok(self.core.replica().write_admission().check_operational()?)
     }
 
     /// If a client has asked for the backup, waits until each of `nodes` has finished its file or failed.
-    pub(super) async fn await_peers(&self, name: &str, nodes: Vec<NodeId>) {
+    pub(super) async fn wait_for_peer_backups(&self, name: &str, nodes: Vec<NodeId>) {
         {
             let mut job = self.job.lock();
             if job.occasion != Some(BackupTrigger::Command) {

@@ -23,8 +23,8 @@ use crate::coordinator::scripts::functions::LIBRARIES_KEY;
 use crate::env::CallError;
 use crate::model::RowKey;
 use crate::peer::{FetchRequest, Response};
-use crate::replica::{LeafRows, Snapshot, TombstoneFilter};
-use crate::replication::shared::fetch::{PartError, PartReader};
+use crate::replica::{LeafRows, RegionSyncSnapshot, TombstoneFilter};
+use crate::replication::shared::fetch::{ChunkFetchError, PeerChunkReader};
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, FramePosition};
 
@@ -53,9 +53,9 @@ struct FileCursor {
     /// Rows that have been read but not yet merged.
     rows: VecDeque<(Bytes, Cell)>,
     /// The file's clock for the current region; `None` if the file lacks that region.
-    known: Option<Snapshot>,
+    known: Option<RegionSyncSnapshot>,
     /// The header of the next region in the file.
-    ahead: Option<(Region, Snapshot)>,
+    ahead: Option<(Region, RegionSyncSnapshot)>,
 }
 
 /// Where the frames of a file come from.
@@ -74,16 +74,16 @@ enum Source {
 
 impl Backups {
     /// Restores keys as new writes from a backup in the nodes' data directories.
-    pub(super) async fn write_keys_from_nodes(
+    pub(super) async fn restore_keys_from_node_disks(
         self: &Arc<Self>,
-        found: BackupInventory,
+        inventory: BackupInventory,
         restore: &Restore,
     ) -> BackupResult<()> {
-        let name = &found.entry.name;
+        let name = &inventory.entry.name;
         // Verify the files first, so that a damaged backup overwrites no keys.
         let verifies = restore.partial || restore.how == Return::Replace;
         let mut intact = Vec::new();
-        for (node, files) in found.held {
+        for (node, files) in inventory.held {
             for (number, file) in files {
                 let open = || {
                     FileCursor::new(Source::Node {
@@ -112,7 +112,7 @@ impl Backups {
     }
 
     /// Restores keys as new writes from a backup in the shared location.
-    pub(super) async fn write_keys_from_shared(
+    pub(super) async fn restore_keys_from_shared_site(
         self: &Arc<Self>,
         site: &BackupSite,
         files: &[String],
@@ -144,7 +144,7 @@ impl Backups {
             let users = users.ok_or(BackupError::NoUsers)?;
             return self.restore_users(&users, true).await;
         }
-        let libraries = self.write_keys(restore, files).await?;
+        let libraries = self.restore_merged_keys(restore, files).await?;
         if restore.pattern.is_some() {
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl Backups {
     ///
     /// Keys are written while the backup is still being read. After a failure no new key is started, but those in progress are
     /// finished: a repeated restore would skip a half-written collection as already present.
-    async fn write_keys(
+    async fn restore_merged_keys(
         self: &Arc<Self>,
         restore: &Restore,
         files: MergedFiles,
@@ -183,7 +183,10 @@ impl Backups {
             }
         });
         let write = |rows| async move {
-            if let Err(error) = self.write_key(restore, rows, libraries).await {
+            if let Err(error) = self
+                .restore_key_as_new_write(restore, rows, libraries)
+                .await
+            {
                 failure.get_or_init(|| error);
             }
         };
@@ -193,7 +196,7 @@ impl Backups {
             .map_or(Ok(found_libraries.into_inner()), Err)
     }
 
-    async fn write_key(
+    async fn restore_key_as_new_write(
         self: &Arc<Self>,
         restore: &Restore,
         rows: LeafRows,
@@ -269,7 +272,9 @@ impl Backups {
                 number,
                 place,
             } => {
-                let Some((frame, place)) = self.frame_at(node, name, number, place).await? else {
+                let Some((frame, place)) =
+                    self.fetch_backup_frame(node, name, number, place).await?
+                else {
                     // A backup file is never empty, so no frame at position 0 means that the file was removed.
                     return if place.at == 0 {
                         Err(BackupError::FileRemoved)
@@ -289,32 +294,34 @@ impl Backups {
         }
     }
 
-    async fn frame_at(
+    async fn fetch_backup_frame(
         &self,
         node: NodeId,
         name: &str,
-        number: u32,
-        place: FramePosition,
+        file_index: u32,
+        position: FramePosition,
     ) -> BackupResult<Option<(Bytes, FramePosition)>> {
         if node == self.core.me {
             let directory = self.core.options.backups.join(name);
             return self
-                .run_blocking(move || read_frame(&directory, number, place))
+                .run_blocking(move || read_frame(&directory, file_index, position))
                 .await;
         }
-        let reader = PartReader::new(&self.core.env, node, timeouts::node::BACKUP_PART);
+        let reader = PeerChunkReader::new(&self.core.env, node, timeouts::node::BACKUP_PART);
         let request = FetchRequest::Backup {
             name: name.to_owned(),
-            number,
-            place,
+            number: file_index,
+            place: position,
         };
         let mut why = CallError::NotSent;
         for _ in 0..FRAME_READ_ATTEMPTS {
             why = match reader.fetch_chunk(request.clone()).await {
                 Ok(Response::Backup(read)) => return Ok(read),
                 Ok(_) => return Err(BackupError::PeerMisanswered(node)),
-                Err(PartError::Refused(why)) => return Err(BackupError::PeerRefused(node, why)),
-                Err(PartError::Silent(error)) => error,
+                Err(ChunkFetchError::Refused(why)) => {
+                    return Err(BackupError::PeerRefused(node, why));
+                }
+                Err(ChunkFetchError::Silent(error)) => error,
             };
             sleep(FRAME_RETRY_PAUSE).await;
         }

@@ -36,7 +36,7 @@ impl Backups {
                 Err(source) => return Err(BackupError::NotInDirectory { name, source }),
             };
             let mut readers = files.iter().filter_map(|it| BackupReader::open(it).ok());
-            if let Some(why) = readers.find_map(|reader| self.refusal_for_deleted_keys(reader)) {
+            if let Some(why) = readers.find_map(|reader| self.error_if_keys_were_deleted(reader)) {
                 // Record the restore as started and failed before replying, so that the client can start another one as soon as
                 // it sees the error.
                 self.try_mark_running(&name, BackupStage::Reading)?;
@@ -75,7 +75,7 @@ impl Backups {
         {
             let this = self.clone();
             let refusal = self.with_location(&site, move |_, name| {
-                let refusal = this.refusal_for_deleted_keys(reader);
+                let refusal = this.error_if_keys_were_deleted(reader);
                 Ok(refusal.map(|why| why(name.to_owned())))
             });
             refusal.await?.map_or(Ok(()), Err)?;
@@ -108,15 +108,19 @@ impl Backups {
     async fn restore_files(
         self: &Arc<Self>,
         site: BackupSite,
-        found: BackupInventory,
+        inventory: BackupInventory,
         restore: &Restore,
     ) -> BackupResult<()> {
         if !site.shared && restore.how != Return::AsItWas {
-            return self.write_keys_from_nodes(found, restore).await;
+            return self.restore_keys_from_node_disks(inventory, restore).await;
         }
-        let files = self.intact_files(&site, &found, restore.partial).await?;
+        let files = self
+            .intact_files(&site, &inventory, restore.partial)
+            .await?;
         if restore.how != Return::AsItWas {
-            return self.write_keys_from_shared(&site, &files, restore).await;
+            return self
+                .restore_keys_from_shared_site(&site, &files, restore)
+                .await;
         }
         let (mut regions, mut users) = (BTreeSet::new(), Vec::new());
         for file in files {
@@ -133,30 +137,33 @@ impl Backups {
         records: &[UserRecord],
         replace: bool,
     ) -> BackupResult<()> {
-        let Some(access) = self.core.coordinator.access() else {
+        let Some(access) = self.core.coordinator.access_control() else {
             return Ok(());
         };
         let restored = access.all_users().restore(records, replace);
         self.backup.lock().users = restored;
-        Ok(access.publish_users().await?)
+        Ok(access.store_and_broadcast_users().await?)
     }
 
     /// Refuses a backup that may lack acknowledged writes, unless the restore is `partial`.
-    fn check_complete(&self, found: &BackupInventory, restore: &Restore) -> BackupResult<()> {
-        let coverage = &found.coverage;
+    fn check_complete(&self, inventory: &BackupInventory, restore: &Restore) -> BackupResult<()> {
+        let coverage = &inventory.coverage;
         self.backup.lock().coverage = coverage.clone();
         if coverage.complete == Some(true) {
             return Ok(());
         }
         if !restore.partial {
             // Backups of 0.1.0 have no manifests, and must still be restored.
-            if coverage.complete.is_some() || !found.entry.manifests.is_empty() {
+            if coverage.complete.is_some() || !inventory.entry.manifests.is_empty() {
                 return Err(BackupError::Incomplete(coverage.clone()));
             }
             if restore.how != Return::AsItWas
-                && found.away.len() >= usize::from(self.core.options.write_quorum)
+                && inventory.away.len() >= usize::from(self.core.options.write_quorum)
             {
-                let away = found.away.iter().map(|id| self.core.view().name_or_id(*id));
+                let away = inventory
+                    .away
+                    .iter()
+                    .map(|id| self.core.view().name_or_id(*id));
                 return Err(BackupError::NodesAway(away.collect()));
             }
         }
@@ -174,27 +181,30 @@ impl Backups {
         self.backup.lock().skipped.push(file.to_owned());
     }
 
-    /// Verifies the files that this node reads directly, and returns the intact ones. In a shared location, only a `partial`
+    /// Verifies the files that this node reads directly, and returns the intact ones. In a shared location, only a partial
     /// restore accepts a file without a manifest.
     async fn intact_files(
         &self,
         site: &BackupSite,
-        found: &BackupInventory,
-        partial: bool,
+        inventory: &BackupInventory,
+        allow_partial: bool,
     ) -> BackupResult<Vec<String>> {
         let mut intact = Vec::new();
-        let own = found.held.get(&self.core.me).filter(|it| !it.is_empty());
+        let own = inventory
+            .held
+            .get(&self.core.me)
+            .filter(|it| !it.is_empty());
         for (_, file) in own.ok_or_else(|| BackupError::NotFound(site.name.clone()))? {
             // Verify against the manifest only in a shared location. In a node's data directory, it may be the copy inside
             // the file, which has no checksum of the file.
-            let manifest = found.entry.manifest_of(file).filter(|_| site.shared);
-            if site.shared && manifest.is_none() && !partial {
+            let manifest = inventory.entry.manifest_of(file).filter(|_| site.shared);
+            if site.shared && manifest.is_none() && !allow_partial {
                 continue;
             }
             let written = manifest.map(|manifest| manifest.summary);
             match self.verify_file(site, file, written).await {
                 Ok(()) => intact.push(file.clone()),
-                Err(error @ BackupError::Damaged { .. }) if partial => {
+                Err(error @ BackupError::Damaged { .. }) if allow_partial => {
                     self.note_skipped_file(file, &error)
                 }
                 Err(error @ BackupError::Damaged { .. }) => {
@@ -213,7 +223,7 @@ impl Backups {
     /// Checks whether a restore would skip the backup's keys as already deleted. This is assumed if the backup was taken from
     /// this cluster, or if most rows in its first batch were deleted here. If so, returns an error constructor that takes the
     /// backup's name. Returns `None` otherwise, or if the file cannot be read.
-    fn refusal_for_deleted_keys(
+    fn error_if_keys_were_deleted(
         &self,
         mut reader: BackupReader,
     ) -> Option<fn(String) -> BackupError> {

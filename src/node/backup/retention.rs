@@ -41,17 +41,25 @@ impl Backups {
         Ok(config.keep)
     }
 
-    /// Removes the scheduled backups that are older than the newest `keep` complete ones; none if `keep` is 0.
-    pub(super) async fn remove_expired(&self, site: &BackupSite, keep: usize) -> BackupResult<()> {
+    /// Removes the scheduled backups that are older than the newest `keep_count` complete ones; none if `keep_count` is 0.
+    pub(super) async fn remove_expired(
+        &self,
+        site: &BackupSite,
+        keep_count: usize,
+    ) -> BackupResult<()> {
         let mut names = self.list_scheduled(site).await?;
-        if keep == 0 {
+        if keep_count == 0 {
             names.truncate(2);
         }
-        let keep = if keep == 0 { usize::MAX } else { keep };
+        let keep_count = if keep_count == 0 {
+            usize::MAX
+        } else {
+            keep_count
+        };
         let (mut complete, mut incomplete) = (0, 0);
         for (age, name) in names.into_iter().enumerate() {
             let site = site.with_name(&name);
-            if complete >= keep {
+            if complete >= keep_count {
                 self.remove_backup(&site).await?;
                 continue;
             }
@@ -70,7 +78,7 @@ impl Backups {
             }
             incomplete += 1;
             // Limit incomplete backups too, so that they cannot fill the data disk.
-            if !site.shared && incomplete > keep {
+            if !site.shared && incomplete > keep_count {
                 self.remove_backup(&site).await?;
             }
         }

@@ -30,12 +30,12 @@ impl BackupSite {
 }
 
 impl Backups {
-    /// Opens the configured backup location. Writes to it leave `reserve` bytes free on the data disk.
+    /// Opens the configured backup location. Writes to it leave `disk_reserve_bytes` free on the data disk.
     pub(super) async fn open_site(
         &self,
         name: &str,
         config: &BackupConfig,
-        reserve: u64,
+        disk_reserve_bytes: u64,
     ) -> BackupResult<BackupSite> {
         let shared = config.location.clone();
         let own = self.core.options.backups.clone();
@@ -47,9 +47,10 @@ impl Backups {
                 Some(SharedLocation::Directory(root)) => root,
                 None => own.clone(),
             };
-            Ok(Arc::new(
-                BackupDirectory::new(root).with_disk_reserve(own.parent().unwrap_or(&own), reserve),
-            ))
+            Ok(Arc::new(BackupDirectory::new(root).with_disk_reserve(
+                own.parent().unwrap_or(&own),
+                disk_reserve_bytes,
+            )))
         });
         Ok(BackupSite {
             location: location.await?,
@@ -101,10 +102,10 @@ impl Backups {
         &self,
         site: &BackupSite,
         file: &str,
-        written: Option<FileSummary>,
+        expected: Option<FileSummary>,
     ) -> BackupResult<()> {
         let source = match self.read_file_summary(site, file).await {
-            Ok(found) if written.is_none_or(|written| written == found) => return Ok(()),
+            Ok(found) if expected.is_none_or(|expected| expected == found) => return Ok(()),
             Ok(_) => corruption_error("the file read back differs from the data written"),
             Err(BackupError::Io { source, .. }) if source.kind() == ErrorKind::InvalidData => {
                 source

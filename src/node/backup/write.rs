@@ -19,10 +19,11 @@ impl Backups {
     pub(super) async fn write_backup(
         &self,
         name: &str,
-        order: SnapshotToWrite,
+        snapshot: SnapshotToWrite,
     ) -> BackupResult<()> {
         let (me, host) = (self.core.me, self.host()?);
-        let ((config, reserve), settings) = (host.destination(), host.shared_settings());
+        let ((config, reserve), settings) =
+            (host.config_and_disk_reserve(), host.shared_settings());
         drop(host);
         let site = &self.open_site(name, &config, reserve).await?;
         let began_ms = self.core.env.now_ms();
@@ -39,7 +40,7 @@ impl Backups {
             format!("{me}.unverified")
         };
         let mut manifest = self.build_manifest(file.clone(), began_ms);
-        (manifest.cut, manifest.settings) = (order.cut, settings);
+        (manifest.cut, manifest.settings) = (snapshot.cut, settings);
         if catalog::is_scheduled(cluster, &site.name) {
             manifest.keep = Some(self.retention_count(site, &config).await?);
         } else {
@@ -47,11 +48,14 @@ impl Backups {
         }
         // Fetch the peers' lists of backup files while this node's file is being written, so that an unresponsive peer does not
         // delay the writing.
-        let writing = self.write_regions(site, file.clone(), order.copy.regions);
+        let writing = self.write_regions(site, file.clone(), snapshot.copy.regions);
         let (writer, peers) = join(writing, self.catalogs_of_peers(&site.name)).await;
         let mut writer = writer?;
         for (peer, answer) in peers {
-            let is_left_out = order.nodes.as_ref().is_some_and(|it| !it.contains(&peer));
+            let is_left_out = snapshot
+                .nodes
+                .as_ref()
+                .is_some_and(|it| !it.contains(&peer));
             if (answer.is_none() || is_left_out) && manifest.owners.contains(&peer) {
                 manifest.absent.push(peer);
             }
@@ -84,7 +88,7 @@ impl Backups {
             "Backup {name} was written to {} and verified",
             site.location
         );
-        self.await_peers(name, order.nodes.unwrap_or_default())
+        self.wait_for_peer_backups(name, snapshot.nodes.unwrap_or_default())
             .await;
         if let Err(error) = self.check_coverage_and_prune(site, manifest).await {
             tracing::warn!(
@@ -172,7 +176,7 @@ impl Backups {
             cluster: self.members.membership().cluster,
             partitions: replica.partitions(),
         };
-        let access = self.core.coordinator.access();
+        let access = self.core.coordinator.access_control();
         let users = access.map(|access| Frame::Users(access.all_users().records()));
         let begin = self.with_location(site, move |location, name| {
             let mut writer = BackupWriter::new(location.create(name, &file)?)?;

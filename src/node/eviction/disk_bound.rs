@@ -41,11 +41,14 @@ impl DiskMeasurement {
         self.free.saturating_sub(self.reserve)
     }
 
-    /// Estimates the data size at which the disk would have `free` bytes left, from the ratio of the current size `data` to the
-    /// size of the files. Overwritten rows that await compaction can only lower the estimate.
-    fn max_data_for_free_space(&self, data: u64, free: u64) -> u64 {
-        let files = self.free.saturating_add(self.stored).saturating_sub(free);
-        (data as f64 * files as f64 / self.stored.max(1) as f64) as u64
+    /// Estimates the data size at which the disk would have `free_bytes` left, from the ratio of the current size `data_bytes` to
+    /// the size of the files. Overwritten rows that await compaction can only lower the estimate.
+    fn max_data_for_free_space(&self, data_bytes: u64, free_bytes: u64) -> u64 {
+        let files = self
+            .free
+            .saturating_add(self.stored)
+            .saturating_sub(free_bytes);
+        (data_bytes as f64 * files as f64 / self.stored.max(1) as f64) as u64
     }
 }
 
@@ -61,22 +64,22 @@ pub(super) struct DiskDataLimit {
 }
 
 impl DiskDataLimit {
-    /// Computes the data size above which keys are evicted to keep the disk from filling, given the `former` limit and a new
+    /// Computes the data size above which keys are evicted to keep the disk from filling, given the `previous` limit and a new
     /// measurement. Returns `None` if no limit is needed.
     pub(crate) fn recompute(
-        former: Option<DiskDataLimit>,
+        previous: Option<DiskDataLimit>,
         disk: &DiskMeasurement,
-        data: u64,
+        data_bytes: u64,
         now_ms: u64,
     ) -> Option<DiskDataLimit> {
         let usable = disk.usable_bytes();
         let is_short = disk.bytes_above_reserve() < usable / 16;
-        let kept = former.filter(|it| usable > 0 && data > 0 && disk.free / 2 < it.free);
+        let kept = previous.filter(|it| usable > 0 && data_bytes > 0 && disk.free / 2 < it.free);
         if let Some(mut bound) = kept {
             bound.bytes = bound
                 .bytes
-                .max(disk.max_data_for_free_space(data, bound.free));
-            if !is_short || disk.is_compacting || data > bound.bytes {
+                .max(disk.max_data_for_free_space(data_bytes, bound.free));
+            if !is_short || disk.is_compacting || data_bytes > bound.bytes {
                 bound.idle_since_ms = now_ms;
             }
             if now_ms < bound.idle_since_ms + GRACE_MS {
@@ -87,8 +90,8 @@ impl DiskDataLimit {
         // the free space, so add a margin to the reserve; otherwise writes would be refused before compaction starts.
         let margin = disk.reserve.clamp(usable / 5, usable / 2);
         let free = disk.reserve.saturating_add(margin);
-        (is_short && data > 0).then(|| DiskDataLimit {
-            bytes: disk.max_data_for_free_space(data, free),
+        (is_short && data_bytes > 0).then(|| DiskDataLimit {
+            bytes: disk.max_data_for_free_space(data_bytes, free),
             free,
             idle_since_ms: now_ms,
             has_flushed: false,

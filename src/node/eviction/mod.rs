@@ -23,7 +23,7 @@ use super::shared::NodeCore;
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{Db, NodeId, Region};
 use crate::coordinator::write_credit::WriteCredit;
-use crate::peer::FillReport;
+use crate::peer::DataUsageReport;
 use crate::replica::RegionSize;
 
 /// Measures this node's data, and runs the eviction loop.
@@ -33,7 +33,7 @@ pub struct Evictor {
     /// The last known size of each region, used when a region is locked during a measurement.
     sizes: Mutex<BTreeMap<Region, RegionSize>>,
     /// The latest size report of each peer.
-    reports: Mutex<BTreeMap<NodeId, FillReport>>,
+    reports: Mutex<BTreeMap<NodeId, DataUsageReport>>,
 }
 
 #[derive(Default)]
@@ -58,8 +58,8 @@ impl Evictor {
         })
     }
 
-    fn credit(&self) -> &WriteCredit {
-        self.core.coordinator.credit()
+    fn client_write_credit(&self) -> &WriteCredit {
+        self.core.coordinator.write_credit()
     }
 
     pub fn configure(self: &Arc<Self>, rules: EvictionRules) {
@@ -70,7 +70,7 @@ impl Evictor {
             self.reports.lock().clear();
             state.is_exhausted = false;
             state.disk_bound = state.disk_bound.filter(|_| rules.policy.is_some());
-            self.reset_credit_and_start(&mut state);
+            self.reset_credit_and_start_eviction(&mut state);
         }
     }
 
@@ -80,32 +80,38 @@ impl Evictor {
     }
 
     /// Records a measurement of the disk. Nothing is evicted before the first.
-    pub(crate) fn note_disk(self: &Arc<Self>, disk: DiskMeasurement) {
+    pub(crate) fn record_disk_measurement(self: &Arc<Self>, disk: DiskMeasurement) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {
-            self.reset_credit_and_start(&mut state);
+            self.reset_credit_and_start_eviction(&mut state);
         }
     }
 
-    fn reset_credit_and_start(self: &Arc<Self>, state: &mut EvictorState) {
+    fn reset_credit_and_start_eviction(self: &Arc<Self>, state: &mut EvictorState) {
         let is_on = state.rules.is_on() && state.disk.is_some();
-        self.credit().reset(is_on);
+        self.client_write_credit().reset(is_on);
         if is_on && !std::mem::replace(&mut state.is_running, true) {
             self.core.spawn(turns::run_eviction_loop(self.clone()));
         }
     }
 
     /// Returns this node's data size and limits.
-    pub fn fill_report(&self) -> FillReport {
-        self.build_fill_report(&self.owned_region_sizes(), self.core.me)
+    pub fn data_usage_report(&self) -> DataUsageReport {
+        self.build_data_usage_report(&self.owned_region_sizes(), self.core.me)
     }
 
     /// Returns this node's data size and limits for a peer. An urgent request also wakes the eviction loop.
-    pub(super) fn fill_report_for_peer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
+    pub(super) fn data_usage_report_for_peer(
+        &self,
+        peer: NodeId,
+        is_urgent: bool,
+    ) -> DataUsageReport {
         if is_urgent {
-            self.credit().eviction_wake_up().notify_one();
+            self.client_write_credit()
+                .eviction_task_notifier()
+                .notify_one();
         }
-        self.build_fill_report(&self.owned_region_sizes(), peer)
+        self.build_data_usage_report(&self.owned_region_sizes(), peer)
     }
 
     /// Returns the sizes of the owned regions of client databases. Data held as a stand-in is excluded, since handoff removes it.
@@ -131,13 +137,17 @@ impl Evictor {
         known.collect()
     }
 
-    fn build_fill_report(&self, sizes: &[(Region, RegionSize)], to: NodeId) -> FillReport {
+    fn build_data_usage_report(
+        &self,
+        sizes: &[(Region, RegionSize)],
+        recipient: NodeId,
+    ) -> DataUsageReport {
         let (view, state) = (self.core.view(), self.state.lock());
         let theirs = sizes
             .iter()
-            .filter(|(region, _)| view.coordinator(region.partition) == Some(to));
+            .filter(|(region, _)| view.coordinator(region.partition) == Some(recipient));
         let EvictorState { rules, disk, .. } = *state;
-        FillReport {
+        DataUsageReport {
             data: bytes_of(sizes),
             yours: bytes_of(theirs),
             max_data: disk.and_then(|disk| rules.max_data?.on_disk(disk.size)),

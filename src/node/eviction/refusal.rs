@@ -17,21 +17,28 @@ use crate::peer::{ClusterRequest, Request, Response};
 impl Evictor {
     /// Returns whether commands that add data must be refused. That costs a round trip to the other nodes, but only after the
     /// eviction loop has found a node full.
-    pub(crate) async fn is_full(self: &Arc<Self>) -> bool {
-        let credit = self.credit();
+    pub(crate) async fn is_any_node_over_data_limit(self: &Arc<Self>) -> bool {
+        let credit = self.client_write_credit();
         if !credit.is_data_limit_reached() {
             return false;
         }
-        let (sizes, ()) = join(self.fetch_data_sizes(), turns::refresh_peer_reports(self)).await;
+        let (sizes, ()) = join(
+            self.fetch_data_sizes(),
+            turns::refresh_peer_data_usage(self),
+        )
+        .await;
         let Some(sizes) = sizes else { return true };
         let mut reports = self.reports.lock().clone();
-        reports.insert(self.core.me, self.build_fill_report(&[], self.core.me));
+        reports.insert(
+            self.core.me,
+            self.build_data_usage_report(&[], self.core.me),
+        );
         let is_full = sizes.iter().any(|(node, size)| {
             let most = reports.get(node).and_then(|report| report.max_data);
             most.is_some_and(|most| *size > most)
         });
         if !is_full {
-            credit.note_below_data_limit();
+            credit.clear_data_limit_reached();
         }
         is_full
     }

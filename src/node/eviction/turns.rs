@@ -15,7 +15,7 @@ use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
 use crate::cluster::ClusterView;
 use crate::env::blocking;
-use crate::peer::{ClusterRequest, FillReport, Request, Response};
+use crate::peer::{ClusterRequest, DataUsageReport, Request, Response};
 use crate::replica::{RegionSize, Victim, VictimPicker};
 
 /// The two sleeps after an iteration that evicted nothing: a mandatory one, then one that blocked writers may interrupt.
@@ -38,9 +38,9 @@ struct EvictionLoop {
 }
 
 /// A node's data size and limits, and the regions from which the local node can evict keys to free space on that node.
-struct NodeFill {
+struct NodeDataUsage {
     node: NodeId,
-    report: FillReport,
+    report: DataUsageReport,
     regions: Vec<(Region, RegionSize)>,
 }
 
@@ -54,7 +54,7 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
     };
     let mut failures = 0u32;
     while let Some(rules) = current_rules_or_stop(&evictor) {
-        refresh_peer_reports(&evictor).await;
+        refresh_peer_data_usage(&evictor).await;
         let plan = move || (turns.plan_evictions(&rules), turns);
         let Some((victims, same)) = blocking(env, plan).await else {
             return;
@@ -63,14 +63,17 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
         if !victims.is_empty() && evictor.state.lock().rules == rules {
             let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
             let insists = failures >= MAX_EMPTY_ITERATIONS;
-            if coordinator.evict(&victims, is_volatile, insists).await {
+            if coordinator.evict_keys(&victims, is_volatile, insists).await {
                 failures = 0;
                 continue;
             }
             failures = failures.saturating_add(1);
         }
         sleep(MIN_IDLE_PAUSE * failures.clamp(1, 50)).await;
-        let woken = coordinator.credit().eviction_wake_up().notified();
+        let woken = coordinator
+            .write_credit()
+            .eviction_task_notifier()
+            .notified();
         let _ = timeout(INTERRUPTIBLE_IDLE_PAUSE, woken).await;
     }
 }
@@ -79,17 +82,17 @@ fn current_rules_or_stop(evictor: &Evictor) -> Option<EvictionRules> {
     let mut state = evictor.state.lock();
     state.is_running = state.rules.is_on() && !evictor.core.is_stopping();
     if !state.is_running {
-        evictor.credit().reset(false);
+        evictor.client_write_credit().reset(false);
     }
     state.is_running.then_some(state.rules)
 }
 
 /// Refreshes the size reports of all live peers. A late response is used in a later iteration.
-pub(super) async fn refresh_peer_reports(evictor: &Arc<Evictor>) {
+pub(super) async fn refresh_peer_data_usage(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view().load_full();
     let request = Request::Cluster(ClusterRequest::Fill {
-        is_urgent: coordinator.credit().take_credit_request(),
+        is_urgent: coordinator.write_credit().take_refill_requested_flag(),
     });
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
@@ -116,21 +119,24 @@ impl EvictionLoop {
         let core = self.evictor.core.clone();
         let (view, now) = (core.coordinator.view().load_full(), core.env.now_ms());
         let mut sizes = self.evictor.owned_region_sizes();
-        self.update_disk_bound(bytes_of(&sizes));
-        let own = self.evictor.build_fill_report(&sizes, view.me);
+        self.update_disk_data_limit(bytes_of(&sizes));
+        let own = self.evictor.build_data_usage_report(&sizes, view.me);
         sizes.retain(|(region, _)| view.coordinator(region.partition) == Some(view.me));
-        let mut fills = self.node_fill_levels(&view, own, &sizes);
+        let mut fills = self.data_usage_by_node(&view, own, &sizes);
         let coordinators = view.coordinating_nodes();
         self.grant_write_credit(rules, &fills, &coordinators);
 
         let keys = sizes.iter().map(|(_, size)| size.keys).sum();
         let stats_bytes = self.evictor.state.lock().stats_bytes;
-        core.replica()
-            .access_stats()
-            .age_and_grow(now, rules.decay_minutes, keys, stats_bytes);
+        core.replica().access_stats().age_and_grow_usage_table(
+            now,
+            rules.decay_minutes,
+            keys,
+            stats_bytes,
+        );
 
         fills.retain(|fill| fill.bytes_to_evict().is_some());
-        fills.sort_by_key(NodeFill::bytes_to_evict);
+        fills.sort_by_key(NodeDataUsage::bytes_to_evict);
         let is_needed = !fills.is_empty() && coordinators.contains(&view.me);
         let victims = fills.into_iter().rev().find_map(|fill| {
             let bytes = fill.bytes_to_evict()?;
@@ -142,10 +148,11 @@ impl EvictionLoop {
         victims.unwrap_or_default()
     }
 
-    fn update_disk_bound(&self, data: u64) {
+    fn update_disk_data_limit(&self, data_bytes: u64) {
         let (mut state, now) = (self.evictor.state.lock(), self.evictor.core.env.uptime_ms());
         let (former, disk) = (state.disk_bound, state.rules.policy.and(state.disk));
-        state.disk_bound = disk.and_then(|disk| DiskDataLimit::recompute(former, &disk, data, now));
+        state.disk_bound =
+            disk.and_then(|disk| DiskDataLimit::recompute(former, &disk, data_bytes, now));
         if let (None, Some(bound)) = (former, state.disk_bound) {
             tracing::warn!(
                 "The disk is nearly full: keys are evicted above {} bytes of data",
@@ -162,15 +169,15 @@ impl EvictionLoop {
 
     /// Returns how full each node is. For the regions that this node coordinates, the local `sizes` are used, since a peer may
     /// not have applied the latest evictions.
-    fn node_fill_levels(
+    fn data_usage_by_node(
         &self,
         view: &ClusterView,
-        own: FillReport,
+        own_report: DataUsageReport,
         sizes: &[(Region, RegionSize)],
-    ) -> Vec<NodeFill> {
+    ) -> Vec<NodeDataUsage> {
         let mut reports = self.evictor.reports.lock().clone();
-        reports.insert(view.me, own);
-        let fill = |(node, mut report): (NodeId, FillReport)| {
+        reports.insert(view.me, own_report);
+        let fill = |(node, mut report): (NodeId, DataUsageReport)| {
             let mut regions = sizes.to_vec();
             regions.retain(|(region, _)| view.ring.owners_of(*region).contains(&node));
             let (others, mine) = (report.data.saturating_sub(report.yours), bytes_of(&regions));
@@ -178,7 +185,7 @@ impl EvictionLoop {
             // sum, because a region is counted in both while the two nodes disagree about its coordinator.
             report.data = others.saturating_add(mine).min(report.data.max(mine));
             report.yours = mine;
-            NodeFill {
+            NodeDataUsage {
                 node,
                 report,
                 regions,
@@ -192,7 +199,7 @@ impl EvictionLoop {
     fn grant_write_credit(
         &mut self,
         rules: &EvictionRules,
-        fills: &[NodeFill],
+        fills: &[NodeDataUsage],
         coordinators: &BTreeSet<NodeId>,
     ) {
         let is_exhausted = |node: &NodeId| {
@@ -202,7 +209,8 @@ impl EvictionLoop {
         };
         let is_stuck = coordinators.iter().all(is_exhausted)
             && fills.iter().any(|it| it.bytes_to_evict().is_some());
-        let is_over = |it: &NodeFill| it.report.max_data.is_some_and(|most| it.report.data > most);
+        let is_over =
+            |it: &NodeDataUsage| it.report.max_data.is_some_and(|most| it.report.data > most);
         let is_full = is_stuck && fills.iter().any(is_over);
         let capacities = fills
             .iter()
@@ -212,16 +220,16 @@ impl EvictionLoop {
         self.before = fills.iter().map(|it| (it.node, it.report.data)).collect();
         let state = self.evictor.state.lock();
         if state.rules == *rules {
-            self.evictor.credit().grant(credit, is_full);
+            self.evictor.client_write_credit().grant(credit, is_full);
         }
     }
 }
 
-impl NodeFill {
+impl NodeDataUsage {
     /// Returns this coordinator's share of the bytes to evict from the node that sent the report; `None` if that node's data is
     /// within its limit.
     fn bytes_to_evict(&self) -> Option<u64> {
-        let FillReport { data, yours, .. } = self.report;
+        let DataUsageReport { data, yours, .. } = self.report;
         let bound = self.report.eviction_threshold().filter(|it| data > *it)?;
         let mut excess = data - bound + bound / EXTRA_EVICTION_DIVISOR;
         // If other coordinators also evict this node's data, cap the batch. They act concurrently on size reports of different
@@ -233,10 +241,10 @@ impl NodeFill {
     }
 
     /// Returns how many more bytes clients may write to the node. If its data is far above the limit, they may write only half of
-    /// what was freed since the size was `before`, so that the data keeps shrinking.
-    fn writable_bytes(&self, before: Option<u64>) -> Option<u64> {
+    /// what was freed since the size was `previous_data_bytes`, so that the data keeps shrinking.
+    fn writable_bytes(&self, previous_data_bytes: Option<u64>) -> Option<u64> {
         let data = self.report.data;
-        let freed = before.unwrap_or(0).saturating_sub(data);
+        let freed = previous_data_bytes.unwrap_or(0).saturating_sub(data);
         let below = |bound: u64| match bound
             .saturating_add(bound / OVERSHOOT_DIVISOR + 1)
             .saturating_sub(data)

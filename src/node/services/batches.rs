@@ -11,7 +11,7 @@ use futures_util::future::{FutureExt, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::delta_service::{acknowledge, choose_response};
+use super::delta_service::{acknowledge, prepare_delta_ack};
 use super::respond_after_commit;
 use crate::base::id::NodeId;
 use crate::base::invariant::check;
@@ -23,7 +23,7 @@ use crate::peer::{
     Request, Response,
 };
 use crate::replication::routing::inbound_deltas;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// The number of deltas whose rows are prefetched together.
 const DELTAS_PER_PREFETCH: usize = 16;
@@ -35,7 +35,7 @@ type IndexedChange<'a> = (u32, &'a Request);
 struct BatchOutcome {
     exceptions: Vec<(u32, AckException)>,
     /// The commit that must complete before the batch is acknowledged to its sender.
-    ticket: Ticket,
+    ticket: CommitTicket,
 }
 
 /// The responses to batched changes that could not complete with their batch, kept until their senders can request them.
@@ -89,20 +89,22 @@ pub(super) fn receive_batch(
 fn apply_region_changes(
     node: &Arc<Node>,
     from: NodeId,
-    mut run: &[IndexedChange],
+    mut changes: &[IndexedChange],
     now_ms: u64,
     outcome: &mut BatchOutcome,
 ) {
     loop {
-        let ready = run.iter().take_while(|it| may_apply_at_once(node, it.1));
-        let (ready, rest) = run.split_at(ready.count());
+        let ready = changes
+            .iter()
+            .take_while(|it| can_apply_without_waiting(node, it.1));
+        let (ready, rest) = changes.split_at(ready.count());
         apply_under_one_lock(node, from, ready, now_ms, outcome);
         let Some(((number, waits), rest)) = rest.split_first() else {
             return;
         };
         let delayed = defer_response(node, node.answer(from, Request::clone(waits)));
         outcome.exceptions.push((*number, delayed));
-        run = rest;
+        changes = rest;
     }
 }
 
@@ -125,7 +127,7 @@ fn apply_under_one_lock(
     });
     let applied = node.replica().apply_all(region, deltas, now_ms);
     for ((number, change), applied) in changes.iter().zip(applied) {
-        let exception = match applied.and_then(|applied| choose_response(node, change, applied)) {
+        let exception = match applied.and_then(|applied| prepare_delta_ack(node, change, applied)) {
             Ok(applied) if applied.can_acknowledge_on_commit() => {
                 outcome.ticket = applied.ticket.max(outcome.ticket);
                 AckException::from_response(&applied.response)
@@ -137,7 +139,7 @@ fn apply_under_one_lock(
     }
 }
 
-pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
+pub(super) fn can_apply_without_waiting(node: &Node, change: &Request) -> bool {
     let Request::Delta(DeltaRequest::Apply { delta, .. }) = change else {
         return false;
     };
@@ -161,10 +163,10 @@ fn defer_response(node: &Node, answer: PendingResponse) -> AckException {
     AckException::Delayed(number)
 }
 
-/// Returns the result of the delayed change `number`. A change that has to wait is not acknowledged with the rest of its batch,
-/// so its sender requests the result separately.
-pub(super) fn deferred_response(node: &Node, number: u64) -> PendingResponse {
-    match node.delayed.0.lock().get(&number) {
+/// Returns the result of the delayed change `response_id`. A change that has to wait is not acknowledged with the rest of its
+/// batch, so its sender requests the result separately.
+pub(super) fn deferred_response(node: &Node, response_id: u64) -> PendingResponse {
+    match node.delayed.0.lock().get(&response_id) {
         Some(answer) => answer.clone().boxed(),
         None => refuse(PeerRefusal::AnswerForgotten),
     }

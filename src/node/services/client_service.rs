@@ -17,13 +17,13 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
         ClientRequest::Publish(news) => {
             respond_now(Response::Number(publisher.deliver(&news) as u64))
         }
-        ClientRequest::Messages(position, batch) => {
-            respond_now(Response::Number(publisher.receive(from, position, batch)))
-        }
+        ClientRequest::Messages(position, batch) => respond_now(Response::Number(
+            publisher.receive_peer_batch(from, position, batch),
+        )),
         ClientRequest::Listening(asked) => {
             respond_now(publisher.query_local_subscriptions(&asked).into())
         }
-        ClientRequest::KeyLog(from) => tracking.clone().answer_poll(from).boxed(),
+        ClientRequest::KeyLog(from) => tracking.clone().answer_changed_keys_poll(from).boxed(),
         ClientRequest::Scripts(notice) => {
             let finished = node.coordinator.script_catalog().handle_notice(&notice);
             respond_now(finished.into_response())
@@ -32,18 +32,18 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
     }
 }
 
-/// Merges a peer's ACL users. The response includes all local users if their digest still differs from `theirs`.
+/// Merges a peer's ACL users. The response includes all local users if their digest still differs from `peer_digest`.
 fn exchange_users(
     node: &Arc<Node>,
     records: &[UserRecord],
-    theirs: Option<u128>,
+    peer_digest: Option<u128>,
 ) -> PendingResponse {
-    let Some(access) = node.coordinator.access() else {
+    let Some(access) = node.coordinator.access_control() else {
         return refuse(PeerRefusal::NoUsers);
     };
-    let ticket = access.learn_users(records);
+    let ticket = access.merge_peer_users(records);
     let digest = access.all_users().digest();
-    let differs = theirs.is_some_and(|theirs| theirs != digest);
+    let differs = peer_digest.is_some_and(|peer_digest| peer_digest != digest);
     let records = if differs {
         access.all_users().records()
     } else {

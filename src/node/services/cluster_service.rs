@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Assessment, MembershipDigest};
+use crate::cluster::{HealthAssessment, MembershipDigest};
 use crate::node::Node;
 use crate::peer::response::respond_now;
 use crate::peer::{ClusterRequest, GrantedLeases, PendingResponse, Response};
@@ -32,7 +32,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             }
             node.members.refresh_view(false);
             let leased = grant_read_leases(node, from, &digest, &leases.unwrap_or_default());
-            respond_now(pong(node, leased, node.leadership.assessment_for(from)))
+            respond_now(pong(node, leased, node.leadership.assessment_to_send(from)))
         }
         ClusterRequest::Members(theirs) => {
             node.members.merge_membership(&theirs);
@@ -49,7 +49,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             node.gossip.ms_since_last_reply(about, incarnation),
         )),
         ClusterRequest::Fill { is_urgent } => respond_now(Response::Fill(
-            node.evictor.fill_report_for_peer(from, is_urgent),
+            node.evictor.data_usage_report_for_peer(from, is_urgent),
         )),
         ClusterRequest::Coordinated => respond_now(Response::Coordinated(
             node.evictor.coordinated_bytes_by_owner(),
@@ -62,7 +62,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
 pub(super) fn pong(
     node: &Node,
     leased: Option<GrantedLeases>,
-    assessment: Option<Assessment>,
+    assessment: Option<HealthAssessment>,
 ) -> Response {
     Response::Pong {
         digest: node.members.digest(),
@@ -78,9 +78,9 @@ pub(super) fn pong(
 fn grant_read_leases(
     node: &Node,
     holder: NodeId,
-    theirs: &MembershipDigest,
+    holder_digest: &MembershipDigest,
     terms: &[(Partition, Term)],
 ) -> Option<GrantedLeases> {
-    let gives = !terms.is_empty() && node.health().votes && *theirs == node.members.digest();
+    let gives = !terms.is_empty() && node.health().votes && *holder_digest == node.members.digest();
     gives.then(|| node.coordinator.given_leases().grant(holder, terms))
 }

@@ -16,7 +16,7 @@ use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
 use crate::replication::shared::task::StepState;
 use crate::replication::shared::trace::{Trace, attach_events, finish_with_trace};
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
     match request {
@@ -71,7 +71,10 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
         CommandRequest::Clear { regions, until_ms } => {
             let coordinator = node.coordinator.clone();
             async move {
-                let cleared = coordinator.clearer().clear_here(&regions, until_ms).await;
+                let cleared = coordinator
+                    .database_flusher()
+                    .clear_here(&regions, until_ms)
+                    .await;
                 cleared.map_or_else(failure_response, Response::Cleared)
             }
             .boxed()
@@ -92,8 +95,8 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
 
 /// Whether the deadline for starting a request has passed, for example in a buffer or during a process pause. The sender has then
 /// reported an unknown outcome to its client.
-fn is_past_deadline(node: &Node, until_ms: Option<u64>) -> bool {
-    until_ms.is_some_and(|until_ms| until_ms < node.env.uptime_ms())
+fn is_past_deadline(node: &Node, deadline_ms: Option<u64>) -> bool {
+    deadline_ms.is_some_and(|deadline_ms| deadline_ms < node.env.uptime_ms())
 }
 
 /// Looks up a forwarded command. Returns `None` if its name, arity or database is invalid on this node.
@@ -114,20 +117,20 @@ fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingRespo
         return async move {
             let (finished, steps) = finish_with_trace(&coordinator, &trace, started).await;
             let reply = attach_events(finished.reply, steps);
-            Finished { reply, ..finished }.into_response()
+            CommandResult { reply, ..finished }.into_response()
         }
         .boxed();
     }
     match coordinator.start(task) {
-        Started::Done(finished) => {
+        StartedCommand::Done(finished) => {
             respond_now(build_command_response(&coordinator, from, finished))
         }
-        Started::Committed(finished, ticket) => async move {
+        StartedCommand::Committed(finished, ticket) => async move {
             let finished = coordinator.await_commit(finished, ticket).await;
             coordinator.long_replies().build_response(from, finished)
         }
         .boxed(),
-        Started::Later(later) => {
+        StartedCommand::Later(later) => {
             let began = Instant::now();
             async move {
                 let finished = later.await;
@@ -144,7 +147,7 @@ fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingRespo
 fn build_command_response(
     coordinator: &Coordinator,
     from: NodeId,
-    mut finished: Finished,
+    mut finished: CommandResult,
 ) -> Response {
     if finished.lacked_replicas() {
         let view = coordinator.view().load();
@@ -158,9 +161,9 @@ fn build_command_response(
 fn answer_scan(
     node: &Arc<Node>,
     regions: Vec<Region>,
-    from: u64,
+    cursor: u64,
     count: u32,
-    of: Option<Kind>,
+    type_filter: Option<Kind>,
 ) -> PendingResponse {
     let replica = node.replica();
     if let Some(&region) = regions.iter().find(|it| !replica.is_valid_region(**it)) {
@@ -169,7 +172,10 @@ fn answer_scan(
     let coordinator = node.coordinator.clone();
     async move {
         let scanner = coordinator.scanner();
-        match scanner.local_page(&regions, from, count, of).await {
+        match scanner
+            .read_local_key_page(&regions, cursor, count, type_filter)
+            .await
+        {
             Ok((keys, next)) => Response::Keys { keys, next },
             Err(why) => failure_response(why),
         }

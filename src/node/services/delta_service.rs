@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::peer::{DeltaRequest, PeerRefusal, PendingResponse, Request, Response};
 use crate::replica::Applied;
 use crate::replication::routing::inbound_deltas;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> PendingResponse {
     match request {
@@ -33,8 +33,15 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
                 let replica = coordinator.replica();
                 let committer = replica.committer();
                 let has = replica.has_seen_dot(region, dot)
-                    && committer.wait(replica.last_ticket(region)).await.is_ok()
-                    && (!synced || coordinator.copy_counter().await_disk_sync(limit).await);
+                    && committer
+                        .wait(replica.last_commit_ticket(region))
+                        .await
+                        .is_ok()
+                    && (!synced
+                        || coordinator
+                            .write_replica_counter()
+                            .await_disk_sync(limit)
+                            .await);
                 if has {
                     Response::Done
                 } else {
@@ -49,7 +56,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
 /// A delta that has been applied but not yet acknowledged.
 pub(super) struct UnacknowledgedDelta {
     pub(crate) response: Response,
-    pub(crate) ticket: Ticket,
+    pub(crate) ticket: CommitTicket,
     region: Region,
     /// Rows for which this replica has missed an earlier update.
     missing: Vec<Bytes>,
@@ -81,12 +88,12 @@ pub(super) fn apply_delta(
         }) => replica.apply_with_hint(*owner, delta, now_ms, *conditional),
         _ => Err(undecodable_delta_fault()),
     };
-    choose_response(node, request, applied?)
+    prepare_delta_ack(node, request, applied?)
 }
 
 /// Chooses the response to a delta that this replica has applied: `Deposed` if it knows a later term, `Conflict` if it has a
 /// version that the command did not see, `NonVoting` if it is amnesiac, and otherwise `Done`.
-pub(super) fn choose_response(
+pub(super) fn prepare_delta_ack(
     node: &Node,
     request: &Request,
     applied: Applied,
@@ -97,8 +104,8 @@ pub(super) fn choose_response(
         _ => None,
     };
     let (leases, region) = (node.coordinator.given_leases(), delta.region);
-    let later = term.and_then(|term| adopt_term_or_get_later(node, region.partition, term));
-    let is_leased = |term: &Term| leases.blocks_term(region.partition, *term);
+    let later = term.and_then(|term| adopt_term_or_return_newer(node, region.partition, term));
+    let is_leased = |term: &Term| leases.has_lease_blocking_term(region.partition, *term);
     Ok(UnacknowledgedDelta {
         response: match later {
             Some(later) => Response::Deposed(later),
@@ -118,11 +125,11 @@ pub(super) fn choose_response(
 /// Returns the partition's latest term if it is later than a delta's `term`; otherwise adopts `term` and returns `None`. Call it
 /// after applying the delta. If it were called first, a new coordinator could obtain a term and read in between, and miss a write
 /// that is then acknowledged.
-fn adopt_term_or_get_later(node: &Node, partition: Partition, term: Term) -> Option<Term> {
+fn adopt_term_or_return_newer(node: &Node, partition: Partition, term: Term) -> Option<Term> {
     let known = node.replica().terms().latest(partition);
     if term > known {
         // Ignore a failure to store the term: the coordinator has stored it, and sends it again with later deltas.
-        let _ = node.replica().terms().adopt(partition, term);
+        let _ = node.replica().terms().adopt_term_if_newer(partition, term);
     }
     (term < known).then_some(known)
 }
@@ -146,14 +153,14 @@ pub(super) fn acknowledge(
         if let Some(term) = applied.forbidden {
             let leases = node.coordinator.given_leases();
             leases
-                .await_earlier_leases(&[(region.partition, term)])
+                .await_end_of_earlier_leases(&[(region.partition, term)])
                 .await;
         }
         let done = match applied.response {
             Response::Done if !is_whole => Response::NonVoting,
             done => done,
         };
-        respond_after_commit(&node, node.replica().last_ticket(region), done).await
+        respond_after_commit(&node, node.replica().last_commit_ticket(region), done).await
     }
     .boxed()
 }

@@ -20,21 +20,27 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
     match request {
         FetchRequest::Part(number) => {
             let coordinator = node.coordinator.clone();
-            async move { coordinator.long_replies().next_part(from, number).await }.boxed()
+            async move {
+                coordinator
+                    .long_replies()
+                    .read_next_chunk(from, number)
+                    .await
+            }
+            .boxed()
         }
         FetchRequest::Read(number, range) => {
             let transfers = node.coordinator.transfers().clone();
-            async move { transfers.read_loan(number, range).await }.boxed()
+            async move { transfers.serve_chunk(number, range).await }.boxed()
         }
         FetchRequest::Enough(number) => {
-            node.coordinator.long_replies().forget(number);
-            node.coordinator.transfers().end_loan(number);
+            node.coordinator.long_replies().remove_reply(number);
+            node.coordinator.transfers().free_transfer_data(number);
             respond_now(Response::Done)
         }
         FetchRequest::Feed { number, step } => {
             let coordinator = node.coordinator.clone();
             async move {
-                let reply = export::run_feed_step(&coordinator, number, step).await;
+                let reply = export::handle_feed_request(&coordinator, number, step).await;
                 reply.map_or_else(failure_response, Response::from)
             }
             .boxed()
@@ -49,11 +55,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
             holders,
         } => {
             let cut = BackupCut { number, holders };
-            let begun = node.backups.queue_cut_snapshot(&name, cut, nodes);
+            let begun = node.backups.queue_cluster_snapshot_write(&name, cut, nodes);
             respond_now(begun.map_or_else(failure_response, |()| Response::Done))
         }
         FetchRequest::IsWritingBackup(name) => respond_now(Response::Number(
-            node.backups.is_writing_own_file(&name).into(),
+            node.backups.is_writing_local_backup(&name).into(),
         )),
         FetchRequest::Backup {
             name,

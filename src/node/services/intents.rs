@@ -8,13 +8,13 @@ use futures_util::future::{FutureExt, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::batches::may_apply_at_once;
+use super::batches::can_apply_without_waiting;
 use super::delta_service::{acknowledge, apply_delta};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::memory::HEADROOM;
 use crate::model::Delta;
-use crate::model::intent::{Intent, Part};
+use crate::model::intent::{Intent, IntentPart};
 use crate::node::Node;
 use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
@@ -27,21 +27,29 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The intents that a task is currently resolving.
 #[derive(Default)]
-pub(in crate::node) struct ResolvingIntents(Mutex<BTreeSet<Part>>);
+pub(in crate::node) struct ResolvingIntents(Mutex<BTreeSet<IntentPart>>);
 
 /// Handles [`Request::Step`].
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
         let transfers = node.coordinator.transfers().clone();
         let send = move |response: StepResponse| {
-            transfers.prepare_response(from, response.region(), Response::Step(Box::new(response)))
+            transfers.replace_large_data_with_handles(
+                from,
+                response.region(),
+                Response::Step(Box::new(response)),
+            )
         };
-        return acceptor::handle_request(node.coordinator.steps(), from, request)
+        return acceptor::handle_request(node.coordinator.step_engine(), from, request)
             .map(send)
             .boxed();
     };
     let done = || Response::Step(Box::new(StepResponse::Done));
-    let Some(waiting) = node.coordinator.steps().wait_for_held_intents(from) else {
+    let Some(waiting) = node
+        .coordinator
+        .step_engine()
+        .wait_for_delayed_intents(from)
+    else {
         spawn_finish_intent(node, from, id, committed);
         return respond_now(done());
     };
@@ -53,7 +61,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Pe
     })
 }
 
-fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: Part, committed: bool) {
+fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: IntentPart, committed: bool) {
     let Some(intent) = node.replica().intents().get(&id) else {
         return;
     };
@@ -66,10 +74,10 @@ fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: Part, committed: bool
 
 /// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.
 pub(in crate::node) async fn resolve_loop(node: Arc<Node>) {
-    let mut since = BTreeMap::<Part, Instant>::new();
+    let mut since = BTreeMap::<IntentPart, Instant>::new();
     let asking = Arc::new(ResolvingIntents::default());
     while !node.is_stopping() {
-        let (steps, now) = (node.coordinator.steps(), Instant::now());
+        let (steps, now) = (node.coordinator.step_engine(), Instant::now());
         let (before, mut pause) = (std::mem::take(&mut since), IDLE_CHECK_INTERVAL);
         for intent in node.replica().intents().all() {
             let first_seen = *since
@@ -89,20 +97,22 @@ pub(in crate::node) async fn resolve_loop(node: Arc<Node>) {
                 );
             }
         }
-        let _ = timeout(pause, steps.await_unresolved_intents()).await;
+        let _ = timeout(pause, steps.await_takeover_found_intents()).await;
     }
 }
 
 async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
-    let steps = node.coordinator.steps();
+    let steps = node.coordinator.step_engine();
     if steps.is_proposing(&intent) {
         return;
     }
-    let Some(committed) = verdict::outcome(steps, &intent.fenced_step_parts()).await else {
-        return sloppy::unlock_keys_if_stuck(steps, &intent);
+    let Some(committed) =
+        verdict::query_commit_decision(steps, &intent.parts_needing_majority()).await
+    else {
+        return sloppy::unlock_keys_if_majority_lost(steps, &intent);
     };
     if committed {
-        steps.republish_if_deposed(&intent);
+        steps.republish_pubsub_if_deposed(&intent);
     }
     finish_intent(node.clone(), None, intent, committed).await;
 }
@@ -119,28 +129,32 @@ async fn finish_intent(
     }
     let coordinator = &node.coordinator;
     let applying = async {
-        match acceptor::deltas_of(coordinator.steps(), &intent).await {
+        match acceptor::decode_intent_deltas(coordinator.step_engine(), &intent).await {
             Ok(deltas) => apply_intent_deltas(&node, reporter, deltas).await,
             Err(_) => false,
         }
     };
     let is_done = match intent.pieces.last() {
         _ if !committed => true,
-        _ if !intent.id.is_fenced() => {
-            Box::pin(sloppy::finish_delivery(coordinator.steps(), &intent)).await
+        _ if !intent.id.needs_majority() => {
+            Box::pin(sloppy::redeliver_committed_intent(
+                coordinator.step_engine(),
+                &intent,
+            ))
+            .await
         }
         Some(body) if body.large().is_some() && HEADROOM.is_limited() => {
-            let turnstile = coordinator.transfers().turnstile();
+            let turnstile = coordinator.transfers().incoming_memory_limiter();
             Box::pin(turnstile.pass_bytes(body.len(), applying)).await
         }
         _ => applying.await,
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
-        let _ = step::remove_intent(coordinator.steps(), &intent, committed);
+        let _ = step::remove_intent(coordinator.step_engine(), &intent, committed);
     } else {
         // No retry mends damage, and peers remove their copies of a committed intent. Only a refill brings its writes.
-        for blob in node.replica().pages().damaged_intent_blobs(&intent) {
+        for blob in node.replica().large_values().damaged_intent_blobs(&intent) {
             node.replica().damage().extend_to_store(&blob);
         }
     }
@@ -162,13 +176,13 @@ async fn apply_intent_deltas(
         let partition = delta.region.partition;
         let coordinator = || node.coordinator.view().load().coordinator(partition);
         let source = reporter.or_else(coordinator).unwrap_or(node.me);
-        acceptor::drop_overtaken_patches(node.replica(), &mut delta);
+        acceptor::drop_patches_with_stale_base(node.replica(), &mut delta);
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,
             conditional: false,
         });
-        if !may_apply_at_once(node, &request) {
+        if !can_apply_without_waiting(node, &request) {
             later.push(node.answer(source, request));
             continue;
         }

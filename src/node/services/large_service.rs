@@ -11,13 +11,15 @@ use crate::replication::routing::inbound;
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> PendingResponse {
     match request {
         LargeRequest::Lent { loan, region, keys } => {
-            inbound::fetch_and_answer(node, from, loan, region, keys)
+            inbound::fetch_large_request_and_answer(node, from, loan, region, keys)
         }
         LargeRequest::Progress(regions) => {
             let known = regions
                 .into_iter()
                 .filter(|it| node.replica().is_valid_region(*it));
-            node.coordinator.progress().note_remote_progress(known);
+            node.coordinator
+                .progress_tracker()
+                .note_remote_progress(known);
             respond_now(Response::Done)
         }
     }

@@ -39,7 +39,7 @@ use crate::peer::{
 };
 use crate::replication::routing::Router;
 use crate::replication::routing::inbound::{self, RequestHandler};
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 impl Node {
     /// Handles a request of the peer `from`.
@@ -70,14 +70,14 @@ impl RequestHandler for Node {
 
     fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
         if !works_without_store(&request)
-            && let Err(fault) = self.replica().intake().check_operational()
+            && let Err(fault) = self.replica().write_admission().check_operational()
         {
             // After a store failure, the in-memory state may differ from the disk. Refuse, so that the peer asks other replicas.
             return respond_now(failure_response(fault));
         }
         let scripts = self.coordinator.scripts().running();
-        let is_wanted = |region| wants_rows_of(&request, region);
-        if scripts.busy_script_holding(is_wanted).is_some() {
+        let is_wanted = |region| needs_locked_region(&request, region);
+        if scripts.slow_script_holding_any(is_wanted).is_some() {
             // A script holds a region that the request needs. Refuse, since waiting would block a thread and the peer can ask
             // other replicas.
             return refuse(PeerRefusal::HeldByScript);
@@ -98,7 +98,7 @@ impl RequestHandler for Node {
             Request::Large(request) => large_service::answer(self, from, request),
             Request::Client(request) => client_service::answer(self, from, request),
             Request::Step(request) => intents::answer(self, from, *request),
-            Request::Server(request) => match self.coordinator.access() {
+            Request::Server(request) => match self.coordinator.access_control() {
                 Some(server) => server.answer_peer(from, request),
                 None => refuse(PeerRefusal::NoUsers),
             },
@@ -141,15 +141,15 @@ fn answer_removed_node(node: &Node, request: &Request) -> Option<Response> {
     }
 }
 
-/// Responds with `done` once the store has committed all writes up to `ticket`.
-fn respond_after_commit(node: &Node, ticket: Ticket, done: Response) -> PendingResponse {
+/// Responds with `response` once the store has committed all writes up to `ticket`.
+fn respond_after_commit(node: &Node, ticket: CommitTicket, response: Response) -> PendingResponse {
     let committer = node.replica().committer().clone();
     if ticket <= committer.committed() {
-        return respond_now(done);
+        return respond_now(response);
     }
     async move {
         let stored = committer.wait(ticket).await;
-        stored.map_or_else(failure_response, |()| done)
+        stored.map_or_else(failure_response, |()| response)
     }
     .boxed()
 }
@@ -190,14 +190,14 @@ fn works_without_store(request: &Request) -> bool {
     )
 }
 
-/// Returns whether a peer's request needs rows of `held`, a region that a slow script has locked. Such a request is refused,
+/// Returns whether a peer's request needs rows of `locked`, a region that a slow script has locked. Such a request is refused,
 /// since it would block a thread. Forwarded commands are exempt, since they wait without blocking one.
-fn wants_rows_of(request: &Request, held: Region) -> bool {
+fn needs_locked_region(request: &Request, locked: Region) -> bool {
     match request {
-        Request::Sync(SyncRequest::Roots(partitions)) => partitions.contains(&held.partition),
+        Request::Sync(SyncRequest::Roots(partitions)) => partitions.contains(&locked.partition),
         Request::Command(
             CommandRequest::Tally(regions) | CommandRequest::Clear { regions, .. },
-        ) => regions.contains(&held),
-        request => request.region() == Some(held),
+        ) => regions.contains(&locked),
+        request => request.region() == Some(locked),
     }
 }

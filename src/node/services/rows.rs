@@ -9,12 +9,12 @@ use futures_util::future::FutureExt;
 
 use super::respond_after_commit;
 use crate::base::id::{NodeId, Region};
-use crate::causality::{Dot, RowAnswer};
+use crate::causality::{Dot, DotComparison};
 use crate::model::KeySet;
 use crate::node::Node;
 use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{PendingResponse, Response, RowQuestion};
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// The maximum bytes of values in one response to a batch of row reads.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
@@ -34,10 +34,15 @@ pub(super) fn answer_quorum_read(
     let replica = node.replica();
     match replica.anti_entropy().compare_dots(region, row, dots) {
         Ok(answer) => {
-            let (steps, transfers) = (node.coordinator.steps(), node.coordinator.transfers());
-            let syncing = (!answer.change.is_empty()).then(|| steps.sync_before_repair());
-            let answer = transfers.prepare_response(from, Some(region), Response::Row(answer));
-            let answer = respond_after_commit(node, node.replica().last_ticket(region), answer);
+            let (steps, transfers) = (node.coordinator.step_engine(), node.coordinator.transfers());
+            let syncing = (!answer.change.is_empty()).then(|| steps.sync_disk_before_repair());
+            let answer = transfers.replace_large_data_with_handles(
+                from,
+                Some(region),
+                Response::Row(answer),
+            );
+            let answer =
+                respond_after_commit(node, node.replica().last_commit_ticket(region), answer);
             match syncing {
                 Some(syncing) => syncing.then(|()| answer).boxed(),
                 None => answer,
@@ -48,17 +53,17 @@ pub(super) fn answer_quorum_read(
 }
 
 /// Compares a batch of rows for a peer's quorum reads, and responds with the differences.
-pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResponse {
-    let (mut capacity, mut ticket) = (MAX_ANSWER_BYTES, Ticket::default());
+pub(super) fn answer_quorum_read_batch(node: &Node, questions: &[RowQuestion]) -> PendingResponse {
+    let (mut capacity, mut ticket) = (MAX_ANSWER_BYTES, CommitTicket::default());
     let answer = |question: &RowQuestion| {
-        let answer = try_answer_row(node, question)?;
+        let answer = try_diff_row_for_quorum_read(node, question)?;
         let payloads = answer.change.new.iter().map(|version| &version.payload);
         let mut texts = payloads.clone().filter_map(|it| it.text());
         if texts.any(|text| text.large().is_some()) {
             return None;
         }
         capacity = capacity.checked_sub(payloads.map(|it| it.data_len()).sum())?;
-        ticket = ticket.max(node.replica().last_ticket(question.region));
+        ticket = ticket.max(node.replica().last_commit_ticket(question.region));
         Some(answer)
     };
     let answers = questions.iter().map(answer).collect();
@@ -66,10 +71,10 @@ pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResp
 }
 
 /// Compares one row with the requester's versions. Returns `None` if the read would have to wait or would be refused.
-fn try_answer_row(
+fn try_diff_row_for_quorum_read(
     node: &Node,
     RowQuestion { region, row, dots }: &RowQuestion,
-) -> Option<RowAnswer> {
+) -> Option<DotComparison> {
     let (replica, transfers) = (node.replica(), node.coordinator.transfers());
     let scripts = node.coordinator.scripts().running();
     let is_free = replica.is_valid_region(*region)

@@ -26,7 +26,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         SyncRequest::Row { region, row, dots } => {
             rows::answer_quorum_read(node, from, region, &row, &dots)
         }
-        SyncRequest::Rows(questions) => rows::answer_rows(node, &questions),
+        SyncRequest::Rows(questions) => rows::answer_quorum_read_batch(node, &questions),
         SyncRequest::Roots(partitions) => {
             let digests = |at| anti_entropy().region_digests(node.options.databases, at);
             let all = partitions.into_iter().flat_map(digests);
@@ -59,12 +59,12 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
             respond_blocking(node, move || {
                 replica
                     .anti_entropy()
-                    .list_held_versions(region, &leaves, &from, &due)
+                    .list_stored_versions(region, &leaves, &from, &due)
                     .map(Response::Held)
             })
         }
         SyncRequest::Incarnation(region) => {
-            respond_now(Response::Number(anti_entropy().incarnation(region)))
+            respond_now(Response::Number(anti_entropy().region_incarnation(region)))
         }
         SyncRequest::Pull(region) => node
             .handoff
@@ -94,28 +94,35 @@ fn answer_compare_ranges(
     node: &Arc<Node>,
     (from, region): (NodeId, Region),
     key_ranges: Vec<DescribedRange>,
-    work: WorkPriority,
+    priority: WorkPriority,
 ) -> PendingResponse {
     let node = node.clone();
     async move {
         let throttle = node.coordinator.throttle();
         let read = read_cost_bytes(described_row_count(&key_ranges));
-        let permit = throttle.acquire_permit(work).await;
-        let page = throttle.page_bytes(work);
+        let permit = throttle.acquire_permit(priority).await;
+        let page = throttle.max_bytes_per_message(priority);
         let compare =
             move |it: &Replica| it.anti_entropy().compare_ranges(region, &key_ranges, page);
-        match node.on_replica(compare).await {
+        match node.run_blocking_on_replica(compare).await {
             Some(Ok(found)) => {
                 let (rows, bytes) = found.row_and_byte_counts();
                 let bytes = bytes + read;
                 permit.record_and_release(rows, bytes);
                 // Throttle the response, but limit the delay so that the peer's request does not time out.
                 throttle
-                    .acquire_rows_within(work, rows, bytes, node.options.peer_timeout)
+                    .acquire_rows_within(priority, rows, bytes, node.options.peer_timeout)
                     .await;
-                node.coordinator.steps().sync_before_repair().await;
+                node.coordinator
+                    .step_engine()
+                    .sync_disk_before_repair()
+                    .await;
                 let transfers = node.coordinator.transfers();
-                transfers.prepare_response(from, Some(region), Response::Compared(found))
+                transfers.replace_large_data_with_handles(
+                    from,
+                    Some(region),
+                    Response::Compared(found),
+                )
             }
             Some(Err(fault)) => failure_response(fault),
             None => Response::Refused(PeerRefusal::Stopping),

@@ -18,7 +18,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> Pe
         )),
         TermRequest::Written { .. } => respond_now(Response::Refused(PeerRefusal::TermsForgotten)),
         TermRequest::Writing(partitions) => respond_now(Response::Terms(
-            node.terms().partitions_with_slow_writes(&partitions),
+            node.terms().partitions_with_large_writes(&partitions),
         )),
     }
 }
@@ -26,20 +26,20 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> Pe
 /// Grants the claimed terms unless later ones are known, and responds once conflicting read leases have expired. A node that may
 /// have lost grants or acknowledged writes responds as non-voting.
 fn grant_terms(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
-    match node.replica().terms().grant(claims) {
+    match node.replica().terms().grant_terms(claims) {
         Ok((_, ticket)) if node.replica().identity().is_amnesiac() => {
             respond_after_commit(node, ticket, Response::NonVoting)
         }
         Ok((terms, ticket)) => {
             let leases = node.coordinator.given_leases().clone();
             let mut forbidden = terms.clone();
-            forbidden.retain(|(partition, term)| leases.blocks_term(*partition, *term));
+            forbidden.retain(|(partition, term)| leases.has_lease_blocking_term(*partition, *term));
             let granted = respond_after_commit(node, ticket, Response::Terms(terms));
             if forbidden.is_empty() {
                 return granted;
             }
             async move {
-                leases.await_earlier_leases(&forbidden).await;
+                leases.await_end_of_earlier_leases(&forbidden).await;
                 granted.await
             }
             .boxed()

@@ -1,7 +1,7 @@
 //! Requests about the members of the cluster and their state.
 
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Assessment, Health, Membership, MembershipDigest, PingReport};
+use crate::cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
 use crate::peer::codec::{Trailing, messages};
 
 messages! {
@@ -19,7 +19,7 @@ messages! {
             /// The partitions and terms for which the sender requests read leases.
             leases: Option<Vec<(Partition, Term)>> as Trailing,
             /// Sent only together with all earlier fields.
-            assessment: Option<Assessment> as Trailing,
+            assessment: Option<HealthAssessment> as Trailing,
         },
         /// Sends the sender's membership for the receiver to merge.
         2 => Members(members: Membership),

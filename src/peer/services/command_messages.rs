@@ -23,7 +23,7 @@ messages! {
             /// Restricts the scan to keys of this type.
             of: Option<Kind> as KindOrAny,
         },
-        /// Like `Scan`, for several regions of one database in ascending order.
+        /// Like `RangeScan`, for several regions of one database in ascending order.
         95 => ScanRegions {
             regions: Vec<Region>,
             from: u64,

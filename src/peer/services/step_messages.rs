@@ -7,10 +7,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::base::codec::{DecodeError, Reader, put_bytes};
 use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use crate::base::wire::wire;
-use crate::causality::{Cell, Clock, Dot};
+use crate::causality::{Cell, Dot};
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, Fence, Intent, KeyId, Part};
+use crate::model::intent::{DotSource, Fence, Intent, IntentPart, KeyId};
 use crate::peer::codec::messages;
 use crate::replica::RegionWatches;
 use crate::resp::Reply;
@@ -42,13 +42,13 @@ messages! {
         /// To an owner: store an intent.
         1 => Accept { intent: Intent },
         /// To an owner: apply an intent if its step has `committed`, and remove it.
-        2 => Conclude { id: Part, committed: bool },
+        2 => Conclude { id: IntentPart, committed: bool },
         /// To an owner: grant these terms, then return the fences and intents of their partitions, for one database or for all.
         3 => Gather { db: Option<Db>, claims: Vec<(Partition, Term)> },
         /// To an owner: store a new coordinator's decisions on earlier terms (fences), and the intents that survive them.
         4 => Fence { fences: Vec<(Region, Fence)>, intents: Vec<Intent> },
         /// To a coordinator: report whether consensus has chosen these parts of a step.
-        5 => Judge { parts: Vec<Part> },
+        5 => Judge { parts: Vec<IntentPart> },
         /// To a coordinator: obtain a term later than `term`, and resolve the region's unfinished writes.
         6 => Supersede { region: Region, term: Term },
         /// To an owner: return the steps that contain the forwarded command with this attempt id, so that the sender can
@@ -62,7 +62,7 @@ messages! {
         11 => Deliver { intent: Intent, regions: Vec<Region>, quorum: Quorum },
         /// Asks a node to remove the intent that it stores for a sloppy-quorum step, because the step's writes have all been
         /// delivered.
-        12 => Delivered { id: Part },
+        12 => Delivered { id: IntentPart },
         /// To an owner: report whether `actor` is its current actor id, and it still has every write made under that id.
         13 => IsActor { actor: ActorId },
         /// To an owner: store an intent. `number` counts the sender's intents for this owner, including those that it could not
@@ -196,7 +196,7 @@ messages! {
         /// records are complete for the last `complete_ms` milliseconds.
         6 => Recalled {
             committed: Option<(Vec<(Region, Dot)>, Bytes)>,
-            open: Vec<(Vec<Part>, Bytes)>,
+            open: Vec<(Vec<IntentPart>, Bytes)>,
             complete_ms: u64,
         },
         /// Another step holds the lock on a requested key.
@@ -268,7 +268,11 @@ impl Found {
     /// Returns the approximate size in bytes.
     pub fn approximate_bytes(&self) -> usize {
         let of_row = |(row, cell): &(Bytes, Arc<Cell>)| {
-            64 + row.len() + cell.texts().map(|text| text.approx_bytes()).sum::<usize>()
+            64 + row.len()
+                + cell
+                    .value_data()
+                    .map(|text| text.approx_bytes())
+                    .sum::<usize>()
         };
         match self {
             Found::Rows { rows, .. } => rows.iter().map(of_row).sum(),

@@ -28,7 +28,7 @@ pub(super) fn assert_dots_match_rows(
     let mut gained = GainedDots::from_slice(gained);
     gained.sort_unstable();
     for RowUpdate { before, after, .. } in updates {
-        for dot in after.dots().filter(|dot| !before.holds(*dot)) {
+        for dot in after.dots().filter(|dot| !before.contains_dot(*dot)) {
             check!(
                 gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
                 "version {dot} was added to a row of {region} but not to its clock"
@@ -43,7 +43,7 @@ pub(super) fn assert_dots_match_rows(
 }
 
 /// Orders head rows first, so that their range tombstones apply before the elements of the same delta.
-pub(super) fn heads_first(
+pub(super) fn head_rows_first(
     rows: &[(Bytes, RowChange)],
 ) -> impl Iterator<Item = &(Bytes, RowChange)> {
     let is_head = move |(row, _): &&(Bytes, RowChange)| rows.len() == 1 || RowKey::is_head(row);
@@ -62,7 +62,7 @@ pub(super) fn superseded_dots(updates: &[RowUpdate], gained: &[Dot]) -> Clock {
         _ => updates.iter().flat_map(|it| it.after.dots()).collect(),
     };
     let stays = |dot: &Dot| match updates.len() {
-        0..=LINEAR_SEARCH_MAX_ROWS => updates.iter().any(|it| it.after.holds(*dot)),
+        0..=LINEAR_SEARCH_MAX_ROWS => updates.iter().any(|it| it.after.contains_dot(*dot)),
         _ => many.contains(dot),
     };
     let before = updates.iter().flat_map(|it| it.before.dots());
@@ -70,22 +70,22 @@ pub(super) fn superseded_dots(updates: &[RowUpdate], gained: &[Dot]) -> Clock {
     all.filter(|dot| !stays(dot)).collect()
 }
 
-/// Applies `change` to a row's versions, or returns `None` if they stay the same. `hides` holds the dots that range tombstones
+/// Applies `change` to a row's versions, or returns `None` if they stay the same. `tombstoned_dots` holds the dots that range tombstones
 /// hide. Dots that are new to the region are appended to `gained`.
 pub(super) fn apply_row_change(
     before: &Cell,
     state: &RegionState,
-    hides: Option<&Clock>,
+    tombstoned_dots: Option<&Clock>,
     gained: &mut GainedDots,
     change: &RowChange,
 ) -> Option<Cell> {
-    let known = state.known_dots(hides);
+    let known = state.known_dots(tombstoned_dots);
     // Check for duplicates only among the dots that this row adds to `gained`. A dot belongs to one row, and searching those of
     // all rows would take quadratic time.
     let mut after = None;
     let from = gained.len();
     for dot in &change.superseded {
-        if before.holds(*dot) {
+        if before.contains_dot(*dot) {
             after.get_or_insert_with(|| before.clone()).remove(*dot);
         }
         if !known.clock.contains(*dot) && !gained[from..].contains(dot) {

@@ -11,54 +11,56 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::ApplyPath;
+use super::RowWriter;
 use crate::base::id::Region;
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::causality::counter::{cancelled_by_replacing, cancelled_by_versions};
 use crate::causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
 use crate::model::draft::EAGER_COUNTER_DELETE_MAX_ROWS;
 use crate::model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
 use crate::replica::cache::row_cache::decode;
 use crate::replica::region::RegionState;
-use crate::replica::{Commit, Intake, Replica};
+use crate::replica::{AcceptedWrites, Commit, Replica};
 use crate::storage::Space;
 
 /// The keys and new contents of the rows that record the totals of a deleted collection's counters.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 impl Replica {
-    /// Finishes deleting a collection whose elements are counters, for up to `limit` elements. The deletion saved each counter's
+    /// Finishes deleting a collection whose elements are counters, for up to `max_elements` elements. The deletion saved each counter's
     /// total. If a counter was incremented concurrently, that total is now subtracted, so that only the concurrent increments
     /// remain. The saved totals are then deleted. Returns whether more may remain.
-    pub(crate) fn subtract_cancelled_sums<S>(
+    pub(crate) fn subtract_deleted_counter_totals<S>(
         &self,
         region: Region,
         head: &Bytes,
         now: u64,
-        limit: usize,
+        max_elements: usize,
         replicate: impl FnOnce(Delta, bool) -> S,
     ) -> Result<(bool, Option<Commit<S>>), Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
-        if !self.reclaimer().has_cancelled_sums(region, head)? {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
+        if !self.reclaimer().has_deleted_counter_totals(region, head)? {
             return Ok((false, None));
         }
         // Commit pending writes first: the saved counter totals are read directly from the store below, which would miss those
         // still queued.
         self.committer.commit_pending();
-        let from = RowKey::element(head, Tag::SEEN, b"");
-        let to = RowKey::tag_upper_bound(head, Tag::SEEN);
-        let page = self.store.page(Space::Data, &from..&to, false, limit)?;
+        let from = RowKey::element(head, RowTag::SEEN, b"");
+        let to = RowKey::tag_upper_bound(head, RowTag::SEEN);
+        let page = self
+            .store
+            .page(Space::Data, &from..&to, false, max_elements)?;
         let mut seen = Vec::with_capacity(page.rows.len());
         let mut taken = Vec::with_capacity(page.rows.len());
         for (row, raw) in &page.rows {
             let cell = decode(raw)?;
-            let element = element_of_sums_row(head, row).ok_or_else(|| {
+            let element = parse_counter_totals_row_key(head, row).ok_or_else(|| {
                 Fault::Store("the row key of a counter does not identify an element".into())
             })?;
             seen.push((element, cancelled_by_versions(cell.versions().iter())));
             taken.push((row, cell));
         }
-        let subtract = |draft: &mut Draft| draft.editor().subtract_cancelled_sums(head, &seen);
+        let subtract = |draft: &mut Draft| draft.editor().subtract_deleted_increments(head, &seen);
         let (_, commit) = self.update(region, now, subtract, Some(replicate))?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok((false, commit));
@@ -66,30 +68,30 @@ impl Replica {
         for (row, cell) in taken {
             // Delete the row of saved counter totals only if it is unchanged. Another deletion of the key may have saved new
             // totals, which the next pass must process.
-            if *self.reader().rows(&state).read_including_hidden(row)? == cell {
-                self.apply_path()
+            if *self.reader().rows(&state).read_including_tombstoned(row)? == cell {
+                self.row_writer()
                     .store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
         let mut cell = Cell::clone(&*self.reader().rows(&state).read_row(head)?);
-        let ended_again = cell.unpurged_dots().is_some();
+        let ended_again = cell.unpurged_deleted_dots().is_some();
         let more = page.stopped_at.is_some() && !ended_again;
         if !more && !ended_again {
             if let Some(mut summary) = cell.summary().cloned() {
                 summary.remembers = false;
                 cell.set_summary(Some(Box::new(summary)));
             }
-            self.apply_path().store_head(&mut state, head, cell)?;
+            self.row_writer().store_head(&mut state, head, cell)?;
         }
         Ok((more, commit))
     }
 }
 
-impl ApplyPath<'_> {
+impl RowWriter<'_> {
     /// Returns unreplicated rows that save other actors' counter totals from the `touched` elements that a range tombstone
     /// deleted. The totals later distinguish deleted increments from concurrent ones. `before` and `after` are the key's head row
     /// before and after the change.
-    pub(in crate::replica) fn save_cancelled_sums(
+    pub(in crate::replica) fn save_deleted_counter_totals(
         &self,
         state: &RegionState,
         head: &Bytes,
@@ -100,21 +102,22 @@ impl ApplyPath<'_> {
         let is_own = |dot: Dot| state.actor == Some(dot.actor);
         let ended = after
             .range_tombstones()
-            .any(|(dot, _)| is_own(dot) && !before.holds(dot));
+            .any(|(dot, _)| is_own(dot) && !before.contains_dot(dot));
         let former = before.summary().filter(|_| ended);
         let parts = former.map_or(&[][..], |summary| &summary.parts);
         // To resolve concurrent increments, this replica saves other actors' counter sums when it deletes a large collection. A
         // small collection needs no such record, because its deletion sends the sums to the peers.
         let is_large =
             parts.iter().map(|part| part.rows).sum::<u64>() > EAGER_COUNTER_DELETE_MAX_ROWS;
-        let is_shared = |part: &KindSummary| part.has_foreign_shares(state.actor, state.forgot);
+        let is_shared =
+            |part: &KindSummary| part.may_have_unseen_increments(state.actor, state.forgot);
         summary.remembers |= is_large && parts.iter().any(is_shared);
         let Some(hidden) = summary.hidden.as_ref().filter(|_| summary.remembers) else {
             return Ok(Rows::new());
         };
         let mut rows = Rows::new();
         for TouchedRow { tag, row, .. } in touched {
-            let stored = self.reader.rows(state).read_including_hidden(row)?;
+            let stored = self.reader.rows(state).read_including_tombstoned(row)?;
             let hides = stored
                 .versions()
                 .iter()
@@ -122,8 +125,8 @@ impl ApplyPath<'_> {
             let mut seen = cancelled_by_replacing(hides.clone());
             seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
-                let place = cancelled_sums_row(head, *tag, row);
-                let saved = self.reader.rows(state).read_including_hidden(&place)?;
+                let place = counter_totals_row_key(head, *tag, row);
+                let saved = self.reader.rows(state).read_including_tombstoned(&place)?;
                 seen.merge(&cancelled_by_versions(saved.versions().iter()));
                 let version = Version {
                     dot: *dot,
@@ -138,15 +141,15 @@ impl ApplyPath<'_> {
 }
 
 /// Returns the key of the row that records an element's counter totals at the time its collection was deleted.
-fn cancelled_sums_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
+fn counter_totals_row_key(head: &[u8], tag: RowTag, row: &Bytes) -> Bytes {
     let name = [&[tag.byte()], &RowKey::element_of(row)[..]].concat();
-    RowKey::element(head, Tag::SEEN, &name)
+    RowKey::element(head, RowTag::SEEN, &name)
 }
 
-/// Returns the tag and row key of the deleted element whose counter totals are saved at `place` (the inverse of [`cancelled_sums_row`]), or
+/// Returns the tag and row key of the deleted element whose counter totals are saved at `totals_row` (the inverse of [`counter_totals_row_key`]), or
 /// `None` for an invalid key.
-fn element_of_sums_row(head: &[u8], place: &Bytes) -> Option<(Tag, Bytes)> {
-    let name = RowKey::element_of(place);
-    let tag = Tag::of(*name.first()?)?;
+fn parse_counter_totals_row_key(head: &[u8], totals_row: &Bytes) -> Option<(RowTag, Bytes)> {
+    let name = RowKey::element_of(totals_row);
+    let tag = RowTag::of(*name.first()?)?;
     Some((tag, RowKey::element(head, tag, name.get(1..)?)))
 }

@@ -1,14 +1,14 @@
 //! Applies changes to several regions atomically: encodes all rows, submits them as one write-ahead log record, and only then
 //! updates the in-memory state. See rule 16 (one step).
 
-use super::ApplyPath;
+use super::RowWriter;
 use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_BYTES, STAGED_MIN_ROWS};
 use crate::base::id::{Db, Region};
 use crate::model::Fault;
 use crate::model::draft::RegionChanges;
 use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
-use crate::storage::{Change, Ticket};
+use crate::storage::{Change, CommitTicket};
 
 /// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED_MIN_ROWS`
 /// times the number of locked regions. Staging costs two syncs and a flush, and benefits only the writers of unlocked regions,
@@ -18,27 +18,27 @@ const MAX_STAGING_FACTOR: usize = 16;
 /// A locked region and a draft's changes to it.
 pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
 
-impl ApplyPath<'_> {
-    /// Empties the regions of the `flushed` databases, and commits the changes of all regions, atomically. On error, nothing changes.
+impl RowWriter<'_> {
+    /// Empties the regions of `flushed_dbs`, and commits the changes of all regions, atomically. On error, nothing changes.
     pub(in crate::replica) fn commit_regions(
         &self,
         mut drafts: Vec<RegionDraft>,
-        flushed: &[Db],
-    ) -> Result<Ticket, Fault> {
+        flushed_dbs: &[Db],
+    ) -> Result<CommitTicket, Fault> {
         // New rows are encoded against the emptied region, so the tombstones take effect in memory before they are submitted.
         let (mut records, mut former) = (Vec::new(), Vec::new());
         let mut hide = |(at, (state, region, _)): (usize, &mut RegionDraft)| {
-            if flushed.contains(&region.db) && !state.clock.is_empty() {
+            if flushed_dbs.contains(&region.db) && !state.clock.is_empty() {
                 former.push((at, state.clear.clone()));
                 let clear = state.clock.clone();
                 self.extend_range_tombstone(state, *region, &clear)?;
                 state.reset_derived_state();
-                records.push(state.record_change(*region));
+                records.push(state.to_store_change(*region));
             }
             Ok(())
         };
         let hidden = drafts.iter_mut().enumerate().try_for_each(&mut hide);
-        let committed = hidden.and_then(|()| self.submit_with_drafts(records, &mut drafts));
+        let committed = hidden.and_then(|()| self.submit_changes_and_drafts(records, &mut drafts));
         for (at, clear) in former {
             let (state, region, _) = &mut drafts[at];
             match committed {
@@ -53,11 +53,11 @@ impl ApplyPath<'_> {
     }
 
     /// Submits `changes`, followed by those of the drafts.
-    fn submit_with_drafts(
+    fn submit_changes_and_drafts(
         &self,
         mut changes: Vec<Change>,
         drafts: &mut [RegionDraft],
-    ) -> Result<Ticket, Fault> {
+    ) -> Result<CommitTicket, Fault> {
         let mut pages = PageChanges::default();
         let mut regions = Vec::with_capacity(drafts.len());
         for (state, region, draft) in drafts {
@@ -68,9 +68,9 @@ impl ApplyPath<'_> {
                     .check_may_issue_dots(state.dot(counter).actor, counter)?;
             }
             let (_, updates, gained) =
-                self.updates_of_draft(state, region, changed, counter, None)?;
+                self.draft_to_delta_and_updates(state, region, changed, counter, None)?;
             let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
-            changes.extend(ready.take_changes().0);
+            changes.extend(ready.take_store_changes().0);
             regions.push((state, region, gained, ready, counter));
         }
         changes.extend(pages.changes());

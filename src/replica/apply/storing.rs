@@ -4,20 +4,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ApplyPath, EncodedRows, GainedDots, Token};
+use super::{EncodedRows, GainedDots, RowWriter, Token};
 use crate::base::id::{Db, Region};
 use crate::base::invariant::{check, enforce};
 use crate::base::scratch::carve;
 use crate::causality::{Cell, Version};
 use crate::model::{Fault, RowKey};
-use crate::replica::cache::row_cache::NewHead;
+use crate::replica::cache::row_cache::HeadRowToCache;
 use crate::replica::checkpoint::has_blob;
-use crate::replica::checkpoint::region_notes::{begin_derived_note, put_dots_note};
+use crate::replica::checkpoint::region_notes::{
+    begin_derived_state_log_entry, put_new_dots_log_entry,
+};
 use crate::replica::hints::NewHint;
 use crate::replica::long_work::ROW_BYTES;
 use crate::replica::pages::{PageChanges, may_be_paged};
-use crate::replica::region::{RegionState, leaf_of};
-use crate::storage::{Change, Space, StoreError, Ticket};
+use crate::replica::region::{RegionState, merkle_leaf_of};
+use crate::storage::{Change, CommitTicket, Space, StoreError};
 
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
 /// scan them all on every insertion.
@@ -27,8 +29,8 @@ pub(super) const COMMIT_BEFORE_CACHING_MIN_ROWS: usize = 1 << 10;
 pub(super) const STAGED_MIN_ROWS: usize = 1 << 13;
 pub(super) const STAGED_MIN_BYTES: usize = 8 << 20;
 
-impl ApplyPath<'_> {
-    /// Moves a cell's large values into pages, and frees the pages of removed versions. `shown` is the row's cell before the
+impl RowWriter<'_> {
+    /// Moves a cell's large values into pages, and frees the pages of removed versions. `old_cell` is the row's cell before the
     /// change. Pass `None` if a range tombstone may hide some of its versions; the cell is then loaded with those versions
     /// included.
     #[inline]
@@ -36,45 +38,48 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         pages: &mut PageChanges,
-        (row, shown): (&Bytes, Option<&Cell>),
+        (row, old_cell): (&Bytes, Option<&Cell>),
         cell: &mut Arc<Cell>,
     ) -> Result<(), Fault> {
         let is_large = self.pages.needs_paging(cell);
         if !is_large && (!state.has_pages || !may_be_paged(row)) {
             return Ok(());
         }
-        let stored = match shown {
-            Some(shown) => shown,
-            None => &*self.reader.rows(state).read_including_hidden(row)?,
+        let stored = match old_cell {
+            Some(old_cell) => old_cell,
+            None => &*self.reader.rows(state).read_including_tombstoned(row)?,
         };
         if !is_large && !stored.has_large_value() {
             return Ok(());
         }
-        let bytes: usize = cell.texts().map(|text| text.approx_bytes()).sum();
+        let bytes: usize = cell.value_data().map(|text| text.approx_bytes()).sum();
         state
             .effort
-            .charge_rows(bytes / ROW_BYTES, self.long_work)?;
-        self.pages.store_cell(pages, (row, stored), cell)?;
-        RowKey::token_of(row).map_or(Ok(()), |token| self.log_page_usage(state, row, token, cell))
+            .add_processed_rows(bytes / ROW_BYTES, self.long_work)?;
+        self.pages
+            .move_large_values_to_pages(pages, (row, stored), cell)?;
+        RowKey::token_of(row).map_or(Ok(()), |token| {
+            self.log_region_has_large_values(state, row, token, cell)
+        })
     }
 
     /// Records in the clock log that the region has values in pages, or that a Merkle leaf has blobs, so that startup need not
     /// scan for them. The note is written before the row that holds the value, and does no harm if a crash loses that row.
-    fn log_page_usage(
+    fn log_region_has_large_values(
         &self,
         state: &mut RegionState,
         row: &[u8],
         token: Token,
         cell: &Cell,
     ) -> Result<(), Fault> {
-        let leaf = Some(leaf_of(self.partitions, token))
+        let leaf = Some(merkle_leaf_of(self.partitions, token))
             .filter(|leaf| has_blob(cell) && !state.blob_leaves.contains(leaf));
         let mut note = Vec::new();
         if (leaf.is_some() || !state.has_pages)
             && let Some(mut entries) =
-                begin_derived_note(state, self.region_of(row, token), &mut note)
+                begin_derived_state_log_entry(state, self.region_of(row, token), &mut note)
         {
-            entries.put_page_usage(leaf);
+            entries.put_large_value_markers(leaf);
             entries.finish(self.stamps.latest());
             self.intake.submit([], &note)?;
         }
@@ -104,13 +109,13 @@ impl ApplyPath<'_> {
         &self,
         state: &mut RegionState,
         (row, mut cell): (Bytes, Arc<Cell>),
-        note: &[u8],
+        clock_log_entry: &[u8],
     ) -> Result<(), Fault> {
         let mut pages = PageChanges::default();
         self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
         let row = encode_row_change(row, &cell);
         let changes = pages.changes().chain([row.clone()]);
-        let ticket = self.intake.submit(changes, note)?;
+        let ticket = self.intake.submit(changes, clock_log_entry)?;
         state.last = ticket;
         self.pages.record_submitted(pages, ticket);
         self.cache_row(state, row, cell, ticket);
@@ -126,13 +131,14 @@ impl ApplyPath<'_> {
         (before, after): (&Cell, Cell),
     ) -> Result<(), Fault> {
         let (mut note, after) = (Vec::new(), Arc::new(after));
-        if let Some(mut entries) = begin_derived_note(state, self.region_of(row, token), &mut note)
+        if let Some(mut entries) =
+            begin_derived_state_log_entry(state, self.region_of(row, token), &mut note)
         {
-            entries.put_head_change(leaf_of(self.partitions, token), 0, before, &after);
+            entries.put_head_change(merkle_leaf_of(self.partitions, token), 0, before, &after);
             entries.finish(self.stamps.latest());
         }
         self.store_row(state, (row.clone(), after.clone()), &note)?;
-        state.count_head_change(token, before, &after);
+        state.update_key_counts_and_expiry(token, before, &after);
         Ok(())
     }
 
@@ -143,7 +149,7 @@ impl ApplyPath<'_> {
         row: &Bytes,
         after: Cell,
     ) -> Result<(), Fault> {
-        state.update_cleanup_list(row, &after);
+        state.update_tombstone_cleanup_list(row, &after);
         self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
@@ -153,34 +159,37 @@ impl ApplyPath<'_> {
         state: &mut RegionState,
         row: Change,
         cell: Arc<Cell>,
-        ticket: Ticket,
+        ticket: CommitTicket,
     ) {
         if !RowKey::is_head(&row.key) {
             return self.cache_element(state, row, ticket);
         }
         let stored = row.value.unwrap_or_default();
-        let head = NewHead::new(self.row_cache.hash(&row.key), cell, &stored);
+        let head = HeadRowToCache::new(self.row_cache.hash(&row.key), cell, &stored);
         self.row_cache.put_head(head, ticket);
     }
 
-    pub(super) fn cache_element(&self, state: &mut RegionState, row: Change, ticket: Ticket) {
+    pub(super) fn cache_element(&self, state: &mut RegionState, row: Change, ticket: CommitTicket) {
         let stored = row.value.unwrap_or_default();
         self.row_cache.put_element(&row.key, &stored);
         let pending = state.pending.get_mut();
         pending.put(row.key, stored, ticket, self.committer.committed());
     }
 
-    /// Queues one batch for commit: the rows in `ready`, their pages, the clock's new dots and an optional hint.
-    pub(super) fn submit(
+    /// Queues one batch for commit: the rows in `encoded_rows`, their pages, the clock's new dots and an optional hint.
+    pub(super) fn submit_rows_to_store(
         &self,
         (state, region): (&mut RegionState, Region),
-        ready: &mut EncodedRows,
+        encoded_rows: &mut EncodedRows,
         pages: PageChanges,
         gained: &GainedDots,
         hint: Option<NewHint>,
-    ) -> Result<Ticket, Fault> {
-        let (notes, derived_at) = (std::mem::take(&mut ready.notes), ready.derived_at);
-        let (rows, count) = ready.take_changes();
+    ) -> Result<CommitTicket, Fault> {
+        let (notes, derived_at) = (
+            std::mem::take(&mut encoded_rows.notes),
+            encoded_rows.derived_at,
+        );
+        let (rows, count) = encoded_rows.take_store_changes();
         let changes = rows.chain(pages.changes());
         let ticket = if count < COMMIT_BEFORE_CACHING_MIN_ROWS && pages.is_empty() {
             self.hints.submit_with_hint(changes, &notes, hint)?
@@ -191,7 +200,9 @@ impl ApplyPath<'_> {
             // keys: that command may store the clock too, and each copy would lack the other's dots.
             let may_stage = hint.is_none() && state.reserved_keys().is_none();
             if may_stage && (changes.len() >= STAGED_MIN_ROWS || bytes >= STAGED_MIN_BYTES) {
-                state.effort.charge_rows(usize::MAX, self.long_work)?;
+                state
+                    .effort
+                    .add_processed_rows(usize::MAX, self.long_work)?;
                 self.commit_staged_batch([(state, region, gained, &notes[derived_at..])], changes)?
             } else {
                 self.hints.submit_with_hint(changes, &notes, hint)?
@@ -210,7 +221,7 @@ impl ApplyPath<'_> {
         &self,
         regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s GainedDots, &'s [u8])>,
         mut changes: Vec<Change>,
-    ) -> Result<Ticket, Fault> {
+    ) -> Result<CommitTicket, Fault> {
         let mut notes = Vec::new();
         for (state, region, gained, derived) in regions {
             let (clock, counter) = (state.clock.clone(), state.counter);
@@ -220,11 +231,11 @@ impl ApplyPath<'_> {
                     state.counter = state.counter.max(dot.counter);
                 }
             }
-            changes.push(state.record_change(region));
+            changes.push(state.to_store_change(region));
             (state.clock, state.counter) = (clock, counter);
             // This batch stores the whole clock, but still needs an entry in the clock log, so log one dot. A reopened store
             // detects lost batches by counting those entries, and would otherwise not notice the loss of this one.
-            put_dots_note(region, gained.get(..1).unwrap_or_default(), &mut notes);
+            put_new_dots_log_entry(region, gained.get(..1).unwrap_or_default(), &mut notes);
             notes.extend_from_slice(derived);
         }
         self.committer
@@ -236,11 +247,11 @@ impl ApplyPath<'_> {
     }
 
     /// Stores the region's clock, dot counter and range tombstone, in commit order with its rows.
-    pub(in crate::replica) fn write_region_record(
+    pub(in crate::replica) fn persist_region_clock(
         &self,
         state: &mut RegionState,
         region: Region,
-    ) -> Result<Ticket, Fault> {
+    ) -> Result<CommitTicket, Fault> {
         // The region's clock must not be saved during a large write on reserved keys: it could lack the dots of rows that the
         // write has already stored.
         check!(
@@ -251,7 +262,7 @@ impl ApplyPath<'_> {
             state.clock.highest_counter(state.dot(0).actor) <= state.counter,
             "the clock of {region} has local versions that this node never issued"
         );
-        let ticket = self.intake.submit([state.record_change(region)], &[])?;
+        let ticket = self.intake.submit([state.to_store_change(region)], &[])?;
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
@@ -261,16 +272,16 @@ pub(super) fn encode_row_change(key: Bytes, cell: &Cell) -> Change {
     Change {
         space: Space::Data,
         key,
-        value: stored_form(cell),
+        value: encode_cell_for_storage(cell),
     }
 }
 
 /// Encodes a cell for storage. Returns `None` for a blank cell, whose row is deleted.
-pub(super) fn stored_form(cell: &Cell) -> Option<Bytes> {
+pub(super) fn encode_cell_for_storage(cell: &Cell) -> Option<Bytes> {
     // A stored row must not contain a patch or a reference to bytes on a peer: both are valid only in the delta that carried
     // them. See rule 13 (patches).
     enforce!(
-        cell.texts()
+        cell.value_data()
             .all(|text| text.large().is_none() || text.paged().is_some()),
         "a row is stored without the bytes of its value"
     );

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{ApplyPath, NonHeadRows, RowUpdate, RowUpdates};
-use crate::base::kind::Tag;
+use super::{NonHeadRows, RowUpdate, RowUpdates, RowWriter};
+use crate::base::kind::RowTag;
 use crate::causality::Cell;
 use crate::metrics;
-use crate::model::rank::has_rank;
-use crate::model::summarize::{added_tombstone_union, index_row_of, summarize};
+use crate::model::rank::holds_element;
+use crate::model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
 use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
 use crate::replica::cache::ranks::{RankUpdates, rank_updates};
-use crate::replica::cache::row_cache::without_hidden;
+use crate::replica::cache::row_cache::without_tombstoned_versions;
 use crate::replica::data_size::DataSize;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
 use crate::ring::slot::Token;
@@ -23,14 +23,14 @@ use crate::ring::slot::Token;
 /// apply to the rank counts.
 type SummarizedUpdates = (RowUpdates, NonHeadRows, RankUpdates);
 
-impl ApplyPath<'_> {
+impl RowWriter<'_> {
     /// Completes a change to collections with the rows derived from it. Returns each key's head row with its updated key summary,
-    /// and the changed element and index rows. Adds the change in the elements' size to `growth`.
-    pub(super) fn add_derived_rows(
+    /// and the changed element and index rows. Adds the change in the elements' size to `size_change`.
+    pub(super) fn add_summaries_and_index_rows(
         &self,
         state: &RegionState,
         updates: RowUpdates,
-        growth: &mut DataSize,
+        size_change: &mut DataSize,
     ) -> Result<SummarizedUpdates, Fault> {
         let mut keys = KeyUpdates::default();
         for update in updates {
@@ -51,7 +51,7 @@ impl ApplyPath<'_> {
                 }
             };
             match update.tag {
-                Tag::HEAD => (key.before, key.after) = (update.before, update.after),
+                RowTag::HEAD => (key.before, key.after) = (update.before, update.after),
                 tag => key.touched.push(TouchedRow {
                     tag,
                     row: update.row,
@@ -77,7 +77,7 @@ impl ApplyPath<'_> {
             let may_hide = state.clear.is_some()
                 || before.needs_collection_cleanup()
                 || after.needs_collection_cleanup();
-            let summary = summarize(&before, &after, &touched, &state.clock, hash);
+            let summary = updated_key_summary(&before, &after, &touched, &state.clock, hash);
             let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
                 || clear.is_some() && summary.is_some();
             let mut summary = match summary {
@@ -91,10 +91,16 @@ impl ApplyPath<'_> {
                 }
             };
             if ranked && clear.is_some() {
-                state.ranks.borrow_mut().forget(&row);
+                state.ranks.borrow_mut().remove_counts_of_key(&row);
             }
             let cells = (&*before, &*after);
-            others.extend(self.save_cancelled_sums(state, &row, cells, &touched, &mut summary)?);
+            others.extend(self.save_deleted_counter_totals(
+                state,
+                &row,
+                cells,
+                &touched,
+                &mut summary,
+            )?);
             summary.under = state.under;
             let after = Arc::new(after.with_summary(summary));
             for TouchedRow {
@@ -108,18 +114,18 @@ impl ApplyPath<'_> {
                     metrics::siblings_made(kind);
                 }
                 if may_hide {
-                    let stored = self.reader.rows(state).read_including_hidden(&other)?;
-                    growth.count_element_change(&other, &stored, &after);
+                    let stored = self.reader.rows(state).read_including_tombstoned(&other)?;
+                    size_change.count_element_change(&other, &stored, &after);
                 } else {
-                    growth.count_element_change(&other, &before, &after);
+                    size_change.count_element_change(&other, &before, &after);
                 }
-                let shown = without_hidden(after.clone(), clear.as_ref());
+                let shown = without_tombstoned_versions(after.clone(), clear.as_ref());
                 let index = (
                     index_row_of(&row, tag, &other, &before),
                     index_row_of(&row, tag, &other, &shown),
                 );
                 if ranked {
-                    let place = |cell: &Cell| has_rank(cell).then(|| other.clone());
+                    let place = |cell: &Cell| holds_element(cell).then(|| other.clone());
                     moved.extend(rank_updates(place(&before), place(&after)));
                     let place =
                         |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
@@ -134,7 +140,7 @@ impl ApplyPath<'_> {
             heads.push(RowUpdate {
                 row,
                 token,
-                tag: Tag::HEAD,
+                tag: RowTag::HEAD,
                 before,
                 after,
                 starts_empty,

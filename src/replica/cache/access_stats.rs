@@ -65,12 +65,18 @@ impl AccessStats {
         self.since_ms.store(now_ms, Relaxed);
     }
 
-    /// Ages the statistics, and grows the table to fit `keys` keys within `most_bytes`. May be slow.
-    pub(crate) fn age_and_grow(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
+    /// Ages the statistics, and grows the table to fit `key_count` keys within `max_bytes`. May be slow.
+    pub(crate) fn age_and_grow_usage_table(
+        &self,
+        now_ms: u64,
+        decay_minutes: u64,
+        key_count: u64,
+        max_bytes: u64,
+    ) {
         let current = self.all.load_full();
         if let Some(all) = &current {
             all.age_entries(now_ms, decay_minutes);
-            if let Some(grown) = all.grown_copy(keys, most_bytes) {
+            if let Some(grown) = all.grown_copy(key_count, max_bytes) {
                 self.all.compare_and_swap(&current, Some(Arc::new(grown)));
             }
         }
@@ -78,25 +84,28 @@ impl AccessStats {
 
     /// Prefetches a key's last access time into the CPU cache.
     pub(crate) fn prefetch(&self, db: Db, key: &[u8]) -> u64 {
-        self.recent_slot(hash(db, key)).load(Relaxed)
+        self.last_access_slot(hash(db, key)).load(Relaxed)
     }
 
     /// Records an access to a key.
-    pub(crate) fn record_access(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
+    pub(crate) fn record_access(&self, db: Db, key: &[u8], now_ms: u64, is_write: bool) {
         let hash = hash(db, key);
-        let (recent, new) = (self.recent_slot(hash), pack_entry(hash, now_ms));
+        let (recent, new) = (
+            self.last_access_slot(hash),
+            pack_hash_and_access_time(hash, now_ms),
+        );
         if recent.load(Relaxed) != new {
             recent.store(new, Relaxed);
         }
         if self.covers_all.load(Relaxed) {
-            self.record_in_usage_table(hash, writes);
+            self.record_in_usage_table(hash, is_write);
         }
     }
 
     #[inline(never)]
-    fn record_in_usage_table(&self, hash: u64, writes: bool) {
+    fn record_in_usage_table(&self, hash: u64, is_write: bool) {
         if let Some(all) = &*self.all.load() {
-            all.record_access(hash, writes, self.log_factor.load(Relaxed));
+            all.record_access(hash, is_write, self.log_factor.load(Relaxed));
         }
     }
 
@@ -113,9 +122,10 @@ impl AccessStats {
         let lfu = all.as_ref().filter(|all| all.counts);
         match (lfu, usage.frequency, usage.last_ms) {
             (Some(all), Some(count), _) => all.set(hash, count),
-            (None, _, Some(ms)) => self
-                .recent_slot(hash)
-                .store(pack_entry(hash, ms.min(now_ms)) | BACKDATED, Relaxed),
+            (None, _, Some(ms)) => self.last_access_slot(hash).store(
+                pack_hash_and_access_time(hash, ms.min(now_ms)) | BACKDATED,
+                Relaxed,
+            ),
             _ => {}
         }
     }
@@ -123,7 +133,7 @@ impl AccessStats {
     /// Returns a key's last access time and frequency, if known.
     pub(crate) fn usage_of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
-        let held = self.recent_slot(hash).load(Relaxed);
+        let held = self.last_access_slot(hash).load(Relaxed);
         let time_of = |entry: u64| u64::from(entry as u32) * 1000;
         let recent = Some(held).filter(|it| *it != 0 && (it ^ hash) & HASH_TAG_MASK == 0);
         // Another key's entry may have replaced this key's, which was then no later than that one.
@@ -155,7 +165,7 @@ impl AccessStats {
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
                 let period = all
                     .lfu_count_or_lru_period(hash)
-                    .map(|period| all.period_start_ms(period).min(latest));
+                    .map(|period| all.lru_period_start_ms(period).min(latest));
                 usage.last_ms = usage.last_ms.max(period);
             }
             _ => {}
@@ -163,7 +173,7 @@ impl AccessStats {
         usage
     }
 
-    fn recent_slot(&self, hash: u64) -> &AtomicU64 {
+    fn last_access_slot(&self, hash: u64) -> &AtomicU64 {
         &self.recent[hash as usize & (RECENT_KEYS - 1)]
     }
 }
@@ -172,7 +182,7 @@ fn hash(db: Db, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, db.0.into())
 }
 
-fn pack_entry(hash: u64, ms: u64) -> u64 {
+fn pack_hash_and_access_time(hash: u64, ms: u64) -> u64 {
     (hash & HASH_TAG_MASK) | (ms / 1000).min(u32::MAX.into())
 }
 
@@ -207,7 +217,7 @@ mod tests {
                 },
                 0,
             );
-            stats.age_and_grow(7_000, 1, 200_000, 1 << 20);
+            stats.age_and_grow_usage_table(7_000, 1, 200_000, 1 << 20);
             let keys = || (0..200_000u32).map(u32::to_be_bytes);
             keys().for_each(|key| stats.record_access(Db(0), &key, 7_000, false));
             let usages = keys().map(|key| stats.usage_of(Db(0), &key, 9_000));

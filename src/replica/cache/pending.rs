@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::model::KeySet;
 use crate::model::row::next_row_key;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// Up to this many rows are searched linearly.
 const LINEAR_SEARCH_MAX_ROWS: usize = if cfg!(test) { 2 } else { 256 };
@@ -16,16 +16,22 @@ const LINEAR_SEARCH_MAX_ROWS: usize = if cfg!(test) { 2 } else { 256 };
 #[derive(Debug, Default)]
 pub(crate) struct PendingRows {
     /// Commit ticket, row key and encoded row, in submission order. An empty row is a deletion.
-    submitted: VecDeque<(Ticket, Bytes, Bytes)>,
+    submitted: VecDeque<(CommitTicket, Bytes, Bytes)>,
     /// An index by row key over the first `sorted` entries of `submitted`, with each row's latest value. The remaining entries
     /// are indexed when a read needs them.
-    rows: BTreeMap<Bytes, (Bytes, Ticket)>,
+    rows: BTreeMap<Bytes, (Bytes, CommitTicket)>,
     sorted: usize,
 }
 
 impl PendingRows {
     /// Records a row submitted with `ticket`; an empty `cell` is a deletion. Drops the entries that are already `committed`.
-    pub(crate) fn put(&mut self, row: Bytes, cell: Bytes, ticket: Ticket, committed: Ticket) {
+    pub(crate) fn put(
+        &mut self,
+        row: Bytes,
+        cell: Bytes,
+        ticket: CommitTicket,
+        committed: CommitTicket,
+    ) {
         while matches!(self.submitted.front(), Some((oldest, ..)) if *oldest <= committed)
             && let Some((oldest, row, _)) = self.submitted.pop_front()
         {
@@ -51,25 +57,30 @@ impl PendingRows {
     }
 
     /// Merges back the uncommitted rows of reserved keys when their reservation ends.
-    pub(crate) fn merge_back(&mut self, part: &mut PendingRows) {
+    pub(crate) fn merge_back(&mut self, split_part: &mut PendingRows) {
         self.submitted = std::mem::take(self).submitted;
-        self.submitted.append(&mut part.submitted);
+        self.submitted.append(&mut split_part.submitted);
         let all = self.submitted.make_contiguous();
         all.sort_by_key(|(ticket, ..)| *ticket);
     }
 
-    /// Returns a pending row's encoded value, unless it was submitted after `latest`.
-    pub(crate) fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
+    /// Returns a pending row's encoded value, unless it was submitted after `latest_readable`.
+    pub(crate) fn get(&mut self, row: &[u8], latest_readable: CommitTicket) -> Option<Bytes> {
         if self.submitted.len() > LINEAR_SEARCH_MAX_ROWS {
-            let mut found = self.range(row, &next_row_key(row), latest);
+            let mut found = self.range(row, &next_row_key(row), latest_readable);
             return found.pop().map(|(_, cell)| cell);
         }
         let (ticket, _, cell) = self.submitted.iter().rfind(|(_, other, _)| other == row)?;
-        (*ticket <= latest).then(|| cell.clone())
+        (*ticket <= latest_readable).then(|| cell.clone())
     }
 
-    /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest`.
-    pub(crate) fn range(&mut self, from: &[u8], to: &[u8], latest: Ticket) -> Vec<(Bytes, Bytes)> {
+    /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest_readable`.
+    pub(crate) fn range(
+        &mut self,
+        from: &[u8],
+        to: &[u8],
+        latest_readable: CommitTicket,
+    ) -> Vec<(Bytes, Bytes)> {
         for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
             self.rows.insert(row.clone(), (cell.clone(), *ticket));
         }
@@ -78,7 +89,7 @@ impl PendingRows {
             return Vec::new();
         }
         let rows = self.rows.range::<[u8], _>((Included(from), Excluded(to)));
-        rows.filter(|(_, (_, ticket))| *ticket <= latest)
+        rows.filter(|(_, (_, ticket))| *ticket <= latest_readable)
             .map(|(row, (cell, _))| (row.clone(), cell.clone()))
             .collect()
     }
@@ -89,7 +100,7 @@ mod tests {
     use super::*;
 
     fn names(pending: &mut PendingRows, latest: u64) -> Vec<(Bytes, bool)> {
-        let rows = pending.range(b"a", b"z", Ticket(latest)).into_iter();
+        let rows = pending.range(b"a", b"z", CommitTicket(latest)).into_iter();
         rows.map(|(row, cell)| (row, !cell.is_empty())).collect()
     }
 
@@ -97,9 +108,9 @@ mod tests {
     fn row_stays_pending_until_its_latest_write_is_committed() {
         let mut pending = PendingRows::default();
         let cell = Bytes::from("cell");
-        pending.put("b".into(), cell.clone(), Ticket(1), Ticket(0));
-        pending.put("a".into(), cell.clone(), Ticket(2), Ticket(0));
-        pending.put("b".into(), Bytes::new(), Ticket(3), Ticket(0));
+        pending.put("b".into(), cell.clone(), CommitTicket(1), CommitTicket(0));
+        pending.put("a".into(), cell.clone(), CommitTicket(2), CommitTicket(0));
+        pending.put("b".into(), Bytes::new(), CommitTicket(3), CommitTicket(0));
         assert_eq!(
             names(&mut pending, 9),
             [("a".into(), true), ("b".into(), false)]
@@ -109,11 +120,11 @@ mod tests {
             [("a".into(), true)],
             "a failed commit is not reported"
         );
-        pending.put("c".into(), cell, Ticket(4), Ticket(2));
+        pending.put("c".into(), cell, CommitTicket(4), CommitTicket(2));
         assert_eq!(
             names(&mut pending, 9),
             [("b".into(), false), ("c".into(), true)]
         );
-        assert!(pending.range(b"z", b"a", Ticket(9)).is_empty());
+        assert!(pending.range(b"z", b"a", CommitTicket(9)).is_empty());
     }
 }

@@ -35,7 +35,7 @@ const MAX_CACHED_COLLECTIONS: usize = 64;
 /// Row counts per chunk of each collection in a region, which speed up rank queries. Keyed by the collection's row key prefix.
 #[derive(Debug, Default)]
 pub(crate) struct RankIndex {
-    known: BTreeMap<Bytes, ChunkCounts>,
+    known: BTreeMap<Bytes, ChunkRowCounts>,
     asked: u64,
     in_turns: bool,
     /// Whether the last rank query paused before it had counted all rows of its collection. Rows are counted in batches, so that
@@ -50,8 +50,8 @@ impl RankIndex {
 
     /// Sets whether a collection's rank counts are built in batches, between which the region's lock can be released, or all at
     /// once. Returns whether the last batch ended before its collection was fully counted, and resets that flag.
-    pub(crate) fn set_batched_counting(&mut self, in_turns: bool) -> bool {
-        self.in_turns = in_turns;
+    pub(crate) fn set_build_in_batches(&mut self, is_batched: bool) -> bool {
+        self.in_turns = is_batched;
         std::mem::take(&mut self.stopped)
     }
 
@@ -60,7 +60,7 @@ impl RankIndex {
         let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(0);
         };
-        let chunks = self.get_or_count_chunks(source, first, &end)?;
+        let chunks = self.get_or_build_chunk_counts(source, first, &end)?;
         let (mut rank, chunk) = chunks.chunk_start_of_row(row);
         scan_elements(source, &chunk, row, |_| {
             rank += 1;
@@ -69,17 +69,17 @@ impl RankIndex {
         Ok(rank)
     }
 
-    /// Returns the row at `rank` in the collection or index whose rows have the prefix `kin`.
+    /// Returns the row at `rank` in the collection or index whose rows have the prefix `row_prefix`.
     pub(crate) fn row_at_rank(
         &mut self,
         source: &mut impl RowSource,
-        kin: &Bytes,
+        row_prefix: &Bytes,
         rank: u64,
     ) -> Result<Option<Bytes>, Fault> {
-        let Some((first, end)) = RowKey::collection_bounds(kin) else {
+        let Some((first, end)) = RowKey::collection_bounds(row_prefix) else {
             return Ok(None);
         };
-        let chunks = self.get_or_count_chunks(source, first, &end)?;
+        let chunks = self.get_or_build_chunk_counts(source, first, &end)?;
         let Some((chunk, left)) = chunks.chunk_at_rank(rank) else {
             return Ok(None);
         };
@@ -88,12 +88,12 @@ impl RankIndex {
 
     /// Returns how many rows each chunk of `[first, end)` has, for lookups by rank. The rows are counted on first use;
     /// [`Fault::Uncounted`] means that the count is unfinished and continues on the next call.
-    fn get_or_count_chunks(
+    fn get_or_build_chunk_counts(
         &mut self,
         source: &mut impl RowSource,
         first: Bytes,
         end: &Bytes,
-    ) -> Result<&ChunkCounts, Fault> {
+    ) -> Result<&ChunkRowCounts, Fault> {
         self.asked += 1;
         if !self.known.contains_key(&first) {
             self.retain_most_recent(MAX_CACHED_COLLECTIONS - 1);
@@ -126,25 +126,25 @@ impl RankIndex {
         RankIndex { known, ..*self }
     }
 
-    /// Merges back `part`, the rank counts that a long command kept for its reserved keys while it ran without the region's lock.
-    pub(crate) fn merge_back(&mut self, part: &mut RankIndex) {
-        self.known.append(&mut part.known);
-        self.asked = self.asked.max(part.asked);
+    /// Merges back `split_part`, the rank counts that a long command kept for its reserved keys while it ran without the region's lock.
+    pub(crate) fn merge_back(&mut self, split_part: &mut RankIndex) {
+        self.known.append(&mut split_part.known);
+        self.asked = self.asked.max(split_part.asked);
         self.retain_most_recent(MAX_CACHED_COLLECTIONS);
     }
 
-    /// Frees the cached rank counts of all but the `count` most recently queried collections.
-    pub(crate) fn retain_most_recent(&mut self, count: usize) {
-        while self.known.len() > count
+    /// Frees the cached rank counts of all but the `max_collections` most recently queried collections.
+    pub(crate) fn retain_most_recent(&mut self, max_collections: usize) {
+        while self.known.len() > max_collections
             && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
         {
             self.known.remove(&oldest.clone());
         }
     }
 
-    /// Updates the rank counts for the added and removed rows in `moved`, and splits the chunks that have become too large.
-    pub(crate) fn apply(&mut self, source: &mut impl RowSource, moved: RankUpdates) {
-        let grown: BTreeSet<Bytes> = moved
+    /// Updates the rank counts for the added and removed rows in `updates`, and splits the chunks that have become too large.
+    pub(crate) fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
+        let grown: BTreeSet<Bytes> = updates
             .into_iter()
             .filter(|(row, came)| self.count_row_change(row, *came))
             .map(|(row, _)| row)
@@ -161,18 +161,18 @@ impl RankIndex {
     }
 
     /// Drops the cached row counts that speed up rank lookups in the key with this head row.
-    pub(crate) fn forget(&mut self, head: &[u8]) {
+    pub(crate) fn remove_counts_of_key(&mut self, head: &[u8]) {
         let key = head.split_last().map(|(_, key)| key);
         self.known
             .retain(|first, _| first.split_last().map(|(_, other)| other) != key);
     }
 
-    /// Updates a collection's rank counts for a row that was added (`came`) or removed. Returns whether the row's chunk is now
+    /// Updates a collection's rank counts for a row that was added (`was_added`) or removed. Returns whether the row's chunk is now
     /// too large and must be split.
-    fn count_row_change(&mut self, row: &Bytes, came: bool) -> bool {
+    fn count_row_change(&mut self, row: &Bytes, was_added: bool) -> bool {
         let chunks =
             RowKey::collection_bounds(row).and_then(|(first, _)| self.known.get_mut(&first));
-        chunks.is_some_and(|chunks| chunks.count_row_change(row, came))
+        chunks.is_some_and(|chunks| chunks.count_row_change(row, was_added))
     }
 
     /// Splits the chunk that contains `row` if it is too large.
@@ -206,7 +206,7 @@ pub(crate) fn rank_updates(
 /// The row counts used to find ranks in one collection or index. Consecutive rows are counted in chunks, and chunks in groups. No
 /// group is empty.
 #[derive(Debug, Default)]
-struct ChunkCounts {
+struct ChunkRowCounts {
     groups: Vec<ChunkGroup>,
     /// The row at which counting resumes; `None` once all rows are counted.
     rest: Option<Bytes>,
@@ -238,30 +238,30 @@ impl ChunkGroup {
     }
 
     /// Merges a chunk into its predecessor if together they are at most half full.
-    fn merge_small_chunk(&mut self, at: usize) {
-        if let Some([one, other]) = at
+    fn merge_small_chunk(&mut self, index: usize) {
+        if let Some([one, other]) = index
             .checked_sub(1)
-            .and_then(|before| self.chunks.get_mut(before..=at))
+            .and_then(|before| self.chunks.get_mut(before..=index))
             && one.rows + other.rows <= MAX_CHUNK_ROWS / 2
         {
             one.rows += other.rows;
-            self.chunks.remove(at);
+            self.chunks.remove(index);
         }
     }
 }
 
-impl ChunkCounts {
-    /// Counts up to `most` more rows. `end` is the collection's upper bound.
+impl ChunkRowCounts {
+    /// Counts up to `max_rows` more rows. `end` is the collection's upper bound.
     fn count_more_rows(
         &mut self,
         source: &mut impl RowSource,
         end: &Bytes,
-        most: u64,
+        max_rows: u64,
     ) -> Result<(), Fault> {
         let Some(rest) = &self.rest else {
             return Ok(());
         };
-        let (chunks, rest) = build_chunks(source, rest, end, most)?;
+        let (chunks, rest) = build_chunks(source, rest, end, max_rows)?;
         self.groups.extend(ChunkGroup::pack_chunks(&chunks));
         self.rest = rest;
         Ok(())
@@ -302,9 +302,9 @@ impl ChunkCounts {
         Some((chunk.first.clone(), left))
     }
 
-    /// Counts an added (`came`) or removed row, and merges chunks that have become small. Returns whether the row's chunk must be
+    /// Counts an added (`was_added`) or removed row, and merges chunks that have become small. Returns whether the row's chunk must be
     /// split.
-    fn count_row_change(&mut self, row: &[u8], came: bool) -> bool {
+    fn count_row_change(&mut self, row: &[u8], was_added: bool) -> bool {
         if self.rest.as_ref().is_some_and(|rest| row >= &rest[..]) {
             return false;
         }
@@ -315,7 +315,7 @@ impl ChunkCounts {
         let Some(Chunk { rows, .. }) = group.chunks.get_mut(chunk) else {
             return false;
         };
-        if came {
+        if was_added {
             (*rows, group.rows) = (rows.saturating_add(1), group.rows + 1);
             return *rows > MAX_CHUNK_ROWS;
         }
@@ -325,11 +325,11 @@ impl ChunkCounts {
         false
     }
 
-    /// Merges the group of chunks at index `at` into the previous group, if together they have at most `GROUP / 2` chunks.
-    fn merge_small_group(&mut self, at: usize) {
-        let Some([one, other]) = at
+    /// Merges the group of chunks at `index` into the previous group, if together they have at most `GROUP / 2` chunks.
+    fn merge_small_group(&mut self, index: usize) {
+        let Some([one, other]) = index
             .checked_sub(1)
-            .and_then(|before| self.groups.get_mut(before..=at))
+            .and_then(|before| self.groups.get_mut(before..=index))
         else {
             return;
         };
@@ -338,7 +338,7 @@ impl ChunkCounts {
             one.rows += other.rows;
             one.chunks.append(&mut other.chunks);
             one.merge_small_chunk(seam);
-            self.groups.remove(at);
+            self.groups.remove(index);
         }
     }
 
@@ -372,20 +372,20 @@ impl ChunkCounts {
     }
 }
 
-/// Returns whether rank `left` falls within the next `rows` rows. If not, subtracts them from `left`.
-fn contains_rank_or_skip(left: &mut u64, rows: u64) -> bool {
-    let has = *left < rows;
-    *left -= if has { 0 } else { rows };
+/// Returns whether rank `remaining_rank` falls within the next `chunk_rows` rows. If not, subtracts them from `remaining_rank`.
+fn contains_rank_or_skip(remaining_rank: &mut u64, chunk_rows: u64) -> bool {
+    let has = *remaining_rank < chunk_rows;
+    *remaining_rank -= if has { 0 } else { chunk_rows };
     has
 }
 
-/// Builds the rank index's chunks (first row key and row count) for the first `most` rows of `[from, to)`. Chunks are filled only
+/// Builds the rank index's chunks (first row key and row count) for the first `max_rows` rows of `[from, to)`. Chunks are filled only
 /// halfway, leaving room for insertions. Also returns the first row that was not counted, if any.
 fn build_chunks(
     source: &mut impl RowSource,
     from: &Bytes,
     to: &Bytes,
-    most: u64,
+    max_rows: u64,
 ) -> Result<(Vec<Chunk>, Option<Bytes>), Fault> {
     // Copy the keys: slices could keep large buffers alive.
     let chunk = |first: &Bytes, rows| Chunk {
@@ -393,7 +393,7 @@ fn build_chunks(
         rows,
     };
     let mut chunks = vec![chunk(from, 0)];
-    let mut left = most;
+    let mut left = max_rows;
     let mut rest = None;
     scan_elements(source, from, to, |row| {
         if left == 0 {

@@ -9,21 +9,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::ranges::Scan;
+use self::ranges::RangeScan;
 use super::ranks::MAX_SCANNED_ROWS;
-use super::row_cache::{RowCache, decode_into_scratch, read_stored, without_hidden};
+use super::row_cache::{RowCache, decode_into_scratch, read_stored, without_tombstoned_versions};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::text::PagedText;
-use crate::causality::{Cell, Clock, KeySummary, KindSummary, Text};
+use crate::causality::text::PagedString;
+use crate::causality::{Cell, Clock, KeySummary, KindSummary, StringData};
 use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::key_reader::RowPage;
-use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
-use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
+use crate::model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
+use crate::model::{
+    Fault, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
+};
 use crate::replica::long_work::{LongWorkRegistry, ROW_BYTES};
-use crate::replica::pages::Pages;
+use crate::replica::pages::LargeValueStore;
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::Store;
 
@@ -31,14 +33,14 @@ use crate::storage::Store;
 pub(crate) struct RegionRows<'a> {
     cache: &'a RowCache,
     store: &'a dyn Store,
-    pages: &'a Pages,
+    pages: &'a LargeValueStore,
     state: &'a RegionState,
     long_work: &'a Arc<LongWorkRegistry>,
 }
 
 impl<'a> RegionRows<'a> {
     pub(crate) fn new(
-        (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a Pages),
+        (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a LargeValueStore),
         state: &'a RegionState,
         long_work: &'a Arc<LongWorkRegistry>,
     ) -> Self {
@@ -52,28 +54,31 @@ impl<'a> RegionRows<'a> {
     }
 
     /// Returns a row's latest submitted state, including versions that range tombstones hide.
-    pub(crate) fn read_including_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
+    pub(crate) fn read_including_tombstoned(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
         let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
-        let head = self.cache.head(self.store, kin)?;
+        let head = self.cache.get_or_load_head_row(self.store, kin)?;
         if RowKey::is_head(row) {
             Ok(head)
         } else if head.needs_collection_cleanup() || self.state.clear.is_some() {
             decode_into_scratch(&self.read_uncached(row)?)
         } else {
-            self.element(row)
+            self.read_element_row(row)
         }
     }
 
     /// Returns a row other than a head row, omitting versions that its key's range tombstones hide.
-    fn element(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
+    fn read_element_row(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
         let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
         let shown = |head: &Cell, stored: &[u8]| {
             let cell = decode_into_scratch(stored)?;
-            Ok(without_hidden(cell, head.hidden_dots().as_deref()))
+            Ok(without_tombstoned_versions(
+                cell,
+                head.tombstoned_dots().as_deref(),
+            ))
         };
         let cached = self.cache.read_rows(kin, |head, rows| {
             Some(shown(head, rows.get(&row[kin.len() - 1..])?))
@@ -82,7 +87,7 @@ impl<'a> RegionRows<'a> {
             self.cache.count_hit();
             return cell;
         }
-        let head = self.cache.head(self.store, kin)?;
+        let head = self.cache.get_or_load_head_row(self.store, kin)?;
         if head.summary().is_none() {
             return Ok(Arc::default());
         }
@@ -99,12 +104,12 @@ impl<'a> RegionRows<'a> {
     }
 
     #[inline]
-    fn charge_rows(&self, rows: usize) -> Result<(), Fault> {
-        self.state.effort.charge_rows(rows, self.long_work)
+    fn meter_rows_read(&self, rows: usize) -> Result<(), Fault> {
+        self.state.effort.add_processed_rows(rows, self.long_work)
     }
 
-    fn charge_page(&self, page: RowPage) -> Result<RowPage, Fault> {
-        self.charge_rows(page.0.len()).map(|()| page)
+    fn meter_page_read(&self, page: RowPage) -> Result<RowPage, Fault> {
+        self.meter_rows_read(page.0.len()).map(|()| page)
     }
 }
 
@@ -116,13 +121,17 @@ impl ReadText for RegionRows<'_> {
 
 impl RowSource for RegionRows<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.charge_rows(1)?;
-        self.state.check_reservation(row)?;
+        self.meter_rows_read(1)?;
+        self.state.check_reservation_allows_row(row)?;
         let clear = self.state.clear.as_ref();
         if !RowKey::is_head(row) {
-            return Ok(without_hidden(self.element(row)?, clear));
+            return Ok(without_tombstoned_versions(
+                self.read_element_row(row)?,
+                clear,
+            ));
         }
-        let cell = without_hidden(self.cache.head(self.store, row)?, clear);
+        let cell =
+            without_tombstoned_versions(self.cache.get_or_load_head_row(self.store, row)?, clear);
         if self.has_stale_summary(&cell) {
             self.with_current_summary(row, cell)
         } else {
@@ -131,63 +140,63 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.charge_page(self.scan_visible_rows(Scan::new(from, to, false), limit)?)
+        self.meter_page_read(self.scan_visible_rows(RangeScan::new(from, to, false), limit)?)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.charge_page(self.scan_visible_rows(Scan::new(from, to, true), limit)?)
+        self.meter_page_read(self.scan_visible_rows(RangeScan::new(from, to, true), limit)?)
     }
 
     fn cached_end_row(
         &mut self,
-        kin: &[u8],
-        last: bool,
+        row_prefix: &[u8],
+        from_end: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.charge_rows(1)?;
-        self.cached_first_or_last_row(kin, last)
+        self.meter_rows_read(1)?;
+        self.cached_first_or_last_row(row_prefix, from_end)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         let state = self.state;
-        if self.uses_rank_counts(row)? {
+        if self.should_use_rank_index(row)? {
             state.ranks.borrow_mut().rank(self, row)
         } else {
             rank::rank_by_scan(self, row)
         }
     }
 
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+    fn at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let state = self.state;
-        if self.uses_rank_counts(kin)? {
-            state.ranks.borrow_mut().row_at_rank(self, kin, rank)
+        if self.should_use_rank_index(row_prefix)? {
+            state.ranks.borrow_mut().row_at_rank(self, row_prefix, rank)
         } else {
-            rank::row_at_rank_by_scan(self, kin, rank)
+            rank::row_at_rank_by_scan(self, row_prefix, rank)
         }
     }
 
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.iter_range_snapshot(Scan::new(from, to, false))
+    fn iter_rows(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
+        self.iter_range_snapshot(RangeScan::new(from, to, false))
     }
 
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.iter_range_snapshot(Scan::new(from, to, true))
+    fn iter_rows_back(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
+        self.iter_range_snapshot(RangeScan::new(from, to, true))
     }
 
-    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.charge_rows(1 + range.len() / ROW_BYTES)?;
+    fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.meter_rows_read(1 + range.len() / ROW_BYTES)?;
         self.pages.read(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
         self.pages.snapshot_value(paged)
     }
 
-    fn text_sizes(&self) -> TextSizes {
-        self.pages.sizes()
+    fn size_thresholds(&self) -> SizeThresholds {
+        self.pages.size_thresholds()
     }
 
     fn budget(&self) -> Option<Arc<Budget>> {
-        Some(self.pages.budget().clone())
+        Some(self.pages.memory_budget().clone())
     }
 
     fn clock(&self, _: &[u8]) -> Clock {
@@ -206,7 +215,7 @@ impl RowSource for RegionRows<'_> {
         self.cache.access_stats().set_usage(db, key, now, usage);
     }
 
-    fn shared_features(&self) -> SharedFeatures {
+    fn shared_features(&self) -> ClusterWideFeatures {
         self.cache.shared_features()
     }
 
@@ -222,7 +231,7 @@ impl RowSource for RegionRows<'_> {
 impl RegionRows<'_> {
     /// Returns whether this row's collection is large enough to look up ranks in cached row counts instead of scanning it. Always
     /// false after a failed commit, because the counts may include rows that were never stored.
-    fn uses_rank_counts(&mut self, row: &Bytes) -> Result<bool, Fault> {
+    fn should_use_rank_index(&mut self, row: &Bytes) -> Result<bool, Fault> {
         let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::tag_and_element(row)) else {
             return Ok(false);
         };
@@ -272,11 +281,11 @@ impl RegionRows<'_> {
     ) -> Result<KeySummary, Fault> {
         let mut fresh = Clock::new();
         summarize::added_tombstones(before, after).for_each(|clear| fresh.join(clear));
-        let mut summary = summarize::summary_for_recount(before, after);
+        let mut summary = summarize::summary_with_zero_counts(before, after);
         let mut count = |row: &[u8], cell: &Arc<Cell>| {
-            let left = without_hidden(cell.clone(), Some(&fresh));
+            let left = without_tombstoned_versions(cell.clone(), Some(&fresh));
             summarize::add_row_to_summary(&mut summary, row, &left, |row, cell| {
-                row_hash(self.cache.seed(), row, cell)
+                row_hash(self.cache.hash_seed(), row, cell)
             });
         };
         let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
@@ -286,7 +295,7 @@ impl RegionRows<'_> {
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
             let (rows, next) =
-                self.read_stored_range(&Scan::new(&from, &end, false), RECOUNT_BATCH_ROWS)?;
+                self.read_stored_range(&RangeScan::new(&from, &end, false), RECOUNT_BATCH_ROWS)?;
             let page = self.decode_visible(before, rows)?;
             page.iter()
                 .filter(|(row, _)| !changes.contains(row))

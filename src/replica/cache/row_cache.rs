@@ -35,11 +35,11 @@ use crate::base::codec::Reader;
 use crate::base::lanes::Lanes;
 use crate::base::scratch;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::{Cell, Clock, Text};
+use crate::causality::{Cell, Clock, StringData};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
-use crate::model::{Fault, RowKey, SharedFeatures};
-use crate::storage::{Committer, Space, Store, Ticket};
+use crate::model::{ClusterWideFeatures, Fault, RowKey};
+use crate::storage::{CommitTicket, Committer, Space, Store};
 
 pub(crate) struct RowCache {
     /// Indexed by the upper 32 bits of the hash. The count is a power of two.
@@ -49,7 +49,7 @@ pub(crate) struct RowCache {
     /// The size limit in bytes.
     capacity: AtomicU64,
     weight: AtomicU64,
-    hand: Mutex<EvictionHand>,
+    hand: Mutex<ClockEvictionHand>,
     /// The rows of deleted large collections. They are freed in the background to avoid delaying commands.
     garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
@@ -60,7 +60,7 @@ pub(crate) struct RowCache {
     /// The number of random numbers generated so far.
     draws: AtomicU64,
     access_stats: AccessStats,
-    shared_features: RwLock<SharedFeatures>,
+    shared_features: RwLock<ClusterWideFeatures>,
     type_settings: RwLock<TypeSettings>,
     compact_limits: RwLock<CompactLimits>,
 }
@@ -70,7 +70,7 @@ pub(crate) struct RowCache {
 struct Shard {
     rows: RwLock<RowTable>,
     /// The hashes of recently deleted rows, oldest first, each with the commit ticket of its deletion.
-    removed: Mutex<VecDeque<(u128, Ticket)>>,
+    removed: Mutex<VecDeque<(u128, CommitTicket)>>,
 }
 
 /// The number of deleted rows that a shard keeps cached as absent, because keys such as locks are soon written again.
@@ -78,15 +78,15 @@ const MAX_DELETED_PER_SHARD: usize = 32;
 
 /// The position of the CLOCK eviction hand. It visits [`EVICTION_STEPS_PER_SHARD`] slots of one shard, then moves to the next shard.
 #[derive(Default)]
-struct EvictionHand {
+struct ClockEvictionHand {
     steps: usize,
     /// The last committed ticket at the time when cache eviction last found nothing to evict. Uncommitted head rows cannot be
     /// evicted, so eviction pauses until the next commit.
-    stuck_at: Option<Ticket>,
+    stuck_at: Option<CommitTicket>,
 }
 
 /// A head row to insert into the cache.
-pub(crate) struct NewHead<'a> {
+pub(crate) struct HeadRowToCache<'a> {
     /// The hash that identifies the key in the cache.
     pub(crate) hash: u128,
     pub(crate) cell: Arc<Cell>,
@@ -96,10 +96,10 @@ pub(crate) struct NewHead<'a> {
     pub(crate) starts_empty: bool,
 }
 
-impl<'a> NewHead<'a> {
+impl<'a> HeadRowToCache<'a> {
     /// Describes the head row of a key that may already have elements.
     pub(crate) fn new(hash: u128, cell: Arc<Cell>, stored: &'a [u8]) -> Self {
-        NewHead {
+        HeadRowToCache {
             hash,
             cell,
             stored,
@@ -123,10 +123,10 @@ const MAX_SHARDS: usize = 64;
 const MIN_SHARD_BYTES: u64 = 256 << 10;
 
 impl RowCache {
-    /// Creates a cache of about `bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
+    /// Creates a cache of about `capacity_bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
     /// keys with [`RowCache::preload_head`] before the first read.
-    pub(crate) fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
-        let count = ((bytes / MIN_SHARD_BYTES) as usize).clamp(1, MAX_SHARDS);
+    pub(crate) fn new(capacity_bytes: u64, committer: Committer, seed: u64) -> Self {
+        let count = ((capacity_bytes / MIN_SHARD_BYTES) as usize).clamp(1, MAX_SHARDS);
         let count = count.next_power_of_two();
         let shard = |_| Shard {
             rows: RwLock::new(RowTable::new()),
@@ -136,7 +136,7 @@ impl RowCache {
             shards: (0..count).map(shard).collect(),
             committer,
             seed,
-            capacity: bytes.into(),
+            capacity: capacity_bytes.into(),
             weight: AtomicU64::new(0),
             hand: Mutex::default(),
             garbage: Mutex::default(),
@@ -155,11 +155,11 @@ impl RowCache {
         &self.access_stats
     }
 
-    pub(crate) fn set_shared_features(&self, features: SharedFeatures) {
+    pub(crate) fn set_shared_features(&self, features: ClusterWideFeatures) {
         *self.shared_features.write() = features;
     }
 
-    pub(crate) fn shared_features(&self) -> SharedFeatures {
+    pub(crate) fn shared_features(&self) -> ClusterWideFeatures {
         *self.shared_features.read()
     }
 
@@ -191,19 +191,22 @@ impl RowCache {
     pub(in crate::replica) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_evicted() {
-            self.put_head(NewHead::new(hash, cell.clone(), stored), Ticket(0));
+            self.put_head(
+                HeadRowToCache::new(hash, cell.clone(), stored),
+                CommitTicket(0),
+            );
         }
     }
 
     /// Caches a head row that was submitted to storage with `ticket`.
-    pub(in crate::replica) fn put_head(&self, head: NewHead, ticket: Ticket) {
-        let NewHead { hash, stored, .. } = head;
+    pub(in crate::replica) fn put_head(&self, head: HeadRowToCache, ticket: CommitTicket) {
+        let HeadRowToCache { hash, stored, .. } = head;
         let mut cell = head.cell;
         let is_packed = cell.summary().is_none() && stored.len() <= MAX_PACKED_HEAD_BYTES;
         let starts_empty = head.starts_empty || cell.summary().is_none();
         let is_small =
-            |it: &Text| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES;
-        if !is_packed && cell.texts().any(is_small) {
+            |it: &StringData| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES;
+        if !is_packed && cell.value_data().any(is_small) {
             // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
             cell = decode_zero_copy(Bytes::copy_from_slice(stored)).unwrap_or(cell);
         }
@@ -226,7 +229,7 @@ impl RowCache {
             self.garbage.lock().push(decoded.1);
         }
         // Record a deletion only if a write emptied the row. Ticket 0 means that a read merely found the key absent.
-        if stored.is_empty() && ticket > Ticket(0) {
+        if stored.is_empty() && ticket > CommitTicket(0) {
             self.record_deleted_key(hash, ticket);
         }
         self.evict_to_capacity();
@@ -240,8 +243,8 @@ impl RowCache {
     }
 
     /// Changes the cached rows of a key, if it is cached.
-    pub(super) fn modify_elements(&self, kin: &[u8], change: impl FnOnce(&mut CachedRows)) {
-        let hash = self.hash(kin);
+    pub(super) fn modify_elements(&self, row_prefix: &[u8], change: impl FnOnce(&mut CachedRows)) {
+        let hash = self.hash(row_prefix);
         self.modify_shard(self.shard(hash), |table| {
             table.modify_elements(hash, change)
         });
@@ -252,10 +255,10 @@ impl RowCache {
     /// hold rows that the store lacks.
     pub(super) fn read_rows<T>(
         &self,
-        kin: &[u8],
+        row_prefix: &[u8],
         read: impl FnOnce(&Cell, &CachedRows) -> Option<T>,
     ) -> Option<T> {
-        let hash = self.hash(kin);
+        let hash = self.hash(row_prefix);
         match self.shard(hash).rows.read().get(hash)? {
             CachedKey::Decoded(key) if !self.has_commit_failed() => read(&key.0, &key.1),
             _ => None,
@@ -275,7 +278,7 @@ impl RowCache {
 
     /// Records a deleted key, and drops the entries of older deletions that are committed. Otherwise deleted keys would
     /// eventually fill the cache.
-    fn record_deleted_key(&self, hash: u128, ticket: Ticket) {
+    fn record_deleted_key(&self, hash: u128, ticket: CommitTicket) {
         let shard = self.shard(hash);
         let mut removed = shard.removed.lock();
         removed.push_back((hash, ticket));
@@ -307,11 +310,11 @@ impl RowCache {
     #[inline]
     fn evict_to_capacity(&self) {
         if self.memory_bytes() > self.capacity() {
-            self.evict(&mut self.hand.lock());
+            self.evict_until_within_capacity(&mut self.hand.lock());
         }
     }
 
-    fn evict(&self, hand: &mut EvictionHand) {
+    fn evict_until_within_capacity(&self, hand: &mut ClockEvictionHand) {
         let committed = self.committer.committed();
         let (mut in_vain, mut round) = (0, 0);
         while self.memory_bytes() > self.capacity() && hand.stuck_at != Some(committed) {
@@ -321,7 +324,7 @@ impl RowCache {
                 round = round.max(table.eviction_cycle_steps() * self.shards.len());
                 while hand.steps / EVICTION_STEPS_PER_SHARD == turn
                     && table.memory_bytes() >= weight
-                    && table.evict_next(uncommitted)
+                    && table.try_evict_next_slot(uncommitted)
                 {
                     (hand.steps, in_vain) = (hand.steps.wrapping_add(1), in_vain + 1);
                 }
@@ -337,7 +340,7 @@ impl RowCache {
     }
 
     /// Frees the memory of deleted collections.
-    pub(crate) fn free_garbage(&self) {
+    pub(crate) fn free_deleted_collections(&self) {
         let garbage = std::mem::take(&mut *self.garbage.lock());
         drop(garbage);
     }
@@ -361,20 +364,20 @@ impl RowCache {
                 CachedKey::Packed(row) => Some(usize::from(
                     row.first()? ^ row.get(row.len() / 2)? ^ row.last()?,
                 )),
-                CachedKey::Decoded(key) => Some(key.0.prefetch()),
+                CachedKey::Decoded(key) => Some(key.0.prefetch_cache_lines()),
             });
         black_box(rows.fold(0, |seen, row| seen ^ row));
     }
 
-    pub(crate) fn is_cold(&self) -> bool {
+    pub(crate) fn is_warming_up(&self) -> bool {
         self.is_cold.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_cold(&self, is_cold: bool) {
-        self.is_cold.store(is_cold, Ordering::Release);
+    pub(crate) fn set_warming_up(&self, is_warming_up: bool) {
+        self.is_cold.store(is_warming_up, Ordering::Release);
     }
 
-    pub(super) fn seed(&self) -> u64 {
+    pub(super) fn hash_seed(&self) -> u64 {
         self.seed
     }
 
@@ -384,8 +387,11 @@ impl RowCache {
 
     /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::collection_prefix) of any of its
     /// rows.
-    pub(crate) fn hash(&self, kin: &[u8]) -> u128 {
-        xxh3_128_with_seed(kin.split_last().map_or(kin, |(_, key)| key), self.seed)
+    pub(crate) fn hash(&self, row_prefix: &[u8]) -> u128 {
+        xxh3_128_with_seed(
+            row_prefix.split_last().map_or(row_prefix, |(_, key)| key),
+            self.seed,
+        )
     }
 
     /// Returns the estimated memory usage in bytes.
@@ -394,15 +400,15 @@ impl RowCache {
     }
 
     /// Sets the capacity in bytes, evicting entries if necessary.
-    pub(crate) fn resize(&self, bytes: u64) {
+    pub(crate) fn resize(&self, capacity_bytes: u64) {
         // Shrink in small steps and release the eviction lock after each, so that commands that need the lock are not stalled.
         let mut step = self.memory_bytes();
         loop {
-            step = step.saturating_sub(MIN_SHARD_BYTES).max(bytes);
+            step = step.saturating_sub(MIN_SHARD_BYTES).max(capacity_bytes);
             let mut hand = self.hand.lock();
             self.capacity.store(step, Ordering::Relaxed);
-            self.evict(&mut hand);
-            if step == bytes {
+            self.evict_until_within_capacity(&mut hand);
+            if step == capacity_bytes {
                 return;
             }
         }
@@ -429,19 +435,23 @@ impl RowCache {
     }
 
     /// Returns the ticket of the latest write that reads may see.
-    pub(super) fn latest_readable_ticket(&self) -> Ticket {
+    pub(super) fn latest_readable_ticket(&self) -> CommitTicket {
         if self.has_commit_failed() {
             self.committer.committed()
         } else {
-            Ticket(u64::MAX)
+            CommitTicket(u64::MAX)
         }
     }
 
-    /// Returns a key's latest submitted head row, including versions that range tombstones hide. `kin` is the prefix (key and row
+    /// Returns a key's latest submitted head row, including versions that range tombstones hide. `row_prefix` is the prefix (key and row
     /// type) of any of the key's rows.
     #[inline]
-    pub(super) fn head(&self, store: &dyn Store, kin: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let hash = self.hash(kin);
+    pub(super) fn get_or_load_head_row(
+        &self,
+        store: &dyn Store,
+        row_prefix: &[u8],
+    ) -> Result<Arc<Cell>, Fault> {
+        let hash = self.hash(row_prefix);
         let table = self.shard(hash).rows.read();
         let cell = match table.get(hash) {
             Some(_)
@@ -452,22 +462,30 @@ impl RowCache {
             }
             Some(CachedKey::Packed(stored)) => Some(decode_into_scratch(stored)?),
             Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
-            None => (!table.has_evicted() && !self.is_cold()).then(Arc::default),
+            None => (!table.has_evicted() && !self.is_warming_up()).then(Arc::default),
         };
         drop(table);
         let Some(cell) = cell else {
-            return self.load_head(store, kin, hash);
+            return self.load_head(store, row_prefix, hash);
         };
         self.count_hit();
         Ok(cell)
     }
 
-    fn load_head(&self, store: &dyn Store, kin: &[u8], hash: u128) -> Result<Arc<Cell>, Fault> {
+    fn load_head(
+        &self,
+        store: &dyn Store,
+        row_prefix: &[u8],
+        hash: u128,
+    ) -> Result<Arc<Cell>, Fault> {
         self.count_miss();
-        let stored = read_stored(store, &RowKey::head_of(kin).unwrap_or_default())?;
+        let stored = read_stored(store, &RowKey::head_of(row_prefix).unwrap_or_default())?;
         let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
         if !self.has_commit_failed() {
-            self.put_head(NewHead::new(hash, cell.clone(), &stored), Ticket(0));
+            self.put_head(
+                HeadRowToCache::new(hash, cell.clone(), &stored),
+                CommitTicket(0),
+            );
         }
         Ok(cell)
     }
@@ -503,25 +521,30 @@ pub(super) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
         return Ok(Arc::default());
     }
     let plain = Cell::read_single_value(&stored, |value| stored.slice_ref(value));
-    plain.map_or_else(|| read_cell(stored), Ok).map(Arc::new)
+    plain
+        .map_or_else(|| decode_stored_cell(stored), Ok)
+        .map(Arc::new)
 }
 
 /// Decodes a copy of a stored cell, because a slice would keep the store's block alive.
 pub fn decode(raw: &[u8]) -> Result<Cell, Fault> {
-    read_cell(Bytes::copy_from_slice(raw))
+    decode_stored_cell(Bytes::copy_from_slice(raw))
 }
 
-fn read_cell(stored: Bytes) -> Result<Cell, Fault> {
+fn decode_stored_cell(stored: Bytes) -> Result<Cell, Fault> {
     Cell::read_stored(&mut Reader::new(stored))
         .map_err(|error| Fault::Store(format!("a stored row cannot be read: {error}")))
 }
 
-/// Returns the cell without the versions that the range tombstone `clear` hides.
-pub(crate) fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
-    if let Some(clear) = clear
-        && cell.dots().any(|dot| clear.contains(dot))
+/// Returns the cell without the versions that `range_tombstone` hides.
+pub(crate) fn without_tombstoned_versions(
+    mut cell: Arc<Cell>,
+    range_tombstone: Option<&Clock>,
+) -> Arc<Cell> {
+    if let Some(range_tombstone) = range_tombstone
+        && cell.dots().any(|dot| range_tombstone.contains(dot))
     {
-        Arc::make_mut(&mut cell).retain(|version| !clear.contains(version.dot));
+        Arc::make_mut(&mut cell).retain(|version| !range_tombstone.contains(version.dot));
     }
     cell
 }
@@ -555,13 +578,13 @@ mod tests {
         RowKey::head(Db(0), &key.to_be_bytes())
     }
 
-    fn put(cache: &RowCache, key: u64, cell: Arc<Cell>, ticket: Ticket) {
+    fn put(cache: &RowCache, key: u64, cell: Arc<Cell>, ticket: CommitTicket) {
         let mut stored = Vec::new();
         if !cell.has_nothing_to_store() {
             cell.put_stored(&mut stored);
         }
         cache.put_head(
-            NewHead {
+            HeadRowToCache {
                 hash: cache.hash(&row(key)),
                 cell,
                 stored: &stored,
@@ -576,7 +599,7 @@ mod tests {
         cache.shard(hash).rows.read().get(hash).is_some()
     }
 
-    fn submit(cache: &RowCache) -> Ticket {
+    fn submit(cache: &RowCache) -> CommitTicket {
         cache
             .committer
             .submit([Change::remove(Space::Data, "any")], &[])
@@ -586,9 +609,9 @@ mod tests {
     #[test]
     fn row_cache_reports_that_it_holds_every_key_until_it_first_evicts_one() {
         let cache = cache(1 << 20);
-        (0..20_000).for_each(|n| put(&cache, n % 256, cell(n), Ticket(0)));
+        (0..20_000).for_each(|n| put(&cache, n % 256, cell(n), CommitTicket(0)));
         assert!(is_complete(&cache));
-        (0..20_000).for_each(|n| put(&cache, n, cell(n), Ticket(0)));
+        (0..20_000).for_each(|n| put(&cache, n, cell(n), CommitTicket(0)));
         assert!(!is_complete(&cache));
         assert!(cache.memory_bytes() <= 1 << 20);
     }
@@ -615,7 +638,7 @@ mod tests {
         let store = MemoryStore::new();
         cache.prefetch((0..20_010).map(|n| cache.hash(&row(n))));
         for n in 0..20_000 {
-            assert_eq!(cache.head(&store, &row(n)), Ok(cell(n)));
+            assert_eq!(cache.get_or_load_head_row(&store, &row(n)), Ok(cell(n)));
         }
     }
 
@@ -623,9 +646,9 @@ mod tests {
     fn frequently_used_rows_stay_cached_during_a_scan() {
         let (cache, mut misses) = (cache(100_000), 0);
         for round in 0..20_000 {
-            put(&cache, 100 + round, cell(0), Ticket(0));
+            put(&cache, 100 + round, cell(0), CommitTicket(0));
             if !has(&cache, round % 100) {
-                put(&cache, round % 100, cell(0), Ticket(0));
+                put(&cache, round % 100, cell(0), CommitTicket(0));
                 misses += 1;
             }
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::elements::CachedRows;
 use crate::causality::{Cell, KeySummary, Version};
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 const MIN_SLOTS: usize = 16;
 /// The stride of the eviction hand. Evicting in slot order would empty one part of the table and leave long probe sequences in
@@ -58,8 +58,8 @@ impl CachedKey {
 /// The tickets of writes that are not stored yet: after `committed`, up to and including `last`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UncommittedTickets {
-    pub(crate) committed: Ticket,
-    pub(crate) last: Ticket,
+    pub(crate) committed: CommitTicket,
+    pub(crate) last: CommitTicket,
 }
 
 /// A hash table of cached keys, identified by the lower 96 bits of their hashes.
@@ -131,12 +131,12 @@ impl RowTable {
 
     /// Looks up a key without marking it as used. An uncached key appears absent.
     pub(crate) fn peek(&self, hash: u128) -> &CachedKey {
-        &self.places[self.find(hash)].key
+        &self.places[self.find_slot(hash)].key
     }
 
     #[inline]
     pub(crate) fn get(&self, hash: u128) -> Option<&CachedKey> {
-        let place = &self.places[self.find(hash)];
+        let place = &self.places[self.find_slot(hash)];
         let mark = place.mark.load(Ordering::Relaxed);
         if mark & (OCCUPIED_BIT | USED_BIT) == OCCUPIED_BIT {
             place.mark.store(mark | USED_BIT, Ordering::Relaxed);
@@ -146,14 +146,19 @@ impl RowTable {
 
     /// Returns whether the cached head row is committed.
     pub(crate) fn is_committed(&self, hash: u128, uncommitted: UncommittedTickets) -> bool {
-        self.places[self.find(hash)].is_committed(uncommitted)
+        self.places[self.find_slot(hash)].is_committed(uncommitted)
     }
 
     /// Modifies a key's entry, first inserting an empty one if necessary. The entry cannot be evicted until `ticket` is
     /// committed.
     #[inline]
-    pub(crate) fn put(&mut self, hash: u128, ticket: Ticket, change: impl FnOnce(&mut CachedKey)) {
-        let place = &mut self.places[self.find(hash)];
+    pub(crate) fn put(
+        &mut self,
+        hash: u128,
+        ticket: CommitTicket,
+        change: impl FnOnce(&mut CachedKey),
+    ) {
+        let place = &mut self.places[self.find_slot(hash)];
         // Do not mark a new entry as recently used. A scan over many keys then evicts its own entries rather than frequently used
         // ones.
         let used = if place.has_flag(OCCUPIED_BIT) {
@@ -175,7 +180,7 @@ impl RowTable {
 
     /// Changes the rows of a key's collections, if the key is cached.
     pub(crate) fn modify_elements(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
-        self.modify_elements_at(self.find(hash), change);
+        self.modify_elements_at(self.find_slot(hash), change);
     }
 
     fn modify_elements_at<T>(
@@ -195,7 +200,7 @@ impl RowTable {
 
     /// Removes the entry of a deleted key, if the deletion is committed.
     pub(crate) fn remove_if_deleted(&mut self, hash: u128, uncommitted: UncommittedTickets) {
-        let at = self.find(hash);
+        let at = self.find_slot(hash);
         let place = &self.places[at];
         if place.has_flag(OCCUPIED_BIT) && place.key.is_absent() && place.is_committed(uncommitted)
         {
@@ -205,9 +210,10 @@ impl RowTable {
 
     /// Evicts the entry under the CLOCK hand, unless it was recently used or is uncommitted. Returns whether the hand advanced; a
     /// large collection takes one call per block of rows.
-    pub(crate) fn evict_next(&mut self, uncommitted: UncommittedTickets) -> bool {
+    pub(crate) fn try_evict_next_slot(&mut self, uncommitted: UncommittedTickets) -> bool {
         let at = self.hand % self.places.len();
-        let step = |rows: &mut CachedRows| (!rows.is_single_block()).then(|| rows.evict_next());
+        let step =
+            |rows: &mut CachedRows| (!rows.is_single_block()).then(|| rows.try_evict_next_block());
         let has_more_pieces = self.modify_elements_at(at, step).flatten();
         if has_more_pieces == Some(true) {
             return false;
@@ -227,7 +233,7 @@ impl RowTable {
     }
 
     /// Empties a slot, and shifts later entries back so that linear probing still finds them.
-    fn remove(&mut self, mut free: usize) {
+    fn remove(&mut self, mut slot: usize) {
         let count = self.places.len();
         let distance = |from: usize, to: usize| {
             if from <= to {
@@ -236,13 +242,13 @@ impl RowTable {
                 to + count - from
             }
         };
-        self.weight -= std::mem::take(&mut self.places[free]).key.memory_bytes();
+        self.weight -= std::mem::take(&mut self.places[slot]).key.memory_bytes();
         self.len -= 1;
-        let mut at = self.next_slot(free);
+        let mut at = self.next_slot(slot);
         while self.places[at].has_flag(OCCUPIED_BIT) {
-            if distance(self.home_slot(self.places[at].low), at) >= distance(free, at) {
-                self.places.swap(free, at);
-                free = at;
+            if distance(self.home_slot(self.places[at].low), at) >= distance(slot, at) {
+                self.places.swap(slot, at);
+                slot = at;
             }
             at = self.next_slot(at);
         }
@@ -251,17 +257,17 @@ impl RowTable {
         }
     }
 
-    fn rebuild(&mut self, count: usize) {
-        let former = std::mem::replace(&mut self.places, empty_slots(count));
+    fn rebuild(&mut self, slot_count: usize) {
+        let former = std::mem::replace(&mut self.places, empty_slots(slot_count));
         for place in former.into_iter().filter(|it| it.has_flag(OCCUPIED_BIT)) {
-            let at = self.find(u128::from(place.high) << 64 | u128::from(place.low));
+            let at = self.find_slot(u128::from(place.high) << 64 | u128::from(place.low));
             self.places[at] = place;
         }
     }
 
     /// Returns the slot that holds this hash, or else the free slot in which to insert it.
     #[inline]
-    fn find(&self, hash: u128) -> usize {
+    fn find_slot(&self, hash: u128) -> usize {
         let wanted = (hash as u64, (hash >> 64) as u32);
         let mut at = self.home_slot(wanted.0);
         while self.places[at].has_flag(OCCUPIED_BIT)
@@ -273,8 +279,8 @@ impl RowTable {
     }
 
     #[inline]
-    fn home_slot(&self, low: u64) -> usize {
-        ((u128::from(low) * self.places.len() as u128) >> 64) as usize
+    fn home_slot(&self, hash_low_bits: u64) -> usize {
+        ((u128::from(hash_low_bits) * self.places.len() as u128) >> 64) as usize
     }
 
     #[inline]
@@ -287,8 +293,8 @@ impl RowTable {
     }
 }
 
-fn empty_slots(count: usize) -> Box<[TableSlot]> {
-    (0..count).map(|_| TableSlot::default()).collect()
+fn empty_slots(slot_count: usize) -> Box<[TableSlot]> {
+    (0..slot_count).map(|_| TableSlot::default()).collect()
 }
 
 #[cfg(test)]
@@ -302,7 +308,7 @@ mod tests {
     fn a_growing_table_stays_at_least_half_full() {
         let (mut rng, mut table) = (Rng::new(1), RowTable::new());
         for len in 1..10_000 {
-            table.put(rng.next_u64().into(), Ticket(0), |_| {});
+            table.put(rng.next_u64().into(), CommitTicket(0), |_| {});
             assert!(table.places.len() <= MIN_SLOTS.max(2 * len), "{len}");
         }
     }
@@ -315,7 +321,7 @@ mod tests {
         for seed in 0..40 {
             let (mut rng, mut table, mut model) =
                 (Rng::new(seed), RowTable::new(), BTreeMap::new());
-            let first = Ticket(u64::from(TICKET_MASK) - seed * 30);
+            let first = CommitTicket(u64::from(TICKET_MASK) - seed * 30);
             let mut queue = UncommittedTickets {
                 committed: first,
                 last: first,
@@ -335,7 +341,7 @@ mod tests {
                         model.insert(hash, (row, queue.last));
                     }
                 }
-                (0..seed % 3 * 9).for_each(|_| _ = table.evict_next(queue));
+                (0..seed % 3 * 9).for_each(|_| _ = table.try_evict_next_slot(queue));
                 for (hash, (row, ticket)) in model.iter().skip(turn % 5).step_by(5) {
                     match table.get(*hash) {
                         Some(found) => assert!(matches!(found, CachedKey::Packed(it) if it == row)),
@@ -352,7 +358,7 @@ mod tests {
             );
             assert_eq!(table.len, taken().count());
             queue.committed = queue.last;
-            (0..20_000).for_each(|_| _ = table.evict_next(queue));
+            (0..20_000).for_each(|_| _ = table.try_evict_next_slot(queue));
             assert_eq!((table.len, table.places.len()), (0, MIN_SLOTS));
         }
     }

@@ -43,10 +43,10 @@ pub(crate) struct UsageTable {
 }
 
 impl UsageTable {
-    pub(crate) fn new(counts: bool, now_ms: u64) -> UsageTable {
+    pub(crate) fn new(is_lfu: bool, now_ms: u64) -> UsageTable {
         UsageTable {
             buckets: (0..MIN_BUCKETS).map(|_| Bucket::default()).collect(),
-            counts,
+            counts: is_lfu,
             starts: std::array::from_fn(|_| AtomicU64::new(now_ms)),
             current: AtomicU8::new(0),
             is_current_used: AtomicBool::new(false),
@@ -55,11 +55,11 @@ impl UsageTable {
         }
     }
 
-    /// Returns a larger copy of the table, if `keys` keys need one and `most_bytes` allows it. An entry has too few hash bits to
+    /// Returns a larger copy of the table, if `key_count` keys need one and `max_bytes` allows it. An entry has too few hash bits to
     /// determine its new bucket, so it is copied into every candidate.
-    pub(crate) fn grown_copy(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
-        let needed = (keys / WAYS as u64 * 3 / 2).next_power_of_two();
-        let allowed = 1u64 << (most_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
+    pub(crate) fn grown_copy(&self, key_count: u64, max_bytes: u64) -> Option<UsageTable> {
+        let needed = (key_count / WAYS as u64 * 3 / 2).next_power_of_two();
+        let allowed = 1u64 << (max_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
         let count = usize::try_from(needed.min(allowed)).ok()?;
         let copy_entry = |entry: &AtomicU16| AtomicU16::new(entry.load(Relaxed));
         let copy = |at: usize| self.bucket(at as u64).each_ref().map(copy_entry);
@@ -75,12 +75,12 @@ impl UsageTable {
     }
 
     /// Records a use of the key with this hash.
-    pub(crate) fn record_access(&self, hash: u64, writes: bool, log_factor: u64) {
+    pub(crate) fn record_access(&self, hash: u64, is_write: bool, log_factor: u64) {
         let state = if self.counts {
             // If a key's first access is a read, start its LFU counter one below the initial count, since the key may not exist.
             // If the client then creates the key, the write raises the counter to the initial count. The failed read thus gives
             // the key no advantage over other new keys.
-            let first = INITIAL_COUNT - u8::from(!writes);
+            let first = INITIAL_COUNT - u8::from(!is_write);
             self.lfu_count_or_lru_period(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
                 let seed = hash.wrapping_add(self.draws.mine().fetch_add(1, Relaxed));
@@ -95,15 +95,15 @@ impl UsageTable {
         self.set(hash, state);
     }
 
-    /// Stores `state` for the key with this hash: its access counter under LFU, or the number of the time period of its last
+    /// Stores `lfu_count_or_period` for the key with this hash: its access counter under LFU, or the number of the time period of its last
     /// access under LRU.
-    pub(crate) fn set(&self, hash: u64, state: u8) {
+    pub(crate) fn set(&self, hash: u64, lfu_count_or_period: u8) {
         let warmth = |entry: &&AtomicU16| match entry.load(Relaxed).to_be_bytes() {
             [0, _] => None,
             [_, count] if self.counts => Some(u64::from(count)),
-            [_, period] => Some(self.period_start_ms(period)),
+            [_, period] => Some(self.lru_period_start_ms(period)),
         };
-        let new = u16::from_be_bytes([tag(hash), state]);
+        let new = u16::from_be_bytes([hash_fingerprint(hash), lfu_count_or_period]);
         let entry = self
             .entry(hash)
             .or_else(|| self.bucket(hash).iter().min_by_key(warmth));
@@ -125,7 +125,7 @@ impl UsageTable {
     }
 
     /// Returns the start of an LRU time period, in milliseconds since the epoch.
-    pub(crate) fn period_start_ms(&self, period: u8) -> u64 {
+    pub(crate) fn lru_period_start_ms(&self, period: u8) -> u64 {
         self.starts[usize::from(period)].load(Relaxed)
     }
 
@@ -146,14 +146,14 @@ impl UsageTable {
         } else if elapsed >= 10 + (self.buckets.len() / MIN_BUCKETS) as u64 {
             // For LRU, the table records only the time period in which a key was last accessed. Starting a period may require a
             // table scan to merge old ones, so a larger table starts them less often.
-            self.begin_period(now_ms);
+            self.begin_lru_period(now_ms);
         }
     }
 
-    fn begin_period(&self, now_ms: u64) {
+    fn begin_lru_period(&self, now_ms: u64) {
         let mut periods = self.periods.lock();
         if periods.len() == PERIODS {
-            self.merge_periods(&mut periods, now_ms);
+            self.merge_lru_periods(&mut periods, now_ms);
         }
         if let Some(free) = (0..=u8::MAX).find(|it| !periods.contains(it)) {
             periods.push(free);
@@ -165,9 +165,10 @@ impl UsageTable {
 
     /// For LRU, a key's last access is stored as the one-byte number of a time period. This frees numbers for reuse by merging
     /// adjacent periods, starting with those that are shortest relative to their age. The current period is kept.
-    fn merge_periods(&self, periods: &mut Vec<u8>, now_ms: u64) {
+    fn merge_lru_periods(&self, periods: &mut Vec<u8>, now_ms: u64) {
         let mut merged: [u8; PERIODS] = std::array::from_fn(|period| period as u8);
-        let age = |period: u8| u128::from(now_ms.saturating_sub(self.period_start_ms(period))) + 1;
+        let age =
+            |period: u8| u128::from(now_ms.saturating_sub(self.lru_period_start_ms(period))) + 1;
         while periods.len() > KEPT_PERIODS {
             let span = |at: &usize| age(periods[at - 1]) * 1024 / age(periods[at + 1]);
             let at = (1..periods.len() - 1).min_by_key(span).unwrap_or(1);
@@ -198,7 +199,7 @@ impl UsageTable {
     fn entry(&self, hash: u64) -> Option<&AtomicU16> {
         self.bucket(hash)
             .iter()
-            .find(|entry| entry.load(Relaxed) >> 8 == u16::from(tag(hash)))
+            .find(|entry| entry.load(Relaxed) >> 8 == u16::from(hash_fingerprint(hash)))
     }
 }
 
@@ -209,7 +210,7 @@ pub(crate) fn lfu_decay_steps(ms: u64, decay_minutes: u64) -> u8 {
 }
 
 /// Returns the hash bits stored in an entry. They are never 0, which marks a free entry.
-fn tag(hash: u64) -> u8 {
+fn hash_fingerprint(hash: u64) -> u8 {
     ((hash >> 56) as u8).max(1)
 }
 
@@ -231,8 +232,9 @@ mod tests {
         assert!(table.grown_copy(1_000_000, 128 << 10).is_none());
         let table = table.grown_copy(100_000, u64::MAX).unwrap();
         let is_wrong = |second: &u64| {
-            let shown =
-                table.period_start_ms(table.lfu_count_or_lru_period(hash(*second)).unwrap()) / 1000;
+            let shown = table
+                .lru_period_start_ms(table.lfu_count_or_lru_period(hash(*second)).unwrap())
+                / 1000;
             shown.abs_diff(*second) > (3_000 - second) / 5
         };
         assert!((0..3_000).filter(is_wrong).count() < 10);

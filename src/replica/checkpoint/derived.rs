@@ -12,7 +12,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::causality::{Cell, Stamp};
 use crate::replica::data_size::DataSize;
 use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, head_deadline};
-use crate::replica::region::{RegionState, key_count_changes, leaf_of};
+use crate::replica::region::{RegionState, key_count_changes, merkle_leaf_of};
 use crate::ring::partition::Partitions;
 use crate::storage::tree::{BRANCHES, HashTree, LEAVES};
 
@@ -38,15 +38,15 @@ impl DerivedStateWriter<'_> {
             .for_each(|(leaf, hash)| self.put_leaf_hash(leaf, hash));
         self.put_counts_if_nonzero(COUNTS, state.key_counts().to_array().map(u64::cast_signed));
         self.put_size(&state.size);
-        let sum = state.expiry_index.sum();
+        let sum = state.expiry_index.deadline_sum();
         self.put_deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
-        let leaf_of = |token| leaf_of(partitions, token);
+        let leaf_of = |token| merkle_leaf_of(partitions, token);
         let earliest = state.expiry_index.earliest_by_leaf(leaf_of);
         for (leaf, deadline) in (0..).zip(earliest).filter(|it| it.1 != u64::MAX) {
             self.put_leaf_deadline(leaf, deadline);
         }
         if state.has_pages {
-            self.put_page_usage(state.blob_leaves.iter().copied());
+            self.put_large_value_markers(state.blob_leaves.iter().copied());
         }
     }
 
@@ -73,7 +73,7 @@ impl DerivedStateWriter<'_> {
     }
 
     /// Records that the region has paged values, and that rows in these Merkle leaves refer to blobs.
-    pub(crate) fn put_page_usage(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
+    pub(crate) fn put_large_value_markers(&mut self, blob_leaves: impl IntoIterator<Item = usize>) {
         self.0.put_u8(PAGES);
         blob_leaves
             .into_iter()
@@ -87,9 +87,9 @@ impl DerivedStateWriter<'_> {
     }
 
     #[inline]
-    fn put_leaf_header(&mut self, entry: u8, leaf: usize) {
+    fn put_leaf_header(&mut self, entry_type: u8, leaf: usize) {
         let [high, low] = (leaf as u16).to_be_bytes();
-        self.0.extend([entry, high, low]);
+        self.0.extend([entry_type, high, low]);
     }
 
     #[inline]
@@ -101,22 +101,22 @@ impl DerivedStateWriter<'_> {
     }
 
     #[inline]
-    fn put_counts_if_nonzero(&mut self, entry: u8, numbers: [i64; 4]) {
+    fn put_counts_if_nonzero(&mut self, entry_type: u8, numbers: [i64; 4]) {
         if numbers != [0; 4] {
-            self.0.push(entry);
+            self.0.push(entry_type);
             numbers.into_iter().for_each(|it| put_signed(self.0, it));
         }
     }
 
-    fn put_deadline_sum(&mut self, keys: i64, ms: i128) {
+    fn put_deadline_sum(&mut self, expiring_keys: i64, deadline_sum_ms: i128) {
         self.0.push(DEADLINE_SUM);
-        put_signed(self.0, keys);
-        self.0.put_i128(ms);
+        put_signed(self.0, expiring_keys);
+        self.0.put_i128(deadline_sum_ms);
     }
 
-    fn put_leaf_deadline(&mut self, leaf: usize, ms: u64) {
+    fn put_leaf_deadline(&mut self, leaf: usize, earliest_deadline_ms: u64) {
         self.put_leaf_header(LEAF_DEADLINE, leaf);
-        put_varint(self.0, ms);
+        put_varint(self.0, earliest_deadline_ms);
     }
 }
 
@@ -138,7 +138,9 @@ impl DerivedState {
     pub(crate) fn replay_entries(&mut self, reader: &mut Reader) -> Decoded<()> {
         loop {
             match reader.u8()? {
-                LEAF_HASH => self.tree.xor_into_leaf(read_leaf(reader)?, reader.u128()?),
+                LEAF_HASH => self
+                    .tree
+                    .xor_into_leaf(read_merkle_leaf_index(reader)?, reader.u128()?),
                 COUNTS => read_and_add_counts(&mut self.counts, reader)?,
                 SIZE => read_and_add_counts(&mut self.size, reader)?,
                 DEADLINE_SUM => {
@@ -147,11 +149,14 @@ impl DerivedState {
                     sum.ms = sum.ms.wrapping_add_signed(reader.i128()?);
                 }
                 LEAF_DEADLINE => {
-                    let earliest = self.earliest.entry(read_leaf(reader)?).or_insert(u64::MAX);
+                    let earliest = self
+                        .earliest
+                        .entry(read_merkle_leaf_index(reader)?)
+                        .or_insert(u64::MAX);
                     *earliest = reader.varint()?.min(*earliest);
                 }
                 PAGES => self.has_pages = true,
-                BLOB_LEAF => _ = self.blob_leaves.insert(read_leaf(reader)?),
+                BLOB_LEAF => _ = self.blob_leaves.insert(read_merkle_leaf_index(reader)?),
                 END => {
                     self.latest = self.latest.max(Stamp(reader.u64()?));
                     return Ok(());
@@ -177,7 +182,7 @@ impl DerivedState {
     }
 }
 
-fn read_leaf(reader: &mut Reader) -> Decoded<usize> {
+fn read_merkle_leaf_index(reader: &mut Reader) -> Decoded<usize> {
     let leaf = usize::from(reader.u16()?);
     (leaf < LEAVES)
         .then_some(leaf)

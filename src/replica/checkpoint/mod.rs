@@ -28,13 +28,13 @@ use super::cache::row_cache::decode;
 use super::expiry_index::head_deadline;
 use super::read::row_bounds;
 use super::region::{RegionState, tokens_of_leaf};
-use super::{Intake, Replica, ReplicaOpenError};
+use super::{AcceptedWrites, Replica, ReplicaOpenError};
 use crate::base::codec::{DecodeError, Reader};
 use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::delta::put_region;
 use crate::model::{Fault, RowKey};
-use crate::storage::{Change, RowIterator, Space, Ticket};
+use crate::storage::{Change, CommitTicket, RowIterator, Space};
 
 /// Regions per commit, so that clients' writes do not wait for a whole checkpoint.
 const REGIONS_PER_COMMIT: usize = 16;
@@ -79,22 +79,24 @@ impl Replica {
 impl Checkpoints<'_> {
     /// Returns the minimum number of rows for which a region is worth a checkpoint. A smaller region is faster to scan at
     /// startup.
-    fn min_region_rows(&self) -> u64 {
-        self.replica.pages.sizes().long_rows as u64
+    fn min_rows_for_checkpoint(&self) -> u64 {
+        self.replica.pages.size_thresholds().long_rows as u64
     }
 
     /// Returns whether replaying the changes since the last checkpoint would slow startup: by default, after a million writes.
     pub(crate) fn is_due(&self) -> bool {
         let written_at = self.progress.written_at.load(Relaxed);
-        let Ticket(last) = self.replica.committer.last_submitted();
-        last.saturating_sub(written_at) > self.min_region_rows().saturating_pow(2)
+        let CommitTicket(last) = self.replica.committer.last_submitted();
+        last.saturating_sub(written_at) > self.min_rows_for_checkpoint().saturating_pow(2)
     }
 
     /// Checkpoints each changed region, and deletes the incremental records that the checkpoints cover. Blocks.
-    pub fn write(&self) -> Result<Ticket, Fault> {
+    pub fn write(&self) -> Result<CommitTicket, Fault> {
         let committer = &self.replica.committer;
         let regions = &self.replica.regions;
-        self.replica.intake.check_accepts(Intake::Removals)?;
+        self.replica
+            .intake
+            .check_accepts(AcceptedWrites::Removals)?;
         let (before, mut written) = (committer.current_batch(), 0);
         for region in regions.all().collect::<Vec<_>>() {
             written += usize::from(self.write_region(&mut regions.lock(region), region)?);
@@ -123,7 +125,7 @@ impl Checkpoints<'_> {
                 state.clear.is_none()
                     && !state.is_miscounted
                     && state.key_counts().keys + state.size.stored_elements()
-                        >= self.min_region_rows()
+                        >= self.min_rows_for_checkpoint()
                     && replica.overgrown.is_empty()
             }
             other => other == CheckpointState::Behind,
@@ -135,13 +137,13 @@ impl Checkpoints<'_> {
             entries.put_region(state, replica.partitions);
             entries.finish(replica.stamps.latest());
             let change = Change::put(Space::Clocks, checkpoint_key(region), record);
-            let note = region_notes::checkpointed_note(region);
+            let note = region_notes::checkpoint_marker_log_entry(region);
             replica.intake.submit([change], &note)?;
             state.checkpoint = CheckpointState::Current;
         } else if !state.noted {
             return Ok(false);
         }
-        replica.apply_path().write_region_record(state, region)?;
+        replica.row_writer().persist_region_clock(state, region)?;
         Ok(true)
     }
 
@@ -154,7 +156,7 @@ impl Checkpoints<'_> {
     /// Restores the regions that have a checkpoint, and returns their row ranges in ascending order.
     pub(super) fn restore(
         &self,
-        mut notes: BTreeMap<Region, DerivedState>,
+        mut logged_changes: BTreeMap<Region, DerivedState>,
     ) -> Result<Vec<[Bytes; 2]>, ReplicaOpenError> {
         let replica = self.replica;
         let mut restored = Vec::new();
@@ -174,7 +176,7 @@ impl Checkpoints<'_> {
                     .submit([checkpoint_deletion(region)], &[])?;
                 continue;
             }
-            let (mut derived, checkpoint) = match notes.remove(&region) {
+            let (mut derived, checkpoint) = match logged_changes.remove(&region) {
                 Some(derived) => (derived, CheckpointState::Behind),
                 None => (DerivedState::default(), CheckpointState::Current),
             };
@@ -187,7 +189,7 @@ impl Checkpoints<'_> {
             self.progress.cold.lock().push((region, bounds[0].clone()));
             restored.push(bounds);
         }
-        replica.row_cache.set_cold(!restored.is_empty());
+        replica.row_cache.set_warming_up(!restored.is_empty());
         restored.sort();
         Ok(restored)
     }
@@ -200,7 +202,9 @@ impl Checkpoints<'_> {
     ) -> Result<(), ReplicaOpenError> {
         for leaf in std::mem::take(&mut state.blob_leaves) {
             let (first, end) = tokens_of_leaf(self.replica.partitions, region.partition, leaf);
-            for row in self.rows([first, end].map(|token| RowKey::token_bound(region.db, token))) {
+            for row in self.iter_stored_rows(
+                [first, end].map(|token| RowKey::token_lower_bound(region.db, token)),
+            ) {
                 let cell = decode(&row?.1)?;
                 if has_blob(&cell) {
                     self.replica.pages.count_blob_references(&cell);
@@ -213,13 +217,13 @@ impl Checkpoints<'_> {
 
     /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the list of
     /// range tombstones. Returns false when all regions are done. Blocks.
-    pub(crate) fn warm_next_keys(&self) -> Result<bool, Fault> {
+    pub(crate) fn warm_cache_with_next_batch(&self) -> Result<bool, Fault> {
         let mut cold = self.progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {
-            self.replica.row_cache.set_cold(false);
+            self.replica.row_cache.set_warming_up(false);
             return Ok(false);
         };
-        match self.warm_rows(*region, from) {
+        match self.warm_cache_from_row(*region, from) {
             Ok(Some(next)) => *from = next,
             Ok(None) => _ = cold.pop(),
             Err(fault) => {
@@ -234,9 +238,9 @@ impl Checkpoints<'_> {
 
     /// Warms the cache with one batch of rows, and returns the row at which to resume. Keys with equal hashes stay in one batch,
     /// because they may share an expiry index entry.
-    fn warm_rows(&self, region: Region, from: &Bytes) -> Result<Option<Bytes>, Fault> {
+    fn warm_cache_from_row(&self, region: Region, from: &Bytes) -> Result<Option<Bytes>, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
-        let Some(mut state) = reader.lock_and_commit(region)? else {
+        let Some(mut state) = reader.lock_region_and_commit_pending(region)? else {
             return Ok(None);
         };
         let [_, end] = row_bounds(replica.partitions, region);
@@ -265,7 +269,7 @@ impl Checkpoints<'_> {
         for [row, raw] in heads {
             let cell = Arc::new(decode(&raw)?);
             replica.row_cache.preload_head(&row, &cell, &raw);
-            state.update_cleanup_list(&row, &cell);
+            state.update_tombstone_cleanup_list(&row, &cell);
             if let Some(entry) = head_deadline(&cell).zip(RowKey::token_of(&row)) {
                 *deadlines.entry(entry).or_default() += 1;
             }
@@ -280,13 +284,18 @@ impl Checkpoints<'_> {
     pub fn verify(&self, region: Region) -> Result<usize, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
         let lock = || {
-            let state = reader.lock_and_commit(region)?;
+            let state = reader.lock_region_and_commit_pending(region)?;
             Ok::<_, Fault>(state.filter(|it| it.checkpoint != CheckpointState::Absent))
         };
-        let rows = || self.rows(row_bounds(replica.partitions, region));
+        let rows = || self.iter_stored_rows(row_bounds(replica.partitions, region));
         let totals = |it: &RegionState| {
             let counts = it.key_counts().to_array();
-            (it.tree.root(), counts, it.size, it.expiry_index.sum())
+            (
+                it.tree.root(),
+                counts,
+                it.size,
+                it.expiry_index.deadline_sum(),
+            )
         };
         let Some((expected, snapshot)) = lock()?.map(|state| (totals(&state), rows())) else {
             return Ok(0);
@@ -311,16 +320,16 @@ impl Checkpoints<'_> {
 
     fn derive_region_state(&self, rows: RowIterator) -> Result<(RegionState, usize), Fault> {
         let (mut state, mut bytes) = (RegionState::default(), 0);
-        let apply_path = self.replica.apply_path();
+        let apply_path = self.replica.row_writer();
         for row in rows {
             let (row, raw) = row?;
-            apply_path.count_stored_row(&mut state, &row, &decode(&raw)?);
+            apply_path.add_row_to_derived_state(&mut state, &row, &decode(&raw)?);
             bytes += row.len() + raw.len();
         }
         Ok((state, bytes))
     }
 
-    fn rows(&self, [from, to]: [Bytes; 2]) -> RowIterator {
+    fn iter_stored_rows(&self, [from, to]: [Bytes; 2]) -> RowIterator {
         self.replica.store.iter_range(Space::Data, &from, &to)
     }
 }
@@ -332,7 +341,7 @@ pub(super) fn checkpoint_deletion(region: Region) -> Change {
 
 pub(super) fn has_blob(stored: &Cell) -> bool {
     stored
-        .texts()
+        .value_data()
         .any(|text| text.paged().is_some_and(|it| !it.extents.is_empty()))
 }
 

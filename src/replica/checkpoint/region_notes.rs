@@ -26,7 +26,7 @@ const CHECKPOINTED_FLAG: u16 = 1 << 14;
 
 /// Appends the dots that a region's clock gained, if there are any.
 #[inline]
-pub(crate) fn put_dots_note(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
+pub(crate) fn put_new_dots_log_entry(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
     if !gained.is_empty() {
         put_region(region, out);
         put_dots(out, gained);
@@ -34,7 +34,7 @@ pub(crate) fn put_dots_note(region: Region, gained: &[Dot], out: &mut Vec<u8>) {
 }
 
 /// Returns a log record that makes replay discard the dots logged earlier for a region.
-pub(crate) fn discard_dots_note(region: Region) -> Vec<u8> {
+pub(crate) fn discard_dots_log_entry(region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     put_region(region, &mut out);
     put_dots(&mut out, &[]);
@@ -43,7 +43,7 @@ pub(crate) fn discard_dots_note(region: Region) -> Vec<u8> {
 
 /// Starts a log record of changes to a region's Merkle tree and counts. Returns `None` if the region has no checkpoint.
 #[inline]
-pub(crate) fn begin_derived_note<'a>(
+pub(crate) fn begin_derived_state_log_entry<'a>(
     state: &mut RegionState,
     mut region: Region,
     out: &'a mut Vec<u8>,
@@ -58,7 +58,7 @@ pub(crate) fn begin_derived_note<'a>(
 }
 
 /// Returns a log record that marks a region's earlier changes as included in its checkpoint.
-pub(super) fn checkpointed_note(mut region: Region) -> Vec<u8> {
+pub(super) fn checkpoint_marker_log_entry(mut region: Region) -> Vec<u8> {
     let mut out = Vec::new();
     region.partition.0 |= CHECKPOINTED_FLAG;
     put_region(region, &mut out);
@@ -67,12 +67,12 @@ pub(super) fn checkpointed_note(mut region: Region) -> Vec<u8> {
 
 /// Each region's changes since its last checkpoint, replayed at startup.
 #[derive(Default)]
-pub(crate) struct ReplayedNotes {
+pub(crate) struct ReplayedClockLog {
     pub(crate) clocks: BTreeMap<Region, Clock>,
     pub(crate) derived: BTreeMap<Region, DerivedState>,
 }
 
-impl ReplayedNotes {
+impl ReplayedClockLog {
     /// Replays the region changes that one stored batch has logged.
     pub(crate) fn replay_batch(&mut self, raw: Bytes) -> Decoded<()> {
         let mut reader = Reader::new(raw);

@@ -3,18 +3,18 @@
 use super::*;
 use crate::base::rng::Rng;
 use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, TextSizes, Ttl};
+use crate::model::{Delta, Draft, SizeThresholds, Ttl};
 use crate::replica::Options;
 use crate::replica::tests::{REGION, options};
 use crate::storage::{Durability, MemoryStore, Store};
 
 fn open(store: &Arc<MemoryStore>, actor: u64) -> Replica {
-    let text_sizes = TextSizes {
+    let text_sizes = SizeThresholds {
         edited: 20,
         paged: 20,
         blob: 60,
         long_rows: 4,
-        ..TextSizes::default()
+        ..SizeThresholds::default()
     };
     let replica = Replica::open(
         store.clone(),
@@ -63,7 +63,7 @@ fn totals(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
         state.tree.branches(),
         state.key_counts().to_array(),
         state.size,
-        state.expiry_index.sum(),
+        state.expiry_index.deadline_sum(),
     )
 }
 
@@ -100,7 +100,7 @@ fn random_writes_survive_kills_between_checkpoints() {
                     lengths.remove(&key);
                 }
                 55..68 => checkpoint(&replica),
-                68..89 => _ = replica.checkpoints().warm_next_keys().unwrap(),
+                68..89 => _ = replica.checkpoints().warm_cache_with_next_batch().unwrap(),
                 89 => {
                     replica.clear_region(REGION, false, drop).unwrap();
                     replica.committer.commit_pending();
@@ -110,7 +110,7 @@ fn random_writes_survive_kills_between_checkpoints() {
                     let before = totals(&replica);
                     replica = open(&store, turn);
                     assert_eq!(totals(&replica), before, "seed {seed}");
-                    restored += usize::from(replica.row_cache.is_cold());
+                    restored += usize::from(replica.row_cache.is_warming_up());
                     while replica.pages.reclaim().unwrap() {}
                 }
             }
@@ -163,7 +163,7 @@ fn keys_restored_from_a_checkpoint_expire_before_the_cache_is_warmed() {
 #[test]
 fn warm_up_after_a_restart_fills_the_row_cache_and_expiry_index() {
     let replica = open(&ten_keys(), 2);
-    while replica.checkpoints().warm_next_keys().unwrap() {}
+    while replica.checkpoints().warm_cache_with_next_batch().unwrap() {}
     assert_eq!(
         (0..20).filter_map(|key| length_of(&replica, key)).count(),
         10

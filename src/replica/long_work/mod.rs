@@ -88,9 +88,9 @@ pub(super) struct HeldKeysGuard {
 }
 
 impl LongWorkRegistry {
-    pub(super) fn new(rows: usize) -> Arc<LongWorkRegistry> {
+    pub(super) fn new(min_long_rows: usize) -> Arc<LongWorkRegistry> {
         Arc::new(LongWorkRegistry {
-            rows,
+            rows: min_long_rows,
             held: Mutex::default(),
             count: AtomicUsize::new(0),
             ended: Notify::new(),
@@ -100,13 +100,13 @@ impl LongWorkRegistry {
     }
 
     /// Installs the callback that runs when an operation becomes long-running. Call it once.
-    pub(crate) fn set_begin_callback(&self, announce: OnLongWork) {
-        let _ = self.on_begin.set(announce);
+    pub(crate) fn set_begin_callback(&self, callback: OnLongWork) {
+        let _ = self.on_begin.set(callback);
     }
 
     /// Returns whether an operation on this many rows counts as long-running.
     #[inline]
-    pub(crate) fn is_long(&self, rows: usize) -> bool {
+    pub(crate) fn is_long_running(&self, rows: usize) -> bool {
         rows >= self.rows
     }
 
@@ -122,7 +122,7 @@ impl LongWorkRegistry {
         let is_busy = self.held.lock().iter().any(|(at, _)| *at == region);
         // Compute the keys outside the lock, because that is slow for a large command.
         let keys = is_busy.then(keys);
-        keys.is_some_and(|keys| overlaps(&self.held.lock(), region, &keys))
+        keys.is_some_and(|keys| overlaps_held_keys(&self.held.lock(), region, &keys))
     }
 
     /// Returns whether a long-running operation holds keys of a partition, in any database.
@@ -140,9 +140,9 @@ impl LongWorkRegistry {
 
     /// Returns false immediately if the keys are free. Otherwise waits until any long-running operation ends or a short timeout
     /// passes, and returns true.
-    pub(crate) async fn wait_if_held(&self, region: Region, keys: &KeySet) -> bool {
+    pub(crate) async fn wait_if_keys_held(&self, region: Region, keys: &KeySet) -> bool {
         let ended = self.ended.notified();
-        let is_held = overlaps(&self.held.lock(), region, keys);
+        let is_held = overlaps_held_keys(&self.held.lock(), region, keys);
         if is_held {
             let _ = timeout(LONG_WORK_RECHECK, ended).await;
         }
@@ -153,7 +153,7 @@ impl LongWorkRegistry {
     pub(super) fn block_until_free(&self, region: Region, keys: &KeySet) {
         let mut held = self.held.lock();
         self.ended_for_threads
-            .wait_while(&mut held, |held| overlaps(held, region, keys));
+            .wait_while(&mut held, |held| overlaps_held_keys(held, region, keys));
     }
 
     /// Registers keys as held. The caller must hold their region's lock.
@@ -173,8 +173,9 @@ impl LongWorkRegistry {
     }
 }
 
-fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bool {
-    held.iter()
+fn overlaps_held_keys(held_keys: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bool {
+    held_keys
+        .iter()
         .any(|(at, held)| *at == region && held.overlaps(keys))
 }
 
@@ -198,12 +199,12 @@ impl WorkMeter {
         }
     }
 
-    /// Allows the operation to be stopped for running long (`when_long`) or for lack of memory (`may_refuse`). It must not have
+    /// Allows the operation to be stopped for running long (`when_long_running`) or for lack of memory (`when_out_of_memory`). It must not have
     /// changed anything yet.
     #[inline]
-    pub(crate) fn allow_interrupts(&mut self, when_long: bool, may_refuse: bool) {
-        self.stops = when_long;
-        if may_refuse && HEADROOM.is_limited() {
+    pub(crate) fn allow_interrupts(&mut self, when_long_running: bool, when_out_of_memory: bool) {
+        self.stops = when_long_running;
+        if when_out_of_memory && HEADROOM.is_limited() {
             (self.may_refuse, self.growth) = (true, Some(HEADROOM.growth().into()));
         }
     }
@@ -224,11 +225,12 @@ impl WorkMeter {
     #[inline]
     fn claim_memory(
         &self,
-        by: impl FnOnce(&mut Growth) -> Result<(), NoHeadroom>,
+        claim: impl FnOnce(&mut Growth) -> Result<(), NoHeadroom>,
     ) -> Result<(), Fault> {
         match &self.growth {
             Some(growth) if self.may_refuse && self.rows.get() >= MEMORY_CHECK_MIN_ROWS => {
-                by(&mut growth.borrow_mut()).map_err(|_| self.interrupt(InterruptReason::NoMemory))
+                claim(&mut growth.borrow_mut())
+                    .map_err(|_| self.interrupt(InterruptReason::NoMemory))
             }
             _ => Ok(()),
         }
@@ -250,41 +252,45 @@ impl WorkMeter {
     /// Adds `rows` to the number of rows that the operation has accessed. Fails if memory is exhausted, or if the operation has
     /// become long-running and must restart with a reservation of its keys.
     #[inline]
-    pub(crate) fn charge_rows(
+    pub(crate) fn add_processed_rows(
         &self,
         rows: usize,
-        all: &Arc<LongWorkRegistry>,
+        registry: &Arc<LongWorkRegistry>,
     ) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
         self.claim_memory(Growth::measure)?;
-        if all.is_long(self.rows.get()) {
-            return self.become_long_running(all);
+        if registry.is_long_running(self.rows.get()) {
+            return self.become_long_running(registry);
         }
         Ok(())
     }
 
     #[cold]
-    fn become_long_running(&self, all: &Arc<LongWorkRegistry>) -> Result<(), Fault> {
+    fn become_long_running(&self, registry: &Arc<LongWorkRegistry>) -> Result<(), Fault> {
         if self.stops {
             return Err(self.interrupt(InterruptReason::Long));
         }
-        self.register_held_region(all, true);
+        self.register_held_region(registry, true);
         Ok(())
     }
 
-    /// Records in `all` that this long-running operation holds every key of its locked region. If `announces` is set, also runs
+    /// Records in `registry` that this long-running operation holds every key of its locked region. If `report_long_running` is set, also runs
     /// the [`OnLongWork`] callback. Does nothing if the operation is already recorded.
-    pub(crate) fn register_held_region(&self, all: &Arc<LongWorkRegistry>, announces: bool) {
+    pub(crate) fn register_held_region(
+        &self,
+        registry: &Arc<LongWorkRegistry>,
+        report_long_running: bool,
+    ) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {
-            let held = long.insert(all.register_held_keys(region, Arc::new(KeySet::all())));
-            if announces {
+            let held = long.insert(registry.register_held_keys(region, Arc::new(KeySet::all())));
+            if report_long_running {
                 held.report_long_running();
             }
         }
     }
 
-    pub(crate) fn rows(&self) -> usize {
+    pub(crate) fn processed_rows(&self) -> usize {
         self.rows.get()
     }
 }

@@ -76,17 +76,19 @@ pub(in crate::replica) struct Reservation<'a> {
 
 impl RegionAccess<'_> {
     #[cold]
-    pub(in crate::replica) fn reserve(
+    pub(in crate::replica) fn reserve_keys(
         regions: &RegionTable,
         region: Region,
         keys: KeySet,
     ) -> Result<RegionAccess<'_>, Fault> {
         let keys = Arc::new(keys);
-        let mut whole = regions.lock_unless_busy(region)?;
+        let mut whole = regions.lock_unless_script_busy(region)?;
         let mut state = whole.split_off(&keys);
         state.fence = Some(ReservedKeys::Within(keys.clone()));
         whole.fence = Some(ReservedKeys::Around(keys.clone()));
-        let mut held = regions.long_work().register_held_keys(region, keys);
+        let mut held = regions
+            .long_work_registry()
+            .register_held_keys(region, keys);
         drop(whole);
         held.report_long_running();
         Ok(RegionAccess::Reserved(Box::new(Reservation {
@@ -99,28 +101,28 @@ impl RegionAccess<'_> {
         })))
     }
 
-    /// Claims the dot counters up to `last`, which a draft has used. Returns false if another command has issued dots meanwhile
+    /// Claims the dot counters up to `last_dot_counter`, which a draft has used. Returns false if another command has issued dots meanwhile
     /// or the actor has changed. This call then reserves a new range, with which the caller must evaluate the command again.
     #[inline]
-    pub(crate) fn try_claim_dots(&mut self, last: u64) -> bool {
+    pub(crate) fn try_claim_dots(&mut self, last_dot_counter: u64) -> bool {
         match self {
             RegionAccess::Locked(_) => true,
-            RegionAccess::Reserved(reservation) => reservation.try_claim_dots(last),
+            RegionAccess::Reserved(reservation) => reservation.try_claim_dots(last_dot_counter),
         }
     }
 }
 
 impl Reservation<'_> {
-    fn try_claim_dots(&mut self, last: u64) -> bool {
-        if last <= self.dots_until {
+    fn try_claim_dots(&mut self, last_dot_counter: u64) -> bool {
+        if last_dot_counter <= self.dots_until {
             return true;
         }
         let mut whole = self.regions.lock_ignoring_reservation(self.region);
         if (whole.actor, whole.counter) == (self.state.actor, self.dots_until) {
-            (whole.counter, self.dots_until) = (last, last);
+            (whole.counter, self.dots_until) = (last_dot_counter, last_dot_counter);
             return true;
         }
-        let count = last - self.state.counter;
+        let count = last_dot_counter - self.state.counter;
         self.state.copy_dot_counter_from(&whole);
         whole.counter += count;
         self.dots_until = whole.counter;

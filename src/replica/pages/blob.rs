@@ -2,7 +2,7 @@
 //!
 //! A blob is deleted when its last [`Blob`] handle is dropped. Readers hold a handle, and so does the [`BlobTable`] while a
 //! stored row refers to the blob. Deleting a large file is slow, so dropping only queues it for the next
-//! [reclaim](super::Pages::reclaim).
+//! [reclaim](super::LargeValueStore::reclaim).
 
 use std::any::Any;
 use std::ops::Range;
@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use rpds::RedBlackTreeMapSync;
 
 use crate::base::invariant::check;
-use crate::causality::text::{LargeText, TextError, TextSource};
-use crate::causality::{Cell, Text};
+use crate::causality::text::{LargeString, StringReadError, TextSource};
+use crate::causality::{Cell, StringData};
 use crate::model::Fault;
 use crate::storage::{BlobWriter, Blobs, Store, StoreError};
 
@@ -53,8 +53,8 @@ impl BlobStore {
 
 impl Blob {
     /// Returns the blob that backs `text`, if it belongs to `store`.
-    pub(crate) fn from_backed_text(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
-        let LargeText::Open(source) = text.large()? else {
+    pub(crate) fn backing_blob_of(text: &StringData, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
+        let LargeString::Open(source) = text.large()? else {
             return None;
         };
         let source: Arc<dyn Any + Send + Sync> = source.clone();
@@ -68,9 +68,9 @@ impl TextSource for Blob {
         self.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError> {
         let read = self.store.files.read(self.id, range);
-        read.map_err(|error| TextError::Store(error.to_string()))
+        read.map_err(|error| StringReadError::Store(error.to_string()))
     }
 }
 
@@ -98,14 +98,19 @@ impl BlobTable {
 
     /// Increments the reference count of each blob that a stored cell refers to.
     pub(crate) fn add_references(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
-        let texts = stored.texts().filter_map(Text::paged);
+        let texts = stored.value_data().filter_map(StringData::paged);
         for extent in texts.flat_map(|paged| &paged.extents) {
-            self.add_stored(extent.blob, extent.len, store);
+            self.add_stored_blob_reference(extent.blob, extent.len, store);
         }
     }
 
     /// Counts a reference to a blob that is already on disk, and returns the blob.
-    pub(crate) fn add_stored(&mut self, id: u64, len: usize, store: &Arc<BlobStore>) -> Arc<Blob> {
+    pub(crate) fn add_stored_blob_reference(
+        &mut self,
+        id: u64,
+        len: usize,
+        store: &Arc<BlobStore>,
+    ) -> Arc<Blob> {
         let blob = self.get(id).unwrap_or_else(|_| {
             let store = store.clone();
             Arc::new(Blob { id, len, store })
@@ -147,8 +152,8 @@ impl NewBlob {
     }
 
     /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
-    pub(crate) fn finish(self) -> Result<Text, Fault> {
-        self.finish_blob().map(|blob| Text::from_source(blob))
+    pub(crate) fn finish(self) -> Result<StringData, Fault> {
+        self.finish_blob().map(|blob| StringData::from_source(blob))
     }
 
     pub(super) fn finish_blob(self) -> Result<Arc<Blob>, Fault> {

@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use super::blob::BlobTable;
 use super::layout::{self, PageRows, PageSource};
-use crate::causality::text::{PagedText, TextError, TextSource};
-use crate::causality::{Cell, Text};
+use crate::causality::text::{PagedString, StringReadError, TextSource};
+use crate::causality::{Cell, StringData};
 use crate::model::Fault;
-use crate::model::text::load_unbudgeted;
+use crate::model::text::load_without_memory_budget;
 use crate::storage::{Damage, KeyspaceSnapshot, Space, Store};
 
 /// A snapshot of a region's paged values, taken under its lock.
@@ -22,30 +22,30 @@ pub(in crate::replica) struct PagesSnapshot {
     pub(super) damage: Arc<Damage>,
 }
 
-struct FrozenText {
+struct SnapshotString {
     pages: Arc<PagesSnapshot>,
-    paged: PagedText,
+    paged: PagedString,
 }
 
 impl PagesSnapshot {
     /// Returns a handle that reads a value from this snapshot.
-    pub(crate) fn open(self: &Arc<Self>, paged: &PagedText) -> Text {
-        Text::from_source(Arc::new(FrozenText {
+    pub(crate) fn open_paged_value(self: &Arc<Self>, paged: &PagedString) -> StringData {
+        StringData::from_source(Arc::new(SnapshotString {
             pages: self.clone(),
             paged: paged.clone(),
         }))
     }
 
-    /// Loads a cell's paged values into memory. Values of at least `open_from` bytes become read handles instead.
-    pub(crate) fn load_or_open_values(
+    /// Loads a cell's paged values into memory. Values of at least `min_streamed_bytes` bytes become read handles instead.
+    pub(crate) fn load_or_stream_paged_values(
         self: &Arc<Self>,
         cell: &mut Cell,
-        open_from: usize,
+        min_streamed_bytes: usize,
     ) -> Result<(), Fault> {
-        for text in cell.texts_mut() {
-            if let Some(open) = text.paged().map(|paged| self.open(paged)) {
-                *text = if open.len() < open_from {
-                    load_unbudgeted(&open)?.into()
+        for text in cell.value_data_mut() {
+            if let Some(open) = text.paged().map(|paged| self.open_paged_value(paged)) {
+                *text = if open.len() < min_streamed_bytes {
+                    load_without_memory_budget(&open)?.into()
                 } else {
                     open
                 };
@@ -68,7 +68,7 @@ pub fn load_paged_values(store: &dyn Store, cell: &mut Cell) -> Result<(), Fault
         blobs,
         damage: store.damage(),
     })
-    .load_or_open_values(cell, usize::MAX)
+    .load_or_stream_paged_values(cell, usize::MAX)
 }
 
 impl PageSource for PagesSnapshot {
@@ -96,13 +96,13 @@ impl PageSource for PagesSnapshot {
     }
 }
 
-impl TextSource for FrozenText {
+impl TextSource for SnapshotString {
     fn size(&self) -> usize {
         self.paged.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError> {
         layout::read(&*self.pages, &self.paged, range)
-            .map_err(|fault| TextError::Store(fault.to_string()))
+            .map_err(|fault| StringReadError::Store(fault.to_string()))
     }
 }

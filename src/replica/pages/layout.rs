@@ -16,7 +16,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use super::blob::BlobTable;
-use crate::causality::text::{PagedText, TextSource, copy_overlap};
+use crate::causality::text::{PagedString, TextSource, copy_overlap};
 use crate::model::Fault;
 use crate::model::row::next_row_key;
 use crate::storage::{Damage, DamagedPart};
@@ -74,12 +74,12 @@ pub(super) fn parse_deletion_marker(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
 }
 
-fn page_or_sector_key(id: u64, offset: usize, within: u8) -> Bytes {
+fn page_or_sector_key(id: u64, offset: usize, position_in_page: u8) -> Bytes {
     let mut key = Vec::with_capacity(14);
     key.put_u8(PAGE_PREFIX);
     key.put_u64(id);
     key.put_u32((offset / PAGE_BYTES) as u32);
-    key.put_u8(within);
+    key.put_u8(position_in_page);
     key.into()
 }
 
@@ -93,7 +93,7 @@ fn offset_of(key: &[u8]) -> Option<usize> {
 /// Reads a non-empty range of a value. Bytes past its end read as zeros.
 pub(super) fn read(
     source: &impl PageSource,
-    paged: &PagedText,
+    paged: &PagedString,
     range: Range<usize>,
 ) -> Result<Bytes, Fault> {
     let rows = overlapping_rows(source, paged, &range)?;
@@ -131,9 +131,12 @@ pub(super) fn read(
     Ok(out.into())
 }
 
-/// Returns the first offset from `start` on that none of the `(offset, bytes)` ranges in `layers` covers.
-fn first_uncovered_offset(layers: &[(usize, Bytes)], start: usize) -> usize {
-    let mut spans: Vec<_> = layers.iter().map(|(at, it)| (*at, at + it.len())).collect();
+/// Returns the first offset from `start` on that none of the `(offset, bytes)` ranges in `byte_ranges` covers.
+fn first_uncovered_offset(byte_ranges: &[(usize, Bytes)], start: usize) -> usize {
+    let mut spans: Vec<_> = byte_ranges
+        .iter()
+        .map(|(at, it)| (*at, at + it.len()))
+        .collect();
     spans.sort_unstable();
     let extend =
         |end: usize, (from, to): (usize, usize)| if from <= end { end.max(to) } else { end };
@@ -144,10 +147,10 @@ fn first_uncovered_offset(layers: &[(usize, Bytes)], start: usize) -> usize {
 /// lookups when there are few keys, because they are much cheaper than a range scan.
 fn overlapping_rows(
     source: &impl PageSource,
-    paged: &PagedText,
+    paged: &PagedString,
     range: &Range<usize>,
 ) -> Result<Vec<(usize, Bytes)>, Fault> {
-    let PagedText { id, .. } = *paged;
+    let PagedString { id, .. } = *paged;
     let sector = range.start - range.start % SECTOR_BYTES;
     if paged.has_sectors && range.end > sector + SECTOR_BYTES {
         let to = next_row_key(&sector_key(id, range.end - 1));
@@ -171,17 +174,17 @@ fn overlapping_rows(
     Ok(rows)
 }
 
-/// Overlays the `later` writes and deletions on the stored rows. Both inputs must be sorted.
+/// Overlays `pending_writes`, including deletions, on the stored rows. Both inputs must be sorted.
 pub(super) fn merge_pending<'a>(
     stored: Vec<(Bytes, Bytes)>,
-    later: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
+    pending_writes: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
 ) -> Vec<(Bytes, Bytes)> {
-    let mut later = later.peekable();
-    if later.peek().is_none() {
+    let mut pending_writes = pending_writes.peekable();
+    if pending_writes.peek().is_none() {
         return stored;
     }
     let mut rows: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
-    for (key, bytes) in later {
+    for (key, bytes) in pending_writes {
         match bytes {
             Some(bytes) => rows.insert(key.clone(), bytes.clone()),
             None => rows.remove(key),

@@ -10,7 +10,7 @@
 //! rule 13 (patches) concerns pages. A patch supersedes its base version, and may therefore overwrite the base's pages.
 //!
 //! Under the region's lock, a value is read from the store, overlaid with uncommitted pages. A reader that continues without the
-//! lock first [opens](Pages::open) a snapshot.
+//! lock first [opens](LargeValueStore::open) a snapshot.
 //!
 //! Live versions never share pages: siblings and copies are rare, and reference counting would slow every write.
 
@@ -35,19 +35,19 @@ pub(super) use self::frozen::PagesSnapshot;
 pub use self::frozen::load_paged_values;
 use self::layout::{PageRows, PageSource};
 pub(super) use self::paging::PageChanges;
-use self::reclaim::Garbage;
-use crate::base::kind::{Kind, Tag};
-use crate::causality::Text;
-use crate::causality::text::{LargeText, PagedText};
+use self::reclaim::DeletedLargeValues;
+use crate::base::kind::{Kind, RowTag};
+use crate::causality::StringData;
+use crate::causality::text::{LargeString, PagedString};
 use crate::memory::Budget;
-use crate::model::text::{load_unbudgeted, split_range};
-use crate::model::{Fault, RowKey, TextSizes};
-use crate::storage::{Committer, Damage, DamagedPart, Space, Store, Ticket};
+use crate::model::text::{load_without_memory_budget, split_range};
+use crate::model::{Fault, RowKey, SizeThresholds};
+use crate::storage::{CommitTicket, Committer, Damage, DamagedPart, Space, Store};
 
-pub struct Pages {
+pub struct LargeValueStore {
     store: Arc<dyn Store>,
     committer: Committer,
-    sizes: TextSizes,
+    sizes: SizeThresholds,
     budget: Arc<Budget>,
     next_id: AtomicU64,
     pending: Mutex<UncommittedPages>,
@@ -55,33 +55,33 @@ pub struct Pages {
     blobs: Mutex<BlobTable>,
     /// Blobs written in advance for large command arguments, keyed by the argument's address and length.
     prepared: Mutex<BTreeMap<(usize, usize), Arc<Blob>>>,
-    garbage: Mutex<Garbage>,
+    garbage: Mutex<DeletedLargeValues>,
     damage: Arc<Damage>,
 }
 
 /// Pages that were submitted to storage and may not be committed yet.
 #[derive(Default)]
 struct UncommittedPages {
-    rows: BTreeMap<Bytes, (Option<Bytes>, Ticket)>,
-    order: VecDeque<(Ticket, Bytes)>,
+    rows: BTreeMap<Bytes, (Option<Bytes>, CommitTicket)>,
+    order: VecDeque<(CommitTicket, Bytes)>,
 }
 
 /// A guard for a blob file that was written in advance for the large value `bytes`. While the guard lives, storing that value
 /// reuses the file.
 pub(crate) struct PreparedBlob {
-    pages: Arc<Pages>,
+    pages: Arc<LargeValueStore>,
     bytes: Bytes,
 }
 
-impl Pages {
+impl LargeValueStore {
     /// Creates the storage for large values. Their ids count up from `first_id`, which must be random to differ between runs.
     pub(super) fn new(
         store: Arc<dyn Store>,
         committer: Committer,
-        sizes: TextSizes,
+        sizes: SizeThresholds,
         first_id: u64,
-    ) -> Pages {
-        Pages {
+    ) -> LargeValueStore {
+        LargeValueStore {
             blob_store: BlobStore::new(&*store),
             damage: store.damage(),
             store,
@@ -97,12 +97,12 @@ impl Pages {
     }
 
     /// Returns the size thresholds at which values move into pages and blobs.
-    pub fn sizes(&self) -> TextSizes {
+    pub fn size_thresholds(&self) -> SizeThresholds {
         self.sizes
     }
 
     /// Returns this node's memory budget for large data in transit.
-    pub(crate) fn budget(&self) -> &Arc<Budget> {
+    pub(crate) fn memory_budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
@@ -111,7 +111,7 @@ impl Pages {
     }
 
     /// Returns the parts of a stored value that are known to be damaged.
-    pub(super) fn damaged_parts(&self, text: &Text) -> Vec<DamagedPart> {
+    pub(super) fn damaged_parts(&self, text: &StringData) -> Vec<DamagedPart> {
         let Some(paged) = text.paged() else {
             return Vec::new();
         };
@@ -130,42 +130,50 @@ impl Pages {
     #[inline]
     pub(crate) fn needs_new_blob(&self, bytes: &Bytes) -> bool {
         bytes.len() >= self.sizes.blob
-            && !self.prepared.lock().contains_key(&buffer_identity(bytes))
+            && !self
+                .prepared
+                .lock()
+                .contains_key(&buffer_address_and_len(bytes))
     }
 
     /// Writes the blob for bytes that a command is about to store. Blocks.
     pub(crate) fn prepare_blob(self: &Arc<Self>, bytes: Bytes) -> Result<PreparedBlob, Fault> {
         let blob = self.get_or_write_blob(&bytes.clone().into())?;
-        self.prepared.lock().insert(buffer_identity(&bytes), blob);
+        self.prepared
+            .lock()
+            .insert(buffer_address_and_len(&bytes), blob);
         let pages = self.clone();
         Ok(PreparedBlob { pages, bytes })
     }
 
     /// Converts part of a new value for sending in a delta: into a blob, which peers fetch from disk, if it is large enough, and
     /// otherwise into bytes in memory. Returns `None` if no conversion is needed.
-    pub(super) fn sendable_form(&self, piece: &Text) -> Result<Option<Text>, Fault> {
+    pub(super) fn prepare_value_for_peers(
+        &self,
+        piece: &StringData,
+    ) -> Result<Option<StringData>, Fault> {
         match piece.large() {
-            _ if piece.len() >= self.sizes.blob => {
-                Ok(Some(Text::from_source(self.get_or_write_blob(piece)?)))
-            }
-            Some(LargeText::Open(_)) => Ok(Some(load_unbudgeted(piece)?.into())),
+            _ if piece.len() >= self.sizes.blob => Ok(Some(StringData::from_source(
+                self.get_or_write_blob(piece)?,
+            ))),
+            Some(LargeString::Open(_)) => Ok(Some(load_without_memory_budget(piece)?.into())),
             _ => Ok(None),
         }
     }
 
     /// Reads a range of a value. The caller must hold the region's lock.
-    pub(super) fn read(&self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
+    pub(super) fn read(&self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         layout::read(self, paged, range)
     }
 
     /// Returns a snapshot handle for one value, which keeps only that value's blobs alive. The caller must hold the region's
     /// lock.
-    pub(super) fn snapshot_value(&self, paged: &PagedText) -> Result<Text, Fault> {
+    pub(super) fn snapshot_value(&self, paged: &PagedString) -> Result<StringData, Fault> {
         let (all, mut blobs) = (self.blobs(), BlobTable::default());
         for extent in &paged.extents {
             blobs.add(all.get(extent.blob)?);
         }
-        let pending = self.pending_in(&layout::value_key_range(paged.id));
+        let pending = self.uncommitted_pages_in(&layout::value_key_range(paged.id));
         let has_rows = paged.has_pages || paged.has_sectors;
         let stored = has_rows.then(|| self.store.snapshot_keyspace(Space::Pages));
         let frozen = PagesSnapshot {
@@ -174,12 +182,12 @@ impl Pages {
             blobs,
             damage: self.damage.clone(),
         };
-        Ok(Arc::new(frozen).open(paged))
+        Ok(Arc::new(frozen).open_paged_value(paged))
     }
 
     /// Returns a snapshot of all paged values of a region whose lock the caller holds.
     pub(super) fn snapshot(&self) -> Result<Arc<PagesSnapshot>, Fault> {
-        let pending = self.pending_in(&(Bytes::new()..Bytes::from_static(&[u8::MAX])));
+        let pending = self.uncommitted_pages_in(&(Bytes::new()..Bytes::from_static(&[u8::MAX])));
         Ok(Arc::new(PagesSnapshot {
             stored: Some(self.store.snapshot_keyspace(Space::Pages)?),
             pending,
@@ -190,7 +198,7 @@ impl Pages {
 
     /// Updates the in-memory state for page changes that were submitted with `ticket`.
     #[inline]
-    pub(super) fn record_submitted(&self, changes: PageChanges, ticket: Ticket) {
+    pub(super) fn record_submitted(&self, changes: PageChanges, ticket: CommitTicket) {
         if changes.is_empty() {
             return;
         }
@@ -219,10 +227,14 @@ impl Pages {
     }
 
     /// Returns a blob with the bytes of `text`. Blocks to write one if none exists.
-    fn get_or_write_blob(&self, text: &Text) -> Result<Arc<Blob>, Fault> {
+    fn get_or_write_blob(&self, text: &StringData) -> Result<Arc<Blob>, Fault> {
         let known = match text {
-            Text::Whole(bytes) => self.prepared.lock().get(&buffer_identity(bytes)).cloned(),
-            large => Blob::from_backed_text(large, &self.blob_store),
+            StringData::Whole(bytes) => self
+                .prepared
+                .lock()
+                .get(&buffer_address_and_len(bytes))
+                .cloned(),
+            large => Blob::backing_blob_of(large, &self.blob_store),
         };
         if let Some(blob) = known {
             return Ok(blob);
@@ -236,7 +248,7 @@ impl Pages {
 
     /// Returns the possibly uncommitted pages of a range. Call it before reading the store, so that a page committed in between
     /// is not missed.
-    fn pending_in(&self, keys: &Range<Bytes>) -> PageRows {
+    fn uncommitted_pages_in(&self, keys: &Range<Bytes>) -> PageRows {
         let latest = self.latest_readable_ticket();
         let pending = self.pending.lock();
         let rows = pending.rows.range::<Bytes, _>(&keys.start..&keys.end);
@@ -246,16 +258,16 @@ impl Pages {
     }
 
     /// Returns the ticket of the latest write that reads may see. After a commit failure, only committed writes are visible.
-    fn latest_readable_ticket(&self) -> Ticket {
+    fn latest_readable_ticket(&self) -> CommitTicket {
         if self.committer.has_failed() {
             self.committer.committed()
         } else {
-            Ticket(u64::MAX)
+            CommitTicket(u64::MAX)
         }
     }
 }
 
-impl PageSource for Pages {
+impl PageSource for LargeValueStore {
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
         let pending = self.pending.lock().rows.get(key).cloned();
         match pending.filter(|(_, ticket)| *ticket <= self.latest_readable_ticket()) {
@@ -265,7 +277,7 @@ impl PageSource for Pages {
     }
 
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
-        let pending = self.pending_in(&(from.clone()..to.clone()));
+        let pending = self.uncommitted_pages_in(&(from.clone()..to.clone()));
         let stored = self.store.range(Space::Pages, from, to, usize::MAX);
         Ok(layout::merge_pending(stored?, pending.iter()))
     }
@@ -280,7 +292,7 @@ impl PageSource for Pages {
 }
 
 impl UncommittedPages {
-    fn drop_committed(&mut self, committed: Ticket) {
+    fn drop_committed(&mut self, committed: CommitTicket) {
         while let Some((ticket, key)) = self.order.front().filter(|(it, _)| *it <= committed) {
             if self.rows.get(key).is_some_and(|(_, last)| last == ticket) {
                 self.rows.remove(key);
@@ -292,7 +304,7 @@ impl UncommittedPages {
 
 impl Drop for PreparedBlob {
     fn drop(&mut self) {
-        let buffer = buffer_identity(&self.bytes);
+        let buffer = buffer_address_and_len(&self.bytes);
         self.pages.prepared.lock().remove(&buffer);
     }
 }
@@ -300,7 +312,7 @@ impl Drop for PreparedBlob {
 /// Returns whether a row can hold a client's large value. All other rows are small, and never have pages.
 pub(super) fn may_be_paged(row: &[u8]) -> bool {
     let holders = [
-        Tag::HEAD,
+        RowTag::HEAD,
         Kind::Hash.tag(),
         Kind::List.tag(),
         Kind::Stream.tag(),
@@ -310,7 +322,7 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
 }
 
 /// Returns a buffer's address and length, which identify it for as long as it is alive.
-fn buffer_identity(bytes: &Bytes) -> (usize, usize) {
+fn buffer_address_and_len(bytes: &Bytes) -> (usize, usize) {
     (bytes.as_ptr().addr(), bytes.len())
 }
 

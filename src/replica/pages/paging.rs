@@ -9,24 +9,24 @@ use super::blob::{Blob, BlobTable};
 use super::layout::{
     self, PAGE_BYTES, PageRows, PageSource, SECTOR_BYTES, deletion_marker_key, page_key, sector_key,
 };
-use super::{Pages, may_be_paged};
-use crate::causality::text::{Extent, LargeText, PagedText, Patch, copy_overlap};
-use crate::causality::{Cell, Dot, Text};
+use super::{LargeValueStore, may_be_paged};
+use crate::causality::text::{Extent, LargeString, PagedString, Patch, copy_overlap};
+use crate::causality::{Cell, Dot, StringData};
 use crate::model::Fault;
-use crate::model::text::load_unbudgeted;
+use crate::model::text::load_without_memory_budget;
 use crate::storage::{Change, Damage, Space};
 
 /// If a deleted value has at most this many pages and no sectors, its pages are removed in the same write batch. Otherwise they
 /// are removed later, in the background.
 const MAX_PAGES_REMOVED_INLINE: usize = 128;
 
-/// The page and blob changes of one batch. They take effect in [`Pages::record_submitted`].
+/// The page and blob changes of one batch. They take effect in [`LargeValueStore::record_submitted`].
 #[derive(Default)]
 pub(in crate::replica) struct PageChanges {
     pub(super) rows: PageRows,
     pub(super) adopted: Vec<Arc<Blob>>,
     pub(super) released: Vec<u64>,
-    /// The ids of deleted values whose pages [`Pages::reclaim`] removes later.
+    /// The ids of deleted values whose pages [`LargeValueStore::reclaim`] removes later.
     pub(super) deleted: Vec<u64>,
 }
 
@@ -44,12 +44,12 @@ impl PageChanges {
     }
 
     /// Frees the pages and blobs of all values in a stored cell.
-    pub(crate) fn free_all(&mut self, stored: &Cell) {
-        let all = stored.texts().filter_map(Text::paged);
+    pub(crate) fn free_pages_of_cell(&mut self, stored: &Cell) {
+        let all = stored.value_data().filter_map(StringData::paged);
         all.for_each(|paged| self.free(paged));
     }
 
-    fn free(&mut self, paged: &PagedText) {
+    fn free(&mut self, paged: &PagedString) {
         self.released
             .extend(paged.extents.iter().map(|extent| extent.blob));
         if paged.has_sectors || paged.has_pages && paged.len > MAX_PAGES_REMOVED_INLINE * PAGE_BYTES
@@ -67,49 +67,53 @@ impl PageChanges {
 
 /// Writes pages of large values into `changes`. Its reads see those uncommitted changes on top of the stored pages.
 struct PageWriter<'a> {
-    pages: &'a Pages,
+    pages: &'a LargeValueStore,
     changes: &'a mut PageChanges,
 }
 
-impl Pages {
-    /// Returns whether a cell has a large value, which [`Pages::store_cell`] must process.
+impl LargeValueStore {
+    /// Returns whether a cell has a large value, which [`LargeValueStore::move_large_values_to_pages`] must process.
     #[inline]
     pub(in crate::replica) fn needs_paging(&self, cell: &Cell) -> bool {
-        let is_large = |text: &Text| text.large().is_some() || text.len() > self.sizes.paged;
-        cell.texts().any(is_large)
+        let is_large = |text: &StringData| text.large().is_some() || text.len() > self.sizes.paged;
+        cell.value_data().any(is_large)
     }
 
     /// Moves the large values of `cell` into pages. `stored` is the row's current cell, including hidden versions. A surviving
     /// version keeps its pages, a patch takes over those of its base, and all other pages are freed.
-    pub(in crate::replica) fn store_cell(
+    pub(in crate::replica) fn move_large_values_to_pages(
         &self,
         changes: &mut PageChanges,
         (row, stored): (&Bytes, &Cell),
         cell: &mut Arc<Cell>,
     ) -> Result<(), Fault> {
-        let mut going: SmallVec<[Dot; 2]> = stored.dots().filter(|it| !cell.holds(*it)).collect();
+        let mut going: SmallVec<[Dot; 2]> =
+            stored.dots().filter(|it| !cell.contains_dot(*it)).collect();
         let mut writer = PageWriter {
             pages: self,
             changes,
         };
-        for (dot, text) in Arc::make_mut(cell).dots_and_texts_mut() {
-            if let Some(kept) = stored.text_of(dot).filter(|kept| kept.paged().is_some()) {
-                if !text.is_readable() || self.damaged_parts(kept).is_empty() {
+        for (dot, text) in Arc::make_mut(cell).dots_and_value_data_mut() {
+            if let Some(kept) = stored
+                .value_data_of(dot)
+                .filter(|kept| kept.paged().is_some())
+            {
+                if !text.is_inline_or_snapshot() || self.damaged_parts(kept).is_empty() {
                     *text = kept.clone();
                     continue;
                 }
                 // The new bytes repair a damaged copy of this version, so free the old pages.
                 going.push(dot);
             }
-            let mut paged = PagedText::new(self.new_id());
+            let mut paged = PagedString::new(self.new_id());
             match (text.large(), may_be_paged(row)) {
                 (None, false) => continue,
                 (None, true) if text.len() <= self.sizes.paged => continue,
-                (None | Some(LargeText::Open(_)), true) => writer.write(&mut paged, 0, text)?,
-                (Some(LargeText::Patch(patch)), true) => {
+                (None | Some(LargeString::Open(_)), true) => writer.write(&mut paged, 0, text)?,
+                (Some(LargeString::Patch(patch)), true) => {
                     let base = patch.base.map(|base| {
                         let at = going.iter().position(|dot| *dot == base);
-                        at.and_then(|at| stored.text_of(going.swap_remove(at)))
+                        at.and_then(|at| stored.value_data_of(going.swap_remove(at)))
                             .ok_or_else(|| Fault::NoBase(row.clone()))
                     });
                     writer.patch(&mut paged, base.transpose()?, patch)?;
@@ -120,10 +124,12 @@ impl Pages {
                     ));
                 }
             }
-            *text = LargeText::Paged(paged).into();
+            *text = LargeString::Paged(paged).into();
         }
-        let gone = going.into_iter().filter_map(|dot| stored.text_of(dot));
-        gone.filter_map(Text::paged)
+        let gone = going
+            .into_iter()
+            .filter_map(|dot| stored.value_data_of(dot));
+        gone.filter_map(StringData::paged)
             .for_each(|paged| changes.free(paged));
         Ok(())
     }
@@ -132,8 +138,8 @@ impl Pages {
 impl PageWriter<'_> {
     fn patch(
         &mut self,
-        paged: &mut PagedText,
-        base: Option<&Text>,
+        paged: &mut PagedString,
+        base: Option<&StringData>,
         patch: &Patch,
     ) -> Result<(), Fault> {
         match base.map(|base| (base, base.paged())) {
@@ -150,7 +156,12 @@ impl PageWriter<'_> {
     }
 
     /// Writes `text` into a paged value at `offset`.
-    fn write(&mut self, paged: &mut PagedText, offset: usize, text: &Text) -> Result<(), Fault> {
+    fn write(
+        &mut self,
+        paged: &mut PagedString,
+        offset: usize,
+        text: &StringData,
+    ) -> Result<(), Fault> {
         let len = text.len();
         paged.is_dense &= offset <= paged.len;
         // Store large data as a blob only when appending. Reads prefer pages to blobs, so within the existing value an old page
@@ -166,7 +177,7 @@ impl PageWriter<'_> {
             self.changes.adopted.push(blob);
             return Ok(());
         }
-        let (mut left, mut at) = (load_unbudgeted(text)?, offset);
+        let (mut left, mut at) = (load_without_memory_budget(text)?, offset);
         while !left.is_empty() {
             let replaces_page = at.is_multiple_of(PAGE_BYTES)
                 && (left.len() >= PAGE_BYTES || at + left.len() >= paged.len);
@@ -187,7 +198,7 @@ impl PageWriter<'_> {
         Ok(())
     }
 
-    fn write_page(&mut self, paged: &mut PagedText, page: usize, bytes: Bytes) {
+    fn write_page(&mut self, paged: &mut PagedString, page: usize, bytes: Bytes) {
         if paged.has_sectors {
             let sectors = (page..paged.len.min(page + PAGE_BYTES)).step_by(SECTOR_BYTES);
             let removed = sectors.map(|sector| (sector_key(paged.id, sector), None));
@@ -200,7 +211,7 @@ impl PageWriter<'_> {
 
     fn write_sector(
         &mut self,
-        paged: &mut PagedText,
+        paged: &mut PagedString,
         at: usize,
         bytes: Bytes,
     ) -> Result<(), Fault> {

@@ -2,21 +2,24 @@
 //! not copied.
 
 use super::blob::Blob;
-use super::{Pages, may_be_paged};
-use crate::causality::Text;
-use crate::causality::text::LargeText;
+use super::{LargeValueStore, may_be_paged};
+use crate::causality::StringData;
+use crate::causality::text::LargeString;
 use crate::model::intent::{Intent, replace_value_data, value_placeholder};
 use crate::model::{Delta, Fault};
-use crate::storage::{DamagedPart, Ticket};
+use crate::storage::{CommitTicket, DamagedPart};
 
-impl Pages {
+impl LargeValueStore {
     /// Encodes the deltas and their large values as the payload of an intent. Blocks if it must write a blob.
-    pub(crate) fn encode_intent_payload(&self, deltas: &mut [Delta]) -> Result<Vec<Text>, Fault> {
+    pub(crate) fn encode_intent_payload(
+        &self,
+        deltas: &mut [Delta],
+    ) -> Result<Vec<StringData>, Fault> {
         for delta in &mut *deltas {
             replace_value_data(delta, |row, piece| {
                 let is_large = piece.large().is_some() || piece.len() > self.sizes.paged;
                 if is_large && may_be_paged(row) {
-                    self.sendable_form(piece)
+                    self.prepare_value_for_peers(piece)
                 } else {
                     Ok(None)
                 }
@@ -27,7 +30,7 @@ impl Pages {
             .last_mut()
             .filter(|body| body.len() > self.sizes.message)
         {
-            *body = Text::from_source(self.get_or_write_blob(body)?);
+            *body = StringData::from_source(self.get_or_write_blob(body)?);
         }
         Ok(pieces)
     }
@@ -35,9 +38,9 @@ impl Pages {
     /// Takes a reference to each blob in an intent's payload, and returns the payload with blobs replaced by ids, for storing.
     pub(in crate::replica) fn retain_intent_blobs(
         &self,
-        pieces: &[Text],
-    ) -> Result<Vec<Text>, Fault> {
-        let keep = |piece: &Text| match Blob::from_backed_text(piece, &self.blob_store) {
+        pieces: &[StringData],
+    ) -> Result<Vec<StringData>, Fault> {
+        let keep = |piece: &StringData| match Blob::backing_blob_of(piece, &self.blob_store) {
             Some(blob) => {
                 self.blobs.lock().add(blob.clone());
                 Ok(value_placeholder(blob.id, blob.len))
@@ -52,27 +55,32 @@ impl Pages {
 
     /// Replaces the blob ids in a stored intent's `pieces` with open handles, and increments the blobs' reference counts so that
     /// their files are kept.
-    pub(in crate::replica) fn open_intent_blobs(&self, pieces: &mut [Text]) {
+    pub(in crate::replica) fn open_intent_blobs(&self, pieces: &mut [StringData]) {
         let mut blobs = self.blobs.lock();
         for piece in pieces {
-            if let Some(LargeText::Lent(named)) = piece.large() {
-                let blob = blobs.add_stored(named.number, named.len, &self.blob_store);
-                *piece = Text::from_source(blob);
+            if let Some(LargeString::Lent(named)) = piece.large() {
+                let blob =
+                    blobs.add_stored_blob_reference(named.number, named.len, &self.blob_store);
+                *piece = StringData::from_source(blob);
             }
         }
     }
 
     /// Returns the blobs of an intent that are known to be damaged.
     pub(crate) fn damaged_intent_blobs(&self, intent: &Intent) -> Vec<DamagedPart> {
-        let blob_of = |piece| Blob::from_backed_text(piece, &self.blob_store);
+        let blob_of = |piece| Blob::backing_blob_of(piece, &self.blob_store);
         let blobs = intent.pieces.iter().filter_map(blob_of);
         let parts = blobs.map(|blob| DamagedPart::Value(blob.id));
         parts.filter(|part| self.damage.has(part)).collect()
     }
 
     /// Releases the blobs of an intent whose deletion was submitted with `ticket`.
-    pub(in crate::replica) fn release_intent_blobs(&self, pieces: &[Text], ticket: Ticket) {
-        let blob_of = |piece| Blob::from_backed_text(piece, &self.blob_store);
+    pub(in crate::replica) fn release_intent_blobs(
+        &self,
+        pieces: &[StringData],
+        ticket: CommitTicket,
+    ) {
+        let blob_of = |piece| Blob::backing_blob_of(piece, &self.blob_store);
         for blob in pieces.iter().filter_map(blob_of) {
             self.blobs.lock().release(blob.id);
             self.garbage.lock().add(vec![blob], Vec::new(), ticket);

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Pages;
+use super::LargeValueStore;
 use super::blob::Blob;
 use super::layout::{DELETED_KEYS, deletion_marker_key, parse_deletion_marker, value_key_range};
 use crate::causality::Cell;
 use crate::model::Fault;
 use crate::model::row::next_row_key;
-use crate::storage::{Change, Space, StoreError, Ticket};
+use crate::storage::{Change, CommitTicket, Space, StoreError};
 
 /// The maximum (rows, bytes) of pages removed in one batch.
 const RECLAIM_BATCH_ROWS: usize = 2_000;
@@ -20,33 +20,34 @@ const RECLAIM_BATCH_BYTES: usize = 4 << 20;
 
 /// Deleted values that still occupy disk space.
 #[derive(Default)]
-pub(super) struct Garbage {
+pub(super) struct DeletedLargeValues {
     /// Blobs, each with the commit ticket of the write that released it.
-    blobs: Vec<(Ticket, Arc<Blob>)>,
+    blobs: Vec<(CommitTicket, Arc<Blob>)>,
     texts: VecDeque<DeletedText>,
 }
 
 struct DeletedText {
     id: u64,
     /// The commit to wait for before deleting the value's pages. Until then, some of them may not have reached the store.
-    ticket: Ticket,
+    ticket: CommitTicket,
     /// The row at which removal resumes.
     from: Bytes,
 }
 
-impl Garbage {
-    pub(crate) fn add(&mut self, blobs: Vec<Arc<Blob>>, texts: Vec<u64>, ticket: Ticket) {
+impl DeletedLargeValues {
+    pub(crate) fn add(&mut self, blobs: Vec<Arc<Blob>>, value_ids: Vec<u64>, ticket: CommitTicket) {
         self.blobs
             .extend(blobs.into_iter().map(|blob| (ticket, blob)));
-        self.texts.extend(texts.into_iter().map(|id| DeletedText {
-            id,
-            ticket,
-            from: value_key_range(id).start,
-        }));
+        self.texts
+            .extend(value_ids.into_iter().map(|id| DeletedText {
+                id,
+                ticket,
+                from: value_key_range(id).start,
+            }));
     }
 }
 
-impl Pages {
+impl LargeValueStore {
     /// Counts the blob references of a row during the startup scan.
     pub(in crate::replica) fn count_blob_references(&self, stored: &Cell) {
         self.blobs.lock().add_references(stored, &self.blob_store);
@@ -72,7 +73,7 @@ impl Pages {
             .filter_map(|(key, _)| parse_deletion_marker(key));
         self.garbage
             .lock()
-            .add(Vec::new(), ids.collect(), Ticket(0));
+            .add(Vec::new(), ids.collect(), CommitTicket(0));
         Ok(())
     }
 
@@ -88,7 +89,7 @@ impl Pages {
     pub(crate) fn reclaim(&self) -> Result<bool, Fault> {
         let committed = self.committer.committed();
         self.pending.lock().drop_committed(committed);
-        let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;
+        let is_due = |(ticket, _): &(CommitTicket, _)| *ticket <= committed;
         if self.garbage.lock().blobs.iter().any(is_due) {
             // Sync first, so that a power failure cannot restore a row whose blob is deleted.
             self.committer.sync()?;
@@ -104,7 +105,7 @@ impl Pages {
         self.purge_deleted_pages(committed)
     }
 
-    fn purge_deleted_pages(&self, committed: Ticket) -> Result<bool, Fault> {
+    fn purge_deleted_pages(&self, committed: CommitTicket) -> Result<bool, Fault> {
         let (mut removed, mut bytes) = (Vec::new(), 0);
         let mut has_more = false;
         while !has_more && let Some(mut text) = self.pop_deleted_value(committed) {
@@ -129,7 +130,7 @@ impl Pages {
         Ok(has_more)
     }
 
-    fn pop_deleted_value(&self, committed: Ticket) -> Option<DeletedText> {
+    fn pop_deleted_value(&self, committed: CommitTicket) -> Option<DeletedText> {
         let texts = &mut self.garbage.lock().texts;
         let is_due = texts.front()?.ticket <= committed;
         is_due.then(|| texts.pop_front())?

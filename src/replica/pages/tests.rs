@@ -7,11 +7,11 @@ use proptest::prelude::*;
 
 use super::layout::{PAGE_BYTES, SECTOR_BYTES};
 use crate::base::kind::Kind;
-use crate::causality::Text;
+use crate::causality::StringData;
 use crate::causality::expiry::Deadline;
 use crate::causality::text::copy_overlap;
-use crate::model::text::load_unbudgeted;
-use crate::model::{Delta, Draft, Fault, KeyReader, ReadText, RowKey, TextSizes, Ttl};
+use crate::model::text::load_without_memory_budget;
+use crate::model::{Delta, Draft, Fault, KeyReader, ReadText, RowKey, SizeThresholds, Ttl};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
 use crate::storage::{MemoryStore, Space, Store};
@@ -21,13 +21,13 @@ const BLOB: usize = 3 * PAGE_BYTES;
 const FOR_EVER: Ttl = Ttl::Set(Deadline::Never);
 
 fn open_with(store: &Arc<MemoryStore>, actor: u64, paged: usize) -> Replica {
-    let text_sizes = TextSizes {
+    let text_sizes = SizeThresholds {
         edited: paged.min(600),
         paged,
         blob: BLOB.max(paged),
         message: 10_000,
         part: 20_000,
-        ..TextSizes::default()
+        ..SizeThresholds::default()
     };
     let options = Options {
         text_sizes,
@@ -73,10 +73,10 @@ fn get(replica: &Replica) -> Option<Bytes> {
         .unwrap()
 }
 
-fn opened(replica: &Replica) -> Text {
+fn opened(replica: &Replica) -> StringData {
     let open = replica.view(REGION, 0, |view| {
         let text = view.string(KEY)?.unwrap_or_default();
-        view.open_text(&text)
+        view.open_snapshot_of(&text)
     });
     open.unwrap()
 }
@@ -198,7 +198,7 @@ proptest! {
         }
         left_over(&replica);
         for (text, then) in readers.drain(..) {
-            prop_assert!(load_unbudgeted(&text).unwrap() == then);
+            prop_assert!(load_without_memory_budget(&text).unwrap() == then);
         }
         prop_assert_eq!([left_over(&replica), left_over(&peer)], [(0, 0); 2]);
     }
@@ -310,7 +310,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
             let held = view.open_collection(b"h", Kind::Hash)?.unwrap();
             view.element(b"h", held, &[3])
         });
-        assert_eq!(field.unwrap().unwrap().text(0), noise(2_000, 0));
+        assert_eq!(field.unwrap().unwrap().visible_value(0), noise(2_000, 0));
     };
     let (_, cleared) = new(1);
     fill(&cleared);
@@ -320,7 +320,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
     cleared.committer().commit_pending();
     cleared
         .reclaimer()
-        .purge_hidden_rows(REGION, ticket, &Bytes::new(), 1_000)
+        .purge_tombstoned_rows(REGION, ticket, &Bytes::new(), 1_000)
         .unwrap();
     let (_, deleted) = new(2);
     fill(&deleted);
@@ -330,13 +330,17 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
     deleted.committer().commit_pending();
     deleted
         .reclaimer()
-        .purge_key(REGION, &RowKey::head(REGION.db, b"h"), &Bytes::new(), 1_000)
+        .purge_tombstoned_rows_of_key(REGION, &RowKey::head(REGION.db, b"h"), &Bytes::new(), 1_000)
         .unwrap();
     let (_, forgotten) = new(3);
     fill(&forgotten);
     forgotten
         .reclaimer()
-        .forget_region(REGION, forgotten.reclaimer().digest(REGION), || false)
+        .drop_region_if_unchanged(
+            REGION,
+            forgotten.reclaimer().merkle_root_and_clock_hash(REGION),
+            || false,
+        )
         .unwrap();
     assert_eq!([&cleared, &deleted, &forgotten].map(left_over), [(0, 0); 3]);
 }
@@ -348,11 +352,14 @@ fn large_inline_value_of_an_older_format_is_readable_and_moves_to_a_blob() {
     set(&earlier, value.clone());
     assert_eq!(left_over(&earlier), (0, 0));
     let later = open_with(&store, 2, 1_000);
-    let digest = later.reclaimer().digest(REGION);
+    let digest = later.reclaimer().merkle_root_and_clock_hash(REGION);
     assert_eq!(get(&later), Some(value.clone()));
     assert_eq!(left_over(&later), (0, 1));
     assert_eq!(
-        (get(&later), later.reclaimer().digest(REGION)),
+        (
+            get(&later),
+            later.reclaimer().merkle_root_and_clock_hash(REGION)
+        ),
         (Some(value), digest)
     );
 }

@@ -2,7 +2,7 @@
 //!
 //! A copy holds the region's clock, range tombstone and replicated rows. Restoring it works like anti-entropy with a file as the
 //! peer ([`AntiEntropy::restore_rows`](crate::replica::sync::AntiEntropy::restore_rows), then
-//! [`AntiEntropy::merge_copy_clock`](crate::replica::sync::AntiEntropy::merge_copy_clock)), so siblings and counters are restored exactly.
+//! [`AntiEntropy::merge_backup_clock`](crate::replica::sync::AntiEntropy::merge_backup_clock)), so siblings and counters are restored exactly.
 
 use bytes::Bytes;
 
@@ -14,13 +14,13 @@ use crate::model::Fault;
 use crate::replica::read::row_bounds;
 use crate::replica::region::RegionState;
 use crate::replica::region_table::LockedRegion;
-use crate::replica::{ChangeTracker, Snapshot};
+use crate::replica::{ChangeTracker, RegionSyncSnapshot};
 use crate::storage::Space;
 
 /// A point-in-time copy of a region.
 pub struct RegionCopy {
     /// The region's clock and range tombstone, without Merkle hashes.
-    pub known: Snapshot,
+    pub known: RegionSyncSnapshot,
     /// The rows in ascending order, read lazily. Values of blob size are read handles; smaller ones are loaded into memory.
     pub rows: CopiedRows,
 }
@@ -28,16 +28,16 @@ pub struct RegionCopy {
 pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>;
 
 impl RowReader<'_> {
-    /// Returns whether this replica has deleted `row`: its clock contains every version in `said`, a backup's copy of the row,
+    /// Returns whether this replica has deleted `row`: its clock contains every version in `backup_cell`, a backup's copy of the row,
     /// but it now stores no version.
     pub(crate) fn is_deleted_since_backup(
         &self,
         region: Region,
         row: &Bytes,
-        said: &Cell,
+        backup_cell: &Cell,
     ) -> Result<bool, Fault> {
         let seen = self.regions.read(region, |state| {
-            said.dots().all(|dot| state.clock.contains(dot))
+            backup_cell.dots().all(|dot| state.clock.contains(dot))
         });
         Ok(seen && self.cell(region, row)?.versions().is_empty())
     }
@@ -45,40 +45,40 @@ impl RowReader<'_> {
     /// Returns a point-in-time copy of a region, or `None` if the region has no history. Blocks to commit pending writes. The
     /// store retains the copied data until the copy is dropped.
     pub fn copy_region(&self, region: Region) -> Result<Option<RegionCopy>, Fault> {
-        let Some(state) = self.lock_and_commit(region)? else {
+        let Some(state) = self.lock_region_and_commit_pending(region)? else {
             return Ok(None);
         };
-        let known = Snapshot {
+        let known = RegionSyncSnapshot {
             incarnation: state.incarnation,
             clock: state.clock.clone(),
             clear: state.clear.clone(),
             branches: Vec::new(),
         };
-        let rows = self.copy_rows(region, &state, self.pages.sizes().blob)?;
+        let rows = self.copy_rows(region, &state, self.pages.size_thresholds().blob)?;
         Ok(Some(RegionCopy { known, rows }))
     }
 
     /// Returns two identical snapshots of a region's rows, so that an export can read them twice. Values are fully loaded. The
-    /// change recorder `tap` is reset for the region, so that it holds exactly the changes made after the snapshots.
-    pub(crate) fn region_snapshot_pair(
+    /// change recorder `tracker` is reset for the region, so that it holds exactly the changes made after the snapshots.
+    pub(crate) fn two_identical_region_snapshots(
         &self,
         region: Region,
-        tap: Option<&ChangeTracker>,
+        tracker: Option<&ChangeTracker>,
     ) -> Result<Option<[CopiedRows; 2]>, Fault> {
-        let Some(state) = self.lock_and_commit(region)? else {
+        let Some(state) = self.lock_region_and_commit_pending(region)? else {
             return Ok(None);
         };
-        if let Some(tap) = tap {
+        if let Some(tracker) = tracker {
             // Discard the changes recorded so far, because the snapshots include them. If the recorder has failed, the next
             // `take_dirty_keys` returns the same error.
-            let _ = tap.take_dirty_keys(region);
+            let _ = tracker.take_dirty_keys(region);
         }
         let copy = || self.copy_rows(region, &state, usize::MAX);
         Ok(Some([copy()?, copy()?]))
     }
 
     /// Locks a region and commits its pending writes. Returns `None` if the region has no history.
-    pub(in crate::replica) fn lock_and_commit(
+    pub(in crate::replica) fn lock_region_and_commit_pending(
         &self,
         region: Region,
     ) -> Result<Option<LockedRegion<'_>>, Fault> {
@@ -88,7 +88,7 @@ impl RowReader<'_> {
         let Some(state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
-        if state.is_blank() {
+        if state.has_no_history() {
             return Ok(None);
         }
         while self.committer.committed() < state.last {
@@ -102,7 +102,7 @@ impl RowReader<'_> {
         &self,
         region: Region,
         state: &RegionState,
-        open_from: usize,
+        min_streamed_bytes: usize,
     ) -> Result<CopiedRows, Fault> {
         let pages = state.has_pages.then(|| self.pages.snapshot()).transpose()?;
         let [from, to] = row_bounds(self.partitions, region);
@@ -113,7 +113,7 @@ impl RowReader<'_> {
             let shown = read.map_err(Fault::from).and_then(|(row, raw)| {
                 let mut cell = hiding.decode_visible(&row, &raw, clear.as_ref())?;
                 if let Some((pages, cell)) = pages.as_ref().zip(cell.as_mut()) {
-                    pages.load_or_open_values(cell, open_from)?;
+                    pages.load_or_stream_paged_values(cell, min_streamed_bytes)?;
                 }
                 Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
             });

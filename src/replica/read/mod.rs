@@ -18,7 +18,7 @@ use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region::{RegionState, token_span};
 use crate::replica::region_table::RegionTable;
-use crate::replica::{IntakeGate, LongWorkRegistry, Pages, Replica};
+use crate::replica::{LargeValueStore, LongWorkRegistry, Replica, WriteAdmissionGate};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
@@ -30,8 +30,8 @@ pub struct RowReader<'a> {
     regions: &'a RegionTable,
     long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
-    pages: &'a Arc<Pages>,
-    intake: &'a IntakeGate,
+    pages: &'a Arc<LargeValueStore>,
+    intake: &'a WriteAdmissionGate,
 }
 
 impl Replica {
@@ -59,14 +59,14 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the dots that range tombstones hide in a row: the region's tombstone and, for a collection element, the key's.
-    pub(super) fn hidden_dots(
+    pub(super) fn tombstoned_dots(
         &self,
         state: &RegionState,
         row: &Bytes,
     ) -> Result<Option<Clock>, Fault> {
         if !RowKey::is_head(row)
             && let Some(head) = RowKey::head_of(row)
-            && let Some(hides) = self.rows(state).read_row(&head)?.hidden_dots()
+            && let Some(hides) = self.rows(state).read_row(&head)?.tombstoned_dots()
         {
             let mut hides = hides.into_owned();
             state.clear.iter().for_each(|clear| hides.join(clear));
@@ -89,7 +89,7 @@ impl<'a> RowReader<'a> {
 /// Returns the half-open range of a region's row keys.
 pub(super) fn row_bounds(partitions: Partitions, region: Region) -> [Bytes; 2] {
     let (first, width) = token_span(partitions, region.partition);
-    [first, first + width].map(|token| RowKey::token_bound(region.db, token))
+    [first, first + width].map(|token| RowKey::token_lower_bound(region.db, token))
 }
 
 /// Ends a scan if `is_done`.

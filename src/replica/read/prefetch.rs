@@ -16,7 +16,7 @@ use super::RowReader;
 use crate::base::id::{Db, Region};
 use crate::model::{Delta, RowKey};
 use crate::replica::cache::row_cache::PREFETCH_BATCH_ROWS;
-use crate::replica::region::leaf_of;
+use crate::replica::region::merkle_leaf_of;
 use crate::ring::slot::Token;
 
 impl RowReader<'_> {
@@ -33,9 +33,9 @@ impl RowReader<'_> {
         }
     }
 
-    /// Like [`RowReader::prefetch`], for keys whose tokens are known. If `writes` is set, also prefetches the Merkle leaves that
+    /// Like [`RowReader::prefetch`], for keys whose tokens are known. If `is_write` is set, also prefetches the Merkle leaves that
     /// writing the keys will update.
-    pub(crate) fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
+    pub(crate) fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], is_write: bool) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(PREFETCH_BATCH_ROWS) {
             let stats = self.row_cache.access_stats();
@@ -43,11 +43,11 @@ impl RowReader<'_> {
             black_box(entries.fold(0, |seen, entry| seen ^ entry));
             self.row_cache.prefetch(some.iter().map(|(token, key)| {
                 row.clear();
-                RowKey::put_head_at(db, *token, key, &mut row);
+                RowKey::put_head_with_token(db, *token, key, &mut row);
                 self.row_cache.hash(&row)
             }));
-            if writes {
-                self.prefetch_trees(some.iter().map(|(token, _)| (db, *token)));
+            if is_write {
+                self.prefetch_merkle_leaves(some.iter().map(|(token, _)| (db, *token)));
             }
         }
     }
@@ -59,15 +59,17 @@ impl RowReader<'_> {
             .clone()
             .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::collection_prefix(row)?)));
         self.row_cache.prefetch(hashes);
-        self.prefetch_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
+        self.prefetch_merkle_leaves(
+            rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))),
+        );
     }
 
     /// Prefetches the Merkle hashes that a write to these keys updates.
-    fn prefetch_trees(&self, keys: impl Iterator<Item = (Db, Token)>) {
+    fn prefetch_merkle_leaves(&self, keys: impl Iterator<Item = (Db, Token)>) {
         let locked = |(db, token)| {
             let partition = self.partitions.of_token(token);
             let state = self.regions.try_lock_existing(Region { db, partition })?;
-            Some((state, leaf_of(self.partitions, token)))
+            Some((state, merkle_leaf_of(self.partitions, token)))
         };
         let states: SmallVec<[_; PREFETCH_BATCH_ROWS]> = keys.filter_map(locked).collect();
         let hashes = states

@@ -14,25 +14,25 @@ use crate::replica::cache::row_cache::decode;
 use crate::storage::Space;
 
 impl RowReader<'_> {
-    /// Calls `each` with the visible rows of `[from, to)` in order, until it breaks or `most` rows, including hidden ones, were
+    /// Calls `each` with the visible rows of `[from, to)` in order, until it breaks or `max_rows` rows, including hidden ones, were
     /// read. Returns the row at which to resume, if any. Reads only committed rows.
-    pub(in crate::replica) fn each_row(
+    pub(in crate::replica) fn for_each_visible_row(
         &self,
         region: Region,
         (from, to): (&[u8], &[u8]),
-        most: usize,
+        max_rows: usize,
         mut each: impl FnMut(&[u8], Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
         let clear = self.regions.read(region, |state| state.clear.clone());
         let mut hiding = self.tombstone_filter_at(from, clear.as_ref())?;
-        let mut left = most;
+        let mut left = max_rows;
         let mut from = Some(Bytes::copy_from_slice(from));
         while let Some(first) = from.take().filter(|first| first[..] < *to) {
             let mut stopped = None;
             let mut fault = None;
             let mut passed = 0;
             self.store.visit(Space::Data, &first, to, &mut |row, raw| {
-                if is_index(row) {
+                if is_index_row(row) {
                     passed += 1;
                     // After skipping many index rows, seek to the next key. This misses no other rows, because index rows sort
                     // last within their key.
@@ -69,19 +69,19 @@ impl RowReader<'_> {
     fn tombstone_filter_at(
         &self,
         from: &[u8],
-        clear: Option<&Clock>,
+        range_tombstone: Option<&Clock>,
     ) -> Result<TombstoneFilter, Fault> {
         let mut hiding = TombstoneFilter::default();
         if let Some(head) = RowKey::head_of(from)
             && let Some(raw) = self.store.get(Space::Data, &head)?
         {
-            hiding.decode_visible(&head, &raw, clear)?;
+            hiding.decode_visible(&head, &raw, range_tombstone)?;
         }
         Ok(hiding)
     }
 }
 
-fn is_index(row: &[u8]) -> bool {
+fn is_index_row(row: &[u8]) -> bool {
     RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
 }
 
@@ -90,15 +90,15 @@ fn is_index(row: &[u8]) -> bool {
 pub(crate) struct TombstoneFilter(Option<(Vec<u8>, Clock)>);
 
 impl TombstoneFilter {
-    /// Decodes a stored row as peers see it, or returns `None` if no version is visible. `clear` is the region's range tombstone.
+    /// Decodes a stored row as peers see it, or returns `None` if no version is visible. `range_tombstone` is the region's range tombstone.
     pub(crate) fn decode_visible(
         &mut self,
         row: &[u8],
         raw: &[u8],
-        clear: Option<&Clock>,
+        range_tombstone: Option<&Clock>,
     ) -> Result<Option<Cell>, Fault> {
         let mut cell = decode(raw)?;
-        cell.retain(|version| !clear.is_some_and(|clear| clear.contains(version.dot)));
+        cell.retain(|version| !range_tombstone.is_some_and(|it| it.contains(version.dot)));
         Ok((!cell.has_nothing_to_store() && self.retain_visible(row, &mut cell)).then_some(cell))
     }
 
@@ -110,7 +110,9 @@ impl TombstoneFilter {
         match (tag.role(), &self.0) {
             (RowRole::Head, _) => {
                 let key = row.split_last().map_or(Vec::new(), |(_, key)| key.to_vec());
-                self.0 = cell.hidden_dots().map(|hides| (key, hides.into_owned()));
+                self.0 = cell
+                    .tombstoned_dots()
+                    .map(|hides| (key, hides.into_owned()));
                 cell.set_summary(None);
             }
             (RowRole::Index, _) => return false,

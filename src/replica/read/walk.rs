@@ -11,7 +11,7 @@ use crate::base::kind::Kind;
 use crate::causality::{Cell, Clock};
 use crate::model::key_reader::kind_of_head;
 use crate::model::{Fault, RowKey, RowSource};
-use crate::replica::cache::row_cache::{decode, without_hidden};
+use crate::replica::cache::row_cache::{decode, without_tombstoned_versions};
 use crate::replica::expiry_index::head_deadline;
 use crate::replica::region::{RegionState, token_span, tokens_of_leaf};
 use crate::ring::slot::Token;
@@ -27,42 +27,49 @@ pub struct ScannedKey {
 }
 
 impl RowReader<'_> {
-    /// Returns about `count` visible keys starting at token `from`, optionally only those of type `of`, and the token at which to
+    /// Returns about `count` visible keys starting at token `from_token`, optionally only those of type `type_filter`, and the token at which to
     /// resume if there may be more. Keys that a cursor cannot tell apart are always returned together.
-    pub fn scan(
+    pub fn scan_keys(
         &self,
         region: Region,
-        from: u64,
+        from_token: u64,
         count: usize,
         now: u64,
-        of: Option<Kind>,
+        type_filter: Option<Kind>,
     ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
-        self.scan_with_state(region, None, from, (count, of), now)
+        self.scan_keys_with_state(region, None, from_token, (count, type_filter), now)
     }
 
-    /// Like [`RowReader::scan`]. `held` is the region's state, if the caller holds its lock.
-    pub(in crate::replica) fn scan_with_state(
+    /// Like [`RowReader::scan_keys`]. `locked_state` is the region's state, if the caller holds its lock.
+    pub(in crate::replica) fn scan_keys_with_state(
         &self,
         region: Region,
-        held: Option<&RegionState>,
-        from: u64,
-        (count, of): (usize, Option<Kind>),
+        locked_state: Option<&RegionState>,
+        from_token: u64,
+        (count, type_filter): (usize, Option<Kind>),
         now: u64,
     ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
         let mut keys: Vec<ScannedKey> = Vec::new();
         let mut next = None;
-        self.walk_heads_with_state(region, held, from..u64::MAX, |token, key, cell| {
-            let may_follow =
-                |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
-            if keys.len() >= count && keys.last().is_some_and(may_follow) {
-                next = Some(token.raw());
-                return ControlFlow::Break(());
-            }
-            if kind_of_head(cell, now).is_some_and(|kind| of.is_none_or(|of| of == kind)) {
-                keys.push(ScannedKey { token, key });
-            }
-            ControlFlow::Continue(())
-        })?;
+        self.walk_heads_with_state(
+            region,
+            locked_state,
+            from_token..u64::MAX,
+            |token, key, cell| {
+                let may_follow =
+                    |last: &ScannedKey| Token::ORDER.may_split(last.token.raw(), token.raw());
+                if keys.len() >= count && keys.last().is_some_and(may_follow) {
+                    next = Some(token.raw());
+                    return ControlFlow::Break(());
+                }
+                if kind_of_head(cell, now)
+                    .is_some_and(|kind| type_filter.is_none_or(|it| it == kind))
+                {
+                    keys.push(ScannedKey { token, key });
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
         Ok((keys, next))
     }
 
@@ -77,7 +84,7 @@ impl RowReader<'_> {
             let index = &state.expiry_index;
             let tokens = index.tokens_expiring_in(period.clone()).into_iter();
             spans.extend(tokens.map(|token| (token.raw(), token.raw() + 1)));
-            if self.row_cache.is_cold() {
+            if self.row_cache.is_warming_up() {
                 for leaf in index.leaves_due_for_scan(period.end) {
                     spans.push(tokens_of_leaf(self.partitions, region.partition, leaf));
                 }
@@ -99,7 +106,7 @@ impl RowReader<'_> {
     }
 
     /// Calls `each` with every key of a region and its head row. Blocks.
-    pub(crate) fn each_head(
+    pub(crate) fn for_each_head_row(
         &self,
         region: Region,
         mut each: impl FnMut(&[u8], &Cell),
@@ -112,7 +119,7 @@ impl RowReader<'_> {
     }
 
     /// Returns all stored row keys of a region, including rows that a range tombstone hides.
-    pub(in crate::replica) fn stored_rows(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
+    pub(in crate::replica) fn stored_row_keys(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
         // Commit queued writes first, because the scan reads the store directly and would miss them. This function is called
         // rarely, so the wait is acceptable.
         self.committer.commit_pending();
@@ -125,31 +132,31 @@ impl RowReader<'_> {
         Ok(rows)
     }
 
-    /// Calls `each` with the visible head rows whose tokens are in `[from, to)`, until it breaks. Skips element rows, and seeks
+    /// Calls `each` with the visible head rows whose tokens are in `[from_token, to_token)`, until it breaks. Skips element rows, and seeks
     /// past large collections.
     pub(in crate::replica) fn walk_heads(
         &self,
         region: Region,
-        from: u64,
-        to: u64,
+        from_token: u64,
+        to_token: u64,
         each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
-        self.walk_heads_with_state(region, None, from..to, each)
+        self.walk_heads_with_state(region, None, from_token..to_token, each)
     }
 
     fn walk_heads_with_state(
         &self,
         region: Region,
-        held: Option<&RegionState>,
+        locked_state: Option<&RegionState>,
         tokens: Range<u64>,
         mut each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
         let (start, width) = token_span(self.partitions, region.partition);
-        let bound = |token| RowKey::token_bound(region.db, token);
+        let bound = |token| RowKey::token_lower_bound(region.db, token);
         let mut from = Some(bound(tokens.start.max(start)));
         let end = bound(tokens.end.min(start + width));
         while let Some(first) = from.take() {
-            from = self.walk_until_large_key(region, held, &first, &end, &mut each)?;
+            from = self.walk_until_large_key(region, locked_state, &first, &end, &mut each)?;
         }
         Ok(())
     }
@@ -158,12 +165,12 @@ impl RowReader<'_> {
     fn walk_until_large_key(
         &self,
         region: Region,
-        held: Option<&RegionState>,
+        locked_state: Option<&RegionState>,
         first: &Bytes,
         end: &Bytes,
         each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let clear = match held {
+        let clear = match locked_state {
             Some(state) => state.clear.clone(),
             None => {
                 let Some(state) = self.regions.lock_existing(region) else {
@@ -185,7 +192,7 @@ impl RowReader<'_> {
                 return break_if(next.is_some());
             }
             passed = 0;
-            match self.decode_scanned_head(region, held, row, raw, clear.as_ref()) {
+            match self.decode_scanned_head(region, locked_state, row, raw, clear.as_ref()) {
                 Ok((parts, cell)) => each(parts.token, parts.key, &cell),
                 Err(error) => {
                     failed = Some(error);
@@ -196,27 +203,27 @@ impl RowReader<'_> {
         failed.map_or(Ok(next), Err)
     }
 
-    /// Decodes a scanned head row, omitting versions that the range tombstone `clear` hides.
+    /// Decodes a scanned head row, omitting versions that `range_tombstone` hides.
     fn decode_scanned_head(
         &self,
         region: Region,
-        held: Option<&RegionState>,
+        locked_state: Option<&RegionState>,
         row: &[u8],
         raw: &[u8],
-        clear: Option<&Clock>,
+        range_tombstone: Option<&Clock>,
     ) -> Result<(RowKey, Arc<Cell>), Fault> {
         let row = Bytes::copy_from_slice(row);
         let parts = RowKey::decode(row.clone())
             .map_err(|error| Fault::Store(format!("invalid row key: {error}")))?;
         let cell = Arc::new(decode(raw)?);
-        match (clear, cell.summary()) {
+        match (range_tombstone, cell.summary()) {
             // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
             // instead.
-            (Some(_), Some(_)) => match held {
+            (Some(_), Some(_)) => match locked_state {
                 Some(state) => Ok((parts, self.rows(state).read_row(&row)?)),
                 None => Ok((parts, self.cell(region, &row)?)),
             },
-            (clear, _) => Ok((parts, without_hidden(cell, clear))),
+            (range_tombstone, _) => Ok((parts, without_tombstoned_versions(cell, range_tombstone))),
         }
     }
 }

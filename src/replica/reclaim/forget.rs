@@ -16,11 +16,11 @@ use super::Reclaimer;
 use crate::base::id::Region;
 use crate::base::invariant::enforce;
 use crate::model::Fault;
-use crate::replica::checkpoint::{self, region_notes::discard_dots_note};
+use crate::replica::checkpoint::{self, region_notes::discard_dots_log_entry};
 use crate::replica::pages::{PageChanges, may_be_paged};
 use crate::replica::region::RegionState;
-use crate::replica::{Intake, Replica};
-use crate::storage::{Change, Space, Ticket};
+use crate::replica::{AcceptedWrites, Replica};
+use crate::storage::{Change, CommitTicket, Space};
 
 /// The regions that must not be dropped, each with the number of commands that pin it.
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl Drop for RegionPin {
 
 impl Replica {
     /// Keeps a region from being dropped. Call it before fetching its rows from peers.
-    pub fn pin(self: &Arc<Self>, region: Region) -> RegionPin {
+    pub fn pin_region(self: &Arc<Self>, region: Region) -> RegionPin {
         *self.pins.0.lock().entry(region).or_default() += 1;
         RegionPin {
             replica: self.clone(),
@@ -58,59 +58,62 @@ impl Replica {
 impl Reclaimer<'_> {
     /// Returns the regions for which this node holds data without owning them, as a stand-in does.
     pub fn unowned_regions(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
-        let holds = |region: &Region| self.regions.read(*region, |state| !state.is_blank());
+        let holds = |region: &Region| self.regions.read(*region, |state| !state.has_no_history());
         let outside = self.regions.all().filter(|region| !owns(*region));
         outside.filter(holds).collect()
     }
 
     /// Returns a region's Merkle root and a hash of its clock and range tombstone, for detecting changes during a handoff.
-    pub fn digest(&self, region: Region) -> (u128, u64) {
+    pub fn merkle_root_and_clock_hash(&self, region: Region) -> (u128, u64) {
         self.regions.lock_existing(region).map_or_else(
             || RegionState::default().root_and_clock_hash(),
             |state| state.root_and_clock_hash(),
         )
     }
 
-    /// Drops a region after handoff, if its [`Reclaimer::digest`] still equals `expected`. Returns `None` if the region has
-    /// changed, is empty or pinned, or if `wanted` reports that this node needs it again. `wanted` runs under the region's lock,
+    /// Drops a region after handoff, if its [`Reclaimer::merkle_root_and_clock_hash`] still equals `expected_hashes`. Returns `None` if the region has
+    /// changed, is empty or pinned, or if `is_still_needed` reports that this node needs it again. `is_still_needed` runs under the region's lock,
     /// so any later reader finds the region gone. Blocks while it lists the stored rows.
-    pub fn forget_region(
+    pub fn drop_region_if_unchanged(
         &self,
         region: Region,
-        expected: (u128, u64),
-        wanted: impl FnOnce() -> bool,
-    ) -> Result<Option<Ticket>, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        expected_hashes: (u128, u64),
+        is_still_needed: impl FnOnce() -> bool,
+    ) -> Result<Option<CommitTicket>, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
-        let wanted = wanted() || self.pins.0.lock().contains_key(&region);
-        if wanted || state.root_and_clock_hash() != expected || state.is_blank() {
+        let is_still_needed = is_still_needed() || self.pins.0.lock().contains_key(&region);
+        if is_still_needed
+            || state.root_and_clock_hash() != expected_hashes
+            || state.has_no_history()
+        {
             return Ok(None);
         }
         self.observer.notify_region_cleared(region);
-        let rows = self.reader.stored_rows(region)?;
+        let rows = self.reader.stored_row_keys(region)?;
         let mut pages = PageChanges::default();
         for row in rows.iter().filter(|it| state.has_pages && may_be_paged(it)) {
-            pages.free_all(&*self.reader.rows(&state).read_including_hidden(row)?);
+            pages.free_pages_of_cell(&*self.reader.rows(&state).read_including_tombstoned(row)?);
         }
         let after = state.state_after_drop();
         enforce!(
-            after.is_blank(),
+            after.has_no_history(),
             "{region} dropped its rows but kept its clock"
         );
         enforce!(
             after.dot(after.counter) == state.dot(state.counter),
             "{region} lost its write counter when its rows were dropped, and could reuse version numbers"
         );
-        let record = after.record_change(region);
+        let record = after.to_store_change(region);
         let removed = rows
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()))
             .chain(pages.changes());
         let ticket = self.intake.submit(
             removed.chain([record, checkpoint::checkpoint_deletion(region)]),
-            &discard_dots_note(region),
+            &discard_dots_log_entry(region),
         )?;
         self.pages.record_submitted(pages, ticket);
         *state = after;

@@ -8,25 +8,25 @@ pub(super) mod victims;
 
 use std::sync::Arc;
 
-use crate::causality::context::Sealer;
-use crate::replica::apply::ApplyPath;
+use crate::causality::context::ContextSigner;
+use crate::replica::apply::RowWriter;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
-use crate::replica::{IntakeGate, Pages, Replica, RowReader};
+use crate::replica::{LargeValueStore, Replica, RowReader, WriteAdmissionGate};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
 /// Finds expired keys, purges hidden rows and frees memory. It issues no dots.
 pub struct Reclaimer<'a> {
     reader: RowReader<'a>,
-    apply_path: ApplyPath<'a>,
+    apply_path: RowWriter<'a>,
     store: &'a dyn Store,
     committer: &'a Committer,
     partitions: Partitions,
-    sealer: &'a Sealer,
+    sealer: &'a ContextSigner,
     regions: &'a RegionTable,
-    pages: &'a Arc<Pages>,
-    intake: &'a IntakeGate,
+    pages: &'a Arc<LargeValueStore>,
+    intake: &'a WriteAdmissionGate,
     pins: &'a forget::Pins,
     observer: &'a ObserverSlot,
     overgrown: &'a value_space::OversizedRows,
@@ -36,7 +36,7 @@ impl Replica {
     pub fn reclaimer(&self) -> Reclaimer<'_> {
         Reclaimer {
             reader: self.reader(),
-            apply_path: self.apply_path(),
+            apply_path: self.row_writer(),
             store: &*self.store,
             committer: &self.committer,
             partitions: self.partitions,

@@ -13,7 +13,7 @@ use crate::base::id::Region;
 use crate::model::{Fault, RowKey};
 use crate::replica::expiry_index::{DEADLINE_BYTES, head_deadline};
 use crate::replica::read::break_if;
-use crate::replica::region::{leaf_of, tokens_of_leaf};
+use crate::replica::region::{merkle_leaf_of, tokens_of_leaf};
 use crate::ring::slot::Token;
 
 /// The expiry indexes may use `1 / ONE_IN` as much memory as the row cache, in addition to it.
@@ -27,7 +27,7 @@ const CLEANUP_KEYS_PER_RELOAD: usize = if cfg!(test) { 2 } else { 1_024 };
 
 impl Reclaimer<'_> {
     /// Trims the expiry indexes if together they exceed their memory budget, a fraction of `cache_bytes`.
-    pub(crate) fn spill_deadlines(&self, cache_bytes: u64) {
+    pub(crate) fn trim_expiry_indexes(&self, cache_bytes: u64) {
         let most = usize::try_from(cache_bytes / CACHE_TO_EXPIRY_INDEX_RATIO / DEADLINE_BYTES)
             .unwrap_or(usize::MAX);
         let entries = |region| {
@@ -44,15 +44,15 @@ impl Reclaimer<'_> {
             if kept < entries
                 && let Some(mut state) = self.regions.try_lock_existing(region)
             {
-                let leaf = |token| leaf_of(self.partitions, token);
-                state.expiry_index.spill(kept, leaf);
+                let leaf = |token| merkle_leaf_of(self.partitions, token);
+                state.expiry_index.evict_latest_deadlines(kept, leaf);
             }
         }
     }
 
     /// Returns the hashes of about `limit` expired keys that were evicted from the expiry index, by scanning the Merkle leaves
     /// whose earliest deadline has passed.
-    pub(super) fn find_spilled_expired(
+    pub(super) fn find_unindexed_expired_keys(
         &self,
         region: Region,
         now: u64,
@@ -109,7 +109,7 @@ impl Reclaimer<'_> {
 
     /// Each region lists in memory the keys whose range tombstones await cleanup. Finds one region whose list was truncated to
     /// save memory and is now empty, and refills the list from the store. Blocks on the disk.
-    pub(crate) fn reload_cleanup_keys(&self) -> Result<(), Fault> {
+    pub(crate) fn reload_tombstone_cleanup_list(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.try_lock_existing(*region);
             state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::Reclaimer;
 use crate::base::id::Region;
-use crate::base::kind::{Kind, RowRole, Tag};
+use crate::base::kind::{Kind, RowRole, RowTag};
 use crate::causality::{Cell, Clock, Dot, KindSummary};
 use crate::model::key_reader::{PAGE_ROWS, kind_of_head};
 use crate::model::row::next_row_key;
@@ -16,8 +16,8 @@ use crate::model::{Fault, KeyReader, RowKey, RowSource};
 use crate::replica::cache::row_cache::decode;
 use crate::replica::read::row_bounds;
 use crate::replica::region::RegionState;
-use crate::replica::{Intake, view_of};
-use crate::storage::{Space, Ticket};
+use crate::replica::{AcceptedWrites, view_of};
+use crate::storage::{CommitTicket, Space};
 
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Reclaimer<'_> {
     ) -> Result<Vec<ExpiredKey>, Fault> {
         let expired = |state: &RegionState| state.expiry_index.expired_tokens(now, limit);
         let mut due = self.regions.read(region, expired);
-        due.append(&mut self.find_spilled_expired(region, now, limit)?);
+        due.append(&mut self.find_unindexed_expired_keys(region, now, limit)?);
         if due.is_empty() {
             return Ok(Vec::new());
         }
@@ -65,7 +65,7 @@ impl Reclaimer<'_> {
                 break;
             }
             if self.has_expired_fields(region, &key, now)? {
-                let state = self.regions.lock_unless_busy(region)?;
+                let state = self.regions.lock_unless_script_busy(region)?;
                 self.intake.check_tombstone_stored(&state)?;
                 let mut rows = self.reader.rows(&state);
                 let mut view = view_of(&mut rows, self.sealer, region.db, now);
@@ -86,8 +86,8 @@ impl Reclaimer<'_> {
         let head = RowKey::head(region.db, key);
         let mut rows = self.reader.rows(&state);
         let before = rows.read_row(&head)?;
-        let from = RowKey::element(&head, Tag::HASH_ENDS, b"");
-        let to = RowKey::tag_upper_bound(&head, Tag::HASH_ENDS);
+        let from = RowKey::element(&head, RowTag::HASH_ENDS, b"");
+        let to = RowKey::tag_upper_bound(&head, RowTag::HASH_ENDS);
         let (first, more) = rows.range(&from, &to, 1)?;
         let first = match (first.into_iter().next(), more) {
             (Some((row, _)), _) => RowKey::element_of(&row)
@@ -114,22 +114,22 @@ impl Reclaimer<'_> {
 
     /// Returns the commit ticket to wait for before purging the rows that the region's range tombstone hides; by then all of them
     /// are in the store. Returns `None` if no purge is due.
-    pub(crate) fn pending_purge_ticket(&self, region: Region) -> Option<Ticket> {
+    pub(crate) fn commit_to_await_before_purge(&self, region: Region) -> Option<CommitTicket> {
         self.regions.read(region, |state| state.hidden_until)
     }
 
     /// Scans up to `limit` rows starting at `from`, and deletes the versions that the region's range tombstone hides. Returns the
     /// row at which to resume, or `None` when done. Counts and digest already exclude those versions: see rule 9 (digests).
-    /// `found` is the result of [`Reclaimer::pending_purge_ticket`] before the first batch; if it has changed, a later flush needs
+    /// `awaited_commit` is the result of [`Reclaimer::commit_to_await_before_purge`] before the first batch; if it has changed, a later flush needs
     /// another purge.
-    pub(crate) fn purge_hidden_rows(
+    pub(crate) fn purge_tombstoned_rows(
         &self,
         region: Region,
-        found: Ticket,
+        awaited_commit: CommitTicket,
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let [start, end] = row_bounds(self.partitions, region);
         let first = if from.is_empty() { start } else { from.clone() };
         let page = self.store.page(Space::Data, &first..&end, false, limit)?;
@@ -147,28 +147,28 @@ impl Reclaimer<'_> {
             }
         }
         if page.stopped_at.is_none() {
-            state.hidden_until = state.hidden_until.filter(|until| *until != found);
+            state.hidden_until = state.hidden_until.filter(|until| *until != awaited_commit);
         }
         Ok(page.stopped_at.map(|row| next_row_key(&row)))
     }
 
     /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
-    /// [`Reclaimer::purge_hidden_rows`] are committed.
+    /// [`Reclaimer::purge_tombstoned_rows`] are committed.
     pub(crate) fn drop_range_tombstone(&self, region: Region) -> Result<(), Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
         };
         let covered = matches!(&state.clear, Some(clear) if state.clock.covers(clear));
         if covered && state.hidden_until.is_none() {
             state.set_range_tombstone(None);
-            self.apply_path.write_region_record(&mut state, region)?;
+            self.apply_path.persist_region_clock(&mut state, region)?;
         }
         Ok(())
     }
 
     /// Returns the head rows of keys whose range tombstones still need cleaning up.
-    pub fn keys_to_clean_up(&self, region: Region) -> Vec<Bytes> {
+    pub fn keys_needing_tombstone_cleanup(&self, region: Region) -> Vec<Bytes> {
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Vec::new();
         };
@@ -184,14 +184,14 @@ impl Reclaimer<'_> {
 
     /// Scans up to `limit` rows of a key starting at `from`, and deletes the versions that the key's range tombstones hide.
     /// Returns the row at which to resume, or `None` when done. Counts and digest do not change.
-    pub(crate) fn purge_key(
+    pub(crate) fn purge_tombstoned_rows_of_key(
         &self,
         region: Region,
         head: &Bytes,
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let first = if from.is_empty() {
             next_row_key(head)
         } else {
@@ -203,11 +203,11 @@ impl Reclaimer<'_> {
             return Ok(None);
         };
         let cell = self.reader.rows(&state).read_row(head)?;
-        let Some(hidden) = cell.unpurged_dots().cloned() else {
+        let Some(hidden) = cell.unpurged_deleted_dots().cloned() else {
             return Ok(None);
         };
         for (row, raw) in &page.rows {
-            let is_kept = RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag == Tag::SEEN);
+            let is_kept = RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag == RowTag::SEEN);
             if !is_kept && decode(raw)?.dots().any(|dot| hidden.contains(dot)) {
                 self.purge_row(&mut state, region, row, &hidden)?;
             }
@@ -216,30 +216,34 @@ impl Reclaimer<'_> {
     }
 
     /// Returns the dots that a key's range tombstones have deleted, and whose versions still need purging.
-    pub(crate) fn unpurged_dots(
+    pub(crate) fn unpurged_tombstoned_dots(
         &self,
         region: Region,
         head: &Bytes,
     ) -> Result<Option<Clock>, Fault> {
-        Ok(self.reader.cell(region, head)?.unpurged_dots().cloned())
+        Ok(self
+            .reader
+            .cell(region, head)?
+            .unpurged_deleted_dots()
+            .cloned())
     }
 
-    /// Updates a key's summary after the versions with the dots in `hidden` were purged from the store. If a range tombstone has
+    /// Updates a key's summary after the versions with the dots in `tombstoned_dots` were purged from the store. If a range tombstone has
     /// hidden more versions meanwhile, the key stays marked for purging.
     pub(crate) fn finish_key_purge(
         &self,
         region: Region,
         head: &Bytes,
-        hidden: &Clock,
+        tombstoned_dots: &Clock,
     ) -> Result<(), Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
         };
         let before = self.reader.rows(&state).read_row(head)?;
         let summary = before
             .summary()
-            .filter(|it| it.hidden.as_ref() == Some(hidden));
+            .filter(|it| it.hidden.as_ref() == Some(tombstoned_dots));
         let Some(mut summary) = summary.cloned() else {
             return Ok(());
         };
@@ -256,41 +260,42 @@ impl Reclaimer<'_> {
         head: &Bytes,
     ) -> Result<Vec<(Dot, Clock)>, Fault> {
         let cell = self.reader.cell(region, head)?;
-        let is_purged = cell.unpurged_dots().is_none();
+        let is_purged = cell.unpurged_deleted_dots().is_none();
         let removable = cell.range_tombstones().filter(|_| is_purged);
         Ok(removable.map(|(dot, clock)| (dot, clock.clone())).collect())
     }
 
-    /// Returns whether a region's clock contains every dot of `clear`.
-    pub fn clock_covers(&self, region: Region, clear: &Clock) -> bool {
-        self.regions.read(region, |it| it.clock.covers(clear))
+    /// Returns whether a region's clock contains every dot of `range_tombstone`.
+    pub fn clock_covers(&self, region: Region, range_tombstone: &Clock) -> bool {
+        self.regions
+            .read(region, |it| it.clock.covers(range_tombstone))
     }
 
-    /// Rewrites a row without the versions in `hidden`.
+    /// Rewrites a row without the versions in `tombstoned_dots`.
     fn purge_row(
         &self,
         state: &mut RegionState,
         region: Region,
         row: &Bytes,
-        hidden: &Clock,
+        tombstoned_dots: &Clock,
     ) -> Result<(), Fault> {
         if RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
-            return self.purge_index_row(state, row, hidden);
+            return self.purge_index_row(state, row, tombstoned_dots);
         }
         let cell = self.reader.rows(state).read_row(row)?;
         self.apply_path
             .rewrite_row(state, region, row.clone(), (cell.clone(), cell))
     }
 
-    /// Stores an index row without the versions in `hidden`. Index rows are local to this replica.
+    /// Stores an index row without the versions in `tombstoned_dots`. Index rows are local to this replica.
     fn purge_index_row(
         &self,
         state: &mut RegionState,
         row: &Bytes,
-        hidden: &Clock,
+        tombstoned_dots: &Clock,
     ) -> Result<(), Fault> {
         let mut cell = Cell::clone(&*self.reader.rows(state).read_row(row)?);
-        cell.retain(|version| !hidden.contains(version.dot));
+        cell.retain(|version| !tombstoned_dots.contains(version.dot));
         self.apply_path
             .store_rows(state, [(row.clone(), Arc::new(cell))])
     }
@@ -299,7 +304,11 @@ impl Reclaimer<'_> {
     /// deletion. [`Replica::subtract_cancelled_sums`](crate::replica::Replica::subtract_cancelled_sums) subtracts these totals, so that only increments
     /// concurrent with the deletion survive. It may do so once all owners have the range tombstone and this replica has all their
     /// earlier writes.
-    pub(crate) fn has_cancelled_sums(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
+    pub(crate) fn has_deleted_counter_totals(
+        &self,
+        region: Region,
+        head: &Bytes,
+    ) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;
         Ok(matches!(cell.summary(), Some(it) if it.remembers && it.hidden.is_none()))
     }

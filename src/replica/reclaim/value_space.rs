@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::Reclaimer;
 use crate::base::id::Region;
 use crate::model::{Fault, RowSource};
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 
 /// Rows in which the startup scan found large values stored inline. These values are moved into pages in the background.
 #[derive(Default)]
@@ -31,13 +31,13 @@ impl Reclaimer<'_> {
 
     /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.
     pub(crate) fn reclaim_space(&self) -> Result<bool, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         if self.pages.reclaim()? {
             return Ok(true);
         }
         // Move values into pages only while the disk is healthy and not full, because a move temporarily doubles the value's disk
         // usage.
-        let is_healthy = self.intake.check_unrestricted().is_ok();
+        let is_healthy = self.intake.check_accepts_all_writes().is_ok();
         let Some((region, row)) = is_healthy.then(|| self.overgrown.0.lock().pop()).flatten()
         else {
             return Ok(false);

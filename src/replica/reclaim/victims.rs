@@ -75,8 +75,8 @@ pub(crate) struct VictimPicker {
 }
 
 impl Reclaimer<'_> {
-    /// Returns a region's size, or `None` if the region is locked. With `waits`, first waits briefly for the lock.
-    pub(crate) fn region_size(&self, region: Region, waits: bool) -> Option<RegionSize> {
+    /// Returns a region's size, or `None` if the region is locked. With `wait_for_lock`, first waits briefly for the lock.
+    pub(crate) fn region_size(&self, region: Region, wait_for_lock: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
             let tally = state.key_counts();
             RegionSize {
@@ -87,7 +87,7 @@ impl Reclaimer<'_> {
         };
         match self.regions.try_lock_existing(region) {
             Some(state) => Some(size(&state)),
-            None if waits => self.regions.lock_with_timeout(region).as_deref().map(size),
+            None if wait_for_lock => self.regions.lock_with_timeout(region).as_deref().map(size),
             None => None,
         }
     }
@@ -102,14 +102,14 @@ impl VictimPicker {
         }
     }
 
-    /// Chooses keys to evict, totalling up to about `bytes`. Returns `None` if the policy allows evicting no key of these
+    /// Chooses keys to evict, totalling up to about `bytes_to_free`. Returns `None` if the policy allows evicting no key of these
     /// regions. Blocks.
     pub(crate) fn pick(
         &mut self,
         replica: &Replica,
         mut regions: Vec<(Region, RegionSize)>,
         rules: &EvictionRules,
-        bytes: u64,
+        bytes_to_free: u64,
         now: u64,
     ) -> Option<Vec<Victim>> {
         let (policy, samples) = (rules.policy?, rules.samples.clamp(1, 64));
@@ -118,7 +118,7 @@ impl VictimPicker {
             |of: &dyn Fn(&RegionSize) -> u64| regions.iter().map(|(_, size)| of(size)).sum::<u64>();
         let (keys, eligible) = (sum(&|it| it.keys), sum(&|it| it.max_evictable_keys(policy)));
         let average = sum(&RegionSize::bytes).checked_div(keys)?.max(1);
-        let count = bytes.div_ceil(average).min(MAX_VICTIMS);
+        let count = bytes_to_free.div_ceil(average).min(MAX_VICTIMS);
         let to_read =
             ((count * samples).max(MIN_SAMPLE_KEYS) * keys / eligible).min(MAX_SAMPLE_KEYS);
         // Commit pending writes first: sampling reads the store directly, and would miss keys that the counts above include.
@@ -145,7 +145,7 @@ impl VictimPicker {
         sample.truncate((sample.len() as u64).div_ceil(samples).min(MAX_VICTIMS) as usize);
         let mut chosen = 0;
         sample.retain(|victim| {
-            let is_needed = chosen < bytes;
+            let is_needed = chosen < bytes_to_free;
             chosen += victim.bytes;
             is_needed
         });
@@ -158,7 +158,7 @@ impl VictimPicker {
         &mut self,
         replica: &Replica,
         (region, size): (Region, &RegionSize),
-        mut left: u64,
+        mut keys_to_sample: u64,
         rules: &EvictionRules,
         now: u64,
     ) -> Vec<Victim> {
@@ -168,10 +168,10 @@ impl VictimPicker {
         for (from, to) in [(*cursor, u64::MAX), (0, *cursor)] {
             let walked = reader.walk_heads(region, from, to, |token, key, head| {
                 *cursor = token.raw() + 1;
-                left -= u64::from(kind_of_head(head, 0).is_some());
+                keys_to_sample -= u64::from(kind_of_head(head, 0).is_some());
                 let rank = eviction_priority(replica, (db, &key, head), rules, now, &mut self.rng);
                 if let Some(rank) = rank {
-                    let row = RowKey::head_at(db, token, &key);
+                    let row = RowKey::head_with_token(db, token, &key);
                     found.push(Victim {
                         db,
                         bytes: size.data.estimate_key_bytes(&row, head),
@@ -180,12 +180,12 @@ impl VictimPicker {
                         rank,
                     });
                 }
-                break_if(left == 0)
+                break_if(keys_to_sample == 0)
             });
             if let Err(fault) = walked {
                 tracing::debug!(%region, %fault, "could not sample keys for eviction");
             }
-            if left == 0 {
+            if keys_to_sample == 0 {
                 break;
             }
         }

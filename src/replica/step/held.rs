@@ -10,16 +10,16 @@ use bytes::Bytes;
 use super::{MAX_RESERVED_REGIONS, StepEvaluator};
 use crate::base::id::{Db, Region};
 use crate::base::type_settings::TypeSettings;
-use crate::causality::text::PagedText;
-use crate::causality::{Cell, Clock, Moment, Text};
+use crate::causality::text::PagedString;
+use crate::causality::{Cell, Clock, Moment, StringData};
 use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::key_list::{Flush, KeyPage, PageRequest};
+use crate::model::key_list::{FlushMethod, KeyPage, PageRequest};
 use crate::model::key_reader::{PAGE_ROWS, RowPage};
-use crate::model::view::{CellScroll, KeyUsage, SharedFeatures};
-use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
+use crate::model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
+use crate::model::{DraftContext, Fault, RowKey, RowSource, SizeThresholds};
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::long_work::{InterruptReason, ROW_BYTES, RegionAccess, WorkMeter};
 use crate::replica::region::RegionState;
@@ -50,23 +50,23 @@ pub(super) struct HeldRegions<'a> {
 impl<'a> HeldRegions<'a> {
     pub(crate) fn new(
         evaluator: &'a StepEvaluator<'a>,
-        demand: AccessRequest<'a>,
-        used: Option<&'a RefCell<Vec<KeyId>>>,
+        access_request: AccessRequest<'a>,
+        accessed_keys: Option<&'a RefCell<Vec<KeyId>>>,
     ) -> Self {
         let mut effort = WorkMeter::default();
-        let when_long = demand.length == ExpectedDuration::Unknown;
-        effort.allow_interrupts(when_long, demand.may_refuse);
+        let when_long = access_request.length == ExpectedDuration::Unknown;
+        effort.allow_interrupts(when_long, access_request.may_refuse);
         HeldRegions {
             evaluator,
             // Check memory once for the whole step, not per region. Usage is measured per thread, so each region would also count
             // the other regions' allocations.
             demand: AccessRequest {
                 may_refuse: false,
-                ..demand
+                ..access_request
             },
             states: BTreeMap::new(),
             entered: Vec::new(),
-            used,
+            used: accessed_keys,
             noted: 0,
             effort,
             contended: None,
@@ -76,7 +76,7 @@ impl<'a> HeldRegions<'a> {
     }
 
     /// Locks a region or reserves its keys, unless the step already holds it.
-    pub(crate) fn hold(&mut self, region: Region) -> Result<(), Fault> {
+    pub(crate) fn lock_or_reserve_region(&mut self, region: Region) -> Result<(), Fault> {
         if self.states.contains_key(&region) {
             return Ok(());
         }
@@ -130,9 +130,10 @@ impl<'a> HeldRegions<'a> {
     /// registers its regions as held, so that other requests wait asynchronously instead of blocking their threads.
     pub(crate) fn add_processed_rows(&mut self, rows: usize) -> Result<(), Fault> {
         let long_work = self.evaluator.long_work;
-        self.effort.charge_rows(rows, long_work)?;
-        let share = self.effort.rows() / self.entered.len().clamp(1, MAX_RESERVED_REGIONS);
-        while long_work.is_long(share)
+        self.effort.add_processed_rows(rows, long_work)?;
+        let share =
+            self.effort.processed_rows() / self.entered.len().clamp(1, MAX_RESERVED_REGIONS);
+        while long_work.is_long_running(share)
             && let Some(region) = self.entered.get(self.noted)
             && let Some(state) = self.states.get(region)
         {
@@ -151,7 +152,7 @@ impl<'a> HeldRegions<'a> {
             return Ok(false);
         }
         for partition in self.evaluator.partitions.iter() {
-            self.hold(Region { db, partition })?;
+            self.lock_or_reserve_region(Region { db, partition })?;
         }
         self.require_exclusive_locks().map(|()| true)
     }
@@ -162,7 +163,7 @@ impl<'a> HeldRegions<'a> {
             let (before, evaluator) = (self.states.len(), self.evaluator);
             for region in evaluator.regions.all() {
                 if self.flushed.contains(&region.db) {
-                    self.hold(region)?;
+                    self.lock_or_reserve_region(region)?;
                 }
             }
             // Until all were locked, another command could begin to use a further one.
@@ -187,7 +188,7 @@ impl<'a> HeldRegions<'a> {
     }
 
     fn region_access(&mut self, region: Region) -> Result<&RegionAccess<'a>, Fault> {
-        self.hold(region)?;
+        self.lock_or_reserve_region(region)?;
         self.states.get(&region).ok_or(Fault::Stopped)
     }
 
@@ -225,43 +226,44 @@ impl RowSource for HeldRegions<'_> {
 
     fn cached_end_row(
         &mut self,
-        kin: &[u8],
-        last: bool,
+        row_prefix: &[u8],
+        from_end: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.region_rows_for(kin)?.cached_end_row(kin, last)
+        self.region_rows_for(row_prefix)?
+            .cached_end_row(row_prefix, from_end)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         self.region_rows_for(row)?.rank(row)
     }
 
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.region_rows_for(kin)?.at_rank(kin, rank)
+    fn at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        self.region_rows_for(row_prefix)?.at_rank(row_prefix, rank)
     }
 
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.region_rows_for(from)?.scroll(from, to)
+    fn iter_rows(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
+        self.region_rows_for(from)?.iter_rows(from, to)
     }
 
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.region_rows_for(from)?.scroll_back(from, to)
+    fn iter_rows_back(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
+        self.region_rows_for(from)?.iter_rows_back(from, to)
     }
 
-    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         self.add_processed_rows(1 + range.len() / ROW_BYTES)?;
         self.evaluator.pages.read(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
+    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
         self.evaluator.pages.snapshot_value(paged)
     }
 
-    fn text_sizes(&self) -> TextSizes {
-        self.evaluator.pages.sizes()
+    fn size_thresholds(&self) -> SizeThresholds {
+        self.evaluator.pages.size_thresholds()
     }
 
     fn budget(&self) -> Option<Arc<Budget>> {
-        Some(self.evaluator.pages.budget().clone())
+        Some(self.evaluator.pages.memory_budget().clone())
     }
 
     fn clock(&self, head: &[u8]) -> Clock {
@@ -297,10 +299,10 @@ impl RowSource for HeldRegions<'_> {
             } else {
                 let wanted = (count.min(PAGE_ROWS), filter.kind);
                 let reader = &evaluator.reader;
-                reader.scan_with_state(region, Some(state), from, wanted, now)?
+                reader.scan_keys_with_state(region, Some(state), from, wanted, now)?
             };
             self.add_processed_rows(keys.len())?;
-            let keys = keys.into_iter().filter(|it| filter.admits_name(&it.key));
+            let keys = keys.into_iter().filter(|it| filter.matches_name(&it.key));
             found.extend(keys.map(|it| (it.token.raw(), it.key)));
             next = rest.or_else(|| evaluator.partitions.token_after(partition));
         }
@@ -313,12 +315,12 @@ impl RowSource for HeldRegions<'_> {
         Ok(is_held.then(|| states.map(|(_, state)| state.key_counts().keys).sum()))
     }
 
-    fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
+    fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
         if self.used.is_some() {
-            return Ok(Flush::ByListing);
+            return Ok(FlushMethod::ByListing);
         }
         self.flushed.push(db);
-        Ok(Flush::AtCommit)
+        Ok(FlushMethod::AtCommit)
     }
 
     fn accessed_regions(&self) -> &[Region] {
@@ -329,7 +331,7 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.row_cache.next_random()
     }
 
-    fn shared_features(&self) -> SharedFeatures {
+    fn shared_features(&self) -> ClusterWideFeatures {
         self.evaluator.row_cache.shared_features()
     }
 

@@ -6,26 +6,26 @@ use std::cell::RefCell;
 use super::{StepEvaluator, StepScope};
 use crate::base::id::Region;
 use crate::causality::{Dot, Moment};
-use crate::model::intent::{DotSource, KeyId, build_region_delta, issue_marker_dot};
+use crate::model::intent::{DotSource, KeyId, build_region_delta, ensure_changes_have_dot};
 use crate::model::{Delta, Draft, Fault, KeySet};
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::region::RegionState;
 
 impl StepEvaluator<'_> {
-    /// Evaluates `change` in a draft without applying the result, and adds the accessed keys to `used`. Returns the result of
+    /// Evaluates `change` in a draft without applying the result, and adds the accessed keys to `accessed_keys`. Returns the result of
     /// `change` and, if it wrote anything, each locked region's last issued dot and delta. `change` may be called more than once.
-    pub(crate) fn draft_step<T, E: From<Fault>>(
+    pub(crate) fn evaluate_step_to_deltas<T, E: From<Fault>>(
         &self,
         scope: StepScope,
-        used: &RefCell<Vec<KeyId>>,
+        accessed_keys: &RefCell<Vec<KeyId>>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
     ) -> Result<(T, Vec<(Dot, Delta)>), E> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
-        self.with_regions_held(scope, Some(used), |held| {
+        self.with_regions_held(scope, Some(accessed_keys), |held| {
             loop {
                 let (answer, mut changes) =
-                    self.evaluate(held, (db, databases, now()), &mut change)?;
+                    self.evaluate_in_draft(held, (db, databases, now()), &mut change)?;
                 if changes.is_empty() {
                     return Ok((answer, Vec::new()));
                 }
@@ -33,7 +33,7 @@ impl StepEvaluator<'_> {
                 for (region, state) in &held.states {
                     let unchanged = || (Default::default(), state.counter);
                     let changed = changes.entry(*region).or_insert_with(unchanged);
-                    issue_marker_dot(state.dot(0).actor, changed);
+                    ensure_changes_have_dot(state.dot(0).actor, changed);
                 }
                 if !held.try_claim_dots(&changes) {
                     continue;
@@ -91,7 +91,7 @@ impl StepEvaluator<'_> {
     }
 
     fn issue_dots_up_to(&self, state: &mut RegionState, counter: u64) -> Result<Dot, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let last = state.dot(counter);
         self.identity.check_may_issue_dots(last.actor, counter)?;
         // Mark the region as changed, so that the next checkpoint stores its dot counter. These dots must not be reused even if

@@ -1,6 +1,6 @@
 //! The operations with which two replicas find and merge their differences. See rule 1 (clock join) and rule 9 (digests).
 //!
-//! The order matters: first the peer's clock is read (a [`Snapshot`]), then trees are compared and rows read. That clock is
+//! The order matters: first the peer's clock is read (a [`RegionSyncSnapshot`]), then trees are compared and rows read. That clock is
 //! joined only after every differing row of the region has been merged. All writes in a snapshot's clock are committed before the
 //! snapshot is sent, so rows read later are never older than the clock.
 
@@ -11,17 +11,17 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::AntiEntropy;
-use super::in_flight::SyncsInFlight;
-use super::region_snapshot::Snapshot;
+use super::in_flight::ActiveAntiEntropyPulls;
+use super::region_snapshot::RegionSyncSnapshot;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
-use crate::causality::{Cell, Dot, KnownDots, RowAnswer, RowChange};
+use crate::causality::{Cell, Dot, DotComparison, KnownDots, RowChange};
 use crate::model::row::next_row_key;
 use crate::model::{Fault, KeySet, RowSource};
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::replica::doubt::{clock_has_unissued_dot, peer_has_unissued_dot};
 use crate::replica::read::row_bounds;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 use crate::storage::tree::BRANCHES;
 
 /// The maximum number of local rows that anti-entropy deletes in one batch, after finding that the peer has deleted them.
@@ -32,10 +32,10 @@ pub type LeafRows = Vec<(Bytes, Cell)>;
 
 impl AntiEntropy<'_> {
     /// Returns a region's clock and Merkle branches, and the commit ticket after which all writes in that clock are stored.
-    pub fn snapshot(&self, region: Region) -> Result<(Snapshot, Ticket), Fault> {
+    pub fn snapshot(&self, region: Region) -> Result<(RegionSyncSnapshot, CommitTicket), Fault> {
         self.intake.check_operational()?;
         let state = self.regions.lock(region);
-        let snapshot = Snapshot {
+        let snapshot = RegionSyncSnapshot {
             incarnation: state.incarnation,
             clock: state.clock.clone(),
             clear: state.clear.clone(),
@@ -50,7 +50,7 @@ impl AntiEntropy<'_> {
         let regions = dbs.map(|db| Region { db, partition });
         let digest = |region| {
             let state = self.regions.lock_existing(region);
-            let state = state.filter(|state| !state.is_blank())?;
+            let state = state.filter(|state| !state.has_no_history())?;
             let mut clock = Vec::new();
             state.clock.put(&mut clock);
             Some((region, state.tree.root(), xxh3_64(&clock)))
@@ -72,7 +72,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Returns a number that changes when the region is dropped or reopened.
-    pub fn incarnation(&self, region: Region) -> u64 {
+    pub fn region_incarnation(&self, region: Region) -> u64 {
         self.regions.lock_existing(region).map_or_else(
             || self.identity.incarnation().nonce,
             |state| state.incarnation,
@@ -87,65 +87,70 @@ impl AntiEntropy<'_> {
         rows: &[(Bytes, Cell)],
         peer: KnownDots<'_>,
     ) -> Result<u64, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut changed = 0;
         for (row, theirs) in rows {
             let mut state = self.regions.lock(region);
             self.identity
                 .reject_unissued_dot(&state, || peer_has_unissued_dot(&state, theirs, peer))?;
             let path = &self.apply_path;
-            let merged = path.merge_locked(&mut state, region, row, theirs, peer)?;
+            let merged = path.merge_peer_row_locked(&mut state, region, row, theirs, peer)?;
             changed += u64::from(merged.is_some());
         }
         Ok(changed)
     }
 
     /// Merges the clock that a peer had at the start of a sync into the local clock. Call it after every differing row has been
-    /// merged and the pull has been [verified](super::pulling::PullGuard::mark_verified). `mine` is the region's local incarnation at
-    /// the start of the sync, and `theirs` is its current incarnation at the peer. Returns `None` without merging if either side
-    /// has since dropped, lost or reopened the region, or if a row must be compared again (see [`SyncsInFlight`]).
+    /// merged and the pull has been [verified](super::pulling::AntiEntropyPullGuard::mark_verified). `local_incarnation` is the region's local incarnation at
+    /// the start of the sync, and `peer_incarnation` is its current incarnation at the peer. Returns `None` without merging if either side
+    /// has since dropped, lost or reopened the region, or if a row must be compared again (see [`ActiveAntiEntropyPulls`]).
     pub fn merge_peer_clock(
         &self,
         region: Region,
-        peer: &Snapshot,
-        mine: u64,
-        theirs: u64,
-    ) -> Result<Option<Ticket>, Fault> {
-        self.merge_clock_if_verified(region, peer, (mine, theirs), |pulls| {
-            pulls.is_verified(peer)
-        })
+        peer: &RegionSyncSnapshot,
+        local_incarnation: u64,
+        peer_incarnation: u64,
+    ) -> Result<Option<CommitTicket>, Fault> {
+        self.merge_clock_if_verified(
+            region,
+            peer,
+            (local_incarnation, peer_incarnation),
+            |pulls| pulls.is_pull_verified(peer),
+        )
     }
 
     /// Merges the clock of a region's copy, such as a backup. Unlike [`AntiEntropy::join`], it needs no check for missed rows,
     /// because every row of the copy was merged.
-    pub fn merge_copy_clock(
+    pub fn merge_backup_clock(
         &self,
         region: Region,
-        copy: &Snapshot,
-        mine: u64,
-    ) -> Result<Option<Ticket>, Fault> {
-        self.merge_clock_if_verified(region, copy, (mine, copy.incarnation), |_| true)
+        copy: &RegionSyncSnapshot,
+        local_incarnation: u64,
+    ) -> Result<Option<CommitTicket>, Fault> {
+        self.merge_clock_if_verified(region, copy, (local_incarnation, copy.incarnation), |_| {
+            true
+        })
     }
 
     fn merge_clock_if_verified(
         &self,
         region: Region,
-        peer: &Snapshot,
-        (mine, theirs): (u64, u64),
-        is_proven: impl FnOnce(&SyncsInFlight) -> bool,
-    ) -> Result<Option<Ticket>, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        peer: &RegionSyncSnapshot,
+        (local_incarnation, peer_incarnation): (u64, u64),
+        is_pull_verified: impl FnOnce(&ActiveAntiEntropyPulls) -> bool,
+    ) -> Result<Option<CommitTicket>, Fault> {
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut state = self.regions.lock(region);
         self.identity
             .reject_unissued_dot(&state, || clock_has_unissued_dot(&state, peer.known_dots()))?;
-        if state.incarnation != mine
-            || peer.incarnation != theirs
+        if state.incarnation != local_incarnation
+            || peer.incarnation != peer_incarnation
             || state.syncs_in_flight.has_rows_to_recheck(peer)
         {
             return Ok(None);
         }
         enforce!(
-            is_proven(&state.syncs_in_flight),
+            is_pull_verified(&state.syncs_in_flight),
             "{region} merged a peer's clock before verifying that all rows had arrived"
         );
         if let Some(clear) = &peer.clear
@@ -166,7 +171,7 @@ impl AntiEntropy<'_> {
             state.clock.join(&peer.clock);
         }
         self.apply_path
-            .write_region_record(&mut state, region)
+            .persist_region_clock(&mut state, region)
             .map(Some)
     }
 
@@ -175,18 +180,20 @@ impl AntiEntropy<'_> {
         &self,
         region: Region,
         row: &Bytes,
-        theirs: &[Dot],
-    ) -> Result<RowAnswer, Fault> {
+        peer_dots: &[Dot],
+    ) -> Result<DotComparison, Fault> {
         self.intake.check_operational()?;
         let keys = || KeySet::of_row(row);
         let state = self.regions.lock_for_keys(region, &keys)?;
-        self.identity
-            .reject_unissued_dot(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
+        self.identity.reject_unissued_dot(&state, || {
+            peer_dots.iter().any(|dot| state.is_unissued(*dot))
+        })?;
         let cell = self.reader.rows(&state).read_row(row)?;
-        let hides = self.reader.hidden_dots(&state, row)?;
+        let hides = self.reader.tombstoned_dots(&state, row)?;
         let known = state.known_dots(hides.as_ref());
-        let mut answer = cell.compare_dots(known, theirs);
-        self.reader.make_sendable(&state, &mut answer.change.new)?;
+        let mut answer = cell.compare_dots(known, peer_dots);
+        self.reader
+            .prepare_versions_for_peer(&state, &mut answer.change.new)?;
         Ok(answer)
     }
 
@@ -195,15 +202,16 @@ impl AntiEntropy<'_> {
         &self,
         region: Region,
         row: &Bytes,
-        answer: &RowAnswer,
+        answer: &DotComparison,
     ) -> Result<RowChange, Fault> {
         let keys = || KeySet::of_row(row);
         let state = self.regions.lock_for_keys(region, &keys)?;
         let cell = self.reader.rows(&state).read_row(row)?;
-        let hides = self.reader.hidden_dots(&state, row)?;
+        let hides = self.reader.tombstoned_dots(&state, row)?;
         let known = state.known_dots(hides.as_ref());
         let mut change = cell.change_for_peer(known, answer);
-        self.reader.make_sendable(&state, &mut change.new)?;
+        self.reader
+            .prepare_versions_for_peer(&state, &mut change.new)?;
         Ok(change)
     }
 
@@ -215,7 +223,7 @@ impl AntiEntropy<'_> {
         region: Region,
         from: &Bytes,
         rows: LeafRows,
-        known: KnownDots,
+        backup_dots: KnownDots,
     ) -> Result<Bytes, Fault> {
         let [start, end] = row_bounds(self.partitions, region);
         let to = rows.last().map_or(end, |(last, _)| next_row_key(last));
@@ -224,34 +232,40 @@ impl AntiEntropy<'_> {
         while let Some(from) = next {
             let is_named = |row: &[u8]| named.contains_key(row);
             let (gone, rest) =
-                self.rows_deleted_by_peer(known, region, (&from, &to), usize::MAX, is_named)?;
+                self.rows_deleted_by_peer(backup_dots, region, (&from, &to), usize::MAX, is_named)?;
             next = rest;
-            self.merge_rows(region, &gone, known)?;
+            self.merge_rows(region, &gone, backup_dots)?;
         }
-        self.merge_rows(region, &named.into_iter().collect::<LeafRows>(), known)?;
+        self.merge_rows(
+            region,
+            &named.into_iter().collect::<LeafRows>(),
+            backup_dots,
+        )?;
         Ok(to)
     }
 
     /// Finds the local rows that the peer has deleted: it has seen one of their versions, but does not hold the row. Scans up to
-    /// `most` rows. Returns an empty cell for each deleted row, to be merged, and the row at which to resume.
+    /// `max_rows` rows. Returns an empty cell for each deleted row, to be merged, and the row at which to resume.
     pub(super) fn rows_deleted_by_peer(
         &self,
         peer: KnownDots,
         region: Region,
         range: (&[u8], &[u8]),
-        most: usize,
+        max_rows: usize,
         peer_holds: impl Fn(&[u8]) -> bool,
     ) -> Result<(LeafRows, Option<Bytes>), Fault> {
         let mut gone = LeafRows::new();
-        let rest = self.reader.each_row(region, range, most, |row, cell| {
-            if gone.len() >= DELETE_BATCH_ROWS {
-                return ControlFlow::Break(());
-            }
-            if !peer_holds(row) && cell.dots().any(|dot| peer.contains(dot)) {
-                gone.push((Bytes::copy_from_slice(row), Cell::default()));
-            }
-            ControlFlow::Continue(())
-        })?;
+        let rest = self
+            .reader
+            .for_each_visible_row(region, range, max_rows, |row, cell| {
+                if gone.len() >= DELETE_BATCH_ROWS {
+                    return ControlFlow::Break(());
+                }
+                if !peer_holds(row) && cell.dots().any(|dot| peer.contains(dot)) {
+                    gone.push((Bytes::copy_from_slice(row), Cell::default()));
+                }
+                ControlFlow::Continue(())
+            })?;
         Ok((gone, rest))
     }
 }

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::AntiEntropy;
 use crate::base::id::Region;
-use crate::causality::{Cell, Text, Version};
+use crate::causality::{Cell, StringData, Version};
 use crate::model::{Fault, ReadText, RowSource};
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::replica::cache::row_cache::decode;
 use crate::replica::pages::may_be_paged;
 use crate::replica::read::row_bounds;
@@ -30,7 +30,11 @@ pub(crate) struct LargeRows {
 
 impl AntiEntropy<'_> {
     /// Searches a region for large values, beginning at the row `from`. Blocks.
-    pub(crate) fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
+    pub(crate) fn find_rows_with_large_values(
+        &self,
+        region: Region,
+        from: Bytes,
+    ) -> Result<LargeRows, Fault> {
         let (mut found, mut fault) = (LargeRows::default(), None);
         if !self.regions.read(region, |it| it.has_pages) {
             return Ok(found);
@@ -45,7 +49,9 @@ impl AntiEntropy<'_> {
             found.bytes += row.len() + raw.len();
             match may_be_paged(row).then(|| decode(raw)) {
                 Some(Ok(cell)) if cell.has_large_value() => {
-                    let parts = cell.texts().flat_map(|text| self.pages.damaged_parts(text));
+                    let parts = cell
+                        .value_data()
+                        .flat_map(|text| self.pages.damaged_parts(text));
                     found
                         .rows
                         .push((Bytes::copy_from_slice(row), parts.collect()));
@@ -63,12 +69,12 @@ impl AntiEntropy<'_> {
         &self,
         region: Region,
         row: &Bytes,
-    ) -> Result<Vec<Text>, Fault> {
+    ) -> Result<Vec<StringData>, Fault> {
         let state = self.regions.lock(region);
         let mut rows = self.reader.rows(&state);
         let cell = rows.read_row(row)?;
-        let large = cell.texts().filter(|text| text.paged().is_some());
-        large.map(|text| rows.open_text(text)).collect()
+        let large = cell.value_data().filter(|text| text.paged().is_some());
+        large.map(|text| rows.open_snapshot_of(text)).collect()
     }
 
     /// Replaces the bytes of a row's damaged versions with a peer's `copies`. Returns whether all were repaired. Blocks.
@@ -78,19 +84,19 @@ impl AntiEntropy<'_> {
         row: Bytes,
         copies: &[Version],
     ) -> Result<bool, Fault> {
-        self.intake.check_accepts(Intake::Removals)?;
+        self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut state = self.regions.lock(region);
         let before = self.reader.rows(&state).read_row(&row)?;
         let mut after = Cell::clone(&before);
         let (mut damaged, mut replaced) = (0, 0);
-        for (dot, text) in after.dots_and_texts_mut() {
+        for (dot, text) in after.dots_and_value_data_mut() {
             if self.pages.damaged_parts(text).is_empty() {
                 continue;
             }
             damaged += 1;
             let copy = copies.iter().find(|copy| copy.dot == dot);
             if let Some(copy) = copy.and_then(|copy| copy.payload.text())
-                && copy.is_readable()
+                && copy.is_inline_or_snapshot()
                 && copy.len() == text.len()
             {
                 *text = copy.clone();

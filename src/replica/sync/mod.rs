@@ -11,24 +11,24 @@ pub(super) mod weight;
 
 use std::sync::Arc;
 
-use crate::replica::apply::ApplyPath;
+use crate::replica::apply::RowWriter;
 use crate::replica::region_table::RegionTable;
-use crate::replica::{Identity, IntakeGate, Pages, Replica, RowReader};
+use crate::replica::{Identity, LargeValueStore, Replica, RowReader, WriteAdmissionGate};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
 /// Compares a replica's rows with those of a peer or a backup, and merges the differences.
 pub struct AntiEntropy<'a> {
     reader: RowReader<'a>,
-    apply_path: ApplyPath<'a>,
+    apply_path: RowWriter<'a>,
     store: &'a dyn Store,
     committer: &'a Committer,
     partitions: Partitions,
     hash_seed: u64,
     regions: &'a RegionTable,
-    pages: &'a Arc<Pages>,
+    pages: &'a Arc<LargeValueStore>,
     identity: &'a Identity,
-    intake: &'a IntakeGate,
+    intake: &'a WriteAdmissionGate,
     missed: &'a proof::MissedRows,
 }
 
@@ -36,7 +36,7 @@ impl Replica {
     pub fn anti_entropy(&self) -> AntiEntropy<'_> {
         AntiEntropy {
             reader: self.reader(),
-            apply_path: self.apply_path(),
+            apply_path: self.row_writer(),
             store: &*self.store,
             committer: &self.committer,
             partitions: self.partitions,

@@ -41,13 +41,13 @@ pub struct HeldVersions {
 pub(in crate::replica) struct MissedRows(AtomicU64);
 
 impl AntiEntropy<'_> {
-    /// Lists the local versions whose dots are in `due`, within the given Merkle leaves and starting at row `from`.
-    pub fn list_held_versions(
+    /// Lists the local versions whose dots are in `expected_dots`, within the given Merkle leaves and starting at row `from`.
+    pub fn list_stored_versions(
         &self,
         region: Region,
         leaves: &BTreeSet<u16>,
         from: &Bytes,
-        due: &Clock,
+        expected_dots: &Clock,
     ) -> Result<HeldVersions, Fault> {
         let mut rows = ExpectedRows::new();
         let mut next = None;
@@ -58,17 +58,22 @@ impl AntiEntropy<'_> {
                 continue;
             }
             let range = (&from.max(&key_range.from)[..], &key_range.to[..]);
-            next = self.reader.each_row(region, range, left, |row, cell| {
-                if rows.len() >= MAX_RETURNED_ROWS {
-                    return ControlFlow::Break(());
-                }
-                left = left.saturating_sub(1);
-                let dots: Vec<Dot> = cell.dots().filter(|dot| due.contains(*dot)).collect();
-                if !dots.is_empty() {
-                    rows.push((Bytes::copy_from_slice(row), dots));
-                }
-                ControlFlow::Continue(())
-            })?;
+            next = self
+                .reader
+                .for_each_visible_row(region, range, left, |row, cell| {
+                    if rows.len() >= MAX_RETURNED_ROWS {
+                        return ControlFlow::Break(());
+                    }
+                    left = left.saturating_sub(1);
+                    let dots: Vec<Dot> = cell
+                        .dots()
+                        .filter(|dot| expected_dots.contains(*dot))
+                        .collect();
+                    if !dots.is_empty() {
+                        rows.push((Bytes::copy_from_slice(row), dots));
+                    }
+                    ControlFlow::Continue(())
+                })?;
             if next.is_some() {
                 break;
             }
@@ -78,18 +83,18 @@ impl AntiEntropy<'_> {
         Ok(HeldVersions {
             rows,
             next,
-            incarnation: self.incarnation(region),
+            incarnation: self.region_incarnation(region),
         })
     }
 
     /// Counts rows that a pull failed to transfer.
-    pub(crate) fn count_missed_rows(&self, rows: usize) {
+    pub(crate) fn record_rows_missed_by_pull(&self, rows: usize) {
         self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
     /// Returns how many rows anti-entropy pulls were found to have missed since the node started. In correct operation this is 0.
-    pub fn missed_row_count(&self) -> u64 {
+    pub fn rows_missed_by_pulls(&self) -> u64 {
         self.missed.0.load(Ordering::Relaxed)
     }
 

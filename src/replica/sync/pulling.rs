@@ -5,30 +5,34 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::in_flight::SyncsInFlight;
+use super::in_flight::ActiveAntiEntropyPulls;
 use super::proof::ExpectedRows;
-use super::region_snapshot::Snapshot;
+use super::region_snapshot::RegionSyncSnapshot;
 use crate::base::id::Region;
 use crate::causality::{Clock, Dot, Version};
 use crate::model::{Fault, RowSource};
 use crate::replica::Replica;
 
 /// A guard that keeps an anti-entropy pull registered with its region.
-pub struct PullGuard {
+pub struct AntiEntropyPullGuard {
     replica: Arc<Replica>,
     region: Region,
-    peer: Arc<Snapshot>,
+    peer: Arc<RegionSyncSnapshot>,
 }
 
 impl Replica {
     /// Registers an anti-entropy pull from `peer`, so that versions which reach the region during the pull are recorded. Call it
     /// before comparing any rows with the peer.
-    pub fn begin_pull(self: &Arc<Self>, region: Region, peer: &Arc<Snapshot>) -> PullGuard {
+    pub fn begin_pull(
+        self: &Arc<Self>,
+        region: Region,
+        peer: &Arc<RegionSyncSnapshot>,
+    ) -> AntiEntropyPullGuard {
         let mut state = self.regions.lock(region);
         let had = state.clock.clone();
         state.syncs_in_flight.register_pull(peer.clone(), had);
         drop(state);
-        PullGuard {
+        AntiEntropyPullGuard {
             replica: self.clone(),
             region,
             peer: peer.clone(),
@@ -36,32 +40,32 @@ impl Replica {
     }
 }
 
-impl PullGuard {
-    fn with_syncs<T>(&self, work: impl FnOnce(&mut SyncsInFlight) -> T) -> T {
+impl AntiEntropyPullGuard {
+    fn with_active_pulls<T>(&self, work: impl FnOnce(&mut ActiveAntiEntropyPulls) -> T) -> T {
         work(&mut self.replica.regions.lock(self.region).syncs_in_flight)
     }
 
     /// Records that the sync missed none of the peer's versions, which is required before the peer's clock is merged.
     pub fn mark_verified(&self) {
-        self.with_syncs(|syncs| syncs.mark_verified(&self.peer));
+        self.with_active_pulls(|syncs| syncs.mark_pull_verified(&self.peer));
     }
 
     /// Returns whether this pull must compare any row with the peer's again, because a version that the peer may have deleted
     /// arrived during the pull.
     pub(crate) fn has_rows_to_recheck(&self) -> bool {
-        self.with_syncs(|syncs| syncs.has_rows_to_recheck(&self.peer))
+        self.with_active_pulls(|syncs| syncs.has_rows_to_recheck(&self.peer))
     }
 
     /// Returns and clears the set of rows that this pull must compare with the peer's again. Returns `None` if there were too
     /// many to track.
     pub(crate) fn take_rows_to_recheck(&self) -> Option<BTreeSet<Bytes>> {
-        self.with_syncs(|syncs| syncs.take_rows_to_recheck(&self.peer))
+        self.with_active_pulls(|syncs| syncs.take_rows_to_recheck(&self.peer))
     }
 
     /// Returns the dots that must be checked with the peer to prove that this sync lost no version: those that only the peer had
     /// seen at the start, and those that the sync deleted because the peer appeared not to hold them.
     pub fn dots_to_verify(&self) -> Clock {
-        self.with_syncs(|syncs| {
+        self.with_active_pulls(|syncs| {
             let pull = syncs.find_pull(&self.peer)?;
             let mut due = pull.peer.clock.without(&pull.had);
             due.join(&pull.dropped);
@@ -70,10 +74,10 @@ impl PullGuard {
         .unwrap_or_default()
     }
 
-    /// Returns the rows in `held` for which the peer has a version that this replica neither holds nor knows to be superseded.
-    pub fn missing_rows(&self, held: &ExpectedRows) -> Result<Vec<Bytes>, Fault> {
+    /// Returns the rows in `peer_versions` for which the peer has a version that this replica neither holds nor knows to be superseded.
+    pub fn missing_rows(&self, peer_versions: &ExpectedRows) -> Result<Vec<Bytes>, Fault> {
         let mut missing = Vec::new();
-        for (row, dots) in held {
+        for (row, dots) in peer_versions {
             if !self.missing_dots(row, dots.iter().copied())?.is_empty() {
                 missing.push(row.clone());
             }
@@ -89,7 +93,7 @@ impl PullGuard {
         let lacking = self.missing_dots(row, versions.iter().map(|version| version.dot))?;
         let versions = versions.iter().filter(|it| lacking.contains(&it.dot));
         self.replica
-            .apply_path()
+            .row_writer()
             .insert_missing_versions(self.region, row, versions)
     }
 
@@ -100,19 +104,20 @@ impl PullGuard {
     ) -> Result<Vec<Dot>, Fault> {
         let state = self.replica.regions.lock(self.region);
         let cell = self.replica.reader().rows(&state).read_row(row)?;
-        let hides = self.replica.reader().hidden_dots(&state, row)?;
+        let hides = self.replica.reader().tombstoned_dots(&state, row)?;
         let Some(pull) = state.syncs_in_flight.find_pull(&self.peer) else {
             return Ok(Vec::new());
         };
-        let is_here =
-            |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
+        let is_here = |dot: Dot| {
+            cell.contains_dot(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot))
+        };
         let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
         Ok(dots.filter(|&dot| !is_here(dot) && !is_gone(dot)).collect())
     }
 }
 
-impl Drop for PullGuard {
+impl Drop for AntiEntropyPullGuard {
     fn drop(&mut self) {
-        self.with_syncs(|syncs| syncs.unregister_pull(&self.peer));
+        self.with_active_pulls(|syncs| syncs.unregister_pull(&self.peer));
     }
 }

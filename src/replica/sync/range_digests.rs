@@ -21,7 +21,7 @@ use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
 use crate::replica::region::{row_hash, tokens_of_leaf};
-use crate::replica::{Replica, Snapshot};
+use crate::replica::{RegionSyncSnapshot, Replica};
 
 /// A key range with up to this many rows is described row by row. Tests use a small value to reach every code path with few rows.
 const MAX_LISTED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
@@ -66,7 +66,7 @@ pub fn described_row_count(key_ranges: &[DescribedRange]) -> usize {
 
 /// The position at which a partial response ends. Earlier key ranges were fully compared, and later ones not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PageEnd {
+pub struct PartialResponseEnd {
     /// The index in the request of the key range in which the response ends.
     pub(crate) key_range: u32,
     /// The first row that was not compared.
@@ -75,7 +75,7 @@ pub struct PageEnd {
 
 /// The differences that a peer found between the requested key ranges and its own rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct RangeFindings {
+pub struct RangeDifferences {
     /// The peer's rows whose hashes the request did not list.
     pub rows: LeafRows,
     /// The rows that the peer lacks, as indexes into the concatenated row hashes of the request. Valid only for rows before
@@ -87,12 +87,12 @@ pub struct RangeFindings {
     pub empty: Vec<u32>,
     /// Where the peer stopped comparing, if it did not cover all requested key ranges. The rows after that position have yet to
     /// be compared.
-    pub reached: Option<PageEnd>,
+    pub reached: Option<PartialResponseEnd>,
     /// The region's incarnation after the rows were read. If it has changed since the sync began, these findings are invalid.
     pub incarnation: u64,
 }
 
-impl RangeFindings {
+impl RangeDifferences {
     /// Returns the number of rows and their approximate size in bytes.
     pub fn row_and_byte_counts(&self) -> (usize, usize) {
         row_and_byte_counts(&self.rows)
@@ -101,7 +101,7 @@ impl RangeFindings {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ComparisonAction {
-    /// Send these ascending key ranges to the peer, and pass its response to [`RangeComparison::handle_findings`].
+    /// Send these ascending key ranges to the peer, and pass its response to [`RangeComparison::handle_peer_differences`].
     Ask(Vec<DescribedRange>),
     /// Merge these empty cells, one for each local row that the peer has deleted. The merge removes the local versions that the
     /// peer has seen.
@@ -208,7 +208,7 @@ impl RangeComparison {
         &mut self,
         replica: &Replica,
         region: Region,
-        theirs: &Snapshot,
+        peer_snapshot: &RegionSyncSnapshot,
     ) -> Result<ComparisonAction, Fault> {
         let (mut said, mut read) = (0, 0);
         while self.asked.is_empty()
@@ -218,7 +218,7 @@ impl RangeComparison {
                 None if self.asked.is_empty() => return Ok(ComparisonAction::Done),
                 None => break,
                 Some(PendingRange::Gone(key_range)) if self.asked.is_empty() => {
-                    return self.find_peer_deletions(replica, region, key_range, theirs);
+                    return self.find_peer_deletions(replica, region, key_range, peer_snapshot);
                 }
                 Some(gone @ PendingRange::Gone(_)) => {
                     self.left.push(gone);
@@ -256,23 +256,27 @@ impl RangeComparison {
         &mut self,
         replica: &Replica,
         region: Region,
-        at: KeyRange,
-        theirs: &Snapshot,
+        key_range: KeyRange,
+        peer_snapshot: &RegionSyncSnapshot,
     ) -> Result<ComparisonAction, Fault> {
-        let (sync, known) = (replica.anti_entropy(), theirs.known_dots());
-        let range = (&at.from[..], &at.to[..]);
+        let (sync, known) = (replica.anti_entropy(), peer_snapshot.known_dots());
+        let range = (&key_range.from[..], &key_range.to[..]);
         let most = MAX_ROWS_READ_PER_RANGE;
         let (rows, rest) = sync.rows_deleted_by_peer(known, region, range, most, |_| false)?;
-        self.left
-            .extend(rest.map(|from| PendingRange::Gone(KeyRange { from, to: at.to })));
+        self.left.extend(rest.map(|from| {
+            PendingRange::Gone(KeyRange {
+                from,
+                to: key_range.to,
+            })
+        }));
         Ok(ComparisonAction::Merge(rows))
     }
 
     /// Processes the peer's answer and returns the rows to merge, ascending. `None` if the answer
     /// does not match the request or makes no progress.
-    pub fn handle_findings(&mut self, found: RangeFindings) -> Option<LeafRows> {
+    pub fn handle_peer_differences(&mut self, differences: RangeDifferences) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
-        let end = match found.reached {
+        let end = match differences.reached {
             Some(reached) => Some(reached.validate(&asked)?),
             None => None,
         };
@@ -282,14 +286,14 @@ impl RangeComparison {
             let at = asked.partition_point(|piece| piece.key_range.to <= *row);
             asked.get(at).is_some_and(|it| it.key_range.from <= *row) && is_compared(at, row)
         };
-        if !found.rows.iter().all(is_answer) {
+        if !differences.rows.iter().all(is_answer) {
             return None;
         }
         let named = (0..)
             .zip(&asked)
             .flat_map(|(at, piece)| piece.named.iter().flatten().map(move |(row, _)| (at, row)));
         let named: Vec<(usize, &Bytes)> = named.collect();
-        let lacking = found
+        let lacking = differences
             .lacking
             .iter()
             .filter_map(|place| named.get(*place as usize))
@@ -298,9 +302,9 @@ impl RangeComparison {
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
         // Rows whose local version the peer lacks were entered above as empty cells. Overwrite those for which the peer sent its
         // own version.
-        rows.extend(found.rows);
-        let differing = BTreeSet::from_iter(found.differing);
-        let empty = BTreeSet::from_iter(found.empty);
+        rows.extend(differences.rows);
+        let differing = BTreeSet::from_iter(differences.differing);
+        let empty = BTreeSet::from_iter(differences.empty);
         for (at, mut piece) in asked.into_iter().enumerate().rev() {
             let left = match &end {
                 Some(end) if at > end.key_range as usize => Some(PendingRange::Unsaid(piece)),
@@ -320,19 +324,19 @@ impl RangeComparison {
     }
 }
 
-impl PageEnd {
+impl PartialResponseEnd {
     /// Validates the position at which a peer's partial response stopped. Returns `None` if it lies outside the requested key
     /// ranges, or at their very start, so that the comparison would not advance.
-    fn validate(self, asked: &[DigestedRange]) -> Option<PageEnd> {
-        let KeyRange { from, to } = &asked.get(self.key_range as usize)?.key_range;
+    fn validate(self, requested_ranges: &[DigestedRange]) -> Option<PartialResponseEnd> {
+        let KeyRange { from, to } = &requested_ranges.get(self.key_range as usize)?.key_range;
         let gets_on = self.key_range > 0 || *from < self.row;
         (gets_on && (from..to).contains(&&self.row)).then_some(self)
     }
 
-    /// Returns whether `row` lies before the point at which the peer stopped comparing. `at` is the index of the row's key range
+    /// Returns whether `row` lies before the point at which the peer stopped comparing. `range_index` is the index of the row's key range
     /// in the request.
-    fn was_compared(&self, at: usize, row: &Bytes) -> bool {
-        (at, row) < (self.key_range as usize, &self.row)
+    fn was_compared(&self, range_index: usize, row: &Bytes) -> bool {
+        (range_index, row) < (self.key_range as usize, &self.row)
     }
 }
 
@@ -340,8 +344,8 @@ impl AntiEntropy<'_> {
     pub fn key_range_of_leaf(&self, region: Region, leaf: u16) -> KeyRange {
         let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
         KeyRange {
-            from: RowKey::token_bound(region.db, first),
-            to: RowKey::token_bound(region.db, end),
+            from: RowKey::token_lower_bound(region.db, first),
+            to: RowKey::token_lower_bound(region.db, end),
         }
     }
 
@@ -355,26 +359,28 @@ impl AntiEntropy<'_> {
         let KeyRange { from, to } = key_range;
         let range = (&from[..], &to[..]);
         let most = MAX_ROWS_READ_PER_RANGE;
-        let rest = self.reader.each_row(region, range, most, |row, cell| {
-            cutter.add(row, row_hash(self.hash_seed, row, &cell));
-            ControlFlow::Continue(())
-        })?;
+        let rest = self
+            .reader
+            .for_each_visible_row(region, range, most, |row, cell| {
+                cutter.add(row, row_hash(self.hash_seed, row, &cell));
+                ControlFlow::Continue(())
+            })?;
         let end = rest.clone().unwrap_or_else(|| to.clone());
         let pieces = cutter.finish(from, end);
         Ok((pieces, rest.map(|from| KeyRange { from, to })))
     }
 
-    /// Compares a peer's range descriptions with the local rows, until the response holds about `limit` bytes.
+    /// Compares a peer's range descriptions with the local rows, until the response holds about `max_response_bytes` bytes.
     pub fn compare_ranges(
         &self,
         region: Region,
-        asked: &[DescribedRange],
-        limit: usize,
-    ) -> Result<RangeFindings, Fault> {
-        let mut found = RangeFindings::default();
+        requested_ranges: &[DescribedRange],
+        max_response_bytes: usize,
+    ) -> Result<RangeDifferences, Fault> {
+        let mut found = RangeDifferences::default();
         let mut size = 0usize;
         let mut named = 0u32;
-        for (at, DescribedRange { key_range, said }) in (0..).zip(asked) {
+        for (at, DescribedRange { key_range, said }) in (0..).zip(requested_ranges) {
             let range = (&key_range.from[..], &key_range.to[..]);
             match said {
                 RangeContents::Digest(rows, digest) => {
@@ -389,52 +395,57 @@ impl AntiEntropy<'_> {
                         hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
                     let most = MAX_ROWS_READ_PER_RANGE;
-                    let stopped = self.reader.each_row(region, range, most, |row, cell| {
-                        let hash = row_hash(self.hash_seed, row, &cell);
-                        if lacking.remove(&hash).is_some() {
-                            return ControlFlow::Continue(());
-                        }
-                        if size >= limit {
-                            return ControlFlow::Break(());
-                        }
-                        size += row_cost_bytes(row, &cell);
-                        found.rows.push((Bytes::copy_from_slice(row), cell));
-                        ControlFlow::Continue(())
-                    })?;
+                    let stopped =
+                        self.reader
+                            .for_each_visible_row(region, range, most, |row, cell| {
+                                let hash = row_hash(self.hash_seed, row, &cell);
+                                if lacking.remove(&hash).is_some() {
+                                    return ControlFlow::Continue(());
+                                }
+                                if size >= max_response_bytes {
+                                    return ControlFlow::Break(());
+                                }
+                                size += row_cost_bytes(row, &cell);
+                                found.rows.push((Bytes::copy_from_slice(row), cell));
+                                ControlFlow::Continue(())
+                            })?;
                     found.lacking.extend(lacking.into_values());
-                    found.reached = stopped.map(|row| PageEnd { key_range: at, row });
+                    found.reached = stopped.map(|row| PartialResponseEnd { key_range: at, row });
                 }
             }
             if found.reached.is_some() {
                 break;
             }
         }
-        self.reader.make_rows_sendable(region, &mut found.rows)?;
+        self.reader.prepare_rows_for_peer(region, &mut found.rows)?;
         // Read the region's incarnation after its rows. The read waits for a concurrent drop of the region to finish, so a drop
         // during the scan shows as a changed incarnation.
-        found.incarnation = self.incarnation(region);
+        found.incarnation = self.region_incarnation(region);
         Ok(found)
     }
 
-    /// Returns the number and digest of the rows in a range, or `None` if there are more than `most` or too many hidden rows to
+    /// Returns the number and digest of the rows in a range, or `None` if there are more than `max_rows` or too many hidden rows to
     /// scan.
     fn range_count_and_digest(
         &self,
         region: Region,
         range: (&[u8], &[u8]),
-        most: u64,
+        max_rows: u64,
     ) -> Result<Option<(u64, u128)>, Fault> {
         let (mut rows, mut digest) = (0, 0);
-        let stopped =
-            self.reader
-                .each_row(region, range, 2 * MAX_ROWS_READ_PER_RANGE, |row, cell| {
-                    if rows >= most {
-                        return ControlFlow::Break(());
-                    }
-                    rows += 1;
-                    digest ^= row_hash(self.hash_seed, row, &cell);
-                    ControlFlow::Continue(())
-                })?;
+        let stopped = self.reader.for_each_visible_row(
+            region,
+            range,
+            2 * MAX_ROWS_READ_PER_RANGE,
+            |row, cell| {
+                if rows >= max_rows {
+                    return ControlFlow::Break(());
+                }
+                rows += 1;
+                digest ^= row_hash(self.hash_seed, row, &cell);
+                ControlFlow::Continue(())
+            },
+        )?;
         Ok(stopped.is_none().then_some((rows, digest)))
     }
 }

@@ -4,7 +4,7 @@ use crate::causality::{Clock, KnownDots};
 
 /// A region's clock, range tombstone and Merkle branches at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct RegionSyncSnapshot {
     /// Changes when the region is dropped or rolled back.
     pub incarnation: u64,
     pub clock: Clock,
@@ -14,7 +14,7 @@ pub struct Snapshot {
     pub branches: Vec<u128>,
 }
 
-impl Snapshot {
+impl RegionSyncSnapshot {
     /// Returns the dots that the replica had seen: its clock and range tombstone.
     pub fn known_dots(&self) -> KnownDots<'_> {
         KnownDots {

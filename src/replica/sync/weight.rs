@@ -1,15 +1,15 @@
 //! Estimates the size of synced rows, to limit responses and to throttle anti-entropy.
 
 use super::compare::LeafRows;
-use crate::causality::{Cell, Text};
+use crate::causality::{Cell, StringData};
 
 /// The fixed cost of looking up, merging and writing a row, expressed in bytes.
 pub(crate) const ROW_COST_BYTES: usize = 256;
 
 /// Returns the bytes that a row counts towards a response's size limit.
 pub(super) fn row_cost_bytes(row: &[u8], cell: &Cell) -> usize {
-    let large = cell.texts().filter(|text| text.large().is_some());
-    ROW_COST_BYTES + row.len() + cell_bytes(cell) + large.map(Text::len).sum::<usize>()
+    let large = cell.value_data().filter(|text| text.large().is_some());
+    ROW_COST_BYTES + row.len() + cell_bytes(cell) + large.map(StringData::len).sum::<usize>()
 }
 
 /// Returns the number of rows and their approximate size in bytes.

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep, timeout_at};
 
-pub(in crate::replication) use self::handover::SlowWrite;
+pub(in crate::replication) use self::handover::LargeWriteGuard;
 use super::lease::GivenLeases;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
@@ -42,7 +42,7 @@ use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
-use crate::replication::shared::change_stream::Call;
+use crate::replication::shared::change_stream::PeerCallFuture;
 use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
 use crate::ring::Ring;
 
@@ -61,10 +61,10 @@ pub struct GrantedTerm {
 }
 
 impl GrantedTerm {
-    fn new(term: Term, granted: Nodes) -> GrantedTerm {
+    fn new(term: Term, grantors: Nodes) -> GrantedTerm {
         GrantedTerm {
             term,
-            granted,
+            granted: grantors,
             asked: Instant::now(),
             owners: Nodes::new(),
         }
@@ -86,7 +86,7 @@ struct PartitionTerm {
 }
 
 /// The terms to request from each peer.
-type Claims = BTreeMap<NodeId, Vec<(Partition, Term)>>;
+type TermClaimsByPeer = BTreeMap<NodeId, Vec<(Partition, Term)>>;
 
 /// The result of one round of term claims.
 #[derive(Default)]
@@ -153,13 +153,13 @@ impl HeldTerms {
     /// Marks this node as authoritative for `partition`. The caller must have synced it from the owners after they granted the
     /// term. The node gains no authority if a later term has become known, or if too few pending owners have granted the term.
     pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
-        if self.meets_pending_write_quorums(partition, &granted_term.granted) {
+        if self.intersects_pending_owner_quorums(partition, &granted_term.granted) {
             self.take_authority(partition, granted_term.term);
         }
     }
 
     /// Marks this node as authoritative for `partition` without claiming a term. Only for a node that has no peers.
-    pub(crate) fn set_authoritative_alone(&self, partition: Partition) {
+    pub(crate) fn set_authoritative_as_sole_node(&self, partition: Partition) {
         self.take_authority(partition, self.core.replica.terms().latest(partition));
     }
 
@@ -191,21 +191,21 @@ impl HeldTerms {
 
     /// Records whether this node has caught up on `partition`. If it has not, it also ceases to be the partition's authoritative
     /// coordinator.
-    pub(crate) fn set_caught_up(&self, partition: Partition, yes: bool) {
+    pub(crate) fn set_caught_up(&self, partition: Partition, is_caught_up: bool) {
         self.with_partition(partition, |place| {
-            place.caught_up = yes;
-            place.authoritative &= yes;
+            place.caught_up = is_caught_up;
+            place.authoritative &= is_caught_up;
         });
     }
 
     /// Returns how many other owners a new coordinator must get its term and rows from, so as to intersect every write quorum: N
     /// − W, plus one if this node does not count in quorums.
-    pub fn peers_needed_for_takeover(&self, region: Region, write: usize) -> usize {
+    pub fn peers_needed_for_takeover(&self, region: Region, write_quorum: usize) -> usize {
         let view = self.core.view.load();
         let owners = view.ring.owner_count(region);
         let owns = view.owns_region(region);
         let here = owns && view.counts_in_quorum(view.me);
-        min_overlapping_owners(owners, write)
+        min_overlapping_owners(owners, write_quorum)
             .saturating_sub(here.into())
             .min(owners.saturating_sub(owns.into()))
     }
@@ -227,65 +227,72 @@ impl HeldTerms {
         [rest].into_iter().chain(own).collect()
     }
 
-    /// Returns whether this node and `others` together intersect every write quorum: `others` must include N − W owners of each
+    /// Returns whether this node and `peers` together intersect every write quorum: `peers` must include N − W owners of each
     /// region of `partition` that this node owns.
-    pub(crate) fn meets_all_write_quorums(&self, partition: Partition, others: &[NodeId]) -> bool {
+    pub(crate) fn intersects_all_write_quorums(
+        &self,
+        partition: Partition,
+        peers: &[NodeId],
+    ) -> bool {
         let view = self.core.view.load();
         let mut kinds = self.distinct_write_quorums(&view, partition).into_iter();
         let has_responded = |(region, write)| {
-            !view.owns_region(region) || self.meets_region_write_quorums(region, write, others)
+            !view.owns_region(region) || self.intersects_region_write_quorums(region, write, peers)
         };
         view.owns(partition) && kinds.all(has_responded)
     }
 
-    /// Returns whether this node and `others` together include a member of every write quorum of `region`, so that reading from
+    /// Returns whether this node and `peers` together include a member of every write quorum of `region`, so that reading from
     /// them finds every acknowledged write.
-    pub(in crate::replication) fn meets_region_write_quorums(
+    pub(in crate::replication) fn intersects_region_write_quorums(
         &self,
         region: Region,
-        write: usize,
-        others: &[NodeId],
+        write_quorum: usize,
+        peers: &[NodeId],
     ) -> bool {
-        self.count_owners_among(region, others) >= self.peers_needed_for_takeover(region, write)
+        self.count_owners_among(region, peers)
+            >= self.peers_needed_for_takeover(region, write_quorum)
     }
 
     /// Claims terms for partitions that this node is about to coordinate, and returns the terms held. Before
-    /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::meets_all_write_quorums) of the owners in
+    /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::intersects_all_write_quorums) of the owners in
     /// [`GrantedTerm::granted`].
     pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |at: &Partition| {
             self.held_term(*at).is_none_or(|held| {
-                !self.meets_all_write_quorums(*at, &self.live_grantors(*at, &held))
-                    || !self.meets_pending_write_quorums(*at, &held.granted)
+                !self.intersects_all_write_quorums(*at, &self.live_grantors(*at, &held))
+                    || !self.intersects_pending_owner_quorums(*at, &held.granted)
             })
         };
         let wanting: Vec<Partition> = partitions.iter().copied().filter(wanting).collect();
-        self.claim_once(&wanting, |_, _| false).await;
+        self.claim_and_detect_later_term(&wanting, |_, _| false)
+            .await;
         let held = |at: &Partition| Some((*at, self.held_term(*at)?));
         partitions.iter().filter_map(held).collect()
     }
 
-    /// For each partition in `spent`, returns a term that this node holds and that is later than the given one. Claims a new term
-    /// where necessary, if the owners that support this node are `enough`.
+    /// For each partition in `terms_to_exceed`, returns a term that this node holds and that is later than the given one. Claims
+    /// a new term where necessary, if the owners that support this node satisfy `is_quorum`.
     pub(in crate::replication) async fn claim_later_terms(
         &self,
-        spent: &[(Partition, Term)],
-        enough: impl Fn(Partition, &[NodeId]) -> bool,
+        terms_to_exceed: &[(Partition, Term)],
+        is_quorum: impl Fn(Partition, &[NodeId]) -> bool,
     ) -> Vec<(Partition, Term)> {
         let me = self.core.view.load().me;
         let usable = |&(partition, spent): &(Partition, Term)| {
             let term = self.held_term(partition)?.term;
             (term > spent && term.node == me).then_some((partition, term))
         };
-        let wanting = spent.iter().filter(|it| usable(it).is_none());
+        let wanting = terms_to_exceed.iter().filter(|it| usable(it).is_none());
         let wanting: Vec<Partition> = wanting.map(|it| it.0).collect();
-        let wanting = self.pre_vote(&wanting, enough).await;
-        for &(partition, spent) in spent.iter().filter(|it| wanting.contains(&it.0)) {
-            self.adopt(partition, spent);
+        let wanting = self.pre_vote(&wanting, is_quorum).await;
+        for &(partition, spent) in terms_to_exceed.iter().filter(|it| wanting.contains(&it.0)) {
+            self.adopt_term_if_later(partition, spent);
             self.with_partition(partition, |place| place.claimed.take_if(|it| *it <= spent));
         }
-        self.claim_once(&wanting, |_, by| !by.is_empty()).await;
-        spent.iter().filter_map(usable).collect()
+        self.claim_and_detect_later_term(&wanting, |_, by| !by.is_empty())
+            .await;
+        terms_to_exceed.iter().filter_map(usable).collect()
     }
 
     /// Stops counting `node`, which has just become reachable, among the owners that granted this node's terms. It may have
@@ -306,8 +313,11 @@ impl HeldTerms {
 
     /// For each partition whose latest term belongs to this node, sends that term to the next coordinator. If that node was still
     /// starting when the term was claimed, it would otherwise learn of the term only during its first write.
-    pub(crate) fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
-        let mut own = Claims::new();
+    pub(crate) fn send_terms_to_successors(
+        &self,
+        partitions: impl Iterator<Item = (Partition, NodeId)>,
+    ) {
+        let mut own = TermClaimsByPeer::new();
         for (partition, next) in partitions {
             let term = self.core.replica.terms().latest(partition);
             if term.node == self.core.view.load().me {
@@ -319,7 +329,7 @@ impl HeldTerms {
         }
     }
 
-    fn send_claims(&self, peer: NodeId, claims: Vec<(Partition, Term)>) -> Call {
+    fn send_claims(&self, peer: NodeId, claims: Vec<(Partition, Term)>) -> PeerCallFuture {
         let request = Request::Term(TermRequest::Claim(claims));
         self.core.env.call(peer, &request)
     }
@@ -327,7 +337,7 @@ impl HeldTerms {
     /// Asks the owners that came up after this node claimed its terms to grant those terms. Such an owner may have coordinated
     /// under a later term while disconnected; without asking, this node would learn that only after making a write.
     pub(crate) async fn reconfirm_grants(&self, partitions: &[Partition]) {
-        let mut doubted = Claims::new();
+        let mut doubted = TermClaimsByPeer::new();
         for partition in partitions {
             let unasked = self
                 .with_partition(*partition, |place| place.unasked.clone())
@@ -354,30 +364,33 @@ impl HeldTerms {
         }
     }
 
-    /// Returns this node's term for a region, claiming one if needed. `others` is how many other owners should grant it; a term
-    /// with fewer grants may be returned.
+    /// Returns this node's term for a region, claiming one if needed. `peer_grants_needed` is how many other owners should grant
+    /// it; a term with fewer grants may be returned.
     pub(in crate::replication) async fn get_or_claim_term(
         &self,
         region: Region,
-        others: usize,
+        peer_grants_needed: usize,
     ) -> Option<GrantedTerm> {
         let partition = region.partition;
-        let suffice = |granted: &[NodeId]| self.count_owners_among(region, granted) >= others;
+        let suffice =
+            |granted: &[NodeId]| self.count_owners_among(region, granted) >= peer_grants_needed;
         let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..MAX_CLAIM_TRIES {
             if let Some(granted_term) = self.held_term(partition)
                 && (suffice(&self.live_grantors(partition, &granted_term))
-                    && self.meets_pending_write_quorums(partition, &granted_term.granted)
-                    || self.was_recently_requested(partition, &granted_term))
+                    && self.intersects_pending_owner_quorums(partition, &granted_term.granted)
+                    || self.were_grants_requested_recently(partition, &granted_term))
             {
                 return Some(granted_term);
             }
             // Wait for at least one owner's grant even if the quorum requires none, so that this node learns of a later term
             // before it writes instead of afterwards.
             let enough = |_, by: &Nodes| {
-                !by.is_empty() && suffice(by) && self.meets_pending_write_quorums(partition, by)
+                !by.is_empty()
+                    && suffice(by)
+                    && self.intersects_pending_owner_quorums(partition, by)
             };
-            if !self.claim_once(&[partition], enough).await {
+            if !self.claim_and_detect_later_term(&[partition], enough).await {
                 return self.held_term(partition);
             }
             self.back_off(tried).await;
@@ -393,14 +406,18 @@ impl HeldTerms {
 
     /// Returns whether the partition's current owners were already asked to grant this term within the last peer timeout, so that
     /// asking again is pointless.
-    fn was_recently_requested(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
+    fn were_grants_requested_recently(
+        &self,
+        partition: Partition,
+        granted_term: &GrantedTerm,
+    ) -> bool {
         granted_term.asked.elapsed() < self.core.timeout
             && granted_term.owners == self.core.view.load().joint_partition_owners(partition)
     }
 
     /// Backs off briefly, so that another node's claim can finish.
-    pub(in crate::replication) async fn back_off(&self, tried: u32) {
-        let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << tried.min(6));
+    pub(in crate::replication) async fn back_off(&self, retries: u32) {
+        let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << retries.min(6));
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
@@ -427,34 +444,39 @@ impl HeldTerms {
         partition: Partition,
         term: Term,
     ) -> bool {
-        let claim = Claims::from([(peer, vec![(partition, term)])]);
+        let claim = TermClaimsByPeer::from([(peer, vec![(partition, term)])]);
         let claimed = self.ask_for_grants(claim, |_| false).await;
         claimed.granted.contains_key(&partition)
     }
 
-    /// Returns the regions whose term too few owners confirm. Each entry of `held` has a region, its term, and the number of
-    /// confirmations needed.
-    pub(in crate::replication) async fn unconfirmed_regions(
+    /// Returns the regions whose term too few owners confirm. Each entry of `terms_and_acks_needed` has a region, its term, and
+    /// the number of confirmations needed.
+    pub(in crate::replication) async fn regions_with_unconfirmed_term(
         &self,
-        held: &[(Region, Term, usize)],
+        terms_and_acks_needed: &[(Region, Term, usize)],
     ) -> Vec<Region> {
-        let claims = BTreeSet::from_iter(held.iter().map(|(at, term, _)| (at.partition, *term)));
+        let claims = BTreeSet::from_iter(
+            terms_and_acks_needed
+                .iter()
+                .map(|(at, term, _)| (at.partition, *term)),
+        );
         let claims = Vec::from_iter(claims);
         let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
             self.count_owners_among(*region, by) >= *others
         };
         let enough = |at, by: &Nodes| {
-            held.iter()
+            terms_and_acks_needed
+                .iter()
                 .filter(|held| held.0.partition == at)
                 .all(|held| confirmed(held, by))
         };
-        let claimed = self.ask_owners(&claims, enough).await;
+        let claimed = self.ask_owners_for_grants(&claims, enough).await;
         let nobody = Nodes::new();
         let holds = |held: &&(Region, Term, usize)| {
             let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
             confirmed(held, by) && self.core.replica.terms().latest(held.0.partition) == held.1
         };
-        let unconfirmed = held.iter().filter(|held| !holds(held));
+        let unconfirmed = terms_and_acks_needed.iter().filter(|held| !holds(held));
         unconfirmed.map(|(at, ..)| *at).collect()
     }
 
@@ -472,12 +494,12 @@ impl HeldTerms {
     }
 
     /// Sends the owners one request to grant a term for each partition: the term that this node holds, or else a new one. Waits
-    /// for all responses, or until `enough` is true for every partition's granting nodes. Returns whether
+    /// for all responses, or until `is_quorum` is true for every partition's granting nodes. Returns whether
     /// an owner knew a later term.
-    async fn claim_once(
+    async fn claim_and_detect_later_term(
         &self,
         partitions: &[Partition],
-        enough: impl Fn(Partition, &Nodes) -> bool,
+        is_quorum: impl Fn(Partition, &Nodes) -> bool,
     ) -> bool {
         self.await_former_coordinators(partitions).await;
         let claims = Vec::from_iter(partitions.iter().map(|at| (*at, self.term_to_claim(*at))));
@@ -490,7 +512,7 @@ impl HeldTerms {
                 .all(|(_, term)| term.node == self.core.view.load().me),
             "this node claimed another node's term"
         );
-        let Ok((latest, ticket)) = self.core.replica.terms().grant(&claims) else {
+        let Ok((latest, ticket)) = self.core.replica.terms().grant_terms(&claims) else {
             return false;
         };
         let began = Instant::now();
@@ -498,8 +520,8 @@ impl HeldTerms {
         let owners: Vec<Nodes> = partitions.iter().map(sharers).collect();
         // Like every other owner, this node may accept the new term only after the read leases that it gave to an earlier
         // coordinator have expired.
-        let own_grant = self.given_leases.await_earlier_leases(&claims);
-        let (claimed, ()) = join(self.ask_owners(&claims, enough), own_grant).await;
+        let own_grant = self.given_leases.await_end_of_earlier_leases(&claims);
+        let (claimed, ()) = join(self.ask_owners_for_grants(&claims, is_quorum), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
         }
@@ -532,14 +554,14 @@ impl HeldTerms {
         next
     }
 
-    async fn ask_owners(
+    async fn ask_owners_for_grants(
         &self,
         claims: &[(Partition, Term)],
-        enough: impl Fn(Partition, &Nodes) -> bool,
+        is_quorum: impl Fn(Partition, &Nodes) -> bool,
     ) -> ClaimResult {
-        let mut by_peer = Claims::new();
+        let mut by_peer = TermClaimsByPeer::new();
         for claim in claims {
-            for peer in peers_to_ask(&self.core.view.load(), claim.0) {
+            for peer in other_live_owners(&self.core.view.load(), claim.0) {
                 by_peer.entry(peer).or_default().push(*claim);
             }
         }
@@ -547,7 +569,7 @@ impl HeldTerms {
         let has_enough = |claimed: &ClaimResult| {
             claims
                 .iter()
-                .all(|(at, _)| enough(*at, claimed.granted.get(at).unwrap_or(&nobody)))
+                .all(|(at, _)| is_quorum(*at, claimed.granted.get(at).unwrap_or(&nobody)))
         };
         self.ask_for_grants(by_peer, has_enough).await
     }
@@ -555,7 +577,7 @@ impl HeldTerms {
     /// Asks each peer to grant the terms listed for it, and collects the responses until `has_enough` returns true.
     async fn ask_for_grants(
         &self,
-        by_peer: Claims,
+        by_peer: TermClaimsByPeer,
         has_enough: impl Fn(&ClaimResult) -> bool,
     ) -> ClaimResult {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
@@ -577,12 +599,12 @@ impl HeldTerms {
 
     fn record_grants(
         &self,
-        claimed: &mut ClaimResult,
+        result: &mut ClaimResult,
         peer: NodeId,
         claims: &[(Partition, Term)],
-        terms: &[(Partition, Term)],
+        peer_terms: &[(Partition, Term)],
     ) {
-        for (partition, known) in terms {
+        for (partition, known) in peer_terms {
             let Some((_, term)) = claims.iter().find(|(at, _)| at == partition) else {
                 continue;
             };
@@ -592,18 +614,22 @@ impl HeldTerms {
                     peer != self.core.view.load().me,
                     "this node was counted among the other nodes that granted term {term}"
                 );
-                claimed.granted.entry(*partition).or_default().push(peer);
+                result.granted.entry(*partition).or_default().push(peer);
             } else if known > term {
-                claimed.refused = true;
-                self.adopt(*partition, *known);
+                result.refused = true;
+                self.adopt_term_if_later(*partition, *known);
             }
         }
     }
 
     /// Stores a term that a peer reported, if it is later than the known one.
-    pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
+    pub(in crate::replication) fn adopt_term_if_later(&self, partition: Partition, term: Term) {
         // Ignore a failure to store the term, since a peer will report the term again.
-        let _ = self.core.replica.terms().adopt(partition, term);
+        let _ = self
+            .core
+            .replica
+            .terms()
+            .adopt_term_if_newer(partition, term);
     }
 
     fn with_partition<T>(
@@ -617,17 +643,17 @@ impl HeldTerms {
 }
 
 /// Returns the other live owners of `partition`, including pending ones.
-fn peers_to_ask(view: &ClusterView, partition: Partition) -> impl Iterator<Item = NodeId> {
+fn other_live_owners(view: &ClusterView, partition: Partition) -> impl Iterator<Item = NodeId> {
     let owners = view.joint_partition_owners(partition).into_iter();
     owners.filter(|id| *id != view.me && view.is_live(*id))
 }
 
 impl PartitionTerm {
-    fn record_grants(&mut self, term: Term, by: Nodes) {
-        self.unasked.retain(|node| !by.contains(node));
+    fn record_grants(&mut self, term: Term, grantors: Nodes) {
+        self.unasked.retain(|node| !grantors.contains(node));
         match &mut self.granted_term {
             Some(granted_term) if granted_term.term == term => {
-                by.into_iter().for_each(|node| {
+                grantors.into_iter().for_each(|node| {
                     if !granted_term.granted.contains(&node) {
                         granted_term.granted.push(node);
                     }
@@ -635,7 +661,7 @@ impl PartitionTerm {
             }
             Some(granted_term) if granted_term.term > term => {}
             _ => {
-                self.granted_term = Some(GrantedTerm::new(term, by));
+                self.granted_term = Some(GrantedTerm::new(term, grantors));
                 self.authoritative = false;
             }
         }

@@ -21,23 +21,23 @@ use smallvec::SmallVec;
 use tokio::time::error::Elapsed;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use self::vetted::{CheckedVersions, Dots};
+use self::vetted::{Dots, PeerCheckedVersions};
 use super::leadership::lease::HeldLeases;
-use super::repair::sync::{SyncError, Syncs};
+use super::repair::sync::{AntiEntropyPuller, SyncError};
 use super::shared::change_stream::ChangeStreams;
 use super::shared::hooks::Subscribers;
-use super::shared::large::{Transfers, Versions};
+use super::shared::large::{LargeTransfers, VersionedValues};
 use super::shared::load::LoadGuard;
-use super::shared::lost_copies::LostCopies;
+use super::shared::lost_copies::ReplicaLossTracker;
 use super::shared::peer_latency::PeerLatencies;
-use super::shared::quorum::{Nodes, RequiredQuorum, voters};
+use super::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::transaction;
 use super::shared::watched::KeyWatcher;
-use super::{CoordinatorCore, Finished, Started, Task};
+use super::{CommandResult, CoordinatorCore, StartedCommand, Task};
 use crate::base::id::{NodeId, Region};
-use crate::causality::cell::texts_of;
-use crate::causality::{Cell, Dot, RowAnswer, Text, Version};
+use crate::causality::cell::value_data_by_dot;
+use crate::causality::{Cell, Dot, DotComparison, StringData, Version};
 use crate::cluster::ClusterView;
 use crate::cluster::view::ReplicaSlot;
 use crate::commands::{Answer, Call};
@@ -62,22 +62,22 @@ pub(in crate::replication) type ReadCommand = fn(&Call, &mut View) -> Answer;
 type PeerAnswers = (NodeId, Option<Vec<AnswerWithDigest>>);
 
 /// A peer's result for a row, and the local digest of the key's elements at the time of the query.
-type AnswerWithDigest = (RowAnswer, u128);
+type AnswerWithDigest = (DotComparison, u128);
 
 /// Row keys with a peer's result for each.
 struct AnsweredRows<'a>(&'a [Bytes], &'a mut [AnswerWithDigest]);
 
-impl Versions for AnsweredRows<'_> {
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+impl VersionedValues for AnsweredRows<'_> {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
         let rows = self.0.iter().zip(&mut *self.1);
         rows.flat_map(|(row, (answer, _))| {
-            texts_of(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
+            value_data_by_dot(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
         })
     }
 }
 
 fn has_large_value((answer, _): &AnswerWithDigest) -> bool {
-    let is_large = |version: &Version| version.payload.text().and_then(Text::large).is_some();
+    let is_large = |version: &Version| version.payload.text().and_then(StringData::large).is_some();
     answer.change.new.iter().any(is_large)
 }
 
@@ -96,7 +96,7 @@ struct QuorumQuery<'a> {
     hedges: Nodes,
     /// The last dot that this node issued before the query began.
     last_own: Dot,
-    vetted: CheckedVersions,
+    vetted: PeerCheckedVersions,
 }
 
 /// The parameters of a quorum read: the peers to query, the number that must respond, and the timeout.
@@ -124,38 +124,38 @@ pub(in crate::replication) struct QuorumReader {
     core: Arc<CoordinatorCore>,
     load: Arc<Budget>,
     leases: Arc<HeldLeases>,
-    syncs: Arc<Syncs>,
+    syncs: Arc<AntiEntropyPuller>,
     streams: Arc<ChangeStreams>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<LargeTransfers>,
     peer_latencies: Arc<PeerLatencies>,
     watched: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
-    lost_copies: Arc<LostCopies>,
+    lost_copies: Arc<ReplicaLossTracker>,
 }
 
 impl QuorumReader {
     #[expect(clippy::too_many_arguments)]
     pub(crate) fn new(
         core: &Arc<CoordinatorCore>,
-        load: &Arc<Budget>,
+        in_flight_budget: &Arc<Budget>,
         leases: &Arc<HeldLeases>,
-        syncs: &Arc<Syncs>,
+        syncs: &Arc<AntiEntropyPuller>,
         streams: &Arc<ChangeStreams>,
-        transfers: &Arc<Transfers>,
+        transfers: &Arc<LargeTransfers>,
         peer_latencies: &Arc<PeerLatencies>,
-        watched: &Arc<KeyWatcher>,
+        key_watcher: &Arc<KeyWatcher>,
         publisher: &Arc<dyn Subscribers>,
-        lost_copies: &Arc<LostCopies>,
+        lost_copies: &Arc<ReplicaLossTracker>,
     ) -> Arc<Self> {
         Arc::new(QuorumReader {
             core: core.clone(),
-            load: load.clone(),
+            load: in_flight_budget.clone(),
             leases: leases.clone(),
             syncs: syncs.clone(),
             streams: streams.clone(),
             transfers: transfers.clone(),
             peer_latencies: peer_latencies.clone(),
-            watched: watched.clone(),
+            watched: key_watcher.clone(),
             publisher: publisher.clone(),
             lost_copies: lost_copies.clone(),
         })
@@ -167,12 +167,12 @@ impl QuorumReader {
         region: Region,
         task: Task,
         command: ReadCommand,
-    ) -> Started {
+    ) -> StartedCommand {
         if view.is_sole_replica(region) && view.counts_in_quorum(view.me) {
             return self.read_without_peers(view, region, &task, command);
         }
         if let Some(finished) = self.read_if_leased(view, region, &task, command) {
-            return Started::Done(finished);
+            return StartedCommand::Done(finished);
         }
         let owners = view.ring.owner_count(region);
         let need = self.core.quorums.for_read_task(&task, owners);
@@ -182,34 +182,48 @@ impl QuorumReader {
         }
         let entered = match LoadGuard::admit(&self.load, view, &task.args) {
             Ok(entered) => entered,
-            Err(overloaded) => return Started::Done(overloaded),
+            Err(overloaded) => return StartedCommand::Done(overloaded),
         };
         let this = self.clone();
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             let _entered = entered;
             let _pinned = this.syncs.pin_unowned_regions(&[region]);
             let rows = head_rows_of(region, &task);
             let began = Instant::now();
-            let was_sound = this.core.replica.intake().check_operational().is_ok();
+            let was_sound = this
+                .core
+                .replica
+                .write_admission()
+                .check_operational()
+                .is_ok();
             let (responders, finished) = loop {
                 let (responders, vetted) = match this.merge_from_peers(region, &rows, &asking).await
                 {
                     Ok(responders) => responders,
-                    Err(fault) => return Finished::too_few_replicas(fault),
+                    Err(fault) => return CommandResult::too_few_replicas(fault),
                 };
                 // Fail the read if the local store failed meanwhile. Peers sent only the versions that this node lacked, and the
                 // failure may have lost some that it held only in memory.
-                let why = if was_sound && this.core.replica.intake().check_operational().is_err() {
+                let why = if was_sound
+                    && this
+                        .core
+                        .replica
+                        .write_admission()
+                        .check_operational()
+                        .is_err()
+                {
                     "the store of this node has just failed".to_owned()
                 } else if responders.len() < asking.others {
                     let have = need.replicas - asking.others + responders.len();
                     format!("{have} of {} replicas answered", need.replicas)
                 } else {
                     let waited = began.elapsed();
-                    trace::note(TraceEvent::Enough(
+                    trace::record_event(TraceEvent::Enough(
                         responders.len() + usize::from(here.is_some()),
                     ));
-                    match this.read_local_if_checked(region, &task, command, &vetted, |_| true) {
+                    match this
+                        .read_local_if_peers_checked(region, &task, command, &vetted, |_| true)
+                    {
                         Some(finished) => {
                             metrics::read_waited(need.replicas, waited);
                             break (responders, finished);
@@ -219,7 +233,7 @@ impl QuorumReader {
                     }
                 };
                 metrics::READ_QUORUM_FAILURES.increment();
-                return Finished::too_few_replicas(why);
+                return CommandResult::too_few_replicas(why);
             };
             if !task.quorum.report {
                 return finished;
@@ -239,23 +253,28 @@ impl QuorumReader {
         region: Region,
         task: &Task,
         command: ReadCommand,
-    ) -> Option<Finished> {
+    ) -> Option<CommandResult> {
         let owners = view.ring.owner_count(region);
         let need = self.core.quorums.for_read_task(task, owners);
         if !self.leases.allow_local_read(view, region, need.replicas) {
             return None;
         }
         let is_final = |has_met_expired: bool| {
-            self.core.replica.intake().check_operational().is_ok()
+            self.core
+                .replica
+                .write_admission()
+                .check_operational()
+                .is_ok()
                 && self.core.may_issue_dots()
                 && !(has_met_expired && self.lost_copies.may_delete_expired(&self.core, region))
         };
-        let vetted = CheckedVersions::default();
-        let finished = self.read_local_if_checked(region, task, command, &vetted, is_final)?;
+        let vetted = PeerCheckedVersions::default();
+        let finished =
+            self.read_local_if_peers_checked(region, task, command, &vetted, is_final)?;
         metrics::LEASED_READS.increment();
-        trace::note(TraceEvent::Leased);
+        trace::record_event(TraceEvent::Leased);
         Some(if task.quorum.report {
-            self.with_lease_report(finished, region, need.replicas)
+            self.with_quorum_report_from_leases(finished, region, need.replicas)
         } else {
             finished
         })
@@ -269,12 +288,18 @@ impl QuorumReader {
         region: Region,
         task: &Task,
         command: ReadCommand,
-    ) -> Started {
+    ) -> StartedCommand {
         let had_failed = self.core.replica.committer().has_failed();
         let finished = self
-            .read_local_if_checked(region, task, command, &CheckedVersions::default(), |_| true)
-            .unwrap_or_else(|| Finished::too_few_replicas(KEEPS_CHANGING_ERROR));
-        trace::note(TraceEvent::Enough(1));
+            .read_local_if_peers_checked(
+                region,
+                task,
+                command,
+                &PeerCheckedVersions::default(),
+                |_| true,
+            )
+            .unwrap_or_else(|| CommandResult::too_few_replicas(KEEPS_CHANGING_ERROR));
+        trace::record_event(TraceEvent::Enough(1));
         let finished = if task.quorum.report {
             self.core.with_quorum_report(finished, region, 1, [view.me])
         } else {
@@ -297,7 +322,8 @@ impl QuorumReader {
             |slot: &ReplicaSlot| slot.counts_in_quorum(0, need.strict) || view.is_sole_member();
         let is_counted = slots.iter().any(|it| it.node == view.me && counts_here(it));
         let here = is_counted.then_some(view.me);
-        let others = voters(&slots, 0, need.strict).filter(|node| *node != view.me);
+        let others =
+            nodes_counted_in_quorum(&slots, 0, need.strict).filter(|node| *node != view.me);
         let candidates = others.collect();
         let asking = QuorumReadPlan {
             others: need.replicas - usize::from(here.is_some()),
@@ -308,16 +334,16 @@ impl QuorumReader {
     }
 
     /// Evaluates a quorum read on the local rows. Returns `None` if they have since gained a version that was not checked against
-    /// the responding peers, or if `is_final` rejects the result. Its argument is [`View::has_read_expired`].
+    /// the responding peers, or if `accept_result` rejects the result. Its argument is [`View::has_read_expired_key`].
     #[inline]
-    fn read_local_if_checked(
+    fn read_local_if_peers_checked(
         &self,
         region: Region,
         task: &Task,
         command: ReadCommand,
-        vetted: &CheckedVersions,
-        is_final: impl FnOnce(bool) -> bool,
-    ) -> Option<Finished> {
+        checked: &PeerCheckedVersions,
+        accept_result: impl FnOnce(bool) -> bool,
+    ) -> Option<CommandResult> {
         let mut misses = Vec::new();
         let call = task.call();
         let demand = AccessRequest {
@@ -328,42 +354,45 @@ impl QuorumReader {
         let now = self.core.env.now_ms();
         let (answer, has_met_expired) =
             self.core.replica.view_keys((region, demand), now, |view| {
-                trace::note(TraceEvent::Locked);
-                if !self.are_versions_checked(vetted, task, |key| view.cell(key)) {
+                trace::record_event(TraceEvent::Locked);
+                if !self.have_peers_checked_versions(checked, task, |key| view.cell(key)) {
                     None
-                } else if transaction::is_fingerprint_command(call.spec) {
-                    Some((self.watched.watch_key(&call, view), view.has_read_expired()))
+                } else if transaction::is_watch_fingerprint_command(call.spec) {
+                    Some((
+                        self.watched.watch_key(&call, view),
+                        view.has_read_expired_key(),
+                    ))
                 } else {
                     misses = self.publisher.key_miss_events(task, view);
-                    Some((command(&call, view), view.has_read_expired()))
+                    Some((command(&call, view), view.has_read_expired_key()))
                 }
             })?;
-        trace::note(TraceEvent::Evaluated);
-        is_final(has_met_expired).then(|| {
+        trace::record_event(TraceEvent::Evaluated);
+        accept_result(has_met_expired).then(|| {
             self.publisher.notify(misses);
             answer.into()
         })
     }
 
     /// Returns whether the peers' responses to a quorum read cover every local version of the command's keys. A version that
-    /// arrived later may be one that a peer knows is deleted. `cell` reads a key under the region's lock. Unreadable rows are
-    /// skipped, since the command will fail on them.
-    pub(in crate::replication) fn are_versions_checked(
+    /// arrived later may be one that a peer knows is deleted. `read_cell` reads a key under the region's lock. Unreadable rows
+    /// are skipped, since the command will fail on them.
+    pub(in crate::replication) fn have_peers_checked_versions(
         &self,
-        vetted: &CheckedVersions,
+        checked: &PeerCheckedVersions,
         task: &Task,
-        mut cell: impl FnMut(&[u8]) -> Result<Arc<Cell>, Fault>,
+        mut read_cell: impl FnMut(&[u8]) -> Result<Arc<Cell>, Fault>,
     ) -> bool {
-        vetted.is_empty()
-            || vetted
+        checked.is_empty()
+            || checked
                 .peers_with_stale_answers(self.core.replica.remote_write_counts())
                 .next()
                 .is_none()
                 && task
                     .call()
                     .keys()
-                    .filter_map(|key| cell(key).ok())
-                    .all(|cell| vetted.unchecked_peers(&cell).next().is_none())
+                    .filter_map(|key| read_cell(key).ok())
+                    .all(|cell| checked.unchecked_peers(&cell).next().is_none())
     }
 
     /// Queries peers about rows, and merges their versions locally. Returns the peers that responded, which may be too few, and
@@ -372,19 +401,19 @@ impl QuorumReader {
         &self,
         region: Region,
         rows: &[Bytes],
-        asking: &QuorumReadPlan,
-    ) -> Result<(Nodes, CheckedVersions), Fault> {
-        if asking.others == 0 || rows.is_empty() {
-            return Ok((Nodes::new(), CheckedVersions::default()));
+        plan: &QuorumReadPlan,
+    ) -> Result<(Nodes, PeerCheckedVersions), Fault> {
+        if plan.others == 0 || rows.is_empty() {
+            return Ok((Nodes::new(), PeerCheckedVersions::default()));
         }
-        let mut question = self.start_query(region, rows, asking)?;
+        let mut question = self.start_query(region, rows, plan)?;
         let pending = question.pending.iter();
         let delays = pending.map(|(peer, _)| self.peer_latencies.hedge_after(*peer));
         let late = delays.max().unwrap_or_default();
         let now = Instant::now();
-        let mut deadline = now + asking.timeout;
+        let mut deadline = now + plan.timeout;
         let mut late_at = now + late;
-        while question.responders.len() < asking.others {
+        while question.responders.len() < plan.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
                     self.handle_answers(&mut question, peer, answers, deadline)
@@ -393,13 +422,13 @@ impl QuorumReader {
                 }
                 // Replace a failed peer with the next candidate.
                 Ok(Some((peer, None))) => {
-                    trace::note(TraceEvent::Refused(peer));
+                    trace::record_event(TraceEvent::Refused(peer));
                     question.pending.retain(|(pending, _)| *pending != peer);
-                    self.ask_next(&mut question);
+                    self.query_next_peer(&mut question);
                 }
                 Err(_) if late_at < deadline => {
                     late_at = deadline;
-                    self.hedge(&mut question);
+                    self.send_hedged_reads(&mut question);
                 }
                 Err(_) => match self.core.progress.extended_deadline(Some(region)) {
                     Some(later) => (deadline, late_at) = (later, later),
@@ -414,20 +443,20 @@ impl QuorumReader {
     }
 
     /// Queries a peer again if this node has since received versions that the peer may have deleted. See rule 12 (late versions).
-    fn requery_unchecked_peers<'a>(&'a self, question: &mut QuorumQuery<'a>) -> Result<(), Fault> {
-        let vetted = &question.vetted;
+    fn requery_unchecked_peers<'a>(&'a self, query: &mut QuorumQuery<'a>) -> Result<(), Fault> {
+        let vetted = &query.vetted;
         let mut unsure: Nodes = vetted
             .peers_with_stale_answers(self.core.replica.remote_write_counts())
             .collect();
-        for row in question.rows {
-            let cell = self.core.replica.reader().cell(question.region, row)?;
+        for row in query.rows {
+            let cell = self.core.replica.reader().cell(query.region, row)?;
             unsure.extend(vetted.unchecked_peers(&cell));
         }
         for peer in unsure {
-            if let Some(at) = question.responders.iter().position(|it| *it == peer) {
+            if let Some(at) = query.responders.iter().position(|it| *it == peer) {
                 tracing::trace!(%peer, "a newer version arrived after the peer was queried");
-                question.responders.remove(at);
-                self.add_peer_to_query(question, peer);
+                query.responders.remove(at);
+                self.add_peer_to_query(query, peer);
             }
         }
         Ok(())
@@ -437,15 +466,15 @@ impl QuorumReader {
     /// read needs cannot be fetched from the peer, the next peer is queried instead.
     async fn handle_answers<'a>(
         &'a self,
-        question: &mut QuorumQuery<'a>,
+        query: &mut QuorumQuery<'a>,
         peer: NodeId,
         mut answers: Vec<AnswerWithDigest>,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        trace::note(TraceEvent::Answered(peer));
-        self.record_answer_latency(question, peer);
-        let region = question.region;
-        let rows = question.rows;
+        trace::record_event(TraceEvent::Answered(peer));
+        self.record_answer_latency(query, peer);
+        let region = query.region;
+        let rows = query.rows;
         let mut turn = None;
         if answers.iter().any(has_large_value) {
             let mut rows = AnsweredRows(rows, &mut answers);
@@ -453,45 +482,47 @@ impl QuorumReader {
                 .transfers
                 .fetch_response_values((peer, region), &mut rows, None);
             let Ok(fetched) = Box::pin(fetching).await else {
-                self.ask_next(question);
+                self.query_next_peer(query);
                 return Ok(());
             };
             turn = fetched;
         }
         let received = answers.iter().flat_map(|(answer, _)| &answer.change.new);
         let dots = received.map(|version| version.dot);
-        question.vetted.mark_checked(peer, dots);
+        query.vetted.mark_checked(peer, dots);
         let AnswerMergeResult {
             mut differing,
             large,
-        } = self.merge_answers(peer, question, answers)?;
+        } = self.merge_answers(peer, query, answers)?;
         drop(turn);
         let has_all = || Box::pin(self.leases.has_all_writes_of(peer, region));
         if !large.is_empty() && !has_all().await {
             differing.extend(large);
         }
         // If a collection's elements cannot be synced with the peer, it still counts if this node has all its acknowledged writes.
-        let synced = self.sync_elements(peer, region, &differing, deadline).await;
+        let synced = self
+            .sync_collection_elements(peer, region, &differing, deadline)
+            .await;
         if matches!(synced, Ok(Ok(()))) || has_all().await {
-            question.responders.push(peer);
+            query.responders.push(peer);
         } else {
-            self.ask_next(question);
+            self.query_next_peer(query);
         }
         Ok(())
     }
 
     /// Syncs the elements of keys whose digests differ at a peer.
-    async fn sync_elements(
+    async fn sync_collection_elements(
         &self,
         peer: NodeId,
         region: Region,
-        heads: &[Bytes],
+        head_rows: &[Bytes],
         deadline: Instant,
     ) -> Result<Result<(), SyncError>, Elapsed> {
-        if heads.is_empty() {
+        if head_rows.is_empty() {
             return Ok(Ok(()));
         }
-        let levelling = self.syncs.sync_keys(peer, region, heads);
+        let levelling = self.syncs.sync_keys(peer, region, head_rows);
         let progress = &self.core.progress;
         Box::pin(progress.timeout_at(Some(region), deadline, levelling)).await
     }
@@ -500,9 +531,9 @@ impl QuorumReader {
         &'a self,
         region: Region,
         rows: &'a [Bytes],
-        asking: &'a QuorumReadPlan,
+        plan: &'a QuorumReadPlan,
     ) -> Result<QuorumQuery<'a>, Fault> {
-        let last_own = self.core.replica.last_issued(region)?;
+        let last_own = self.core.replica.last_issued_dot(region)?;
         let keys = rows.iter().filter_map(|row| RowKey::token_of(row));
         let mut question = QuorumQuery {
             region,
@@ -510,84 +541,84 @@ impl QuorumReader {
             asked: FuturesUnordered::new(),
             responders: Nodes::new(),
             pending: SmallVec::new(),
-            left: asking.candidates.iter(),
+            left: plan.candidates.iter(),
             hedges: Nodes::new(),
             last_own,
-            vetted: CheckedVersions::new(last_own, keys),
+            vetted: PeerCheckedVersions::new(last_own, keys),
         };
-        self.peer_latencies.count_request();
-        for _ in 0..asking.others {
-            self.ask_next(&mut question);
+        self.peer_latencies.credit_hedge_budget();
+        for _ in 0..plan.others {
+            self.query_next_peer(&mut question);
         }
         Ok(question)
     }
 
     /// Queries the next peer that has not been asked yet, and returns that peer.
-    fn ask_next<'a>(&'a self, question: &mut QuorumQuery<'a>) -> Option<NodeId> {
-        let peer = *question.left.next()?;
-        self.add_peer_to_query(question, peer);
+    fn query_next_peer<'a>(&'a self, query: &mut QuorumQuery<'a>) -> Option<NodeId> {
+        let peer = *query.left.next()?;
+        self.add_peer_to_query(query, peer);
         Some(peer)
     }
 
-    fn add_peer_to_query<'a>(&'a self, question: &mut QuorumQuery<'a>, peer: NodeId) {
-        trace::note(TraceEvent::Asks(peer));
-        question.pending.push((peer, Instant::now()));
+    fn add_peer_to_query<'a>(&'a self, query: &mut QuorumQuery<'a>, peer: NodeId) {
+        trace::record_event(TraceEvent::Asks(peer));
+        query.pending.push((peer, Instant::now()));
         let arrivals = self.core.replica.remote_write_counts();
-        question.vetted.record_arrival_count(peer, arrivals);
+        query.vetted.record_remote_write_count(peer, arrivals);
         let mut named = Dots::new();
-        let asked = self.query_rows(peer, question.region, question.rows, &mut named);
-        question.asked.push(asked);
-        question.vetted.mark_checked(peer, named);
+        let asked = self.query_rows(peer, query.region, query.rows, &mut named);
+        query.asked.push(asked);
+        query.vetted.mark_checked(peer, named);
     }
 
     /// Queries one more peer for each slow one, within the hedge budget.
-    fn hedge<'a>(&'a self, question: &mut QuorumQuery<'a>) {
-        for _ in 0..question.pending.len() {
-            if question.left.len() == 0 || !self.peer_latencies.may_hedge() {
+    fn send_hedged_reads<'a>(&'a self, query: &mut QuorumQuery<'a>) {
+        for _ in 0..query.pending.len() {
+            if query.left.len() == 0 || !self.peer_latencies.try_spend_hedge_budget() {
                 return;
             }
             metrics::HEDGED_READS.increment();
-            trace::note(TraceEvent::Hedges);
-            let peer = self.ask_next(question);
-            question.hedges.extend(peer);
+            trace::record_event(TraceEvent::Hedges);
+            let peer = self.query_next_peer(query);
+            query.hedges.extend(peer);
         }
     }
 
-    fn record_answer_latency(&self, question: &mut QuorumQuery, peer: NodeId) {
-        if let Some(at) = question.pending.iter().position(|it| it.0 == peer) {
+    fn record_answer_latency(&self, query: &mut QuorumQuery, peer: NodeId) {
+        if let Some(at) = query.pending.iter().position(|it| it.0 == peer) {
             self.peer_latencies
-                .record(peer, question.pending.remove(at).1.elapsed());
+                .record(peer, query.pending.remove(at).1.elapsed());
         }
     }
 
     /// Records the elapsed time as the latency of peers that have not answered. Also counts, for the metrics, the hedged (extra)
     /// requests that were answered while an original request was still pending.
-    fn record_slow_peers(&self, question: &QuorumQuery) {
-        let is_hedge = |peer: &NodeId| question.hedges.contains(peer);
-        if question.pending.iter().any(|(peer, _)| !is_hedge(peer)) {
-            let won = question.responders.iter().filter(|peer| is_hedge(peer));
+    fn record_slow_peers(&self, query: &QuorumQuery) {
+        let is_hedge = |peer: &NodeId| query.hedges.contains(peer);
+        if query.pending.iter().any(|(peer, _)| !is_hedge(peer)) {
+            let won = query.responders.iter().filter(|peer| is_hedge(peer));
             metrics::HEDGES_WON.add(won.count() as u64);
         }
-        for (peer, asked) in &question.pending {
+        for (peer, asked) in &query.pending {
             self.peer_latencies.record(*peer, asked.elapsed());
-            trace::note(TraceEvent::Leaves(*peer));
+            trace::record_event(TraceEvent::Leaves(*peer));
         }
     }
 
-    /// Asks a peer to compare its versions of `rows` with the local ones. Adds the dots of those local versions to `named`.
+    /// Asks a peer to compare its versions of `rows` with the local ones. Adds the dots of those local versions to `sent_dots`.
     fn query_rows<'a>(
         &'a self,
         peer: NodeId,
         region: Region,
         rows: &'a [Bytes],
-        named: &mut Dots,
+        sent_dots: &mut Dots,
     ) -> BoxFuture<'a, PeerAnswers> {
         let takes_batches = self.core.sends_batches_to(&self.core.view.load(), peer);
         let reader = self.core.replica.reader();
         let ask = |row: &Bytes| {
             let cell = reader.cell(region, row).unwrap_or_default();
             let dots = cell.dots().collect();
-            named.extend(cell.dots());
+            sent_dots.extend(cell.dots());
             let row = row.clone();
             let question = RowQuestion { region, row, dots };
             let call = if takes_batches {
@@ -595,7 +626,7 @@ impl QuorumReader {
             } else {
                 self.core.env.call(peer, &question.into_single_request())
             };
-            (call, digest_and_size(&cell).0)
+            (call, element_digest_and_count(&cell).0)
         };
         let calls: Vec<_> = rows.iter().map(ask).collect();
         Box::pin(async move {
@@ -604,7 +635,7 @@ impl QuorumReader {
                 let Ok(answer) = call.await else {
                     return (peer, None);
                 };
-                match self.transfers.fetch_lent_response(peer, answer).await {
+                match self.transfers.fetch_response_if_large(peer, answer).await {
                     Ok(Response::Row(answer)) => answers.push((answer, digest)),
                     _ => return (peer, None),
                 }
@@ -618,10 +649,10 @@ impl QuorumReader {
     fn merge_answers(
         &self,
         peer: NodeId,
-        question: &QuorumQuery,
+        query: &QuorumQuery,
         answers: Vec<AnswerWithDigest>,
     ) -> Result<AnswerMergeResult, Fault> {
-        let QuorumQuery { region, rows, .. } = *question;
+        let QuorumQuery { region, rows, .. } = *query;
         let replica = &self.core.replica;
         let mut repair = Delta::new(region);
         let (mut differing, mut large) = (Vec::new(), Vec::new());
@@ -630,7 +661,7 @@ impl QuorumReader {
                 continue;
             }
             metrics::repaired(metrics::Cause::Read, 1);
-            trace::note(TraceEvent::Repairs(peer));
+            trace::record_event(TraceEvent::Repairs(peer));
             let delta = Delta::of_row(region, row.clone(), answer.change.clone());
             replica.apply(&delta, self.core.env.now_ms(), false)?;
             let change = replica
@@ -639,7 +670,7 @@ impl QuorumReader {
             // If the row was written since the query, the change would remove a version and lack its successor. See rule 13
             // (patches).
             let cell = replica.reader().cell(region, row)?;
-            if !change.is_empty() && question.vetted.were_compared(peer, &cell) {
+            if !change.is_empty() && query.vetted.were_versions_compared_with(peer, &cell) {
                 repair.rows.push((row.clone(), change));
             }
         }
@@ -655,12 +686,12 @@ impl QuorumReader {
             drop(self.transfers.call(peer, &request));
         }
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
-            let (digest, size) = digest_and_size(&*replica.reader().cell(region, row)?);
+            let (digest, size) = element_digest_and_count(&*replica.reader().cell(region, row)?);
             // Ignore a digest mismatch caused only by this node's own writes since the query. Do not ignore it if versions
             // arrived from other nodes meanwhile, since those may be stale.
             let differs = answer.digest != digest
                 && (answer.digest != *asked
-                    || replica.has_remote_changes_since(region, question.last_own));
+                    || replica.has_remote_changes_since(region, query.last_own));
             if differs && size <= MAX_READ_REPAIR_ROWS {
                 differing.push(row.clone());
             } else if differs {
@@ -671,18 +702,18 @@ impl QuorumReader {
     }
 
     /// Builds the `REPORT` reply for a leased read. The owners that granted the leases are listed as having responded.
-    pub(in crate::replication) fn with_lease_report(
+    pub(in crate::replication) fn with_quorum_report_from_leases(
         &self,
-        finished: Finished,
+        finished: CommandResult,
         region: Region,
-        needed: usize,
-    ) -> Finished {
+        read_quorum: usize,
+    ) -> CommandResult {
         let mut nodes = vec![self.core.view.load().me];
         nodes.extend(self.leases.lessors(region));
-        nodes.truncate(needed);
+        nodes.truncate(read_quorum);
         let mut finished = self
             .core
-            .with_quorum_report(finished, region, needed, nodes);
+            .with_quorum_report(finished, region, read_quorum, nodes);
         if let Reply::Map(pairs) = &mut finished.reply {
             pairs.push((Reply::bulk("leased"), Reply::Int(1)));
         }
@@ -691,7 +722,7 @@ impl QuorumReader {
 }
 
 /// Returns the digest and count of a key's element rows, from the summary in its head row.
-fn digest_and_size(head: &Cell) -> (u128, u64) {
+fn element_digest_and_count(head: &Cell) -> (u128, u64) {
     head.summary().map_or((0, 0), |local| {
         let rows = local.parts.iter().map(|part| part.rows).sum();
         (local.digest(), rows)

@@ -16,7 +16,7 @@ pub(in crate::replication) type Dots = SmallVec<[Dot; 2]>;
 /// Tracks which local versions a quorum read has checked against each peer, since an unchecked version may be one that the peer
 /// has deleted. With no peers (the default), all count as checked.
 #[derive(Default)]
-pub(in crate::replication) struct CheckedVersions {
+pub(in crate::replication) struct PeerCheckedVersions {
     /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
     /// superseded them.
     last_own: Option<Dot>,
@@ -35,12 +35,15 @@ struct CheckedAtPeer {
     arrivals: u32,
 }
 
-impl CheckedVersions {
-    /// Starts tracking which versions of `keys` a quorum read has checked against each peer. `last_own` is the last dot that this
-    /// node has issued.
-    pub(crate) fn new(last_own: Dot, keys: impl Iterator<Item = Token>) -> CheckedVersions {
-        CheckedVersions {
-            last_own: Some(last_own),
+impl PeerCheckedVersions {
+    /// Starts tracking which versions of `keys` a quorum read has checked against each peer. `last_issued_dot` is the last dot
+    /// that this node has issued.
+    pub(crate) fn new(
+        last_issued_dot: Dot,
+        keys: impl Iterator<Item = Token>,
+    ) -> PeerCheckedVersions {
+        PeerCheckedVersions {
+            last_own: Some(last_issued_dot),
             keys: keys.collect(),
             by_peer: SmallVec::new(),
         }
@@ -48,8 +51,12 @@ impl CheckedVersions {
 
     /// Records how many elements of the keys have arrived from other nodes so far. Call it just before querying `peer`, to detect
     /// later arrivals, which its response does not cover.
-    pub(crate) fn record_arrival_count(&mut self, peer: NodeId, arrivals: &RemoteWriteCounts) {
-        self.peer_entry(peer).arrivals = arrivals.count_for_keys(&self.keys);
+    pub(crate) fn record_remote_write_count(
+        &mut self,
+        peer: NodeId,
+        remote_writes: &RemoteWriteCounts,
+    ) {
+        self.peer_entry(peer).arrivals = remote_writes.count_for_keys(&self.keys);
     }
 
     /// Marks `dots` as checked against `peer`, because they were in the query to it or in its response. They need no second
@@ -75,7 +82,7 @@ impl CheckedVersions {
     }
 
     /// Keeps only the records of comparisons with `responders`, the peers that answered the quorum read.
-    pub(crate) fn retain_peers(mut self, responders: &[NodeId]) -> CheckedVersions {
+    pub(crate) fn retain_peers(mut self, responders: &[NodeId]) -> PeerCheckedVersions {
         self.by_peer.retain(|it| responders.contains(&it.peer));
         self
     }
@@ -99,7 +106,7 @@ impl CheckedVersions {
     }
 
     /// Returns whether every version in `cell` was in the query to `peer` or in its response.
-    pub(crate) fn were_compared(&self, peer: NodeId, cell: &Cell) -> bool {
+    pub(crate) fn were_versions_compared_with(&self, peer: NodeId, cell: &Cell) -> bool {
         let covers = |noted: &Dots| cell.dots().all(|dot| noted.binary_search(&dot).is_ok());
         self.by_peer
             .iter()
@@ -110,9 +117,9 @@ impl CheckedVersions {
     /// responses cannot show whether that element is superseded.
     pub(crate) fn peers_with_stale_answers(
         &self,
-        arrivals: &RemoteWriteCounts,
+        remote_writes: &RemoteWriteCounts,
     ) -> impl Iterator<Item = NodeId> {
-        let now = arrivals.count_for_keys(&self.keys);
+        let now = remote_writes.count_for_keys(&self.keys);
         let early = self.by_peer.iter().filter(move |it| it.arrivals != now);
         early.map(|it| it.peer)
     }

@@ -47,10 +47,10 @@ impl<'a> TombstoneCleaner<'a> {
     }
 
     /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
-    pub(crate) async fn remove_seen_tombstones(
+    pub(crate) async fn remove_tombstones_seen_by_all(
         self,
         region: Region,
-        heads: &[Bytes],
+        head_rows: &[Bytes],
     ) -> Result<(), Fault> {
         let me = self.core.view.load().me;
         if self.core.view.load().coordinator(region.partition) != Some(me)
@@ -60,7 +60,7 @@ impl<'a> TombstoneCleaner<'a> {
         }
         let reclaimer = self.core.replica.reclaimer();
         let mut due = Vec::new();
-        for head in heads {
+        for head in head_rows {
             let clears = reclaimer.removable_tombstones(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
@@ -90,15 +90,19 @@ impl<'a> TombstoneCleaner<'a> {
     /// Corrects counters in these keys that this node deleted while another node incremented them. The value at deletion is
     /// subtracted, so that only the concurrent increments remain. Does nothing while a peer may hold changes to the region that
     /// this node lacks.
-    pub(crate) async fn reconcile_counters(
+    pub(crate) async fn reconcile_deleted_counters(
         self,
         region: Region,
-        heads: &[Bytes],
+        head_rows: &[Bytes],
     ) -> Result<(), Fault> {
         let reclaimer = self.core.replica.reclaimer();
         let mut due = Vec::new();
-        for head in heads {
-            due.extend(reclaimer.has_cancelled_sums(region, head)?.then_some(head));
+        for head in head_rows {
+            due.extend(
+                reclaimer
+                    .has_deleted_counter_totals(region, head)?
+                    .then_some(head),
+            );
         }
         if due.is_empty() || !self.core.may_issue_dots() {
             return Ok(());
@@ -128,7 +132,13 @@ impl<'a> TombstoneCleaner<'a> {
                 let taken = blocking(&*self.core.env, move || {
                     let replicate = |delta, _| replicator.replicate_best_effort(delta);
                     replica
-                        .subtract_cancelled_sums(region, &head, now, COUNTERS_PER_BATCH, replicate)
+                        .subtract_deleted_counter_totals(
+                            region,
+                            &head,
+                            now,
+                            COUNTERS_PER_BATCH,
+                            replicate,
+                        )
                         .map(|(more, _)| more)
                 });
                 more = taken.await.unwrap_or(Ok(false))?;
@@ -164,7 +174,7 @@ impl<'a> TombstoneCleaner<'a> {
         let me = self.core.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
             let request = Request::Sync(SyncRequest::Snapshot(region));
-            match self.core.ask(node, &request).await? {
+            match self.core.call_peer(node, &request).await? {
                 Response::Snapshot(snapshot) => Some(snapshot.clock),
                 _ => None,
             }

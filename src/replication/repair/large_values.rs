@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::sync::{SyncError, Syncs};
+use super::sync::{AntiEntropyPuller, SyncError};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::metrics;
@@ -13,13 +13,13 @@ use crate::model::Fault;
 use crate::model::text::split_range;
 use crate::replica::Replica;
 use crate::replication::CoordinatorCore;
-use crate::replication::shared::large::Transfers;
+use crate::replication::shared::large::LargeTransfers;
 use crate::replication::shared::throttle::WorkPriority;
 use crate::storage::DamagedPart;
 
 /// Which large values are checked for damage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ValueScope {
+pub(crate) enum ValueScrubScope {
     All,
     /// Only the values known to be damaged.
     Damaged,
@@ -29,15 +29,15 @@ pub(crate) enum ValueScope {
 #[derive(Clone, Copy)]
 pub(crate) struct ValueScrubber<'a> {
     core: &'a CoordinatorCore,
-    syncs: &'a Syncs,
-    transfers: &'a Transfers,
+    syncs: &'a AntiEntropyPuller,
+    transfers: &'a LargeTransfers,
 }
 
 impl<'a> ValueScrubber<'a> {
     pub(in crate::replication) fn new(
         core: &'a Arc<CoordinatorCore>,
-        syncs: &'a Arc<Syncs>,
-        transfers: &'a Arc<Transfers>,
+        syncs: &'a Arc<AntiEntropyPuller>,
+        transfers: &'a Arc<LargeTransfers>,
     ) -> Self {
         ValueScrubber {
             core,
@@ -48,9 +48,9 @@ impl<'a> ValueScrubber<'a> {
 
     /// Verifies large values as background work, and replaces damaged ones. Returns the damaged items of which no peer had an
     /// intact copy; they stay registered as damaged.
-    pub(crate) async fn check_values(
+    pub(crate) async fn verify_and_repair_values(
         self,
-        scope: ValueScope,
+        scope: ValueScrubScope,
     ) -> Result<BTreeSet<DamagedPart>, Fault> {
         let damage = self.core.replica.damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
@@ -61,11 +61,13 @@ impl<'a> ValueScrubber<'a> {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
                 let found = self
-                    .run_blocking(move |it| it.anti_entropy().large_rows(region, from))
+                    .run_blocking(move |it| {
+                        it.anti_entropy().find_rows_with_large_values(region, from)
+                    })
                     .await?;
-                self.note_scrubbed(found.bytes).await;
+                self.count_bytes_and_throttle(found.bytes).await;
                 for (row, parts) in found.rows {
-                    let is_due = scope == ValueScope::All || !parts.is_empty();
+                    let is_due = scope == ValueScrubScope::All || !parts.is_empty();
                     if is_due
                         && !self.is_intact(region, &row).await?
                         && !self.repair_from_peers(region, &row).await
@@ -83,7 +85,7 @@ impl<'a> ValueScrubber<'a> {
     }
 
     /// Adds `bytes` to the metric of scrubbed bytes, and waits until the background throttle allows more reading.
-    pub(crate) async fn note_scrubbed(self, bytes: usize) {
+    pub(crate) async fn count_bytes_and_throttle(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
             self.core
@@ -100,10 +102,13 @@ impl<'a> ValueScrubber<'a> {
             .run_blocking(move |it| it.anti_entropy().open_large_values(region, &row))
             .await?
         {
-            for part in split_range(0..text.len(), self.core.replica.pages().sizes().part) {
+            for part in split_range(
+                0..text.len(),
+                self.core.replica.large_values().size_thresholds().part,
+            ) {
                 let (text, failed_reads) = (text.clone(), damage.failed_reads());
                 match self.run_blocking(move |_| Ok(text.read(part)?)).await {
-                    Ok(bytes) => self.note_scrubbed(bytes.len()).await,
+                    Ok(bytes) => self.count_bytes_and_throttle(bytes.len()).await,
                     Err(fault) if damage.failed_reads() == failed_reads => return Err(fault),
                     Err(_) => {
                         is_intact = false;
@@ -155,7 +160,7 @@ impl<'a> ValueScrubber<'a> {
         self,
         work: impl FnOnce(&Replica) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Fault> {
-        self.core.replica.intake().check_operational()?;
+        self.core.replica.write_admission().check_operational()?;
         let replica = self.core.replica.clone();
         let done = blocking(&*self.core.env, move || work(&replica)).await;
         done.unwrap_or(Err(Fault::Stopped))

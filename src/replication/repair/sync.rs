@@ -22,12 +22,13 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{
-    KeyRange, LeafRows, PullGuard, RangeComparison, RegionPin, Snapshot, row_and_byte_counts,
+    AntiEntropyPullGuard, KeyRange, LeafRows, RangeComparison, RegionPin, RegionSyncSnapshot,
+    row_and_byte_counts,
 };
 use crate::replication::CoordinatorCore;
 use crate::replication::leadership::lease::HeldLeases;
 use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
-use crate::replication::shared::large::{TransferError, Transfers};
+use crate::replication::shared::large::{LargeTransfers, TransferError};
 use crate::replication::shared::throttle::WorkPriority;
 use crate::replication::shared::watched::fetch_watches;
 use crate::storage::tree::LEAVES_PER_BRANCH;
@@ -109,21 +110,21 @@ impl From<TransferError> for SyncError {
 }
 
 /// The pulling side of anti-entropy.
-pub struct Syncs {
+pub struct AntiEntropyPuller {
     core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<LargeTransfers>,
 }
 
-impl Syncs {
+impl AntiEntropyPuller {
     pub(in crate::replication) fn new(
         core: &Arc<CoordinatorCore>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
-        transfers: &Arc<Transfers>,
-    ) -> Syncs {
-        Syncs {
+        transfers: &Arc<LargeTransfers>,
+    ) -> AntiEntropyPuller {
+        AntiEntropyPuller {
             core: core.clone(),
             terms: terms.clone(),
             leases: leases.clone(),
@@ -139,7 +140,7 @@ impl Syncs {
         let replica = &self.core.replica;
         let is_foreign = |at: &&Region| !view.owns_region(**at) && replica.is_valid_region(**at);
         let foreign = regions.iter().filter(is_foreign);
-        foreign.map(|region| replica.pin(*region)).collect()
+        foreign.map(|region| replica.pin_region(*region)).collect()
     }
 
     /// Pulls any acknowledged writes that this node may lack, before a command reads whole regions. Skips regions in which it is
@@ -148,9 +149,9 @@ impl Syncs {
         self.catch_up_with_owners(regions).await.map(drop)
     }
 
-    /// Pulls missing writes before a scan ([`Syncs::catch_up`]). For a region in which too few owners respond, pulls from a
+    /// Pulls missing writes before a scan ([`AntiEntropyPuller::catch_up`]). For a region in which too few owners respond, pulls from a
     /// sloppy quorum of R replicas instead, and fails if that is unavailable too.
-    pub(crate) async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
+    pub(crate) async fn catch_up_for_scan(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         let unanswered = self.catch_up_with_owners(regions).await?;
         for some in unanswered.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
             let asked = Vec::from_iter(some.iter().map(|region| self.pull_read_quorum(*region)));
@@ -162,12 +163,18 @@ impl Syncs {
     /// Pulls missing writes from the owners. Returns the regions with sloppy quorums for which too few owners responded.
     async fn catch_up_with_owners(&self, regions: &[Region]) -> Result<Vec<Region>, CatchUpError> {
         let (whole, mut lacking) = self.split_by_authority(regions);
-        let unconfirmed = self.leases.unconfirmed_regions(&whole).await.into_iter();
+        let unconfirmed = self
+            .leases
+            .regions_with_unconfirmed_term(&whole)
+            .await
+            .into_iter();
         let (doubtful, mut unanswered): (Vec<_>, _) =
             unconfirmed.partition(|it| self.leases.may_be_stale(*it, &whole));
         lacking.extend(doubtful);
         let no_claim = |_| std::future::ready(BTreeMap::new());
-        let pulled = self.claim_then_pull(no_claim, &lacking, regions).await?;
+        let pulled = self
+            .claim_terms_then_pull(no_claim, &lacking, regions)
+            .await?;
         if pulled.is_none() {
             unanswered.extend(lacking);
         }
@@ -182,7 +189,7 @@ impl Syncs {
         for slot in view.replica_slots(region).to_vec() {
             match (slot.counts_in_quorum(0, false), slot.node == view.me) {
                 (true, true) => responders += 1,
-                (true, false) => asked.push(self.pull_replica(slot.node, region)),
+                (true, false) => asked.push(self.pull_region_if_behind(slot.node, region)),
                 (false, _) => {}
             }
         }
@@ -194,7 +201,7 @@ impl Syncs {
 
     /// Syncs a region from a peer if needed, and returns whether this node then has all the peer's writes. The need is decided by
     /// comparing clocks, because a stand-in's Merkle digest always differs from an owner's.
-    async fn pull_replica(&self, peer: NodeId, region: Region) -> bool {
+    async fn pull_region_if_behind(&self, peer: NodeId, region: Region) -> bool {
         let reading = async {
             let request = Request::Sync(SyncRequest::Snapshot(region));
             let Ok(Response::Snapshot(theirs)) = self.core.env.call(peer, &request).await else {
@@ -212,18 +219,18 @@ impl Syncs {
             .unwrap_or(false)
     }
 
-    /// Pulls missing writes before `FLUSHDB` or `FLUSHALL`. Unlike [`Syncs::catch_up`], it claims a term first; otherwise the
+    /// Pulls missing writes before `FLUSHDB` or `FLUSHALL`. Unlike [`AntiEntropyPuller::catch_up`], it claims a term first; otherwise the
     /// flush would miss writes that another coordinator acknowledges meanwhile.
     ///
     /// Returns, for each region, the term under which this node has all acknowledged writes, if any. This may not be its latest
     /// term.
-    pub(crate) async fn claim_and_catch_up(
+    pub(crate) async fn claim_terms_and_catch_up(
         &self,
         regions: &[Region],
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
         let (mut whole, lacking) = self.split_by_authority(regions);
         let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
-        let pulled = self.claim_then_pull(claim, &lacking, regions).await?;
+        let pulled = self.claim_terms_then_pull(claim, &lacking, regions).await?;
         let holds = pulled.unwrap_or_default();
         let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
         whole.extend(lacking.iter().filter_map(claimed));
@@ -246,24 +253,28 @@ impl Syncs {
         (whole, lacking)
     }
 
-    /// Calls `claim` to obtain terms for the regions in `lacking`, pulls their rows from peers, and returns the terms. If too few
-    /// peers respond, returns `None`, or an error if any of `regions` uses strict quorums.
-    async fn claim_then_pull<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
+    /// Calls `claim` to obtain terms for `stale_regions`, pulls their rows from peers, and returns the terms. If too few
+    /// peers respond, returns `None`, or an error if any of `all_regions` uses strict quorums.
+    async fn claim_terms_then_pull<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
         &self,
         claim: impl FnOnce(Vec<Partition>) -> Claiming,
-        lacking: &[Region],
-        regions: &[Region],
+        stale_regions: &[Region],
+        all_regions: &[Region],
     ) -> Result<Option<BTreeMap<Partition, GrantedTerm>>, CatchUpError> {
-        if lacking.is_empty() {
+        if stale_regions.is_empty() {
             return Ok(Some(BTreeMap::new()));
         }
-        let strict = regions.iter().any(|it| self.core.quorums.is_strict(it.db));
-        let partitions = BTreeSet::from_iter(lacking.iter().map(|region| region.partition));
+        let strict = all_regions
+            .iter()
+            .any(|it| self.core.quorums.is_strict(it.db));
+        let partitions = BTreeSet::from_iter(stale_regions.iter().map(|region| region.partition));
         let partitions: Vec<Partition> = partitions.into_iter().collect();
         let claiming = claim(partitions.clone());
         let pulling = async {
             let holds = claiming.await;
-            let enough = self.pull_from_enough(&partitions, lacking, &holds).await;
+            let enough = self
+                .pull_all_acknowledged_writes(&partitions, stale_regions, &holds)
+                .await;
             (enough, holds)
         };
         let time = PULL.of(self.core.timeout);
@@ -276,12 +287,12 @@ impl Syncs {
     }
 
     /// Pulls from all replicas. Returns whether enough responded to supply every acknowledged write of `partitions`, and of the
-    /// extra regions in `asked`. Where this node claimed a term, only the peers that granted it count.
-    async fn pull_from_enough(
+    /// regions in `extra_regions`. Where this node claimed a term, only the peers that granted it count.
+    async fn pull_all_acknowledged_writes(
         &self,
         partitions: &[Partition],
-        asked: &[Region],
-        holds: &BTreeMap<Partition, GrantedTerm>,
+        extra_regions: &[Region],
+        held_terms: &BTreeMap<Partition, GrantedTerm>,
     ) -> bool {
         let mut peers: BTreeMap<NodeId, BTreeSet<Partition>> = BTreeMap::new();
         for partition in partitions {
@@ -297,10 +308,14 @@ impl Syncs {
         for (peer, shared) in peers {
             let shared: Vec<Partition> = shared.into_iter().collect();
             let pulled = self
-                .sync_with_extra_regions(peer, &shared, asked, WorkPriority::CatchUp)
+                .sync_with_extra_regions(peer, &shared, extra_regions, WorkPriority::CatchUp)
                 .await;
             for at in pulled.partitions {
-                if pulled.votes && holds.get(&at).is_none_or(|it| it.granted.contains(&peer)) {
+                if pulled.votes
+                    && held_terms
+                        .get(&at)
+                        .is_none_or(|it| it.granted.contains(&peer))
+                {
                     responders.entry(at).or_default().push(peer);
                 }
             }
@@ -309,12 +324,12 @@ impl Syncs {
         let enough = |region: &Region| {
             let write = self.core.quorums.configured_w(region.db).into();
             self.terms
-                .meets_region_write_quorums(*region, write, of(&region.partition))
+                .intersects_region_write_quorums(*region, write, of(&region.partition))
         };
         let owned = |at: &Partition| {
-            !self.core.view.load().owns(*at) || self.terms.meets_all_write_quorums(*at, of(at))
+            !self.core.view.load().owns(*at) || self.terms.intersects_all_write_quorums(*at, of(at))
         };
-        partitions.iter().all(owned) && asked.iter().all(enough)
+        partitions.iter().all(owned) && extra_regions.iter().all(enough)
     }
 
     /// Pulls the differing rows from `peer`, for the regions of these partitions that this node owns or is about to own.
@@ -322,20 +337,20 @@ impl Syncs {
         &self,
         peer: NodeId,
         partitions: &[Partition],
-        work: WorkPriority,
+        priority: WorkPriority,
     ) -> PullResult {
-        self.sync_with_extra_regions(peer, partitions, &[], work)
+        self.sync_with_extra_regions(peer, partitions, &[], priority)
             .await
     }
 
-    /// Pulls the differing rows from `peer` for this node's regions of `partitions`. The regions in `also` are pulled too, even
-    /// if this node does not own them.
+    /// Pulls the differing rows from `peer` for this node's regions of `partitions`. The regions in `extra_regions` are pulled
+    /// too, even if this node does not own them.
     async fn sync_with_extra_regions(
         &self,
         peer: NodeId,
         partitions: &[Partition],
-        also: &[Region],
-        work: WorkPriority,
+        extra_regions: &[Region],
+        priority: WorkPriority,
     ) -> PullResult {
         let mut pulled = PullResult {
             brought: SyncVolume::default(),
@@ -345,7 +360,8 @@ impl Syncs {
         };
         let mark = self.leases.generation();
         for chunk in partitions.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
-            let syncing = self.sync_partition_batch(peer, chunk, also, work, &mut pulled);
+            let syncing =
+                self.sync_partition_batch(peer, chunk, extra_regions, priority, &mut pulled);
             if let Err(error) = syncing.await {
                 pulled.ended = Some(error);
                 if pulled.ended == Some(SyncError::Away) {
@@ -364,8 +380,8 @@ impl Syncs {
         &self,
         peer: NodeId,
         partitions: &[Partition],
-        also: &[Region],
-        work: WorkPriority,
+        extra_regions: &[Region],
+        priority: WorkPriority,
         pulled: &mut PullResult,
     ) -> Result<(), SyncError> {
         let request = SyncRequest::Roots(partitions.to_vec());
@@ -373,12 +389,12 @@ impl Syncs {
             return Err(SyncError::Away);
         };
         pulled.votes &= votes;
-        let mine = self.digests(partitions);
+        let mine = self.merkle_roots_and_clock_hashes(partitions);
         let view = self.core.view.load_full();
         // Skip regions that this node does not hold, such as those of a database with a lower N.
         let wanted = |region: Region| {
             self.core.replica.is_valid_region(region)
-                && (view.is_joint_owner(region) || also.contains(&region))
+                && (view.is_joint_owner(region) || extra_regions.contains(&region))
         };
         let differs = |(region, root, clock): &(Region, u128, u64)| {
             wanted(*region) && mine.get(region) != Some(&(*root, *clock))
@@ -386,9 +402,12 @@ impl Syncs {
         let differing = Vec::from_iter(regions.into_iter().filter(differs).map(|(at, ..)| at));
         let mut left: Vec<Partition> = differing.iter().map(|region| region.partition).collect();
         let syncs = differing.into_iter().map(|region| async move {
-            (region.partition, self.sync_region(peer, region, work).await)
+            (
+                region.partition,
+                self.sync_region(peer, region, priority).await,
+            )
         });
-        let mut syncs = stream::iter(syncs).buffer_unordered(max_concurrent_pulls(work));
+        let mut syncs = stream::iter(syncs).buffer_unordered(max_concurrent_pulls(priority));
         let mut ended = Ok(());
         while let Some((partition, synced)) = syncs.next().await {
             match synced {
@@ -416,14 +435,14 @@ impl Syncs {
         &self,
         peer: NodeId,
         region: Region,
-        work: WorkPriority,
+        priority: WorkPriority,
     ) -> Result<SyncVolume, SyncError> {
         let local = self.core.replica.anti_entropy();
-        let incarnation = local.incarnation(region);
+        let incarnation = local.region_incarnation(region);
         let theirs = self.fetch_snapshot(peer, region).await?;
         let pulling = self.core.replica.begin_pull(region, &theirs);
         let (changed, differed) = self
-            .merge_differing_leaves(peer, region, &theirs, work)
+            .merge_differing_leaves(peer, region, &theirs, priority)
             .await?;
         self.verify_pull((peer, region), &theirs, &pulling, &differed)
             .await?;
@@ -456,18 +475,18 @@ impl Syncs {
     }
 
     /// Verifies that a pull missed nothing: asks the peer which of the expected versions it holds, and fetches any that are
-    /// missing here. Otherwise they would count as deleted once the clocks are joined. `differed` holds the Merkle leaves that
-    /// differed when the pull began, with the peer's hashes.
+    /// missing here. Otherwise they would count as deleted once the clocks are joined. `differing_leaves` holds the Merkle leaves
+    /// that differed when the pull began, with the peer's hashes.
     async fn verify_pull(
         &self,
         (peer, region): (NodeId, Region),
-        theirs: &Snapshot,
-        pulling: &PullGuard,
-        differed: &[(u16, u128)],
+        peer_snapshot: &RegionSyncSnapshot,
+        pull_guard: &AntiEntropyPullGuard,
+        differing_leaves: &[(u16, u128)],
     ) -> Result<(), SyncError> {
-        let due = pulling.dots_to_verify();
+        let due = pull_guard.dots_to_verify();
         let local = self.core.replica.anti_entropy();
-        let leaves = local.differing_leaves(region, differed);
+        let leaves = local.differing_leaves(region, differing_leaves);
         if due.is_empty() || leaves.is_empty() {
             return Ok(());
         }
@@ -483,10 +502,10 @@ impl Syncs {
             let Response::Held(held) = self.ask(peer, request).await? else {
                 return Err(SyncError::Away);
             };
-            if held.incarnation != theirs.incarnation {
+            if held.incarnation != peer_snapshot.incarnation {
                 return Err(SyncError::Changed);
             }
-            missing.extend(pulling.missing_rows(&held.rows)?);
+            missing.extend(pull_guard.missing_rows(&held.rows)?);
             next = held.next;
             if next.as_ref().is_some_and(|next| *next <= from) {
                 return Err(SyncError::Away);
@@ -496,7 +515,7 @@ impl Syncs {
             return Ok(());
         }
         let count = missing.len();
-        local.count_missed_rows(count);
+        local.record_rows_missed_by_pull(count);
         tracing::error!(
             "{region}: {count} rows from node {peer} did not arrive: the sync is restarted"
         );
@@ -506,7 +525,7 @@ impl Syncs {
                 .fetch_large_values((peer, region), &mut all, true)
                 .await?;
             for (row, change) in &all.rows {
-                pulling.restore_versions(row, &change.new)?;
+                pull_guard.restore_versions(row, &change.new)?;
             }
         }
         Err(SyncError::Missed)
@@ -530,19 +549,19 @@ impl Syncs {
         Ok(())
     }
 
-    /// Fetches a peer's versions of a row that are not in `dots`, and which of `dots` it has superseded. Large values come as
-    /// references, to be fetched separately.
+    /// Fetches a peer's versions of a row that are not in `local_dots`, and which of `local_dots` it has superseded. Large values
+    /// come as references, to be fetched separately.
     pub(crate) async fn fetch_row_delta(
         &self,
         peer: NodeId,
         region: Region,
         row: &Bytes,
-        dots: Vec<Dot>,
+        local_dots: Vec<Dot>,
     ) -> Result<Delta, SyncError> {
         let request = SyncRequest::Row {
             region,
             row: row.clone(),
-            dots,
+            dots: local_dots,
         };
         match self.ask(peer, request).await? {
             Response::Row(answer) => Ok(Delta::of_row(region, row.clone(), answer.change)),
@@ -555,13 +574,13 @@ impl Syncs {
         &self,
         peer: NodeId,
         region: Region,
-        theirs: &Arc<Snapshot>,
-        work: WorkPriority,
+        peer_snapshot: &Arc<RegionSyncSnapshot>,
+        priority: WorkPriority,
     ) -> Result<(SyncVolume, Vec<(u16, u128)>), SyncError> {
         let local = self.core.replica.anti_entropy();
         let mine = local.branch_hashes(region);
-        let branches: Vec<u8> = (0..theirs.branches.len())
-            .filter(|at| mine.get(*at) != theirs.branches.get(*at))
+        let branches: Vec<u8> = (0..peer_snapshot.branches.len())
+            .filter(|at| mine.get(*at) != peer_snapshot.branches.get(*at))
             .map(|at| at as u8)
             .collect();
         if branches.is_empty() {
@@ -575,7 +594,10 @@ impl Syncs {
             return Err(SyncError::Away);
         };
         // Local rows are listed from the store, so pending commits must reach it first.
-        self.core.await_stored().await.map_err(Fault::from)?;
+        self.core
+            .await_pending_writes_stored()
+            .await
+            .map_err(Fault::from)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
             let mine = local.leaf_hashes(region, usize::from(*branch));
@@ -591,25 +613,28 @@ impl Syncs {
             .map(|(leaf, _)| local.key_range_of_leaf(region, *leaf));
         let comparison = RangeComparison::from_ranges(key_ranges);
         let brought = self
-            .merge_key_ranges((peer, work), region, comparison, theirs)
+            .merge_key_ranges((peer, priority), region, comparison, peer_snapshot)
             .await?;
         Ok((brought, differing))
     }
 
-    /// Fetches the keys whose head rows are `heads` from `peer`, with their elements, and merges them into this replica for a
+    /// Fetches the keys whose head rows are `head_rows` from `peer`, with their elements, and merges them into this replica for a
     /// command that needs them. The peer's clock is not joined, since the rest of the region is not compared.
     pub(in crate::replication) async fn sync_keys(
         &self,
         peer: NodeId,
         region: Region,
-        heads: &[Bytes],
+        head_rows: &[Bytes],
     ) -> Result<(), SyncError> {
-        if heads.is_empty() {
+        if head_rows.is_empty() {
             return Ok(());
         }
         let theirs = self.fetch_snapshot(peer, region).await?;
-        self.core.await_stored().await.map_err(Fault::from)?;
-        let keys: BTreeSet<&Bytes> = heads.iter().collect();
+        self.core
+            .await_pending_writes_stored()
+            .await
+            .map_err(Fault::from)?;
+        let keys: BTreeSet<&Bytes> = head_rows.iter().collect();
         let key_ranges = keys.into_iter().map(|head| KeyRange {
             from: head.clone(),
             to: RowKey::key_upper_bound(head),
@@ -625,26 +650,26 @@ impl Syncs {
     /// Merges a peer's rows, in ascending order. Rows that the peer lacks come as empty cells.
     pub(super) async fn merge_peer_rows(
         &self,
-        (peer, region, work): (NodeId, Region, WorkPriority),
+        (peer, region, priority): (NodeId, Region, WorkPriority),
         mut rows: LeafRows,
-        theirs: &Arc<Snapshot>,
+        peer_snapshot: &Arc<RegionSyncSnapshot>,
     ) -> Result<u64, SyncError> {
         if rows.is_empty() {
             return Ok(0);
         }
         metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
         let replica = self.core.replica.clone();
-        let theirs = theirs.clone();
+        let peer_snapshot = peer_snapshot.clone();
         let _turn = self
             .transfers
-            .fetch_response_values((peer, region), &mut rows, Some(work))
+            .fetch_response_values((peer, region), &mut rows, Some(priority))
             .await?;
         let (count, bytes) = row_and_byte_counts(&rows);
-        let permit = self.core.throttle.acquire_permit(work).await;
+        let permit = self.core.throttle.acquire_permit(priority).await;
         let merged = blocking(&*self.core.env, move || {
             replica
                 .anti_entropy()
-                .merge_rows(region, &rows, theirs.known_dots())
+                .merge_rows(region, &rows, peer_snapshot.known_dots())
         })
         .await;
         permit.record_and_release(count, bytes);
@@ -652,7 +677,10 @@ impl Syncs {
     }
 
     /// Returns the Merkle root and clock hash of each local region of these partitions.
-    pub(crate) fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
+    pub(crate) fn merkle_roots_and_clock_hashes(
+        &self,
+        partitions: &[Partition],
+    ) -> BTreeMap<Region, (u128, u64)> {
         let local = self.core.replica.anti_entropy();
         let digests = |at: &Partition| local.region_digests(self.core.databases, *at);
         let all = partitions.iter().flat_map(digests);
@@ -664,7 +692,7 @@ impl Syncs {
         &self,
         peer: NodeId,
         region: Region,
-    ) -> Result<Arc<Snapshot>, SyncError> {
+    ) -> Result<Arc<RegionSyncSnapshot>, SyncError> {
         match self.ask(peer, SyncRequest::Snapshot(region)).await? {
             Response::Snapshot(snapshot) => Ok(Arc::new(snapshot)),
             _ => Err(SyncError::Away),
@@ -685,7 +713,10 @@ impl Syncs {
             .with_extendable_timeout(request.region(), PULL.of(self.core.timeout), asking)
             .await
         {
-            Ok(Ok(response)) => Ok(self.transfers.fetch_lent_response(peer, response).await?),
+            Ok(Ok(response)) => Ok(self
+                .transfers
+                .fetch_response_if_large(peer, response)
+                .await?),
             _ => Err(SyncError::Away),
         }
     }

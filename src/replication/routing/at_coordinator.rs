@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Router;
-use super::path::Delay;
+use super::path::TaskWaitReason;
 use crate::base::id::{Region, Term};
 use crate::cluster::ClusterView;
 use crate::commands::core::spec::Handler;
@@ -17,15 +17,15 @@ use crate::replication::shared::core::NextHop;
 use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::step::entry::{
-    self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_go_unfenced,
+    self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_run_without_majority,
     no_majority_error, timeout_error,
 };
-use crate::replication::step::locks::{KeyIds, Mode};
-pub(in crate::replication) use crate::replication::step::round::{self, JobEnd};
+use crate::replication::step::locks::{KeyIds, KeyLockMode};
+pub(in crate::replication) use crate::replication::step::round::{self, QueuedTaskOutcome};
 use crate::replication::step::takeover::TakeoverError;
 use crate::replication::step::{across, is_overdue, resend, takeover};
 use crate::replication::unfenced::UnfencedWrite;
-use crate::replication::{Finished, MAX_HOPS, Started, Task};
+use crate::replication::{CommandResult, MAX_HOPS, StartedCommand, Task};
 
 /// The maximum number of times that a command is rerouted. This bounds stack use, since each retry's future nests in the previous
 /// one.
@@ -39,20 +39,21 @@ pub(super) fn read_and_confirm_term(
     region: Region,
     task: Task,
     term: Term,
-) -> Started {
+) -> StartedCommand {
     let reading = start_without_key_locks(router, view, region, task.clone());
     let router = router.clone();
     let began = Instant::now();
-    Started::Later(Box::pin(async move {
+    StartedCommand::Later(Box::pin(async move {
         let finished = router.await_finished(reading).await;
-        let is_confirmed = takeover::confirm_terms(&router.steps, &[(region, term)]).await;
+        let is_confirmed =
+            takeover::confirm_terms_are_current(&router.steps, &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
             (true, true) if !router.must_query_replicas(&router.view.load(), region, &task) => {
-                start_in_round(&router, &router.view.load(), region, key_ids(&task), task)
+                start_in_commit_round(&router, &router.view.load(), region, key_ids(&task), task)
             }
             (true, false) if !task.quorum.report && must_delete_expired(&router, region, &task) => {
-                start_in_round(&router, &router.view.load(), region, key_ids(&task), task)
+                start_in_commit_round(&router, &router.view.load(), region, key_ids(&task), task)
             }
             (true, _) => return finished,
             (false, _) => reroute(&router, task, began),
@@ -76,18 +77,18 @@ pub(super) fn start_after_takeover(
     view: &ClusterView,
     region: Region,
     task: Task,
-) -> Started {
+) -> StartedCommand {
     let entered = match LoadGuard::admit(&router.load, view, &task.args) {
         Ok(entered) => entered,
-        Err(overloaded) => return Started::Done(overloaded),
+        Err(overloaded) => return StartedCommand::Done(overloaded),
     };
     let (router, began) = (router.clone(), Instant::now());
-    Started::Later(Box::pin(async move {
-        let may_go_on = may_go_unfenced(
+    StartedCommand::Later(Box::pin(async move {
+        let may_go_on = may_run_without_majority(
             &router.steps,
             region,
             task.quorum,
-            lock_mode_of(&task) == Mode::Shared,
+            lock_mode_of(&task) == KeyLockMode::Shared,
         );
         let deadline = task.deadline(&router.core, began);
         let may_go_further = || !matches!(router.next_hop(region, &task), NextHop::Here);
@@ -100,11 +101,11 @@ pub(super) fn start_after_takeover(
             task.until_ms.is_some()
                 && !is_invited
                 && view.all_support_demotions()
-                && view.has_other_fit_coordinator(region.partition, view.me)
+                && view.has_other_healthy_coordinator(region.partition, view.me)
                 && !may_go_further()
         };
         let is_here = || !may_go_further() && !is_stranded();
-        let waited = takeover::await_fence(
+        let waited = takeover::await_takeover(
             &router.steps,
             region,
             (deadline, !may_go_on),
@@ -116,7 +117,7 @@ pub(super) fn start_after_takeover(
         let is_read =
             matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
         let started = match waited {
-            _ if !task.allows_retry(false) => return Finished::abandoned(),
+            _ if !task.allows_retry(false) => return CommandResult::client_disconnected(),
             Err(TakeoverError::Moved) if is_stranded() => {
                 return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
@@ -132,10 +133,10 @@ pub(super) fn start_after_takeover(
                     && entered.is_some()
                     && !router.view.load().is_sole_member_and_owner() =>
             {
-                across::spawn_step(&router.steps, region, task, entered.take())
+                across::spawn_cross_node_step(&router.steps, region, task, entered.take())
             }
             Err(_) if may_go_on || is_read && may_read_locally(&router, region, &task) => {
-                start_unfenced(&router, &router.core.view.load(), region, task, None)
+                start_unfenced_task(&router, &router.core.view.load(), region, task, None)
             }
             Err(_) => return no_majority_error(&router.steps, region, &task),
         };
@@ -160,12 +161,12 @@ fn may_read_locally(router: &Router, region: Region, task: &Task) -> bool {
 }
 
 /// Routes a task again after a try that had no effect.
-pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> Started {
+pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> StartedCommand {
     let (router, deadline) = (router.clone(), task.deadline(&router.core, began));
-    let state = task.step_mut();
+    let state = task.step_state_mut();
     (state.deadline, state.reroutes) = (Some(deadline), state.reroutes + 1);
     let reroutes = state.reroutes;
-    Started::Later(Box::pin(async move {
+    StartedCommand::Later(Box::pin(async move {
         if let Some(tried) = reroutes.checked_sub(3) {
             if reroutes > MAX_REROUTES || is_overdue(&router.core, deadline) {
                 return timeout_error(&task, NO_TAKEOVER_ERROR);
@@ -173,59 +174,61 @@ pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> S
             router.terms.back_off(tried).await;
         }
         if !task.allows_retry(false) {
-            return Finished::abandoned();
+            return CommandResult::client_disconnected();
         }
-        router.run_streamed(task).await
+        router.run_with_streamed_reply(task).await
     }))
 }
 
 /// Starts a task whose keys all have this coordinator.
-pub(super) fn start_in_round(
+pub(super) fn start_in_commit_round(
     router: &Arc<Router>,
     view: &ClusterView,
     region: Region,
     keys: KeyIds,
     task: Task,
-) -> Started {
+) -> StartedCommand {
     if let Handler::Read(read) = task.spec.in_step()
         && let Some(finished) =
             round::try_read_without_locks(&router.steps, view, &task, &keys, read)
     {
-        return Started::Done(finished);
+        return StartedCommand::Done(finished);
     }
     let ended = match LoadGuard::admit(&router.load, view, &task.args) {
-        Ok(entered) => round::submit(&router.steps, view, region, task, keys, entered),
-        Err(overloaded) => return Started::Done(overloaded),
+        Ok(entered) => {
+            round::queue_task_for_round(&router.steps, view, region, task, keys, entered)
+        }
+        Err(overloaded) => return StartedCommand::Done(overloaded),
     };
     let router = router.clone();
-    Started::Later(Box::pin(async move {
+    StartedCommand::Later(Box::pin(async move {
         let started = match ended.await {
-            Ok(JobEnd::Ran(started)) => started,
-            Ok(JobEnd::Displaced(task, began)) => reroute(&router, *task, began),
-            Err(_) => return Finished::unknown_outcome("this node is stopping"),
+            Ok(QueuedTaskOutcome::Ran(started)) => started,
+            Ok(QueuedTaskOutcome::Displaced(task, began)) => reroute(&router, *task, began),
+            Err(_) => return CommandResult::unknown_outcome("this node is stopping"),
         };
         router.await_finished(started).await
     }))
 }
 
-/// Starts a single-region task without an intent, once no step holds its keys. `term` is given only for a read, which afterwards
-/// checks that this node still coordinates under that term.
-pub(super) fn start_unfenced(
+/// Starts a single-region task without an intent, once no step holds its keys. `term_to_confirm` is given only for a read, which
+/// afterwards checks that this node still coordinates under that term.
+pub(super) fn start_unfenced_task(
     router: &Arc<Router>,
     view: &ClusterView,
     region: Region,
     task: Task,
-    term: Option<Term>,
-) -> Started {
+    term_to_confirm: Option<Term>,
+) -> StartedCommand {
     let options = task.step_options();
     if options.attempt.is_some() {
-        return Started::Done(resend::wrong_term_error(None));
+        return StartedCommand::Done(resend::wrong_term_error(None));
     }
     if options.any_keys {
         // The cluster has shrunk to this node.
         return reroute(router, task, Instant::now());
     }
-    let start = move |router: &Arc<Router>, view: &ClusterView, task| match term {
+    let start = move |router: &Arc<Router>, view: &ClusterView, task| match term_to_confirm {
         Some(term) => read_and_confirm_term(router, view, region, task, term),
         None => start_without_key_locks(router, view, region, task),
     };
@@ -234,7 +237,7 @@ pub(super) fn start_unfenced(
         return start(router, view, task);
     }
     let (router, deadline) = (router.clone(), task.deadline(router, Instant::now()));
-    Started::Later(Box::pin(async move {
+    StartedCommand::Later(Box::pin(async move {
         let Some(guard) = entry::lock(&router.steps, keys, mode, deadline).await else {
             return timeout_error(&task, KEYS_LOCKED_ERROR);
         };
@@ -251,17 +254,20 @@ pub(super) fn start_without_key_locks(
     view: &ClusterView,
     region: Region,
     task: Task,
-) -> Started {
+) -> StartedCommand {
     match task.spec.run {
         Handler::Read(read) => return router.reader.start_read(view, region, task, read),
         Handler::Write(_) if router.gate.is_closed() => {
-            return router.start_after(Delay::Gate, region, task);
+            return router.wait_then_start_task(TaskWaitReason::Gate, region, task);
         }
         Handler::Write(_) => {}
-        _ => return Started::Done(Finished::too_few_replicas("this command has no key")),
+        _ => {
+            return StartedCommand::Done(CommandResult::too_few_replicas("this command has no key"));
+        }
     }
     // A script may write undeclared keys, so its arguments do not determine which blocked clients to wake.
-    let fed = (!task.has_script() && router.waiters.any()).then(|| task.ready_keys());
+    let fed = (!task.has_script() && router.waiters.has_blocked_clients())
+        .then(|| task.keys_that_may_unblock_clients());
     let is_blocking = task.spec.waits.is_some();
     let started = if view.is_sole_replica(region) {
         router.writer.write_as_sole_owner(region, &task)
@@ -270,7 +276,7 @@ pub(super) fn start_without_key_locks(
     };
     // Check for blocked clients only after starting the write, so that none is missed. A client that blocks after this check will
     // find the written data itself.
-    if !router.waiters.any() {
+    if !router.waiters.has_blocked_clients() {
         return started;
     }
     let heads = fed.map(|keys| {
@@ -282,16 +288,21 @@ pub(super) fn start_without_key_locks(
     router
         .waiters
         .clone()
-        .serve_before_reply(fed, is_blocking, started)
+        .serve_blocked_before_reply(fed, is_blocking, started)
 }
 
-fn write_unfenced(router: &Arc<Router>, view: &ClusterView, region: Region, task: Task) -> Started {
+fn write_unfenced(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+) -> StartedCommand {
     let writing = match router.writer.start_write(view, region, task) {
-        UnfencedWrite::Done(finished) => return Started::Done(finished),
+        UnfencedWrite::Done(finished) => return StartedCommand::Done(finished),
         UnfencedWrite::Later(writing) => writing,
     };
     let router = router.clone();
-    Started::Later(Box::pin(async move {
+    StartedCommand::Later(Box::pin(async move {
         match writing.await {
             Ok(finished) => finished,
             Err(mut task) => Box::pin(router.forward(region, &mut task)).await,

@@ -10,7 +10,7 @@ use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::commands::core::session::Quorum;
 use crate::replication::shared::quorum::RequiredQuorum;
-use crate::replication::step::entry::has_weak_quorums;
+use crate::replication::step::entry::lacks_quorum_overlap;
 
 /// Whether a region's reads or writes are refused, need stand-ins, or are served by its owners. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,12 +70,13 @@ pub(crate) struct Availability {
 }
 
 impl Router {
-    /// Returns the current availability for this node's clients. `own` is the node's health, which may be newer than the view's.
-    pub(crate) fn availability(&self, own: Health) -> Availability {
+    /// Returns the current availability for this node's clients. `own_health` is the node's health, which may be newer than the
+    /// view's.
+    pub(crate) fn availability(&self, own_health: Health) -> Availability {
         let view = self.view.load();
         let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
-        let failed = self.unexplained_probe_errors(own);
-        for db in self.representative_databases(&view) {
+        let failed = self.probe_errors_despite_quorum(own_health);
+        for db in self.one_db_per_quorum_config(&view) {
             for partition in view.ring.partitions().iter() {
                 let region = Region { db, partition };
                 let coordinator = view.coordinator(partition);
@@ -83,7 +84,7 @@ impl Router {
                     if coordinator.is_some_and(|node| failed.contains_key(&node)) {
                         ServiceLevel::Refused
                     } else {
-                        self.service_level(&view, own, region, is_read)
+                        self.service_level(&view, own_health, region, is_read)
                     }
                 });
                 served += usize::from(db == Db(0) && read.min(write) > ServiceLevel::Refused);
@@ -105,7 +106,10 @@ impl Router {
     }
 
     /// Returns the coordinators whose probe failed although the view shows a write quorum for all their keys, with the errors.
-    pub(crate) fn unexplained_probe_errors(&self, own: Health) -> BTreeMap<NodeId, String> {
+    pub(crate) fn probe_errors_despite_quorum(
+        &self,
+        own_health: Health,
+    ) -> BTreeMap<NodeId, String> {
         let (view, mut failed) = (self.view.load(), self.failed_probes());
         for partition in view.ring.partitions().iter() {
             let region = Region {
@@ -113,7 +117,7 @@ impl Router {
                 partition,
             };
             if !failed.is_empty()
-                && self.service_level(&view, own, region, false) == ServiceLevel::Refused
+                && self.service_level(&view, own_health, region, false) == ServiceLevel::Refused
             {
                 failed.retain(|node, _| view.coordinator(partition) != Some(*node));
             }
@@ -126,13 +130,13 @@ impl Router {
         let (view, partition) = (self.view.load(), Partition(0));
         let is_weak = |db: &Db| {
             let region = Region { db: *db, partition };
-            has_weak_quorums(self, &view, region, Quorum::PLAIN, true)
+            lacks_quorum_overlap(self, &view, region, Quorum::PLAIN, true)
         };
         self.client_dbs().filter(is_weak).collect()
     }
 
     /// Returns one database for each distinct combination of owners and quorums.
-    fn representative_databases(&self, view: &ClusterView) -> Vec<Db> {
+    fn one_db_per_quorum_config(&self, view: &ClusterView) -> Vec<Db> {
         let (quorums, mut kinds) = (&self.quorums, BTreeSet::new());
         let is_new = |db: &Db| {
             view.ring.dbs_with_own_n().contains(db)
@@ -148,7 +152,7 @@ impl Router {
     fn service_level(
         &self,
         view: &ClusterView,
-        own: Health,
+        own_health: Health,
         region: Region,
         is_read: bool,
     ) -> ServiceLevel {
@@ -158,8 +162,8 @@ impl Router {
         let health = |node: NodeId| match view.nodes.get(&node) {
             // A node without peers always counts towards its own quorum, because it serves reads even after its store has failed.
             _ if node == view.me => Health {
-                votes: own.votes || view.is_sole_member(),
-                ..own
+                votes: own_health.votes || view.is_sole_member(),
+                ..own_health
             },
             Some(standing) if standing.live => standing.health,
             // A node that is reachable only through a relay counts as healthy, unless this node is the coordinator: commands can
@@ -171,7 +175,7 @@ impl Router {
         let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
         let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
         let is_fenced = !view.is_sole_member_and_owner()
-            && !has_weak_quorums(self, view, region, Quorum::PLAIN, is_read);
+            && !lacks_quorum_overlap(self, view, region, Quorum::PLAIN, is_read);
         // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
         // owners have full disks.
         let is_stuck =
@@ -185,7 +189,7 @@ impl Router {
                 self.quorums
                     .for_read(region.db, Quorum::PLAIN, owners.len())
             } else {
-                self.quorums.default_write(region.db, owners.len())
+                self.quorums.default_write_quorum(region.db, owners.len())
             };
             if need.zones > 1 {
                 let zones = view.zones_of(owners.iter().copied()).len();

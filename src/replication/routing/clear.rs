@@ -16,36 +16,36 @@ use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
 use crate::replication::step::flush;
 use crate::replication::step::scanner::{ScanScope, regions_by_node};
-use crate::replication::step::sweep_error::SweepError;
-use crate::replication::{CoordinatorCore, Finished, Task};
+use crate::replication::step::sweep_error::KeyspaceCommandError;
+use crate::replication::{CommandResult, CoordinatorCore, Task};
 use crate::resp::Reply;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// A region's range tombstone that is being replicated, with the state needed to resend it.
 struct PendingClear {
     under: SendOptions,
-    ticket: Ticket,
+    ticket: CommitTicket,
     fan_out: Box<FanOut>,
 }
 
-/// For each flushed region, the [dot](crate::model::Delta::marker_dot) with which `WAIT` checks which replicas have applied the
+/// For each flushed region, the [dot](crate::model::Delta::dot_of_flush_or_empty_delta) with which `WAIT` checks which replicas have applied the
 /// flush.
-type ClearDots = Vec<(Region, Dot)>;
+type FlushMarkerDots = Vec<(Region, Dot)>;
 
 /// The pending response of a peer that was asked to clear regions.
-type ClearAnswer = BoxFuture<'static, Result<ClearDots, SweepError>>;
+type PeerClearFuture = BoxFuture<'static, Result<FlushMarkerDots, KeyspaceCommandError>>;
 
 /// Empties regions at their coordinators.
 #[derive(Clone, Copy)]
-pub struct Clearer<'a> {
+pub struct DatabaseFlusher<'a> {
     router: &'a Arc<Router>,
     replicator: &'a Arc<Replicator>,
     core: &'a CoordinatorCore,
 }
 
 impl Router {
-    pub fn clearer(self: &Arc<Self>) -> Clearer<'_> {
-        Clearer {
+    pub fn database_flusher(self: &Arc<Self>) -> DatabaseFlusher<'_> {
+        DatabaseFlusher {
             router: self,
             replicator: &self.replicator,
             core: &self.core,
@@ -53,19 +53,26 @@ impl Router {
     }
 }
 
-impl Clearer<'_> {
-    pub(crate) async fn flush(self, scope: ScanScope, which: Option<Db>, task: &Task) -> Finished {
-        let dbs = which.map_or_else(|| self.core.client_dbs().collect(), |db| vec![db]);
+impl DatabaseFlusher<'_> {
+    pub(crate) async fn flush(
+        self,
+        scope: ScanScope,
+        only_db: Option<Db>,
+        task: &Task,
+    ) -> CommandResult {
+        let dbs = only_db.map_or_else(|| self.core.client_dbs().collect(), |db| vec![db]);
         let sources = dbs
             .iter()
-            .map(|db| self.router.scanner().region_sources(scope, *db));
+            .map(|db| self.router.scanner().node_for_each_region(scope, *db));
         let mut shares = match sources.collect::<Result<Vec<_>, _>>() {
             Ok(sources) => regions_by_node(&sources.concat()),
-            Err(why) => return Finished::too_few_replicas(why),
+            Err(why) => return CommandResult::too_few_replicas(why),
         };
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
         let fenced =
-            match flush::clear_fenced_regions(self.router.steps(), &mut left, Some(task)).await {
+            match flush::flush_regions_atomically(self.router.step_engine(), &mut left, Some(task))
+                .await
+            {
                 Ok(dots) => dots,
                 Err(failed) => return *failed,
             };
@@ -84,8 +91,8 @@ impl Clearer<'_> {
         // Report any failure as an unknown outcome, because other nodes may already have cleared their regions.
         let answers = join_all(asked).await;
         let done: Result<Vec<_>, _> = answers.into_iter().chain([Ok(fenced)]).collect();
-        done.map_or_else(Finished::unknown_outcome, |dots| {
-            Finished::done(Reply::ok(), dots.concat())
+        done.map_or_else(CommandResult::unknown_outcome, |dots| {
+            CommandResult::done(Reply::ok(), dots.concat())
         })
     }
 
@@ -95,9 +102,11 @@ impl Clearer<'_> {
         node: NodeId,
         regions: Vec<Region>,
         until_ms: Option<u64>,
-    ) -> ClearAnswer {
+    ) -> PeerClearFuture {
         let time = CLEAR_START.of(self.core.timeout);
-        let until_ms = self.router.start_deadline_on_peer(node, time, until_ms);
+        let until_ms = self
+            .router
+            .start_deadline_in_peer_clock(node, time, until_ms);
         let request = Request::Command(CommandRequest::Clear { regions, until_ms });
         let call = self.core.env.call(node, &request);
         let this = self.router.clone();
@@ -106,8 +115,8 @@ impl Clearer<'_> {
             match this.with_extendable_timeout(None, timeout, call).await {
                 Ok(Ok(Response::Cleared(dots))) => Ok(dots),
                 Ok(Ok(Response::Done)) => Ok(Vec::new()),
-                Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
-                _ => Err(SweepError::ClearUnanswered(node)),
+                Ok(Ok(Response::Refused(why))) => Err(KeyspaceCommandError::Refused(why)),
+                _ => Err(KeyspaceCommandError::ClearUnanswered(node)),
             }
         }
         .boxed()
@@ -119,7 +128,7 @@ impl Clearer<'_> {
         self,
         regions: &[Region],
         until_ms: Option<u64>,
-    ) -> Result<ClearDots, SweepError> {
+    ) -> Result<FlushMarkerDots, KeyspaceCommandError> {
         let latest =
             self.core.env.uptime_ms() + CLEAR_START.of(self.core.timeout).as_millis() as u64;
         let until_ms = until_ms.unwrap_or(latest);
@@ -135,8 +144,8 @@ impl Clearer<'_> {
         self,
         regions: &[Region],
         until_ms: u64,
-        passed_on: &mut Vec<ClearAnswer>,
-    ) -> Result<ClearDots, SweepError> {
+        forwarded: &mut Vec<PeerClearFuture>,
+    ) -> Result<FlushMarkerDots, KeyspaceCommandError> {
         let mut known = regions.to_vec();
         known.retain(|region| self.core.replica.is_valid_region(*region));
         let deadline = Instant::now() + CLEAR.of(self.core.timeout);
@@ -144,10 +153,11 @@ impl Clearer<'_> {
         let _pinned = self.router.syncs.pin_unowned_regions(&known);
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
-            let cleared = flush::clear_fenced_regions(self.router.steps(), &mut left, None).await;
-            dots.extend(cleared.map_err(|_| SweepError::StepFailed)?);
-            passed_on.extend(self.forward_to_new_coordinators(&mut left, until_ms));
-            let whole = match self.router.syncs.claim_and_catch_up(&left).await {
+            let cleared =
+                flush::flush_regions_atomically(self.router.step_engine(), &mut left, None).await;
+            dots.extend(cleared.map_err(|_| KeyspaceCommandError::StepFailed)?);
+            forwarded.extend(self.forward_to_new_coordinators(&mut left, until_ms));
+            let whole = match self.router.syncs.claim_terms_and_catch_up(&left).await {
                 // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
                 Err(_) if Instant::now() < deadline => {
                     self.router.terms.back_off(tried).await;
@@ -155,18 +165,20 @@ impl Clearer<'_> {
                 }
                 caught_up => caught_up?,
             };
-            left = self.clear_once(&left, &whole, deadline, &mut dots).await?;
+            left = self
+                .try_clear_regions(&left, &whole, deadline, &mut dots)
+                .await?;
             if left.is_empty() {
                 break;
             }
             // Retry the remaining regions: another coordinator took them over, and may have written keys that the flush missed.
             if Instant::now() >= deadline {
-                return Err(SweepError::Rival);
+                return Err(KeyspaceCommandError::Rival);
             }
             self.router.terms.back_off(tried).await;
         }
         // Wake the clients that are blocked on a deleted consumer group.
-        self.router.waiters.clone().recheck().await;
+        self.router.waiters.clone().recheck_blocked_keys().await;
         Ok(dots)
     }
 
@@ -176,7 +188,7 @@ impl Clearer<'_> {
         self,
         regions: &mut Vec<Region>,
         until_ms: u64,
-    ) -> Vec<ClearAnswer> {
+    ) -> Vec<PeerClearFuture> {
         let view = self.core.view.load();
         let has_time =
             self.core.env.uptime_ms() + (self.core.timeout.as_millis() as u64) < until_ms;
@@ -196,16 +208,16 @@ impl Clearer<'_> {
         successors.into_iter().map(ask).collect()
     }
 
-    /// Makes one attempt to flush the regions. `whole` gives, for each region, the term under which this node collected all its
-    /// writes. Returns the regions whose term this node has since lost. They must be retried, because a flush deletes only the
-    /// writes that this node knows.
-    async fn clear_once(
+    /// Makes one attempt to flush the regions. `held_terms` gives, for each region, the term under which this node collected all
+    /// its writes. Returns the regions whose term this node has since lost. They must be retried, because a flush deletes only
+    /// the writes that this node knows.
+    async fn try_clear_regions(
         self,
         regions: &[Region],
-        whole: &BTreeMap<Region, Term>,
+        held_terms: &BTreeMap<Region, Term>,
         deadline: Instant,
-        dots: &mut ClearDots,
-    ) -> Result<Vec<Region>, SweepError> {
+        dots: &mut FlushMarkerDots,
+    ) -> Result<Vec<Region>, KeyspaceCommandError> {
         let mut clearing = Vec::new();
         let mut empty = Vec::new();
         let mut deposed = Vec::new();
@@ -215,22 +227,30 @@ impl Clearer<'_> {
             let slots = view.replica_slots(*region);
             let held = self.router.terms.held_term(region.partition);
             let term = held.map(|it| it.term);
-            if whole.get(region).map_or(strict, |it| term != Some(*it)) {
+            if held_terms
+                .get(region)
+                .map_or(strict, |it| term != Some(*it))
+            {
                 deposed.push(*region);
                 continue;
             }
-            let under = SendOptions::without_stand_in_check(term);
+            let under = SendOptions::no_stand_in_conflict_check(term);
             let replicate = |delta| self.replicator.start_fan_out(&slots, delta, under, false);
             let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
             let replica = &self.core.replica;
             match replica.clear_region(*region, issues_dot, replicate)? {
                 Some((ticket, mut fan_out)) => {
                     self.replicator
-                        .add_local_commit(&mut fan_out, &slots, ticket);
+                        .add_local_commit_as_ack(&mut fan_out, &slots, ticket);
                     if let Some(term) = term {
                         self.replicator.mark_if_deposed(*region, term, &mut fan_out);
                     }
-                    dots.extend(fan_out.delta().marker_dot().map(|dot| (*region, dot)));
+                    dots.extend(
+                        fan_out
+                            .delta()
+                            .dot_of_flush_or_empty_delta()
+                            .map(|dot| (*region, dot)),
+                    );
                     clearing.push(PendingClear {
                         under,
                         ticket,
@@ -243,7 +263,7 @@ impl Clearer<'_> {
         // Confirm this node's term for the regions that are empty here. If it was deposed, the new coordinator may have written
         // keys that must be deleted too.
         deposed.extend(self.router.leases.possibly_stale_regions(&empty).await);
-        deposed.extend(self.await_clears(clearing, deadline).await?);
+        deposed.extend(self.await_quorum_for_clears(clearing, deadline).await?);
         Ok(deposed)
     }
 
@@ -251,26 +271,30 @@ impl Clearer<'_> {
     ///
     /// An overloaded peer may lose its connection before it responds, so the tombstones are resent for up to one peer timeout
     /// after the first failure. Resending is safe, because a tombstone does not delete later writes.
-    async fn await_clears(
+    async fn await_quorum_for_clears(
         self,
-        mut clearing: Vec<PendingClear>,
+        mut pending: Vec<PendingClear>,
         deadline: Instant,
-    ) -> Result<Vec<Region>, SweepError> {
+    ) -> Result<Vec<Region>, KeyspaceCommandError> {
         let mut deposed = Vec::new();
         let mut give_up_at = None;
         let mut tried = 0u32;
         loop {
             let mut short = Vec::new();
-            for mut one in clearing {
+            for mut one in pending {
                 let region = one.fan_out.delta().region;
                 let owners = self.core.view.load().ring.owner_count(region);
-                let need = self.core.quorums.default_write(region.db, owners);
+                let need = self.core.quorums.default_write_quorum(region.db, owners);
                 let acks = one.fan_out.await_acks(self.replicator, need, deadline);
                 match acks.await {
-                    FanOutResult::Enough => self.replicator.finish_fan_out(one.fan_out),
+                    FanOutResult::Enough => {
+                        self.replicator.finish_fan_out_in_background(one.fan_out)
+                    }
                     FanOutResult::Doubted => {
                         if let Some(term) = one.fan_out.deposing_term() {
-                            self.router.terms.adopt(region.partition, term);
+                            self.router
+                                .terms
+                                .adopt_term_if_later(region.partition, term);
                         }
                         deposed.push(region);
                     }
@@ -279,7 +303,7 @@ impl Clearer<'_> {
                         if now >= *give_up_at.get_or_insert(deadline.min(now + self.core.timeout)) {
                             let have = one.fan_out.ack_count(0, need.strict);
                             let need = need.replicas;
-                            return Err(SweepError::FewCleared { have, need, region });
+                            return Err(KeyspaceCommandError::FewCleared { have, need, region });
                         }
                         short.push(one);
                     }
@@ -296,9 +320,9 @@ impl Clearer<'_> {
                 let (replicator, delta) = (self.replicator, one.fan_out.delta().clone());
                 let slots = self.core.view.load().replica_slots(delta.region);
                 one.fan_out = replicator.start_fan_out(&slots, delta, one.under, false);
-                replicator.add_local_commit(&mut one.fan_out, &slots, one.ticket);
+                replicator.add_local_commit_as_ack(&mut one.fan_out, &slots, one.ticket);
             }
-            clearing = short;
+            pending = short;
         }
     }
 }

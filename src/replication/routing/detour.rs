@@ -9,11 +9,11 @@ use super::Router;
 use crate::base::id::Region;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
-use crate::replication::{Finished, MAX_HOPS, Started, Task};
+use crate::replication::{CommandResult, MAX_HOPS, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// The state needed to retry a command on another owner.
-struct DamageRetry {
+struct DamagedReadRetry {
     region: Region,
     task: Task,
     /// The number of reads that had failed on damaged data when the command started, for detecting new failures while it runs.
@@ -22,50 +22,50 @@ struct DamageRetry {
 
 impl Router {
     /// Starts a command locally, and retries it on another owner if it reads damaged data.
-    pub(super) fn start_with_damage_retry(
+    pub(super) fn start_with_retry_on_corruption(
         self: &Arc<Self>,
         region: Region,
         task: Task,
-        start: impl FnOnce(Task) -> Started,
-    ) -> Started {
+        start: impl FnOnce(Task) -> StartedCommand,
+    ) -> StartedCommand {
         let failed_reads = self.replica.damage().failed_reads();
-        let detour = DamageRetry {
+        let detour = DamagedReadRetry {
             region,
             task: task.clone(),
             failed_reads,
         };
         let here = match start(task) {
-            Started::Done(finished) if !self.has_read_damaged_data(&detour, &finished) => {
-                return Started::Done(self.make_reply_resumable(detour, finished));
+            StartedCommand::Done(finished) if !self.has_read_damaged_data(&detour, &finished) => {
+                return StartedCommand::Done(self.let_reply_resume_from_peer(detour, finished));
             }
-            Started::Done(failed) => Box::pin(std::future::ready(failed)),
-            Started::Later(later) => later,
+            StartedCommand::Done(failed) => Box::pin(std::future::ready(failed)),
+            StartedCommand::Later(later) => later,
             evaluated => return evaluated,
         };
         let this = self.clone();
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             let finished = here.await;
             if this.has_read_damaged_data(&detour, &finished) {
                 Box::pin(this.retry_on_other_owners(detour))
                     .await
                     .unwrap_or(finished)
             } else {
-                this.make_reply_resumable(detour, finished)
+                this.let_reply_resume_from_peer(detour, finished)
             }
         }))
     }
 
-    fn has_read_damaged_data(&self, detour: &DamageRetry, finished: &Finished) -> bool {
+    fn has_read_damaged_data(&self, retry: &DamagedReadRetry, finished: &CommandResult) -> bool {
         failed_as_unavailable(finished)
-            && self.replica.damage().failed_reads() != detour.failed_reads
+            && self.replica.damage().failed_reads() != retry.failed_reads
     }
 
     /// Lets a streamed reply resume from another owner. Its rows are read while it is sent, so damage may show only then.
-    fn make_reply_resumable(
+    fn let_reply_resume_from_peer(
         self: &Arc<Self>,
-        mut detour: DamageRetry,
-        finished: Finished,
-    ) -> Finished {
+        mut detour: DamagedReadRetry,
+        finished: CommandResult,
+    ) -> CommandResult {
         if let (Reply::Long(long), Handler::Read(_)) = (&finished.reply, &detour.task.spec.run) {
             detour.task.until_ms = None;
             // The coordinator may store the reply that owns this future, so a strong reference would form a cycle.
@@ -81,8 +81,8 @@ impl Router {
     /// Tries the command on each other live owner until one serves it.
     async fn retry_on_other_owners(
         self: Arc<Self>,
-        DamageRetry { region, task, .. }: DamageRetry,
-    ) -> Option<Finished> {
+        DamagedReadRetry { region, task, .. }: DamagedReadRetry,
+    ) -> Option<CommandResult> {
         let peers = self.view.load().live_joint_peers(region);
         for peer in peers {
             let task = Task {
@@ -98,7 +98,7 @@ impl Router {
     }
 }
 
-fn failed_as_unavailable(finished: &Finished) -> bool {
+fn failed_as_unavailable(finished: &CommandResult) -> bool {
     matches!(
         finished.outcome,
         CommandOutcome::NotDone(Obstacle::Unavailable | Obstacle::NoReplicas)

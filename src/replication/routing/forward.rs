@@ -18,30 +18,34 @@ use crate::metrics;
 use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::shared::hooks::ClientCaches;
 use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::{Finished, MAX_HOPS, Task};
+use crate::replication::{CommandResult, MAX_HOPS, Task};
 
 impl Router {
     /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy
     /// quorums, the stand-ins. An unanswered write is resent only if it is known to have had no effect.
-    pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
+    pub(super) async fn forward(
+        self: &Arc<Self>,
+        region: Region,
+        task: &mut Task,
+    ) -> CommandResult {
         let finished = if task.hops == 0 && !self.view.load().is_sole_member_and_owner() {
             resend::forward_with_retries(self, region, task).await
         } else {
             self.send_to_coordinator(region, task, None).await
         };
         if let (Some(writer), CommandOutcome::Unknown(_)) = (task.quorum.writer, finished.outcome) {
-            self.caches.note_unknown_write(writer);
+            self.caches.note_write_with_unknown_outcome(writer);
         }
         finished
     }
 
-    /// Forwards a command to its coordinator, falling back to the preference list. If `only` is set, tries just that node.
+    /// Forwards a command to its coordinator, falling back to the preference list. If `only_node` is set, tries just that node.
     pub(super) async fn send_to_coordinator(
         self: &Arc<Self>,
         region: Region,
         task: &Task,
-        only: Option<NodeId>,
-    ) -> Finished {
+        only_node: Option<NodeId>,
+    ) -> CommandResult {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
         if hops > 1 {
@@ -57,13 +61,14 @@ impl Router {
         let resent = !writes || task.step_options().attempt.is_some();
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
-        let misanswered = || Finished::unknown_outcome("the coordinator sent an unexpected reply");
-        while let Some(node) = match only {
+        let misanswered =
+            || CommandResult::unknown_outcome("the coordinator sent an unexpected reply");
+        while let Some(node) = match only_node {
             Some(node) => tried.is_empty().then_some(node),
-            None => self.next_to_try(region, task, &tried),
+            None => self.next_node_to_try(region, task, &tried),
         } {
             if !tried.is_empty() && !task.allows_retry(true) {
-                return Finished::abandoned();
+                return CommandResult::client_disconnected();
             }
             let is_coordinator = self.view.load().coordinator(region.partition) == Some(node);
             let _unreported = (!is_coordinator).then(|| InvalidateCachesOnDrop(&*self.caches));
@@ -75,13 +80,13 @@ impl Router {
                 .await;
             }
             tried.push(node);
-            trace::note(TraceEvent::SendsOn(node));
+            trace::record_event(TraceEvent::SendsOn(node));
             let request = Request::Command(CommandRequest::Execute {
                 hops,
                 db: task.db,
                 quorum,
                 args: task.args.to_vec(),
-                until_ms: self.start_deadline_on_peer(node, time_limit, task.until_ms),
+                until_ms: self.start_deadline_in_peer_clock(node, time_limit, task.until_ms),
                 step: task.step_options(),
             });
             let sent = Instant::now();
@@ -102,8 +107,8 @@ impl Router {
                         }
                     };
                     let finished =
-                        Finished::from_response(response, unfold).unwrap_or_else(misanswered);
-                    trace::note(TraceEvent::Answered(node));
+                        CommandResult::from_response(response, unfold).unwrap_or_else(misanswered);
+                    trace::record_event(TraceEvent::Answered(node));
                     // The coordinator did not run the command if it could not start it in time. Retry at the same node if a large
                     // operation in the region explains the delay.
                     let was_held_up = finished.outcome
@@ -119,11 +124,14 @@ impl Router {
                 Ok(Response::Long { shape, number }) => {
                     return self
                         .long_replies
-                        .open_remote_reply(node, shape, number)
+                        .stream_reply_from_peer(node, shape, number)
                         .await;
                 }
                 Ok(Response::Named(replies)) => {
-                    return self.long_replies.open_remote_pairs(node, replies).await;
+                    return self
+                        .long_replies
+                        .stream_map_reply_from_peer(node, replies)
+                        .await;
                 }
                 // The node refused without any effect, so the next one may be tried.
                 Ok(Response::Refused(why)) => refused = Some(why),
@@ -131,33 +139,33 @@ impl Router {
                 Ok(_) if writes => return misanswered(),
                 Err(CallError::NoAnswer) if writes => {
                     metrics::UNKNOWN_OUTCOMES.add(task.step_options().attempt.is_none().into());
-                    return Finished::failed(SILENT, "");
+                    return CommandResult::failed(SILENT, "");
                 }
                 _ => {}
             }
         }
         refused.map_or_else(
-            || Finished::too_few_replicas("no replica of this key is reachable"),
-            Finished::too_few_replicas,
+            || CommandResult::too_few_replicas("no replica of this key is reachable"),
+            CommandResult::too_few_replicas,
         )
     }
 
     /// Sends a command and waits for `time_limit`. The limit restarts whenever the peer fetches a part of the command, and is
-    /// extended while a large operation in the region makes progress. If the command can safely be `resent`, the wait ends as
+    /// extended while a large operation in the region makes progress. With `can_resend`, the wait ends as
     /// soon as the peer is down or is replaced for a stalled disk, because its successor serves other clients from then on.
     async fn ask_coordinator(
         &self,
         node: NodeId,
         region: Region,
         request: Request,
-        (time_limit, resent): (Duration, bool),
+        (time_limit, can_resend): (Duration, bool),
     ) -> Result<Response, CallError> {
-        let (mut call, lent) = self.transfers.forward(node, region, &request);
+        let (mut call, lent) = self.transfers.forward_command(node, region, &request);
         let is_gone = move || {
             let view = self.view.load();
-            let is_stalled = view.active_fault(node) == Some(DemotionReason::StalledDisk);
+            let is_stalled = view.active_demotion_reason(node) == Some(DemotionReason::StalledDisk);
             !view.is_live(node)
-                || is_stalled && view.has_other_fit_coordinator(region.partition, node)
+                || is_stalled && view.has_other_healthy_coordinator(region.partition, node)
         };
         // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
         // keys, progress in any region (`None`) counts.
@@ -170,7 +178,7 @@ impl Router {
             if let Ok(answer) = self.progress.timeout_at(region, check, &mut call).await {
                 break answer?;
             }
-            if resent && is_gone() {
+            if can_resend && is_gone() {
                 return Err(CallError::NoAnswer);
             }
             if Instant::now() < deadline {
@@ -191,12 +199,12 @@ impl Router {
                 .or_else(behind_a_step)
                 .ok_or(CallError::NoAnswer)?;
         };
-        let fetched = self.transfers.fetch_lent_response(node, answer).await;
+        let fetched = self.transfers.fetch_response_if_large(node, answer).await;
         fetched.map_err(|_| CallError::NoAnswer)
     }
 
     /// Returns the coordinator of a region, or the next live one of its preference list after those that were tried.
-    fn next_to_try(&self, region: Region, task: &Task, tried: &[NodeId]) -> Option<NodeId> {
+    fn next_node_to_try(&self, region: Region, task: &Task, tried: &[NodeId]) -> Option<NodeId> {
         let view = self.view.load();
         let untried = |node: &NodeId| !tried.contains(node);
         let first = view
@@ -220,14 +228,14 @@ impl Router {
 
     /// Returns the latest time, on the clock of `node`, at which it may start a request: the earlier of `timeout` from now and
     /// the local uptime `until_ms`. Returns `None` if the peer has not reported its clock yet.
-    pub(super) fn start_deadline_on_peer(
+    pub(super) fn start_deadline_in_peer_clock(
         &self,
         node: NodeId,
         timeout: Duration,
         until_ms: Option<u64>,
     ) -> Option<u64> {
         let latest = self.env.uptime_ms() + timeout.as_millis() as u64;
-        self.uptimes.lower_bound_ms(
+        self.uptimes.min_peer_uptime_ms(
             node,
             until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
         )

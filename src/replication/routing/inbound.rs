@@ -15,7 +15,7 @@ use crate::memory::HEADROOM;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::response::{failure_response, refuse};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};
-use crate::replication::Finished;
+use crate::replication::CommandResult;
 use crate::replication::shared::large::TransferError;
 use crate::replication::shared::large::lines::QueuePosition;
 
@@ -52,12 +52,12 @@ pub(crate) fn answer_peer_request(
     if lines.is_full() {
         return refuse(PeerRefusal::TooManyRequests);
     }
-    let place = lines.enter_region(region, &request.keys().unwrap_or_default());
+    let place = lines.enqueue_for_region(region, &request.keys().unwrap_or_default());
     answer_in_order(handler.clone(), from, request, region, place).boxed()
 }
 
 /// Fetches a large request, and answers it.
-pub(crate) fn fetch_and_answer(
+pub(crate) fn fetch_large_request_and_answer(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     loan: Loan,
@@ -69,7 +69,7 @@ pub(crate) fn fetch_and_answer(
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
     let lines = &router.transfers.change_queues();
-    let place = keys.map(|keys| lines.enter_region(region, &keys));
+    let place = keys.map(|keys| lines.enqueue_for_region(region, &keys));
     let (handler, is_delta) = (handler.clone(), place.is_some());
     let came_ms = router.env.uptime_ms();
     let answer = async move {
@@ -80,7 +80,7 @@ pub(crate) fn fetch_and_answer(
             // Fail the forwarded command with an error for its client. If the request were merely refused, the sender would try
             // another node, which would forward it here again.
             Err(TransferError::Fault(fault)) if !is_delta => {
-                let finished = Finished::from(CommandError::from(fault));
+                let finished = CommandResult::from(CommandError::from(fault));
                 return finished.into_response();
             }
             Err(error) => return failure_response(error),
@@ -116,7 +116,7 @@ pub(crate) fn fetch_and_answer(
     let router = router.clone();
     async move {
         let _waiting = router.progress.begin(region);
-        let turnstile = &router.transfers.turnstile();
+        let turnstile = &router.transfers.incoming_memory_limiter();
         turnstile.pass_bytes(loan.len, answer).await
     }
     .boxed()
@@ -127,12 +127,12 @@ async fn answer_in_order(
     from: NodeId,
     request: Request,
     region: Region,
-    mut place: QueuePosition,
+    mut queue_position: QueuePosition,
 ) -> Response {
     // The task that reads the peer's connection polls this future once before spawning it. Yield, so that the work below does not
     // delay that task.
     yield_now().await;
-    place.wait().await;
+    queue_position.wait().await;
     let router = handler.router();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
     router.transfers.await_keys_released(region, keys).await;
@@ -143,7 +143,7 @@ async fn answer_in_order(
         .is_some_and(has_many_rows)
         .then(|| router.progress.begin(region));
     let answer = handler.dispatch(from, request);
-    drop((place, in_progress, handler));
+    drop((queue_position, in_progress, handler));
     answer.await
 }
 

@@ -12,23 +12,23 @@ use futures_util::future::FutureExt;
 use super::Router;
 use super::inbound::{RequestHandler, has_many_rows};
 use crate::base::id::{NodeId, Region};
-use crate::causality::text::LargeText;
-use crate::causality::{Dot, Text};
+use crate::causality::text::LargeString;
+use crate::causality::{Dot, StringData};
 use crate::metrics;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Request};
 use crate::replication::repair::sync::SyncError;
-use crate::replication::shared::large::Transfers;
+use crate::replication::shared::large::LargeTransfers;
 
 /// To preserve order, a delayed delta waits in a queue for each of its rows. Only its first `MAX_QUEUED_ROWS` rows, and any others
 /// with large values, are queued in this way.
 const MAX_QUEUED_ROWS: usize = 256;
 
 /// Returns whether a delta can be applied at once: it is small, and no large operation holds or is queued on its rows.
-pub(crate) fn can_apply_immediately(transfers: &Transfers, delta: &Delta) -> bool {
+pub(crate) fn can_apply_immediately(transfers: &LargeTransfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
-    delta.large_texts().next().is_none()
+    delta.large_values().next().is_none()
         && !has_many_rows(delta)
         && !transfers.are_keys_busy(delta.region, &|| delta.keys())
         && !transfers
@@ -51,11 +51,11 @@ pub(crate) fn receive_delta(
     if !router.replica.is_valid_region(region) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
-    let is_lent = |piece: &Text| matches!(piece.large(), Some(LargeText::Lent(_)));
-    let has_loan = |(.., text): (_, _, &Text)| text.pieces().any(is_lent);
+    let is_lent = |piece: &StringData| matches!(piece.large(), Some(LargeString::Lent(_)));
+    let has_loan = |(.., text): (_, _, &StringData)| text.patch_writes_or_self().any(is_lent);
     let rows = delta.rows.iter().take(MAX_QUEUED_ROWS).map(|(row, _)| row);
-    let rows = rows.chain(delta.large_texts().map(|(row, ..)| row));
-    if !delta.large_texts().any(has_loan) && !lines.is_any_row_queued(region, rows.clone()) {
+    let rows = rows.chain(delta.large_values().map(|(row, ..)| row));
+    if !delta.large_values().any(has_loan) && !lines.is_any_row_queued(region, rows.clone()) {
         match handler.apply(from, &request) {
             Err(Fault::NoBase(_)) => {}
             taken => return taken.unwrap_or_else(|fault| respond_now(failure_response(fault))),
@@ -64,7 +64,7 @@ pub(crate) fn receive_delta(
     if lines.is_full() {
         return refuse(PeerRefusal::TooManyChanges);
     }
-    let mut place = lines.enter(region, rows.cloned());
+    let mut place = lines.enqueue_for_rows(region, rows.cloned());
     let handler = handler.clone();
     async move {
         place.wait().await;
@@ -101,20 +101,20 @@ async fn fetch_values_and_apply(
             taken => return Ok(taken?),
         };
         metrics::GAPS.increment();
-        let texts = request.delta().into_iter().flat_map(Delta::large_texts);
+        let texts = request.delta().into_iter().flat_map(Delta::large_values);
         let patches = texts.filter(|(of, ..)| **of == row).map(|(_, dot, _)| dot);
-        fetch_patched_row(router, (from, region), &row, patches.collect()).await?;
+        fetch_row_lacking_patch_base(router, (from, region), &row, patches.collect()).await?;
         fetched.push(row);
     }
 }
 
 /// Fetches a row from a delta's sender, because this replica lacks the base version to which the delta's patches apply. The
 /// sender has either the resulting versions or ones that supersede them.
-async fn fetch_patched_row(
+async fn fetch_row_lacking_patch_base(
     router: &Router,
     (from, region): (NodeId, Region),
     row: &Bytes,
-    patches: Vec<Dot>,
+    patch_dots: Vec<Dot>,
 ) -> Result<(), SyncError> {
     let env = &router.env;
     let syncs = &router.syncs;
@@ -126,13 +126,13 @@ async fn fetch_patched_row(
         .await?;
     router.replica.apply(&delta, env.now_ms(), false)?;
     let is_seen = |dot: &Dot| router.replica.has_seen_dot(region, *dot);
-    if patches.iter().all(is_seen) {
+    if patch_dots.iter().all(is_seen) {
         return Ok(());
     }
     // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
     // newer versions in its response, since queued deltas will deliver them.
-    let mut later = syncs.fetch_row_delta(from, region, row, patches).await?;
-    transfers.decline_loans(from, &mut later);
+    let mut later = syncs.fetch_row_delta(from, region, row, patch_dots).await?;
+    transfers.release_unfetched_values(from, &mut later);
     let Some((_, mut gone)) = later.rows.pop() else {
         return Ok(());
     };

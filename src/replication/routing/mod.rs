@@ -29,13 +29,13 @@ use super::leadership::term::HeldTerms;
 use super::read::QuorumReader;
 use super::repair::clears::TombstoneCleaner;
 use super::repair::large_values::ValueScrubber;
-use super::repair::sync::Syncs;
+use super::repair::sync::AntiEntropyPuller;
 use super::shared::change_stream::ChangeStreams;
 use super::shared::evaluator::Evaluator;
 use super::shared::hooks::{BlockedClients, ClientCaches, Hooks, Subscribers};
-use super::shared::large::Transfers;
+use super::shared::large::LargeTransfers;
 use super::shared::large::long_replies::LongReplies;
-use super::shared::lost_copies::LostCopies;
+use super::shared::lost_copies::ReplicaLossTracker;
 use super::shared::peer_latency::PeerLatencies;
 use super::shared::watched::KeyWatcher;
 use super::step::StepEngine;
@@ -54,7 +54,7 @@ pub struct Router {
     /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: PeerUptimes,
     probes: probe::Probes,
-    lost_copies: Arc<LostCopies>,
+    lost_copies: Arc<ReplicaLossTracker>,
     /// Limits the commands being coordinated or forwarded.
     load: Arc<Budget>,
     /// Limits the number and total size of the deltas that are still being replicated after their clients have had a reply.
@@ -67,11 +67,11 @@ pub struct Router {
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<LargeTransfers>,
     steps: Arc<StepEngine>,
     caches: Arc<dyn ClientCaches>,
     /// Anti-entropy with other replicas.
-    syncs: Arc<Syncs>,
+    syncs: Arc<AntiEntropyPuller>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
     replicator: Arc<Replicator>,
@@ -97,8 +97,8 @@ impl Router {
         let given_leases = GivenLeases::new(&core);
         let terms = HeldTerms::new(&core, &given_leases);
         let leases = HeldLeases::new(&core, &terms);
-        let transfers = Transfers::new(&core);
-        let syncs = Arc::new(Syncs::new(&core, &terms, &leases, &transfers));
+        let transfers = LargeTransfers::new(&core);
+        let syncs = Arc::new(AntiEntropyPuller::new(&core, &terms, &leases, &transfers));
         let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
         let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
         let lost_copies = Arc::default();
@@ -187,12 +187,17 @@ impl Router {
     }
 
     /// Sets the byte limits for commands in progress, and for deltas still replicating after their reply.
-    pub(crate) fn set_in_flight_limits(&self, under_way: usize, behind: usize) {
-        self.load.set_limit(under_way.min(MAX_BYTES_UNDER_WAY));
-        self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
+    pub(crate) fn set_in_flight_limits(
+        &self,
+        command_bytes: usize,
+        replication_backlog_bytes: usize,
+    ) {
+        self.load.set_limit(command_bytes.min(MAX_BYTES_UNDER_WAY));
+        self.behind
+            .set_limit(replication_backlog_bytes.min(MAX_BYTES_BEHIND));
     }
 
-    pub fn steps(&self) -> &Arc<StepEngine> {
+    pub fn step_engine(&self) -> &Arc<StepEngine> {
         &self.steps
     }
 
@@ -200,7 +205,7 @@ impl Router {
         self.steps.scanner()
     }
 
-    pub(crate) fn tombstones(&self) -> TombstoneCleaner<'_> {
+    pub(crate) fn tombstone_cleaner(&self) -> TombstoneCleaner<'_> {
         TombstoneCleaner::new(&self.core, &self.terms, &self.replicator)
     }
 
@@ -212,7 +217,7 @@ impl Router {
         &self.peer_latencies
     }
 
-    pub(crate) fn uptimes(&self) -> &PeerUptimes {
+    pub(crate) fn peer_uptimes(&self) -> &PeerUptimes {
         &self.uptimes
     }
 
@@ -236,11 +241,11 @@ impl Router {
         &self.given_leases
     }
 
-    pub fn transfers(&self) -> &Arc<Transfers> {
+    pub fn transfers(&self) -> &Arc<LargeTransfers> {
         &self.transfers
     }
 
-    pub fn syncs(&self) -> &Arc<Syncs> {
+    pub fn anti_entropy_puller(&self) -> &Arc<AntiEntropyPuller> {
         &self.syncs
     }
 

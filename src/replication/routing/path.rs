@@ -19,11 +19,11 @@ use crate::replication::shared::quorum::check_quorum;
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::step::locks::KeyIds;
 use crate::replication::step::{entry, leftovers, resend};
-use crate::replication::{Finished, MAX_HOPS, Task};
+use crate::replication::{CommandResult, MAX_HOPS, Task};
 
-pub(super) enum Path {
-    Refuse(Box<Finished>),
-    Wait(Delay),
+pub(super) enum ExecutionPath {
+    Refuse(Box<CommandResult>),
+    Wait(TaskWaitReason),
     /// One step under the locks of these regions, in a cluster of one node.
     SingleNode(BTreeSet<Region>),
     /// A step across coordinators that this node runs, although it may coordinate none of the keys.
@@ -31,10 +31,10 @@ pub(super) enum Path {
     /// Another node coordinates the first key.
     Forward,
     /// This node coordinates the first key.
-    Coordinate(LocalPath),
+    Coordinate(LocalExecutionPath),
 }
 
-pub(super) enum LocalPath {
+pub(super) enum LocalExecutionPath {
     /// On one region of a single node, which needs neither terms nor key locks.
     Direct,
     /// Without an intent, because the quorum need not overlap all others.
@@ -52,7 +52,7 @@ pub(super) enum LocalPath {
 }
 
 /// What a task waits for before its path is chosen anew.
-pub(super) enum Delay {
+pub(super) enum TaskWaitReason {
     /// Steps that were open when the cluster shrank to this node.
     Leftovers,
     /// A slow script or a long command in one of these regions, which would block the thread.
@@ -65,23 +65,29 @@ pub(super) enum Delay {
     NextView,
 }
 
-fn refuse(why: impl Into<Finished>) -> Path {
-    Path::Refuse(Box::new(why.into()))
+fn refuse(why: impl Into<CommandResult>) -> ExecutionPath {
+    ExecutionPath::Refuse(Box::new(why.into()))
 }
 
 impl Router {
-    /// Chooses the path of a task whose first key lies in `home`.
+    /// Chooses the path of a task whose first key lies in `first_key_region`.
     #[inline]
-    pub(super) fn choose_path(&self, view: &ClusterView, home: Region, task: &Task) -> Path {
+    pub(super) fn choose_path(
+        &self,
+        view: &ClusterView,
+        first_key_region: Region,
+        task: &Task,
+    ) -> ExecutionPath {
         let (options, handler) = (task.step_options(), task.spec.in_step());
         let (is_single, is_read) = (
             view.is_sole_member_and_owner(),
             matches!(handler, Handler::Read(_)),
         );
         let is_gated = || !is_read && self.gate.is_closed();
-        let shortfall = || (!is_read).then(|| self.path_without_quorum(view, home, task))?;
-        if leftovers::must_await_open_steps(&self.steps, view, task) {
-            return Path::Wait(Delay::Leftovers);
+        let shortfall =
+            || (!is_read).then(|| self.path_if_quorum_unreachable(view, first_key_region, task))?;
+        if leftovers::must_await_unfinished_steps(&self.steps, view, task) {
+            return ExecutionPath::Wait(TaskWaitReason::Leftovers);
         }
         if is_single && options.attempt.is_some() {
             return refuse(resend::wrong_term_error(None));
@@ -89,71 +95,81 @@ impl Router {
         if options.any_keys && (is_single || task.hops == 0 && !task.is_batch()) {
             match self.regions_of_keys(task) {
                 Err(error) => return refuse(error),
-                Ok(_) if is_gated() => return Path::Wait(Delay::Gate),
-                Ok(regions) if self.is_blocked_by_long_work(&regions, || task.key_set()) => {
-                    return Path::Wait(Delay::Regions(regions));
+                Ok(_) if is_gated() => return ExecutionPath::Wait(TaskWaitReason::Gate),
+                Ok(regions) if self.is_blocked_by_long_command(&regions, || task.key_set()) => {
+                    return ExecutionPath::Wait(TaskWaitReason::Regions(regions));
                 }
-                Ok(regions) if is_single => return Path::SingleNode(regions),
-                Ok(_) if must_run_here(view, task) => return shortfall().unwrap_or(Path::RunHere),
+                Ok(regions) if is_single => return ExecutionPath::SingleNode(regions),
+                Ok(_) if must_run_here(view, task) => {
+                    return shortfall().unwrap_or(ExecutionPath::RunHere);
+                }
                 Ok(_) => {}
             }
         }
-        match self.next_hop_in(view, home, task) {
+        match self.next_hop_in(view, first_key_region, task) {
             NextHop::Here => {}
-            NextHop::Elsewhere => return Path::Forward,
-            NextHop::Nowhere(why) => return refuse(Finished::too_few_replicas(why)),
+            NextHop::Elsewhere => return ExecutionPath::Forward,
+            NextHop::Nowhere(why) => return refuse(CommandResult::too_few_replicas(why)),
         }
 
-        if self.running_scripts.slow_script_holding(home).is_some()
-            || self.replica.long_work().holds_keys(home, || task.key_set())
+        if self
+            .running_scripts
+            .slow_script_holding(first_key_region)
+            .is_some()
+            || self
+                .replica
+                .long_work_registry()
+                .holds_keys(first_key_region, || task.key_set())
         {
-            return Path::Wait(Delay::Regions([home].into()));
+            return ExecutionPath::Wait(TaskWaitReason::Regions([first_key_region].into()));
         }
-        if task.needs_blobs(&self.replica) {
-            return Path::Wait(Delay::Blobs);
+        if task.needs_blob_files_for_args(&self.replica) {
+            return ExecutionPath::Wait(TaskWaitReason::Blobs);
         }
         if is_single {
-            return Path::Coordinate(LocalPath::Direct);
+            return ExecutionPath::Coordinate(LocalExecutionPath::Direct);
         }
         if is_gated() {
-            return Path::Wait(Delay::Gate);
+            return ExecutionPath::Wait(TaskWaitReason::Gate);
         }
         // Blocked clients must be served after each write of a pipeline, which a step can do only after its last.
-        let is_awaited = |(db, call): (Db, Call)| self.waiters.is_awaited(db, &call);
+        let is_awaited = |(db, call): (Db, Call)| self.waiters.any_blocked_on_keys_of(db, &call);
         if task.is_batch() && !is_read && task.calls().rev().skip(1).any(is_awaited) {
             return refuse(CommandError::from(Obstacle::OtherRegion));
         }
         // An owner whose data is damaged passes reads on to another owner. A takeover there would depose the coordinator.
         let is_detour = is_read && task.hops > MAX_HOPS;
         if !options.any_keys
-            && (is_detour || entry::has_weak_quorums(self, view, home, task.quorum, is_read))
+            && (is_detour
+                || entry::lacks_quorum_overlap(self, view, first_key_region, task.quorum, is_read))
         {
-            return Path::Coordinate(LocalPath::Unfenced);
+            return ExecutionPath::Coordinate(LocalExecutionPath::Unfenced);
         }
 
-        let term = self.steps.fenced_term(home);
-        let Some(term) = term
-            .filter(|_| view.has_live_majority(home) || is_read && can_confirm_term(view, home))
-        else {
-            return Path::Coordinate(LocalPath::Takeover);
+        let term = self.steps.own_coordinator_term(first_key_region);
+        let Some(term) = term.filter(|_| {
+            view.has_live_majority(first_key_region)
+                || is_read && can_confirm_term(view, first_key_region)
+        }) else {
+            return ExecutionPath::Coordinate(LocalExecutionPath::Takeover);
         };
         if options.attempt.is_some_and(|attempt| attempt.term != term) {
             return refuse(resend::wrong_term_error(Some(term)));
         }
         let (locks, keys) = (self.steps.locks(), || entry::key_ids(task));
-        if task.quorum.strict == Some(true) && locks.was_released_in_doubt(&keys()) {
-            return refuse(Finished::too_few_replicas(entry::KEYS_LOCKED_ERROR));
+        if task.quorum.strict == Some(true) && locks.any_unlocked_while_undecided(&keys()) {
+            return refuse(CommandResult::too_few_replicas(entry::KEYS_LOCKED_ERROR));
         }
         if let Handler::Read(read) = handler
             && !options.any_keys
         {
-            if self.must_query_replicas(view, home, task) {
-                return Path::Coordinate(LocalPath::QuorumRead(term));
+            if self.must_query_replicas(view, first_key_region, task) {
+                return ExecutionPath::Coordinate(LocalExecutionPath::QuorumRead(term));
             }
             let has_one_key =
                 task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
             if has_one_key && !locks.must_read_wait(keys) {
-                return Path::Coordinate(LocalPath::LeasedRead(term, read));
+                return ExecutionPath::Coordinate(LocalExecutionPath::LeasedRead(term, read));
             }
         }
         if let Some(path) = shortfall() {
@@ -162,16 +178,17 @@ impl Router {
         let keys = keys();
         let is_here = |key: &KeyId| {
             let region = key.region(self.replica.partitions());
-            region == home
-                || view.has_live_majority(region) && self.steps.fenced_term(region).is_some()
+            region == first_key_region
+                || view.has_live_majority(region)
+                    && self.steps.own_coordinator_term(region).is_some()
         };
         let spans = task.step.as_ref().is_some_and(|it| it.spans)
             || task.spec.has(Mark::UsesAllKeys)
             || !keys.iter().all(is_here);
-        Path::Coordinate(if spans {
-            LocalPath::Across
+        ExecutionPath::Coordinate(if spans {
+            LocalExecutionPath::Across
         } else {
-            LocalPath::Round(keys)
+            LocalExecutionPath::Round(keys)
         })
     }
 
@@ -187,7 +204,12 @@ impl Router {
     }
 
     /// Returns the path of a write that asks for more than a majority, if too few replicas are reachable for that.
-    fn path_without_quorum(&self, view: &ClusterView, region: Region, task: &Task) -> Option<Path> {
+    fn path_if_quorum_unreachable(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+    ) -> Option<ExecutionPath> {
         let owners = view.ring.owner_count(region);
         let need = self.quorums.for_write_task(task, owners);
         let why = need
@@ -198,11 +220,11 @@ impl Router {
         if why == WriteError::NoOwner {
             return None;
         }
-        if view.has_live_majority(region) && self.is_view_fresh() {
-            return Some(Path::Wait(Delay::NextView));
+        if view.has_live_majority(region) && self.has_view_changed_recently() {
+            return Some(ExecutionPath::Wait(TaskWaitReason::NextView));
         }
         metrics::WRITE_QUORUM_FAILURES.increment();
-        Some(refuse(Finished::too_few_replicas(why)))
+        Some(refuse(CommandResult::too_few_replicas(why)))
     }
 
     /// Returns the regions of the keys that a task names or lists.
@@ -228,14 +250,14 @@ impl Router {
     }
 
     /// Returns whether a slow script holds one of `regions`, or a long command holds one of `keys` there.
-    pub(super) fn is_blocked_by_long_work(
+    pub(super) fn is_blocked_by_long_command(
         &self,
         regions: &BTreeSet<Region>,
         keys: impl FnOnce() -> KeySet,
     ) -> bool {
-        let (keys, long_work) = (LazyCell::new(keys), self.replica.long_work());
+        let (keys, long_work) = (LazyCell::new(keys), self.replica.long_work_registry());
         self.running_scripts
-            .busy_script_holding(|held| regions.contains(&held))
+            .slow_script_holding_any(|held| regions.contains(&held))
             .is_some()
             || regions
                 .iter()

@@ -28,7 +28,7 @@ use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::metrics;
 use crate::replication::shared::transaction;
 use crate::replication::step::entry;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// The size limit of a batch. It keeps a batch below the number of arguments at which a command counts as long work.
@@ -40,7 +40,7 @@ const ARGUMENT_BYTES: usize = 192;
 #[derive(Default)]
 pub struct Pipeline {
     /// The commands that need no lane, each with its position: the first one if it has started, and the refused ones.
-    started: Vec<(usize, Started)>,
+    started: Vec<(usize, StartedCommand)>,
     queued: Vec<Command>,
     has_writes: bool,
 }
@@ -53,7 +53,7 @@ struct Command {
 }
 
 /// Results, each with the position of its command.
-type Results = Vec<(usize, Finished)>;
+type Results = Vec<(usize, CommandResult)>;
 
 impl Pipeline {
     /// Returns whether a command can wait in a pipeline: it reads or writes the keys that it names, and does not block.
@@ -78,7 +78,7 @@ impl Pipeline {
     /// Adds a command that the pipeline [takes](Pipeline::accepts). If no command precedes it and it finishes at once, as a read
     /// under a lease does, returns its result instead.
     #[inline]
-    pub fn add(&mut self, router: &Arc<Router>, task: Task) -> Option<Finished> {
+    pub fn add(&mut self, router: &Arc<Router>, task: Task) -> Option<CommandResult> {
         let region_of = |key: &Bytes| router.region_of(task.db, key);
         let regions: SmallVec<_> = match task.spec.keys.single(&task.args) {
             Some(key) => SmallVec::from_slice(&[region_of(key)]),
@@ -99,19 +99,20 @@ impl Pipeline {
             return None;
         }
         match router.start(task) {
-            Started::Done(finished) => return Some(finished),
+            StartedCommand::Done(finished) => return Some(finished),
             started => self.started.push((position, started)),
         }
         None
     }
 
     /// Adds the result of a request that was refused, so that it keeps its place among the replies.
-    pub(crate) fn add_finished(&mut self, finished: Finished) {
-        self.started.push((self.len(), Started::Done(finished)));
+    pub(crate) fn add_finished(&mut self, finished: CommandResult) {
+        self.started
+            .push((self.len(), StartedCommand::Done(finished)));
     }
 
     /// Runs all commands, and returns their results in order.
-    pub async fn run(&mut self, router: &Arc<Router>) -> Vec<Finished> {
+    pub async fn run(&mut self, router: &Arc<Router>) -> Vec<CommandResult> {
         let mut results = Results::with_capacity(self.len());
         let Pipeline {
             started, queued, ..
@@ -121,8 +122,10 @@ impl Pipeline {
         }
         let mut rest = &queued[..];
         while !rest.is_empty() {
-            let lanes = take_lanes(&router.view.load(), &mut rest);
-            let running = lanes.values().map(|lane| run_lane(router, lane));
+            let lanes = take_commands_by_coordinator(&router.view.load(), &mut rest);
+            let running = lanes
+                .values()
+                .map(|lane| run_commands_in_order(router, lane));
             results.extend(join_all(running).await.into_iter().flatten());
         }
         results.sort_unstable_by_key(|(position, _)| *position);
@@ -141,7 +144,7 @@ impl Command {
     }
 
     /// Returns whether the command gives the same result as part of a step, and whether such a step can run now.
-    fn fits_a_batch(&self, router: &Router, view: &ClusterView) -> bool {
+    fn can_run_in_batch(&self, router: &Router, view: &ClusterView) -> bool {
         let (task, spec) = (&self.task, self.task.spec);
         let node = coordinator_of(view, &self.regions);
         let is_plain = spec.in_draft.is_none()
@@ -153,7 +156,7 @@ impl Command {
             let owners = view.ring.owner_count(*region);
             // A small quorum is chosen so as not to wait for other nodes. At its coordinator, such a command needs no batch.
             let is_weak =
-                || entry::has_weak_quorums(router, view, *region, task.quorum, !self.writes());
+                || entry::lacks_quorum_overlap(router, view, *region, task.quorum, !self.writes());
             view.has_live_majority(*region)
                 && router.quorums.for_read_task(task, owners).replicas <= owners / 2 + 1
                 && !(node == Some(view.me) && is_weak())
@@ -173,33 +176,35 @@ fn coordinator_of(view: &ClusterView, regions: &[Region]) -> Option<NodeId> {
     first.filter(|_| nodes.all(|node| node == first))
 }
 
-/// Removes from `rest` the leading commands that may run side by side, and groups them by coordinator. Commands that span
+/// Removes from `remaining` the leading commands that may run side by side, and groups them by coordinator. Commands that span
 /// coordinators share keys with any lane, so they run apart from the others.
-fn take_lanes<'c>(
+fn take_commands_by_coordinator<'c>(
     view: &ClusterView,
-    rest: &mut &'c [Command],
+    remaining: &mut &'c [Command],
 ) -> BTreeMap<Option<NodeId>, Vec<&'c Command>> {
     let (mut lanes, mut spans) = (BTreeMap::<_, Vec<_>>::new(), None);
-    while let Some((command, later)) = rest.split_first() {
+    while let Some((command, later)) = remaining.split_first() {
         let node = coordinator_of(view, &command.regions);
         if *spans.get_or_insert(node.is_none()) != node.is_none() {
             break;
         }
         lanes.entry(node).or_default().push(command);
-        *rest = later;
+        *remaining = later;
     }
     lanes
 }
 
 /// Runs commands in order. The length of a batch halves when one is refused, and doubles when one has run.
-async fn run_lane(router: &Arc<Router>, mut lane: &[&Command]) -> Results {
+async fn run_commands_in_order(router: &Arc<Router>, mut lane: &[&Command]) -> Results {
     let (mut results, mut most) = (Results::with_capacity(lane.len()), usize::MAX);
     let mut is_retry = false;
     while let Some(first) = lane.first() {
         let (batch, rest) = lane.split_at(batch_length(router, lane, most).max(1));
         let finished = match batch {
-            _ if first.task.is_abandoned() || is_retry && !first.task.allows_retry(false) => {
-                vec![Finished::abandoned(); batch.len()]
+            _ if first.task.is_abandoned_by_client()
+                || is_retry && !first.task.allows_retry(false) =>
+            {
+                vec![CommandResult::client_disconnected(); batch.len()]
             }
             [_] => vec![Box::pin(router.await_finished(router.start(first.task.clone()))).await],
             _ => run_batch(router, batch).await,
@@ -215,27 +220,27 @@ async fn run_lane(router: &Arc<Router>, mut lane: &[&Command]) -> Results {
     results
 }
 
-/// Returns how many of the leading commands, up to `most`, can form a batch.
-fn batch_length(router: &Router, lane: &[&Command], most: usize) -> usize {
+/// Returns how many of the leading commands, up to `max_commands`, can form a batch.
+fn batch_length(router: &Router, lane: &[&Command], max_commands: usize) -> usize {
     let (view, mut bytes) = (router.view.load(), 0);
     let joins = |command: &&&Command| {
         bytes += command.bytes();
         bytes <= BATCH_BYTES
             && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
-            && command.fits_a_batch(router, &view)
+            && command.can_run_in_batch(router, &view)
     };
-    lane.iter().take(most).take_while(joins).count()
+    lane.iter().take(max_commands).take_while(joins).count()
 }
 
 /// Runs several commands as one step. Returns no results if the step had no effect and a shorter one may succeed.
-async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished> {
+async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<CommandResult> {
     let (first, began) = (commands[0], Instant::now());
-    let mut batch = transaction::batch_task(
+    let mut batch = transaction::build_pipeline_batch_task(
         &first.task,
         commands.iter().any(|it| it.writes()),
         commands.iter().map(|it| &it.task.args),
     );
-    batch.step_mut().options.any_keys = true;
+    batch.step_state_mut().options.any_keys = true;
     let (node, me) = {
         let view = router.view.load();
         (coordinator_of(&view, &first.regions), view.me)
@@ -251,7 +256,7 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished>
         return vec![finished; if is_final { commands.len() } else { 0 }];
     };
     if replies.len() != commands.len() {
-        let unknown = Finished::unknown_outcome("the coordinator sent an unexpected reply");
+        let unknown = CommandResult::unknown_outcome("the coordinator sent an unexpected reply");
         return vec![unknown; commands.len()];
     }
     if node.is_some_and(|node| node != me) {
@@ -262,7 +267,7 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<Finished>
         if reply.is_error() || !command.writes() {
             return reply.into();
         }
-        Finished::done(reply, finished.wrote.in_regions(&command.regions))
+        CommandResult::done(reply, finished.wrote.in_regions(&command.regions))
     };
     commands.iter().zip(replies).map(result_of).collect()
 }

@@ -39,8 +39,8 @@ struct Probe {
 }
 
 impl Router {
-    /// Sends a probe to each coordinator that has not had one just now, and waits up to `limit` for all of them.
-    pub(crate) async fn probe_coordinators(self: &Arc<Self>, limit: Duration) {
+    /// Sends a probe to each coordinator that has not had one just now, and waits up to `max_wait` for all of them.
+    pub(crate) async fn probe_coordinators(self: &Arc<Self>, max_wait: Duration) {
         for (node, key) in self.probe_key_per_node() {
             self.start_probe(node, key);
         }
@@ -54,7 +54,7 @@ impl Router {
                 ended.await;
             }
         };
-        let _ = timeout(limit, all_ended).await;
+        let _ = timeout(max_wait, all_ended).await;
     }
 
     /// Returns the coordinators whose recent probe failed or is overdue, each with the reason.
@@ -115,7 +115,8 @@ impl Router {
                 seen: Bytes::new(),
                 in_use: Arc::default(),
             };
-            let task = transaction::exec_task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
+            let task =
+                transaction::build_exec_task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
             let finished = this.await_finished(this.start(task)).await;
             let error = match (finished.outcome, finished.reply) {
                 // Neither a running script nor a shortage of memory is a reason to send clients elsewhere.

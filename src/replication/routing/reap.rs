@@ -28,7 +28,7 @@ use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::ExpiredKey;
 use crate::replication::read::QuorumReadPlan;
 use crate::replication::shared::effects::PendingEffects;
-use crate::replication::shared::lost_copies::{HandoffCertainty, LostCopies};
+use crate::replication::shared::lost_copies::{HintedHandoffStatus, ReplicaLossTracker};
 use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
 use crate::replication::step::{entry, leftovers, takeover};
 use crate::replication::{CoordinatorCore, Task, arguments};
@@ -45,15 +45,15 @@ type StandInRegions = BTreeMap<NodeId, BTreeSet<Region>>;
 
 /// Deletes expired keys in the regions that this node coordinates.
 #[derive(Clone, Copy)]
-pub struct Reaper<'a> {
+pub struct ExpiredKeyReaper<'a> {
     router: &'a Arc<Router>,
-    lost_copies: &'a LostCopies,
+    lost_copies: &'a ReplicaLossTracker,
     core: &'a CoordinatorCore,
 }
 
 impl Router {
-    pub fn reaper(self: &Arc<Self>) -> Reaper<'_> {
-        Reaper {
+    pub fn reaper(self: &Arc<Self>) -> ExpiredKeyReaper<'_> {
+        ExpiredKeyReaper {
             router: self,
             lost_copies: &self.lost_copies,
             core: &self.core,
@@ -61,16 +61,16 @@ impl Router {
     }
 }
 
-impl Reaper<'_> {
+impl ExpiredKeyReaper<'_> {
     /// Records which members have restarted or left, and so may have lost acknowledged writes. Must be called regularly, even
     /// while no expired keys are being deleted.
-    pub(crate) fn record_restarts_and_leaves(self) {
+    pub(crate) fn record_restarted_or_left_nodes(self) {
         self.lost_copies.update_from_view(&self.core.view.load());
     }
 
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
     /// rows of them as stand-ins.
-    async fn confirm_handoff(self, view: &ClusterView) {
+    async fn confirm_handoff_complete(self, view: &ClusterView) {
         let partitions = view.ring.partitions().iter();
         let regions: Vec<Region> = partitions
             .filter(|it| view.coordinator(*it) == Some(view.me))
@@ -98,7 +98,7 @@ impl Reaper<'_> {
 
     /// Deletes expired keys by running the cheap read `TYPE` on each: a step deletes any expired key that it reads. Returns
     /// whether all succeeded.
-    async fn reap_by_steps(self, db: Db, expired: &[ExpiredKey]) -> bool {
+    async fn delete_expired_keys_in_steps(self, db: Db, expired: &[ExpiredKey]) -> bool {
         let reads = expired.iter().map(|ExpiredKey { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
             let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
@@ -108,21 +108,21 @@ impl Reaper<'_> {
         join_all(reads).await.iter().all(Option::is_some)
     }
 
-    /// Deletes a batch of expired keys in each region that this node coordinates. `skew` is the largest clock difference to other
-    /// nodes. Returns whether more may be left.
-    pub(crate) async fn reap(self, skew: Duration) -> bool {
+    /// Deletes a batch of expired keys in each region that this node coordinates. `max_clock_skew` is the largest clock
+    /// difference to other nodes. Returns whether more may be left.
+    pub(crate) async fn delete_expired_key_batch(self, max_clock_skew: Duration) -> bool {
         let view = self.core.view.load_full();
         if !view.is_sole_member_and_owner()
-            && self.lost_copies.handoff_certainty() == HandoffCertainty::Likely
+            && self.lost_copies.hinted_handoff_status() == HintedHandoffStatus::Likely
         {
-            self.confirm_handoff(&view).await;
+            self.confirm_handoff_complete(&view).await;
         }
         // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
         // key's TTL, and that write needs time to arrive.
         let late = if view.is_sole_member() {
             Duration::ZERO
         } else {
-            skew + self.core.timeout
+            max_clock_skew + self.core.timeout
         };
         let late_ms = late.as_millis() as u64;
         let now = self.core.env.now_ms().saturating_sub(late_ms);
@@ -143,7 +143,7 @@ impl Reaper<'_> {
             .iter()
             .any(|(node, held)| held.iter().any(|at| !view.joint_owners(*at).contains(node)))
         {
-            self.lost_copies.restart_handoff_wait();
+            self.lost_copies.restart_hinted_handoff_timer();
         }
         let reaped = due.into_iter().map(|region| {
             let view = &view;
@@ -167,15 +167,15 @@ impl Reaper<'_> {
         view: &ClusterView,
         region: Region,
         now: u64,
-        strays: &StandInRegions,
+        stand_in_regions: &StandInRegions,
     ) -> Result<bool, Fault> {
         // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
         // querying the owners' rows would not reveal that.
         let fence = match (!view.is_sole_member_and_owner())
-            .then(|| takeover::term_or_start_takeover(self.router.steps(), region))
+            .then(|| takeover::term_or_start_takeover(self.router.step_engine(), region))
         {
             Some(None) => return Ok(false),
-            None if leftovers::may_change_region(&self.router.steps, view, region) => {
+            None if leftovers::has_unfinished_step_in(&self.router.steps, view, region) => {
                 return Ok(false);
             }
             term => term.flatten().map(|term| (region, term)),
@@ -190,11 +190,11 @@ impl Reaper<'_> {
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
         if !self
-            .sync_expired_keys(view, region, &expired, strays)
+            .sync_expired_keys(view, region, &expired, stand_in_regions)
             .await?
-            || !takeover::confirm_terms(&self.router.steps, fence.as_slice()).await
+            || !takeover::confirm_terms_are_current(&self.router.steps, fence.as_slice()).await
             || self.lost_copies.may_delete_expired(self.router, region)
-                && !self.reap_by_steps(region.db, &expired).await
+                && !self.delete_expired_keys_in_steps(region.db, &expired).await
         {
             return Ok(false);
         }
@@ -216,13 +216,15 @@ impl Reaper<'_> {
         view: &ClusterView,
         region: Region,
         expired: &[ExpiredKey],
-        strays: &StandInRegions,
+        stand_in_regions: &StandInRegions,
     ) -> Result<bool, Fault> {
         let mut others = view.live_joint_peers(region);
-        let held = strays.iter().filter(|(_, held)| held.contains(&region));
+        let held = stand_in_regions
+            .iter()
+            .filter(|(_, held)| held.contains(&region));
         others.extend(held.map(|(node, _)| *node));
         if expired.is_empty() || others.is_empty() {
-            return Ok(self.responders_hold_all_writes(view, region, &others, strays));
+            return Ok(self.responders_hold_all_writes(view, region, &others, stand_in_regions));
         }
         let rows = expired.iter().flat_map(|ExpiredKey { key, fields }| {
             let head = RowKey::head(region.db, key);
@@ -239,7 +241,7 @@ impl Reaper<'_> {
         };
         let reader = &self.router.reader;
         let (responders, _) = reader.merge_from_peers(region, &rows, &asking).await?;
-        Ok(self.responders_hold_all_writes(view, region, &responders, strays))
+        Ok(self.responders_hold_all_writes(view, region, &responders, stand_in_regions))
     }
 
     /// Returns whether the live nodes together are certain to hold every acknowledged write of the region.
@@ -255,7 +257,7 @@ impl Reaper<'_> {
         view: &ClusterView,
         region: Region,
         responders: &[NodeId],
-        strays: &StandInRegions,
+        stand_in_regions: &StandInRegions,
     ) -> bool {
         let write = usize::from(self.core.quorums.configured_w(region.db)).max(1);
         let has_responded = |node: &NodeId| {
@@ -276,7 +278,10 @@ impl Reaper<'_> {
         }
         let holders = view.joint_owners(region);
         let has_nothing = |node: &NodeId| {
-            !holders.contains(node) && strays.get(node).is_some_and(|held| !held.contains(&region))
+            !holders.contains(node)
+                && stand_in_regions
+                    .get(node)
+                    .is_some_and(|held| !held.contains(&region))
         };
         // A removed member may have held acknowledged writes, so count it as a node that has not responded until it is out of the
         // layout.
@@ -311,7 +316,7 @@ impl Reaper<'_> {
             let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
             (!foreign.is_empty()).then_some(async move {
                 let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
-                match self.core.ask(node, &request).await? {
+                match self.core.call_peer(node, &request).await? {
                     Response::Roots { regions, votes } if votes => {
                         Some((node, regions.into_iter().map(|it| it.0).collect()))
                     }
@@ -329,7 +334,7 @@ impl Reaper<'_> {
         now: u64,
         reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
     ) -> Result<(), Fault> {
-        let has_events = self.router.publisher.classes().any();
+        let has_events = self.router.publisher.enabled_event_classes().any();
         let mut noted = PendingEffects::default();
         let reap = |draft: &mut Draft| {
             if has_events {

@@ -20,10 +20,12 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::metrics;
 use crate::peer::Attempt;
-use crate::replication::step::resend::{OWNERS_UNREACHABLE, agree_on_term, recover_outcome};
+use crate::replication::step::resend::{
+    OWNERS_UNREACHABLE, negotiate_term_for_retry, recover_forwarded_write_outcome,
+};
 use crate::replication::step::runner::LockDeadline;
 use crate::replication::step::{across, entry};
-use crate::replication::{Finished, Task};
+use crate::replication::{CommandResult, Task};
 use crate::resp::Reply;
 
 /// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
@@ -35,7 +37,7 @@ pub(crate) async fn forward_with_retries(
     router: &Arc<Router>,
     region: Region,
     task: &mut Task,
-) -> Finished {
+) -> CommandResult {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
     // it.
@@ -43,26 +45,26 @@ pub(crate) async fn forward_with_retries(
     let (mut deadline, mut has_failed) = (None, false);
     for tried in 0u32.. {
         if tried > 0 && !task.allows_retry(has_failed) {
-            return Finished::abandoned();
+            return CommandResult::client_disconnected();
         }
         if task.step_options().any_keys && should_run_locally(router, region, task, was_late) {
             if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
                 // Have the pipeline route its commands anew, so that blocked clients are served between them.
                 return CommandError::from(Obstacle::OtherRegion).into();
             }
-            task.step_mut().options.attempt = None;
-            let started = across::spawn_step(&router.steps, region, task.clone(), None);
+            task.step_state_mut().options.attempt = None;
+            let started = across::spawn_cross_node_step(&router.steps, region, task.clone(), None);
             return Box::pin(router.await_finished(started)).await;
         }
         let (view, sent) = (router.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
         is_fenced = is_fenced && is_fenced_write(router, &view, region, task);
-        let attempt = (is_fenced && is_outcome_recoverable(&view, task)).then(|| Attempt {
-            number: router.steps.next_id(),
+        let attempt = (is_fenced && can_recover_lost_reply(&view, task)).then(|| Attempt {
+            number: router.steps.next_step_or_attempt_id(),
             term: router.replica.terms().latest(region.partition).max(learned),
         });
         if attempt != task.step_options().attempt {
-            task.step_mut().options.attempt = attempt;
+            task.step_state_mut().options.attempt = attempt;
         }
         let finished = router.send_to_coordinator(region, task, None).await;
         has_failed |= matches!(
@@ -80,7 +82,13 @@ pub(crate) async fn forward_with_retries(
         match (outcome, attempt) {
             (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
                 Reply::Bulk(term) => {
-                    learned = Box::pin(agree_on_term(&router.steps, region, attempt, term)).await
+                    learned = Box::pin(negotiate_term_for_retry(
+                        &router.steps,
+                        region,
+                        attempt,
+                        term,
+                    ))
+                    .await
                 }
                 // Stand-ins are not for a coordinator whose own links have failed: see rule 25 (leadership).
                 Reply::Int(OWNERS_UNREACHABLE) if awaits_successor() => {}
@@ -90,13 +98,21 @@ pub(crate) async fn forward_with_retries(
             (CommandOutcome::NotDone(Obstacle::NoReplicas), _)
                 if awaits_successor() && !router.must_query_replicas(&view, region, task) => {}
             (SILENT, Some(attempt)) => {
-                match Box::pin(recover_outcome(&router.steps, &view, region, attempt, sent)).await {
+                match Box::pin(recover_forwarded_write_outcome(
+                    &router.steps,
+                    &view,
+                    region,
+                    attempt,
+                    sent,
+                ))
+                .await
+                {
                     Some(Some((dots, reply)))
                         if is_commit_enough_to_ack(router, &view, region, task) =>
                     {
                         // The connection's later commands are as late as a resent one would be.
                         task.allows_retry(true);
-                        return Finished::done(reply, dots);
+                        return CommandResult::done(reply, dots);
                     }
                     Some(None) => {
                         metrics::RESENT_COMMANDS.increment();
@@ -105,14 +121,14 @@ pub(crate) async fn forward_with_retries(
                     recalled => {
                         metrics::UNKNOWN_OUTCOMES.increment();
                         if recalled.is_none() {
-                            Box::pin(await_start_deadline(router, task, sent)).await;
+                            Box::pin(await_forwarded_write_expiry(router, task, sent)).await;
                         }
                         return finished;
                     }
                 }
             }
             (SILENT, None) if is_fenced => {
-                Box::pin(await_start_deadline(router, task, sent)).await;
+                Box::pin(await_forwarded_write_expiry(router, task, sent)).await;
                 return finished;
             }
             _ => return finished,
@@ -120,23 +136,28 @@ pub(crate) async fn forward_with_retries(
         if let Some(tried) = tried.checked_sub(2) {
             let deadline = deadline
                 .get_or_insert_with(|| LockDeadline::new(task.deadline(&router.core, began), true));
-            if !deadline.allows_retry(&router.core) {
+            if !deadline.count_failure_and_may_retry(&router.core) {
                 break;
             }
             Box::pin(router.terms.back_off(tried)).await;
         }
     }
-    Finished::too_few_replicas("the coordinator of these keys could not run the command in time")
+    CommandResult::too_few_replicas(
+        "the coordinator of these keys could not run the command in time",
+    )
 }
 
-/// Returns whether owners that this node reaches could serve a task without the node that coordinated it in the view `then`.
+/// Returns whether owners that this node reaches could serve a task without the node that coordinated it in `earlier_view`.
 fn has_majority_without_coordinator(
     router: &Router,
-    then: &ClusterView,
+    earlier_view: &ClusterView,
     region: Region,
     task: &Task,
 ) -> bool {
-    let (view, former) = (router.view.load(), then.coordinator(region.partition));
+    let (view, former) = (
+        router.view.load(),
+        earlier_view.coordinator(region.partition),
+    );
     let is_well = |node| {
         let standing = view.nodes.get(&node);
         Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::HEALTHY)
@@ -152,26 +173,32 @@ fn has_majority_without_coordinator(
 }
 
 /// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
-/// the keys, which saves a hop. It may also run a step that timed out on the other node (`was_late`), because here the step can
-/// wait for as long as its lock queue advances.
-fn should_run_locally(router: &Router, home: Region, task: &Task, was_late: bool) -> bool {
+/// the keys, which saves a hop. It may also run a step that timed out on the other node (`timed_out_on_peer`), because here the
+/// step can wait for as long as its lock queue advances.
+fn should_run_locally(
+    router: &Router,
+    first_key_region: Region,
+    task: &Task,
+    timed_out_on_peer: bool,
+) -> bool {
     let view = router.view.load();
     let is_own = |(db, key): &(_, &Bytes)| {
         view.coordinator(router.region_of(*db, key).partition) == Some(view.me)
     };
-    let is_apart = |partition| view.coordinator(partition) != view.coordinator(home.partition);
+    let is_apart =
+        |partition| view.coordinator(partition) != view.coordinator(first_key_region.partition);
     view.is_member(view.me)
         && (task.named_keys().iter().any(is_own)
-            || was_late && view.ring.partitions().iter().any(is_apart))
+            || timed_out_on_peer && view.ring.partitions().iter().any(is_apart))
 }
 
 fn is_fenced_write(router: &Router, view: &ClusterView, region: Region, task: &Task) -> bool {
     matches!(task.spec.in_step(), Handler::Write(_))
         && !view.is_sole_member_and_owner()
-        && !entry::has_weak_quorums(&router.core, view, region, task.quorum, false)
+        && !entry::lacks_quorum_overlap(&router.core, view, region, task.quorum, false)
 }
 
-fn is_outcome_recoverable(view: &ClusterView, task: &Task) -> bool {
+fn can_recover_lost_reply(view: &ClusterView, task: &Task) -> bool {
     view.is_member(view.me)
         && task.args.iter().map(Bytes::len).sum::<usize>() <= MAX_RESENDABLE_BYTES
 }
@@ -193,6 +220,6 @@ fn is_commit_enough_to_ack(
 }
 
 /// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
-async fn await_start_deadline(router: &Router, task: &Task, sent: Instant) {
-    sleep_until(sent + router.timeout + router.timeout_for(&task.args) + STEP_POLL).await;
+async fn await_forwarded_write_expiry(router: &Router, task: &Task, sent_at: Instant) {
+    sleep_until(sent_at + router.timeout + router.timeout_for(&task.args) + STEP_POLL).await;
 }

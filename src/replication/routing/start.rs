@@ -7,10 +7,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::at_coordinator::{
-    read_and_confirm_term, reroute, start_after_takeover, start_in_round, start_unfenced,
-    start_without_key_locks,
+    read_and_confirm_term, reroute, start_after_takeover, start_in_commit_round,
+    start_unfenced_task, start_without_key_locks,
 };
-use super::path::{Delay, LocalPath, Path};
+use super::path::{ExecutionPath, LocalExecutionPath, TaskWaitReason};
 use super::{Router, key_by_key, single_node};
 use crate::base::id::Region;
 use crate::cluster::ClusterView;
@@ -23,7 +23,7 @@ use crate::replica::pages::PreparedBlob;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::step::{across, entry, leftovers};
-use crate::replication::{Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
+use crate::replication::{CommandResult, MANY_ARGUMENTS, MAX_HOPS, StartedCommand, Task};
 use crate::resp::Reply;
 
 pub(crate) const MULTI_PARTITION_REPORT_ERROR: &str =
@@ -31,28 +31,32 @@ pub(crate) const MULTI_PARTITION_REPORT_ERROR: &str =
 
 impl Router {
     /// Starts a task that reads or writes keys. The caller has checked its arity.
-    pub fn start(self: &Arc<Self>, task: Task) -> Started {
+    pub fn start(self: &Arc<Self>, task: Task) -> StartedCommand {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
-            return self.start_in_region(entry::home_region(&self.steps, &task), task);
+            return self.start_in_region(entry::first_key_region(&self.steps, &task), task);
         }
-        match self.only_region(&task) {
+        match self.single_region_of_keys(&task) {
             Ok(Some(region)) => self.start_in_region(region, task),
-            Ok(None) => self.start_step(task, ClientMode::Standalone),
-            Err(error) => Started::Done(error.into()),
+            Ok(None) => self.start_atomic_task_on_any_keys(task, ClientMode::Standalone),
+            Err(error) => StartedCommand::Done(error.into()),
         }
     }
 
     /// Starts a task as one step that may use any keys and, for a client in standalone mode, any databases.
-    pub fn start_step(self: &Arc<Self>, mut task: Task, mode: ClientMode) -> Started {
+    pub fn start_atomic_task_on_any_keys(
+        self: &Arc<Self>,
+        mut task: Task,
+        mode: ClientMode,
+    ) -> StartedCommand {
         if task.quorum.report {
-            return match self.only_region(&task) {
+            return match self.single_region_of_keys(&task) {
                 Ok(Some(region)) if task.spec.in_draft.is_none() => {
                     self.start_in_region(region, task)
                 }
-                other => Started::Done(
+                other => StartedCommand::Done(
                     other
                         .err()
                         .unwrap_or(MULTI_PARTITION_REPORT_ERROR.into())
@@ -60,25 +64,25 @@ impl Router {
                 ),
             };
         }
-        let options = &mut task.step_mut().options;
+        let options = &mut task.step_state_mut().options;
         (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
         if self.view.load().is_sole_member_and_owner() {
             return self.start(task);
         }
         let started = self.start(task.clone());
-        if matches!(&started, Started::Done(it) if it.outcome.may_be_done()) {
+        if matches!(&started, StartedCommand::Done(it) if it.outcome.may_be_done()) {
             return started;
         }
         let this = self.clone();
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             let finished = this.await_finished(started).await;
             let started = if key_by_key::may_succeed_key_by_key(&task, finished.outcome) {
                 this.start_key_by_key(task)
-            } else if finished.needs_wider_scope()
+            } else if finished.needs_other_regions()
                 && (task.is_command() || this.view.load().is_sole_member_and_owner())
             {
                 // The coordinator runs an older version, or the cluster has shrunk meanwhile.
-                task.step_mut().runs_here = true;
+                task.step_state_mut().runs_here = true;
                 this.start(task)
             } else {
                 return finished;
@@ -87,12 +91,15 @@ impl Router {
         }))
     }
 
-    pub async fn run(self: &Arc<Self>, task: Task) -> Finished {
-        self.run_streamed(task).await.fetch_whole_reply().await
+    pub async fn run(self: &Arc<Self>, task: Task) -> CommandResult {
+        self.run_with_streamed_reply(task)
+            .await
+            .fetch_whole_reply()
+            .await
     }
 
     /// Runs a command to completion. A long reply may still have to be fetched from the node that produced it.
-    pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
+    pub(super) async fn run_with_streamed_reply(self: &Arc<Self>, task: Task) -> CommandResult {
         let began = Instant::now();
         let finished = self.await_finished(self.start(task)).await;
         self.record_latency(began.elapsed(), &finished.reply);
@@ -108,28 +115,36 @@ impl Router {
     }
 
     /// Starts a task whose first key lies in `home`.
-    pub(super) fn start_in_region(self: &Arc<Self>, home: Region, mut task: Task) -> Started {
+    pub(super) fn start_in_region(
+        self: &Arc<Self>,
+        home: Region,
+        mut task: Task,
+    ) -> StartedCommand {
         // Hold the view while starting: an ownership change cannot complete while the view is referenced.
         let view = self.view.load();
         let local = match self.choose_path(&view, home, &task) {
-            Path::Refuse(finished) => return Started::Done(*finished),
-            Path::Wait(delay) => return self.start_after(delay, home, task),
-            Path::SingleNode(regions) => return single_node::start(self, regions, task),
-            Path::RunHere => return across::spawn_step(&self.steps, home, task, None),
-            Path::Forward => {
+            ExecutionPath::Refuse(finished) => return StartedCommand::Done(*finished),
+            ExecutionPath::Wait(delay) => return self.wait_then_start_task(delay, home, task),
+            ExecutionPath::SingleNode(regions) => {
+                return single_node::start_task(self, regions, task);
+            }
+            ExecutionPath::RunHere => {
+                return across::spawn_cross_node_step(&self.steps, home, task, None);
+            }
+            ExecutionPath::Forward => {
                 let (this, entered) = match LoadGuard::admit(&self.load, &view, &task.args) {
                     Ok(entered) => (self.clone(), entered),
-                    Err(overloaded) => return Started::Done(overloaded),
+                    Err(overloaded) => return StartedCommand::Done(overloaded),
                 };
-                return Started::Later(Box::pin(async move {
+                return StartedCommand::Later(Box::pin(async move {
                     let _entered = entered;
                     this.forward(home, &mut task).await
                 }));
             }
-            Path::Coordinate(local) => local,
+            ExecutionPath::Coordinate(local) => local,
         };
-        trace::note(TraceEvent::Coordinates(home.partition));
-        trace::note_absent_owners(&view, home);
+        trace::record_event(TraceEvent::Coordinates(home.partition));
+        trace::record_down_owners(&view, home);
         let now = self.env.now_ms();
         match task
             .spec
@@ -148,64 +163,75 @@ impl Router {
                 .for_each(|(db, call)| self.record_key_access(db, &call, now)),
         }
         if view.is_sole_replica(home) || task.hops > MAX_HOPS || task.is_batch() {
-            self.coordinate(&view, home, local, task)
+            self.start_as_coordinator(&view, home, local, task)
         } else {
-            self.start_with_damage_retry(home, task, |task| {
-                self.coordinate(&view, home, local, task)
+            self.start_with_retry_on_corruption(home, task, |task| {
+                self.start_as_coordinator(&view, home, local, task)
             })
         }
     }
 
     #[inline]
-    fn coordinate(
+    fn start_as_coordinator(
         self: &Arc<Self>,
         view: &ClusterView,
         home: Region,
-        path: LocalPath,
+        path: LocalExecutionPath,
         task: Task,
-    ) -> Started {
+    ) -> StartedCommand {
         match path {
-            LocalPath::Direct => start_without_key_locks(self, view, home, task),
-            LocalPath::Unfenced => start_unfenced(self, view, home, task, None),
-            LocalPath::Takeover => start_after_takeover(self, view, home, task),
-            LocalPath::QuorumRead(term) => start_unfenced(self, view, home, task, Some(term)),
-            LocalPath::LeasedRead(term, read) => {
+            LocalExecutionPath::Direct => start_without_key_locks(self, view, home, task),
+            LocalExecutionPath::Unfenced => start_unfenced_task(self, view, home, task, None),
+            LocalExecutionPath::Takeover => start_after_takeover(self, view, home, task),
+            LocalExecutionPath::QuorumRead(term) => {
+                start_unfenced_task(self, view, home, task, Some(term))
+            }
+            LocalExecutionPath::LeasedRead(term, read) => {
                 match self.reader.read_if_leased(view, home, &task, read) {
-                    Some(finished) => Started::Done(finished),
+                    Some(finished) => StartedCommand::Done(finished),
                     // A round confirms the term once for all its reads.
                     None if self.leases.is_enabled() => {
-                        start_in_round(self, view, home, entry::key_ids(&task), task)
+                        start_in_commit_round(self, view, home, entry::key_ids(&task), task)
                     }
                     None => read_and_confirm_term(self, view, home, task, term),
                 }
             }
-            LocalPath::Round(keys) => start_in_round(self, view, home, keys, task),
-            LocalPath::Across => match LoadGuard::admit(&self.load, view, &task.args) {
-                Ok(entered) => across::spawn_step(&self.steps, home, task, Some(entered)),
-                Err(overloaded) => Started::Done(overloaded),
+            LocalExecutionPath::Round(keys) => start_in_commit_round(self, view, home, keys, task),
+            LocalExecutionPath::Across => match LoadGuard::admit(&self.load, view, &task.args) {
+                Ok(entered) => {
+                    across::spawn_cross_node_step(&self.steps, home, task, Some(entered))
+                }
+                Err(overloaded) => StartedCommand::Done(overloaded),
             },
         }
     }
 
     /// Waits out a delay, and then chooses the task's path anew.
-    pub(super) fn start_after(self: &Arc<Self>, delay: Delay, home: Region, task: Task) -> Started {
+    pub(super) fn wait_then_start_task(
+        self: &Arc<Self>,
+        delay: TaskWaitReason,
+        home: Region,
+        task: Task,
+    ) -> StartedCommand {
         let this = self.clone();
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             match delay {
-                Delay::Leftovers if !leftovers::await_open_steps(&this.steps, &task).await => {
+                TaskWaitReason::Leftovers
+                    if !leftovers::await_unfinished_steps(&this.steps, &task).await =>
+                {
                     return entry::timeout_error(&task, entry::KEYS_LOCKED_ERROR);
                 }
-                Delay::Leftovers => {}
-                Delay::NextView => {
+                TaskWaitReason::Leftovers => {}
+                TaskWaitReason::NextView => {
                     return this
                         .await_finished(reroute(&this, task, Instant::now()))
                         .await;
                 }
-                Delay::Blobs => return this.run_with_blobs(home, task).await,
-                Delay::Gate => this.gate.wait_until_open().await,
-                Delay::Regions(regions) => {
+                TaskWaitReason::Blobs => return this.store_large_args_then_run(home, task).await,
+                TaskWaitReason::Gate => this.gate.wait_until_open().await,
+                TaskWaitReason::Regions(regions) => {
                     let keys = task.key_set();
-                    while this.is_blocked_by_long_work(&regions, || keys.clone()) {
+                    while this.is_blocked_by_long_command(&regions, || keys.clone()) {
                         for region in &regions {
                             if let Err(busy) =
                                 this.running_scripts.await_release_or_busy(*region).await
@@ -219,13 +245,20 @@ impl Router {
                     }
                 }
             }
-            this.run_streamed(task).await
+            this.run_with_streamed_reply(task).await
         }))
     }
 
     /// Writes a task's large arguments to blobs on another thread, and then runs it.
-    async fn run_with_blobs(self: &Arc<Self>, home: Region, task: Task) -> Finished {
-        let (pages, in_progress) = (self.replica.pages().clone(), self.progress.begin(home));
+    async fn store_large_args_then_run(
+        self: &Arc<Self>,
+        home: Region,
+        task: Task,
+    ) -> CommandResult {
+        let (pages, in_progress) = (
+            self.replica.large_values().clone(),
+            self.progress.begin(home),
+        );
         let large = task.args.iter().filter(|arg| pages.needs_new_blob(arg));
         let large: Vec<Bytes> = large.cloned().collect();
         let prepare = move || {
@@ -237,17 +270,17 @@ impl Router {
         let prepared: Vec<PreparedBlob> = match blocking(&*self.env, prepare).await {
             Some(Ok(prepared)) => prepared,
             Some(Err(fault)) => return CommandError::Fault(fault).into(),
-            None => return Finished::too_few_replicas("this node is stopping"),
+            None => return CommandResult::too_few_replicas("this node is stopping"),
         };
         drop(in_progress);
-        let finished = self.run_streamed(task).await;
+        let finished = self.run_with_streamed_reply(task).await;
         self.env.drop_aside(prepared);
         finished
     }
 
     /// Returns the region of a task's keys, if it names them all and they have only one.
     #[inline]
-    fn only_region(&self, task: &Task) -> Result<Option<Region>, CommandError> {
+    fn single_region_of_keys(&self, task: &Task) -> Result<Option<Region>, CommandError> {
         let region_of = |key: &Bytes| check_key_length(key).map(|()| self.region_of(task.db, key));
         let call = task.call();
         if call.reads_undeclared_keys() {

@@ -19,35 +19,40 @@ use crate::peer::{
     DeltaRequest, PeerRefusal, Request, Response, StepRequest, StepResponse, SyncRequest,
 };
 use crate::replication::CoordinatorCore;
-use crate::replication::shared::wrote::{ConnectionWrites, DotSpan, Origin};
+use crate::replication::shared::wrote::{ConnectionWrites, DotSpan, RegionAndActor};
 use crate::resp::Reply;
 
 /// A connection's database and writes.
-type Waiter<'a> = (Db, &'a ConnectionWrites);
+type WaitingConnection<'a> = (Db, &'a ConnectionWrites);
 
 /// Counts the replicas that have a connection's writes.
 #[derive(Clone, Copy)]
-pub(crate) struct CopyCounter<'a> {
+pub(crate) struct WriteReplicaCounter<'a> {
     core: &'a CoordinatorCore,
 }
 
 impl Router {
-    pub(crate) fn copy_counter(&self) -> CopyCounter<'_> {
-        CopyCounter { core: &self.core }
+    pub(crate) fn write_replica_counter(&self) -> WriteReplicaCounter<'_> {
+        WriteReplicaCounter { core: &self.core }
     }
 }
 
-impl CopyCounter<'_> {
-    pub(crate) async fn wait(self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
+impl WriteReplicaCounter<'_> {
+    pub(crate) async fn wait_for_replicas(
+        self,
+        waiter: WaitingConnection<'_>,
+        replicas: i64,
+        timeout_ms: u64,
+    ) -> Reply {
         let count = self.await_replica_count(waiter, replicas, timeout_ms, false);
         Reply::Int(count.await)
     }
 
     pub(crate) async fn wait_aof(
         self,
-        waiter: Waiter<'_>,
-        local: i64,
-        replicas: i64,
+        waiter: WaitingConnection<'_>,
+        num_local: i64,
+        num_replicas: i64,
         timeout_ms: u64,
     ) -> Reply {
         let timeout = if timeout_ms == 0 {
@@ -55,31 +60,37 @@ impl CopyCounter<'_> {
         } else {
             Duration::from_millis(timeout_ms)
         };
-        let here = local > 0 && self.await_disk_sync(Instant::now() + timeout).await;
+        let here = num_local > 0 && self.await_disk_sync(Instant::now() + timeout).await;
         let others = self
-            .await_replica_count(waiter, replicas, timeout_ms, true)
+            .await_replica_count(waiter, num_replicas, timeout_ms, true)
             .await;
         Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others)])
     }
 
     /// Returns the replica count for `WAIT`: the number of nodes, including stand-ins, that have the connection's least
-    /// replicated write, minus one for the primary. Waits until that reaches `wanted`, or for `timeout_ms` (0: forever). With
-    /// `synced`, only copies synced to disk count.
+    /// replicated write, minus one for the primary. Waits until that reaches `min_replicas`, or for `timeout_ms` (0: forever).
+    /// With `fsynced_only`, only copies synced to disk count.
     async fn await_replica_count(
         self,
-        (db, writes): Waiter<'_>,
-        wanted: i64,
+        (db, writes): WaitingConnection<'_>,
+        min_replicas: i64,
         timeout_ms: u64,
-        synced: bool,
+        fsynced_only: bool,
     ) -> i64 {
         let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         // Poll quickly at first, because owners apply a step just after its reply is sent.
-        let (mut open, mut pause) = (writes.unconfirmed_spans(synced), WAIT_POLL / 16);
+        let (mut open, mut pause) = (writes.unconfirmed_dot_ranges(fsynced_only), WAIT_POLL / 16);
         loop {
             let limit = deadline.unwrap_or_else(|| self.core.call_deadline());
             let mut counts = Vec::new();
             for (origin, span) in &mut open {
-                counts.push(self.count_copies(writes, *origin, span, synced, limit));
+                counts.push(self.count_replicas_with_dots(
+                    writes,
+                    *origin,
+                    span,
+                    fsynced_only,
+                    limit,
+                ));
             }
             let Some(least) = join_all(counts).await.into_iter().min() else {
                 // The connection has no writes to wait for, so report the number of live replicas, using partition 0 as a sample.
@@ -88,7 +99,7 @@ impl CopyCounter<'_> {
                 return view.live_joint_peers(Region { db, partition }).len() as i64;
             };
             let have = i64::from(least.saturating_sub(1));
-            if have >= wanted || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            if have >= min_replicas || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return have;
             }
             sleep(pause).await;
@@ -96,14 +107,14 @@ impl CopyCounter<'_> {
         }
     }
 
-    /// Counts the distinct replicas that confirm before `limit` that they have all dots in `span`.
-    async fn count_copies(
+    /// Counts the distinct replicas that confirm before `deadline` that they have all dots in `span`.
+    async fn count_replicas_with_dots(
         self,
         writes: &ConnectionWrites,
-        origin: Origin,
+        origin: RegionAndActor,
         span: &mut DotSpan,
-        synced: bool,
-        limit: Instant,
+        fsynced_only: bool,
+        deadline: Instant,
     ) -> u8 {
         let (region, actor) = origin;
         let (nodes, owners) = {
@@ -113,17 +124,17 @@ impl CopyCounter<'_> {
         };
         // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.
         if owners.len() == 1 {
-            writes.confirm(origin, span.last, synced, DotSpan::NO_CHECK_NEEDED);
+            writes.record_replica_count(origin, span.last, fsynced_only, DotSpan::NO_CHECK_NEEDED);
             return 1;
         }
-        let known = span.copies[usize::from(synced)];
+        let known = span.copies[usize::from(fsynced_only)];
         if usize::from(known) >= nodes.len() {
             return known;
         }
         let mut asked = Vec::new();
         for node in &nodes {
-            let dots = self.fetch_dots_held_by(*node, origin, *span, synced, limit);
-            asked.push(timeout_at(limit, dots));
+            let dots = self.fetch_dots_held_by(*node, origin, *span, fsynced_only, deadline);
+            asked.push(timeout_at(deadline, dots));
         }
         let answers = join_all(asked).await.into_iter().zip(nodes);
         let (clocks, mut answered): (Vec<Clock>, Vec<NodeId>) = answers
@@ -137,7 +148,8 @@ impl CopyCounter<'_> {
         let has_gaps = !nowhere.is_empty() && !nowhere.contains(Dot::new(actor, span.last));
         if answered.len() == owners.len()
             || has_gaps
-                && timeout_at(limit, self.is_actor_among(actor, &answered)).await == Ok(true)
+                && timeout_at(deadline, self.any_node_has_actor_id(actor, &answered)).await
+                    == Ok(true)
         {
             // Do not wait for dots that no node has: a crash or an aborted step left them unused. But the range's first and last
             // dots belong to real writes, so if no node has one of those, a write was lost.
@@ -150,28 +162,28 @@ impl CopyCounter<'_> {
         }
         let copies = clocks.iter().filter(|clock| clock.covers(&due)).count();
         // Stop tracking writes that all owners have. `WAIT` also stops tracking writes that no replica has any more, which would
-        // otherwise lower every later result. `WAITAOF` (`synced`) does not, because it cannot tell a lost write from one that is
-        // not yet synced to disk.
-        let is_settled = copies >= owners.len() || is_lost && !synced;
+        // otherwise lower every later result. `WAITAOF` (`fsynced_only`) does not, because it cannot tell a lost write from one
+        // that is not yet synced to disk.
+        let is_settled = copies >= owners.len() || is_lost && !fsynced_only;
         let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
-        span.copies[usize::from(synced)] = copies;
+        span.copies[usize::from(fsynced_only)] = copies;
         let confirmed = if is_settled {
             DotSpan::NO_CHECK_NEEDED
         } else {
             copies
         };
-        writes.confirm(origin, span.last, synced, confirmed);
+        writes.record_replica_count(origin, span.last, fsynced_only, confirmed);
         copies
     }
 
-    async fn is_actor_among(self, actor: ActorId, nodes: &[NodeId]) -> bool {
+    async fn any_node_has_actor_id(self, actor: ActorId, nodes: &[NodeId]) -> bool {
         let view = self.core.view.load_full();
         let request = Request::Step(Box::new(StepRequest::IsActor { actor }));
         let peers = nodes.iter().filter(|node| **node != view.me);
         let calls = Vec::from_iter(peers.map(|node| self.core.env.call(*node, &request)));
         let is_yes =
             |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
-        nodes.contains(&view.me) && self.core.is_own_intact_actor(actor)
+        nodes.contains(&view.me) && self.core.is_own_actor_without_data_loss(actor)
             || join_all(calls).await.into_iter().any(is_yes)
     }
 
@@ -179,10 +191,10 @@ impl CopyCounter<'_> {
     async fn fetch_dots_held_by(
         self,
         node: NodeId,
-        (region, actor): Origin,
+        (region, actor): RegionAndActor,
         span: DotSpan,
-        synced: bool,
-        limit: Instant,
+        fsynced_only: bool,
+        deadline: Instant,
     ) -> Option<Clock> {
         let dot = Dot::new(actor, span.last);
         let is_here = node == self.core.view.load().me;
@@ -194,7 +206,7 @@ impl CopyCounter<'_> {
         } else {
             let request = Request::Sync(SyncRequest::Snapshot(region));
             match self.core.env.call(node, &request).await {
-                Ok(Response::Snapshot(snapshot)) if synced => clock = snapshot.clock,
+                Ok(Response::Snapshot(snapshot)) if fsynced_only => clock = snapshot.clock,
                 Ok(Response::Snapshot(snapshot)) => return Some(snapshot.clock),
                 _ => return None,
             }
@@ -202,12 +214,12 @@ impl CopyCounter<'_> {
         // Wait for the fsync only after reading the replica's clock, so that every write in that clock is then on disk.
         let has_last = if is_here {
             self.core.replica.has_seen_dot(region, dot)
-                && (!synced || self.await_disk_sync(limit).await)
+                && (!fsynced_only || self.await_disk_sync(deadline).await)
         } else {
             let request = Request::Delta(DeltaRequest::Has {
                 region,
                 dot,
-                synced,
+                synced: fsynced_only,
             });
             match self.core.env.call(node, &request).await {
                 Ok(Response::Done) => true,
@@ -218,8 +230,8 @@ impl CopyCounter<'_> {
         Some(if has_last { clock } else { Clock::new() })
     }
 
-    /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `limit` passes first.
-    pub(crate) async fn await_disk_sync(self, limit: Instant) -> bool {
+    /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `deadline` passes first.
+    pub(crate) async fn await_disk_sync(self, deadline: Instant) -> bool {
         let committer = self.core.replica.committer().clone();
         let last = committer.last_submitted();
         if committer.policy() == crate::storage::SyncPolicy::No {
@@ -230,7 +242,7 @@ impl CopyCounter<'_> {
             })
             .await;
         }
-        let synced = timeout_at(limit, committer.wait_synced(last)).await;
+        let synced = timeout_at(deadline, committer.wait_synced(last)).await;
         matches!(synced, Ok(Ok(())))
     }
 }

@@ -11,19 +11,19 @@ use crate::commands::core::session::Quorum;
 use crate::commands::transactions::WatchedKey;
 use crate::model::intent::KeyId;
 use crate::replication::shared::transaction::FINGERPRINT;
-use crate::replication::{Finished, Task, arguments};
+use crate::replication::{CommandResult, Task, arguments};
 use crate::resp::Reply;
 use crate::ring::Token;
 
 impl Router {
     /// Fetches a fingerprint of each key's current state from its coordinator, so that `EXEC` can tell whether a watched key has
     /// changed.
-    pub async fn fetch_fingerprints(
+    pub async fn fetch_watched_key_fingerprints(
         self: &Arc<Self>,
         db: Db,
         quorum: Quorum,
         keys: &[Bytes],
-    ) -> Result<Vec<WatchedKey>, Finished> {
+    ) -> Result<Vec<WatchedKey>, CommandResult> {
         let ids = keys.iter().map(|key| KeyId(db, Token::of(key))).collect();
         let in_use = &self.steps.key_watcher().in_use.add(ids);
         let reads = keys.iter().map(|key| async move {
@@ -41,7 +41,7 @@ impl Router {
                     in_use: in_use.clone(),
                 }),
                 Reply::Error(_) => Err(finished),
-                _ => Err(Finished::too_few_replicas(
+                _ => Err(CommandResult::too_few_replicas(
                     "the coordinator sent an unexpected reply",
                 )),
             }
@@ -54,10 +54,10 @@ impl Router {
         self: &Arc<Self>,
         quorum: Quorum,
         watched: &[WatchedKey],
-    ) -> Result<bool, Finished> {
+    ) -> Result<bool, CommandResult> {
         for key in watched {
             let now = self
-                .fetch_fingerprints(key.db, quorum, std::slice::from_ref(&key.key))
+                .fetch_watched_key_fingerprints(key.db, quorum, std::slice::from_ref(&key.key))
                 .await?;
             if now.first().is_none_or(|now| now.seen != key.seen) {
                 return Ok(false);

@@ -4,7 +4,7 @@
 //! concurrent writes ─▶ the peer's open batch ─▶ one call ─▶ "stored up to n, except these" ─▶ receipts
 //! ```
 //!
-//! Each write costs only its encoding and a [`Receipt`]; a batch shares one call, task, timer and commit. A batch is sent when
+//! Each write costs only its encoding and a [`DeliveryReceipt`]; a batch shares one call, task, timer and commit. A batch is sent when
 //! all runnable tasks have run, when it is full, or before any other call to its peer, which preserves the ordering of
 //! [`Env::call`].
 //!
@@ -35,7 +35,7 @@ use crate::storage::Committer;
 /// A batch is sent when it reaches this size, which takes the receiver a few milliseconds to apply.
 const BATCH_BYTES: usize = 64 << 10;
 
-pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallError>>;
+pub(in crate::replication) type PeerCallFuture = BoxFuture<'static, Result<Response, CallError>>;
 
 /// The streams of batched deltas to all peers. This type also wraps the coordinator's [`Env`], so that no other request to a peer
 /// overtakes the deltas in an unsent batch.
@@ -55,7 +55,7 @@ struct BatchInFlight(Mutex<BatchState>);
 #[derive(Default)]
 struct BatchState {
     /// The pending peer call. Set when the batch is sent, and taken by the task that awaits the response.
-    call: Option<Call>,
+    call: Option<PeerCallFuture>,
     is_late: bool,
     answer: Option<Result<Acknowledgement, CallError>>,
     /// The waker of the task that awaits each change, indexed by the change's position in the batch.
@@ -76,13 +76,13 @@ impl Drop for BatchCallbackGuard {
 
 /// A handle for tracking the delivery of one change.
 #[derive(Clone)]
-pub(in crate::replication) struct Receipt {
+pub(in crate::replication) struct DeliveryReceipt {
     batch: Arc<BatchInFlight>,
     number: u32,
 }
 
 /// The delivery state of a change.
-pub(in crate::replication) enum Delivery {
+pub(in crate::replication) enum DeliveryState {
     /// The response is pending, but not overdue.
     Timely,
     /// The response is overdue.
@@ -113,7 +113,7 @@ impl ChangeStreams {
         self: &Arc<Self>,
         peer: NodeId,
         change: &Request,
-    ) -> Receipt {
+    ) -> DeliveryReceipt {
         let mut open = self.open.lock();
         let (writer, batch) = open.entry(peer).or_default();
         let (number, batch) = (writer.push(change), batch.clone());
@@ -130,21 +130,22 @@ impl ChangeStreams {
             let carrying = self.clone().send_and_await_batch(peer, guard);
             self.env.spawn(Box::pin(carrying));
         }
-        Receipt { batch, number }
+        DeliveryReceipt { batch, number }
     }
 
     /// Queries a peer about a row. First sends any deltas still batched for that peer, which would otherwise report those changes
     /// as missing.
-    pub(crate) fn query_row(&self, peer: NodeId, question: RowQuestion) -> Call {
+    pub(crate) fn query_row(&self, peer: NodeId, question: RowQuestion) -> PeerCallFuture {
         self.flush_batch(peer, None);
-        self.questions.ask(peer, question)
+        self.questions.query_row(peer, question)
     }
 
-    /// Sends the batch being collected for a peer. If `only` is given, does nothing unless that batch is the current one.
-    fn flush_batch(&self, peer: NodeId, only: Option<&Arc<BatchInFlight>>) {
+    /// Sends the batch being collected for a peer. If `expected_batch` is given, does nothing unless that batch is the current
+    /// one.
+    fn flush_batch(&self, peer: NodeId, expected_batch: Option<&Arc<BatchInFlight>>) {
         // Hold the lock until the batch is sent, or the next batch could overtake it.
         let mut open = self.open.lock();
-        let is_meant = |batch| only.is_none_or(|only| Arc::ptr_eq(only, batch));
+        let is_meant = |batch| expected_batch.is_none_or(|it| Arc::ptr_eq(it, batch));
         if open.get(&peer).is_some_and(|(_, batch)| is_meant(batch))
             && let Some((writer, batch)) = open.remove(&peer)
         {
@@ -154,8 +155,8 @@ impl ChangeStreams {
         }
     }
 
-    async fn send_and_await_batch(self: Arc<Self>, peer: NodeId, carried: BatchCallbackGuard) {
-        let batch = &carried.0;
+    async fn send_and_await_batch(self: Arc<Self>, peer: NodeId, batch_guard: BatchCallbackGuard) {
+        let batch = &batch_guard.0;
         yield_now().await;
         self.flush_batch(peer, Some(batch));
         let Some(call) = batch.0.lock().call.take() else {
@@ -166,7 +167,7 @@ impl ChangeStreams {
         let _ = join(self.await_answer(peer, batch, call), commit).await;
     }
 
-    async fn await_answer(&self, peer: NodeId, batch: &Arc<BatchInFlight>, call: Call) {
+    async fn await_answer(&self, peer: NodeId, batch: &Arc<BatchInFlight>, call: PeerCallFuture) {
         let (began, mut call) = (Instant::now(), pin!(call));
         let mut answer = timeout(self.latencies.give_up_after(peer), &mut call).await;
         if answer.is_err() {
@@ -202,13 +203,13 @@ impl BatchInFlight {
     }
 }
 
-impl Receipt {
+impl DeliveryReceipt {
     /// Returns the delivery state. If the response is pending, registers `waker` for the next state change.
-    pub(crate) fn poll_delivery(&self, waker: &Waker) -> Delivery {
+    pub(crate) fn poll_delivery(&self, waker: &Waker) -> DeliveryState {
         let mut flight = self.batch.0.lock();
         if let Some(answer) = &flight.answer {
             let exception = answer.as_ref().map(|it| it.exception_at(self.number));
-            return Delivery::Answered(exception.map_err(|error| *error));
+            return DeliveryState::Answered(exception.map_err(|error| *error));
         }
         let place = self.number as usize;
         if flight.waiting.len() <= place {
@@ -219,9 +220,9 @@ impl Receipt {
             none => *none = Some(waker.clone()),
         }
         if flight.is_late {
-            Delivery::Late
+            DeliveryState::Late
         } else {
-            Delivery::Timely
+            DeliveryState::Timely
         }
     }
 
@@ -261,7 +262,7 @@ impl Env for ChangeStreams {
         self.env.step_aside();
     }
 
-    fn call(&self, to: NodeId, request: &Request) -> Call {
+    fn call(&self, to: NodeId, request: &Request) -> PeerCallFuture {
         self.questions.flush_batch(to);
         self.flush_batch(to, None);
         self.env.call(to, request)

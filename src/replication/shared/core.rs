@@ -16,7 +16,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use super::gate::WriteGate;
-use super::progress::{Progress, ProgressGuard};
+use super::progress::{LongOperationTracker, ProgressGuard};
 use super::quorum::Quorums;
 use super::running_scripts::RunningScripts;
 use super::throttle::{Throttle, ThrottleSettings};
@@ -26,12 +26,12 @@ use crate::cluster::{ClusterView, Health, NEW_ROWS};
 use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::env::Env;
-use crate::model::SharedFeatures;
+use crate::model::ClusterWideFeatures;
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::Reply;
-use crate::storage::{StoreError, Ticket};
+use crate::storage::{CommitTicket, StoreError};
 
 /// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
 /// loop when two nodes consider each other the coordinator.
@@ -60,7 +60,7 @@ pub struct CoordinatorCore {
     /// The rate limiter for background work.
     pub(in crate::replication) throttle: Throttle,
     /// Tracks large operations in progress, which extend timeouts.
-    pub(in crate::replication) progress: Arc<Progress>,
+    pub(in crate::replication) progress: Arc<LongOperationTracker>,
     pub(in crate::replication) running_scripts: RunningScripts,
     /// New writes wait here while the cluster is cut for an export or backup.
     pub(in crate::replication) gate: Arc<WriteGate>,
@@ -68,11 +68,13 @@ pub struct CoordinatorCore {
     batches: AtomicBool,
 }
 
-fn share_features(replica: &Replica, view: &ClusterView) {
-    replica.row_cache().set_shared_features(SharedFeatures {
-        short_cursors: view.all_support_short_cursors(),
-        new_rows: view.all_support(NEW_ROWS),
-    });
+fn update_cluster_feature_flags(replica: &Replica, view: &ClusterView) {
+    replica
+        .row_cache()
+        .set_shared_features(ClusterWideFeatures {
+            short_cursors: view.all_support_short_cursors(),
+            new_rows: view.all_support(NEW_ROWS),
+        });
 }
 
 impl CoordinatorCore {
@@ -84,20 +86,20 @@ impl CoordinatorCore {
         databases: u16,
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
-        let progress = Progress::new(timeout);
-        share_features(&replica, &view);
+        let progress = LongOperationTracker::new(timeout);
+        update_cluster_feature_flags(&replica, &view);
         replica.access_stats().begin_tracking(env.now_ms());
         let (reporter, aside) = (progress.clone(), env.clone());
         replica
-            .long_work()
+            .long_work_registry()
             .set_begin_callback(Box::new(move |region| {
                 let in_progress = reporter.begin(region);
                 aside.step_aside();
                 Box::new(in_progress)
             }));
         let running_scripts = RunningScripts::default();
-        running_scripts.report_to(progress.clone());
-        replica.set_busy_check(running_scripts.busy_check());
+        running_scripts.set_progress_tracker(progress.clone());
+        replica.set_busy_script_check(running_scripts.busy_error_callback());
         Arc::new(CoordinatorCore {
             running_scripts,
             gate: Arc::default(),
@@ -131,7 +133,7 @@ impl CoordinatorCore {
         &self.quorums
     }
 
-    pub(crate) fn databases(&self) -> u16 {
+    pub(crate) fn database_count(&self) -> u16 {
         self.databases
     }
 
@@ -143,7 +145,7 @@ impl CoordinatorCore {
         &self.throttle
     }
 
-    pub fn progress(&self) -> &Arc<Progress> {
+    pub fn progress_tracker(&self) -> &Arc<LongOperationTracker> {
         &self.progress
     }
 
@@ -155,10 +157,10 @@ impl CoordinatorCore {
         &self.gate
     }
 
-    /// Installs a new view, and calls `follow` with it before another can be installed.
-    pub(crate) fn replace_view(&self, view: ClusterView, follow: impl FnOnce(&ClusterView)) {
+    /// Installs a new view, and calls `on_replaced` with it before another can be installed.
+    pub(crate) fn replace_view(&self, view: ClusterView, on_replaced: impl FnOnce(&ClusterView)) {
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
-        share_features(&self.replica, &view);
+        update_cluster_feature_flags(&self.replica, &view);
         let former = self.view.swap(view.clone());
         let is_gained =
             |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);
@@ -167,7 +169,7 @@ impl CoordinatorCore {
                 .access_stats()
                 .begin_tracking(self.env.now_ms());
         }
-        follow(&view);
+        on_replaced(&view);
         *swapped = Instant::now();
         self.notify_view_or_authority_change();
     }
@@ -182,7 +184,7 @@ impl CoordinatorCore {
     }
 
     /// Sends each delta and row query separately, for simulations that tamper with single messages.
-    pub fn disable_batches(&self) {
+    pub fn disable_peer_batching(&self) {
         self.batches.store(false, Ordering::Relaxed);
     }
 
@@ -201,11 +203,11 @@ impl CoordinatorCore {
 
     /// Returns whether the view changed very recently. Another change often follows, for example when a new member first
     /// responds, or while a starting node connects to its peers.
-    pub(in crate::replication) fn is_view_fresh(&self) -> bool {
-        Instant::now() < self.view_fresh_until()
+    pub(in crate::replication) fn has_view_changed_recently(&self) -> bool {
+        Instant::now() < self.view_considered_stable_at()
     }
 
-    pub(in crate::replication) fn view_fresh_until(&self) -> Instant {
+    pub(in crate::replication) fn view_considered_stable_at(&self) -> Instant {
         *self.swapped.lock() + FRESH_VIEW.of(self.timeout)
     }
 
@@ -235,10 +237,10 @@ impl CoordinatorCore {
             .await
     }
 
-    /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W (`write`), capped at a majority,
+    /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W, capped at a majority,
     /// since a step commits at a majority.
-    pub(crate) fn min_copies(&self, owners: usize, write: usize) -> usize {
-        write.min(owners / 2 + 1)
+    pub(crate) fn guaranteed_copies(&self, owner_count: usize, write_quorum: usize) -> usize {
+        write_quorum.min(owner_count / 2 + 1)
     }
 
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
@@ -256,57 +258,63 @@ impl CoordinatorCore {
     }
 
     /// Delays a read-only result until the pending writes in `region` (all regions if `None`) are stored, since a crash could
-    /// still lose data that it read. No wait is needed if the store `had_failed` earlier, because reads then see only stored
+    /// still lose data that it read. No wait is needed if the `store_had_failed` earlier, because reads then see only stored
     /// data.
     #[inline]
     pub(in crate::replication) fn reply_once_stored(
         &self,
-        finished: Finished,
+        finished: CommandResult,
         region: Option<Region>,
-        had_failed: bool,
-    ) -> Started {
+        store_had_failed: bool,
+    ) -> StartedCommand {
         let committer = self.replica.committer();
         let (committed, mut ticket) = (committer.committed(), committer.last_submitted());
         if let Some(region) = region.filter(|_| ticket > committed) {
-            ticket = self.replica.last_ticket(region);
+            ticket = self.replica.last_commit_ticket(region);
         }
         let is_refusal =
             matches!(finished.outcome, CommandOutcome::NotDone(why) if why != Obstacle::Rejected);
-        if ticket <= committed || had_failed || is_refusal {
-            Started::Done(finished)
+        if ticket <= committed || store_had_failed || is_refusal {
+            StartedCommand::Done(finished)
         } else {
-            Started::Committed(finished, ticket)
+            StartedCommand::Committed(finished, ticket)
         }
     }
 
-    pub async fn await_finished(&self, started: Started) -> Finished {
+    pub async fn await_finished(&self, started: StartedCommand) -> CommandResult {
         match started {
-            Started::Done(finished) => finished,
-            Started::Committed(finished, ticket) => self.await_commit(finished, ticket).await,
-            Started::Later(later) => later.await,
+            StartedCommand::Done(finished) => finished,
+            StartedCommand::Committed(finished, ticket) => {
+                self.await_commit(finished, ticket).await
+            }
+            StartedCommand::Later(later) => later.await,
         }
     }
 
     /// Runs `work` in its own task, so that it completes even if the client disconnects.
     pub(crate) fn spawn_detached(
         &self,
-        work: impl Future<Output = Finished> + Send + 'static,
-    ) -> BoxFuture<'static, Finished> {
+        work: impl Future<Output = CommandResult> + Send + 'static,
+    ) -> BoxFuture<'static, CommandResult> {
         let (done, wait) = tokio::sync::oneshot::channel();
         self.env.spawn(Box::pin(async move {
             let _ = done.send(work.await);
         }));
         Box::pin(async move {
             wait.await
-                .unwrap_or_else(|_| Finished::unknown_outcome("this node is stopping"))
+                .unwrap_or_else(|_| CommandResult::unknown_outcome("this node is stopping"))
         })
     }
 
     /// Waits until a command's writes are stored locally, and returns its result.
-    pub(crate) async fn await_commit(&self, finished: Finished, ticket: Ticket) -> Finished {
+    pub(crate) async fn await_commit(
+        &self,
+        finished: CommandResult,
+        ticket: CommitTicket,
+    ) -> CommandResult {
         match self.replica.committer().wait(ticket).await {
             Ok(()) => finished,
-            Err(error) => Finished::unknown_outcome(error),
+            Err(error) => CommandResult::unknown_outcome(error),
         }
     }
 
@@ -318,7 +326,7 @@ impl CoordinatorCore {
     }
 
     /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
-    pub(in crate::replication) fn is_own_intact_actor(&self, actor: ActorId) -> bool {
+    pub(in crate::replication) fn is_own_actor_without_data_loss(&self, actor: ActorId) -> bool {
         self.replica.actor() == actor
             && self.may_issue_dots()
             && !self.replica.identity().is_amnesiac()
@@ -339,7 +347,7 @@ impl CoordinatorCore {
     }
 
     /// Sends a request at once, and waits for the response until the peer timeout.
-    pub(in crate::replication) fn ask(
+    pub(in crate::replication) fn call_peer(
         &self,
         node: NodeId,
         request: &Request,
@@ -348,16 +356,18 @@ impl CoordinatorCore {
     }
 
     /// Sends a request to all live peers, and returns the responses that arrive in time.
-    pub(crate) async fn ask_all(&self, request: &Request) -> Vec<Response> {
+    pub(crate) async fn call_live_peers(&self, request: &Request) -> Vec<Response> {
         let view = self.view.load_full();
         let is_asked = |node: &&NodeId| **node != view.me && view.is_live(**node);
         let peers = view.nodes.keys().filter(is_asked);
-        let answers = join_all(peers.map(|node| self.ask(*node, request))).await;
+        let answers = join_all(peers.map(|node| self.call_peer(*node, request))).await;
         answers.into_iter().flatten().collect()
     }
 
     /// Waits until the store has all changes that were submitted so far.
-    pub(in crate::replication) async fn await_stored(&self) -> Result<(), StoreError> {
+    pub(in crate::replication) async fn await_pending_writes_stored(
+        &self,
+    ) -> Result<(), StoreError> {
         let committer = self.replica.committer();
         committer.wait(committer.last_submitted()).await
     }
@@ -406,11 +416,11 @@ impl CoordinatorCore {
     /// Errors are returned unchanged.
     pub(in crate::replication) fn with_quorum_report(
         &self,
-        finished: Finished,
+        finished: CommandResult,
         region: Region,
-        needed: usize,
+        required_replicas: usize,
         answered: impl IntoIterator<Item = NodeId>,
-    ) -> Finished {
+    ) -> CommandResult {
         if finished.reply.is_error() {
             return finished;
         }
@@ -432,13 +442,13 @@ impl CoordinatorCore {
         let answered = owners.len() + stand_ins.len();
         let reply = Reply::map([
             ("reply", finished.reply),
-            ("needed", Reply::Int(needed as i64)),
+            ("needed", Reply::Int(required_replicas as i64)),
             ("answered", Reply::Int(answered as i64)),
             ("owners", names(owners)),
             ("stand-ins", names(stand_ins)),
             ("zones", names(zones.into_iter().collect())),
         ]);
-        Finished { reply, ..finished }
+        CommandResult { reply, ..finished }
     }
 }
 

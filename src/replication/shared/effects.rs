@@ -25,14 +25,14 @@ pub(crate) struct PendingEffects {
 
 /// Messages that are published together.
 #[derive(Default)]
-pub(crate) struct MessageBatch {
+pub(crate) struct PubSubBatch {
     /// The id of the step that publishes them, if another node may repeat them.
     pub(crate) step: Option<u64>,
     pub(crate) is_repeat: bool,
     pub(crate) news: Vec<News>,
 }
 
-wire!(struct MessageBatch { step, is_repeat, news });
+wire!(struct PubSubBatch { step, is_repeat, news });
 wire!(struct News { shard, channel, message });
 
 /// The memory overhead charged per line.

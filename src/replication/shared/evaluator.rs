@@ -47,12 +47,15 @@ impl Evaluator {
         })
     }
 
-    /// Returns the right to publish next, if `noted` has something to publish. A write on a single node takes it under its locks,
-    /// and keeps it until it has published, so that another thread's later write cannot overtake it. The wait is limited, because
-    /// a long command may need the caller's locks while it has the turn.
+    /// Returns the right to publish next, if `effects` has something to publish. A write on a single node takes it under its
+    /// locks, and keeps it until it has published, so that another thread's later write cannot overtake it. The wait is limited,
+    /// because a long command may need the caller's locks while it has the turn.
     #[inline]
-    pub(crate) fn lock_publish_order(&self, noted: &PendingEffects) -> Option<MutexGuard<'_, ()>> {
-        let is_needed = !noted.events.is_empty() || !noted.news.is_empty();
+    pub(crate) fn lock_publish_order(
+        &self,
+        effects: &PendingEffects,
+    ) -> Option<MutexGuard<'_, ()>> {
+        let is_needed = !effects.events.is_empty() || !effects.news.is_empty();
         is_needed.then(|| self.turn.try_lock_for(PUBLISH_TURN))?
     }
 
@@ -71,7 +74,7 @@ impl Evaluator {
             may_refuse: true,
         };
         let admit = || {
-            trace::note(TraceEvent::Locked);
+            trace::record_event(TraceEvent::Locked);
             self.check_deadline(task)
         };
         let _writer = task.quorum.writer.map(WriterScope::enter);
@@ -89,36 +92,37 @@ impl Evaluator {
         }
     }
 
-    /// Runs a write command on a draft. Collects in `noted` what must be published afterwards: a script's messages and, if
+    /// Runs a write command on a draft. Collects in `effects` what must be published afterwards: a script's messages and, if
     /// enabled, the keyspace events.
     pub(crate) fn run_write(
         &self,
         task: &Task,
         draft: &mut Draft,
-        noted: &mut PendingEffects,
+        effects: &mut PendingEffects,
     ) -> Answer {
-        let answer = self
-            .run_write_with_offsets(task, draft, noted, &|head| self.watched.digest_offset(head));
-        noted.expired = draft.count_written_expired_keys();
+        let answer = self.run_write_with_watch_offsets(task, draft, effects, &|head| {
+            self.watched.key_digest_correction(head)
+        });
+        effects.expired = draft.count_written_expired_keys();
         answer
     }
 
     /// Runs a write command like [`Evaluator::run_write`], but does not count expired keys in the statistics. `digest_offset`
     /// returns the correction to a key's digest that keeps `WATCH` from treating no-op writes as changes.
     #[inline]
-    pub(crate) fn run_write_with_offsets(
+    pub(crate) fn run_write_with_watch_offsets(
         &self,
         task: &Task,
         draft: &mut Draft,
-        noted: &mut PendingEffects,
+        effects: &mut PendingEffects,
         digest_offset: &dyn Fn(&Bytes) -> u128,
     ) -> Answer {
         // Discard the events of an earlier evaluation, if the command was restarted.
-        self.discard(noted);
-        let questions = task.question_handler();
+        self.discard_effects(effects);
+        let questions = task.server_command_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
         let mut change =
-            |call: &Call, draft: &mut Draft| self.run_call(call, draft, questions, noted);
+            |call: &Call, draft: &mut Draft| self.run_call(call, draft, questions, effects);
         let answer = match task.queued_commands() {
             Some(queue) => {
                 transaction::execute_transaction(task, queue, draft, digest_offset, &mut change)
@@ -141,11 +145,11 @@ impl Evaluator {
 
     /// Discards the events and messages of a draft that will not be committed. Also undoes the corrections to key digests that
     /// would have hidden the draft's no-op writes from `WATCH`.
-    pub(crate) fn discard(&self, noted: &mut PendingEffects) {
-        noted.events.clear();
-        noted.news.clear();
-        noted.monitored = ScriptMonitorLines::default();
-        while let Some((head, by)) = noted.offsets.pop() {
+    pub(crate) fn discard_effects(&self, effects: &mut PendingEffects) {
+        effects.events.clear();
+        effects.news.clear();
+        effects.monitored = ScriptMonitorLines::default();
+        while let Some((head, by)) = effects.offsets.pop() {
             self.core.replica.watches().xor_digest_offset(&head, by);
         }
     }
@@ -156,17 +160,17 @@ impl Evaluator {
         call: &Call,
         draft: &mut Draft,
         questions: Option<&dyn Questions>,
-        noted: &mut PendingEffects,
+        effects: &mut PendingEffects,
     ) -> Answer {
         if let Some(message) = transaction::parse_publish_call(call) {
-            let receivers = self.publisher.receivers(&message);
-            noted.news.push(message);
+            let receivers = self.publisher.subscriber_count(&message);
+            effects.news.push(message);
             return Ok(int_reply(receivers));
         }
-        let classes = self.publisher.classes();
+        let classes = self.publisher.enabled_event_classes();
         let has_events = classes.any();
-        let events = &mut noted.events;
-        let offsets = &mut noted.offsets;
+        let events = &mut effects.events;
+        let offsets = &mut effects.offsets;
         let mut note = |call: &Call, draft: &mut Draft| {
             if has_events {
                 events.extend(events::of(call, draft));
@@ -174,15 +178,16 @@ impl Evaluator {
             if classes.has_misses() && matches!(call.spec.run, Handler::Read(_)) {
                 events.extend(draft.read(|view| events::of_misses(call, view)));
             }
-            if self.watched.may_be_no_op(call, draft) {
-                self.watched.offset_no_op_writes(call, draft, offsets);
+            if self.watched.may_be_no_op_on_watched_key(call, draft) {
+                self.watched
+                    .hide_no_op_writes_from_watch(call, draft, offsets);
             }
         };
         if script_call::is_eval(call.spec) {
             let context = ScriptContext {
                 note: &mut note,
-                news: &mut noted.news,
-                monitored: &mut noted.monitored,
+                news: &mut effects.news,
+                monitored: &mut effects.monitored,
                 questions,
             };
             return self.scripts.run(call, draft, context);
@@ -192,7 +197,7 @@ impl Evaluator {
             Handler::Read(read) => draft.read(|view| read(call, view)),
             _ => questions.ok_or(Obstacle::OtherRegion)?.answer(call, draft),
         };
-        if !has_events && !self.watched.may_be_no_op(call, draft) {
+        if !has_events && !self.watched.may_be_no_op_on_watched_key(call, draft) {
             return command(call, draft);
         }
         draft.editor().set_savepoint();
@@ -205,7 +210,11 @@ impl Evaluator {
 
     /// Calls `evaluate`, and fails a transaction or script as a whole if damaged data was read meanwhile. Streamed parts of its
     /// reply are read in full now: if damage showed only after the commit, no other owner could rerun the command.
-    pub(crate) fn fail_if_damaged(&self, task: &Task, evaluate: impl FnOnce() -> Answer) -> Answer {
+    pub(crate) fn run_and_fail_on_corruption(
+        &self,
+        task: &Task,
+        evaluate: impl FnOnce() -> Answer,
+    ) -> Answer {
         if task.is_command() {
             return evaluate();
         }

@@ -11,7 +11,7 @@ use crate::resp::Reply;
 
 /// The result of a command.
 #[derive(Debug, Clone)]
-pub struct Finished {
+pub struct CommandResult {
     pub reply: Reply,
     /// The dots of the command's writes, for `WAIT`.
     pub wrote: CommandWrites,
@@ -19,17 +19,17 @@ pub struct Finished {
     pub outcome: CommandOutcome,
 }
 
-impl Finished {
-    fn without_writes(outcome: CommandOutcome, reply: Reply) -> Finished {
-        Finished {
+impl CommandResult {
+    fn without_writes(outcome: CommandOutcome, reply: Reply) -> CommandResult {
+        CommandResult {
             outcome,
-            ..Finished::done(reply, None)
+            ..CommandResult::done(reply, None)
         }
     }
 
     /// Returns the result of a command that ran to completion, even if its reply is an error.
-    pub fn done(reply: Reply, wrote: impl Into<CommandWrites>) -> Finished {
-        Finished {
+    pub fn done(reply: Reply, wrote: impl Into<CommandWrites>) -> CommandResult {
+        CommandResult {
             reply,
             wrote: wrote.into(),
             outcome: CommandOutcome::Done,
@@ -37,38 +37,38 @@ impl Finished {
     }
 
     /// Wraps the reply of a command that wrote nothing. The outcome is "not done" for an error reply, and "done" otherwise.
-    pub fn from_reply(reply: Reply) -> Finished {
+    pub fn from_reply(reply: Reply) -> CommandResult {
         let outcome = if reply.is_error() {
             CommandOutcome::NotDone(Obstacle::Rejected)
         } else {
             CommandOutcome::Done
         };
-        Finished::without_writes(outcome, reply)
+        CommandResult::without_writes(outcome, reply)
     }
 
     /// Builds the error reply for `outcome`, including `detail` if the message takes one.
     pub(in crate::replication) fn failed(
         outcome: CommandOutcome,
         detail: impl Display,
-    ) -> Finished {
-        Finished::without_writes(outcome, Reply::error(outcome.text(detail)))
+    ) -> CommandResult {
+        CommandResult::without_writes(outcome, Reply::error(outcome.text(detail)))
     }
 
     /// Reports that the command had no effect because too few replicas were available. A retry is safe.
-    pub(crate) fn too_few_replicas(why: impl Display) -> Finished {
-        Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
+    pub(crate) fn too_few_replicas(why: impl Display) -> CommandResult {
+        CommandResult::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
     }
 
     /// Reports that the command was not tried again because its client had closed the connection.
-    pub(crate) fn abandoned() -> Finished {
-        Finished::too_few_replicas(
+    pub(crate) fn client_disconnected() -> CommandResult {
+        CommandResult::too_few_replicas(
             "the connection was closed while the command waited for another node",
         )
     }
 
     /// Reports that the command may have taken effect, or may still do so.
-    pub fn unknown_outcome(why: impl Display) -> Finished {
-        Finished::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)
+    pub fn unknown_outcome(why: impl Display) -> CommandResult {
+        CommandResult::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)
     }
 
     /// Returns whether the command had no effect because too few replicas were available.
@@ -77,7 +77,7 @@ impl Finished {
     }
 
     /// Returns whether a step was dropped, without effect, because it needs more than the node that evaluated it could give.
-    pub(crate) fn needs_wider_scope(&self) -> bool {
+    pub(crate) fn needs_other_regions(&self) -> bool {
         self.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
     }
 
@@ -91,7 +91,7 @@ impl Finished {
 
     /// Converts a forwarded command's result to the response for its sender.
     pub(crate) fn into_response(self) -> Response {
-        let Finished { reply, wrote, .. } = self;
+        let CommandResult { reply, wrote, .. } = self;
         if wrote.all().len() > 1 && self.outcome == CommandOutcome::Done {
             let dots = wrote.all().to_vec();
             return Response::Step(Box::new(StepResponse::Wrote { reply, dots }));
@@ -103,20 +103,20 @@ impl Finished {
         }
     }
 
-    /// Extracts a command's result from a peer's response; `None` if it holds no result. `unfold` is
+    /// Extracts a command's result from a peer's response; `None` if it holds no result. `map_reply` is
     /// applied to the reply, for example to strip trace events.
     pub(crate) fn from_response(
         response: Response,
-        unfold: impl FnOnce(Reply) -> Reply,
-    ) -> Option<Finished> {
+        map_reply: impl FnOnce(Reply) -> Reply,
+    ) -> Option<CommandResult> {
         let (reply, wrote, outcome) = match response {
             Response::Finished {
                 reply,
                 wrote,
                 outcome,
-            } => (unfold(reply), wrote, outcome),
+            } => (map_reply(reply), wrote, outcome),
             // A node of 0.3.0 omits the outcome for a sender that it does not know as a member.
-            Response::Reply { reply, wrote } => match unfold(reply) {
+            Response::Reply { reply, wrote } => match map_reply(reply) {
                 reply @ Reply::Error(_) => (
                     reply,
                     wrote,
@@ -128,11 +128,11 @@ impl Finished {
                 let StepResponse::Wrote { reply, dots } = *step else {
                     return None;
                 };
-                return Some(Finished::done(unfold(reply), dots));
+                return Some(CommandResult::done(map_reply(reply), dots));
             }
             _ => return None,
         };
-        Some(Finished {
+        Some(CommandResult {
             outcome,
             reply,
             wrote: wrote.into(),
@@ -140,26 +140,26 @@ impl Finished {
     }
 }
 
-impl From<Reply> for Finished {
-    fn from(reply: Reply) -> Finished {
-        Finished::from_reply(reply)
+impl From<Reply> for CommandResult {
+    fn from(reply: Reply) -> CommandResult {
+        CommandResult::from_reply(reply)
     }
 }
 
-impl From<CommandError> for Finished {
-    fn from(error: CommandError) -> Finished {
-        Finished::without_writes(error.outcome(), error.into_reply())
+impl From<CommandError> for CommandResult {
+    fn from(error: CommandError) -> CommandResult {
+        CommandResult::without_writes(error.outcome(), error.into_reply())
     }
 }
 
-impl From<Answer> for Finished {
-    fn from(answer: Answer) -> Finished {
-        answer.map_or_else(Finished::from, Finished::from_reply)
+impl From<Answer> for CommandResult {
+    fn from(answer: Answer) -> CommandResult {
+        answer.map_or_else(CommandResult::from, CommandResult::from_reply)
     }
 }
 
-impl From<NoHeadroom> for Finished {
-    fn from(refused: NoHeadroom) -> Finished {
+impl From<NoHeadroom> for CommandResult {
+    fn from(refused: NoHeadroom) -> CommandResult {
         CommandError::from(refused).into()
     }
 }
@@ -178,9 +178,12 @@ mod tests {
             let mut frame = BytesMut::new();
             response.put(&mut frame);
             let read = Response::read(frame.freeze()).unwrap();
-            Finished::from_response(read, identity).unwrap().outcome
+            CommandResult::from_response(read, identity)
+                .unwrap()
+                .outcome
         };
-        let Finished { reply, wrote, .. } = Finished::too_few_replicas("1 of 2 replicas reachable");
+        let CommandResult { reply, wrote, .. } =
+            CommandResult::too_few_replicas("1 of 2 replicas reachable");
         let wrote = wrote.last();
         let released = Response::Reply {
             reply: reply.clone(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 
-use super::effects::{MessageBatch, PendingEffects, ScriptMonitorLines};
+use super::effects::{PendingEffects, PubSubBatch, ScriptMonitorLines};
 use crate::base::id::{Db, Region};
 use crate::commands::Call;
 use crate::commands::core::caching::WriterId;
@@ -15,7 +15,7 @@ use crate::commands::events::{self, Classes, Event};
 use crate::commands::node::pubsub::News;
 use crate::model::intent::Intent;
 use crate::model::{Draft, Fault, View};
-use crate::replication::{Started, Task};
+use crate::replication::{StartedCommand, Task};
 
 #[derive(Clone)]
 pub(crate) struct Hooks {
@@ -40,62 +40,62 @@ pub(crate) struct ScriptContext<'a> {
 }
 
 /// The subscribers and monitors of all nodes.
-pub(crate) trait Subscribers: StepMessages + Send + Sync {
-    fn classes(&self) -> Classes;
+pub(crate) trait Subscribers: StepPubSub + Send + Sync {
+    fn enabled_event_classes(&self) -> Classes;
 
     /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
-    fn publish_effects(&self, noted: PendingEffects);
+    fn publish_effects(&self, effects: PendingEffects);
 
-    fn notify(&self, noted: Vec<Event>);
+    fn notify(&self, events: Vec<Event>);
 
     /// Returns how many subscribers of all nodes a message would reach.
-    fn receivers(&self, news: &News) -> usize;
+    fn subscriber_count(&self, message: &News) -> usize;
 
     /// Sends messages to the subscribers of all nodes without waiting. Returns the number of local receivers.
-    fn publish_batch(&self, batch: &MessageBatch) -> usize;
+    fn publish_batch(&self, batch: &PubSubBatch) -> usize;
 }
 
 /// Lets the messages of a step travel in its intent, so that they survive its coordinator.
-pub(crate) trait StepMessages {
-    /// Takes the messages and events out of `noted`, unless they are very many. Adds them to `replies`, which must still be empty,
-    /// if they should survive this node. `new_id` returns a number that is unique in the cluster.
-    fn take_for_step(
+pub(crate) trait StepPubSub {
+    /// Takes the messages and events out of `effects`, unless they are very many. Adds them to `replies`, which must still be
+    /// empty, if they should survive this node. `new_id` returns a number that is unique in the cluster.
+    fn take_messages_for_intent(
         &self,
-        noted: &mut [PendingEffects],
+        effects: &mut [PendingEffects],
         replies: &mut BytesMut,
         new_id: &dyn Fn() -> u64,
-    ) -> MessageBatch;
+    ) -> PubSubBatch;
 
-    /// Notes that this node has stored an intent on its coordinator's request (`is_open`), or has removed it.
-    fn note_intent(&self, intent: &Intent, is_open: bool);
+    /// Notes that this node has stored an intent on its coordinator's request (`is_stored`), or has removed it.
+    fn on_intent_stored_or_removed(&self, intent: &Intent, is_stored: bool);
 
     /// Publishes the messages of a committed step whose coordinator or runner may have failed before it did so.
-    fn repeat_messages(&self, intent: &Intent);
+    fn republish_intent_messages(&self, intent: &Intent);
 }
 
 impl dyn Subscribers {
     /// Deletes the expired keys and fields that a step encountered in the selected regions, and records their events.
-    pub(crate) fn reap_encountered_keys(
+    pub(crate) fn delete_accessed_expired_keys(
         &self,
         draft: &mut Draft,
-        noted: &mut PendingEffects,
-        is_meant: impl Fn(Region) -> bool,
+        effects: &mut PendingEffects,
+        region_filter: impl Fn(Region) -> bool,
     ) -> Result<(), Fault> {
-        for head in draft.expired_keys(is_meant) {
+        for head in draft.expired_keys(region_filter) {
             draft.editor().set_savepoint();
             draft.delete_all_expired(head)?;
-            if self.classes().any() {
-                noted.events.extend(events::of_reaping(draft));
+            if self.enabled_event_classes().any() {
+                effects.events.extend(events::of_reaping(draft));
             }
         }
-        noted.expired = draft.count_written_expired_keys();
+        effects.expired = draft.count_written_expired_keys();
         Ok(())
     }
 
     /// Returns the `keymiss` events of a read, or of a batch of reads, if they are enabled.
     #[inline]
     pub(crate) fn key_miss_events(&self, task: &Task, view: &mut View) -> Vec<Event> {
-        if !self.classes().has_misses() {
+        if !self.enabled_event_classes().has_misses() {
             return Vec::new();
         }
         let misses = task.calls().map(|(_, call)| events::of_misses(&call, view));
@@ -103,8 +103,8 @@ impl dyn Subscribers {
     }
 
     /// Publishes one keyspace event of the generic class.
-    pub(crate) fn notify_generic(&self, db: Db, name: &'static str, key: &Bytes) {
-        if self.classes().any() {
+    pub(crate) fn publish_generic_keyspace_event(&self, db: Db, name: &'static str, key: &Bytes) {
+        if self.enabled_event_classes().any() {
             let name = Bytes::from_static(name.as_bytes());
             self.notify(vec![Event::new(Classes::GENERIC, name, db, key)]);
         }
@@ -116,21 +116,21 @@ impl dyn Subscribers {
 /// `is_blocking` says that the write is itself a blocking command. It then skips the keys whose clients another task is already
 /// waking, since that task may be waiting for this very command.
 pub(crate) trait BlockedClients: Send + Sync {
-    fn any(&self) -> bool;
+    fn has_blocked_clients(&self) -> bool;
 
     /// Returns whether a client is blocked on one of a command's keys.
-    fn is_awaited(&self, db: Db, call: &Call) -> bool;
+    fn any_blocked_on_keys_of(&self, db: Db, call: &Call) -> bool;
 
-    /// Delays a write's reply until the clients that are blocked on the keys that it `fed` are served.
-    fn serve_before_reply(
+    /// Delays a write's reply until the clients that are blocked on `ready_keys` are served.
+    fn serve_blocked_before_reply(
         self: Arc<Self>,
-        fed: ReadyKeys,
+        ready_keys: ReadyKeys,
         is_blocking: bool,
-        started: Started,
-    ) -> Started;
+        started: StartedCommand,
+    ) -> StartedCommand;
 
     /// Wakes the clients whose keys have changed without a wake-up, as by a flush, and removes those of nodes that are down.
-    fn recheck(self: Arc<Self>) -> BoxFuture<'static, ()>;
+    fn recheck_blocked_keys(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
 /// The keys that may have gained data for blocked clients.
@@ -145,5 +145,5 @@ pub(crate) trait ClientCaches: Send + Sync {
     fn invalidate_all(&self);
 
     /// Notes that the outcome of a client's write is unknown, so that `NOLOOP` does not hide its invalidation.
-    fn note_unknown_write(&self, writer: WriterId);
+    fn note_write_with_unknown_outcome(&self, writer: WriterId);
 }

@@ -9,7 +9,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::view::OwnershipEpoch;
 use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
-use crate::replication::Finished;
+use crate::replication::CommandResult;
 
 /// A guard that counts a command toward this node's load limit until it is dropped.
 pub(crate) struct LoadGuard {
@@ -26,13 +26,13 @@ impl LoadGuard {
         load: &Arc<Budget>,
         view: &ClusterView,
         args: &[Bytes],
-    ) -> Result<LoadGuard, Finished> {
+    ) -> Result<LoadGuard, CommandResult> {
         // Charge at most `COUNTED_FROM` bytes to the budget for running commands, so that one large command does not cause small
         // ones to be refused. Large requests have a separate memory limit.
         let bytes: usize = args.iter().map(Bytes::len).sum();
         let share = load.enter(bytes.min(COUNTED_FROM)).ok_or_else(|| {
             metrics::OVERLOADS.increment();
-            Finished::too_few_replicas("this node is overloaded")
+            CommandResult::too_few_replicas("this node is overloaded")
         })?;
         Ok(LoadGuard {
             _epoch: Some(view.epoch.clone()),

@@ -9,24 +9,24 @@ use tokio::time::Instant;
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::HEALED_AFTER;
 use crate::cluster::ClusterView;
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::replication::CoordinatorCore;
 
 /// Tracks which members have restarted or left since the cluster was last fully repaired.
 #[derive(Default)]
-pub(in crate::replication) struct LostCopies(Mutex<State>);
+pub(in crate::replication) struct ReplicaLossTracker(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     /// Each member's incarnation when the cluster was last fully repaired. `None` for this node if it has restarted since.
     incarnations: BTreeMap<NodeId, Option<u64>>,
     whole_since: Option<Instant>,
-    healing: HandoffCertainty,
+    healing: HintedHandoffStatus,
 }
 
 /// How certain this node is that stand-ins have delivered all the writes that they acknowledged to the owners.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum HandoffCertainty {
+pub(in crate::replication) enum HintedHandoffStatus {
     #[default]
     Unknown,
     /// All members have been up long enough (`HEALED_AFTER`) that stand-ins have probably handed off their writes.
@@ -35,7 +35,7 @@ pub(in crate::replication) enum HandoffCertainty {
     Confirmed,
 }
 
-impl LostCopies {
+impl ReplicaLossTracker {
     /// Updates, from the cluster view, which members may lack acknowledged writes. Call it regularly: it also clears the list
     /// once all members have counted in quorums for [`HEALED_AFTER`].
     pub(in crate::replication) fn update_from_view(&self, view: &ClusterView) {
@@ -46,12 +46,12 @@ impl LostCopies {
         let is_healed = |since: &mut Instant| since.elapsed() >= HEALED_AFTER;
         if state.whole_since.take_if(is_healed).is_some() {
             state.incarnations.clear();
-            if state.healing == HandoffCertainty::Unknown {
-                state.healing = HandoffCertainty::Likely;
+            if state.healing == HintedHandoffStatus::Unknown {
+                state.healing = HintedHandoffStatus::Likely;
             }
         }
         if !is_whole || view.epoch.is_changing() {
-            state.healing = HandoffCertainty::Unknown;
+            state.healing = HintedHandoffStatus::Unknown;
         }
         for (node, standing) in &view.nodes {
             let incarnation = Some(standing.member.incarnation);
@@ -61,26 +61,26 @@ impl LostCopies {
 
     /// Restarts the waiting period after which stand-ins are assumed to have delivered all their writes to the owners. Call it
     /// when a stand-in still holds data that owners may lack.
-    pub(in crate::replication) fn restart_handoff_wait(&self) {
+    pub(in crate::replication) fn restart_hinted_handoff_timer(&self) {
         self.0.lock().whole_since = None;
         self.mark_handoff_incomplete();
     }
 
-    pub(in crate::replication) fn handoff_certainty(&self) -> HandoffCertainty {
+    pub(in crate::replication) fn hinted_handoff_status(&self) -> HintedHandoffStatus {
         self.0.lock().healing
     }
 
     /// Stops treating the cluster as fully repaired, because stand-ins may hold writes that the owners lack.
     pub(in crate::replication) fn mark_handoff_incomplete(&self) {
-        self.0.lock().healing = HandoffCertainty::Unknown;
+        self.0.lock().healing = HintedHandoffStatus::Unknown;
     }
 
     /// Records that no member still holds data as a stand-in. Has no effect unless all members have been up long enough
-    /// ([`HandoffCertainty::Likely`]).
+    /// ([`HintedHandoffStatus::Likely`]).
     pub(in crate::replication) fn confirm_handoff(&self) {
         let mut state = self.0.lock();
-        if state.healing == HandoffCertainty::Likely {
-            state.healing = HandoffCertainty::Confirmed;
+        if state.healing == HintedHandoffStatus::Likely {
+            state.healing = HintedHandoffStatus::Confirmed;
         }
     }
 
@@ -109,13 +109,16 @@ impl LostCopies {
     ) -> bool {
         let view = core.view.load();
         let owners = view.ring.owner_count(region);
-        let need = core.quorums.default_write(region.db, owners);
+        let need = core.quorums.default_write_quorum(region.db, owners);
         !view.is_sole_member_and_owner()
             && region.db != Db::OWN
             && need.replicas > owners / 2
-            && core.replica.intake().accepts(Intake::Removals)
+            && core
+                .replica
+                .write_admission()
+                .accepts(AcceptedWrites::Removals)
             && (need.strict
                 || !view.has_stand_ins(region)
-                || self.handoff_certainty() == HandoffCertainty::Confirmed)
+                || self.hinted_handoff_status() == HintedHandoffStatus::Confirmed)
     }
 }

@@ -88,10 +88,10 @@ pub(crate) struct PeerLatencies {
 }
 
 impl PeerLatencies {
-    /// Creates an empty table. `most` is the peer timeout.
-    pub(crate) fn new(most: Duration) -> PeerLatencies {
+    /// Creates an empty table.
+    pub(crate) fn new(peer_timeout: Duration) -> PeerLatencies {
         PeerLatencies {
-            most,
+            most: peer_timeout,
             peers: Mutex::default(),
             hedges: Mutex::new(MAX_HEDGE_TOKENS),
         }
@@ -122,14 +122,14 @@ impl PeerLatencies {
     }
 
     /// Counts a request. Each one adds to the budget for hedges: duplicate requests to a second peer when the first is slow.
-    pub(crate) fn count_request(&self) {
+    pub(crate) fn credit_hedge_budget(&self) {
         let mut hedges = self.hedges.lock();
         *hedges = (*hedges + HEDGE_TOKENS_PER_REQUEST).min(MAX_HEDGE_TOKENS);
     }
 
     /// Returns whether the budget allows a hedged read (an extra request to another replica when one is slow), and if so deducts
     /// one.
-    pub(crate) fn may_hedge(&self) -> bool {
+    pub(crate) fn try_spend_hedge_budget(&self) -> bool {
         let mut hedges = self.hedges.lock();
         let may = *hedges >= 1.0;
         if may {
@@ -209,8 +209,8 @@ mod tests {
     fn hedges_are_limited_to_about_five_percent_of_requests() {
         let peer_latencies = PeerLatencies::new(MOST);
         let hedged = (0..1000).filter(|_| {
-            peer_latencies.count_request();
-            peer_latencies.may_hedge()
+            peer_latencies.credit_hedge_budget();
+            peer_latencies.try_spend_hedge_budget()
         });
         let hedged = hedged.count();
         assert!((50..=61).contains(&hedged), "{hedged}");

@@ -20,7 +20,7 @@ use crate::base::id::Region;
 use crate::base::timeouts;
 
 /// Tracks when the transfer or storage of large data last made progress in each region, so that timeouts there can be extended.
-pub struct Progress {
+pub struct LongOperationTracker {
     timeout: Duration,
     regions: Mutex<BTreeMap<Region, RegionProgress>>,
     /// Notified when this node has progress to report.
@@ -40,13 +40,13 @@ struct RegionProgress {
 /// Marks a large operation as in progress in a region, which extends the timeouts of requests that wait for the region, until the
 /// guard is dropped.
 pub struct ProgressGuard {
-    progress: Arc<Progress>,
+    progress: Arc<LongOperationTracker>,
     region: Region,
 }
 
-impl Progress {
-    pub(in crate::replication) fn new(timeout: Duration) -> Arc<Progress> {
-        Arc::new(Progress {
+impl LongOperationTracker {
+    pub(in crate::replication) fn new(timeout: Duration) -> Arc<LongOperationTracker> {
+        Arc::new(LongOperationTracker {
             timeout,
             regions: Mutex::default(),
             begun: Notify::new(),
@@ -61,12 +61,12 @@ impl Progress {
     }
 
     /// Whether work has run long enough to need progress reports.
-    pub(crate) fn is_worth_reporting(&self, taken: Duration) -> bool {
-        taken > timeouts::node::progress_report(self.timeout)
+    pub(crate) fn needs_progress_report(&self, elapsed: Duration) -> bool {
+        elapsed > timeouts::node::progress_report(self.timeout)
     }
 
     /// Records that this node has made progress transferring or storing large data in a region, which extends the timeouts there.
-    pub fn advance(&self, region: Region) {
+    pub fn record_progress(&self, region: Region) {
         self.note_local_progress(region, 0);
     }
 
@@ -109,12 +109,14 @@ impl Progress {
     }
 
     /// Waits until a progress report is due, and returns the regions to report.
-    pub(crate) async fn next_report(&self) -> Vec<Region> {
+    pub(crate) async fn await_regions_to_report(&self) -> Vec<Region> {
         let pause = timeouts::node::progress_report(self.timeout);
         loop {
             let since = Instant::now();
             tokio::time::sleep(pause).await;
-            let is_news = |signs: &RegionProgress| signs.is_working() || signs.own >= Some(since);
+            let is_news = |signs: &RegionProgress| {
+                signs.has_active_local_operation() || signs.own >= Some(since)
+            };
             let news: Vec<Region> = {
                 let all = self.regions.lock();
                 let news = all.iter().filter(|(_, signs)| is_news(signs));
@@ -127,18 +129,23 @@ impl Progress {
         }
     }
 
-    fn note_local_progress(&self, region: Region, more: isize) {
+    fn note_local_progress(&self, region: Region, operation_count_change: isize) {
         let mut all = self.regions.lock();
         let signs = touch_region(&mut all, region);
         signs.own = Some(signs.any);
-        signs.in_progress = signs.in_progress.saturating_add_signed(more);
+        signs.in_progress = signs
+            .in_progress
+            .saturating_add_signed(operation_count_change);
         self.begun.notify_one();
     }
 }
 
-fn touch_region(all: &mut BTreeMap<Region, RegionProgress>, region: Region) -> &mut RegionProgress {
+fn touch_region(
+    progress_by_region: &mut BTreeMap<Region, RegionProgress>,
+    region: Region,
+) -> &mut RegionProgress {
     let any = Instant::now();
-    let signs = all.entry(region).or_insert(RegionProgress {
+    let signs = progress_by_region.entry(region).or_insert(RegionProgress {
         in_progress: 0,
         own: None,
         any,
@@ -148,13 +155,13 @@ fn touch_region(all: &mut BTreeMap<Region, RegionProgress>, region: Region) -> &
 }
 
 impl RegionProgress {
-    fn is_working(&self) -> bool {
+    fn has_active_local_operation(&self) -> bool {
         let is_recent = |own: Instant| own.elapsed() < timeouts::node::STUCK_WORK;
         self.in_progress > 0 && self.own.is_some_and(is_recent)
     }
 
     fn last_progress_at(&self) -> Instant {
-        if self.is_working() {
+        if self.has_active_local_operation() {
             Instant::now()
         } else {
             self.any
@@ -184,7 +191,7 @@ mod tests {
         }
     }
 
-    async fn waited(progress: &Progress, region: Region) -> Duration {
+    async fn waited(progress: &LongOperationTracker, region: Region) -> Duration {
         let began = Instant::now();
         let never = progress.timeout_at(Some(region), began + TIMEOUT, pending::<()>());
         assert!(never.await.is_err());
@@ -193,7 +200,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_work_in_progress_extends_request_timeouts_only_in_its_own_region() {
-        let progress = Progress::new(TIMEOUT);
+        let progress = LongOperationTracker::new(TIMEOUT);
         let work = progress.begin(region(1));
         tokio::spawn(async move {
             tokio::time::sleep(TIMEOUT * 7).await;
@@ -205,16 +212,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stuck_work_does_not_extend_timeouts_indefinitely() {
-        let progress = Progress::new(TIMEOUT);
+        let progress = LongOperationTracker::new(TIMEOUT);
         let _stuck = progress.begin(region(1));
         assert!(waited(&progress, region(1)).await <= timeouts::node::STUCK_WORK + TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn progress_report_omits_regions_whose_progress_was_only_reported_by_peers() {
-        let progress = Progress::new(TIMEOUT);
+        let progress = LongOperationTracker::new(TIMEOUT);
         progress.note_remote_progress([region(2)].into_iter());
         let _work = progress.begin(region(1));
-        assert_eq!(progress.next_report().await, [region(1)]);
+        assert_eq!(progress.await_regions_to_report().await, [region(1)]);
     }
 }

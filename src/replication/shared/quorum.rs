@@ -13,13 +13,13 @@ use crate::replication::Task;
 
 /// The default R, W and strictness of each database, which clients may override.
 pub struct Quorums {
-    databases: Vec<Setting>,
+    databases: Vec<DbQuorumSettings>,
     /// The number of zones that must store a write.
     zones: AtomicU8,
 }
 
 /// The configured quorums of one database.
-struct Setting {
+struct DbQuorumSettings {
     read: AtomicU8,
     write: AtomicU8,
     strict: AtomicBool,
@@ -42,10 +42,12 @@ impl RequiredQuorum {
     /// Returns whether these replicas form a quorum of both the current and the pending owners.
     pub(in crate::replication) fn is_met_by(
         self,
-        owners: [usize; 2],
+        owner_counts: [usize; 2],
         slots: &[ReplicaSlot],
     ) -> bool {
-        self.is_met(owners, |side| voters(slots, side, self.strict).count())
+        self.is_met(owner_counts, |side| {
+            nodes_counted_in_quorum(slots, side, self.strict).count()
+        })
     }
 
     /// A quorum that is never met. Used to keep collecting acknowledgements in the background after the client has its reply.
@@ -56,12 +58,12 @@ impl RequiredQuorum {
         strict: false,
     };
 
-    /// A quorum of `asked` replicas among `owners`.
-    fn new(asked: u8, owners: usize, strict: bool) -> RequiredQuorum {
-        let asked = usize::from(asked).max(1);
+    /// A quorum of `requested_replicas` among `owners`.
+    fn new(requested_replicas: u8, owners: usize, strict: bool) -> RequiredQuorum {
+        let requested_replicas = usize::from(requested_replicas).max(1);
         RequiredQuorum {
-            replicas: asked.min(owners.max(1)),
-            asked,
+            replicas: requested_replicas.min(owners.max(1)),
+            asked: requested_replicas,
             zones: 1,
             strict,
         }
@@ -73,19 +75,24 @@ impl RequiredQuorum {
     }
 
     /// Returns whether the quorum is met among the current owners (side 0) and, during a layout change, the pending owners (side
-    /// 1). `owners` and `have` give each side's size and acknowledgements.
-    pub(crate) fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
-        let enough =
-            |(side, owners): (usize, usize)| owners == 0 || have(side) >= self.asked.min(owners);
+    /// 1). `owner_counts` and `acks_in_owner_set` give each side's size and acknowledgements.
+    pub(crate) fn is_met(
+        &self,
+        owner_counts: [usize; 2],
+        acks_in_owner_set: impl Fn(usize) -> usize,
+    ) -> bool {
+        let enough = |(side, owners): (usize, usize)| {
+            owners == 0 || acks_in_owner_set(side) >= self.asked.min(owners)
+        };
         *self != RequiredQuorum::NEVER_MET
-            && have(0) > 0
-            && owners.into_iter().enumerate().all(enough)
+            && acks_in_owner_set(0) > 0
+            && owner_counts.into_iter().enumerate().all(enough)
     }
 }
 
 /// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
-pub(crate) fn min_overlapping_owners(owners: usize, write: usize) -> usize {
-    owners + 1 - write.min(owners).max(1)
+pub(crate) fn min_overlapping_owners(owners: usize, write_quorum: usize) -> usize {
+    owners + 1 - write_quorum.min(owners).max(1)
 }
 
 /// How many zones have stored a write, and how many must.
@@ -98,19 +105,21 @@ pub(crate) struct ZoneCount {
 
 impl RequiredQuorum {
     /// Returns the actual and required zone counts if a write is in too few zones, for either the current or the pending owners.
-    /// `have` lists the replica slots that stored the write.
-    pub(crate) fn lacks_zones(
+    /// `acked_slots` lists the replica slots that stored the write.
+    pub(crate) fn zone_shortfall(
         &self,
         view: &ClusterView,
         region: Region,
-        have: &[ReplicaSlot],
+        acked_slots: &[ReplicaSlot],
     ) -> Option<ZoneCount> {
         if self.zones <= 1 {
             return None;
         }
         let owner_sets = [view.ring.owners_of(region), view.pending_owners(region)];
         owner_sets.iter().enumerate().find_map(|(side, owners)| {
-            let have = view.zones_of(voters(have, side, self.strict)).len();
+            let have = view
+                .zones_of(nodes_counted_in_quorum(acked_slots, side, self.strict))
+                .len();
             let all = view.zones_of(owners.iter().copied()).len();
             let due = all.min(self.zones.into());
             (have < due).then_some(ZoneCount { have, due })
@@ -121,7 +130,7 @@ impl RequiredQuorum {
 impl Quorums {
     /// Sloppy quorums with one R and W for all databases.
     pub fn new(databases: u16, read: u8, write: u8) -> Self {
-        let setting = || Setting {
+        let setting = || DbQuorumSettings {
             read: read.into(),
             write: write.into(),
             strict: AtomicBool::new(false),
@@ -132,11 +141,11 @@ impl Quorums {
         }
     }
 
-    /// Sets R and W of all databases, with the overrides in `own` (database, R, W). Each value is written only once, so a
-    /// concurrent command never sees the default in place of an override.
-    pub fn set(&self, read: u8, write: u8, own: &[(u8, u8, u8)]) {
+    /// Sets R and W of all databases, with the overrides in `db_overrides` (database, R, W). Each value is written only once, so
+    /// a concurrent command never sees the default in place of an override.
+    pub fn set_r_and_w(&self, read: u8, write: u8, db_overrides: &[(u8, u8, u8)]) {
         for (at, setting) in self.databases.iter().enumerate() {
-            let own = own.iter().find(|(db, ..)| usize::from(*db) == at);
+            let own = db_overrides.iter().find(|(db, ..)| usize::from(*db) == at);
             let (read, write) = own.map_or((read, write), |(_, read, write)| (*read, *write));
             setting.read.store(read, Ordering::Relaxed);
             setting.write.store(write, Ordering::Relaxed);
@@ -144,7 +153,7 @@ impl Quorums {
     }
 
     /// Sets the number of zones that must store a write.
-    pub fn set_zones(&self, zones: u8) {
+    pub fn set_required_write_zones(&self, zones: u8) {
         self.zones.store(zones, Ordering::Relaxed);
     }
 
@@ -183,22 +192,26 @@ impl Quorums {
 
     /// Returns `own`, with each demand raised to that of `other` if it is lower in `db`.
     pub(crate) fn stricter_of(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
-        fn higher<T: Ord + Copy>(own: Option<T>, default: T, other: Option<T>) -> Option<T> {
+        fn raise_to_other<T: Ord + Copy>(
+            own: Option<T>,
+            default: T,
+            other: Option<T>,
+        ) -> Option<T> {
             Some(other.unwrap_or(default))
                 .filter(|it| *it > own.unwrap_or(default))
                 .or(own)
         }
         Quorum {
-            read: higher(own.read, self.configured_r(db), other.read),
-            write: higher(own.write, self.configured_w(db), other.write),
-            zones: higher(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
-            strict: higher(own.strict, self.is_strict(db), other.strict),
+            read: raise_to_other(own.read, self.configured_r(db), other.read),
+            write: raise_to_other(own.write, self.configured_w(db), other.write),
+            zones: raise_to_other(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
+            strict: raise_to_other(own.strict, self.is_strict(db), other.strict),
             ..own
         }
     }
 
     /// Returns a database's default write quorum, as used by `FLUSHDB`.
-    pub fn default_write(&self, db: Db, owners: usize) -> RequiredQuorum {
+    pub fn default_write_quorum(&self, db: Db, owners: usize) -> RequiredQuorum {
         self.for_write(db, Quorum::PLAIN, owners)
     }
 
@@ -228,7 +241,7 @@ impl Quorums {
             .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
     }
 
-    fn setting_of(&self, db: Db) -> Option<&Setting> {
+    fn setting_of(&self, db: Db) -> Option<&DbQuorumSettings> {
         self.databases.get(usize::from(db.0))
     }
 }
@@ -243,24 +256,24 @@ pub(in crate::replication) fn distinct_nodes(nodes: impl Iterator<Item = NodeId>
     nodes
 }
 
-/// Returns the nodes in `slots` that count towards the quorum of the current (`side` 0) or pending (`side` 1) owners.
-pub(in crate::replication) fn voters(
+/// Returns the nodes in `slots` that count towards the quorum of the current (`owner_set_index` 0) or pending (1) owners.
+pub(in crate::replication) fn nodes_counted_in_quorum(
     slots: &[ReplicaSlot],
-    side: usize,
+    owner_set_index: usize,
     strict: bool,
 ) -> impl Iterator<Item = NodeId> {
-    let counts = move |slot: &&ReplicaSlot| slot.counts_in_quorum(side, strict);
+    let counts = move |slot: &&ReplicaSlot| slot.counts_in_quorum(owner_set_index, strict);
     slots.iter().filter(counts).map(|slot| slot.node)
 }
 
 /// Checks that enough replicas are reachable, and that this node may coordinate.
-pub(in crate::replication) fn check_replica_slots(
+pub(in crate::replication) fn check_slots_can_meet_quorum(
     view: &ClusterView,
     slots: &ReplicaSlots,
     region: Region,
     need: RequiredQuorum,
 ) -> Result<(), WriteError> {
-    let live = |side| voters(slots, side, need.strict).count();
+    let live = |side| nodes_counted_in_quorum(slots, side, need.strict).count();
     if need.strict
         && !view.owns_region(region)
         && (live(0) == 0 || !view.owns_partition_but_not_region(region))
@@ -270,7 +283,7 @@ pub(in crate::replication) fn check_replica_slots(
     if need.is_met(slots.owners, live) {
         if need.zones > 1
             && let Some(zones) =
-                need.lacks_zones(view, region, &view.write_candidates(region, slots))
+                need.zone_shortfall(view, region, &view.write_candidates(region, slots))
         {
             return Err(WriteError::FewZones(zones));
         }
@@ -291,7 +304,7 @@ pub(in crate::replication) fn check_quorum(
     region: Region,
     need: RequiredQuorum,
 ) -> Result<(), WriteError> {
-    check_replica_slots(view, &view.replica_slots(region), region, need)
+    check_slots_can_meet_quorum(view, &view.replica_slots(region), region, need)
 }
 
 #[cfg(test)]
@@ -349,7 +362,7 @@ mod tests {
     #[test]
     fn command_quorums_override_database_quorums_which_override_the_default() {
         let quorums = Quorums::new(16, 2, 2);
-        quorums.set(2, 2, &[(3, 1, 3)]);
+        quorums.set_r_and_w(2, 2, &[(3, 1, 3)]);
         let unasked = task(3, Quorum::default());
         assert_eq!(needs(&quorums, &unasked, 3), (1, 3));
         let asked = task(
@@ -367,7 +380,7 @@ mod tests {
             2,
             "no more than there are owners"
         );
-        quorums.set(1, 1, &[]);
+        quorums.set_r_and_w(1, 1, &[]);
         assert_eq!(
             (needs(&quorums, &unasked, 3), quorums.min_configured_w(&[])),
             ((1, 1), 1)

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use crate::base::id::NodeId;
-use crate::causality::RowAnswer;
+use crate::causality::DotComparison;
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response, RowQuestion, SyncRequest};
 
@@ -29,7 +29,7 @@ pub(crate) struct RowQueryBatcher {
 #[derive(Default)]
 struct UnsentQueries {
     questions: Vec<RowQuestion>,
-    askers: Vec<oneshot::Sender<Result<RowAnswer, RowQuestion>>>,
+    askers: Vec<oneshot::Sender<Result<DotComparison, RowQuestion>>>,
     bytes: usize,
 }
 
@@ -40,7 +40,7 @@ impl RowQueryBatcher {
     }
 
     /// Adds a row query to the peer's batch. The response is that of a single [`Row`](crate::peer::SyncRequest::Row) request.
-    pub(crate) fn ask(
+    pub(crate) fn query_row(
         self: &Arc<Self>,
         peer: NodeId,
         question: RowQuestion,
@@ -138,9 +138,9 @@ mod tests {
             to: NodeId,
             request: &Request,
         ) -> BoxFuture<'static, Result<Response, CallError>> {
-            let answer = |row: &[u8]| RowAnswer {
+            let answer = |row: &[u8]| DotComparison {
                 digest: row.len() as u128,
-                ..RowAnswer::default()
+                ..DotComparison::default()
             };
             let short = |it: &RowQuestion| (it.row.len() < 100).then(|| answer(&it.row));
             let (count, response) = match request {
@@ -162,7 +162,7 @@ mod tests {
         let (db, partition) = (Db(0), Partition(0));
         let calls = asked.iter().map(|(peer, len)| {
             let (region, row, dots) = (Region { db, partition }, vec![0; *len].into(), Vec::new());
-            questions.ask(NodeId(*peer), RowQuestion { region, row, dots })
+            questions.query_row(NodeId(*peer), RowQuestion { region, row, dots })
         });
         let digests = join_all(calls)
             .await

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::progress::{Progress, ProgressGuard};
+use super::progress::{LongOperationTracker, ProgressGuard};
 use crate::base::id::{Db, Partition, Region};
 use crate::base::timeouts::replication::SLOW_SCRIPT;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
@@ -23,7 +23,7 @@ use crate::commands::{Answer, CommandError};
 use crate::env::Env;
 use crate::lua::Overseer;
 use crate::model::Fault;
-use crate::replica::BusyCheck;
+use crate::replica::BusyScriptCheck;
 use crate::resp::Reply;
 
 const KILLED_ERRORS: [&str; 2] = [
@@ -65,7 +65,7 @@ struct RunningScriptsState {
     threshold_ms: AtomicU64,
     /// The value of `script-timeout-ms`.
     timeout_ms: AtomicU64,
-    progress: OnceLock<Arc<Progress>>,
+    progress: OnceLock<Arc<LongOperationTracker>>,
     /// Notified when a slow script ends, and when the threshold changes.
     changed: Notify,
 }
@@ -95,11 +95,11 @@ impl RunningScript {
         self.wrote.store(true, Ordering::Relaxed);
     }
 
-    /// Updates the list of regions that the script has locked, which tells whether a slow script blocks a request. `all` must be
-    /// the previous list followed by any newly locked regions.
-    pub(crate) fn note_regions(&self, all: &[Region]) {
+    /// Updates the list of regions that the script has locked, which tells whether a slow script blocks a request.
+    /// `locked_regions` must be the previous list followed by any newly locked regions.
+    pub(crate) fn record_locked_regions(&self, locked_regions: &[Region]) {
         let mut regions = self.regions.lock();
-        let further = all.get(regions.len()..).unwrap_or_default();
+        let further = locked_regions.get(regions.len()..).unwrap_or_default();
         regions.extend_from_slice(further);
     }
 
@@ -117,7 +117,7 @@ impl RunningScript {
             self.aside.store(ran_ms * 2, Ordering::Relaxed);
             self.env.step_aside();
             if let Some(progress) = self.all.progress.get()
-                && progress.is_worth_reporting(self.duration())
+                && progress.needs_progress_report(self.duration())
             {
                 // Report the script as in progress, so that steps that wait for it extend their timeouts. A report must name a
                 // region, but any will do, so use an arbitrary one if the script has locked none on this node.
@@ -180,7 +180,7 @@ impl RunningScripts {
     }
 
     /// Makes long-running scripts report to `progress`, so that requests that wait for them get extended timeouts.
-    pub(crate) fn report_to(&self, progress: Arc<Progress>) {
+    pub(crate) fn set_progress_tracker(&self, progress: Arc<LongOperationTracker>) {
         self.0.progress.get_or_init(|| progress);
     }
 
@@ -188,7 +188,7 @@ impl RunningScripts {
         &self,
         env: &Arc<dyn Env>,
         name: Bytes,
-        given: &[Bytes],
+        args: &[Bytes],
         is_function: bool,
     ) -> RunGuard {
         let running = Arc::new(RunningScript {
@@ -196,7 +196,7 @@ impl RunningScripts {
             name,
             // Copy the arguments only for a function call, since only `FUNCTION STATS` needs them.
             given: if is_function {
-                given.to_vec()
+                args.to_vec()
             } else {
                 Vec::new()
             },
@@ -216,27 +216,27 @@ impl RunningScripts {
 
     /// Returns the long-running script that has locked `region`, if there is one.
     pub(crate) fn slow_script_holding(&self, region: Region) -> Option<Arc<RunningScript>> {
-        self.busy_script_holding(|held| held == region)
+        self.slow_script_holding_any(|held| held == region)
     }
 
-    /// Returns a script that has exceeded `busy-reply-threshold` and has locked a region for which `is_wanted` is true, if there
+    /// Returns a slow script that has locked a region for which `region_filter` is true, if there
     /// is one.
-    pub(crate) fn busy_script_holding(
+    pub(crate) fn slow_script_holding_any(
         &self,
-        is_wanted: impl Fn(Region) -> bool,
+        region_filter: impl Fn(Region) -> bool,
     ) -> Option<Arc<RunningScript>> {
         if self.0.slow.load(Ordering::Relaxed) == 0 {
             return None;
         }
         let running = self.0.running.lock();
         let mut slow = running.iter().filter(|it| it.slow.load(Ordering::Relaxed));
-        slow.find(|it| it.regions.lock().iter().copied().any(&is_wanted))
+        slow.find(|it| it.regions.lock().iter().copied().any(&region_filter))
             .cloned()
     }
 
     /// Returns a callback that yields the `BUSY` error if a script has held a region for too long. It is for commands already
     /// blocked on the region's lock, which passed [`RunningScripts::await_release_or_busy`] before the script became slow.
-    pub(crate) fn busy_check(&self) -> BusyCheck {
+    pub(crate) fn busy_error_callback(&self) -> BusyScriptCheck {
         let all = RunningScripts(self.0.clone());
         Box::new(move |region| {
             let script = all.slow_script_holding(region)?;
@@ -244,10 +244,14 @@ impl RunningScripts {
         })
     }
 
-    /// Returns a `BUSY` error if a region selected by `is_wanted` is held by a script that has exceeded `busy-reply-threshold`.
-    pub(crate) fn busy_error_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
+    /// Returns a `BUSY` error if a region selected by `region_filter` is held by a script that has exceeded
+    /// `busy-reply-threshold`.
+    pub(crate) fn busy_error_in(
+        &self,
+        region_filter: impl Fn(Region) -> bool,
+    ) -> Option<CommandError> {
         let holding = self
-            .busy_script_holding(is_wanted)
+            .slow_script_holding_any(region_filter)
             .filter(|it| it.is_busy())?;
         Some(Fault::Busy(holding.busy_message()).into())
     }
@@ -284,18 +288,18 @@ impl RunningScripts {
     }
 
     /// Kills the script or function that has exceeded the busy threshold, unless it has written.
-    pub(crate) fn kill(&self, function: bool) -> Answer {
+    pub(crate) fn kill(&self, is_function_kill: bool) -> Answer {
         let running = self.0.running.lock();
         let busy = Vec::from_iter(running.iter().filter(|one| one.is_busy()).cloned());
         drop(running);
-        let of_same_kind = busy.iter().find(|one| one.is_function == function);
+        let of_same_kind = busy.iter().find(|one| one.is_function == is_function_kill);
         let Some(one) = of_same_kind.or(busy.first()) else {
             return Err(Obstacle::NotBusy.into());
         };
         if one.wrote.load(Ordering::Relaxed) {
             return Err(UNKILLABLE_ERROR.into());
         }
-        if one.is_function != function {
+        if one.is_function != is_function_kill {
             return Err(Fault::Busy(one.busy_message()).into());
         }
         one.killed.store(true, Ordering::Relaxed);

@@ -23,10 +23,10 @@ use crate::model::{Draft, KeySet, RowKey};
 use crate::peer::StepOptions;
 use crate::replica::long_work::ROW_BYTES;
 use crate::replica::{ExpectedDuration, Replica};
-use crate::replication::{CoordinatorCore, Finished};
+use crate::replication::{CommandResult, CoordinatorCore};
 use crate::resp::Arguments;
 use crate::ring::Token;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
 pub(crate) const MANY_ARGUMENTS: usize = 4_096;
@@ -142,7 +142,7 @@ impl Task {
         let watched = self
             .queued_commands()
             .into_iter()
-            .flat_map(|it| it.watched(&self.args));
+            .flat_map(|it| it.watched_keys_and_fingerprints(&self.args));
         keys.extend(
             watched
                 .filter(|it| it.0 == self.db)
@@ -179,7 +179,7 @@ impl Task {
     }
 
     /// Returns the keys to which a write may add data: all its keys except those that it blocks on, such as `BLMOVE`'s source.
-    pub(crate) fn ready_keys(&self) -> Vec<Bytes> {
+    pub(crate) fn keys_that_may_unblock_clients(&self) -> Vec<Bytes> {
         let awaited = self
             .spec
             .waits
@@ -194,22 +194,25 @@ impl Task {
         fed.filter_map(|at| self.args.get(at).cloned()).collect()
     }
 
-    /// Returns those of the changed head rows `heads` whose keys may now have data for blocked clients.
-    pub(crate) fn ready_heads(&self, mut heads: Vec<Bytes>) -> Vec<Bytes> {
+    /// Returns those of `changed_head_rows` whose keys may now have data for blocked clients.
+    pub(crate) fn rows_that_may_unblock_clients(
+        &self,
+        mut changed_head_rows: Vec<Bytes>,
+    ) -> Vec<Bytes> {
         if self.spec.waits.is_some() {
-            let fed = self.ready_keys();
-            heads.retain(|head| fed.iter().any(|key| RowKey::is_head_of(head, key)));
+            let fed = self.keys_that_may_unblock_clients();
+            changed_head_rows.retain(|head| fed.iter().any(|key| RowKey::is_head_of(head, key)));
         }
-        heads
+        changed_head_rows
     }
 
-    /// Has the step evaluated on this node, where `questions` answers its commands that do not run on a draft.
-    pub(crate) fn require_local_evaluation(&mut self, questions: Arc<dyn Questions>) {
-        let state = self.step_mut();
-        (state.runs_here, state.questions) = (true, Some(questions));
+    /// Has the step evaluated on this node, where `server_commands` answers its commands that do not run on a draft.
+    pub(crate) fn require_local_evaluation(&mut self, server_commands: Arc<dyn Questions>) {
+        let state = self.step_state_mut();
+        (state.runs_here, state.questions) = (true, Some(server_commands));
     }
 
-    pub(super) fn question_handler(&self) -> Option<&dyn Questions> {
+    pub(super) fn server_command_handler(&self) -> Option<&dyn Questions> {
         self.step.as_ref()?.questions.as_deref()
     }
 
@@ -234,8 +237,8 @@ impl Task {
         if self.has_script() {
             ExpectedDuration::Any
         } else if replica
-            .long_work()
-            .is_long(self.args.len() + bytes / ROW_BYTES)
+            .long_work_registry()
+            .is_long_running(self.args.len() + bytes / ROW_BYTES)
         {
             ExpectedDuration::Long
         } else {
@@ -244,8 +247,8 @@ impl Task {
     }
 
     /// Returns whether the command stores large arguments that must first be written to blob files.
-    pub(in crate::replication) fn needs_blobs(&self, replica: &Replica) -> bool {
-        let pages = replica.pages();
+    pub(in crate::replication) fn needs_blob_files_for_args(&self, replica: &Replica) -> bool {
+        let pages = replica.large_values();
         self.args.iter().any(|arg| pages.needs_new_blob(arg))
             && self.spec.flags.has(Flags::WRITE)
             && matches!(
@@ -258,12 +261,12 @@ impl Task {
         self.step.as_ref().map(|it| it.options).unwrap_or_default()
     }
 
-    pub(in crate::replication) fn step_mut(&mut self) -> &mut StepState {
+    pub(in crate::replication) fn step_state_mut(&mut self) -> &mut StepState {
         self.step.get_or_insert_default()
     }
 
     /// Returns the number of databases that the task's draft may switch to.
-    pub(in crate::replication) fn reachable_databases(&self, core: &CoordinatorCore) -> u16 {
+    pub(in crate::replication) fn selectable_database_count(&self, core: &CoordinatorCore) -> u16 {
         if self.step_options().one_database {
             0
         } else {
@@ -297,7 +300,7 @@ impl Task {
         requester.is_none_or(|it| it.allows_retry(after_failure))
     }
 
-    pub(in crate::replication) fn is_abandoned(&self) -> bool {
+    pub(in crate::replication) fn is_abandoned_by_client(&self) -> bool {
         self.requester.as_ref().is_some_and(Requester::is_abandoned)
     }
 }
@@ -306,13 +309,13 @@ impl Task {
 pub(crate) type WriteCommand = fn(&Call, &mut Draft) -> Answer;
 
 /// The state of a command after its synchronous part has run.
-pub enum Started {
+pub enum StartedCommand {
     /// The reply is ready.
-    Done(Finished),
+    Done(CommandResult),
     /// The reply may be sent once the ticket's commit is stored.
-    Committed(Finished, Ticket),
+    Committed(CommandResult, CommitTicket),
     /// The command waits for other nodes.
-    Later(BoxFuture<'static, Finished>),
+    Later(BoxFuture<'static, CommandResult>),
 }
 
 pub(crate) fn arguments(args: impl IntoIterator<Item = Bytes>) -> Arguments {

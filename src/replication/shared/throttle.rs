@@ -1,5 +1,5 @@
 //! Throttles background work (Dynamo paper, §6.5). Its rate in bytes per second, the **slice**, shrinks as the p99 latency of
-//! client commands nears a limit, and grows otherwise. [`Controller`] computes the rate; [`Throttle`] enforces it and collects
+//! client commands nears a limit, and grows otherwise. [`RateController`] computes the rate; [`Throttle`] enforces it and collects
 //! the latencies.
 //!
 //! The limit is twice the baseline ("calm"): the percentile while no background work runs. It is
@@ -200,7 +200,7 @@ pub struct BackgroundRate {
 
 /// Computes the background rate from each interval's measurements. Reads no clock.
 #[derive(Debug)]
-pub(crate) struct Controller {
+pub(crate) struct RateController {
     rules: ThrottleSettings,
     slice: f64,
     reason: ThrottleReason,
@@ -257,10 +257,10 @@ struct BaselineLatency {
 }
 
 impl BaselineLatency {
-    /// Updates the baseline (the clients' latency without background work) with `seen`, the latencies from an interval without
-    /// such work. The new baseline is at most `rise` times the old one.
-    fn update(&mut self, seen: &BucketCounts, rise: f64) {
-        self.times.add(seen);
+    /// Updates the baseline (the clients' latency without background work) with `client_latencies` from an interval without
+    /// such work. The new baseline is at most `max_rise_factor` times the old one.
+    fn update(&mut self, client_latencies: &BucketCounts, max_rise_factor: f64) {
+        self.times.add(client_latencies);
         self.intervals += 1;
         let enough =
             self.times.weight() >= BASELINE_SAMPLES || self.intervals >= BASELINE_MAX_INTERVALS;
@@ -276,15 +276,15 @@ impl BaselineLatency {
         let mut sorted: Vec<Duration> = self.latest.iter().copied().collect();
         sorted.sort_unstable();
         let now = sorted.get((sorted.len() - 1) / 2).copied();
-        let most = self.believed.map(|before| before.mul_f64(rise));
+        let most = self.believed.map(|before| before.mul_f64(max_rise_factor));
         self.believed = now.map(|now| most.map_or(now, |most| now.min(most)));
     }
 }
 
-impl Controller {
-    pub(crate) fn new(rules: ThrottleSettings) -> Controller {
-        Controller {
-            rules,
+impl RateController {
+    pub(crate) fn new(settings: ThrottleSettings) -> RateController {
+        RateController {
+            rules: settings,
             slice: INITIAL_BYTES_PER_S as f64,
             reason: ThrottleReason::Idle,
             lately: DecayingWindow::default(),
@@ -297,15 +297,20 @@ impl Controller {
         }
     }
 
-    pub(crate) fn set_settings(&mut self, rules: ThrottleSettings) {
-        self.rules = rules;
+    pub(crate) fn set_settings(&mut self, settings: ThrottleSettings) {
+        self.rules = settings;
     }
 
-    /// Adjusts the rate of background work after an interval. `seen` holds its client latencies, `used` the bytes of background
-    /// work, and `wanted` whether such work asked to run.
-    pub(crate) fn end_interval(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
-        let fresh = self.add_samples(seen);
-        let calm = used == 0 && (!wanted || self.listen > 0);
+    /// Adjusts the rate of background work after an interval. `bytes_used` holds the bytes of background
+    /// work, and `has_pending_work` whether such work asked to run.
+    pub(crate) fn update_rate_after_interval(
+        &mut self,
+        client_latencies: &BucketCounts,
+        bytes_used: u64,
+        has_pending_work: bool,
+    ) {
+        let fresh = self.add_latency_samples(client_latencies);
+        let calm = bytes_used == 0 && (!has_pending_work || self.listen > 0);
         self.quiet = if calm {
             self.quiet.saturating_add(1)
         } else {
@@ -317,15 +322,15 @@ impl Controller {
             } else {
                 MAX_BASELINE_RISE_IDLE
             };
-            self.calm.update(seen, rise);
+            self.calm.update(client_latencies, rise);
         }
-        self.reason = self.decide_rate(used, wanted, fresh);
+        self.reason = self.update_background_rate(bytes_used, has_pending_work, fresh);
     }
 
-    /// Adds the client latencies in `seen` to the histogram of recent latencies, reducing the weight of older samples. Returns
+    /// Adds `client_latencies` to the histogram of recent latencies, reducing the weight of older samples. Returns
     /// the new samples' fraction of the total weight, but at least `1 - KEEP`.
-    fn add_samples(&mut self, seen: &BucketCounts) -> f64 {
-        let new = seen.total() as f32;
+    fn add_latency_samples(&mut self, client_latencies: &BucketCounts) -> f64 {
+        let new = client_latencies.total() as f32;
         let old = self.lately.weight();
         let keep = if old > 0.0 {
             ((WINDOW_SAMPLES - new) / old).clamp(0.0, SAMPLE_DECAY)
@@ -333,16 +338,21 @@ impl Controller {
             SAMPLE_DECAY
         };
         self.lately.fade(keep);
-        self.lately.add(seen);
+        self.lately.add(client_latencies);
         f64::from((new / self.lately.weight().max(1.0)).clamp(1.0 - SAMPLE_DECAY, 1.0))
     }
 
-    fn decide_rate(&mut self, used: u64, wanted: bool, fresh: f64) -> ThrottleReason {
+    fn update_background_rate(
+        &mut self,
+        bytes_used: u64,
+        has_pending_work: bool,
+        new_sample_weight: f64,
+    ) -> ThrottleReason {
         if !self.rules.throttle {
             self.listen = 0;
             return ThrottleReason::Unlimited;
         }
-        if !wanted && self.listen == 0 {
+        if !has_pending_work && self.listen == 0 {
             if self.quiet >= IDLE_RESET_INTERVALS {
                 self.slice = self.slice.min(INITIAL_BYTES_PER_S as f64);
                 (self.worked, self.listened) = (0, 0);
@@ -353,7 +363,7 @@ impl Controller {
             return ThrottleReason::Listening;
         }
         self.worked += 1;
-        self.adjust_rate(used, fresh)
+        self.adjust_rate_to_latency(bytes_used, new_sample_weight)
     }
 
     /// Decides whether work pauses in the next interval to measure the baseline.
@@ -363,7 +373,7 @@ impl Controller {
             self.listen -= 1;
         } else if known
             && self.rules.limit.is_none()
-            && (self.worked >= self.intervals_between_pauses() || self.needs_first_baseline())
+            && (self.worked >= self.intervals_per_baseline_probe() || self.needs_first_baseline())
         {
             self.listen = BASELINE_PAUSE_INTERVALS;
             self.listened += 1;
@@ -375,7 +385,7 @@ impl Controller {
     }
 
     /// Returns how many intervals background work runs before it pauses to measure the baseline latency.
-    fn intervals_between_pauses(&self) -> u32 {
+    fn intervals_per_baseline_probe(&self) -> u32 {
         if self.listened < EARLY_PAUSES {
             EARLY_WORK_INTERVALS
         } else {
@@ -389,18 +399,22 @@ impl Controller {
         self.calm.believed.is_none() && self.worked == 0 && self.reason != ThrottleReason::Listening
     }
 
-    fn adjust_rate(&mut self, used: u64, fresh: f64) -> ThrottleReason {
+    fn adjust_rate_to_latency(
+        &mut self,
+        bytes_used: u64,
+        new_sample_weight: f64,
+    ) -> ThrottleReason {
         let change = match (self.client_latency(), self.latency_limit()) {
             (Some(now), Some(limit)) => {
                 let slack = 1.0 - now.as_secs_f64() / limit.as_secs_f64().max(1e-6);
                 (1.0 + slack - LATENCY_MARGIN)
                     .clamp(MIN_RATE_FACTOR, MAX_RATE_FACTOR)
-                    .powf(fresh)
+                    .powf(new_sample_weight)
             }
             _ => MAX_RATE_FACTOR,
         };
         // Raise the rate only if it was used: otherwise low latency does not show that a higher rate is safe.
-        let used_up = used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
+        let used_up = bytes_used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
         let grown = if used_up {
             self.slice * MAX_RATE_FACTOR
         } else {
@@ -469,7 +483,7 @@ impl Controller {
 #[derive(Debug)]
 pub struct Throttle {
     foreground: Lanes<Latencies>,
-    state: Mutex<State>,
+    state: Mutex<TokenBuckets>,
     turns: [tokio::sync::Mutex<()>; 2],
     /// Lets only one background repair use the CPU at a time.
     permit: tokio::sync::Mutex<()>,
@@ -479,8 +493,8 @@ pub struct Throttle {
 }
 
 #[derive(Debug)]
-struct State {
-    controller: Controller,
+struct TokenBuckets {
+    controller: RateController,
     /// The token balance in bytes; negative when overdrawn.
     balance: f64,
     /// The token balance, in bytes, of a separate bucket that guarantees catch-up its minimum rate.
@@ -490,9 +504,9 @@ struct State {
 }
 
 impl Throttle {
-    pub fn new(rules: ThrottleSettings) -> Throttle {
-        let state = State {
-            controller: Controller::new(rules),
+    pub fn new(settings: ThrottleSettings) -> Throttle {
+        let state = TokenBuckets {
+            controller: RateController::new(settings),
             balance: 0.0,
             catch_up: 0.0,
             at: Instant::now(),
@@ -508,8 +522,8 @@ impl Throttle {
         }
     }
 
-    pub fn set_settings(&self, rules: ThrottleSettings) {
-        self.state.lock().controller.set_settings(rules);
+    pub fn set_settings(&self, settings: ThrottleSettings) {
+        self.state.lock().controller.set_settings(settings);
     }
 
     /// Records the latency of a client's command.
@@ -518,11 +532,11 @@ impl Throttle {
     }
 
     /// Waits until background work may transfer about `bytes` bytes. A request may overdraw the balance, which delays later ones.
-    pub async fn acquire_bytes(&self, work: WorkPriority, bytes: u64) {
+    pub async fn acquire_bytes(&self, priority: WorkPriority, bytes: u64) {
         self.wanted.store(true, Ordering::Relaxed);
         let began = Instant::now();
-        let _turn = self.turns[work as usize].lock().await;
-        while let Some(pause) = self.acquire_or_delay(work, bytes) {
+        let _turn = self.turns[priority as usize].lock().await;
+        while let Some(pause) = self.acquire_or_delay(priority, bytes) {
             sleep(pause).await;
             self.wanted.store(true, Ordering::Relaxed);
         }
@@ -531,33 +545,34 @@ impl Throttle {
     }
 
     /// Waits until background work may move `rows` rows of `bytes` bytes in total.
-    pub(crate) async fn acquire_rows(&self, work: WorkPriority, rows: usize, bytes: usize) {
-        self.acquire_bytes(work, transfer_cost_bytes(rows, bytes))
+    pub(crate) async fn acquire_rows(&self, priority: WorkPriority, rows: usize, bytes: usize) {
+        self.acquire_bytes(priority, transfer_cost_bytes(rows, bytes))
             .await;
     }
 
-    /// Like [`Throttle::acquire_rows`], but waits no longer than `most`, because a peer is waiting. The cost is charged either way.
+    /// Like [`Throttle::acquire_rows`], but waits no longer than `max_wait`, because a peer is waiting. The cost is charged
+    /// either way.
     pub(crate) async fn acquire_rows_within(
         &self,
-        work: WorkPriority,
+        priority: WorkPriority,
         rows: usize,
         bytes: usize,
-        most: Duration,
+        max_wait: Duration,
     ) {
-        let acquiring = self.acquire_rows(work, rows, bytes);
-        if timeout(most, acquiring).await.is_err() {
+        let acquiring = self.acquire_rows(priority, rows, bytes);
+        if timeout(max_wait, acquiring).await.is_err() {
             let mut state = self.state.lock();
-            state.spend(work, transfer_cost_bytes(rows, bytes));
+            state.spend(priority, transfer_cost_bytes(rows, bytes));
             self.throttled_micros
-                .fetch_add(most.as_micros() as u64, Ordering::Relaxed);
+                .fetch_add(max_wait.as_micros() as u64, Ordering::Relaxed);
         }
     }
 
     /// Returns the permit to hold while a batch of rows is read, compared or merged. Only one repair holds it at a time, because
     /// the limit on bytes per second cannot restrain the CPU use of batches that have already started. Catch-up does not wait for
     /// it.
-    pub(crate) async fn acquire_permit(&self, work: WorkPriority) -> Permit<'_> {
-        let turn = match work {
+    pub(crate) async fn acquire_permit(&self, priority: WorkPriority) -> Permit<'_> {
+        let turn = match priority {
             WorkPriority::Repair => Some(self.permit.lock().await),
             WorkPriority::CatchUp => None,
         };
@@ -570,31 +585,33 @@ impl Throttle {
 
     /// Admits `bytes` of background work and returns `None` if the rate limit allows it. Otherwise returns how long to wait
     /// before asking again.
-    fn acquire_or_delay(&self, work: WorkPriority, bytes: u64) -> Option<Duration> {
+    fn acquire_or_delay(&self, priority: WorkPriority, bytes: u64) -> Option<Duration> {
         let mut state = self.state.lock();
         let slice = state.controller.current_rate();
         state.refill(slice.bytes_per_s);
         let mut due = time_until_refilled(state.balance, slice.bytes_per_s);
-        if work == WorkPriority::CatchUp {
+        if priority == WorkPriority::CatchUp {
             let guaranteed = time_until_refilled(state.catch_up, MIN_CATCH_UP_BYTES_PER_S);
             due = due.min(guaranteed);
         }
         if slice.reason == ThrottleReason::Unlimited || due.is_zero() {
-            state.spend(work, bytes);
+            state.spend(priority, bytes);
             return None;
         }
         Some(due.clamp(Duration::from_millis(1), INTERVAL / 4))
     }
 
     /// Computes the rate for the next interval. Call every [`INTERVAL`].
-    pub fn end_interval(&self) {
+    pub fn recompute_rate(&self) {
         let seen = self.foreground.all().map(Latencies::take).sum();
         let wanted = self.wanted.swap(false, Ordering::Relaxed);
         let mut state = self.state.lock();
         let used = std::mem::take(&mut state.used);
         let rate = state.controller.current_rate().bytes_per_s;
         state.refill(rate);
-        state.controller.end_interval(&seen, used, wanted);
+        state
+            .controller
+            .update_rate_after_interval(&seen, used, wanted);
     }
 
     /// Returns the current rate limit and its reason.
@@ -603,8 +620,8 @@ impl Throttle {
     }
 
     /// Returns the byte budget for the rows of one message.
-    pub fn page_bytes(&self, work: WorkPriority) -> usize {
-        let least = if work == WorkPriority::CatchUp {
+    pub fn max_bytes_per_message(&self, priority: WorkPriority) -> usize {
+        let least = if priority == WorkPriority::CatchUp {
             MIN_CATCH_UP_BYTES_PER_S
         } else {
             0
@@ -624,7 +641,7 @@ impl Throttle {
 pub(crate) struct Permit<'a> {
     _turn: Option<MutexGuard<'a, ()>>,
     began: Instant,
-    state: &'a Mutex<State>,
+    state: &'a Mutex<TokenBuckets>,
 }
 
 impl Permit<'_> {
@@ -635,11 +652,11 @@ impl Permit<'_> {
     }
 }
 
-impl State {
-    fn spend(&mut self, work: WorkPriority, bytes: u64) {
+impl TokenBuckets {
+    fn spend(&mut self, priority: WorkPriority, bytes: u64) {
         self.used = self.used.saturating_add(bytes);
         let after = self.balance - bytes as f64;
-        match work {
+        match priority {
             WorkPriority::Repair => self.balance = after,
             WorkPriority::CatchUp => {
                 self.catch_up -= bytes as f64;

@@ -15,7 +15,7 @@ struct Machine {
     bears: u64,
     /// The number of client commands per throttle interval.
     commands: u64,
-    controller: Controller,
+    controller: RateController,
     rng: Rng,
 }
 
@@ -30,7 +30,7 @@ struct Seen {
 impl Machine {
     fn new(bears: u64, commands: u64, rules: ThrottleSettings) -> Machine {
         let calm = Duration::from_millis(4);
-        let controller = Controller::new(rules);
+        let controller = RateController::new(rules);
         Machine {
             calm,
             bears,
@@ -56,7 +56,8 @@ impl Machine {
             _ => truth / 4,
         });
         let seen: BucketCounts = times.collect();
-        self.controller.end_interval(&seen, used, wants);
+        self.controller
+            .update_rate_after_interval(&seen, used, wants);
         Seen { slice, used, truth }
     }
 
@@ -134,15 +135,17 @@ fn background_work_keeps_its_minimum_rate_even_above_the_configured_latency_limi
 
 /// Returns a throttle controller that has run against a simulated load. Client commands take `busy` while background work runs,
 /// and 0.3 ms otherwise. One processor does 40 MiB/s of background work.
-fn idling(busy: Duration, rules: ThrottleSettings) -> Controller {
-    let mut controller = Controller::new(rules);
+fn idling(busy: Duration, rules: ThrottleSettings) -> RateController {
+    let mut controller = RateController::new(rules);
     controller.pace.record(40 * MIB, Duration::from_secs(1));
     let times = |took: Duration| std::iter::repeat_n(took, 50).collect::<BucketCounts>();
-    (0..50).for_each(|_| controller.end_interval(&times(Duration::from_micros(300)), 0, false));
+    (0..50).for_each(|_| {
+        controller.update_rate_after_interval(&times(Duration::from_micros(300)), 0, false)
+    });
     for _ in 0..100 {
         let slice = controller.current_rate().bytes_per_s;
         let used = (slice as f64 * INTERVAL.as_secs_f64()) as u64;
-        controller.end_interval(
+        controller.update_rate_after_interval(
             &times(if used > 0 {
                 busy
             } else {
@@ -192,7 +195,7 @@ fn without_clients_the_throttle_raises_its_limit_only_while_background_work_reac
     (0..100).for_each(|_| {
         machine
             .controller
-            .end_interval(&BucketCounts::default(), 1000, true)
+            .update_rate_after_interval(&BucketCounts::default(), 1000, true)
     });
     assert_eq!(
         machine.controller.current_rate().bytes_per_s,
@@ -308,10 +311,10 @@ proptest! {
         steps in proptest::collection::vec((0u64..3_000_000, 0u64..500, 0u64..10_000_000, any::<bool>()), 1..200)
     ) {
         let rules = ThrottleSettings::default();
-        let mut controller = Controller::new(rules);
+        let mut controller = RateController::new(rules);
         for (us, commands, used, wanted) in steps {
             let seen = std::iter::repeat_n(Duration::from_micros(us), commands as usize).collect();
-            controller.end_interval(&seen, used, wanted);
+            controller.update_rate_after_interval(&seen, used, wanted);
             let slice = controller.current_rate();
             prop_assert!(slice.reason == ThrottleReason::Listening || slice.bytes_per_s >= rules.floor);
             prop_assert!(slice.bytes_per_s <= MAX_BYTES_PER_S);
@@ -330,7 +333,7 @@ async fn take_all(
     let stepping = async {
         loop {
             sleep(INTERVAL).await;
-            throttle.end_interval();
+            throttle.recompute_rate();
         }
     };
     let taking = async {
@@ -435,7 +438,7 @@ async fn a_disabled_throttle_never_waits_and_a_cancelled_request_is_not_charged(
         throttle: false,
         ..ThrottleSettings::default()
     });
-    gate.end_interval();
+    gate.recompute_rate();
     let began = Instant::now();
     for _ in 0..1000 {
         gate.acquire_rows(WorkPriority::Repair, 1000, 1 << 30).await;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::base::id::{NodeId, Partition, Region};
 use crate::cluster::ClusterView;
 use crate::commands::core::facts::TracedStep;
-use crate::replication::{CoordinatorCore, Finished, Started};
+use crate::replication::{CommandResult, CoordinatorCore, StartedCommand};
 use crate::resp::Reply;
 
 tokio::task_local! {
@@ -84,9 +84,9 @@ pub(in crate::replication) enum TraceEvent {
 
 /// Records an event if the running command is traced.
 #[inline]
-pub(in crate::replication) fn note(step: TraceEvent) {
+pub(in crate::replication) fn record_event(event: TraceEvent) {
     if is_active() {
-        let _ = TRACE.try_with(|trace| trace.add(step));
+        let _ = TRACE.try_with(|trace| trace.add(event));
     }
 }
 
@@ -97,9 +97,9 @@ pub(in crate::replication) fn is_active() -> bool {
 }
 
 impl Timeline {
-    fn new(began: Instant, steps: Vec<(Duration, TraceEvent)>) -> Arc<Timeline> {
+    fn new(began: Instant, events: Vec<(Duration, TraceEvent)>) -> Arc<Timeline> {
         ACTIVE_TRACES.fetch_add(1, Ordering::Relaxed);
-        let steps = Mutex::new(steps);
+        let steps = Mutex::new(events);
         Arc::new(Timeline { began, steps })
     }
 }
@@ -116,7 +116,7 @@ impl Trace {
     }
 
     /// Starts a trace for a command that has already been queued for `waited`.
-    pub(crate) fn begin_after(waited: Duration) -> Trace {
+    pub(crate) fn begin_with_queue_time(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
         Trace(Timeline::new(began, vec![(waited, TraceEvent::Begins)]))
@@ -130,10 +130,13 @@ impl Trace {
     }
 
     /// Starts a command under this trace, which also covers its asynchronous part.
-    pub fn start_traced<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
+    pub fn start_traced<T>(
+        &self,
+        start: impl FnOnce() -> (StartedCommand, T),
+    ) -> (StartedCommand, T) {
         match TRACE.sync_scope(self.clone(), start) {
-            (Started::Later(later), more) => (
-                Started::Later(Box::pin(TRACE.scope(self.clone(), later))),
+            (StartedCommand::Later(later), more) => (
+                StartedCommand::Later(Box::pin(TRACE.scope(self.clone(), later))),
                 more,
             ),
             at_once => at_once,
@@ -160,28 +163,28 @@ impl Trace {
         }
     }
 
-    fn add(&self, step: TraceEvent) {
-        self.0.steps.lock().push((self.0.began.elapsed(), step));
+    fn add(&self, event: TraceEvent) {
+        self.0.steps.lock().push((self.0.began.elapsed(), event));
     }
 }
 
 /// Packs a reply and its trace events for the forwarding node.
-pub(crate) fn attach_events(reply: Reply, steps: Vec<TracedStep>) -> Reply {
-    Reply::array([reply, events_to_reply(steps)])
+pub(crate) fn attach_events(reply: Reply, events: Vec<TracedStep>) -> Reply {
+    Reply::array([reply, events_to_reply(events)])
 }
 
 /// Formats trace events for clients: microseconds since the command arrived, node, and description.
-pub(crate) fn events_to_reply(steps: Vec<TracedStep>) -> Reply {
-    Reply::array(steps.into_iter().map(|TracedStep { at_us, node, what }| {
+pub(crate) fn events_to_reply(events: Vec<TracedStep>) -> Reply {
+    Reply::array(events.into_iter().map(|TracedStep { at_us, node, what }| {
         let at_us = Reply::Int(at_us.cast_signed());
         Reply::array([at_us, Reply::bulk(node), Reply::bulk(what)])
     }))
 }
 
 /// Splits a peer's [traced reply](attach_events) into the reply and its events. An untraced reply is returned unchanged.
-fn detach_events(folded: Reply) -> (Reply, Vec<TracedStep>) {
-    let Reply::Array(parts) = folded else {
-        return (folded, Vec::new());
+fn detach_events(traced_reply: Reply) -> (Reply, Vec<TracedStep>) {
+    let Reply::Array(parts) = traced_reply else {
+        return (traced_reply, Vec::new());
     };
     match <[Reply; 2]>::try_from(parts) {
         Ok([reply, Reply::Array(steps)]) => {
@@ -192,8 +195,8 @@ fn detach_events(folded: Reply) -> (Reply, Vec<TracedStep>) {
     }
 }
 
-fn parse_event(shown: Reply) -> Option<TracedStep> {
-    let Reply::Array(parts) = shown else {
+fn parse_event(encoded: Reply) -> Option<TracedStep> {
+    let Reply::Array(parts) = encoded else {
         return None;
     };
     let [Reply::Int(at), Reply::Bulk(node), Reply::Bulk(what)] = &parts[..] else {
@@ -208,11 +211,11 @@ fn parse_event(shown: Reply) -> Option<TracedStep> {
 }
 
 /// Records in the trace which owners are down.
-pub(in crate::replication) fn note_absent_owners(view: &ClusterView, region: Region) {
+pub(in crate::replication) fn record_down_owners(view: &ClusterView, region: Region) {
     if is_active() {
         let owners = view.ring.owners_of(region).iter();
         let away = owners.filter(|owner| !view.is_live(**owner));
-        away.for_each(|owner| note(TraceEvent::Away(*owner)));
+        away.for_each(|owner| record_event(TraceEvent::Away(*owner)));
     }
 }
 
@@ -243,9 +246,9 @@ pub(in crate::replication) fn merge_peer_events(reply: Reply) -> Reply {
 pub async fn finish_with_trace(
     core: &CoordinatorCore,
     trace: &Trace,
-    started: Started,
-) -> (Finished, Vec<TracedStep>) {
-    let is_commit = matches!(started, Started::Committed(..));
+    started: StartedCommand,
+) -> (CommandResult, Vec<TracedStep>) {
+    let is_commit = matches!(started, StartedCommand::Committed(..));
     let finished = core.await_finished(started).await;
     if is_commit {
         trace.add(TraceEvent::Stored);
@@ -270,9 +273,9 @@ pub(crate) fn trace_events(core: &CoordinatorCore, trace: &Trace) -> Vec<TracedS
     all
 }
 
-fn describe(core: &CoordinatorCore, step: &TraceEvent) -> String {
+fn describe(core: &CoordinatorCore, event: &TraceEvent) -> String {
     let name = |node: &NodeId| core.name_of(*node);
-    match step {
+    match event {
         TraceEvent::Begins => "has waited in the queue".to_owned(),
         TraceEvent::Coordinates(partition) => format!("coordinates partition {}", partition.0),
         TraceEvent::Participant(node) => format!("locks and reads keys at {}", name(node)),
@@ -343,22 +346,22 @@ mod tests {
     #[tokio::test]
     async fn trace_events_are_recorded_only_inside_a_traced_command() {
         let trace = Trace::begin();
-        note(TraceEvent::Locked);
+        record_event(TraceEvent::Locked);
         let started = trace.start_traced(|| {
-            note(TraceEvent::Locked);
+            record_event(TraceEvent::Locked);
             let later = async {
-                note(TraceEvent::Evaluated);
+                record_event(TraceEvent::Evaluated);
                 tokio::task::yield_now().await;
-                note(TraceEvent::Stored);
-                Finished::from_reply(Reply::ok())
+                record_event(TraceEvent::Stored);
+                CommandResult::from_reply(Reply::ok())
             };
-            (Started::Later(Box::pin(later)), ())
+            (StartedCommand::Later(Box::pin(later)), ())
         });
-        let (Started::Later(later), ()) = started else {
+        let (StartedCommand::Later(later), ()) = started else {
             panic!("it comes later")
         };
         later.await;
-        note(TraceEvent::Locked);
+        record_event(TraceEvent::Locked);
         let steps: Vec<TraceEvent> = trace
             .0
             .steps

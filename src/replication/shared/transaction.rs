@@ -7,7 +7,7 @@
 //! Among the commands stand `.SELECT db` and `.WATCH key seen`, which have no replies, and `.PUBLISH`, whose message is published
 //! when the step commits.
 //!
-//! `EXEC` checks the [watched](super::watched) keys inside the same draft, by comparing their fingerprints with those taken by
+//! `EXEC` checks the [watched](super::watched_keys_and_fingerprints) keys inside the same draft, by comparing their fingerprints with those taken by
 //! `WATCH`. A new TTL or the key's expiry also counts as a change.
 
 use std::ops::Range;
@@ -34,19 +34,20 @@ use crate::resp::{Arguments, Reply};
 /// The handler of an internal command that the [evaluator](super::evaluator) runs itself, unless its arguments are malformed.
 pub(super) const EVALUATOR_HANDLER: Handler = Handler::Write(|_, _| Err(SYNTAX.into()));
 
-pub(crate) static EXEC: Spec = queue_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
-pub(crate) static BATCH: Spec = queue_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
-pub(crate) static READS: Spec = queue_spec(".READS", Handler::Read(read_batch));
+pub(crate) static EXEC: Spec = multi_command_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
+pub(crate) static BATCH: Spec =
+    multi_command_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
+pub(crate) static READS: Spec = multi_command_spec(".READS", Handler::Read(run_read_batch));
 pub(crate) static FINGERPRINT: Spec = Spec::new(
     ".SEEN",
     "key",
     Group::Transactions,
-    Handler::Read(read_fingerprint),
+    Handler::Read(read_watch_fingerprint),
 )
 .arity(2)
 .keys(Keys::FIRST);
 
-const fn queue_spec(name: &'static str, run: Handler) -> Spec {
+const fn multi_command_spec(name: &'static str, run: Handler) -> Spec {
     Spec::new(
         name,
         "watched [key seen ...] [count arg ...]",
@@ -67,12 +68,12 @@ static PUBLISH: Spec = Spec::new(
 .events(Events::Inner);
 
 /// Returns the arguments with which a transaction publishes a message as part of its step.
-pub fn publish_arguments(news: News) -> Arguments {
-    let shard = encode_count(news.shard.into());
-    arguments([PUBLISH.name.into(), shard, news.channel, news.message])
+pub fn encode_publish_call(message: News) -> Arguments {
+    let shard = encode_count(message.shard.into());
+    arguments([PUBLISH.name.into(), shard, message.channel, message.message])
 }
 
-/// Returns the message of a call that [`publish_arguments`] has made.
+/// Returns the message of a call that [`encode_publish_call`] has made.
 #[inline]
 pub(in crate::replication) fn parse_publish_call(call: &Call) -> Option<News> {
     std::ptr::eq(call.spec, &PUBLISH).then(|| News {
@@ -83,7 +84,7 @@ pub(in crate::replication) fn parse_publish_call(call: &Call) -> Option<News> {
 }
 
 /// Returns whether `spec` is the internal command that reads a key's fingerprint, with which `WATCH` detects changes.
-pub(in crate::replication) fn is_fingerprint_command(spec: &Spec) -> bool {
+pub(in crate::replication) fn is_watch_fingerprint_command(spec: &Spec) -> bool {
     std::ptr::eq(spec, &FINGERPRINT)
 }
 
@@ -96,7 +97,7 @@ const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
 
 /// Builds the `.EXEC` task for `commands`, each paired with its database. The transaction begins in `db`.
-pub fn exec_task<'c>(
+pub fn build_exec_task<'c>(
     db: Db,
     quorum: Quorum,
     watched: &[WatchedKey],
@@ -137,12 +138,12 @@ fn encode_as_arguments<'c>(
 }
 
 /// Packs pipelined commands into one task, with the database and quorums of `first`.
-pub(in crate::replication) fn batch_task<'c>(
+pub(in crate::replication) fn build_pipeline_batch_task<'c>(
     first: &Task,
-    writes: bool,
+    has_writes: bool,
     commands: impl Iterator<Item = &'c Arguments>,
 ) -> Task {
-    let spec = if writes { &BATCH } else { &READS };
+    let spec = if has_writes { &BATCH } else { &READS };
     let args = encode_as_arguments(spec, first.db, &[], commands.map(|it| (first.db, it)));
     let mut batch = Task::new(spec, args, first.db, first.quorum);
     batch.requester.clone_from(&first.requester);
@@ -203,7 +204,7 @@ impl QueuedCommands {
     }
 
     /// Returns the database, name and fingerprint of each watched key.
-    pub(super) fn watched<'a>(
+    pub(super) fn watched_keys_and_fingerprints<'a>(
         &'a self,
         args: &'a [Bytes],
     ) -> impl Iterator<Item = (Db, &'a Bytes, &'a Bytes)> {
@@ -241,7 +242,7 @@ fn queued_command_spec(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     script_call::spec_if_eval(args).map_or_else(|| resolve(args), Ok)
 }
 
-/// Runs a transaction, calling `change` for each command. As in Redis, a failed command changes nothing and the others
+/// Runs a transaction, calling `run_command` for each command. As in Redis, a failed command changes nothing and the others
 /// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` returns
 /// a watched key's [offset](crate::replica::Watches).
 pub(in crate::replication) fn execute_transaction(
@@ -249,11 +250,11 @@ pub(in crate::replication) fn execute_transaction(
     queue: &QueuedCommands,
     draft: &mut Draft,
     digest_offset: &dyn Fn(&Bytes) -> u128,
-    change: &mut dyn FnMut(&Call, &mut Draft) -> Answer,
+    run_command: &mut dyn FnMut(&Call, &mut Draft) -> Answer,
 ) -> Answer {
     let select =
         |draft: &mut Draft, db| draft.select(db).then_some(()).ok_or(Obstacle::OtherRegion);
-    for (db, key, seen) in queue.watched(&task.args) {
+    for (db, key, seen) in queue.watched_keys_and_fingerprints(&task.args) {
         select(draft, db)?;
         let offset = digest_offset(&RowKey::head(db, key));
         if fingerprint(&*draft.cell(key)?, draft.now(), offset) != *seen {
@@ -265,7 +266,7 @@ pub(in crate::replication) fn execute_transaction(
     for (db, call) in queue.calls(&task.args) {
         select(draft, db)?;
         draft.editor().set_savepoint();
-        replies.push(match change(&call, draft) {
+        replies.push(match run_command(&call, draft) {
             Ok(reply) if task.is_batch() => charge_to_batch_limit(reply, &mut reply_bytes)?,
             Ok(reply) => reply,
             Err(
@@ -282,7 +283,7 @@ pub(in crate::replication) fn execute_transaction(
 }
 
 /// `.READS`: runs a batch of read commands.
-fn read_batch(call: &Call, view: &mut View) -> Answer {
+fn run_read_batch(call: &Call, view: &mut View) -> Answer {
     let queue = QueuedCommands::parse(call.args, view.db()).ok_or(SYNTAX)?;
     let mut reply_bytes = if HEADROOM.is_limited() {
         BATCH_REPLY_BYTES
@@ -305,16 +306,17 @@ fn read_batch(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Array(replies))
 }
 
-/// Subtracts a reply's size from `left`. Aborts the batch if its replies are too large; the sender then tries a shorter one.
-fn charge_to_batch_limit(reply: Reply, left: &mut usize) -> Answer {
+/// Subtracts a reply's size from `bytes_left`. Aborts the batch if its replies are too large; the sender then tries a shorter
+/// one.
+fn charge_to_batch_limit(reply: Reply, bytes_left: &mut usize) -> Answer {
     let is_long = matches!(reply, Reply::Long(_)) || reply.has_long();
-    let rest = left.checked_sub(reply.weight()).filter(|_| !is_long);
-    *left = rest.ok_or(Obstacle::OtherRegion)?;
+    let rest = bytes_left.checked_sub(reply.weight()).filter(|_| !is_long);
+    *bytes_left = rest.ok_or(Obstacle::OtherRegion)?;
     Ok(reply)
 }
 
 /// `.SEEN key`: the key's fingerprint for WATCH.
-fn read_fingerprint(call: &Call, view: &mut View) -> Answer {
+fn read_watch_fingerprint(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let now = view.now();
     let cell = view.cell(key)?;
@@ -340,7 +342,7 @@ mod tests {
             in_use: Default::default(),
         }];
         let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
-        let task = exec_task(
+        let task = build_exec_task(
             Db(0),
             Quorum::default(),
             &watched,

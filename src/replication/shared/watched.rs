@@ -64,9 +64,9 @@ impl KeyWatcher {
     }
 
     /// Returns the offset of the key with this head row; 0 if it is not watched.
-    pub(crate) fn digest_offset(&self, head: &Bytes) -> u128 {
+    pub(crate) fn key_digest_correction(&self, head_row: &Bytes) -> u128 {
         let watches = self.core.replica.watches();
-        let key = KeyId::of_row(head).filter(|_| watches.any_active());
+        let key = KeyId::of_row(head_row).filter(|_| watches.any_active());
         key.and_then(|key| watches.digest_offset(key)).unwrap_or(0)
     }
 
@@ -92,13 +92,13 @@ impl KeyWatcher {
                 .env
                 .spawn(Box::pin(send_watch_to_owners(self.core.clone(), id)));
         }
-        self.sweep_if_due();
+        self.remove_unused_watches_if_due();
         Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
     }
 
     /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
     /// the end of each transaction.
-    pub(in crate::replication) fn sweep_if_due(&self) {
+    pub(in crate::replication) fn remove_unused_watches_if_due(&self) {
         if !self.core.replica.watches().begin_sweep() {
             return;
         }
@@ -107,7 +107,7 @@ impl KeyWatcher {
             let mut in_use = HashSet::new();
             if core.view.load().all_support(WATCHES) {
                 let request = Request::Step(Box::new(StepRequest::WatchedKeys));
-                for response in core.ask_all(&request).await {
+                for response in core.call_live_peers(&request).await {
                     if let Response::Step(response) = response
                         && let StepResponse::WatchedKeys { keys } = *response
                     {
@@ -121,8 +121,8 @@ impl KeyWatcher {
     }
 
     /// Returns whether a command may rewrite a watched key without changing its visible value. If so, call
-    /// [`KeyWatcher::offset_no_op_writes`] afterwards, so that `WATCH` does not see the rewrite as a change.
-    pub(crate) fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
+    /// [`KeyWatcher::hide_no_op_writes_from_watch`] afterwards, so that `WATCH` does not see the rewrite as a change.
+    pub(crate) fn may_be_no_op_on_watched_key(&self, call: &Call, draft: &Draft) -> bool {
         let watches = self.core.replica.watches();
         let id = |key: &Bytes| KeyId(draft.db(), Token::of(key));
         let is_watched = |key: &Bytes| watches.digest_offset(id(key)).is_some();
@@ -130,13 +130,13 @@ impl KeyWatcher {
     }
 
     /// Keeps writes without a visible effect from aborting a `WATCH`: for each watched key that was so rewritten since the
-    /// draft's savepoint, records a correction that cancels the change of its digest. Also appends the corrections to `noted`,
+    /// draft's savepoint, records a correction that cancels the change of its digest. Also appends the corrections to `undo_log`,
     /// for rollback.
-    pub(crate) fn offset_no_op_writes(
+    pub(crate) fn hide_no_op_writes_from_watch(
         &self,
         call: &Call,
         draft: &Draft,
-        noted: &mut Vec<(Bytes, u128)>,
+        undo_log: &mut Vec<(Bytes, u128)>,
     ) {
         let replica = &self.core.replica;
         let is_unchanged =
@@ -148,7 +148,7 @@ impl KeyWatcher {
                 by ^ hash(row, before) ^ hash(row, after)
             });
             replica.watches().xor_digest_offset(&became.head, by);
-            noted.push((became.head, by));
+            undo_log.push((became.head, by));
         }
     }
 }
@@ -158,7 +158,7 @@ async fn send_watch_to_owners(core: Arc<CoordinatorCore>, key: KeyId) {
     let region = key.region(core.replica.partitions());
     let send_to = |peer| {
         let watches = core.replica.watches_in(region, Some(key))?;
-        Some(core.ask(
+        Some(core.call_peer(
             peer,
             &Request::Step(Box::new(StepRequest::Watch { watches })),
         ))
@@ -185,7 +185,7 @@ pub(in crate::replication) async fn fetch_watches(
     let request = Request::Step(Box::new(StepRequest::Watches { regions }));
     let is_supported = core.view.load().supports(peer, WATCHES);
     if is_supported
-        && let Some(Response::Step(response)) = core.ask(peer, &request).await
+        && let Some(Response::Step(response)) = core.call_peer(peer, &request).await
         && let StepResponse::Watches { watches } = *response
     {
         return watches;

@@ -70,7 +70,7 @@ impl<'a> FromIterator<&'a CommandWrites> for CommandWrites {
 }
 
 /// A region, and the actor that coordinated writes to it.
-pub(in crate::replication) type Origin = (Region, ActorId);
+pub(in crate::replication) type RegionAndActor = (Region, ActorId);
 
 /// The range of dots from a connection's first write to its last, for one region and actor. It may include other connections'
 /// writes.
@@ -100,15 +100,15 @@ impl DotSpan {
 #[derive(Debug, Clone, Default)]
 pub struct ConnectionWrites {
     latest: Option<(Region, Dot)>,
-    spans: Option<Arc<Mutex<BTreeMap<Origin, DotSpan>>>>,
+    spans: Option<Arc<Mutex<BTreeMap<RegionAndActor, DotSpan>>>>,
 }
 
 impl ConnectionWrites {
     /// Records a command's writes, so that `WAIT` can count their replicas. In a one-node cluster only the last write is kept,
     /// since any node that joins later copies all data before it counts as a replica.
     #[inline]
-    pub fn record(&mut self, wrote: &CommandWrites, is_alone: bool) {
-        if is_alone {
+    pub fn record(&mut self, wrote: &CommandWrites, is_single_node: bool) {
+        if is_single_node {
             self.latest = wrote.last().or(self.latest);
         } else {
             wrote.0.iter().for_each(|write| self.record_dot(*write));
@@ -130,16 +130,17 @@ impl ConnectionWrites {
         *span = new;
     }
 
-    /// Returns the dot ranges of the writes for which `WAIT` (or `WAITAOF`, if `synced`) must still count replicas. The range of
-    /// the last write is always included.
-    pub(in crate::replication) fn unconfirmed_spans(
+    /// Returns the dot ranges of the writes for which `WAIT` (or `WAITAOF`, if `require_fsync`) must still count replicas. The
+    /// range of the last write is always included.
+    pub(in crate::replication) fn unconfirmed_dot_ranges(
         &self,
-        synced: bool,
-    ) -> BTreeMap<Origin, DotSpan> {
-        let mut open = BTreeMap::<Origin, DotSpan>::new();
+        require_fsync: bool,
+    ) -> BTreeMap<RegionAndActor, DotSpan> {
+        let mut open = BTreeMap::<RegionAndActor, DotSpan>::new();
         if let Some(spans) = &self.spans {
-            let is_open =
-                |it: &(_, &DotSpan)| it.1.copies[usize::from(synced)] != DotSpan::NO_CHECK_NEEDED;
+            let is_open = |it: &(_, &DotSpan)| {
+                it.1.copies[usize::from(require_fsync)] != DotSpan::NO_CHECK_NEEDED
+            };
             open.extend(spans.lock().iter().filter(is_open).map(|it| (*it.0, *it.1)));
         }
         if let Some((region, dot)) = self.latest {
@@ -149,21 +150,21 @@ impl ConnectionWrites {
         open
     }
 
-    /// Caches how many replicas have the connection's writes up to dot counter `last`, so that the next `WAIT` need not ask
-    /// again.
-    pub(in crate::replication) fn confirm(
+    /// Caches how many replicas have the connection's writes up to dot counter `last_dot_counter`, so that the next `WAIT` need
+    /// not ask again.
+    pub(in crate::replication) fn record_replica_count(
         &self,
-        origin: Origin,
-        last: u64,
-        synced: bool,
+        origin: RegionAndActor,
+        last_dot_counter: u64,
+        is_fsynced: bool,
         copies: u8,
     ) {
         if let Some(spans) = &self.spans
             && let Some(span) = spans.lock().get_mut(&origin)
-            && span.last == last
+            && span.last == last_dot_counter
         {
             span.copies[0] = span.copies[0].max(copies);
-            span.copies[usize::from(synced)] = copies;
+            span.copies[usize::from(is_fsynced)] = copies;
         }
     }
 }

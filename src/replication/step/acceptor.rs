@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures_util::future::{FutureExt, OptionFuture};
 use tokio::time::{Duration, Instant, sleep};
 
-pub(crate) use super::calls::deltas_of;
-use super::calls::{self, Pending};
+pub(crate) use super::calls::decode_intent_deltas;
+use super::calls::{self, StepResponseFuture};
 use super::{StepEngine, gaps, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
@@ -20,7 +20,7 @@ use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
 use crate::replication::MANY_ARGUMENTS;
 use crate::replication::shared::effects::WriterScope;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
 /// be fetched first, or an intent follows a [gap](gaps).
@@ -28,21 +28,24 @@ pub(crate) fn handle_request(
     steps: &Arc<StepEngine>,
     from: NodeId,
     mut request: StepRequest,
-) -> Pending {
+) -> StepResponseFuture {
     let intents = request.intents_mut();
-    if !intents.iter().all(|intent| is_valid(steps, intent)) {
+    if !intents
+        .iter()
+        .all(|intent| has_valid_regions(steps, intent))
+    {
         return ready_response(StepResponse::Declined);
     }
     let mut pieces = intents.iter().flat_map(|it| &it.pieces);
-    let is_whole = pieces.all(|piece| piece.is_readable());
+    let is_whole = pieces.all(|piece| piece.is_inline_or_snapshot());
     let waiting = match request {
         StepRequest::AcceptNumbered { number, .. } => {
-            gaps::wait_if_after_gap(steps, from, number, !is_whole)
+            gaps::delay_intent_after_sequence_gap(steps, from, number, !is_whole)
         }
         _ => None,
     };
     if is_whole && waiting.is_none() {
-        return handle_fetched_request(steps, from, request);
+        return dispatch_request(steps, from, request);
     }
     let steps = steps.clone();
     Box::pin(async move {
@@ -50,19 +53,23 @@ pub(crate) fn handle_request(
         if !is_whole && !calls::fetch_large_data(&steps, from, request.intents_mut()).await {
             return StepResponse::Declined;
         }
-        let answer = handle_fetched_request(&steps, from, request);
+        let answer = dispatch_request(&steps, from, request);
         drop(turn);
         answer.await
     })
 }
 
 /// Returns whether all regions of a peer's intent exist here.
-pub(super) fn is_valid(steps: &StepEngine, intent: &Intent) -> bool {
+pub(super) fn has_valid_regions(steps: &StepEngine, intent: &Intent) -> bool {
     let mut parts = intent.parts().chain(&intent.elsewhere);
     parts.all(|part| steps.replica.is_valid_region(part.region))
 }
 
-fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRequest) -> Pending {
+fn dispatch_request(
+    steps: &Arc<StepEngine>,
+    from: NodeId,
+    request: StepRequest,
+) -> StepResponseFuture {
     let (replica, this) = (&steps.replica, steps.clone());
     let is_divisible =
         matches!(request, StepRequest::AcceptNumbered { is_divisible, .. } if is_divisible);
@@ -71,10 +78,10 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
             let (began, intent) = (Instant::now(), Arc::new(intent));
             let accepted = replica.intents().accept(intent.clone());
             if accepted.is_ok() {
-                steps.publisher.note_intent(&intent, true);
+                steps.publisher.on_intent_stored_or_removed(&intent, true);
             }
-            let syncs = intent.needs_sync() && !is_divisible;
-            acknowledge(steps, accepted, intent.terms(), syncs)
+            let syncs = intent.needs_fsync() && !is_divisible;
+            ack_intent_or_fence(steps, accepted, intent.terms(), syncs)
                 .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
                 .boxed()
         }
@@ -83,7 +90,7 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
         {
             let terms = Vec::from_iter(fences.iter().map(|(at, fence)| (at.partition, fence.term)));
             let accepted = replica.intents().accept_fences(fences, intents);
-            acknowledge(steps, accepted, terms.into_iter(), true)
+            ack_intent_or_fence(steps, accepted, terms.into_iter(), true)
         }
         StepRequest::Gather { db, claims } => Box::pin(async move {
             answer_takeover(&this, from, db, claims)
@@ -94,20 +101,22 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
             if parts.iter().all(|it| replica.is_valid_region(it.region)) =>
         {
             Box::pin(async move {
-                let verdict = verdict::state_of_parts(&this, &parts).await;
+                let verdict = verdict::commit_state_of_parts(&this, &parts).await;
                 StepResponse::Judged { verdict }
             })
         }
-        StepRequest::Supersede { region, term } if replica.is_valid_region(region) => Box::pin(
-            async move { done_if(takeover::fence_with_later_term(&this, region, term).await) },
-        ),
+        StepRequest::Supersede { region, term } if replica.is_valid_region(region) => {
+            Box::pin(async move {
+                done_or_declined(takeover::fence_with_later_term(&this, region, term).await)
+            })
+        }
         StepRequest::Sync { delay_ms } => {
             let ticket = replica.committer().last_submitted();
             Box::pin(async move {
                 if delay_ms > 0 {
                     sleep(Duration::from_millis(delay_ms).min(this.core.timeout)).await;
                 }
-                done_if(calls::await_disk_sync(&this, ticket).await)
+                done_or_declined(calls::await_disk_sync(&this, ticket).await)
             })
         }
         StepRequest::Recall { attempt } => {
@@ -126,15 +135,15 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
             quorum,
         } => Box::pin(async move {
             let delivered = sloppy::apply_and_replicate(&this, &intent, &regions, quorum).await;
-            done_if(delivered.is_ok())
+            done_or_declined(delivered.is_ok())
         }),
-        StepRequest::Delivered { id } => ready_response(done_if(
-            !id.is_fenced() && replica.intents().remove(&id).is_ok(),
+        StepRequest::Delivered { id } => ready_response(done_or_declined(
+            !id.needs_majority() && replica.intents().remove(&id).is_ok(),
         )),
         StepRequest::Watch { watches } => {
             let is_valid = replica.adopt_watches(&watches);
-            steps.watched.sweep_if_due();
-            ready_response(done_if(is_valid))
+            steps.watched.remove_unused_watches_if_due();
+            ready_response(done_or_declined(is_valid))
         }
         StepRequest::Watches { regions } => ready_response(StepResponse::Watches {
             watches: regions
@@ -145,12 +154,14 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
         StepRequest::WatchedKeys => ready_response(StepResponse::WatchedKeys {
             keys: steps.watched.in_use.keys(),
         }),
-        StepRequest::IsActor { actor } => {
-            ready_response(done_if(steps.core.is_own_intact_actor(actor)))
+        StepRequest::IsActor { actor } => ready_response(done_or_declined(
+            steps.core.is_own_actor_without_data_loss(actor),
+        )),
+        StepRequest::IsRunning { step } => {
+            ready_response(done_or_declined(steps.running.has(step)))
         }
-        StepRequest::IsRunning { step } => ready_response(done_if(steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
-            relay(&this, (from, to), request)
+            relay_request(&this, (from, to), request)
                 .await
                 .unwrap_or(StepResponse::Declined)
         }),
@@ -161,24 +172,25 @@ fn handle_fetched_request(steps: &Arc<StepEngine>, from: NodeId, request: StepRe
 
 /// Acknowledges an accepted intent or fence once it is stored and no other node holds a conflicting lease. See rule 14 (read
 /// leases).
-fn acknowledge(
+fn ack_intent_or_fence(
     steps: &StepEngine,
-    accepted: Result<Ticket, Rejection>,
+    accepted: Result<CommitTicket, Rejection>,
     terms: impl Iterator<Item = (Partition, Term)>,
-    syncs: bool,
-) -> Pending {
+    sync_to_disk: bool,
+) -> StepResponseFuture {
     let stored = match accepted {
-        Ok(ticket) => calls::ack_when_stored(steps, ticket, syncs),
+        Ok(ticket) => calls::ack_when_stored(steps, ticket, sync_to_disk),
         Err(Rejection::Deposed(terms)) => return ready_response(StepResponse::Deposed { terms }),
         Err(Rejection::Fault(_)) => return ready_response(StepResponse::Declined),
     };
     let leases = steps.given_leases.clone();
-    let forbidden = Vec::from_iter(terms.filter(|(at, term)| leases.blocks_term(*at, *term)));
+    let forbidden =
+        Vec::from_iter(terms.filter(|(at, term)| leases.has_lease_blocking_term(*at, *term)));
     if forbidden.is_empty() {
         return stored.boxed();
     }
     Box::pin(async move {
-        leases.await_earlier_leases(&forbidden).await;
+        leases.await_end_of_earlier_leases(&forbidden).await;
         stored.await
     })
 }
@@ -192,7 +204,7 @@ async fn answer_takeover(
     claims: Vec<(Partition, Term)>,
 ) -> Option<StepResponse> {
     let replica = &steps.replica;
-    let (terms, _) = replica.terms().grant(&claims).ok()?;
+    let (terms, _) = replica.terms().grant_terms(&claims).ok()?;
     if db.is_some() && terms != claims {
         return Some(StepResponse::Deposed { terms });
     }
@@ -202,14 +214,17 @@ async fn answer_takeover(
     };
     let votes = !replica.identity().is_amnesiac();
     let (fences, mut intents) = replica.intents().snapshot_regions(is_wanted);
-    calls::lend_large_data(steps, from, &mut intents).ok()?;
+    calls::offer_large_data_for_fetch(steps, from, &mut intents).ok()?;
     let mut digests = Vec::new();
     let needs_digest = |region: &Region| db.is_some() && is_wanted(*region);
     for region in Vec::from_iter(replica.regions().filter(needs_digest)) {
-        takeover::await_region_release(steps, region).await;
-        digests.push((region, replica.reclaimer().digest(region)));
+        takeover::await_region_unlocked(steps, region).await;
+        digests.push((
+            region,
+            replica.reclaimer().merkle_root_and_clock_hash(region),
+        ));
     }
-    steps.core.await_stored().await.ok()?;
+    steps.core.await_pending_writes_stored().await.ok()?;
     Some(StepResponse::Gathered {
         gathered: Gathered {
             votes,
@@ -220,7 +235,7 @@ async fn answer_takeover(
     })
 }
 
-async fn relay(
+async fn relay_request(
     steps: &Arc<StepEngine>,
     (from, to): (NodeId, NodeId),
     request: bytes::Bytes,
@@ -232,7 +247,10 @@ async fn relay(
         request,
         StepRequest::Relay { .. } | StepRequest::Gather { .. }
     ) && steps.core.view.load().is_live(to)
-        && request.intents_mut().iter().all(|it| is_valid(steps, it));
+        && request
+            .intents_mut()
+            .iter()
+            .all(|it| has_valid_regions(steps, it));
     if !may_pass || !calls::fetch_large_data(steps, from, request.intents_mut()).await {
         return None;
     }
@@ -240,7 +258,7 @@ async fn relay(
 }
 
 /// Applies committed deltas at their coordinator.
-pub(super) async fn apply(
+pub(super) async fn apply_committed_deltas(
     steps: &StepEngine,
     deltas: &[Delta],
     writer: Option<WriterId>,
@@ -268,13 +286,13 @@ pub(super) async fn apply(
 
 /// Drops the patches that can never apply because their base version was superseded, for example by an unfenced write. A
 /// patch's dot stays unseen, so anti-entropy fetches the result if any replica has it.
-pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
+pub(crate) fn drop_patches_with_stale_base(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
-    let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
+    let overtaken = delta.large_values().filter_map(|(row, dot, text)| {
         let base = text.patch()?.base?;
         let is_gone = !replica.has_seen_dot(region, dot)
             && replica.has_seen_dot(region, base)
-            && !replica.reader().cell(region, row).ok()?.holds(base);
+            && !replica.reader().cell(region, row).ok()?.contains_dot(base);
         is_gone.then(|| row.clone())
     });
     let overtaken: BTreeSet<_> = overtaken.collect();
@@ -285,12 +303,12 @@ pub(crate) fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
     for (_, change) in rows.iter_mut().filter(|(row, _)| overtaken.contains(row)) {
         change.new.clear();
         // The marker among these dots tells a takeover that the part has committed. See rule 18 (fences).
-        change.superseded.retain(|dot| delta.is_own_dot(*dot));
+        change.superseded.retain(|dot| delta.has_issued_dot(*dot));
     }
     delta.rows = rows;
 }
 
-pub(super) fn done_if(is_done: bool) -> StepResponse {
+pub(super) fn done_or_declined(is_done: bool) -> StepResponse {
     if is_done {
         StepResponse::Done
     } else {
@@ -298,6 +316,6 @@ pub(super) fn done_if(is_done: bool) -> StepResponse {
     }
 }
 
-pub(super) fn ready_response(response: StepResponse) -> Pending {
+pub(super) fn ready_response(response: StepResponse) -> StepResponseFuture {
     ready(response).boxed()
 }

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::entry::{self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
-use super::locks::Mode;
-use super::runner::{LockDeadline, Runner, StepTryError};
+use super::locks::KeyLockMode;
+use super::runner::{CrossNodeStepError, LockDeadline, TwoPhaseCommit};
 use super::scanner::ScanScope;
 use super::{StepEngine, flush, listings, resend, round};
 use crate::base::id::{Db, NodeId, Region, Term};
@@ -34,7 +34,7 @@ use crate::commands::{Answer, Prefixed};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::draft::RegionChanges;
-use crate::model::intent::{Part, build_region_delta, issue_marker_dot};
+use crate::model::intent::{IntentPart, build_region_delta, ensure_changes_have_dot};
 use crate::model::{Draft, Fault, RowKey, RowSource, VisibleRow};
 use crate::peer::{Action, Query};
 use crate::replica::ROW_BYTES;
@@ -44,16 +44,16 @@ use crate::replication::shared::progress::ProgressGuard;
 use crate::replication::shared::script_call;
 use crate::replication::shared::trace::{self, Trace, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
 
 /// Lower bounds on how often the most frequent scripts have run across coordinators (a Misra-Gries summary).
 #[derive(Default)]
-pub(super) struct SpanningScripts(Mutex<BTreeMap<Bytes, u64>>);
+pub(super) struct CrossNodeScriptCounts(Mutex<BTreeMap<Bytes, u64>>);
 
-impl SpanningScripts {
+impl CrossNodeScriptCounts {
     const MAX_COUNTED_SCRIPTS: usize = 16;
 
     fn count_run(&self, task: &Task) {
@@ -74,7 +74,7 @@ impl SpanningScripts {
         }
     }
 
-    pub(crate) fn busiest(&self) -> Option<(Bytes, u64)> {
+    pub(crate) fn most_run_script(&self) -> Option<(Bytes, u64)> {
         self.0
             .lock()
             .iter()
@@ -84,24 +84,24 @@ impl SpanningScripts {
 }
 
 /// The state that carries over between tries at a step.
-struct Plan {
+struct LockPlan {
     /// The head rows of the keys that the step uses.
     heads: BTreeSet<Bytes>,
     /// The databases that the step lists, counts or flushes.
     databases: BTreeSet<Db>,
-    mode: Mode,
+    mode: KeyLockMode,
     /// Whether to wait for locks instead of only trying them.
     waits: bool,
     deadline: LockDeadline,
 }
 
-/// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `SpanningStepTry`.
-struct SpanningStepTry<'a> {
+/// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `CrossNodeStep`.
+struct CrossNodeStep<'a> {
     steps: &'a Arc<StepEngine>,
     task: &'a Task,
     home: Region,
-    plan: &'a mut Plan,
-    runner: Runner<'a>,
+    plan: &'a mut LockPlan,
+    runner: TwoPhaseCommit<'a>,
     noted: PendingEffects,
 }
 
@@ -114,21 +114,25 @@ struct StepEvaluation {
 }
 
 /// Runs a step to completion, even if its client disconnects.
-pub(in crate::replication) fn spawn_step(
+pub(in crate::replication) fn spawn_cross_node_step(
     steps: &Arc<StepEngine>,
     home: Region,
     task: Task,
-    entered: Option<LoadGuard>,
-) -> Started {
+    load_guard: Option<LoadGuard>,
+) -> StartedCommand {
     let this = steps.clone();
     let work = Trace::instrument(Trace::current(), async move {
-        let _entered = entered;
+        let _entered = load_guard;
         run_step_with_retries(&this, home, &task).await
     });
-    Started::Later(steps.core.spawn_detached(work))
+    StartedCommand::Later(steps.core.spawn_detached(work))
 }
 
-async fn run_step_with_retries(steps: &Arc<StepEngine>, home: Region, task: &Task) -> Finished {
+async fn run_step_with_retries(
+    steps: &Arc<StepEngine>,
+    home: Region,
+    task: &Task,
+) -> CommandResult {
     let deadline = task.deadline(&steps.core, Instant::now());
     let mut heads: BTreeSet<Bytes> = task
         .named_keys()
@@ -139,7 +143,7 @@ async fn run_step_with_retries(steps: &Arc<StepEngine>, home: Region, task: &Tas
         heads.insert(RowKey::head(task.db, b""));
     }
     let deadline = LockDeadline::new(deadline, task.until_ms.is_some());
-    let mut plan = Plan {
+    let mut plan = LockPlan {
         heads,
         databases: task
             .calls()
@@ -150,15 +154,15 @@ async fn run_step_with_retries(steps: &Arc<StepEngine>, home: Region, task: &Tas
         waits: false,
         deadline,
     };
-    let _member = steps.hold_membership();
+    let _member = steps.prevent_leaving_cluster();
     let mut aborts = 0;
     loop {
-        let run = SpanningStepTry {
+        let run = CrossNodeStep {
             steps,
             task,
             home,
             plan: &mut plan,
-            runner: Runner::new(steps, task.quorum),
+            runner: TwoPhaseCommit::new(steps, task.quorum),
             noted: PendingEffects::default(),
         };
         let why = match run.evaluate_and_commit().await {
@@ -173,32 +177,32 @@ async fn run_step_with_retries(steps: &Arc<StepEngine>, home: Region, task: &Tas
                 steps.spanning_scripts.count_run(task);
                 return finished;
             }
-            Err(StepTryError::With(finished)) => return *finished,
+            Err(CrossNodeStepError::With(finished)) => return *finished,
             // The lock on all keys does not wait for an intent in doubt, and each try at it stops all other steps.
-            Err(StepTryError::Contended) if plan.waits && !plan.databases.is_empty() => {
+            Err(CrossNodeStepError::Contended) if plan.waits && !plan.databases.is_empty() => {
                 steps.terms.back_off(4).await;
                 KEYS_LOCKED_ERROR
             }
-            Err(StepTryError::Contended) => KEYS_LOCKED_ERROR,
-            Err(StepTryError::Aborted) => {
+            Err(CrossNodeStepError::Contended) => KEYS_LOCKED_ERROR,
+            Err(CrossNodeStepError::Aborted) => {
                 aborts += 1;
                 steps.terms.back_off(aborts.min(4)).await;
                 if !task.allows_retry(false) {
-                    return Finished::abandoned();
+                    return CommandResult::client_disconnected();
                 }
                 NO_TAKEOVER_ERROR
             }
         };
         metrics::STEP_RESTARTS.increment();
-        if !plan.deadline.allows_retry(&steps.core) {
+        if !plan.deadline.count_failure_and_may_retry(&steps.core) {
             return entry::timeout_error(task, why);
         }
         plan.waits = true;
     }
 }
 
-impl SpanningStepTry<'_> {
-    async fn evaluate_and_commit(mut self) -> Result<Finished, StepTryError> {
+impl CrossNodeStep<'_> {
+    async fn evaluate_and_commit(mut self) -> Result<CommandResult, CrossNodeStepError> {
         let steps = self.steps;
         let named = self
             .plan
@@ -206,13 +210,14 @@ impl SpanningStepTry<'_> {
             .iter()
             .map(|row| Query::Row { row: row.clone() })
             .collect();
-        let is_whole = !self.plan.databases.is_empty() && Box::pin(self.lock_databases()).await?;
+        let is_whole =
+            !self.plan.databases.is_empty() && Box::pin(self.lock_whole_databases()).await?;
         self.lock_and_fetch_rows(named, self.plan.waits && !is_whole)
             .await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
         // read waits for the locks, so the write cannot take effect after that read.
         steps.evaluator.check_deadline(self.task)?;
-        trace::note(TraceEvent::Locked);
+        trace::record_event(TraceEvent::Locked);
         let term = self
             .runner
             .rows
@@ -226,7 +231,9 @@ impl SpanningStepTry<'_> {
             .attempt
             .is_some_and(|attempt| Some(attempt.term) != term)
         {
-            return Err(StepTryError::from_result(resend::wrong_term_error(term)));
+            return Err(CrossNodeStepError::from_result(resend::wrong_term_error(
+                term,
+            )));
         }
 
         let moment = steps
@@ -235,22 +242,28 @@ impl SpanningStepTry<'_> {
             .next_timestamp(steps.core.env.now_ms());
         let (mut reserved, mut locked) = (BTreeMap::new(), Instant::now());
         while locked.elapsed() < REMOTE_READS.of(steps.core.timeout) {
-            if steps.core.progress.is_worth_reporting(locked.elapsed()) {
-                steps.core.progress.advance(self.home);
+            if steps.core.progress.needs_progress_report(locked.elapsed()) {
+                steps.core.progress.record_progress(self.home);
             }
-            let Some(evaluated) = self.evaluate(moment)? else {
+            let Some(evaluated) = self.run_task_on_fetched_rows(moment)? else {
                 let (missing, keys) = (
                     std::mem::take(&mut self.runner.rows.missing),
                     self.plan.heads.len(),
                 );
-                let unlisted = self.runner.rows.listings.missing_databases();
+                let unlisted = self.runner.rows.listings.databases_with_cache_misses();
                 if !unlisted.is_subset(&self.plan.databases) {
                     self.plan.databases.extend(unlisted);
-                    return Err(StepTryError::Contended);
+                    return Err(CrossNodeStepError::Contended);
                 }
                 if !unlisted.is_empty() {
                     let began = Instant::now();
-                    Box::pin(self.runner.rows.listings.fetch_missing(steps, self.home)).await?;
+                    Box::pin(
+                        self.runner
+                            .rows
+                            .listings
+                            .fetch_missing_listings(steps, self.home),
+                    )
+                    .await?;
                     // A listing takes as long as its database is large.
                     locked += began.elapsed();
                 }
@@ -263,7 +276,7 @@ impl SpanningStepTry<'_> {
                 }
                 continue;
             };
-            trace::note(TraceEvent::Evaluated);
+            trace::record_event(TraceEvent::Evaluated);
             if evaluated.changes.is_empty() {
                 self.runner.confirm_locks_held().await?;
                 steps
@@ -272,10 +285,11 @@ impl SpanningStepTry<'_> {
                 return Ok(round::answer_to_result(self.task, evaluated.answer));
             }
             // A read that deletes expired keys must restart with exclusive locks.
-            if std::mem::replace(&mut self.plan.mode, Mode::Exclusive) == Mode::Shared {
-                return Err(StepTryError::Contended);
+            if std::mem::replace(&mut self.plan.mode, KeyLockMode::Exclusive) == KeyLockMode::Shared
+            {
+                return Err(CrossNodeStepError::Contended);
             }
-            let counts = self.dot_counts(&evaluated);
+            let counts = self.dots_used_by_region(&evaluated);
             let grows = |region: &Region| {
                 let mut rows = evaluated
                     .changes
@@ -286,25 +300,25 @@ impl SpanningStepTry<'_> {
             };
             if counts == reserved || self.runner.reserve_dots(&counts, grows).await? {
                 return match self.commit(evaluated).await {
-                    Err(StepTryError::With(it))
+                    Err(CrossNodeStepError::With(it))
                         if matches!(it.outcome, CommandOutcome::Unknown(_))
-                            && entry::lock_mode_of(self.task) == Mode::Shared =>
+                            && entry::lock_mode_of(self.task) == KeyLockMode::Shared =>
                     {
-                        Err(StepTryError::Aborted)
+                        Err(CrossNodeStepError::Aborted)
                     }
                     ended => ended,
                 };
             }
             reserved = counts;
         }
-        Err(StepTryError::from_result(Finished::too_few_replicas(
-            "reading its keys from other nodes takes too long",
-        )))
+        Err(CrossNodeStepError::from_result(
+            CommandResult::too_few_replicas("reading its keys from other nodes takes too long"),
+        ))
     }
 
     /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
     /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
-    async fn lock_databases(&mut self) -> Result<bool, StepTryError> {
+    async fn lock_whole_databases(&mut self) -> Result<bool, CrossNodeStepError> {
         let (steps, task) = (self.steps, self.task);
         let scope = if !task.step_options().one_database {
             ScanScope::Everywhere
@@ -319,8 +333,8 @@ impl SpanningStepTry<'_> {
                 db,
                 steps
                     .scanner()
-                    .region_sources(scope, db)
-                    .map_err(listings::to_try_error)?,
+                    .node_for_each_region(scope, db)
+                    .map_err(listings::to_step_error)?,
             );
         }
         let regions = Vec::from_iter(sources.values().flatten().map(|(region, _)| *region));
@@ -331,12 +345,13 @@ impl SpanningStepTry<'_> {
             }
             regions.iter().all(|it| {
                 view.reaches_majority(*it)
-                    || !entry::may_go_unfenced(steps, *it, task.quorum, false)
+                    || !entry::may_run_without_majority(steps, *it, task.quorum, false)
             })
         };
         let runner = &mut self.runner;
         if has_owners {
-            flush::lock_all(steps, runner, regions, &mut self.plan.deadline, None).await?;
+            flush::lock_all_keys_in_regions(steps, runner, regions, &mut self.plan.deadline, None)
+                .await?;
             // Read the regions that were ever written, at the nodes that hold their locks.
             for (db, sources) in &mut sources {
                 let written = runner.rows.regions.keys().filter(|region| region.db == *db);
@@ -354,8 +369,8 @@ impl SpanningStepTry<'_> {
     async fn lock_and_fetch_rows(
         &mut self,
         queries: BTreeSet<Query>,
-        waits: bool,
-    ) -> Result<(), StepTryError> {
+        wait_for_locks: bool,
+    ) -> Result<(), CrossNodeStepError> {
         let mut by_node = BTreeMap::<NodeId, Vec<Query>>::new();
         for query in queries {
             // A newly locked key may have been written since its region's dot counter was fetched. Discard the counter so that it
@@ -371,12 +386,15 @@ impl SpanningStepTry<'_> {
                 .or_default()
                 .push(query);
         }
-        let (shared, quorum, mut actions) =
-            (self.plan.mode == Mode::Shared, self.task.quorum, Vec::new());
+        let (shared, quorum, mut actions) = (
+            self.plan.mode == KeyLockMode::Shared,
+            self.task.quorum,
+            Vec::new(),
+        );
         for (node, queries) in by_node {
-            let action = if self.runner.enlist(node) {
+            let action = if self.runner.add_participant(node) {
                 Action::Lock {
-                    waits,
+                    waits: wait_for_locks,
                     shared,
                     quorum,
                     queries,
@@ -386,7 +404,7 @@ impl SpanningStepTry<'_> {
             };
             actions.push((node, action));
         }
-        if waits {
+        if wait_for_locks {
             self.runner
                 .await_locks(actions, &mut self.plan.deadline)
                 .await?;
@@ -397,28 +415,28 @@ impl SpanningStepTry<'_> {
     }
 
     /// Returns the node that coordinates a row in this step.
-    fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, StepTryError> {
+    fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, CrossNodeStepError> {
         let steps = self.steps;
-        let region =
-            RowKey::region_of(row, steps.replica.partitions()).ok_or(StepTryError::Aborted)?;
+        let region = RowKey::region_of(row, steps.replica.partitions())
+            .ok_or(CrossNodeStepError::Aborted)?;
         if let Some(node) = self.runner.coordinators.get(&region) {
             return Ok(*node);
         }
         let view = steps.core.view.load();
         let may_serve = view.reaches_majority(region)
-            || entry::may_go_unfenced(
+            || entry::may_run_without_majority(
                 steps,
                 region,
                 self.task.quorum,
-                self.plan.mode == Mode::Shared,
+                self.plan.mode == KeyLockMode::Shared,
             );
         match view.coordinator(region.partition).filter(|_| may_serve) {
             _ if view.is_sole_member_and_owner() => Err(Obstacle::OtherRegion.into()),
             Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
-            None if steps.core.is_view_fresh() => Err(StepTryError::Aborted),
-            None => Err(StepTryError::from_result(Finished::too_few_replicas(
-                WriteError::NoMajority,
-            ))),
+            None if steps.core.has_view_changed_recently() => Err(CrossNodeStepError::Aborted),
+            None => Err(CrossNodeStepError::from_result(
+                CommandResult::too_few_replicas(WriteError::NoMajority),
+            )),
         }
     }
 
@@ -426,15 +444,18 @@ impl SpanningStepTry<'_> {
         let rows = self.task.args.len() + self.runner.rows.bytes / ROW_BYTES.min(128);
         self.steps
             .replica
-            .long_work()
-            .is_long(rows)
+            .long_work_registry()
+            .is_long_running(rows)
             .then(|| self.steps.core.begin_large_operation(self.home))
     }
 
     /// Runs the command on the rows fetched so far. Returns `None` if it needs rows that must be fetched first.
-    fn evaluate(&mut self, moment: Moment) -> Result<Option<StepEvaluation>, Fault> {
+    fn run_task_on_fetched_rows(
+        &mut self,
+        moment: Moment,
+    ) -> Result<Option<StepEvaluation>, Fault> {
         let (steps, task, _in_progress) = (self.steps, self.task, self.report_progress_if_long());
-        steps.evaluator.discard(&mut self.noted);
+        steps.evaluator.discard_effects(&mut self.noted);
         self.runner
             .rows
             .begin_evaluation(self.runner.number, task.args.len());
@@ -445,13 +466,17 @@ impl SpanningStepTry<'_> {
         let context = self.runner.rows.lock_region(region, moment)?;
         let offsets = self.runner.rows.digest_offsets.clone();
         let reapable = self.runner.rows.reapable.clone();
-        let draft = Draft::new(&mut self.runner.rows, steps.replica.sealer(), context);
-        let mut draft = draft.allow_any_region(task.reachable_databases(&steps.core));
+        let draft = Draft::new(
+            &mut self.runner.rows,
+            steps.replica.causal_context_sealer(),
+            context,
+        );
+        let mut draft = draft.allow_any_region(task.selectable_database_count(&steps.core));
         let offset_of = |head: &Bytes| offsets.get(head).copied().unwrap_or(0);
         let performed =
             round::execute_on_draft(steps, task, &mut draft, &mut self.noted, &offset_of).and_then(
                 |answer| {
-                    steps.publisher.reap_encountered_keys(
+                    steps.publisher.delete_accessed_expired_keys(
                         &mut draft,
                         &mut self.noted,
                         |region| reapable.contains(&region),
@@ -465,11 +490,11 @@ impl SpanningStepTry<'_> {
         } else {
             drop(draft);
             self.runner.rows.listings.flushed.clear();
-            steps.evaluator.discard(&mut self.noted);
+            steps.evaluator.discard_effects(&mut self.noted);
             BTreeMap::new()
         };
         let rows = &self.runner.rows;
-        if !rows.missing.is_empty() || !rows.listings.missing_databases().is_empty() {
+        if !rows.missing.is_empty() || !rows.listings.databases_with_cache_misses().is_empty() {
             return Ok(None);
         }
         let answer = performed.and_then(|answer| answer);
@@ -488,7 +513,7 @@ impl SpanningStepTry<'_> {
             (task.step_options().attempt.is_some() || has_messages) && !changes.is_empty();
         for (region, (_, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region) || needs_home && *region == self.home {
-                issue_marker_dot(
+                ensure_changes_have_dot(
                     dots.last.actor,
                     changes
                         .entry(*region)
@@ -504,7 +529,7 @@ impl SpanningStepTry<'_> {
     }
 
     /// How many dots an evaluation has used in each region.
-    fn dot_counts(&self, evaluated: &StepEvaluation) -> BTreeMap<Region, u64> {
+    fn dots_used_by_region(&self, evaluated: &StepEvaluation) -> BTreeMap<Region, u64> {
         let regions = self.runner.rows.regions.iter();
         regions
             .filter_map(|(region, (_, dots))| {
@@ -523,7 +548,7 @@ impl SpanningStepTry<'_> {
             changes,
             heads,
         }: StepEvaluation,
-    ) -> Result<Finished, StepTryError> {
+    ) -> Result<CommandResult, CrossNodeStepError> {
         let (steps, task, in_progress) = (self.steps, self.task, self.report_progress_if_long());
         let (mut deltas, mut replies) = (Vec::new(), BytesMut::new());
         for (region, (changed, counter)) in changes {
@@ -532,9 +557,9 @@ impl SpanningStepTry<'_> {
                 .rows
                 .regions
                 .get(&region)
-                .ok_or(StepTryError::Aborted)?;
+                .ok_or(CrossNodeStepError::Aborted)?;
             check!(
-                self.plan.mode == Mode::Exclusive
+                self.plan.mode == KeyLockMode::Exclusive
                     && changed.iter().all(|it| {
                         RowKey::head_of(&it.row).is_some_and(|it| self.plan.heads.contains(&it))
                     }),
@@ -548,7 +573,7 @@ impl SpanningStepTry<'_> {
                 delta.first.take_if(|_| !changed.is_empty());
             }
             deltas.push((
-                Part {
+                IntentPart {
                     region,
                     term: *term,
                     dot: dot(counter),
@@ -559,11 +584,11 @@ impl SpanningStepTry<'_> {
         let noted = std::slice::from_mut(&mut self.noted);
         let messages = steps
             .publisher
-            .take_for_step(noted, &mut replies, &|| steps.next_id());
+            .take_messages_for_intent(noted, &mut replies, &|| steps.next_step_or_attempt_id());
         resend::append_recoverable_reply(task, &answer, &mut replies);
         let mut packed = self
             .runner
-            .pack_intents(deltas, Some((self.home, replies.freeze())))?;
+            .group_deltas_into_intents(deltas, Some((self.home, replies.freeze())))?;
         drop(in_progress);
 
         self.runner.prepare(&mut packed).await?;
@@ -571,20 +596,20 @@ impl SpanningStepTry<'_> {
         steps
             .publisher
             .publish_effects(std::mem::take(&mut self.noted));
-        let fed = task.ready_heads(heads);
+        let fed = task.rows_that_may_unblock_clients(heads);
         self.runner
             .commit(&packed, &fed, task.spec.waits.is_some())
             .await?;
         packed.dots.retain(|_| answer.is_ok());
-        Ok(Finished {
+        Ok(CommandResult {
             wrote: packed.dots.into(),
             ..round::answer_to_result(task, answer)
         })
     }
 }
 
-impl Drop for SpanningStepTry<'_> {
+impl Drop for CrossNodeStep<'_> {
     fn drop(&mut self) {
-        self.steps.evaluator.discard(&mut self.noted);
+        self.steps.evaluator.discard_effects(&mut self.noted);
     }
 }

@@ -25,25 +25,25 @@ use crate::commands::core::caching::WriterId;
 use crate::commands::core::session::Quorum;
 use crate::memory::COUNTED_FROM;
 use crate::metrics::{self, Acknowledged};
-use crate::model::intent::{Intent, Part};
+use crate::model::intent::{Intent, IntentPart};
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
-use crate::replication::shared::effects::MessageBatch;
+use crate::replication::shared::effects::PubSubBatch;
 use crate::replication::shared::quorum::{Nodes, distinct_nodes};
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, RequiredQuorum};
+use crate::replication::{CommandResult, RequiredQuorum};
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
-pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
+pub(super) struct OpenBallots(Mutex<BTreeMap<IntentPart, (Vec<IntentPart>, bool)>>);
 
-impl Ballots {
-    fn open(&self, parts: Vec<Part>) -> Option<Part> {
+impl OpenBallots {
+    fn register(&self, parts: Vec<IntentPart>) -> Option<IntentPart> {
         let first = *parts.first()?;
         check!(
-            parts.is_sorted() && parts.iter().all(Part::is_fenced),
+            parts.is_sorted() && parts.iter().all(IntentPart::needs_majority),
             "a step's parts are out of order, or lack a term"
         );
         let former = self.0.lock().insert(first, (parts, false));
@@ -51,18 +51,18 @@ impl Ballots {
         Some(first)
     }
 
-    fn mark_chosen(&self, first: &Part) {
-        if let Some((_, chosen)) = self.0.lock().get_mut(first) {
+    fn mark_stored_by_majority(&self, first_part: &IntentPart) {
+        if let Some((_, chosen)) = self.0.lock().get_mut(first_part) {
             *chosen = true;
         }
     }
 
-    fn close(&self, first: &Part) {
-        self.0.lock().remove(first);
+    fn unregister(&self, first_part: &IntentPart) {
+        self.0.lock().remove(first_part);
     }
 
     /// Returns whether a majority has stored a part; `None` if this node is not currently replicating it.
-    pub(crate) fn is_chosen(&self, part: &Part) -> Option<bool> {
+    pub(crate) fn is_stored_by_majority(&self, part: &IntentPart) -> Option<bool> {
         let open = self.0.lock();
         open.values()
             .find(|(parts, _)| parts.binary_search(part).is_ok())
@@ -71,7 +71,7 @@ impl Ballots {
 }
 
 /// The result of a step that failed to commit, or whose outcome is unknown.
-pub(super) enum Failure {
+pub(super) enum StepCommitError {
     /// The step will never commit, and may be retried.
     Aborted,
     /// The step will never commit, because the local store refused it.
@@ -84,15 +84,15 @@ pub(super) enum Failure {
 /// the next takeover decides whether those parts are accepted.
 pub(super) struct Ballot {
     steps: Arc<StepEngine>,
-    first: Option<Part>,
-    proposals: Vec<Proposal>,
+    first: Option<IntentPart>,
+    proposals: Vec<IntentProposal>,
     is_undecided: bool,
     began: Instant,
-    pub(super) contents: Contents,
+    pub(super) contents: StepCommandInfo,
 }
 
 /// Describes the commands of a step.
-pub(super) struct Contents {
+pub(super) struct StepCommandInfo {
     pub(super) commands: usize,
     /// The client that sent all the commands, if it uses `CLIENT TRACKING`. Needed for `NOLOOP`.
     pub(super) writer: Option<WriterId>,
@@ -101,7 +101,7 @@ pub(super) struct Contents {
 }
 
 /// An intent that is being replicated to the owners.
-struct Proposal {
+struct IntentProposal {
     intent: Arc<Intent>,
     /// The intent's deltas; empty until they are decoded.
     deltas: Vec<Delta>,
@@ -117,33 +117,34 @@ struct Proposal {
 }
 
 /// Returns the reply to a write whose outcome is not known.
-pub(super) fn unknown_outcome(why: &WriteError) -> Finished {
+pub(super) fn unknown_outcome_error(why: &WriteError) -> CommandResult {
     metrics::UNKNOWN_OUTCOMES.increment();
-    Finished::unknown_outcome(why)
+    CommandResult::unknown_outcome(why)
 }
 
-/// Groups a step's deltas into one intent per set of owners. `all` lists every part of the step.
-pub(super) fn pack_intents(
+/// Groups a step's deltas into one intent per set of owners. `all_parts` lists every part of the step.
+pub(super) fn group_deltas_into_intents(
     steps: &StepEngine,
-    deltas: Vec<(Part, Delta)>,
-    all: &[Part],
+    deltas: Vec<(IntentPart, Delta)>,
+    all_parts: &[IntentPart],
     replies: &Bytes,
 ) -> Result<Vec<(Intent, Vec<Delta>)>, Fault> {
-    let (view, pages) = (steps.core.view.load(), steps.replica.pages());
+    let (view, pages) = (steps.core.view.load(), steps.replica.large_values());
     let is_large = deltas.iter().any(|(_, it)| steps.transfers.is_large(it));
     let _in_progress = deltas
         .first()
         .filter(|_| is_large)
         .map(|(part, _)| steps.core.begin_large_operation(part.region));
-    let mut groups = BTreeMap::<_, (Vec<Part>, Vec<Delta>)>::new();
+    let mut groups = BTreeMap::<_, (Vec<IntentPart>, Vec<Delta>)>::new();
     for (part, delta) in deltas {
         let owners = view.owner_set_key(part.region);
         groups.entry(owners).or_default().extend([(part, delta)]);
     }
-    let intent = |(mut parts, mut deltas): (Vec<Part>, Vec<Delta>)| {
-        let is_elsewhere =
-            |part: &&Part| parts.len() < all.len() && parts.binary_search(part).is_err();
-        let elsewhere = all.iter().filter(is_elsewhere).copied().collect();
+    let intent = |(mut parts, mut deltas): (Vec<IntentPart>, Vec<Delta>)| {
+        let is_elsewhere = |part: &&IntentPart| {
+            parts.len() < all_parts.len() && parts.binary_search(part).is_err()
+        };
+        let elsewhere = all_parts.iter().filter(is_elsewhere).copied().collect();
         let pieces = pages.encode_intent_payload(&mut deltas)?;
         let intent = Intent {
             id: parts.remove(0),
@@ -159,31 +160,32 @@ pub(super) fn pack_intents(
 
 /// Commits and applies a step that only this node coordinates. `deltas` must be sorted by part. `messages` are
 /// published before any owner learns of the commit, and so could take them for sent.
-pub(super) async fn commit(
+pub(super) async fn replicate_and_apply_step(
     steps: &Arc<StepEngine>,
-    deltas: Vec<(Part, Delta)>,
-    (replies, messages): (Bytes, MessageBatch),
-    contents: Contents,
-) -> Result<Ballot, Failure> {
-    let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
-    let intents = pack_intents(steps, deltas, &parts, &replies).map_err(Failure::Fault)?;
-    let mut ballot = Ballot::open(steps, parts);
+    deltas: Vec<(IntentPart, Delta)>,
+    (replies, messages): (Bytes, PubSubBatch),
+    contents: StepCommandInfo,
+) -> Result<Ballot, StepCommitError> {
+    let parts: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
+    let intents = group_deltas_into_intents(steps, deltas, &parts, &replies)
+        .map_err(StepCommitError::Fault)?;
+    let mut ballot = Ballot::for_parts(steps, parts);
     ballot.contents = contents;
     let committed = match ballot.propose(intents).await {
-        Err(Failure::Unknown(why)) => Box::pin(ballot.await_outcome())
+        Err(StepCommitError::Unknown(why)) => Box::pin(ballot.await_commit_decision())
             .await
-            .ok_or(Failure::Unknown(why))?,
+            .ok_or(StepCommitError::Unknown(why))?,
         proposed => proposed.map(|()| true)?,
     };
     if committed {
         steps.publisher.publish_batch(&messages);
     }
     ballot.apply_outcome(committed).await;
-    committed.then_some(ballot).ok_or(Failure::Aborted)
+    committed.then_some(ballot).ok_or(StepCommitError::Aborted)
 }
 
 /// Returns whether this node's clock shows a part of `intent`. Regions that a long command holds are not checked.
-fn has_applied(steps: &StepEngine, intent: &Intent) -> bool {
+fn is_intent_applied(steps: &StepEngine, intent: &Intent) -> bool {
     let replica = &steps.replica;
     intent.parts().any(|part| {
         !replica.is_held_by_long_work(part.region, &KeySet::all)
@@ -193,14 +195,14 @@ fn has_applied(steps: &StepEngine, intent: &Intent) -> bool {
 
 impl Ballot {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
-    pub(crate) fn open(steps: &Arc<StepEngine>, parts: Vec<Part>) -> Ballot {
+    pub(crate) fn for_parts(steps: &Arc<StepEngine>, parts: Vec<IntentPart>) -> Ballot {
         Ballot {
             steps: steps.clone(),
-            first: steps.ballots.open(parts),
+            first: steps.ballots.register(parts),
             proposals: Vec::new(),
             is_undecided: false,
             began: Instant::now(),
-            contents: Contents {
+            contents: StepCommandInfo {
                 commands: 1,
                 writer: None,
                 is_divisible: false,
@@ -212,18 +214,22 @@ impl Ballot {
     pub(crate) async fn propose(
         &mut self,
         intents: Vec<(Intent, Vec<Delta>)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StepCommitError> {
         let steps = self.steps.clone();
         for (intent, deltas) in intents {
             // If the local store rejects an intent, it is never sent, so the step can safely abort.
-            let failure = match Proposal::begin(&steps, intent, deltas, self.contents.is_divisible)
-            {
+            let failure = match IntentProposal::store_and_send_to_owners(
+                &steps,
+                intent,
+                deltas,
+                self.contents.is_divisible,
+            ) {
                 Ok(proposal) => {
                     self.proposals.push(proposal);
                     continue;
                 }
-                Err(Rejection::Deposed(_)) => Failure::Aborted,
-                Err(Rejection::Fault(fault)) => Failure::Fault(fault),
+                Err(Rejection::Deposed(_)) => StepCommitError::Aborted,
+                Err(Rejection::Fault(fault)) => StepCommitError::Fault(fault),
             };
             self.apply_outcome(false).await;
             return Err(failure);
@@ -231,12 +237,13 @@ impl Ballot {
         self.is_undecided = true;
         let deadline = steps.core.call_deadline();
         for proposal in &mut self.proposals {
-            let is_chosen = proposal.collect_acks(&steps, deadline, Proposal::is_chosen);
+            let is_chosen =
+                proposal.collect_acks_until(&steps, deadline, IntentProposal::has_majority_of_acks);
             if !is_chosen.await {
                 let need = proposal.view.ring.owner_count(proposal.intent.id.region) / 2 + 1;
                 let have = proposal.stored.len();
                 self.resign_terms();
-                return Err(Failure::Unknown(WriteError::FewAcks { have, need }));
+                return Err(StepCommitError::Unknown(WriteError::FewAcks { have, need }));
             }
         }
         check!(
@@ -248,26 +255,28 @@ impl Ballot {
             "a part counts as chosen although no majority has stored it"
         );
         if let Some(first) = &self.first {
-            steps.ballots.mark_chosen(first);
+            steps.ballots.mark_stored_by_majority(first);
         }
         Ok(())
     }
 
     /// Asks the coordinators of all parts whether the step has committed. `None` if they do not answer in time.
-    pub(crate) async fn await_outcome(&mut self) -> Option<bool> {
+    pub(crate) async fn await_commit_decision(&mut self) -> Option<bool> {
         let Some(proposal) = self.proposals.first().filter(|_| self.is_undecided) else {
             return Some(false);
         };
-        trace::note(TraceEvent::ResolvesConflict);
-        let parts = proposal.intent.fenced_step_parts();
+        trace::record_event(TraceEvent::ResolvesConflict);
+        let parts = proposal.intent.parts_needing_majority();
         let deadline = Instant::now() + OUTCOME.of(self.steps.core.timeout);
-        verdict::await_outcome(&self.steps, &parts, deadline).await
+        verdict::await_commit_decision(&self.steps, &parts, deadline).await
     }
 
     /// Publishes the messages of a committed step whose runner has left it.
-    pub(crate) fn republish_messages(&self) {
+    pub(crate) fn republish_pubsub_messages(&self) {
         for proposal in &self.proposals {
-            self.steps.publisher.repeat_messages(&proposal.intent);
+            self.steps
+                .publisher
+                .republish_intent_messages(&proposal.intent);
         }
     }
 
@@ -276,13 +285,15 @@ impl Ballot {
         let mut is_whole = true;
         for proposal in &mut self.proposals {
             check!(
-                committed || !has_applied(&self.steps, &proposal.intent),
+                committed || !is_intent_applied(&self.steps, &proposal.intent),
                 "step {} is aborted, but was applied",
                 proposal.intent.id.dot
             );
             proposal.announce_outcome(&self.steps, committed);
             let applied = if committed {
-                proposal.apply(&self.steps, self.contents.writer).await
+                proposal
+                    .apply_deltas_locally(&self.steps, self.contents.writer)
+                    .await
             } else {
                 Ok(())
             };
@@ -316,7 +327,7 @@ impl Ballot {
             }
             let has_hints = !matches!(reached, Ok(None));
             copies.push(reached.map(|nodes| nodes.unwrap_or_else(|| proposal.stored.clone())));
-            proposal.finish_in_background(&steps, has_hints);
+            proposal.collect_late_acks_in_background(&steps, has_hints);
         }
         let copies: Vec<Nodes> = copies.into_iter().collect::<Result<_, _>>()?;
         Ok(copies.into_iter().next().unwrap_or_default())
@@ -341,22 +352,22 @@ impl Drop for Ballot {
             parts.for_each(|part| evaluator.start_new_counter_shares(part.region));
         }
         if let Some(first) = &self.first {
-            self.steps.ballots.close(first);
+            self.steps.ballots.unregister(first);
         }
     }
 }
 
-impl Proposal {
+impl IntentProposal {
     /// Stores an intent here, and sends it to the other owners.
-    fn begin(
+    fn store_and_send_to_owners(
         steps: &Arc<StepEngine>,
         intent: Intent,
         deltas: Vec<Delta>,
-        is_divisible: bool,
-    ) -> Result<Proposal, Rejection> {
+        may_skip_disk_sync: bool,
+    ) -> Result<IntentProposal, Rejection> {
         let (view, intent) = (steps.core.view.load_full(), Arc::new(intent));
         check!(
-            !has_applied(steps, &intent),
+            !is_intent_applied(steps, &intent),
             "step {} was applied before it was proposed",
             intent.id.dot
         );
@@ -369,7 +380,7 @@ impl Proposal {
             "step {} is proposed in a term that has no fence",
             intent.id.dot
         );
-        steps.publisher.note_intent(&intent, true);
+        steps.publisher.on_intent_stored_or_removed(&intent, true);
         let mut regions = SmallVec::<[Region; 1]>::new();
         for part in intent.parts() {
             let differs = |it: &Region| view.owner_set_key(*it) != view.owner_set_key(part.region);
@@ -379,7 +390,7 @@ impl Proposal {
         }
         let holders = distinct_nodes(regions.iter().flat_map(|it| view.joint_owners(*it)));
         let (answers, me, mut asked) = (FuturesUnordered::new(), view.me, Nodes::new());
-        let mut numbers = steps.intent_numbers.lock_next_numbers();
+        let mut numbers = steps.intent_numbers.lock_send_counters();
         for peer in holders.into_iter().filter(|it| *it != me) {
             let next = numbers.entry(peer).or_default();
             let number = std::mem::replace(next, *next + 1);
@@ -391,7 +402,7 @@ impl Proposal {
                 StepRequest::AcceptNumbered {
                     intent,
                     number,
-                    is_divisible,
+                    is_divisible: may_skip_disk_sync,
                 }
             } else {
                 StepRequest::Accept { intent }
@@ -401,10 +412,11 @@ impl Proposal {
             asked.push(peer);
         }
         drop(numbers);
-        let stored = calls::ack_when_stored(steps, ticket, intent.needs_sync() && !is_divisible);
+        let stored =
+            calls::ack_when_stored(steps, ticket, intent.needs_fsync() && !may_skip_disk_sync);
         answers.push(stored.map(move |answer| (me, answer)).boxed());
-        trace::note(TraceEvent::Replicates(asked.len()));
-        Ok(Proposal {
+        trace::record_event(TraceEvent::Replicates(asked.len()));
+        Ok(IntentProposal {
             intent,
             deltas,
             view,
@@ -416,27 +428,27 @@ impl Proposal {
         })
     }
 
-    fn is_chosen(&self) -> bool {
+    fn has_majority_of_acks(&self) -> bool {
         self.regions.iter().all(|region| {
             self.view
                 .is_majority(*region, |node| self.stored.contains(&node))
         })
     }
 
-    /// Collects the owners' responses until `enough` returns true. Returns false on timeout, if this coordinator is deposed, or
-    /// if too few owners accept.
-    async fn collect_acks(
+    /// Collects the owners' responses until `has_enough_acks` returns true. Returns false on timeout, if this coordinator is
+    /// deposed, or if too few owners accept.
+    async fn collect_acks_until(
         &mut self,
         steps: &StepEngine,
         deadline: Instant,
-        enough: impl Fn(&Proposal) -> bool,
+        has_enough_acks: impl Fn(&IntentProposal) -> bool,
     ) -> bool {
         let collecting = async {
-            while !enough(self) {
+            while !has_enough_acks(self) {
                 let (node, answer) = self.answers.next().await?;
                 self.answered.push(node);
                 if let StepResponse::Done = answer {
-                    trace::note(if node == self.view.me {
+                    trace::record_event(if node == self.view.me {
                         TraceEvent::Stored
                     } else {
                         TraceEvent::Has(node, None)
@@ -448,8 +460,8 @@ impl Proposal {
                     self.stored.push(node);
                     continue;
                 }
-                trace::note(TraceEvent::Refused(node));
-                if calls::is_deposed(steps, &answer) {
+                trace::record_event(TraceEvent::Refused(node));
+                if calls::record_terms_if_deposed(steps, &answer) {
                     return None;
                 }
             }
@@ -470,11 +482,15 @@ impl Proposal {
         }
     }
 
-    async fn apply(&mut self, steps: &StepEngine, writer: Option<WriterId>) -> Result<(), Fault> {
+    async fn apply_deltas_locally(
+        &mut self,
+        steps: &StepEngine,
+        writer: Option<WriterId>,
+    ) -> Result<(), Fault> {
         if self.deltas.is_empty() {
-            self.deltas = calls::deltas_of(steps, &self.intent).await?;
+            self.deltas = calls::decode_intent_deltas(steps, &self.intent).await?;
         }
-        acceptor::apply(steps, &self.deltas, writer).await
+        acceptor::apply_committed_deltas(steps, &self.deltas, writer).await
     }
 
     /// Waits until the step is stored on the quorum `need`, which may be larger than a majority. Returns `None` if enough owners
@@ -484,17 +500,17 @@ impl Proposal {
         steps: &Arc<StepEngine>,
         need: RequiredQuorum,
     ) -> Result<Option<Nodes>, WriteError> {
-        let is_met = |it: &Proposal| {
+        let is_met = |it: &IntentProposal| {
             it.regions.iter().all(|region| {
                 let slots = it.view.replica_slots(*region);
                 let stored = slots.iter().filter(|slot| it.stored.contains(&slot.node));
                 let have: Vec<_> = stored.copied().collect();
                 need.is_met_by(slots.owners, &have)
-                    && need.lacks_zones(&it.view, *region, &have).is_none()
+                    && need.zone_shortfall(&it.view, *region, &have).is_none()
             })
         };
         let deadline = Instant::now() + STAND_IN_AFTER.of(steps.core.timeout);
-        if self.collect_acks(steps, deadline, is_met).await {
+        if self.collect_acks_until(steps, deadline, is_met).await {
             return Ok(None);
         }
         gaps::request_disk_syncs(steps, &self.stored, Duration::ZERO).await;
@@ -503,15 +519,15 @@ impl Proposal {
         copies.try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
     }
 
-    fn record_ack_metrics(&self, need: RequiredQuorum, began: Instant, commands: usize) {
+    fn record_ack_metrics(&self, need: RequiredQuorum, began: Instant, command_count: usize) {
         let took = began.elapsed();
         for node in self.asked.iter().filter(|it| !self.answered.contains(it)) {
-            trace::note(TraceEvent::Leaves(*node));
+            trace::record_event(TraceEvent::Leaves(*node));
         }
-        trace::note(TraceEvent::Enough(self.stored.len()));
+        trace::record_event(TraceEvent::Enough(self.stored.len()));
         metrics::STREAM_BATCHES.add(self.asked.len() as u64);
-        metrics::STREAM_CHANGES.add((self.asked.len() * commands) as u64);
-        for _ in 0..commands {
+        metrics::STREAM_CHANGES.add((self.asked.len() * command_count) as u64);
+        for _ in 0..command_count {
             metrics::write_waited(need.replicas, took);
             for node in &self.stored {
                 metrics::acknowledged(if *node == self.view.me {
@@ -525,9 +541,13 @@ impl Proposal {
 
     /// Awaits the remaining owners' responses to an intent in a background task. The task tells those owners the outcome of a
     /// large intent, and stores hints for owners that missed the intent.
-    fn finish_in_background(mut self, steps: &Arc<StepEngine>, has_hints: bool) {
+    fn collect_late_acks_in_background(
+        mut self,
+        steps: &Arc<StepEngine>,
+        hints_already_sent: bool,
+    ) {
         let region = self.intent.id.region;
-        let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();
+        let needs_hints = !hints_already_sent && !self.view.ring.stand_ins_of(region).is_empty();
         if !needs_hints && !self.intent.is_large() {
             return;
         }
@@ -542,7 +562,7 @@ impl Proposal {
         }
         let steps = steps.clone();
         steps.core.env.clone().spawn(Box::pin(async move {
-            self.collect_acks(&steps, steps.core.call_deadline(), |_| false)
+            self.collect_acks_until(&steps, steps.core.call_deadline(), |_| false)
                 .await;
             if self.intent.is_large() {
                 self.announce_outcome(&steps, true);

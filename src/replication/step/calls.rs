@@ -16,19 +16,23 @@ use crate::metrics;
 use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::storage::{SyncPolicy, Ticket};
+use crate::storage::{CommitTicket, SyncPolicy};
 
-pub type Pending = BoxFuture<'static, StepResponse>;
+pub type StepResponseFuture = BoxFuture<'static, StepResponse>;
 
 /// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
-pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepRequest) -> Pending {
+pub(crate) fn call(
+    steps: &Arc<StepEngine>,
+    node: NodeId,
+    mut request: StepRequest,
+) -> StepResponseFuture {
     let view = steps.core.view.load();
     if node == view.me {
         return acceptor::handle_request(steps, node, request);
     }
     let next = view.next_hop(node);
     if !view.nodes.contains_key(&next)
-        || lend_large_data(steps, next, request.intents_mut()).is_err()
+        || offer_large_data_for_fetch(steps, next, request.intents_mut()).is_err()
     {
         return ready(StepResponse::Declined).boxed();
     }
@@ -46,7 +50,7 @@ pub(crate) fn call(steps: &Arc<StepEngine>, node: NodeId, mut request: StepReque
         let Ok(answer) = answer.await else {
             return StepResponse::Declined;
         };
-        match transfers.fetch_lent_response(next, answer).await {
+        match transfers.fetch_response_if_large(next, answer).await {
             Ok(Response::Step(response)) => *response,
             _ => StepResponse::Declined,
         }
@@ -73,24 +77,24 @@ pub async fn call_with_deadline(
     }
 }
 
-/// Waits for the commit of `ticket`, and returns `Done`. With `syncs`, also waits until it is [on disk](await_disk_sync). Returns
-/// `Declined` on failure, or if this node is amnesiac and so must not count towards a quorum.
+/// Waits for the commit of `ticket`, and returns `Done`. With `sync_to_disk`, also waits until it is [on disk](await_disk_sync).
+/// Returns `Declined` on failure, or if this node is amnesiac and so must not count towards a quorum.
 pub(crate) fn ack_when_stored(
     steps: &StepEngine,
-    ticket: Ticket,
-    syncs: bool,
+    ticket: CommitTicket,
+    sync_to_disk: bool,
 ) -> impl Future<Output = StepResponse> + use<> {
     let (committer, votes) = (
         steps.replica.committer().clone(),
         !steps.replica.identity().is_amnesiac(),
     );
-    let syncing = syncs.then(|| Box::pin(await_disk_sync(steps, ticket)));
+    let syncing = sync_to_disk.then(|| Box::pin(await_disk_sync(steps, ticket)));
     async move {
         let is_stored = match syncing {
             Some(syncing) => syncing.await,
             None => committer.wait(ticket).await.is_ok(),
         };
-        acceptor::done_if(is_stored && votes)
+        acceptor::done_or_declined(is_stored && votes)
     }
 }
 
@@ -98,7 +102,7 @@ pub(crate) fn ack_when_stored(
 /// Returns false on failure. See rule 23 (power cuts).
 pub(super) fn await_disk_sync(
     steps: &StepEngine,
-    ticket: Ticket,
+    ticket: CommitTicket,
 ) -> impl Future<Output = bool> + use<> {
     let committer = steps.replica.committer().clone();
     let syncs = committer.policy() != SyncPolicy::No;
@@ -128,18 +132,18 @@ pub(super) fn await_disk_sync(
 }
 
 /// Returns whether `response` says that this coordinator was deposed. If so, records the later terms that the response reports.
-pub(crate) fn is_deposed(steps: &StepEngine, response: &StepResponse) -> bool {
+pub(crate) fn record_terms_if_deposed(steps: &StepEngine, response: &StepResponse) -> bool {
     let StepResponse::Deposed { terms } = response else {
         return false;
     };
     metrics::DEPOSALS.increment();
     // Ignore a failure to store the terms, since a peer will report them again.
-    let _ = steps.replica.terms().grant(terms);
+    let _ = steps.replica.terms().grant_terms(terms);
     true
 }
 
 /// Replaces the large data in `intents` with references (loans), by which `peer` fetches it separately.
-pub(crate) fn lend_large_data(
+pub(crate) fn offer_large_data_for_fetch(
     steps: &StepEngine,
     peer: NodeId,
     intents: &mut [Intent],
@@ -147,7 +151,7 @@ pub(crate) fn lend_large_data(
     let lend = |it: &mut Intent| {
         steps
             .transfers
-            .lend_texts(peer, Some(it.id.region), it.pieces.iter_mut())
+            .offer_large_values_for_fetch(peer, Some(it.id.region), it.pieces.iter_mut())
     };
     intents.iter_mut().try_for_each(lend)
 }
@@ -175,7 +179,10 @@ pub(crate) async fn fetch_large_data(
 }
 
 /// Decodes an intent's deltas, on a blocking thread if the intent is large.
-pub(crate) async fn deltas_of(steps: &StepEngine, intent: &Intent) -> Result<Vec<Delta>, Fault> {
+pub(crate) async fn decode_intent_deltas(
+    steps: &StepEngine,
+    intent: &Intent,
+) -> Result<Vec<Delta>, Fault> {
     if !intent.is_large() {
         return intent.deltas();
     }

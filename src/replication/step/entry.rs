@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::locks::{Guard, KeyIds, Mode, Waiter};
+use super::locks::{KeyIds, KeyLockGuard, KeyLockMode, LockWaiter};
 use super::{StepEngine, round};
 use crate::base::id::{Db, Region};
 use crate::cluster::{ClusterView, INTERNAL_STEPS};
@@ -16,7 +16,7 @@ use crate::commands::core::spec::Handler;
 use crate::metrics;
 use crate::model::intent::KeyId;
 use crate::replication::shared::quorum::check_quorum;
-use crate::replication::{CoordinatorCore, Finished, Task};
+use crate::replication::{CommandResult, CoordinatorCore, Task};
 use crate::ring::Token;
 
 pub(crate) const KEYS_LOCKED_ERROR: &str = "another command keeps these keys locked";
@@ -24,7 +24,7 @@ pub(in crate::replication) const NO_TAKEOVER_ERROR: &str =
     "no node could take over these keys in time";
 
 /// Returns the region whose coordinator runs a step: that of its first key.
-pub(crate) fn home_region(steps: &StepEngine, task: &Task) -> Region {
+pub(crate) fn first_key_region(steps: &StepEngine, task: &Task) -> Region {
     match task.named_keys().first() {
         Some((db, key)) => steps.core.region_of(*db, key),
         None => steps.core.region_of(task.db, b""),
@@ -44,7 +44,7 @@ pub(crate) fn key_ids(task: &Task) -> KeyIds {
 }
 
 /// Returns whether the quorums are too small to guarantee overlap: W is not a majority of the owners or, for a read, R + W <= N.
-pub(crate) fn has_weak_quorums(
+pub(crate) fn lacks_quorum_overlap(
     core: &CoordinatorCore,
     view: &ClusterView,
     region: Region,
@@ -56,7 +56,7 @@ pub(crate) fn has_weak_quorums(
     }
     let (quorums, owners) = (&core.quorums, view.ring.owner_count(region));
     if is_read {
-        let write = quorums.default_write(region.db, owners).replicas;
+        let write = quorums.default_write_quorum(region.db, owners).replicas;
         write <= owners / 2
             || quorums.for_read(region.db, quorum, owners).replicas + write <= owners
     } else {
@@ -65,7 +65,7 @@ pub(crate) fn has_weak_quorums(
 }
 
 /// Returns whether a read or write may run without consensus when no majority of the region's owners is available.
-pub(crate) fn may_go_unfenced(
+pub(crate) fn may_run_without_majority(
     steps: &StepEngine,
     region: Region,
     quorum: Quorum,
@@ -76,15 +76,15 @@ pub(crate) fn may_go_unfenced(
         .strict
         .unwrap_or(steps.core.quorums.is_strict(region.db));
     view.is_sole_member_and_owner()
-        || has_weak_quorums(&steps.core, &view, region, quorum, is_read)
+        || lacks_quorum_overlap(&steps.core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)
 }
 
 /// Returns the error for a command that timed out before it ran. For a forwarded command, the error allows a resend.
-pub(in crate::replication) fn timeout_error(task: &Task, why: &str) -> Finished {
+pub(in crate::replication) fn timeout_error(task: &Task, why: &str) -> CommandResult {
     match task.until_ms {
         Some(_) => CommandError::from(Obstacle::TooLate).into(),
-        None => Finished::too_few_replicas(why),
+        None => CommandResult::too_few_replicas(why),
     }
 }
 
@@ -94,7 +94,7 @@ pub(in crate::replication) fn no_majority_error(
     steps: &StepEngine,
     region: Region,
     task: &Task,
-) -> Finished {
+) -> CommandResult {
     let view = steps.core.view.load();
     let owners = view.ring.owner_count(region);
     let need = steps.core.quorums.for_write_task(task, owners);
@@ -103,18 +103,18 @@ pub(in crate::replication) fn no_majority_error(
         _ => metrics::WRITE_QUORUM_FAILURES.increment(),
     }
     match check_quorum(&view, region, need) {
-        Err(why) => Finished::too_few_replicas(why),
-        Ok(()) => Finished::too_few_replicas(NO_TAKEOVER_ERROR),
+        Err(why) => CommandResult::too_few_replicas(why),
+        Ok(()) => CommandResult::too_few_replicas(NO_TAKEOVER_ERROR),
     }
 }
 
-pub(in crate::replication) fn lock_mode_of(task: &Task) -> Mode {
+pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
     let reads =
         |(_, call): (_, crate::commands::Call)| matches!(call.spec.in_step(), Handler::Read(_));
     if task.calls().all(reads) {
-        Mode::Shared
+        KeyLockMode::Shared
     } else {
-        Mode::Exclusive
+        KeyLockMode::Exclusive
     }
 }
 
@@ -122,9 +122,9 @@ pub(in crate::replication) fn lock_mode_of(task: &Task) -> Mode {
 pub(crate) async fn lock(
     steps: &Arc<StepEngine>,
     keys: KeyIds,
-    mode: Mode,
+    mode: KeyLockMode,
     deadline: Instant,
-) -> Option<Guard> {
+) -> Option<KeyLockGuard> {
     if let Some(guard) = steps.locks.try_lock(&keys, mode) {
         return Some(guard);
     }
@@ -136,17 +136,17 @@ pub(crate) async fn lock(
 pub(super) fn queue_lock_request(
     steps: &Arc<StepEngine>,
     keys: KeyIds,
-    mode: Mode,
-) -> oneshot::Receiver<Guard> {
+    mode: KeyLockMode,
+) -> oneshot::Receiver<KeyLockGuard> {
     metrics::STEP_WAITS.increment();
     let (turn, granted) = oneshot::channel();
-    round::enqueue(steps, Waiter::Turn(keys, mode, turn), false);
+    round::enqueue_lock_waiter(steps, LockWaiter::Turn(keys, mode, turn), false);
     granted
 }
 
 /// Locks a key if it is free.
-pub(crate) fn try_lock(steps: &StepEngine, db: Db, key: &[u8]) -> Option<Guard> {
+pub(crate) fn try_lock(steps: &StepEngine, db: Db, key: &[u8]) -> Option<KeyLockGuard> {
     steps
         .locks
-        .try_lock(&[KeyId(db, Token::of(key))], Mode::Exclusive)
+        .try_lock(&[KeyId(db, Token::of(key))], KeyLockMode::Exclusive)
 }

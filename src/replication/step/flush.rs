@@ -7,26 +7,26 @@ use tokio::time::Instant;
 
 use super::StepEngine;
 use super::entry::{KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
-use super::runner::{LockDeadline, Runner, StepTryError};
+use super::runner::{CrossNodeStepError, LockDeadline, TwoPhaseCommit};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{LOCK_ALL, STALLED_OWNERS};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
 use crate::model::Delta;
-use crate::model::intent::Part;
+use crate::model::intent::IntentPart;
 use crate::peer::Action;
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, Task};
+use crate::replication::{CommandResult, Task};
 
 /// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
-/// the dots of the range tombstones. `client` is the command, if it came from a client of this node.
-pub(crate) async fn clear_fenced_regions(
+/// the dots of the range tombstones. `client_task` is the command, if it came from a client of this node.
+pub(crate) async fn flush_regions_atomically(
     steps: &Arc<StepEngine>,
     regions: &mut Vec<Region>,
-    client: Option<&Task>,
-) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
-    let _member = steps.hold_membership();
+    client_task: Option<&Task>,
+) -> Result<Vec<(Region, Dot)>, Box<CommandResult>> {
+    let _member = steps.prevent_leaving_cluster();
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
     // An overloaded owner may briefly be marked as down. If that aborts the first attempt to flush, later attempts wait until
     // this time for it to return.
@@ -34,35 +34,39 @@ pub(crate) async fn clear_fenced_regions(
     loop {
         let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {
             let view = steps.core.view.load();
-            regions.iter().partition(|it| is_fenced(steps, &view, **it))
+            regions
+                .iter()
+                .partition(|it| can_flush_atomically(steps, &view, **it))
         };
         if fenced.is_empty() {
             return Ok(Vec::new());
         }
-        let why = match try_to_clear(steps, fenced, &mut deadline, patient_until).await {
+        let why = match try_flush_regions(steps, fenced, &mut deadline, patient_until).await {
             Ok(dots) => {
                 *regions = unfenced;
                 return Ok(dots);
             }
-            Err(StepTryError::With(finished)) => return Err(finished),
-            Err(StepTryError::Contended) => KEYS_LOCKED_ERROR,
-            Err(StepTryError::Aborted) if client.is_some_and(|it| !it.allows_retry(false)) => {
-                return Err(Box::new(Finished::abandoned()));
+            Err(CrossNodeStepError::With(finished)) => return Err(finished),
+            Err(CrossNodeStepError::Contended) => KEYS_LOCKED_ERROR,
+            Err(CrossNodeStepError::Aborted)
+                if client_task.is_some_and(|it| !it.allows_retry(false)) =>
+            {
+                return Err(Box::new(CommandResult::client_disconnected()));
             }
-            Err(StepTryError::Aborted) => NO_TAKEOVER_ERROR,
+            Err(CrossNodeStepError::Aborted) => NO_TAKEOVER_ERROR,
         };
         patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(steps.core.timeout));
-        if !deadline.allows_retry(&steps.core) {
-            return Err(Box::new(Finished::too_few_replicas(why)));
+        if !deadline.count_failure_and_may_retry(&steps.core) {
+            return Err(Box::new(CommandResult::too_few_replicas(why)));
         }
         steps.terms.back_off(4).await;
     }
 }
 
 /// Returns whether the region can be flushed atomically in a step: W is a majority, and no stand-ins are needed.
-fn is_fenced(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
+fn can_flush_atomically(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
-    let need = steps.core.quorums.default_write(region.db, owners);
+    let need = steps.core.quorums.default_write_quorum(region.db, owners);
     !view.is_sole_member_and_owner()
         && view.is_member(view.me)
         && need.replicas > owners / 2
@@ -70,27 +74,29 @@ fn is_fenced(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
 }
 
 /// Locks all keys at the coordinators of these regions, and records in `runner` which regions have ever been written.
-pub(super) async fn lock_all(
+pub(super) async fn lock_all_keys_in_regions(
     steps: &StepEngine,
-    runner: &mut Runner<'_>,
+    runner: &mut TwoPhaseCommit<'_>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
-    patient_until: Option<Instant>,
-) -> Result<(), StepTryError> {
+    await_owners_until: Option<Instant>,
+) -> Result<(), CrossNodeStepError> {
     let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
     for region in regions {
         let view = steps.core.view.load();
         let node = match view.coordinator(region.partition) {
             Some(node) if view.reaches_majority(region) => node,
-            _ if steps.core.is_view_fresh() || Some(Instant::now()) < patient_until => {
-                return Err(StepTryError::Aborted);
+            _ if steps.core.has_view_changed_recently()
+                || Some(Instant::now()) < await_owners_until =>
+            {
+                return Err(CrossNodeStepError::Aborted);
             }
             _ => {
-                let refused = Finished::too_few_replicas(WriteError::NoMajority);
-                return Err(StepTryError::from_result(refused));
+                let refused = CommandResult::too_few_replicas(WriteError::NoMajority);
+                return Err(CrossNodeStepError::from_result(refused));
             }
         };
-        runner.enlist(node);
+        runner.add_participant(node);
         runner.coordinators.insert(region, node);
         by_node.entry(node).or_default().push(region);
     }
@@ -107,14 +113,14 @@ pub(super) async fn lock_all(
     runner.await_locks(locks, deadline).await
 }
 
-async fn try_to_clear(
+async fn try_flush_regions(
     steps: &Arc<StepEngine>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
-    patient_until: Option<Instant>,
-) -> Result<Vec<(Region, Dot)>, StepTryError> {
-    let mut runner = Runner::new(steps, Quorum::PLAIN);
-    lock_all(steps, &mut runner, regions, deadline, patient_until).await?;
+    await_owners_until: Option<Instant>,
+) -> Result<Vec<(Region, Dot)>, CrossNodeStepError> {
+    let mut runner = TwoPhaseCommit::new(steps, Quorum::PLAIN);
+    lock_all_keys_in_regions(steps, &mut runner, regions, deadline, await_owners_until).await?;
     let counts = runner.rows.regions.keys().map(|at| (*at, 1)).collect();
     runner.reserve_dots(&counts, |_| false).await?;
     let mut deltas = Vec::new();
@@ -125,9 +131,9 @@ async fn try_to_clear(
             first: Some(dot),
             ..Delta::new(region)
         };
-        deltas.push((Part { region, term, dot }, delta));
+        deltas.push((IntentPart { region, term, dot }, delta));
     }
-    let mut packed = runner.pack_intents(deltas, None)?;
+    let mut packed = runner.group_deltas_into_intents(deltas, None)?;
     runner.prepare(&mut packed).await?;
     runner.commit(&packed, &[], false).await?;
     Ok(packed.dots)

@@ -21,7 +21,7 @@ use crate::peer::{StepRequest, StepResponse};
 
 /// The numbers of the intents that this node sends and receives, by peer.
 #[derive(Default)]
-pub(super) struct IntentNumbers {
+pub(super) struct IntentSequenceNumbers {
     sent: Mutex<BTreeMap<NodeId, u64>>,
     received: Mutex<BTreeMap<NodeId, ReceivedIntents>>,
 }
@@ -33,29 +33,29 @@ struct ReceivedIntents {
     queue: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl IntentNumbers {
+impl IntentSequenceNumbers {
     /// Returns the number of the next intent for each peer. Send under this lock, so that intents leave in order.
-    pub(super) fn lock_next_numbers(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
+    pub(super) fn lock_send_counters(&self) -> MutexGuard<'_, BTreeMap<NodeId, u64>> {
         self.sent.lock()
     }
 }
 
 /// Notes that an intent has arrived. If it follows a gap, returns a future that resolves once its coordinator has synced the missed
-/// steps, or has failed to. An intent that `is_incomplete` is stored only after a transfer, and so leaves a gap itself.
-pub(super) fn wait_if_after_gap(
+/// steps, or has failed to. An intent that `has_unfetched_values` is stored only after a transfer, and so leaves a gap itself.
+pub(super) fn delay_intent_after_sequence_gap(
     steps: &Arc<StepEngine>,
     from: NodeId,
-    number: u64,
-    is_incomplete: bool,
+    sequence_number: u64,
+    has_unfetched_values: bool,
 ) -> Option<BoxFuture<'static, OwnedMutexGuard<()>>> {
     let mut all = steps.intent_numbers.received.lock();
     let received = all.entry(from).or_default();
     // A coordinator that has restarted begins at 0, and its takeover has synced all earlier steps.
-    let has_gap = number != 0 && number != received.next;
-    received.next = if is_incomplete {
+    let has_gap = sequence_number != 0 && sequence_number != received.next;
+    received.next = if has_unfetched_values {
         0
     } else {
-        number.wrapping_add(1)
+        sequence_number.wrapping_add(1)
     };
     if !has_gap && Arc::strong_count(&received.queue) == 1 {
         return None;
@@ -94,7 +94,7 @@ pub(super) async fn request_disk_syncs(
 impl StepEngine {
     /// If intents of `from` wait behind a gap, returns a future that resolves after they are stored. A step's outcome must not
     /// overtake its intent: it would be ignored, and later patches would then lack their base.
-    pub(crate) fn wait_for_held_intents(
+    pub(crate) fn wait_for_delayed_intents(
         &self,
         from: NodeId,
     ) -> Option<impl Future<Output = OwnedMutexGuard<()>> + use<>> {
@@ -105,7 +105,7 @@ impl StepEngine {
 
     /// Syncs all that this node has stored so far. Call it before passing rows of steps to a replica that lacks them. A failure is
     /// not reported, because the rows are then better sent than lost.
-    pub(crate) fn sync_before_repair(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn sync_disk_before_repair(&self) -> impl Future<Output = ()> + use<> {
         let last = self.replica.committer().last_submitted();
         let is_due = !self.core.view.load().is_sole_member_and_owner()
             && self.replica.committer().synced() < last;

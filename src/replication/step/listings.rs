@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::StepEngine;
-use super::runner::StepTryError;
-use super::scanner::{Sources, truncate_page};
-use super::sweep_error::SweepError;
+use super::runner::CrossNodeStepError;
+use super::scanner::{RegionNodes, truncate_page};
+use super::sweep_error::KeyspaceCommandError;
 use crate::base::id::{Db, NodeId, Region};
 use crate::memory::HEADROOM;
 use crate::model::Fault;
-use crate::model::key_list::{Flush, KeyFilter, KeyPage, PageRequest};
-use crate::replication::Finished;
+use crate::model::key_list::{FlushMethod, KeyFilter, KeyPage, PageRequest};
+use crate::replication::CommandResult;
 
 /// The most keys that are requested from a node at once.
 const MAX_KEYS_PER_REQUEST: usize = 2_000;
@@ -41,7 +41,7 @@ enum MissingListing {
 
 impl KeyListingCache {
     /// Serves a request from the fetched pages. Otherwise notes it as missing, and stops the evaluation.
-    pub(super) fn page(&mut self, request: &PageRequest) -> Result<KeyPage, Fault> {
+    pub(super) fn cached_key_page(&mut self, request: &PageRequest) -> Result<KeyPage, Fault> {
         let pages = self.pages.entry(request.filter.clone()).or_default();
         let mut earlier = pages.range(..=request.from).rev();
         let Some((_, (keys, next))) =
@@ -67,21 +67,21 @@ impl KeyListingCache {
         })
     }
 
-    pub(super) fn plan_flush(&mut self, db: Db) -> Flush {
+    pub(super) fn plan_flushdb(&mut self, db: Db) -> FlushMethod {
         // If the database is not locked yet, the listing has it locked for the next evaluation.
         if !(self.is_locked && self.sources.contains_key(&db)) {
-            return Flush::ByListing;
+            return FlushMethod::ByListing;
         }
         self.flushed.insert(db);
-        Flush::AtCommit
+        FlushMethod::AtCommit
     }
 
-    fn sources_of(&self, db: Db) -> &Sources {
+    fn region_nodes_of(&self, db: Db) -> &RegionNodes {
         self.sources.get(&db).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the databases of which the last evaluation lacked a page or the count.
-    pub(super) fn missing_databases(&self) -> BTreeSet<Db> {
+    pub(super) fn databases_with_cache_misses(&self) -> BTreeSet<Db> {
         let db_of = |missing: &MissingListing| match missing {
             MissingListing::Page(request) => request.filter.db,
             MissingListing::Count(db) => *db,
@@ -90,11 +90,11 @@ impl KeyListingCache {
     }
 
     /// Fetches what the last evaluation lacked. Reports progress in `home`, so that a long listing makes no command time out.
-    pub(super) async fn fetch_missing(
+    pub(super) async fn fetch_missing_listings(
         &mut self,
         steps: &Arc<StepEngine>,
         home: Region,
-    ) -> Result<(), StepTryError> {
+    ) -> Result<(), CrossNodeStepError> {
         for missing in std::mem::take(&mut self.missing) {
             match missing {
                 MissingListing::Page(request) => {
@@ -105,9 +105,9 @@ impl KeyListingCache {
                 MissingListing::Count(db) => {
                     let tally = steps
                         .scanner()
-                        .fetch_key_counts(self.sources_of(db))
+                        .fetch_key_counts(self.region_nodes_of(db))
                         .await
-                        .map_err(to_try_error)?;
+                        .map_err(to_step_error)?;
                     self.counts.insert(db, tally.keys);
                 }
             }
@@ -124,9 +124,9 @@ impl KeyListingCache {
             from,
             count,
         }: &PageRequest,
-    ) -> Result<KeyPage, StepTryError> {
+    ) -> Result<KeyPage, CrossNodeStepError> {
         let (sources, wanted) = (
-            self.sources_of(filter.db),
+            self.region_nodes_of(filter.db),
             ((*count).min(MAX_KEYS_PER_REQUEST) as u32, filter.kind),
         );
         let (mut found, mut growth, mut next) = (Vec::new(), HEADROOM.growth(), Some(*from));
@@ -134,16 +134,16 @@ impl KeyListingCache {
         while let Some(from) = next.filter(|_| found.len() < *count) {
             let (keys, rest) = steps
                 .scanner()
-                .page_from_sources(sources, from, wanted)
+                .fetch_key_page_of_regions(sources, from, wanted)
                 .await
-                .map_err(to_try_error)?;
-            for (token, key) in keys.into_iter().filter(|it| filter.admits_name(&it.1)) {
+                .map_err(to_step_error)?;
+            for (token, key) in keys.into_iter().filter(|it| filter.matches_name(&it.1)) {
                 growth.keep(KEY_BYTES + key.len())?;
                 found.push((token, key));
             }
             next = rest;
-            if steps.core.progress.is_worth_reporting(began.elapsed()) {
-                steps.core.progress.advance(home);
+            if steps.core.progress.needs_progress_report(began.elapsed()) {
+                steps.core.progress.record_progress(home);
             }
         }
         Ok((found, next))
@@ -151,11 +151,11 @@ impl KeyListingCache {
 }
 
 /// Another try may succeed, unless no owner could read its data.
-pub(super) fn to_try_error(error: SweepError) -> StepTryError {
+pub(super) fn to_step_error(error: KeyspaceCommandError) -> CrossNodeStepError {
     match error {
-        SweepError::Fault(_) | SweepError::NoReplica => {
-            StepTryError::from_result(Finished::too_few_replicas(error))
+        KeyspaceCommandError::Fault(_) | KeyspaceCommandError::NoReplica => {
+            CrossNodeStepError::from_result(CommandResult::too_few_replicas(error))
         }
-        _ => StepTryError::Aborted,
+        _ => CrossNodeStepError::Aborted,
     }
 }

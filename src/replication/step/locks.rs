@@ -15,20 +15,20 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
-use super::round::{Job, Round};
+use super::round::{QueuedTask, Round};
 use crate::base::id::Region;
 use crate::base::invariant::enforce;
 use crate::base::timeouts::replication::STEP_POLL;
 use crate::model::KeySet;
-use crate::model::intent::{KeyId, Part};
+use crate::model::intent::{IntentPart, KeyId};
 use crate::ring::partition::Partitions;
 
 pub type KeyIds = SmallVec<[KeyId; 2]>;
 
-type InDoubtKeys = BTreeMap<Region, BTreeMap<Part, KeySet>>;
+type UndecidedIntentKeys = BTreeMap<Region, BTreeMap<IntentPart, KeySet>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum KeyLockMode {
     /// Excludes writers of the keys.
     Shared,
     /// Excludes readers and writers of the keys.
@@ -37,8 +37,8 @@ pub(crate) enum Mode {
     Everything,
 }
 
-pub(in crate::replication) struct Locks {
-    table: Mutex<Table>,
+pub(in crate::replication) struct KeyLocks {
+    table: Mutex<KeyLockTable>,
     /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,
     /// Notified when a waiter may be able to get its locks.
@@ -47,16 +47,16 @@ pub(in crate::replication) struct Locks {
     doubt_ended: Notify,
 }
 
-struct Table {
+struct KeyLockTable {
     partitions: Partitions,
-    entries: HashMap<KeyId, Entry, BuildHasherDefault<TokenHasher>>,
-    queue: VecDeque<Waiter>,
+    entries: HashMap<KeyId, KeyLockEntry, BuildHasherDefault<TokenHasher>>,
+    queue: VecDeque<LockWaiter>,
     /// The keys of intents whose outcome this node does not know, by region and intent.
-    doubts: InDoubtKeys,
-    /// The keys of undecided intents that were [released](Locks::release_in_doubt_early). Only strict commands wait for these.
-    released: InDoubtKeys,
+    doubts: UndecidedIntentKeys,
+    /// The keys of undecided intents that were [released](KeyLocks::unlock_undecided_intent_keys). Only strict commands wait for these.
+    released: UndecidedIntentKeys,
     guards: usize,
-    /// How many requests hold or await the lock on all keys ([`Mode::Everything`]), and whether one holds it now.
+    /// How many requests hold or await the lock on all keys ([`KeyLockMode::Everything`]), and whether one holds it now.
     everything: (usize, bool),
     /// The last id issued. Lock guards and scans of the lock queue take their ids from this one sequence.
     last: u64,
@@ -67,7 +67,7 @@ struct Table {
 }
 
 #[derive(Default)]
-struct Entry {
+struct KeyLockEntry {
     /// The id of the guard that holds the key exclusively, or 0.
     owner: u64,
     readers: u32,
@@ -82,33 +82,33 @@ struct Entry {
 struct TokenHasher(u64);
 
 /// An entry in the lock queue: a command to batch into a round, or a plain lock request.
-pub(super) enum Waiter {
-    Job(Box<Job>),
-    Turn(KeyIds, Mode, oneshot::Sender<Guard>),
+pub(super) enum LockWaiter {
+    Job(Box<QueuedTask>),
+    Turn(KeyIds, KeyLockMode, oneshot::Sender<KeyLockGuard>),
 }
 
 /// The result of one scan of the lock queue: the requests that were granted their locks, and the commands that gave up waiting.
 #[derive(Default)]
-pub(super) struct QueueScan {
+pub(super) struct LockGrants {
     pub(crate) rounds: Vec<Round>,
-    pub(crate) turns: Vec<(Guard, oneshot::Sender<Guard>)>,
-    pub(crate) expelled: Vec<Job>,
+    pub(crate) turns: Vec<(KeyLockGuard, oneshot::Sender<KeyLockGuard>)>,
+    pub(crate) expelled: Vec<QueuedTask>,
     /// Whether any lock request is still waiting. If none is, the task that grants locks exits; it is started again when a
     /// request next has to wait.
     pub(crate) goes_on: bool,
 }
 
 /// Locks that are held until this is dropped.
-pub struct Guard {
-    locks: Arc<Locks>,
+pub struct KeyLockGuard {
+    locks: Arc<KeyLocks>,
     number: u64,
-    mode: Mode,
+    mode: KeyLockMode,
     keys: Vec<KeyId>,
 }
 
-impl Locks {
-    pub(crate) fn new(partitions: Partitions) -> Arc<Locks> {
-        let table = Table {
+impl KeyLocks {
+    pub(crate) fn new(partitions: Partitions) -> Arc<KeyLocks> {
+        let table = KeyLockTable {
             partitions,
             entries: HashMap::default(),
             queue: VecDeque::new(),
@@ -120,7 +120,7 @@ impl Locks {
             turns: 0,
             has_dispatcher: false,
         };
-        Arc::new(Locks {
+        Arc::new(KeyLocks {
             table: Mutex::new(table),
             is_in_use: false.into(),
             changed: Notify::new(),
@@ -133,12 +133,12 @@ impl Locks {
     pub(crate) fn must_read_wait(&self, keys: impl FnOnce() -> KeyIds) -> bool {
         self.is_in_use.load(Ordering::SeqCst) && {
             let keys = keys();
-            !self.table.lock().is_free(&keys, Mode::Shared)
+            !self.table.lock().is_free(&keys, KeyLockMode::Shared)
         }
     }
 
     /// Returns whether any key is locked, requested, or held by an undecided intent.
-    pub(crate) fn is_in_use(&self) -> bool {
+    pub(crate) fn has_locks_or_waiters(&self) -> bool {
         self.is_in_use.load(Ordering::SeqCst)
     }
 
@@ -148,7 +148,11 @@ impl Locks {
     }
 
     /// Locks keys if they have no conflicting holder and no waiter.
-    pub(crate) fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
+    pub(crate) fn try_lock(
+        self: &Arc<Self>,
+        keys: &[KeyId],
+        mode: KeyLockMode,
+    ) -> Option<KeyLockGuard> {
         self.with_table(|table| {
             table.is_free(keys, mode).then(|| {
                 let mut guard = table.new_guard(self, mode);
@@ -158,14 +162,15 @@ impl Locks {
         })
     }
 
-    /// Queues a lock request, at the front if `first` is set. Returns whether the caller must start the task that grants locks.
-    pub(super) fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
+    /// Queues a lock request, at the front if `at_front` is set. Returns whether the caller must start the task that grants
+    /// locks.
+    pub(super) fn enqueue(&self, waiter: LockWaiter, at_front: bool) -> bool {
         let has_dispatcher = self.with_table(|table| {
             let (keys, mode) = waiter.requested_locks();
             keys.iter()
                 .for_each(|key| table.entries.entry(*key).or_default().waiters += 1);
-            table.everything.0 += usize::from(mode == Mode::Everything);
-            if first {
+            table.everything.0 += usize::from(mode == KeyLockMode::Everything);
+            if at_front {
                 table.queue.push_front(waiter);
             } else {
                 table.queue.push_back(waiter);
@@ -178,43 +183,44 @@ impl Locks {
         !has_dispatcher
     }
 
-    /// Scans the lock queue once: grants every request that can be granted, and removes the commands for which `gives_up` is
-    /// true. Commands for which `is_urgent` is true move ahead of multi-coordinator steps, which hold locks longer and can wait
-    /// longer.
-    pub(super) fn grant_waiting(
+    /// Scans the lock queue once: grants every request that can be granted, and removes the commands for which `should_give_up`
+    /// is true. Commands for which `is_urgent` is true move ahead of multi-coordinator steps, which hold locks longer and can
+    /// wait longer.
+    pub(super) fn grant_queued_requests(
         self: &Arc<Self>,
-        is_urgent: impl Fn(&Job) -> bool,
-        gives_up: impl Fn(&Job) -> bool,
-    ) -> QueueScan {
+        is_urgent: impl Fn(&QueuedTask) -> bool,
+        should_give_up: impl Fn(&QueuedTask) -> bool,
+    ) -> LockGrants {
         self.with_table(|table| {
-            let goes_first = |waiter: &Waiter| matches!(waiter, Waiter::Job(job) if is_urgent(job));
+            let goes_first =
+                |waiter: &LockWaiter| matches!(waiter, LockWaiter::Job(job) if is_urgent(job));
             // Move urgent commands ahead of the multi-coordinator steps. All commands queued before them move too, so that
             // commands keep their order of arrival.
             if let Some(last) = table.queue.iter().rposition(goes_first) {
                 table.queue.make_contiguous()[..=last]
-                    .sort_by_key(|waiter| matches!(waiter, Waiter::Turn(..)));
+                    .sort_by_key(|waiter| matches!(waiter, LockWaiter::Turn(..)));
             }
 
-            let (mut pass, mut is_closed) = (QueueScan::default(), table.everything.1);
+            let (mut pass, mut is_closed) = (LockGrants::default(), table.everything.1);
             table.last += 1;
             let number = table.last;
             for _ in 0..table.queue.len() {
                 let Some(waiter) = table.queue.pop_front() else {
                     break;
                 };
-                let is_barrier = waiter.requested_locks().1 == Mode::Everything;
+                let is_barrier = waiter.requested_locks().1 == KeyLockMode::Everything;
                 let left = if is_closed {
                     Some(waiter)
                 } else {
-                    table.try_grant(self, waiter, number, &mut pass)
+                    table.grant_or_return_waiter(self, waiter, number, &mut pass)
                 };
                 match left {
-                    Some(Waiter::Job(job)) if gives_up(&job) => {
-                        table.uncount_waiter(&job.keys, Mode::Exclusive);
+                    Some(LockWaiter::Job(job)) if should_give_up(&job) => {
+                        table.decrement_waiter_counts(&job.keys, KeyLockMode::Exclusive);
                         pass.expelled.push(*job);
                     }
-                    Some(Waiter::Turn(keys, mode, turn)) if turn.is_closed() => {
-                        table.uncount_waiter(&keys, mode)
+                    Some(LockWaiter::Turn(keys, mode, turn)) if turn.is_closed() => {
+                        table.decrement_waiter_counts(&keys, mode)
                     }
                     Some(waiter) => {
                         for key in waiter.requested_locks().0 {
@@ -227,7 +233,7 @@ impl Locks {
                 is_closed |= is_barrier;
             }
             table.has_dispatcher = !table.queue.is_empty();
-            QueueScan {
+            LockGrants {
                 goes_on: table.has_dispatcher,
                 ..pass
             }
@@ -239,32 +245,47 @@ impl Locks {
         self.table.lock().turns
     }
 
-    /// Keeps `keys` locked while it is unknown whether the intent that writes them has committed. [`Locks::resolve_in_doubt`] releases
+    /// Keeps `keys` locked while it is unknown whether the intent that writes them has committed. [`KeyLocks::unlock_decided_intent_keys`] releases
     /// them.
-    pub(crate) fn lock_in_doubt(&self, id: Part, region: Region, keys: KeySet) {
-        self.with_table(|table| table.doubts.entry(region).or_default().insert(id, keys));
+    pub(crate) fn lock_undecided_intent_keys(
+        &self,
+        intent_id: IntentPart,
+        region: Region,
+        keys: KeySet,
+    ) {
+        self.with_table(|table| {
+            table
+                .doubts
+                .entry(region)
+                .or_default()
+                .insert(intent_id, keys)
+        });
     }
 
-    pub(crate) fn resolve_in_doubt(&self, id: &Part) {
-        self.unlock_in_doubt(id, false);
+    pub(crate) fn unlock_decided_intent_keys(&self, intent_id: &IntentPart) {
+        self.unlock_intent_keys(intent_id, false);
     }
 
     /// Lets sloppy commands use the keys of an intent whose outcome is still unknown. See rule 20 (sloppy parts).
-    pub(super) fn release_in_doubt_early(&self, id: &Part) {
-        self.unlock_in_doubt(id, true);
+    pub(super) fn unlock_undecided_intent_keys(&self, intent_id: &IntentPart) {
+        self.unlock_intent_keys(intent_id, true);
     }
 
-    fn unlock_in_doubt(&self, id: &Part, is_open: bool) {
+    fn unlock_intent_keys(&self, intent_id: &IntentPart, is_still_undecided: bool) {
         let had_doubts = self.with_table(|table| {
             let had_doubts = !table.doubts.is_empty();
             table.doubts.retain(|region, doubts| {
-                if let Some(keys) = doubts.remove(id) {
-                    table.released.entry(*region).or_default().insert(*id, keys);
+                if let Some(keys) = doubts.remove(intent_id) {
+                    table
+                        .released
+                        .entry(*region)
+                        .or_default()
+                        .insert(*intent_id, keys);
                 }
                 !doubts.is_empty()
             });
             table.released.retain(|_, doubts| {
-                doubts.retain(|other, _| is_open || other != id);
+                doubts.retain(|other, _| is_still_undecided || other != intent_id);
                 !doubts.is_empty()
             });
             had_doubts
@@ -276,58 +297,62 @@ impl Locks {
     }
 
     /// Returns whether one of `keys` was released although the outcome of an intent that writes it is unknown.
-    pub(in crate::replication) fn was_released_in_doubt(&self, keys: &[KeyId]) -> bool {
+    pub(in crate::replication) fn any_unlocked_while_undecided(&self, keys: &[KeyId]) -> bool {
         let table = self.table.lock();
-        keys.iter().any(|key| table.has_key(&table.released, *key))
+        keys.iter()
+            .any(|key| table.any_intent_writes_key(&table.released, *key))
     }
 
     /// Returns whether the keys of an intent are locked or were released.
-    pub(super) fn is_in_doubt(&self, id: &Part) -> bool {
+    pub(super) fn is_intent_undecided(&self, intent_id: &IntentPart) -> bool {
         let table = self.table.lock();
         let mut all = table.doubts.values().chain(table.released.values());
-        all.any(|doubts| doubts.contains_key(id))
+        all.any(|doubts| doubts.contains_key(intent_id))
     }
 
     /// Resolves when a waiter may be able to get its locks. Only the task that grants locks may await this.
-    pub(super) fn changed(&self) -> Notified<'_> {
+    pub(super) fn locks_or_queue_changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// Waits while `is_blocked` is true; returns false once `gives_up` is true. Checks both whenever an undecided intent is
+    /// Waits while `is_blocked` is true; returns false once `should_give_up` is true. Checks both whenever an undecided intent is
     /// resolved, and otherwise polls, because a notification at the end of each step would slow down every write.
     pub(super) async fn wait_while(
         &self,
         is_blocked: impl Fn() -> bool,
-        gives_up: impl Fn() -> bool,
+        should_give_up: impl Fn() -> bool,
     ) -> bool {
         loop {
             let ended = self.doubt_ended.notified();
             if !is_blocked() {
                 return true;
             }
-            if gives_up() {
+            if should_give_up() {
                 return false;
             }
             let _ = timeout(STEP_POLL, ended).await;
         }
     }
 
-    pub(crate) fn is_locked_in_doubt(&self, id: &Part) -> bool {
+    pub(crate) fn has_keys_locked_by_intent(&self, intent_id: &IntentPart) -> bool {
         let table = self.table.lock();
-        table.doubts.values().any(|doubts| doubts.contains_key(id))
+        table
+            .doubts
+            .values()
+            .any(|doubts| doubts.contains_key(intent_id))
     }
 
-    pub(crate) fn has_in_doubt_keys(&self, region: Region) -> bool {
+    pub(crate) fn has_undecided_intent_locks(&self, region: Region) -> bool {
         self.table.lock().doubts.contains_key(&region)
     }
 
     /// Returns the regions with keys that are locked until the outcome of an intent is known.
-    pub(crate) fn in_doubt_regions(&self) -> Vec<Region> {
+    pub(crate) fn regions_locked_by_intents(&self) -> Vec<Region> {
         self.table.lock().doubts.keys().copied().collect()
     }
 
     /// Runs `change` under the table's mutex. Dropping a guard inside `change` would deadlock.
-    fn with_table<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+    fn with_table<T>(&self, change: impl FnOnce(&mut KeyLockTable) -> T) -> T {
         let mut table = self.table.lock();
         let changed = change(&mut table);
         let is_in_use = table.guards > 0 || !table.queue.is_empty() || !table.doubts.is_empty();
@@ -338,12 +363,12 @@ impl Locks {
     }
 }
 
-impl Table {
-    fn is_key_in_doubt(&self, key: KeyId) -> bool {
-        self.has_key(&self.doubts, key)
+impl KeyLockTable {
+    fn is_locked_by_undecided_intent(&self, key: KeyId) -> bool {
+        self.any_intent_writes_key(&self.doubts, key)
     }
 
-    fn has_key(&self, doubts: &InDoubtKeys, key: KeyId) -> bool {
+    fn any_intent_writes_key(&self, doubts: &UndecidedIntentKeys, key: KeyId) -> bool {
         !doubts.is_empty()
             && doubts
                 .get(&key.region(self.partitions))
@@ -353,80 +378,89 @@ impl Table {
                 })
     }
 
-    /// Returns whether the keys can be locked: no undecided intent holds one, and `admits` accepts each key's entry.
-    fn can_lock(&self, keys: &[KeyId], mode: Mode, mut admits: impl FnMut(&Entry) -> bool) -> bool {
-        let mut admits =
-            |entry: &Entry| (mode == Mode::Shared || entry.readers == 0) && admits(entry);
-        (mode != Mode::Everything || self.guards == 0)
+    /// Returns whether the keys can be locked: no undecided intent holds one, and `is_entry_available` accepts each key's entry.
+    fn can_lock(
+        &self,
+        keys: &[KeyId],
+        mode: KeyLockMode,
+        mut is_entry_available: impl FnMut(&KeyLockEntry) -> bool,
+    ) -> bool {
+        let mut is_entry_available = |entry: &KeyLockEntry| {
+            (mode == KeyLockMode::Shared || entry.readers == 0) && is_entry_available(entry)
+        };
+        (mode != KeyLockMode::Everything || self.guards == 0)
             && keys.iter().all(|key| {
-                !self.is_key_in_doubt(*key) && self.entries.get(key).is_none_or(&mut admits)
+                !self.is_locked_by_undecided_intent(*key)
+                    && self.entries.get(key).is_none_or(&mut is_entry_available)
             })
     }
 
-    fn is_free(&self, keys: &[KeyId], mode: Mode) -> bool {
+    fn is_free(&self, keys: &[KeyId], mode: KeyLockMode) -> bool {
         self.everything.0 == 0
             && self.can_lock(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
     }
 
-    /// Tries to grant a queued request its key locks. `number` identifies the current pass over the queue. Returns the request if
-    /// it must keep waiting.
-    fn try_grant(
+    /// Tries to grant a queued request its key locks. `queue_scan_id` identifies the current pass over the queue. Returns the
+    /// request if it must keep waiting.
+    fn grant_or_return_waiter(
         &mut self,
-        locks: &Arc<Locks>,
-        waiter: Waiter,
-        number: u64,
-        pass: &mut QueueScan,
-    ) -> Option<Waiter> {
+        locks: &Arc<KeyLocks>,
+        waiter: LockWaiter,
+        queue_scan_id: u64,
+        grants: &mut LockGrants,
+    ) -> Option<LockWaiter> {
         let (keys, mode) = waiter.requested_locks();
         // A command whose keys are locked may join the round that holds them, if there is only one such round and it has not
-        // started. Only rounds created in the current pass over the queue have not started; their ids are greater than `number`.
+        // started. Only rounds created in the current pass over the queue have not started; their ids are greater than
+        // `queue_scan_id`.
         let mut holder = None;
         let may_go = self.can_lock(keys, mode, |entry| {
-            entry.blocked_in != number
+            entry.blocked_in != queue_scan_id
                 && (entry.owner == 0
-                    || entry.owner > number && *holder.get_or_insert(entry.owner) == entry.owner)
+                    || entry.owner > queue_scan_id
+                        && *holder.get_or_insert(entry.owner) == entry.owner)
         });
         match waiter {
-            Waiter::Turn(keys, mode, turn) if may_go && holder.is_none() => {
+            LockWaiter::Turn(keys, mode, turn) if may_go && holder.is_none() => {
                 let mut guard = self.new_guard(locks, mode);
                 self.grant(&mut guard, &keys);
-                self.uncount_waiter(&keys, mode);
+                self.decrement_waiter_counts(&keys, mode);
                 self.turns += 1;
-                pass.turns.push((guard, turn));
+                grants.turns.push((guard, turn));
                 None
             }
-            Waiter::Job(job) if may_go => {
+            LockWaiter::Job(job) if may_go => {
                 let fits = |round: &Round| {
                     holder.is_none_or(|it| it == round.guard.number)
-                        && round.accepts(&job, holder.is_some())
+                        && round.can_add_task(&job, holder.is_some())
                 };
-                let at = match pass.rounds.iter().rposition(fits) {
+                let at = match grants.rounds.iter().rposition(fits) {
                     Some(at) => at,
-                    None if holder.is_some() => return Some(Waiter::Job(job)),
+                    None if holder.is_some() => return Some(LockWaiter::Job(job)),
                     None => {
-                        pass.rounds.push(Round::new(self.new_guard(locks, mode)));
-                        pass.rounds.len() - 1
+                        grants.rounds.push(Round::new(self.new_guard(locks, mode)));
+                        grants.rounds.len() - 1
                     }
                 };
-                self.grant(&mut pass.rounds[at].guard, &job.keys);
-                self.uncount_waiter(&job.keys, mode);
-                pass.rounds[at].push(job);
+                self.grant(&mut grants.rounds[at].guard, &job.keys);
+                self.decrement_waiter_counts(&job.keys, mode);
+                grants.rounds[at].push(job);
                 None
             }
             waiter => Some(waiter),
         }
     }
 
-    fn new_guard(&mut self, locks: &Arc<Locks>, mode: Mode) -> Guard {
+    fn new_guard(&mut self, locks: &Arc<KeyLocks>, mode: KeyLockMode) -> KeyLockGuard {
         enforce!(
-            !self.everything.1 && (mode != Mode::Everything || self.guards == 0),
+            !self.everything.1 && (mode != KeyLockMode::Everything || self.guards == 0),
             "a lock is granted beside the lock on all keys"
         );
         (self.guards, self.last) = (self.guards + 1, self.last + 1);
-        if mode == Mode::Everything {
+        if mode == KeyLockMode::Everything {
             self.everything = (self.everything.0 + 1, true);
         }
-        Guard {
+        KeyLockGuard {
             locks: locks.clone(),
             number: self.last,
             mode,
@@ -434,15 +468,15 @@ impl Table {
         }
     }
 
-    fn grant(&mut self, guard: &mut Guard, keys: &[KeyId]) {
+    fn grant(&mut self, guard: &mut KeyLockGuard, keys: &[KeyId]) {
         for key in keys {
             let entry = self.entries.entry(*key).or_default();
             enforce!(
                 [0, guard.number].contains(&entry.owner)
-                    && (guard.mode == Mode::Shared || entry.readers == 0),
+                    && (guard.mode == KeyLockMode::Shared || entry.readers == 0),
                 "two steps hold conflicting locks on one key"
             );
-            if guard.mode == Mode::Shared {
+            if guard.mode == KeyLockMode::Shared {
                 entry.readers += 1;
             } else if std::mem::replace(&mut entry.owner, guard.number) == guard.number {
                 continue;
@@ -452,13 +486,13 @@ impl Table {
     }
 
     /// Updates the waiter counts after a waiter has left the queue.
-    fn uncount_waiter(&mut self, keys: &[KeyId], mode: Mode) {
-        self.everything.0 -= usize::from(mode == Mode::Everything);
+    fn decrement_waiter_counts(&mut self, keys: &[KeyId], mode: KeyLockMode) {
+        self.everything.0 -= usize::from(mode == KeyLockMode::Everything);
         keys.iter()
             .for_each(|key| self.update(*key, |entry| entry.waiters -= 1));
     }
 
-    fn update(&mut self, key: KeyId, change: impl FnOnce(&mut Entry)) {
+    fn update(&mut self, key: KeyId, change: impl FnOnce(&mut KeyLockEntry)) {
         if let hash_map::Entry::Occupied(mut entry) = self.entries.entry(key) {
             change(entry.get_mut());
             let left = entry.get();
@@ -469,16 +503,16 @@ impl Table {
     }
 }
 
-impl Waiter {
-    fn requested_locks(&self) -> (&[KeyId], Mode) {
+impl LockWaiter {
+    fn requested_locks(&self) -> (&[KeyId], KeyLockMode) {
         match self {
-            Waiter::Job(job) => (&job.keys, Mode::Exclusive),
-            Waiter::Turn(keys, mode, _) => (keys, *mode),
+            LockWaiter::Job(job) => (&job.keys, KeyLockMode::Exclusive),
+            LockWaiter::Turn(keys, mode, _) => (keys, *mode),
         }
     }
 }
 
-impl Guard {
+impl KeyLockGuard {
     /// Returns whether this guard lets its step change `key`.
     pub(super) fn may_write(&self, key: &KeyId) -> bool {
         let table = self.locks.table.lock();
@@ -486,11 +520,13 @@ impl Guard {
     }
 
     /// Adds keys to this guard, ahead of their waiters. Returns false if another guard or an undecided intent holds one.
-    pub fn extend(&mut self, keys: &[KeyId]) -> bool {
-        if self.mode == Mode::Everything {
-            return self
-                .locks
-                .with_table(|table| !keys.iter().any(|key| table.is_key_in_doubt(*key)));
+    pub fn try_add_keys(&mut self, keys: &[KeyId]) -> bool {
+        if self.mode == KeyLockMode::Everything {
+            return self.locks.with_table(|table| {
+                !keys
+                    .iter()
+                    .any(|key| table.is_locked_by_undecided_intent(*key))
+            });
         }
         self.locks.clone().with_table(|table| {
             let may_go = table.can_lock(keys, self.mode, |entry| {
@@ -504,21 +540,21 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for KeyLockGuard {
     fn drop(&mut self) {
         /// The capacity to which the table shrinks after a large step.
         const KEPT_CAPACITY: usize = 4_096;
         let has_waiters = self.locks.with_table(|table| {
             for key in &self.keys {
                 table.update(*key, |entry| match self.mode {
-                    Mode::Shared => entry.readers -= 1,
+                    KeyLockMode::Shared => entry.readers -= 1,
                     _ => entry.owner = 0,
                 });
             }
             if self.keys.len() > KEPT_CAPACITY {
                 table.entries.shrink_to(KEPT_CAPACITY);
             }
-            if self.mode == Mode::Everything {
+            if self.mode == KeyLockMode::Everything {
                 table.everything = (table.everything.0 - 1, false);
             }
             table.guards -= 1;

@@ -60,18 +60,18 @@ use super::fan_out::Replicator;
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::HeldTerms;
 use super::read::QuorumReader;
-use super::repair::sync::Syncs;
+use super::repair::sync::AntiEntropyPuller;
 use super::shared::evaluator::Evaluator;
 use super::shared::hooks::{BlockedClients, Subscribers};
-use super::shared::large::Transfers;
-use super::shared::lost_copies::LostCopies;
+use super::shared::large::LargeTransfers;
+use super::shared::lost_copies::ReplicaLossTracker;
 use super::shared::watched::KeyWatcher;
 use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::REPLIES_KEPT;
 use crate::cluster::ClusterView;
 use crate::memory::Budget;
 use crate::model::Fault;
-use crate::model::intent::{Intent, Part};
+use crate::model::intent::{Intent, IntentPart};
 use crate::replica::Replica;
 
 /// The state of steps, and the components that they use.
@@ -82,28 +82,28 @@ pub struct StepEngine {
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
-    syncs: Arc<Syncs>,
-    transfers: Arc<Transfers>,
-    lost_copies: Arc<LostCopies>,
+    syncs: Arc<AntiEntropyPuller>,
+    transfers: Arc<LargeTransfers>,
+    lost_copies: Arc<ReplicaLossTracker>,
     watched: Arc<KeyWatcher>,
     waiters: Arc<dyn BlockedClients>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
     replicator: Arc<Replicator>,
     publisher: Arc<dyn Subscribers>,
-    locks: Arc<locks::Locks>,
+    locks: Arc<locks::KeyLocks>,
     fences: takeover::Fences,
-    ballots: ballot::Ballots,
-    intent_numbers: gaps::IntentNumbers,
+    ballots: ballot::OpenBallots,
+    intent_numbers: gaps::IntentSequenceNumbers,
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::RunningSteps,
-    /// Cloned by [`StepEngine::hold_membership`].
+    /// Cloned by [`StepEngine::prevent_leaving_cluster`].
     membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
     script_turns: script_turns::SlowScriptLimiter,
-    spanning_scripts: across::SpanningScripts,
+    spanning_scripts: across::CrossNodeScriptCounts,
     /// Held during a sync of the disk, so that the steps that need one share the next.
     syncing: Arc<tokio::sync::Mutex<()>>,
     may_have_leftovers: AtomicBool,
@@ -113,13 +113,13 @@ impl StepEngine {
     #[expect(clippy::too_many_arguments)]
     pub(super) fn new(
         core: &Arc<CoordinatorCore>,
-        behind: &Arc<Budget>,
+        background_budget: &Arc<Budget>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
         given_leases: &Arc<GivenLeases>,
-        syncs: &Arc<Syncs>,
-        transfers: &Arc<Transfers>,
-        lost_copies: &Arc<LostCopies>,
+        syncs: &Arc<AntiEntropyPuller>,
+        transfers: &Arc<LargeTransfers>,
+        lost_copies: &Arc<ReplicaLossTracker>,
         watched: &Arc<KeyWatcher>,
         waiters: &Arc<dyn BlockedClients>,
         reader: &Arc<QuorumReader>,
@@ -130,7 +130,7 @@ impl StepEngine {
         StepEngine {
             core: core.clone(),
             replica: core.replica.clone(),
-            behind: behind.clone(),
+            behind: background_budget.clone(),
             terms: terms.clone(),
             leases: leases.clone(),
             given_leases: given_leases.clone(),
@@ -143,7 +143,7 @@ impl StepEngine {
             evaluator: evaluator.clone(),
             replicator: replicator.clone(),
             publisher: publisher.clone(),
-            locks: locks::Locks::new(core.replica.partitions()),
+            locks: locks::KeyLocks::new(core.replica.partitions()),
             fences: takeover::Fences::new(core),
             ballots: Default::default(),
             intent_numbers: Default::default(),
@@ -163,29 +163,29 @@ impl StepEngine {
         &self.watched
     }
 
-    pub(super) fn locks(&self) -> &Arc<locks::Locks> {
+    pub(super) fn locks(&self) -> &Arc<locks::KeyLocks> {
         &self.locks
     }
 
     /// Returns the term under which this node has fenced `region`, and so may run its steps.
     #[inline]
-    pub(super) fn fenced_term(&self, region: Region) -> Option<Term> {
+    pub(super) fn own_coordinator_term(&self, region: Region) -> Option<Term> {
         self.fences.term(region)
     }
 
     /// Returns whether this node is the runner of a two-phase commit that is in progress.
-    pub(crate) fn runs_a_step(&self) -> bool {
+    pub(crate) fn is_driving_two_phase_commit(&self) -> bool {
         Arc::strong_count(&self.membership_holds) > 1
     }
 
     /// Keeps this node from leaving the cluster until the result is dropped. A runner holds it across all its tries, because peers
     /// accept neither a retry nor a question about the outcome from a node that has left.
-    fn hold_membership(&self) -> Arc<()> {
+    fn prevent_leaving_cluster(&self) -> Arc<()> {
         self.membership_holds.clone()
     }
 
     /// Returns a new id for an attempt or a step.
-    pub(in crate::replication) fn next_id(&self) -> u64 {
+    pub(in crate::replication) fn next_step_or_attempt_id(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -199,32 +199,32 @@ impl StepEngine {
 
     /// Returns whether keys are locked here until the outcome of this intent is known.
     pub fn awaits_outcome_of(&self, intent: &Intent) -> bool {
-        self.locks.is_locked_in_doubt(&intent.id)
+        self.locks.has_keys_locked_by_intent(&intent.id)
     }
 
     /// Publishes the messages of a committed step, if its coordinator was replaced without having reported the commit.
-    pub(crate) fn republish_if_deposed(&self, intent: &Intent) {
-        let Part { region, term, .. } = intent.id;
+    pub(crate) fn republish_pubsub_if_deposed(&self, intent: &Intent) {
+        let IntentPart { region, term, .. } = intent.id;
         if self.replica.terms().latest(region.partition) > term {
-            self.publisher.repeat_messages(intent);
+            self.publisher.republish_intent_messages(intent);
         }
     }
 
     /// Returns whether this node is still replicating `intent` as its coordinator. If so, this node will apply or abort the
     /// intent itself.
     pub(crate) fn is_proposing(&self, intent: &Intent) -> bool {
-        self.ballots.is_chosen(&intent.id).is_some()
+        self.ballots.is_stored_by_majority(&intent.id).is_some()
     }
 
     /// Returns the script or function that this node has run across coordinators most often, with a lower bound on its count.
-    pub(crate) fn busiest_spanning_script(&self) -> Option<(bytes::Bytes, u64)> {
-        self.spanning_scripts.busiest()
+    pub(crate) fn most_run_cross_node_script(&self) -> Option<(bytes::Bytes, u64)> {
+        self.spanning_scripts.most_run_script()
     }
 
     /// Waits until a takeover by this node finds intents that an earlier coordinator left unresolved. Used to wake the task that
     /// resolves them.
-    pub(crate) async fn await_unresolved_intents(&self) {
-        self.fences.await_unresolved_intents().await;
+    pub(crate) async fn await_takeover_found_intents(&self) {
+        self.fences.await_takeover_found_intents().await;
     }
 }
 
@@ -237,11 +237,11 @@ pub(crate) fn remove_intent(
     // Save the replies of forwarded commands before removing the intent that holds them. A concurrent lookup of a lost reply
     // checks intents first and saved replies second, and could otherwise find it in neither.
     if committed {
-        steps.replies.store(intent);
+        steps.replies.store_replies_of(intent);
     }
     steps.replica.intents().remove(&intent.id)?;
-    steps.publisher.note_intent(intent, false);
-    steps.locks.resolve_in_doubt(&intent.id);
+    steps.publisher.on_intent_stored_or_removed(intent, false);
+    steps.locks.unlock_decided_intent_keys(&intent.id);
     Ok(())
 }
 

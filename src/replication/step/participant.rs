@@ -13,26 +13,26 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::acceptor::{done_if, ready_response};
-use super::ballot::{self, Ballot, Failure};
-use super::calls::{Pending, call_with_deadline};
-use super::locks::{Guard, KeyIds, Mode};
+use super::acceptor::{done_or_declined, ready_response};
+use super::ballot::{self, Ballot, StepCommitError};
+use super::calls::{StepResponseFuture, call_with_deadline};
+use super::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use super::takeover::{self, TakeoverError};
-use super::verdict::StuckRegions;
+use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, entry, remote_rows, sloppy};
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::causality::{Dot, KeySummary};
 use crate::commands::CommandError;
 use crate::commands::core::session::Quorum;
-use crate::model::intent::{Intent, KeyId, Part};
+use crate::model::intent::{Intent, IntentPart, KeyId};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::peer::{Action, Found, Query, StepRequest, StepResponse};
-use crate::replica::{Intake, RegionPin};
-use crate::replication::read::vetted::CheckedVersions;
+use crate::replica::{AcceptedWrites, RegionPin};
+use crate::replication::read::vetted::PeerCheckedVersions;
 use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, Started};
+use crate::replication::{CommandResult, StartedCommand};
 use crate::resp::Reply;
 
 /// The node that drives a step's two-phase commit, and the id that it assigned to the step.
@@ -49,10 +49,10 @@ struct Participant {
     /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
     /// node must give up its terms before other commands can lock the keys.
     ballot: Option<Ballot>,
-    guard: Option<Guard>,
+    guard: Option<KeyLockGuard>,
     /// The pending lock request. It is kept so that the step does not lose its queue position when it asks again.
-    place: Option<oneshot::Receiver<Guard>>,
-    mode: Mode,
+    place: Option<oneshot::Receiver<KeyLockGuard>>,
+    mode: KeyLockMode,
     quorum: Quorum,
     /// The term under which the step first read each region; [`Term::NONE`] if no majority of the region's owners was available.
     terms: BTreeMap<Region, Term>,
@@ -60,7 +60,7 @@ struct Participant {
     /// changed.
     digests: BTreeMap<Bytes, u128>,
     /// The step's parts that use a sloppy quorum, because no majority of their region's owners is available.
-    sloppy: Vec<Part>,
+    sloppy: Vec<IntentPart>,
     /// Prevents handoff from dropping the regions that this node serves as a stand-in.
     pinned: Vec<RegionPin>,
 }
@@ -73,7 +73,7 @@ impl Participants {
         steps: &Arc<StepEngine>,
         id: StepId,
         action: Action,
-    ) -> Pending {
+    ) -> StepResponseFuture {
         let mut all = self.0.lock();
         if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
         {
@@ -84,7 +84,7 @@ impl Participants {
                 ballot: None,
                 guard: None,
                 place: None,
-                mode: Mode::Everything,
+                mode: KeyLockMode::Everything,
                 quorum: Quorum::PLAIN,
                 terms: BTreeMap::new(),
                 digests: BTreeMap::new(),
@@ -134,10 +134,10 @@ impl Participant {
         }
         steps.participants.remove(id);
         if let Some(ballot) = &mut self.ballot
-            && let Some(committed) = Box::pin(ballot.await_outcome()).await
+            && let Some(committed) = Box::pin(ballot.await_commit_decision()).await
         {
             if committed {
-                ballot.republish_messages();
+                ballot.republish_pubsub_messages();
             }
             ballot.apply_outcome(committed).await;
         }
@@ -153,16 +153,16 @@ impl Participant {
                 queries,
             } => {
                 self.mode = if shared {
-                    Mode::Shared
+                    KeyLockMode::Shared
                 } else {
-                    Mode::Exclusive
+                    KeyLockMode::Exclusive
                 };
                 self.quorum = quorum;
                 self.lock_and_read(&queries, waits).await
             }
             Action::Read { queries } => self.lock_and_read(&queries, false).await,
-            Action::TakeOver { regions } => self.take_over(regions).await,
-            Action::LockAll { regions } => self.lock_all(regions).await,
+            Action::TakeOver { regions } => self.become_coordinator_of(regions).await,
+            Action::LockAll { regions } => self.lock_all_keys(regions).await,
             Action::Reserve { counts, grows } => {
                 self.reserve_dots(BTreeMap::from_iter(counts), grows).await
             }
@@ -172,7 +172,9 @@ impl Participant {
                 fed,
                 blocking,
             } => Ok(self.commit(quorum, fed, blocking).await),
-            Action::Confirm => Ok(done_if(self.confirm_terms(|_| true).await)),
+            Action::Confirm => Ok(done_or_declined(
+                self.confirm_still_coordinator(|_| true).await,
+            )),
             Action::Leave => Ok(StepResponse::Done),
         }
     }
@@ -184,7 +186,7 @@ impl Participant {
         regions: &BTreeSet<Region>,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        let (steps, is_read) = (&self.steps, self.mode == Mode::Shared);
+        let (steps, is_read) = (&self.steps, self.mode == KeyLockMode::Shared);
         if !regions.iter().all(|it| steps.replica.is_valid_region(*it)) {
             return Ok(false);
         }
@@ -194,11 +196,12 @@ impl Participant {
         let scripts = &steps.core.running_scripts;
         for &region in regions {
             scripts.await_release_or_busy(region).await?;
-            let term = match takeover::await_own_fence(steps, region, deadline).await {
+            let term = match takeover::await_takeover_if_coordinator(steps, region, deadline).await
+            {
                 Ok(term) => term,
                 Err(TakeoverError::NoMajority)
-                    if self.mode != Mode::Everything
-                        && entry::may_go_unfenced(steps, region, self.quorum, is_read) =>
+                    if self.mode != KeyLockMode::Everything
+                        && entry::may_run_without_majority(steps, region, self.quorum, is_read) =>
                 {
                     self.pinned
                         .extend(steps.syncs.pin_unowned_regions(&[region]));
@@ -213,16 +216,20 @@ impl Participant {
         Ok(true)
     }
 
-    /// Locks keys, or returns the refusal. Only the step's first lock request may wait, and only if `until` is set.
-    async fn lock(&mut self, keys: &KeyIds, until: Option<Instant>) -> Option<StepResponse> {
+    /// Locks keys, or returns the refusal. Only the step's first lock request may wait, and only if `wait_until` is set.
+    async fn lock_keys_or_refuse(
+        &mut self,
+        keys: &KeyIds,
+        wait_until: Option<Instant>,
+    ) -> Option<StepResponse> {
         let (steps, locks) = (&self.steps, &self.steps.locks);
         if let Some(guard) = &mut self.guard {
-            return (!guard.extend(keys)).then_some(StepResponse::Contended);
+            return (!guard.try_add_keys(keys)).then_some(StepResponse::Contended);
         }
         if self.place.is_none() {
             self.guard = locks.try_lock(keys, self.mode);
         }
-        if let Some(deadline) = until.filter(|_| self.guard.is_none()) {
+        if let Some(deadline) = wait_until.filter(|_| self.guard.is_none()) {
             let turns = locks.grant_count();
             let place = self
                 .place
@@ -232,8 +239,8 @@ impl Participant {
                 // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
                 // behind an intent whose outcome cannot be determined.
                 Err(_)
-                    if locks.grant_count() > turns && !self.has_in_doubt_keys()
-                        || StuckRegions::find(steps)
+                    if locks.grant_count() > turns && !self.has_undecided_intent_locks()
+                        || RegionsWithStuckLocks::snapshot(steps)
                             .may_extend_lock_wait(self.terms.keys().copied()) =>
                 {
                     return Some(StepResponse::Queued);
@@ -244,10 +251,10 @@ impl Participant {
         self.guard.is_none().then_some(StepResponse::Contended)
     }
 
-    fn has_in_doubt_keys(&self) -> bool {
+    fn has_undecided_intent_locks(&self) -> bool {
         self.terms
             .keys()
-            .any(|region| self.steps.locks.has_in_doubt_keys(*region))
+            .any(|region| self.steps.locks.has_undecided_intent_locks(*region))
     }
 
     /// Releases the step's locks. A part that was written with a sloppy quorum, and is not applied here yet, may still arrive and
@@ -264,26 +271,32 @@ impl Participant {
         self.guard = None;
     }
 
-    async fn take_over(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
+    async fn become_coordinator_of(
+        &mut self,
+        regions: Vec<Region>,
+    ) -> Result<StepResponse, CommandError> {
         let regions = BTreeSet::from_iter(regions);
         let deadline = self.steps.core.call_deadline();
         let has_all = self.acquire_terms(&regions, deadline).await?;
         // Discard the terms that `acquire_terms` recorded, since they may already be outdated: taking over one region can start a new
         // term for all databases of its partition. The step would otherwise fail when it notices that the term has changed.
         self.terms.clear();
-        Ok(done_if(has_all))
+        Ok(done_or_declined(has_all))
     }
 
-    async fn lock_all(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
+    async fn lock_all_keys(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
         let mut regions = BTreeSet::from_iter(regions);
         let deadline = self.steps.core.call_deadline();
         if !self.acquire_terms(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
         }
-        if let Some(refusal) = self.lock(&KeyIds::new(), Some(deadline)).await {
+        if let Some(refusal) = self
+            .lock_keys_or_refuse(&KeyIds::new(), Some(deadline))
+            .await
+        {
             return Ok(refusal);
         }
-        if self.has_in_doubt_keys() {
+        if self.has_undecided_intent_locks() {
             return Ok(StepResponse::Contended);
         }
         regions.retain(|region| !self.steps.replica.clock(*region).is_empty());
@@ -294,7 +307,7 @@ impl Participant {
     async fn lock_and_read(
         &mut self,
         queries: &[Query],
-        waits: bool,
+        wait_for_locks: bool,
     ) -> Result<StepResponse, CommandError> {
         let steps = self.steps.clone();
         let (replica, deadline) = (&steps.replica, steps.core.call_deadline());
@@ -306,18 +319,21 @@ impl Participant {
         if !self.acquire_terms(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
         }
-        if let Some(refusal) = self.lock(&keys, waits.then_some(deadline)).await {
+        if let Some(refusal) = self
+            .lock_keys_or_refuse(&keys, wait_for_locks.then_some(deadline))
+            .await
+        {
             return Ok(refusal);
         }
-        if self.quorum.strict == Some(true) && steps.locks.was_released_in_doubt(&keys) {
-            return Ok(failure_response(Finished::too_few_replicas(
+        if self.quorum.strict == Some(true) && steps.locks.any_unlocked_while_undecided(&keys) {
+            return Ok(failure_response(CommandResult::too_few_replicas(
                 entry::KEYS_LOCKED_ERROR,
             )));
         }
         let vetted = match self.merge_from_sloppy_quorum(queries).await {
             Ok(vetted) => vetted,
-            Err(_) if steps.core.is_view_fresh() => return Ok(StepResponse::Declined),
-            Err(why) => return Ok(failure_response(Finished::too_few_replicas(why))),
+            Err(_) if steps.core.has_view_changed_recently() => return Ok(StepResponse::Declined),
+            Err(why) => return Ok(failure_response(CommandResult::too_few_replicas(why))),
         };
 
         let is_large = queries.len() >= crate::replication::MANY_ARGUMENTS;
@@ -338,7 +354,7 @@ impl Participant {
             // Abort the step if the key has changed since the step first read it. This can happen despite the key's lock, because
             // hint delivery and anti-entropy do not take it. See also rule 12 (late versions).
             let digest = cell.summary().map_or(0, KeySummary::digest);
-            let is_late = |it: &CheckedVersions| {
+            let is_late = |it: &PeerCheckedVersions| {
                 let stale = it.peers_with_stale_answers(replica.remote_write_counts());
                 it.unchecked_peers(&cell).chain(stale).next().is_some()
             };
@@ -348,7 +364,7 @@ impl Participant {
                 return Ok(StepResponse::Declined);
             }
             if matches!(query, Query::Row { row } if *row == head) {
-                let offset = steps.watched.digest_offset(&head);
+                let offset = steps.watched.key_digest_correction(&head);
                 found.extend((offset != 0).then(|| Found::DigestOffset {
                     head: head.clone(),
                     offset,
@@ -371,8 +387,8 @@ impl Participant {
     fn merge_from_sloppy_quorum(
         &self,
         queries: &[Query],
-    ) -> impl Future<Output = Result<BTreeMap<Region, CheckedVersions>, WriteError>> {
-        let (steps, quorum, writes) = (&self.steps, self.quorum, self.mode != Mode::Shared);
+    ) -> impl Future<Output = Result<BTreeMap<Region, PeerCheckedVersions>, WriteError>> {
+        let (steps, quorum, writes) = (&self.steps, self.quorum, self.mode != KeyLockMode::Shared);
         let mut heads = BTreeMap::<Region, BTreeSet<Bytes>>::new();
         for row in queries.iter().map(Query::row) {
             if let Some(region) = RowKey::region_of(row, steps.replica.partitions())
@@ -390,18 +406,18 @@ impl Participant {
         try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
     }
 
-    /// Builds a read response from `found` and each region's term and dot counter.
+    /// Builds a read response from `query_results` and each region's term and dot counter.
     fn build_read_response(
         &self,
         regions: &BTreeSet<Region>,
-        found: Vec<Found>,
+        query_results: Vec<Found>,
     ) -> Result<StepResponse, Fault> {
         let terms = self.terms.iter().filter(|(at, _)| regions.contains(at));
         let evaluator = self.steps.replica.evaluator();
         let regions = terms.map(|(&at, &term)| Ok((at, (term, evaluator.reserve_dots(at, 0)?))));
         Ok(StepResponse::Read {
             regions: regions.collect::<Result<_, Fault>>()?,
-            found,
+            found: query_results,
         })
     }
 
@@ -410,20 +426,24 @@ impl Participant {
     async fn reserve_dots(
         &mut self,
         counts: BTreeMap<Region, u64>,
-        grows: bool,
+        adds_data: bool,
     ) -> Result<StepResponse, CommandError> {
         let (steps, replica) = (&self.steps, &self.steps.replica);
         let is_held = |(region, term): (&Region, &Term)| match *term {
             Term::NONE => steps.core.may_issue_dots(),
             term => steps.fences.term(*region) == Some(term),
         };
-        if !self.confirm_terms(|at| !counts.contains_key(at)).await
+        if !self
+            .confirm_still_coordinator(|at| !counts.contains_key(at))
+            .await
             || !self.terms.iter().all(is_held)
         {
             return Ok(StepResponse::Declined);
         }
-        if grows {
-            replica.intake().check_accepts(Intake::Leaving)?;
+        if adds_data {
+            replica
+                .write_admission()
+                .check_accepts(AcceptedWrites::Leaving)?;
         }
         let (mut regions, mut parts) = (Vec::new(), Vec::new());
         for (&region, &term) in &self.terms {
@@ -432,12 +452,12 @@ impl Participant {
             {
                 let dots = replica.evaluator().reserve_dots(region, count)?;
                 let dot = Dot::new(dots.last.actor, dots.last.counter + count);
-                parts.push(Part { region, term, dot });
+                parts.push(IntentPart { region, term, dot });
                 regions.push((region, (term, dots)));
             }
         }
-        (parts, self.sloppy) = parts.into_iter().partition(Part::is_fenced);
-        self.ballot = Some(Ballot::open(steps, parts));
+        (parts, self.sloppy) = parts.into_iter().partition(IntentPart::needs_majority);
+        self.ballot = Some(Ballot::for_parts(steps, parts));
         Ok(StepResponse::Read {
             regions,
             found: Vec::new(),
@@ -445,19 +465,25 @@ impl Participant {
     }
 
     async fn prepare(&mut self, intents: Vec<Intent>) -> Result<StepResponse, CommandError> {
-        let is_reserved = |part: &Part| self.steps.ballots.is_chosen(part).is_some();
+        let is_reserved =
+            |part: &IntentPart| self.steps.ballots.is_stored_by_majority(part).is_some();
         let are_reserved = || intents.iter().flat_map(Intent::parts).all(is_reserved);
         let Some(ballot) = self.ballot.as_mut().filter(|_| are_reserved()) else {
             return Ok(StepResponse::Declined);
         };
         let undecoded = intents.into_iter().map(|it| (it, Vec::new())).collect();
         match ballot.propose(undecoded).await {
-            Err(Failure::Fault(fault)) => Err(fault.into()),
-            proposed => Ok(done_if(proposed.is_ok())),
+            Err(StepCommitError::Fault(fault)) => Err(fault.into()),
+            proposed => Ok(done_or_declined(proposed.is_ok())),
         }
     }
 
-    async fn commit(&mut self, quorum: Quorum, fed: Vec<Bytes>, blocking: bool) -> StepResponse {
+    async fn commit(
+        &mut self,
+        quorum: Quorum,
+        ready_keys: Vec<Bytes>,
+        is_blocking_command: bool,
+    ) -> StepResponse {
         let Some(mut ballot) = self.ballot.take() else {
             return StepResponse::Declined;
         };
@@ -465,24 +491,35 @@ impl Participant {
         ballot.apply_outcome(true).await;
         self.unlock();
         let reached = ballot.await_quorum(quorum).await;
-        let (waiters, done) = (self.steps.waiters.clone(), Started::Done(Reply::Nil.into()));
-        let serving = waiters.serve_before_reply(ReadyKeys::Heads(fed), blocking, done);
+        let (waiters, done) = (
+            self.steps.waiters.clone(),
+            StartedCommand::Done(Reply::Nil.into()),
+        );
+        let serving = waiters.serve_blocked_before_reply(
+            ReadyKeys::Heads(ready_keys),
+            is_blocking_command,
+            done,
+        );
         self.steps.core.await_finished(serving).await;
-        if self.mode == Mode::Everything {
+        if self.mode == KeyLockMode::Everything {
             // Wake the clients that are blocked on a deleted consumer group.
-            self.steps.waiters.clone().recheck().await;
+            self.steps.waiters.clone().recheck_blocked_keys().await;
         }
         reached.map_or_else(
-            |why| failure_response(ballot::unknown_outcome(&why)),
+            |why| failure_response(ballot::unknown_outcome_error(&why)),
             |_| StepResponse::Done,
         )
     }
 
-    fn confirm_terms(&self, is_meant: impl Fn(&Region) -> bool) -> impl Future<Output = bool> {
+    fn confirm_still_coordinator(
+        &self,
+        region_filter: impl Fn(&Region) -> bool,
+    ) -> impl Future<Output = bool> {
         let steps = &self.steps;
         let all = self.terms.iter().map(|(at, term)| (*at, *term));
-        let terms = Vec::from_iter(all.filter(|(at, term)| *term != Term::NONE && is_meant(at)));
-        async move { takeover::confirm_terms(steps, &terms).await }
+        let terms =
+            Vec::from_iter(all.filter(|(at, term)| *term != Term::NONE && region_filter(at)));
+        async move { takeover::confirm_terms_are_current(steps, &terms).await }
     }
 }
 
@@ -507,6 +544,6 @@ async fn next_request(
     }
 }
 
-fn failure_response(Finished { outcome, reply, .. }: Finished) -> StepResponse {
+fn failure_response(CommandResult { outcome, reply, .. }: CommandResult) -> StepResponse {
     StepResponse::Failed { outcome, reply }
 }

@@ -15,16 +15,18 @@ use super::listings::KeyListingCache;
 use crate::base::id::{ActorId, Db, Region, Term};
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
-use crate::causality::text::PagedText;
-use crate::causality::{Cell, Clock, Dot, Moment, Text};
+use crate::causality::text::PagedString;
+use crate::causality::{Cell, Clock, Dot, Moment, StringData};
 use crate::model::compact::CompactLimits;
 use crate::model::intent::DotSource;
-use crate::model::key_list::{Flush, KeyPage, PageRequest};
+use crate::model::key_list::{FlushMethod, KeyPage, PageRequest};
 use crate::model::key_reader::RowPage;
-use crate::model::rank::{RankedRows, has_rank};
+use crate::model::rank::{RankedRows, holds_element};
 use crate::model::row::next_row_key;
-use crate::model::view::{KeyUsage, SharedFeatures};
-use crate::model::{Backing, DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
+use crate::model::view::{ClusterWideFeatures, KeyUsage};
+use crate::model::{
+    DraftContext, Fault, ReadText, ReplicaBacking, RowKey, RowSource, SizeThresholds,
+};
 use crate::peer::{Found, Query};
 use crate::replica::Replica;
 
@@ -100,17 +102,18 @@ impl RemoteRows {
         }
     }
 
-    /// Prepares to evaluate the step's commands, which is repeated as missing rows are fetched. With the same `seed`, the
+    /// Prepares to evaluate the step's commands, which is repeated as missing rows are fetched. With the same `rng_seed`, the
     /// commands pick the same random elements each time.
-    pub(crate) fn begin_evaluation(&mut self, seed: u64, arguments: usize) {
-        self.rng = Rng::new(seed);
+    pub(crate) fn begin_evaluation(&mut self, rng_seed: u64, argument_count: usize) {
+        self.rng = Rng::new(rng_seed);
         self.listings.flushed.clear();
         self.evaluations += 1;
-        self.cost += ROUND_TRIP_COST_ROWS + arguments;
-        self.guesses = MAX_READS_AFTER_MISS + 4 * (arguments + self.rows.len() + self.known.len());
+        self.cost += ROUND_TRIP_COST_ROWS + argument_count;
+        self.guesses =
+            MAX_READS_AFTER_MISS + 4 * (argument_count + self.rows.len() + self.known.len());
     }
 
-    pub(crate) fn add(&mut self, found: Found) {
+    pub(crate) fn add_query_result(&mut self, found: Found) {
         self.bytes += found.approximate_bytes();
         match found {
             Found::Rows {
@@ -123,7 +126,7 @@ impl RemoteRows {
                         let size = summary.parts.iter().map(|part| part.rows as usize).sum();
                         self.sizes.insert(row.clone(), size);
                     }
-                    for paged in cell.texts().filter_map(Text::paged) {
+                    for paged in cell.value_data().filter_map(StringData::paged) {
                         self.pages
                             .entry(paged.id)
                             .or_insert_with(|| (row.clone(), Vec::new()));
@@ -161,7 +164,7 @@ impl RemoteRows {
         self.fetched_range_end(&first)
             .filter(|until| **until >= end)?;
         let rows = self.rows.range(first.clone()..end);
-        let ranked = rows.filter(|(_, cell)| has_rank(cell));
+        let ranked = rows.filter(|(_, cell)| holds_element(cell));
         let build = || ranked.map(|(row, _)| row.clone()).collect();
         Some(self.orders.entry(first).or_insert_with(build))
     }
@@ -195,7 +198,7 @@ impl RemoteRows {
 
     /// Counts one row read. After a command hits an unfetched row, it may read on to discover more rows to fetch; this fails with
     /// [`Fault::Stopped`] once that allowance is used up.
-    fn count_read(&mut self) -> Result<(), Fault> {
+    fn charge_read_to_budget(&mut self) -> Result<(), Fault> {
         self.cost += 1;
         if !self.missing.is_empty() {
             self.guesses = self.guesses.checked_sub(1).ok_or(Fault::Stopped)?;
@@ -203,19 +206,19 @@ impl RemoteRows {
         Ok(())
     }
 
-    fn record_miss<T>(&mut self, query: Query) -> Result<T, Fault> {
+    fn record_miss_and_abort<T>(&mut self, query: Query) -> Result<T, Fault> {
         self.request_whole_collection(query.row());
         self.missing.insert(query);
         Err(Fault::Stopped)
     }
 
-    fn page(
+    fn read_fetched_range(
         &mut self,
         (from, to): (&Bytes, &Bytes),
         descends: bool,
         limit: usize,
     ) -> Result<RowPage, Fault> {
-        self.count_read()?;
+        self.charge_read_to_budget()?;
         let is_guessed =
             RowKey::head_of(from).is_some_and(|row| self.missing.contains(&Query::Row { row }));
         if from >= to || is_guessed {
@@ -229,10 +232,10 @@ impl RemoteRows {
             self.fetched_range_end(from).map(|end| (from, end.min(to)))
         };
         let Some((start, end)) = known else {
-            let fetched = self.rows.range(collection_range_or_bounds(from, to));
+            let fetched = self.rows.range(widen_range_to_collection(from, to));
             let limit = limit.max(fetched.count()).max(4);
             let bytes = self.bytes.max(MIN_FETCH_BYTES);
-            return self.record_miss(Query::Range {
+            return self.record_miss_and_abort(Query::Range {
                 row: from.clone(),
                 to: to.clone(),
                 descends,
@@ -249,7 +252,7 @@ impl RemoteRows {
             all.take(limit).collect()
         };
         let next = match rows.last().filter(|_| rows.len() == limit) {
-            Some((last, _)) => Some(resume_bound(last, descends)),
+            Some((last, _)) => Some(scan_bound_after(last, descends)),
             None if descends => (start > from).then(|| start.clone()),
             None => (end < to).then(|| end.clone()),
         };
@@ -258,13 +261,13 @@ impl RemoteRows {
 }
 
 /// Returns the row range of the whole collection that contains `from`, or `from..to` if there is none.
-fn collection_range_or_bounds(from: &Bytes, to: &Bytes) -> Range<Bytes> {
+fn widen_range_to_collection(from: &Bytes, to: &Bytes) -> Range<Bytes> {
     RowKey::collection_bounds(from)
         .map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
 }
 
 /// Returns the bound at which a range scan resumes after `row`.
-fn resume_bound(row: &Bytes, descends: bool) -> Bytes {
+fn scan_bound_after(row: &Bytes, descends: bool) -> Bytes {
     if descends {
         row.clone()
     } else {
@@ -274,7 +277,7 @@ fn resume_bound(row: &Bytes, descends: bool) -> Bytes {
 
 impl RowSource for RemoteRows {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.count_read()?;
+        self.charge_read_to_budget()?;
         if self.fetched_range_end(row).is_none() {
             if self.missing.is_empty() && self.evaluations > PREFETCH_AFTER_EVALUATIONS {
                 self.request_whole_collection(row);
@@ -285,27 +288,34 @@ impl RowSource for RemoteRows {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.page((from, to), false, limit)
+        self.read_fetched_range((from, to), false, limit)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.page((from, to), true, limit)
+        self.read_fetched_range((from, to), true, limit)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         let known = self.ranks.get(row).copied();
         let known = known.or_else(|| Some(self.rank_index_of(row)?.rank(row)));
-        known.map_or_else(|| self.record_miss(Query::Rank { row: row.clone() }), Ok)
+        known.map_or_else(
+            || self.record_miss_and_abort(Query::Rank { row: row.clone() }),
+            Ok,
+        )
     }
 
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        let known = self.at_ranks.get(&(kin.clone(), rank)).cloned();
-        let known = known.or_else(|| Some(self.rank_index_of(kin)?.at_rank(rank).cloned()));
+    fn at_rank(&mut self, collection_row: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        let known = self.at_ranks.get(&(collection_row.clone(), rank)).cloned();
+        let known =
+            known.or_else(|| Some(self.rank_index_of(collection_row)?.at_rank(rank).cloned()));
         let query = |row| Query::AtRank { row, rank };
-        known.map_or_else(|| self.record_miss(query(kin.clone())), Ok)
+        known.map_or_else(
+            || self.record_miss_and_abort(query(collection_row.clone())),
+            Ok,
+        )
     }
 
-    fn read_pages(&mut self, paged: &PagedText, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         let (row, parts) = self.pages.get(&paged.id).ok_or_else(|| {
             Fault::Store(
                 "cannot find the row of a large value that is being read from another node".into(),
@@ -324,7 +334,7 @@ impl RowSource for RemoteRows {
         } else {
             (range.start, paged.len.min(range.end + more))
         };
-        self.record_miss(Query::Pages {
+        self.record_miss_and_abort(Query::Pages {
             row: row.clone(),
             id: paged.id,
             start,
@@ -332,12 +342,12 @@ impl RowSource for RemoteRows {
         })
     }
 
-    fn open_pages(&mut self, paged: &PagedText) -> Result<Text, Fault> {
-        self.read_pages(paged, 0..paged.len).map(Text::from)
+    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
+        self.read_pages(paged, 0..paged.len).map(StringData::from)
     }
 
-    fn text_sizes(&self) -> TextSizes {
-        self.replica.pages().sizes()
+    fn size_thresholds(&self) -> SizeThresholds {
+        self.replica.large_values().size_thresholds()
     }
 
     fn clock(&self, head: &[u8]) -> Clock {
@@ -360,29 +370,29 @@ impl RowSource for RemoteRows {
             counter,
             forgot,
             backing: match fetched {
-                Some((Term::NONE, _)) => Backing::PartialCopy,
-                _ => Backing::Owners,
+                Some((Term::NONE, _)) => ReplicaBacking::PartialCopy,
+                _ => ReplicaBacking::Owners,
             },
         })
     }
 
     fn list_keys(&mut self, request: &PageRequest, _: u64) -> Result<Option<KeyPage>, Fault> {
-        self.listings.page(request).map(Some)
+        self.listings.cached_key_page(request).map(Some)
     }
 
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
         self.listings.key_count(db).map(Some)
     }
 
-    fn flush(&mut self, db: Db) -> Result<Flush, Fault> {
-        Ok(self.listings.plan_flush(db))
+    fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
+        Ok(self.listings.plan_flushdb(db))
     }
 
     fn next_random(&mut self) -> u64 {
         self.rng.next_u64()
     }
 
-    fn shared_features(&self) -> SharedFeatures {
+    fn shared_features(&self) -> ClusterWideFeatures {
         self.replica.row_cache().shared_features()
     }
 
@@ -450,7 +460,7 @@ pub(super) fn answer_query(
         },
         Query::Pages { id, start, end, .. } => {
             let cell = source.read_row(&row)?;
-            let text = cell.texts().find(|text| {
+            let text = cell.value_data().find(|text| {
                 text.paged()
                     .is_some_and(|it| it.id == id && start <= end && end <= it.len)
             });
@@ -464,32 +474,32 @@ pub(super) fn answer_query(
     Ok(())
 }
 
-/// Reads up to `limit` rows. Stops before the next large value once `bytes` bytes of large values are loaded.
+/// Reads up to `max_rows` rows. Stops before the next large value once `max_large_value_bytes` bytes of large values are loaded.
 fn read_range(
     source: &mut (impl RowSource + ReadText),
     (from, to): (Bytes, Bytes),
     descends: bool,
-    (limit, bytes): (usize, usize),
+    (max_rows, max_large_value_bytes): (usize, usize),
 ) -> Result<Found, Fault> {
     let (mut rows, mut loaded) = (Vec::new(), 0);
     let mut next = Some(if descends { to.clone() } else { from.clone() });
     // Keep reading if a range tombstone hides all rows of a page.
     while let Some(at) = next.clone().filter(|_| rows.is_empty()) {
         (rows, next) = if descends {
-            source.range_back(&from, &at, limit)?
+            source.range_back(&from, &at, max_rows)?
         } else {
-            source.range(&at, &to, limit)?
+            source.range(&at, &to, max_rows)?
         };
     }
     for at in 0..rows.len() {
         let (row, cell) = &mut rows[at];
-        if cell.has_large_value() && loaded >= bytes {
-            next = Some(resume_bound(row, !descends));
+        if cell.has_large_value() && loaded >= max_large_value_bytes {
+            next = Some(scan_bound_after(row, !descends));
             rows.truncate(at);
             break;
         }
         if cell.has_large_value() {
-            loaded += cell.texts().map(Text::len).sum::<usize>();
+            loaded += cell.value_data().map(StringData::len).sum::<usize>();
             *cell = source.load_element(row, cell.clone())?;
         }
     }

@@ -19,10 +19,10 @@ use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::Answer;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::model::intent::{Intent, Part, replies_in, reply_to};
+use crate::model::intent::{Intent, IntentPart, replies_by_attempt, reply_for_attempt};
 use crate::peer::{Attempt, StepRequest, StepResponse};
 use crate::replication::shared::quorum::{Nodes, distinct_nodes};
-use crate::replication::{Finished, Task};
+use crate::replication::{CommandResult, Task};
 use crate::resp::Reply;
 
 /// The largest reply that is stored for recovery after a failover.
@@ -60,7 +60,7 @@ struct StoredReplies {
 }
 
 impl RecentReplies {
-    pub(crate) fn new(kept_for: Duration) -> RecentReplies {
+    pub(crate) fn new(retention: Duration) -> RecentReplies {
         let state = StoredReplies {
             steps: VecDeque::new(),
             bytes: 0,
@@ -68,23 +68,23 @@ impl RecentReplies {
             complete_since: Instant::now(),
         };
         RecentReplies {
-            kept_for,
+            kept_for: retention,
             state: Mutex::new(state),
         }
     }
 
     /// Looks up the dots and saved reply of a committed attempt. Also returns the length, in milliseconds, of the most recent
     /// period for which all replies are still saved.
-    fn find(&self, attempt: u64) -> (Option<(StepDots, Bytes)>, u64) {
+    fn find_reply_to_attempt(&self, attempt: u64) -> (Option<(StepDots, Bytes)>, u64) {
         let kept = self.state.lock();
         let mut steps = kept.steps.iter().rev();
         let found = steps.find_map(|(_, dots, replies)| {
-            reply_to(replies, attempt).map(|reply| (dots.clone(), reply))
+            reply_for_attempt(replies, attempt).map(|reply| (dots.clone(), reply))
         });
         (found, kept.complete_since.elapsed().as_millis() as u64)
     }
 
-    pub(crate) fn store(&self, intent: &Intent) {
+    pub(crate) fn store_replies_of(&self, intent: &Intent) {
         let (_, replies) = intent.messages_and_replies();
         if replies.is_empty() {
             return;
@@ -94,7 +94,7 @@ impl RecentReplies {
         let now = Instant::now();
         let dots = dots_of(intent.parts().chain(&intent.elsewhere));
         check!(
-            !kept.is_answered_by_other_step(&dots, &replies),
+            !kept.has_attempt_in_other_step(&dots, &replies),
             "an attempt has committed in two steps"
         );
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
@@ -113,11 +113,11 @@ impl RecentReplies {
 
 impl StoredReplies {
     /// Returns whether one of the last few steps, other than the one with `dots`, has answered an attempt in `replies`.
-    fn is_answered_by_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
-        let attempts = BTreeSet::from_iter(replies_in(replies).map(|it| it.0));
+    fn has_attempt_in_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
+        let attempts = BTreeSet::from_iter(replies_by_attempt(replies).map(|it| it.0));
         let last = self.steps.iter().rev().take(CHECKED_STEPS);
         last.filter(|(_, known, _)| !dots.iter().any(|dot| known.contains(dot)))
-            .any(|(_, _, known)| replies_in(known).any(|it| attempts.contains(&it.0)))
+            .any(|(_, _, known)| replies_by_attempt(known).any(|it| attempts.contains(&it.0)))
     }
 
     /// Drops long replies, oldest first, while there are too many bytes. Their attempts stay known as committed.
@@ -128,7 +128,7 @@ impl StoredReplies {
             self.shortened += 1;
             if replies.len() > SHORT_REPLY_BYTES {
                 let mut short = Vec::new();
-                for (attempt, reply) in replies_in(replies) {
+                for (attempt, reply) in replies_by_attempt(replies) {
                     let fits = reply.len() <= SHORT_REPLY_BYTES;
                     short.put_u64(attempt);
                     put_bytes(&mut short, if fits { &reply } else { &[] });
@@ -154,17 +154,17 @@ pub(super) fn append_recoverable_reply(task: &Task, answer: &Answer, replies: &m
 
 /// Refuses a forwarded write whose sender assumed the wrong coordinator term. The reply carries `term`: the current term, or
 /// `None` if the write would run unfenced.
-pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> Finished {
+pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> CommandResult {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
-    Finished {
+    CommandResult {
         outcome: CommandOutcome::NotDone(Obstacle::OtherTerm),
-        ..Finished::from_reply(reply)
+        ..CommandResult::from_reply(reply)
     }
 }
 
 /// Refuses a forwarded write that would run unfenced because this node reaches no majority of the owners. Its sender may.
-pub(in crate::replication) fn owners_unreachable_error() -> Finished {
-    Finished {
+pub(in crate::replication) fn owners_unreachable_error() -> CommandResult {
+    CommandResult {
         reply: Reply::Int(OWNERS_UNREACHABLE),
         ..wrong_term_error(None)
     }
@@ -178,10 +178,11 @@ pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepRes
     let intents = steps.replica.intents().all().into_iter();
     let open = intents
         .filter_map(|it| {
-            reply_to(&it.replies, attempt).map(|reply| (it.fenced_step_parts(), reply))
+            reply_for_attempt(&it.replies, attempt)
+                .map(|reply| (it.parts_needing_majority(), reply))
         })
         .collect();
-    let (committed, complete_ms) = steps.replies.find(attempt);
+    let (committed, complete_ms) = steps.replies.find_reply_to_attempt(attempt);
     StepResponse::Recalled {
         committed,
         open,
@@ -191,15 +192,15 @@ pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepRes
 
 /// Handles a write refused for naming the [wrong term](wrong_term_error). Adopts the coordinator's term if it is later, and otherwise
 /// makes the coordinator claim a new one. Returns the term for the next attempt.
-pub(in crate::replication) async fn agree_on_term(
+pub(in crate::replication) async fn negotiate_term_for_retry(
     steps: &Arc<StepEngine>,
     region: Region,
     attempt: Attempt,
-    named: Bytes,
+    encoded_peer_term: Bytes,
 ) -> Term {
-    match Term::from_bytes(named) {
+    match Term::from_bytes(encoded_peer_term) {
         Ok(term) if term > attempt.term => {
-            steps.terms.adopt(region.partition, term);
+            steps.terms.adopt_term_if_later(region.partition, term);
             term
         }
         _ => {
@@ -222,23 +223,26 @@ async fn request_later_term(steps: &Arc<StepEngine>, region: Region, term: Term)
 /// `Some(Some((dots, reply)))` if it did.
 type RecoveredOutcome = Option<Option<(StepDots, Reply)>>;
 
-pub(in crate::replication) async fn recover_outcome(
+pub(in crate::replication) async fn recover_forwarded_write_outcome(
     steps: &Arc<StepEngine>,
-    then: &ClusterView,
+    view_when_sent: &ClusterView,
     region: Region,
     attempt: Attempt,
-    sent: Instant,
+    sent_at: Instant,
 ) -> RecoveredOutcome {
     let (deadline, mut is_closed) = (Instant::now() + OUTCOME.of(steps.core.timeout), false);
     loop {
         is_closed = is_closed || request_later_term(steps, region, attempt.term).await;
-        if is_closed && let Some(recalled) = ask_owners(steps, then, region, attempt, sent).await {
+        if is_closed
+            && let Some(recalled) =
+                ask_owners_for_outcome(steps, view_when_sent, region, attempt, sent_at).await
+        {
             return recalled;
         }
         // Give up if no majority is reachable, but only once the forwarded write is too old to start. Otherwise it could start
         // after its client has received `UNKNOWN`.
         let is_cut_off = !steps.core.view.load().reaches_majority(region)
-            && sent.elapsed() > NESTED_CALL.of(steps.core.timeout) + STEP_POLL;
+            && sent_at.elapsed() > NESTED_CALL.of(steps.core.timeout) + STEP_POLL;
         if is_cut_off || is_overdue(&steps.core, deadline) {
             return None;
         }
@@ -247,16 +251,16 @@ pub(in crate::replication) async fn recover_outcome(
 }
 
 /// Asks the owners whether an attempt committed. Returns `None` if the caller should ask again.
-async fn ask_owners(
+async fn ask_owners_for_outcome(
     steps: &Arc<StepEngine>,
-    then: &ClusterView,
+    view_when_sent: &ClusterView,
     region: Region,
     attempt: Attempt,
-    sent: Instant,
+    sent_at: Instant,
 ) -> Option<RecoveredOutcome> {
     let (view, deadline) = (steps.core.view.load_full(), steps.core.call_deadline());
     let current = view.joint_owners(region).into_iter();
-    let owners = distinct_nodes(current.chain(then.joint_owners(region)));
+    let owners = distinct_nodes(current.chain(view_when_sent.joint_owners(region)));
     let attempt = attempt.number;
     let asking = |node| async move {
         let request = StepRequest::Recall { attempt };
@@ -269,7 +273,7 @@ async fn ask_owners(
         Some(reply.map(|reply| Some((dots, reply))))
     };
     let mut certain = Nodes::new();
-    while [then, &view]
+    while [view_when_sent, &view]
         .iter()
         .any(|view| !view.is_majority(region, |node| certain.contains(&node)))
     {
@@ -284,14 +288,14 @@ async fn ask_owners(
         };
         // The owner's records of forwarded writes are complete for the last `complete_ms`. A missing record is conclusive only if
         // the write was sent within that time. Subtract 1/16 to allow for 5 % of clock drift.
-        if Duration::from_millis(complete_ms - complete_ms / 16) > sent.elapsed() {
+        if Duration::from_millis(complete_ms - complete_ms / 16) > sent_at.elapsed() {
             certain.push(node);
         }
         if let Some((dots, reply)) = committed {
             return done(dots, reply);
         }
         for (parts, reply) in open {
-            if verdict::outcome(steps, &parts).await? {
+            if verdict::query_commit_decision(steps, &parts).await? {
                 return done(dots_of(&parts), reply);
             }
         }
@@ -299,7 +303,7 @@ async fn ask_owners(
     Some(Some(None))
 }
 
-fn dots_of<'a>(parts: impl IntoIterator<Item = &'a Part>) -> StepDots {
+fn dots_of<'a>(parts: impl IntoIterator<Item = &'a IntentPart>) -> StepDots {
     parts.into_iter().map(|it| (it.region, it.dot)).collect()
 }
 
@@ -321,7 +325,7 @@ mod tests {
             counter: attempt,
         };
         Intent {
-            id: Part {
+            id: IntentPart {
                 region,
                 term: Term::NONE,
                 dot,
@@ -336,17 +340,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn long_replies_displace_neither_short_ones_nor_the_record_of_any_commit() {
         let replies = RecentReplies::new(Duration::from_secs(10));
-        replies.store(&committed(1, b"short"));
+        replies.store_replies_of(&committed(1, b"short"));
         sleep(Duration::from_secs(1)).await;
         let long = vec![b'x'; 200_000];
-        (2..200).for_each(|attempt| replies.store(&committed(attempt, &long)));
-        let kept = |attempt| replies.find(attempt).0.map(|(_, reply)| reply.len());
+        (2..200).for_each(|attempt| replies.store_replies_of(&committed(attempt, &long)));
+        let kept = |attempt| {
+            replies
+                .find_reply_to_attempt(attempt)
+                .0
+                .map(|(_, reply)| reply.len())
+        };
         assert_eq!(
             [1, 2, 199, 200].map(kept),
             [Some(5), Some(0), Some(long.len()), None]
         );
         assert_eq!(
-            replies.find(200).1,
+            replies.find_reply_to_attempt(200).1,
             1_000,
             "an absent attempt did not commit"
         );

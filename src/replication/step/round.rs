@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use super::ballot::{self, Ballot, Contents, Failure};
+use super::ballot::{self, Ballot, StepCommandInfo, StepCommitError};
 use super::entry::{self, KEYS_LOCKED_ERROR};
-use super::locks::{Guard, KeyIds, Waiter};
-use super::verdict::StuckRegions;
+use super::locks::{KeyIds, KeyLockGuard, LockWaiter};
+use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, resend, takeover};
 use crate::base::id::{Db, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
@@ -24,7 +24,7 @@ use crate::commands::core::spec::{Group, Handler};
 use crate::commands::{Answer, Call, CommandError};
 use crate::memory::HEADROOM;
 use crate::metrics;
-use crate::model::intent::{KeyId, Part};
+use crate::model::intent::{IntentPart, KeyId};
 use crate::model::{Delta, Draft, Fault, KeySet, View};
 use crate::replica::{AccessRequest, ExpectedDuration, StepScope};
 use crate::replication::shared::effects::PendingEffects;
@@ -33,7 +33,7 @@ use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
 use crate::replication::shared::trace::{self, Trace, TraceEvent};
 use crate::replication::shared::transaction::{self, QueuedCommands};
-use crate::replication::{Finished, MANY_ARGUMENTS, Started, Task};
+use crate::replication::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
@@ -44,7 +44,7 @@ const MAX_ROUND_BYTES: usize = 256 << 10;
 const ARGUMENT_BYTES: usize = 128;
 
 /// A command that waits for its round.
-pub(super) struct Job {
+pub(super) struct QueuedTask {
     task: Task,
     home: Region,
     /// The command's declared keys, plus those discovered during evaluation.
@@ -60,25 +60,25 @@ pub(super) struct Job {
     /// wait for its turn as long as it takes.
     is_in_time: bool,
     trace: Option<Trace>,
-    done: oneshot::Sender<JobEnd>,
+    done: oneshot::Sender<QueuedTaskOutcome>,
     _entered: LoadGuard,
 }
 
 /// How a command has left its round.
-pub(in crate::replication) enum JobEnd {
-    Ran(Started),
+pub(in crate::replication) enum QueuedTaskOutcome {
+    Ran(StartedCommand),
     /// The task, which was submitted at this time, had no effect and must be routed again.
     Displaced(Box<Task>, Instant),
 }
 
 /// A batch of commands that share their key locks and commit as one step.
 pub(super) struct Round {
-    pub(crate) guard: Guard,
+    pub(crate) guard: KeyLockGuard,
     #[allow(
         clippy::vec_box,
         reason = "jobs are large and already boxed in the queue; unboxing would copy them"
     )]
-    jobs: Vec<Box<Job>>,
+    jobs: Vec<Box<QueuedTask>>,
     bytes: usize,
     has_script: bool,
     in_progress: Option<ProgressGuard>,
@@ -110,25 +110,26 @@ impl From<Fault> for DraftDropReason {
 }
 
 /// Queues a command to run in a round (a batch of commands that commit together) once its keys can be locked.
-pub(in crate::replication) fn submit(
+pub(in crate::replication) fn queue_task_for_round(
     steps: &Arc<StepEngine>,
     view: &ClusterView,
     home: Region,
     task: Task,
     keys: KeyIds,
-    entered: LoadGuard,
-) -> oneshot::Receiver<JobEnd> {
+    load_guard: LoadGuard,
+) -> oneshot::Receiver<QueuedTaskOutcome> {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
     let is_internal = task.spec.name.starts_with('.') && task.is_command();
     let class = (
         task.db,
-        view.owner_group(home.partition),
+        view.first_partition_with_same_owners(home.partition),
         task.quorum,
         task.step_options().one_database,
     );
-    let job = Job {
-        class: (trace.is_none() && steps.script_turns.may_share_round(&task)).then_some(class),
+    let job = QueuedTask {
+        class: (trace.is_none() && steps.script_turns.is_fast_enough_to_batch(&task))
+            .then_some(class),
         has_script: task.has_script(),
         needs_stored_rows: is_internal
             || task.spec.group == Group::Dynamo
@@ -138,46 +139,46 @@ pub(in crate::replication) fn submit(
         bytes: task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum(),
         began: Instant::now(),
         is_in_time: false,
-        _entered: entered,
+        _entered: load_guard,
         task,
         home,
         keys,
         trace,
         done,
     };
-    enqueue(steps, Waiter::Job(Box::new(job)), false);
+    enqueue_lock_waiter(steps, LockWaiter::Job(Box::new(job)), false);
     started
 }
 
-/// Queues a lock request, at the front if `first` is set.
-pub(super) fn enqueue(steps: &Arc<StepEngine>, waiter: Waiter, first: bool) {
-    if steps.locks.enqueue(waiter, first) {
+/// Queues a lock request, at the front if `at_front` is set.
+pub(super) fn enqueue_lock_waiter(steps: &Arc<StepEngine>, waiter: LockWaiter, at_front: bool) {
+    if steps.locks.enqueue(waiter, at_front) {
         steps
             .core
             .env
-            .spawn(Box::pin(dispatch_rounds(steps.clone())));
+            .spawn(Box::pin(grant_locks_and_start_rounds(steps.clone())));
     }
 }
 
 /// Returns jobs to the front of the lock queue.
-fn requeue(
+fn requeue_at_front(
     steps: &Arc<StepEngine>,
-    jobs: impl IntoIterator<Item = Box<Job>, IntoIter: DoubleEndedIterator>,
+    jobs: impl IntoIterator<Item = Box<QueuedTask>, IntoIter: DoubleEndedIterator>,
 ) {
     for mut job in jobs.into_iter().rev() {
         job.class = job
             .class
-            .filter(|_| steps.script_turns.may_share_round(&job.task));
+            .filter(|_| steps.script_turns.is_fast_enough_to_batch(&job.task));
         job.is_in_time = false;
-        enqueue(steps, Waiter::Job(job), true);
+        enqueue_lock_waiter(steps, LockWaiter::Job(job), true);
     }
 }
 
 /// Grants key locks to queued commands, batching them into rounds, until no lock request is waiting.
-async fn dispatch_rounds(steps: Arc<StepEngine>) {
+async fn grant_locks_and_start_rounds(steps: Arc<StepEngine>) {
     let locks = &steps.locks;
     let partitions = steps.replica.partitions();
-    let busy = |job: &Job| {
+    let busy = |job: &QueuedTask| {
         steps
             .core
             .running_scripts
@@ -187,24 +188,25 @@ async fn dispatch_rounds(steps: Arc<StepEngine>) {
         // Let other ready connections queue their commands first, so that they share a round.
         yield_now().await;
         let now = Instant::now();
-        let out_of_reach = StuckRegions::find(&steps);
-        let is_late = |job: &Job| {
+        let out_of_reach = RegionsWithStuckLocks::snapshot(&steps);
+        let is_late = |job: &QueuedTask| {
             now > job.began + STEP_POLL
                 && now >= job.task.deadline(&steps.core, job.began)
                 && !out_of_reach
                     .may_extend_lock_wait(job.keys.iter().map(|key| key.region(partitions)))
         };
-        let is_urgent = |job: &Job| now > job.began + URGENT_AFTER.of(steps.core.timeout);
-        let pass = locks.grant_waiting(is_urgent, |job| is_late(job) || busy(job).is_some());
+        let is_urgent = |job: &QueuedTask| now > job.began + URGENT_AFTER.of(steps.core.timeout);
+        let pass =
+            locks.grant_queued_requests(is_urgent, |job| is_late(job) || busy(job).is_some());
         for (guard, turn) in pass.turns {
             drop(turn.send(guard));
         }
         for job in pass.expelled {
             let refusal = busy(&job).map_or_else(
                 || entry::timeout_error(&job.task, KEYS_LOCKED_ERROR),
-                Finished::from,
+                CommandResult::from,
             );
-            job.send_result(Started::Done(refusal));
+            job.send_result(StartedCommand::Done(refusal));
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
@@ -218,7 +220,7 @@ async fn dispatch_rounds(steps: Arc<StepEngine>) {
             Some(None) => return,
             None => {}
         }
-        let _ = timeout(STEP_POLL, locks.changed()).await;
+        let _ = timeout(STEP_POLL, locks.locks_or_queue_changed()).await;
     }
 }
 
@@ -230,10 +232,10 @@ pub(in crate::replication) fn try_read_without_locks(
     task: &Task,
     keys: &KeyIds,
     read: fn(&Call, &mut View) -> Answer,
-) -> Option<Finished> {
+) -> Option<CommandResult> {
     let is_busy = || steps.locks.must_read_wait(|| keys.clone());
     if task.call().reads_undeclared_keys()
-        || transaction::is_fingerprint_command(task.spec)
+        || transaction::is_watch_fingerprint_command(task.spec)
         || is_busy()
     {
         return None;
@@ -243,7 +245,7 @@ pub(in crate::replication) fn try_read_without_locks(
         .map(|key| key.region(steps.replica.partitions()))
         .collect();
     let is_leased = |region: &Region| {
-        (view.is_sole_replica(*region) || steps.leases.check_and_renew(view, *region))
+        (view.is_sole_replica(*region) || steps.leases.check_lease_quorum_and_renew(view, *region))
             && steps.fences.term(*region).is_some()
     };
     let scope = StepScope {
@@ -260,13 +262,13 @@ pub(in crate::replication) fn try_read_without_locks(
     // While holding the region locks, check that no step has locked the keys. A step keeps its key locks until all its deltas are
     // applied, so this read cannot see half of a step.
     let mut misses = Vec::new();
-    let answer = steps.replica.evaluator().view_step(scope, |rows| {
+    let answer = steps.replica.evaluator().run_read_only_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| {
                 misses = steps.publisher.key_miss_events(task, rows);
                 read(&task.call(), rows)
             })
-            .filter(|_| !rows.has_read_expired())
+            .filter(|_| !rows.has_read_expired_key())
             .transpose()
     });
     let answer = answer.transpose()?;
@@ -275,7 +277,7 @@ pub(in crate::replication) fn try_read_without_locks(
         steps.publisher.notify(misses);
     }
     metrics::LEASED_READS.increment();
-    trace::note(TraceEvent::Leased);
+    trace::record_event(TraceEvent::Leased);
     Some(answer_to_result(task, answer))
 }
 
@@ -285,26 +287,26 @@ pub(super) fn execute_on_draft(
     steps: &StepEngine,
     task: &Task,
     draft: &mut Draft,
-    noted: &mut PendingEffects,
+    effects: &mut PendingEffects,
     digest_offset: &dyn Fn(&Bytes) -> u128,
 ) -> Result<Answer, CommandError> {
     let call = task.call();
     draft.editor().set_savepoint();
     let answer = match task.spec.in_step() {
-        Handler::Read(_) if transaction::is_fingerprint_command(task.spec) => {
+        Handler::Read(_) if transaction::is_watch_fingerprint_command(task.spec) => {
             draft.read(|view| steps.watched.watch_key(&call, view))
         }
         Handler::Read(read) => draft.read(|view| {
-            noted
+            effects
                 .events
                 .extend(steps.publisher.key_miss_events(task, view));
             read(&call, view)
         }),
-        Handler::Write(_) => steps.evaluator.fail_if_damaged(task, || {
+        Handler::Write(_) => steps.evaluator.run_and_fail_on_corruption(task, || {
             draft.in_database(task.db, |draft| {
                 steps
                     .evaluator
-                    .run_write_with_offsets(task, draft, noted, digest_offset)
+                    .run_write_with_watch_offsets(task, draft, effects, digest_offset)
             })
         }),
         _ => Err(Obstacle::OtherRegion.into()),
@@ -316,32 +318,32 @@ pub(super) fn execute_on_draft(
 }
 
 /// Converts a command's answer to its final result.
-pub(super) fn answer_to_result(task: &Task, answer: Answer) -> Finished {
+pub(super) fn answer_to_result(task: &Task, answer: Answer) -> CommandResult {
     match (answer, task.spec.in_step()) {
         // Refuse the read if its reply does not fit in free memory. So far the reply shares its values with the cache, but
         // encoding will copy them.
         (Ok(reply), Handler::Read(_)) if HEADROOM.is_limited() => HEADROOM
             .check(reply.memory())
-            .map_or_else(Finished::from, |()| reply.into()),
-        (Ok(reply), _) => Finished::done(reply, None),
+            .map_or_else(CommandResult::from, |()| reply.into()),
+        (Ok(reply), _) => CommandResult::done(reply, None),
         (Err(error), _) => error.into(),
     }
 }
 
-impl Job {
-    fn send_result(self, started: Started) {
-        drop(self.done.send(JobEnd::Ran(started)));
+impl QueuedTask {
+    fn send_result(self, started: StartedCommand) {
+        drop(self.done.send(QueuedTaskOutcome::Ran(started)));
     }
 
     fn return_for_rerouting(self) {
-        drop(
-            self.done
-                .send(JobEnd::Displaced(Box::new(self.task), self.began)),
-        );
+        drop(self.done.send(QueuedTaskOutcome::Displaced(
+            Box::new(self.task),
+            self.began,
+        )));
     }
 
     /// Returns whether the keys of each single command of the job have the same owners.
-    fn has_no_spanning_command(&self, steps: &StepEngine, view: &ClusterView) -> bool {
+    fn each_command_has_one_owner_set(&self, steps: &StepEngine, view: &ClusterView) -> bool {
         if !self.task.is_batch() {
             let partitions = steps.replica.partitions();
             let regions = self.keys.iter().map(|key| key.region(partitions));
@@ -363,7 +365,7 @@ impl Job {
         &self,
         steps: &StepEngine,
         draft: &mut Draft,
-        noted: &mut PendingEffects,
+        effects: &mut PendingEffects,
     ) -> Result<Answer, CommandError> {
         if !self.is_in_time
             && let Err(late) = steps.evaluator.check_deadline(&self.task)
@@ -371,8 +373,8 @@ impl Job {
             return Ok(Err(late));
         }
         let began = self.has_script.then(Instant::now);
-        let answer = execute_on_draft(steps, &self.task, draft, noted, &|head| {
-            steps.watched.digest_offset(head)
+        let answer = execute_on_draft(steps, &self.task, draft, effects, &|head| {
+            steps.watched.key_digest_correction(head)
         })?;
         if let Some(began) = began {
             steps
@@ -384,7 +386,7 @@ impl Job {
 }
 
 impl Round {
-    pub fn new(guard: Guard) -> Round {
+    pub fn new(guard: KeyLockGuard) -> Round {
         Round {
             guard,
             jobs: Vec::new(),
@@ -396,7 +398,7 @@ impl Round {
 
     /// Returns whether a job may join the round. Scripts may be slow, so they are batched with plain commands only if they share
     /// keys.
-    pub(crate) fn accepts(&self, job: &Job, shares_keys: bool) -> bool {
+    pub(crate) fn can_add_task(&self, job: &QueuedTask, shares_keys: bool) -> bool {
         job.class.is_some()
             && self
                 .jobs
@@ -407,17 +409,17 @@ impl Round {
             && !(job.needs_stored_rows && (shares_keys || self.has_script))
     }
 
-    pub fn push(&mut self, job: Box<Job>) {
+    pub fn push(&mut self, job: Box<QueuedTask>) {
         self.bytes += job.bytes;
         self.has_script |= job.has_script;
         self.jobs.push(job);
     }
 
     async fn evaluate_and_commit(mut self, steps: Arc<StepEngine>) {
-        trace::note(TraceEvent::Locked);
+        trace::record_event(TraceEvent::Locked);
         self.in_progress = report_progress_if_large(&steps, &self.jobs);
         let (mut noted, mut turn) = (Vec::new(), None);
-        let is_slow = |job: &Job| !steps.script_turns.may_share_round(&job.task);
+        let is_slow = |job: &QueuedTask| !steps.script_turns.is_fast_enough_to_batch(&job.task);
         if let [job] = &mut self.jobs[..]
             && is_slow(job)
         {
@@ -425,22 +427,22 @@ impl Round {
             turn = Box::pin(steps.script_turns.acquire_permit(&steps.core, job.home)).await;
         } else if self.has_script && self.jobs.iter().any(|job| is_slow(job)) {
             // A script has proved slow while it waited. In a shared round it would run without a permit.
-            return requeue(&steps, self.jobs);
+            return requeue_at_front(&steps, self.jobs);
         }
         while !self.jobs.is_empty() {
-            let dropped = match self.evaluate(&steps, &mut noted) {
+            let dropped = match self.run_tasks_on_shared_draft(&steps, &mut noted) {
                 Ok((evaluated, deltas)) => {
                     drop(turn);
                     let unused = noted.drain(evaluated.answers.len()..);
-                    unused.for_each(|mut noted| steps.evaluator.discard(&mut noted));
-                    requeue(&steps, self.jobs.split_off(evaluated.answers.len()));
+                    unused.for_each(|mut noted| steps.evaluator.discard_effects(&mut noted));
+                    requeue_at_front(&steps, self.jobs.split_off(evaluated.answers.len()));
                     return self.commit(&steps, evaluated, deltas, noted).await;
                 }
                 Err(dropped) => dropped,
             };
             noted
                 .iter_mut()
-                .for_each(|noted| steps.evaluator.discard(noted));
+                .for_each(|noted| steps.evaluator.discard_effects(noted));
             metrics::STEP_RESTARTS.increment();
             let (at, error) = match dropped {
                 DraftDropReason::Job(at, error) => (at, error),
@@ -448,11 +450,12 @@ impl Round {
                 // Retry the jobs separately: a single one may fit in memory, or be a deletion, which a full disk still accepts.
                 DraftDropReason::Fault(_) => {
                     self.jobs.iter_mut().for_each(|job| job.class = None);
-                    return self.retry_jobs(&steps);
+                    return self.requeue_or_reroute_tasks(&steps);
                 }
-                DraftDropReason::Contended => return self.retry_jobs(&steps),
+                DraftDropReason::Contended => return self.requeue_or_reroute_tasks(&steps),
                 DraftDropReason::InDoubt(at) => {
-                    let refusal = Started::Done(Finished::too_few_replicas(KEYS_LOCKED_ERROR));
+                    let refusal =
+                        StartedCommand::Done(CommandResult::too_few_replicas(KEYS_LOCKED_ERROR));
                     self.jobs.remove(at).send_result(refusal);
                     continue;
                 }
@@ -463,17 +466,17 @@ impl Round {
                 && job.task.step_options().any_keys
                 && !job.task.is_batch()
             {
-                job.task.step_mut().spans = true;
+                job.task.step_state_mut().spans = true;
                 job.return_for_rerouting();
             } else {
-                job.send_result(Started::Done(error.into()));
+                job.send_result(StartedCommand::Done(error.into()));
             }
         }
     }
 
     /// Retries this round's commands. Those whose regions this node still coordinates return to the front of the lock queue; the
     /// others are routed again.
-    fn retry_jobs(self, steps: &Arc<StepEngine>) {
+    fn requeue_or_reroute_tasks(self, steps: &Arc<StepEngine>) {
         let mut staying = Vec::new();
         let partitions = steps.replica.partitions();
         let is_fenced = |key: &KeyId| steps.fences.term(key.region(partitions)).is_some();
@@ -487,18 +490,18 @@ impl Round {
             } else if job.keys.iter().all(is_fenced) {
                 staying.push(job);
             } else {
-                job.task.step_mut().spans = true;
+                job.task.step_state_mut().spans = true;
                 job.return_for_rerouting();
             }
         }
-        requeue(steps, staying);
+        requeue_at_front(steps, staying);
     }
 
-    fn evaluate(
+    fn run_tasks_on_shared_draft(
         &mut self,
         steps: &StepEngine,
-        noted: &mut Vec<PendingEffects>,
-    ) -> Result<(RoundEvaluation, Vec<(Part, Delta)>), DraftDropReason> {
+        effects: &mut Vec<PendingEffects>,
+    ) -> Result<(RoundEvaluation, Vec<(IntentPart, Delta)>), DraftDropReason> {
         let Round {
             guard,
             jobs,
@@ -512,7 +515,7 @@ impl Round {
         let (first, alone) = (&jobs[0].task, jobs.len() == 1);
         let scope = StepScope {
             db: first.db,
-            databases: first.reachable_databases(&steps.core),
+            databases: first.selectable_database_count(&steps.core),
             regions: regions.chain(jobs.iter().map(|job| job.home)).collect(),
             demand: AccessRequest {
                 keys: &|| KeySet::clone(&keys),
@@ -530,59 +533,63 @@ impl Round {
             .filter(|_| !alone)
             .filter_map(|job| job.task.spec.keys.single(&job.task.args));
         replica.reader().prefetch(first.db, prefetched);
-        noted.resize_with(jobs.len(), PendingEffects::default);
+        effects.resize_with(jobs.len(), PendingEffects::default);
         let used = RefCell::default();
-        let (evaluated, deltas) = replica.evaluator().draft_step(scope, &used, |draft| {
-            let (mut answers, began) = (Vec::with_capacity(jobs.len()), Instant::now());
-            for (at, (job, noted)) in jobs.iter_mut().zip(&mut *noted).enumerate() {
-                if at > 0 && job.has_script && began.elapsed() > ROUND_SLICE {
-                    break;
-                }
-                let performed = job.execute_on_draft(steps, draft, noted);
-                add_keys(&mut job.keys, &mut used.borrow_mut());
-                answers.push(performed.map_err(|error| DraftDropReason::Job(at, error))?);
-            }
-            *in_progress = report_progress_if_large(steps, jobs);
-            // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
-            // term, so in the other order this round could see the new term but miss those locks.
-            let terms = draft
-                .regions()
-                .iter()
-                .map(|region| Some((*region, steps.fences.term(*region)?)));
-            let terms: BTreeMap<Region, Term> = terms
-                .collect::<Option<_>>()
-                .ok_or(DraftDropReason::Contended)?;
-            let is_in_place = |job: &Job| {
-                terms
-                    .get(&job.home)
-                    .is_some_and(|term| job.may_run_under(*term))
-            };
-            let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
-            if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
-                return Err(DraftDropReason::Contended);
-            }
-            let is_in_doubt = |job: &Job| {
-                job.task.quorum.strict == Some(true) && steps.locks.was_released_in_doubt(&job.keys)
-            };
-            if let Some(at) = jobs.iter().position(|job| is_in_doubt(job)) {
-                return Err(DraftDropReason::InDoubt(at));
-            }
-            steps
-                .publisher
-                .reap_encountered_keys(draft, &mut noted[0], |region| {
-                    steps.lost_copies.may_delete_expired(&steps.core, region)
+        let (evaluated, deltas) =
+            replica
+                .evaluator()
+                .evaluate_step_to_deltas(scope, &used, |draft| {
+                    let (mut answers, began) = (Vec::with_capacity(jobs.len()), Instant::now());
+                    for (at, (job, effects)) in jobs.iter_mut().zip(&mut *effects).enumerate() {
+                        if at > 0 && job.has_script && began.elapsed() > ROUND_SLICE {
+                            break;
+                        }
+                        let performed = job.execute_on_draft(steps, draft, effects);
+                        drain_accessed_keys_into(&mut job.keys, &mut used.borrow_mut());
+                        answers.push(performed.map_err(|error| DraftDropReason::Job(at, error))?);
+                    }
+                    *in_progress = report_progress_if_large(steps, jobs);
+                    // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
+                    // term, so in the other order this round could see the new term but miss those locks.
+                    let terms = draft
+                        .regions()
+                        .iter()
+                        .map(|region| Some((*region, steps.fences.term(*region)?)));
+                    let terms: BTreeMap<Region, Term> = terms
+                        .collect::<Option<_>>()
+                        .ok_or(DraftDropReason::Contended)?;
+                    let is_in_place = |job: &QueuedTask| {
+                        terms
+                            .get(&job.home)
+                            .is_some_and(|term| job.may_run_under(*term))
+                    };
+                    let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
+                    if !jobs.iter().all(|job| is_in_place(job)) || !guard.try_add_keys(&all) {
+                        return Err(DraftDropReason::Contended);
+                    }
+                    let is_in_doubt = |job: &QueuedTask| {
+                        job.task.quorum.strict == Some(true)
+                            && steps.locks.any_unlocked_while_undecided(&job.keys)
+                    };
+                    if let Some(at) = jobs.iter().position(|job| is_in_doubt(job)) {
+                        return Err(DraftDropReason::InDoubt(at));
+                    }
+                    steps.publisher.delete_accessed_expired_keys(
+                        draft,
+                        &mut effects[0],
+                        |region| steps.lost_copies.may_delete_expired(&steps.core, region),
+                    )?;
+                    Ok(RoundEvaluation {
+                        answers,
+                        terms,
+                        heads: draft.working_set().changed_collections().cloned().collect(),
+                    })
                 })?;
-            Ok(RoundEvaluation {
-                answers,
-                terms,
-                heads: draft.working_set().changed_collections().cloned().collect(),
-            })
-        })?;
-        trace::note(TraceEvent::Evaluated);
+        trace::record_event(TraceEvent::Evaluated);
         // `deltas` and `terms` are both sorted by region, and cover every region of the draft.
         let parts = deltas.into_iter().zip(&evaluated.terms);
         let parts = parts
-            .map(|((dot, delta), (&region, &term))| (Part { region, term, dot }, delta))
+            .map(|((dot, delta), (&region, &term))| (IntentPart { region, term, dot }, delta))
             .collect();
         Ok((evaluated, parts))
     }
@@ -591,10 +598,10 @@ impl Round {
         self,
         steps: &Arc<StepEngine>,
         evaluated: RoundEvaluation,
-        deltas: Vec<(Part, Delta)>,
-        mut noted: Vec<PendingEffects>,
+        deltas: Vec<(IntentPart, Delta)>,
+        mut effects: Vec<PendingEffects>,
     ) {
-        let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
+        let parts: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
         check!(
             deltas
                 .iter()
@@ -613,15 +620,18 @@ impl Round {
         );
         let committed = if deltas.is_empty() {
             let terms = Vec::from_iter(evaluated.terms.iter().map(|(at, term)| (*at, *term)));
-            takeover::confirm_terms(steps, &terms)
+            takeover::confirm_terms_are_current(steps, &terms)
                 .await
                 .then_some(None)
-                .ok_or(Failure::Aborted)
+                .ok_or(StepCommitError::Aborted)
         } else {
             let (mut replies, mut commands) = (BytesMut::new(), 0);
-            let messages = steps
-                .publisher
-                .take_for_step(&mut noted, &mut replies, &|| steps.next_id());
+            let messages =
+                steps
+                    .publisher
+                    .take_messages_for_intent(&mut effects, &mut replies, &|| {
+                        steps.next_step_or_attempt_id()
+                    });
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::append_recoverable_reply(&job.task, answer, &mut replies);
                 commands += match answer {
@@ -629,54 +639,56 @@ impl Round {
                     _ => 1,
                 };
             }
-            let contents = Contents {
+            let contents = StepCommandInfo {
                 commands,
                 writer: self.jobs[0].task.quorum.writer,
                 is_divisible: self.can_split_by_owners(steps, &parts),
             };
-            ballot::commit(steps, deltas, (replies.freeze(), messages), contents)
+            ballot::replicate_and_apply_step(steps, deltas, (replies.freeze(), messages), contents)
                 .await
                 .map(Some)
         };
         let failure = match committed {
             Ok(ballot) => {
-                noted
+                effects
                     .into_iter()
-                    .for_each(|noted| steps.publisher.publish_effects(noted));
-                return self.reply(steps, evaluated, &parts, ballot).await;
+                    .for_each(|effects| steps.publisher.publish_effects(effects));
+                return self
+                    .await_quorum_and_reply(steps, evaluated, &parts, ballot)
+                    .await;
             }
             Err(failure) => failure,
         };
-        noted
+        effects
             .iter_mut()
-            .for_each(|noted| steps.evaluator.discard(noted));
+            .for_each(|effects| steps.evaluator.discard_effects(effects));
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
-                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.return_for_rerouting(),
-                (Failure::Fault(fault), _) => {
-                    job.send_result(Started::Done(CommandError::from(fault.clone()).into()))
-                }
-                (Failure::Unknown(why), _) => {
-                    job.send_result(Started::Done(ballot::unknown_outcome(why)))
+                (StepCommitError::Aborted, _) | (_, Handler::Read(_)) => job.return_for_rerouting(),
+                (StepCommitError::Fault(fault), _) => job.send_result(StartedCommand::Done(
+                    CommandError::from(fault.clone()).into(),
+                )),
+                (StepCommitError::Unknown(why), _) => {
+                    job.send_result(StartedCommand::Done(ballot::unknown_outcome_error(why)))
                 }
             }
         }
     }
 
     /// Returns whether the round's parts have different owners although no command's keys have, as in a pipeline of `SET`s.
-    fn can_split_by_owners(&self, steps: &StepEngine, parts: &[Part]) -> bool {
+    fn can_split_by_owners(&self, steps: &StepEngine, parts: &[IntentPart]) -> bool {
         let view = steps.core.view.load();
         let mut jobs = self.jobs.iter();
         !have_same_owners(&view, parts.iter().map(|part| part.region))
-            && jobs.all(|job| job.has_no_spanning_command(steps, &view))
+            && jobs.all(|job| job.each_command_has_one_owner_set(steps, &view))
     }
 
     /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.
-    async fn reply(
+    async fn await_quorum_and_reply(
         self,
         steps: &Arc<StepEngine>,
         evaluated: RoundEvaluation,
-        parts: &[Part],
+        parts: &[IntentPart],
         ballot: Option<Ballot>,
     ) {
         let Round { guard, jobs, .. } = self;
@@ -691,7 +703,7 @@ impl Round {
             let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
             let mut finished = answer_to_result(&job.task, answer);
             if !writes {
-                job.send_result(Started::Done(finished));
+                job.send_result(StartedCommand::Done(finished));
                 continue;
             }
             let part_of = |key: &KeyId| {
@@ -704,7 +716,7 @@ impl Round {
             finished.wrote = match &job.keys[..] {
                 [key] if !job.has_script => part_of(key).map(|part| (part.region, part.dot)).into(),
                 keys => {
-                    let own: BTreeSet<&Part> = if job.has_script {
+                    let own: BTreeSet<&IntentPart> = if job.has_script {
                         parts.iter().collect()
                     } else {
                         keys.iter().filter_map(part_of).collect()
@@ -724,10 +736,10 @@ impl Round {
                     )
                 }
                 Ok(_) => finished,
-                Err(why) => ballot::unknown_outcome(why),
+                Err(why) => ballot::unknown_outcome_error(why),
             };
-            let mut started = Started::Done(finished);
-            if steps.waiters.any() {
+            let mut started = StartedCommand::Done(finished);
+            if steps.waiters.has_blocked_clients() {
                 // Select the changed keys whose blocked clients this command must wake. A single-key command selects only its own
                 // key. A script may use keys that it does not declare, so it selects all that the round changed, as does a
                 // multi-key command.
@@ -738,13 +750,14 @@ impl Round {
                 };
                 let heads = evaluated.heads.iter().filter(is_own).cloned().collect();
                 let (fed, is_blocking) = (
-                    ReadyKeys::Heads(job.task.ready_heads(heads)),
+                    ReadyKeys::Heads(job.task.rows_that_may_unblock_clients(heads)),
                     job.task.spec.waits.is_some(),
                 );
-                started = steps
-                    .waiters
-                    .clone()
-                    .serve_before_reply(fed, is_blocking, started);
+                started =
+                    steps
+                        .waiters
+                        .clone()
+                        .serve_blocked_before_reply(fed, is_blocking, started);
             }
             job.send_result(started);
         }
@@ -758,17 +771,17 @@ fn have_same_owners(view: &ClusterView, regions: impl Iterator<Item = Region>) -
 }
 
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.
-fn report_progress_if_large(steps: &StepEngine, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
+fn report_progress_if_large(steps: &StepEngine, jobs: &[Box<QueuedTask>]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
     Some(steps.core.begin_large_operation(large.home))
 }
 
-/// Adds the keys that a command accessed (`used`) to those that it must lock (`keys`), and clears `used`.
-fn add_keys(keys: &mut KeyIds, used: &mut Vec<KeyId>) {
-    if !used.is_empty() && used[..] != keys[..] {
-        keys.extend_from_slice(used);
-        keys.sort_unstable();
-        keys.dedup();
+/// Moves the keys that a command accessed to those that it must lock.
+fn drain_accessed_keys_into(keys_to_lock: &mut KeyIds, accessed_keys: &mut Vec<KeyId>) {
+    if !accessed_keys.is_empty() && accessed_keys[..] != keys_to_lock[..] {
+        keys_to_lock.extend_from_slice(accessed_keys);
+        keys_to_lock.sort_unstable();
+        keys_to_lock.dedup();
     }
-    used.clear();
+    accessed_keys.clear();
 }

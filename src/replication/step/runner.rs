@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::calls::{call, call_with_deadline};
 use super::remote_rows::RemoteRows;
-use super::sloppy::SloppyParts;
+use super::sloppy::SloppyQuorumIntent;
 use super::{StepEngine, ballot, is_overdue, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP};
@@ -22,12 +22,12 @@ use crate::causality::Dot;
 use crate::commands::CommandError;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, Part};
+use crate::model::intent::{DotSource, IntentPart};
 use crate::model::{Delta, RowKey};
 use crate::peer::{Action, StepRequest, StepResponse};
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CoordinatorCore, Finished};
+use crate::replication::{CommandResult, CoordinatorCore};
 
 /// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
 /// forever, since each looks like progress to the others.
@@ -38,21 +38,21 @@ const MAX_LATE_TRIES: u32 = 8;
 pub(super) struct RunningSteps(Mutex<BTreeSet<u64>>);
 
 impl RunningSteps {
-    fn begin(&self, step: u64) {
-        self.0.lock().insert(step);
+    fn begin(&self, step_id: u64) {
+        self.0.lock().insert(step_id);
     }
 
-    fn end(&self, step: u64) {
-        self.0.lock().remove(&step);
+    fn end(&self, step_id: u64) {
+        self.0.lock().remove(&step_id);
     }
 
-    pub(crate) fn has(&self, step: u64) -> bool {
-        self.0.lock().contains(&step)
+    pub(crate) fn has(&self, step_id: u64) -> bool {
+        self.0.lock().contains(&step_id)
     }
 }
 
 /// One try at a step. When it is dropped, the participants release their locks.
-pub(super) struct Runner<'a> {
+pub(super) struct TwoPhaseCommit<'a> {
     steps: &'a Arc<StepEngine>,
     quorum: Quorum,
     pub(crate) number: u64,
@@ -86,34 +86,34 @@ impl LockDeadline {
     }
 
     /// Counts a failed try, and returns whether another one may follow.
-    pub(crate) fn allows_retry(&mut self, core: &CoordinatorCore) -> bool {
+    pub(crate) fn count_failure_and_may_retry(&mut self, core: &CoordinatorCore) -> bool {
         let now = Instant::now();
         self.late_tries += u32::from(now >= self.first);
         now < self.at || self.late_tries <= MAX_LATE_TRIES && !is_overdue(core, self.at)
     }
 }
 
-pub(super) type Actions = Vec<(NodeId, Action)>;
+pub(super) type ParticipantActions = Vec<(NodeId, Action)>;
 
 /// Why a try at a step across coordinators ended early.
-pub(super) enum StepTryError {
+pub(super) enum CrossNodeStepError {
     /// Another step holds a key.
     Contended,
     /// A participant has failed or lost its term. Nothing was done.
     Aborted,
     /// The step ends with this result, and is not retried.
-    With(Box<Finished>),
+    With(Box<CommandResult>),
 }
 
-impl<E: Into<CommandError>> From<E> for StepTryError {
-    fn from(error: E) -> StepTryError {
-        StepTryError::from_result(error.into().into())
+impl<E: Into<CommandError>> From<E> for CrossNodeStepError {
+    fn from(error: E) -> CrossNodeStepError {
+        CrossNodeStepError::from_result(error.into().into())
     }
 }
 
-impl StepTryError {
-    pub(crate) fn from_result(finished: Finished) -> StepTryError {
-        StepTryError::With(Box::new(finished))
+impl CrossNodeStepError {
+    pub(crate) fn from_result(finished: CommandResult) -> CrossNodeStepError {
+        CrossNodeStepError::With(Box::new(finished))
     }
 }
 
@@ -122,16 +122,16 @@ pub(super) struct PackedIntents {
     /// The last dot that the step issued in each region.
     pub(crate) dots: Vec<(Region, Dot)>,
     /// The parts that need a majority of owners. They alone decide whether the step commits.
-    fenced: Vec<Part>,
-    prepares: Actions,
-    sloppy: Option<SloppyParts>,
+    fenced: Vec<IntentPart>,
+    prepares: ParticipantActions,
+    sloppy: Option<SloppyQuorumIntent>,
 }
 
-impl<'a> Runner<'a> {
-    pub(crate) fn new(steps: &'a Arc<StepEngine>, quorum: Quorum) -> Runner<'a> {
-        let number = steps.next_id();
+impl<'a> TwoPhaseCommit<'a> {
+    pub(crate) fn new(steps: &'a Arc<StepEngine>, quorum: Quorum) -> TwoPhaseCommit<'a> {
+        let number = steps.next_step_or_attempt_id();
         steps.running.begin(number);
-        Runner {
+        TwoPhaseCommit {
             steps,
             quorum,
             number,
@@ -142,20 +142,23 @@ impl<'a> Runner<'a> {
     }
 
     /// Makes a node a participant. Returns whether it is a new one.
-    pub(crate) fn enlist(&mut self, node: NodeId) -> bool {
+    pub(crate) fn add_participant(&mut self, node: NodeId) -> bool {
         let is_new = self.participants.insert(node);
         if is_new {
-            trace::note(TraceEvent::Participant(node));
+            trace::record_event(TraceEvent::Participant(node));
         }
         is_new
     }
 
     /// Sends actions to participants concurrently, and records the rows that they return.
-    pub(crate) async fn send_actions(&mut self, actions: Actions) -> Result<(), StepTryError> {
+    pub(crate) async fn send_actions(
+        &mut self,
+        actions: ParticipantActions,
+    ) -> Result<(), CrossNodeStepError> {
         let reserves = matches!(actions.first(), Some((_, Action::Reserve { .. })));
         let requests: Vec<_> = actions
             .into_iter()
-            .map(|(node, action)| self.ask(node, action, None))
+            .map(|(node, action)| self.call_participant(node, action, None))
             .collect();
         join_all(requests)
             .await
@@ -166,13 +169,13 @@ impl<'a> Runner<'a> {
     /// Sends each participant its lock request, and waits for the response before asking the next participant.
     pub(crate) async fn await_locks(
         &mut self,
-        actions: Actions,
+        actions: ParticipantActions,
         deadline: &mut LockDeadline,
-    ) -> Result<(), StepTryError> {
+    ) -> Result<(), CrossNodeStepError> {
         for (node, action) in actions {
             let response = loop {
                 let until = deadline.is_fixed.then_some(deadline.at);
-                match self.ask(node, action.clone(), until).await {
+                match self.call_participant(node, action.clone(), until).await {
                     StepResponse::Queued
                         if !deadline.is_fixed && deadline.late_tries <= MAX_LATE_TRIES =>
                     {
@@ -181,7 +184,7 @@ impl<'a> Runner<'a> {
                             .max(Instant::now() + STEP.of(self.steps.core.timeout));
                     }
                     StepResponse::Queued if is_overdue(&self.steps.core, deadline.at) => {
-                        return Err(StepTryError::Contended);
+                        return Err(CrossNodeStepError::Contended);
                     }
                     StepResponse::Queued => {}
                     response => break response,
@@ -193,7 +196,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Ends a read-only step. Fails unless every participant confirms that its locks were held throughout.
-    pub(crate) async fn confirm_locks_held(&mut self) -> Result<(), StepTryError> {
+    pub(crate) async fn confirm_locks_held(&mut self) -> Result<(), CrossNodeStepError> {
         let participants = std::mem::take(&mut self.participants).into_iter();
         self.send_actions(participants.map(|node| (node, Action::Confirm)).collect())
             .await
@@ -204,8 +207,8 @@ impl<'a> Runner<'a> {
     pub(crate) async fn reserve_dots(
         &mut self,
         counts: &BTreeMap<Region, u64>,
-        grows: impl Fn(&Region) -> bool,
-    ) -> Result<bool, StepTryError> {
+        adds_data: impl Fn(&Region) -> bool,
+    ) -> Result<bool, CrossNodeStepError> {
         let starts =
             |rows: &RemoteRows| Vec::from_iter(rows.regions.values().map(|(_, dots)| dots.last));
         let action = |node: &NodeId| {
@@ -213,7 +216,7 @@ impl<'a> Runner<'a> {
                 .iter()
                 .filter(|(region, _)| self.coordinators.get(region) == Some(node));
             let counts: Vec<_> = own.map(|(region, count)| (*region, *count)).collect();
-            let grows = counts.iter().any(|(region, _)| grows(region));
+            let grows = counts.iter().any(|(region, _)| adds_data(region));
             (*node, Action::Reserve { counts, grows })
         };
         let (before, actions) = (
@@ -226,24 +229,25 @@ impl<'a> Runner<'a> {
 
     /// Packs deltas, which must be sorted by region, into intents for each coordinator. `replies` pairs a region with the encoded
     /// client replies. They are stored in the intents of that region's coordinator, so that they survive a failover.
-    pub(crate) fn pack_intents(
+    pub(crate) fn group_deltas_into_intents(
         &self,
-        deltas: Vec<(Part, Delta)>,
+        deltas: Vec<(IntentPart, Delta)>,
         replies: Option<(Region, Bytes)>,
-    ) -> Result<PackedIntents, StepTryError> {
+    ) -> Result<PackedIntents, CrossNodeStepError> {
         let dots = deltas
             .iter()
             .map(|(part, _)| (part.region, part.dot))
             .collect();
-        let (deltas, sloppy): (Vec<_>, Vec<_>) =
-            deltas.into_iter().partition(|(part, _)| part.is_fenced());
-        let fenced: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
-        let mut by_node = BTreeMap::<NodeId, Vec<(Part, Delta)>>::new();
+        let (deltas, sloppy): (Vec<_>, Vec<_>) = deltas
+            .into_iter()
+            .partition(|(part, _)| part.needs_majority());
+        let fenced: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
+        let mut by_node = BTreeMap::<NodeId, Vec<(IntentPart, Delta)>>::new();
         for (part, delta) in deltas {
             let node = self
                 .coordinators
                 .get(&part.region)
-                .ok_or(StepTryError::Aborted)?;
+                .ok_or(CrossNodeStepError::Aborted)?;
             by_node.entry(*node).or_default().push((part, delta));
         }
         let mut prepares = Vec::new();
@@ -252,11 +256,11 @@ impl<'a> Runner<'a> {
                 .iter()
                 .find(|(home, _)| self.coordinators.get(home) == Some(&node));
             let own = own.map(|(_, replies)| replies.clone()).unwrap_or_default();
-            let intents = ballot::pack_intents(self.steps, deltas, &fenced, &own)?;
+            let intents = ballot::group_deltas_into_intents(self.steps, deltas, &fenced, &own)?;
             let intents = intents.into_iter().map(|(intent, _)| intent).collect();
             prepares.push((node, Action::Prepare { intents }));
         }
-        let sloppy = SloppyParts::from_deltas(self.steps, sloppy, &fenced)?;
+        let sloppy = SloppyQuorumIntent::from_deltas(self.steps, sloppy, &fenced)?;
         Ok(PackedIntents {
             dots,
             fenced,
@@ -266,18 +270,21 @@ impl<'a> Runner<'a> {
     }
 
     /// Sends the intents to the participants. The step has committed once this succeeds.
-    pub(crate) async fn prepare(&mut self, packed: &mut PackedIntents) -> Result<(), StepTryError> {
+    pub(crate) async fn prepare(
+        &mut self,
+        packed: &mut PackedIntents,
+    ) -> Result<(), CrossNodeStepError> {
         let steps = self.steps;
         if let Some(sloppy) = &mut packed.sloppy
-            && let Err(why) = Box::pin(sloppy.store(steps, self.quorum)).await
+            && let Err(why) = Box::pin(sloppy.store_on_write_quorum(steps, self.quorum)).await
         {
             // Storing the intent for the sloppy-quorum regions failed. If the step has no other regions, its outcome is unknown:
             // a node that did store the intent may still apply it. Otherwise the step is aborted, because its other parts were
             // never sent.
             return Err(if packed.fenced.is_empty() {
-                StepTryError::from_result(ballot::unknown_outcome(&why))
+                CrossNodeStepError::from_result(ballot::unknown_outcome_error(&why))
             } else {
-                StepTryError::Aborted
+                CrossNodeStepError::Aborted
             });
         }
         if let Err(ended) = self
@@ -286,17 +293,23 @@ impl<'a> Runner<'a> {
         {
             self.release_participants();
             let deadline = Instant::now() + OUTCOME.of(steps.core.timeout);
-            match Box::pin(verdict::await_outcome(steps, &packed.fenced, deadline)).await {
+            match Box::pin(verdict::await_commit_decision(
+                steps,
+                &packed.fenced,
+                deadline,
+            ))
+            .await
+            {
                 Some(true) => {}
                 Some(false) => return Err(ended),
                 None => {
-                    return Err(StepTryError::from_result(ballot::unknown_outcome(
-                        &WriteError::NoMajority,
-                    )));
+                    return Err(CrossNodeStepError::from_result(
+                        ballot::unknown_outcome_error(&WriteError::NoMajority),
+                    ));
                 }
             }
         }
-        trace::note(TraceEvent::Prepared(packed.dots.len()));
+        trace::record_event(TraceEvent::Prepared(packed.dots.len()));
         Ok(())
     }
 
@@ -305,18 +318,19 @@ impl<'a> Runner<'a> {
     pub(crate) async fn commit(
         &mut self,
         packed: &PackedIntents,
-        fed: &[Bytes],
-        blocking: bool,
-    ) -> Result<(), StepTryError> {
+        ready_keys: &[Bytes],
+        is_blocking_command: bool,
+    ) -> Result<(), CrossNodeStepError> {
         let (steps, quorum, mut is_delivered) = (self.steps, self.quorum, true);
         if let Some(sloppy) = &packed.sloppy {
             let participant = |region| self.coordinators.get(&region).copied();
-            is_delivered = Box::pin(sloppy.deliver(steps, participant, quorum)).await;
+            is_delivered =
+                Box::pin(sloppy.deliver_to_coordinators(steps, participant, quorum)).await;
         }
         let participants = std::mem::take(&mut self.participants);
         let action = |node: &NodeId| {
             let region = |head: &Bytes| RowKey::region_of(head, steps.replica.partitions());
-            let own = fed.iter().filter(|head| {
+            let own = ready_keys.iter().filter(|head| {
                 region(head).and_then(|it| self.coordinators.get(&it)) == Some(node)
             });
             (
@@ -324,20 +338,20 @@ impl<'a> Runner<'a> {
                 Action::Commit {
                     quorum,
                     fed: own.cloned().collect(),
-                    blocking,
+                    blocking: is_blocking_command,
                 },
             )
         };
         let applied = self
             .send_actions(participants.iter().map(action).collect())
             .await;
-        let needs_more = |part: &Part| {
+        let needs_more = |part: &IntentPart| {
             let owners = steps.core.view.load().ring.owner_count(part.region);
             let need = steps.core.quorums.for_write(part.region.db, quorum, owners);
             need.exceeds_majority(owners)
         };
         match &applied {
-            Err(StepTryError::With(finished))
+            Err(CrossNodeStepError::With(finished))
                 if matches!(finished.outcome, CommandOutcome::Unknown(_)) =>
             {
                 applied
@@ -346,54 +360,62 @@ impl<'a> Runner<'a> {
                 || (applied.is_err() || participants.is_empty())
                     && packed.fenced.iter().any(needs_more) =>
             {
-                Err(StepTryError::from_result(ballot::unknown_outcome(
-                    &WriteError::Unconfirmed,
-                )))
+                Err(CrossNodeStepError::from_result(
+                    ballot::unknown_outcome_error(&WriteError::Unconfirmed),
+                ))
             }
             _ => Ok(()),
         }
     }
 
-    fn ask(
+    fn call_participant(
         &self,
         node: NodeId,
         action: Action,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
     ) -> impl Future<Output = StepResponse> + use<'a> {
         call_with_deadline(
             self.steps,
             node,
             self.build_request(action),
-            until.unwrap_or_else(|| Instant::now() + NESTED_CALL.of(self.steps.core.timeout)),
+            deadline.unwrap_or_else(|| Instant::now() + NESTED_CALL.of(self.steps.core.timeout)),
         )
     }
 
     /// Stores the rows and region states from a participant's response. The draft numbers its writes from each region's last
-    /// issued dot; once known, that dot is updated only if the request reserved dots (`reserves`).
+    /// issued dot; once known, that dot is updated only if the request reserved dots (`is_dot_reservation`).
     fn record_response(
         &mut self,
         response: StepResponse,
-        reserves: bool,
-    ) -> Result<(), StepTryError> {
+        is_dot_reservation: bool,
+    ) -> Result<(), CrossNodeStepError> {
         match response {
             StepResponse::Done => Ok(()),
             StepResponse::Read { regions, found } => {
                 for (region, (term, dots)) in regions {
-                    let known = self.rows.regions.get(&region).filter(|_| !reserves);
+                    let known = self
+                        .rows
+                        .regions
+                        .get(&region)
+                        .filter(|_| !is_dot_reservation);
                     let last = known.map_or(dots.last, |(_, known)| known.last);
                     self.rows
                         .regions
                         .insert(region, (term, DotSource { last, ..dots }));
                 }
-                found.into_iter().for_each(|found| self.rows.add(found));
+                found
+                    .into_iter()
+                    .for_each(|found| self.rows.add_query_result(found));
                 Ok(())
             }
-            StepResponse::Contended => Err(StepTryError::Contended),
-            StepResponse::Failed { outcome, reply } => Err(StepTryError::from_result(Finished {
-                outcome,
-                ..Finished::from_reply(reply)
-            })),
-            _ => Err(StepTryError::Aborted),
+            StepResponse::Contended => Err(CrossNodeStepError::Contended),
+            StepResponse::Failed { outcome, reply } => {
+                Err(CrossNodeStepError::from_result(CommandResult {
+                    outcome,
+                    ..CommandResult::from_reply(reply)
+                }))
+            }
+            _ => Err(CrossNodeStepError::Aborted),
         }
     }
 
@@ -413,7 +435,7 @@ impl<'a> Runner<'a> {
     }
 }
 
-impl Drop for Runner<'_> {
+impl Drop for TwoPhaseCommit<'_> {
     fn drop(&mut self) {
         self.release_participants();
     }

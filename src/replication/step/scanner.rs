@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
-use super::sweep_error::SweepError;
+use super::sweep_error::KeyspaceCommandError;
 use super::{StepEngine, takeover};
 use crate::base::glob;
 use crate::base::id::{Db, NodeId, Partition, Region};
@@ -31,7 +31,7 @@ use crate::ring::{Slot, Token};
 const MAX_PAGE_KEYS: u32 = 10_000;
 
 /// Regions of one database in ascending order, each with the node at which it is read.
-pub(super) type Sources = [(Region, NodeId)];
+pub(super) type RegionNodes = [(Region, NodeId)];
 
 /// Which partitions a keyspace-wide command covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl KeyScanner<'_> {
         pattern: Option<Bytes>,
         kind: Option<Bytes>,
         count: u64,
-    ) -> Result<Reply, SweepError> {
+    ) -> Result<Reply, KeyspaceCommandError> {
         let reply =
             |cursor: u64, keys| Reply::array([Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
         let of = kind.as_deref().map(Kind::named);
@@ -90,7 +90,7 @@ impl KeyScanner<'_> {
             Vec::new(),
         );
         while let Some(token) = from.filter(|_| left > 0) {
-            let (keys, next) = self.page(scope, db, token, (left, of)).await?;
+            let (keys, next) = self.fetch_key_page(scope, db, token, (left, of)).await?;
             let (keys, next) = truncate_page((&keys, next), left as usize);
             left = left.saturating_sub(keys.len() as u32);
             found.extend(keys.into_iter().map(|(_, key)| key));
@@ -109,12 +109,14 @@ impl KeyScanner<'_> {
         scope: ScanScope,
         db: Db,
         pattern: &Bytes,
-    ) -> Result<Reply, SweepError> {
+    ) -> Result<Reply, KeyspaceCommandError> {
         let all = glob::is_everything(pattern);
         let mut from = Some(0);
         let (mut found, mut growth) = (Vec::new(), HEADROOM.growth());
         while let Some(token) = from {
-            let (keys, next) = self.page(scope, db, token, (MAX_PAGE_KEYS, None)).await?;
+            let (keys, next) = self
+                .fetch_key_page(scope, db, token, (MAX_PAGE_KEYS, None))
+                .await?;
             for (_, key) in keys {
                 if all || glob::matches(pattern, &key) {
                     let key = Reply::bulk(key);
@@ -129,12 +131,12 @@ impl KeyScanner<'_> {
         Ok(Reply::Array(found))
     }
 
-    /// Retries `ask` while a coordinator is unresponsive and enough owners remain to replace it.
-    async fn retry_across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
+    /// Retries `operation` while a coordinator is unresponsive and enough owners remain to replace it.
+    async fn retry_across_failovers<T, F: Future<Output = Result<T, KeyspaceCommandError>>>(
         self,
         db: Db,
-        ask: impl Fn() -> F,
-    ) -> Result<T, SweepError> {
+        operation: impl Fn() -> F,
+    ) -> Result<T, KeyspaceCommandError> {
         let deadline = Instant::now() + STEP.of(self.core.timeout);
         let may_recover = || {
             let view = self.core.view.load();
@@ -146,7 +148,7 @@ impl KeyScanner<'_> {
                     .all(|partition| view.reaches_majority(Region { db, partition }))
         };
         loop {
-            match ask().await {
+            match operation().await {
                 Err(error)
                     if error.may_be_failover() && Instant::now() < deadline && may_recover() => {}
                 answer => return answer,
@@ -155,33 +157,37 @@ impl KeyScanner<'_> {
         }
     }
 
-    async fn page(
+    async fn fetch_key_page(
         self,
         scope: ScanScope,
         db: Db,
-        token: u64,
-        wanted: (u32, Option<Kind>),
-    ) -> Result<KeyPage, SweepError> {
+        start_token: u64,
+        count_and_type: (u32, Option<Kind>),
+    ) -> Result<KeyPage, KeyspaceCommandError> {
         let once = || async move {
             let _epoch = self.core.view.load().epoch.clone();
-            self.page_from_sources(&self.region_sources(scope, db)?, token, wanted)
-                .await
+            self.fetch_key_page_of_regions(
+                &self.node_for_each_region(scope, db)?,
+                start_token,
+                count_and_type,
+            )
+            .await
         };
         self.retry_across_failovers(db, once).await
     }
 
-    /// Fetches about `count` live keys from each node, optionally of one type, starting at the token `from`.
-    pub(super) async fn page_from_sources(
+    /// Fetches about `count` live keys from each node, optionally of one type, starting at `start_token`.
+    pub(super) async fn fetch_key_page_of_regions(
         self,
-        sources: &Sources,
-        from: u64,
-        wanted: (u32, Option<Kind>),
-    ) -> Result<KeyPage, SweepError> {
+        sources: &RegionNodes,
+        start_token: u64,
+        count_and_type: (u32, Option<Kind>),
+    ) -> Result<KeyPage, KeyspaceCommandError> {
         let partitions = self.core.replica.partitions();
         let is_past = |it: &(Region, NodeId)| {
             partitions
                 .tokens(it.0.partition)
-                .is_none_or(|it| it.end().raw() < from)
+                .is_none_or(|it| it.end().raw() < start_token)
         };
         let sources = &sources[sources.partition_point(is_past)..];
         let Some(&(first, node)) = sources.first() else {
@@ -189,14 +195,19 @@ impl KeyScanner<'_> {
         };
         let mut width = if !self.core.view.load().all_support(SCANS_OF_REGIONS) {
             1
-        } else if from > self.first_token_of(first) {
+        } else if start_token > self.first_token_of(first) {
             // The last page ended within a region, which may well fill this page too.
             sources.iter().take_while(|it| it.1 == node).count()
         } else {
             sources.len()
         };
-        let mut page = self.merged_page(&sources[..width], from, wanted).await;
-        if page.as_ref().is_err_and(SweepError::may_be_damage) {
+        let mut page = self
+            .fetch_and_merge_key_pages(&sources[..width], start_token, count_and_type)
+            .await;
+        if page
+            .as_ref()
+            .is_err_and(KeyspaceCommandError::may_be_data_corruption)
+        {
             let view = self.core.view.load_full();
             let others = view
                 .ring
@@ -206,9 +217,14 @@ impl KeyScanner<'_> {
             for node in Vec::from_iter([node].into_iter().chain(others.copied())) {
                 if page.is_err() {
                     (page, width) = (
-                        self.page_from_node(node, vec![first], from, wanted)
-                            .await
-                            .or(page),
+                        self.fetch_key_page_from_node(
+                            node,
+                            vec![first],
+                            start_token,
+                            count_and_type,
+                        )
+                        .await
+                        .or(page),
                         1,
                     );
                 }
@@ -222,15 +238,15 @@ impl KeyScanner<'_> {
     }
 
     /// Asks all nodes at once, and returns their keys up to the first token that one of them has not reached.
-    async fn merged_page(
+    async fn fetch_and_merge_key_pages(
         self,
-        sources: &Sources,
-        from: u64,
-        wanted: (u32, Option<Kind>),
-    ) -> Result<KeyPage, SweepError> {
-        let asked = regions_by_node(sources)
-            .into_iter()
-            .map(|(node, regions)| self.page_from_node(node, regions, from, wanted));
+        sources: &RegionNodes,
+        start_token: u64,
+        count_and_type: (u32, Option<Kind>),
+    ) -> Result<KeyPage, KeyspaceCommandError> {
+        let asked = regions_by_node(sources).into_iter().map(|(node, regions)| {
+            self.fetch_key_page_from_node(node, regions, start_token, count_and_type)
+        });
         let pages = try_join_all(Vec::from_iter(asked)).await?;
         let next = pages.iter().filter_map(|(_, next)| *next).min();
         let mut keys = Vec::from_iter(pages.into_iter().flat_map(|(keys, _)| keys));
@@ -244,48 +260,50 @@ impl KeyScanner<'_> {
         tokens.map_or(0, |it| it.start().raw())
     }
 
-    /// Reads a page of live keys from the replica on `node`: see [`KeyScanner::local_page`].
-    async fn page_from_node(
+    /// Reads a page of live keys from the replica on `node`: see [`KeyScanner::read_local_key_page`].
+    async fn fetch_key_page_from_node(
         self,
         node: NodeId,
         regions: Vec<Region>,
-        from: u64,
-        (count, of): (u32, Option<Kind>),
-    ) -> Result<KeyPage, SweepError> {
+        start_token: u64,
+        (count, type_filter): (u32, Option<Kind>),
+    ) -> Result<KeyPage, KeyspaceCommandError> {
         if node == self.core.view.load().me {
-            return self.local_page(&regions, from, count, of).await;
+            return self
+                .read_local_key_page(&regions, start_token, count, type_filter)
+                .await;
         }
         let request = match regions[..] {
             [region] => CommandRequest::Scan {
                 region,
-                from: from.max(self.first_token_of(region)),
+                from: start_token.max(self.first_token_of(region)),
                 count,
-                of,
+                of: type_filter,
             },
             _ => CommandRequest::ScanRegions {
                 regions,
-                from,
+                from: start_token,
                 count,
-                of,
+                of: type_filter,
             },
         };
         let call = self.core.env.call(node, &Request::Command(request));
         let limit = SCAN_PAGE.of(self.core.timeout);
         match self.core.with_extendable_timeout(None, limit, call).await {
             Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
-            Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
-            _ => Err(SweepError::ScanUnanswered(node)),
+            Ok(Ok(Response::Refused(why))) => Err(KeyspaceCommandError::Refused(why)),
+            _ => Err(KeyspaceCommandError::ScanUnanswered(node)),
         }
     }
 
     /// Reads a page of live keys from the local replica. The cursor is `None` at the end of the last region.
-    pub(crate) async fn local_page(
+    pub(crate) async fn read_local_key_page(
         self,
         regions: &[Region],
-        from: u64,
+        start_token: u64,
         count: u32,
-        of: Option<Kind>,
-    ) -> Result<KeyPage, SweepError> {
+        type_filter: Option<Kind>,
+    ) -> Result<KeyPage, KeyspaceCommandError> {
         let (replica, mut expected) = (self.core.replica.clone(), 0);
         let fills_page = |region: &Region| {
             expected += replica.key_counts(*region).keys;
@@ -306,28 +324,32 @@ impl KeyScanner<'_> {
                 .allow_local_read(&self.core.view.load(), *region, 2);
         }
         if !takeover::await_earlier_steps_applied(self.steps, regions).await {
-            return Err(SweepError::Unsettled);
+            return Err(KeyspaceCommandError::Unsettled);
         }
-        self.steps.syncs.catch_up_to_read(regions).await?;
+        self.steps.syncs.catch_up_for_scan(regions).await?;
         let filled = regions
             .iter()
             .filter(|region| replica.key_counts(**region).keys > 0);
-        let starts =
-            Vec::from_iter(filled.map(|region| (*region, from.max(self.first_token_of(*region)))));
+        let starts = Vec::from_iter(
+            filled.map(|region| (*region, start_token.max(self.first_token_of(*region)))),
+        );
         if starts.is_empty() {
             return Ok((Vec::new(), end));
         }
         // Scans read the store directly, so wait until it has every acknowledged write.
-        self.core.await_stored().await?;
+        self.core.await_pending_writes_stored().await?;
         let now = self.core.env.now_ms();
         let scan = move || {
             let mut found = Vec::new();
-            for (region, from) in starts {
+            for (region, start_token) in starts {
                 let left = (count as usize).saturating_sub(found.len());
                 if left == 0 {
-                    return Ok((found, Some(from)));
+                    return Ok((found, Some(start_token)));
                 }
-                let (keys, next) = replica.reader().scan(region, from, left, now, of)?;
+                let (keys, next) =
+                    replica
+                        .reader()
+                        .scan_keys(region, start_token, left, now, type_filter)?;
                 found.extend(keys.into_iter().map(|it| (it.token.raw(), it.key)));
                 if next.is_some() {
                     return Ok((found, next));
@@ -337,7 +359,7 @@ impl KeyScanner<'_> {
         };
         blocking(&*self.core.env, scan)
             .await
-            .ok_or(SweepError::Stopping)?
+            .ok_or(KeyspaceCommandError::Stopping)?
     }
 
     /// Returns at most `count` keys of a hash slot.
@@ -346,13 +368,13 @@ impl KeyScanner<'_> {
         db: Db,
         slot: Slot,
         count: usize,
-    ) -> Result<Vec<Bytes>, SweepError> {
+    ) -> Result<Vec<Bytes>, KeyspaceCommandError> {
         let last = Token::last_of(slot).raw();
         let mut from = Some(Token::first_of(slot).raw());
         let mut found = Vec::new();
         while let Some(token) = from.filter(|token| *token <= last && found.len() < count) {
             let (keys, next) = self
-                .page(
+                .fetch_key_page(
                     ScanScope::Everywhere,
                     db,
                     token,
@@ -370,14 +392,18 @@ impl KeyScanner<'_> {
         Ok(found)
     }
 
-    pub(crate) async fn random_key(self, scope: ScanScope, db: Db) -> Result<Reply, SweepError> {
+    pub(crate) async fn random_key(
+        self,
+        scope: ScanScope,
+        db: Db,
+    ) -> Result<Reply, KeyspaceCommandError> {
         const MAX_RANDOM_KEY_TRIES: u64 = 64;
         let start = self.core.env.random() & Token::MAX.raw();
         let mut from = start;
         let mut wrapped = false;
         loop {
             let (keys, next) = self
-                .page(scope, db, from, (MAX_RANDOM_KEY_TRIES as u32, None))
+                .fetch_key_page(scope, db, from, (MAX_RANDOM_KEY_TRIES as u32, None))
                 .await?;
             if !keys.is_empty() {
                 let at = (self.core.env.random() % keys.len() as u64) as usize;
@@ -395,28 +421,36 @@ impl KeyScanner<'_> {
     }
 
     /// Returns a database's key statistics, summed over all partitions.
-    pub(crate) async fn db_key_counts(self, db: Db) -> Result<KeyCounts, SweepError> {
+    pub(crate) async fn db_key_counts(self, db: Db) -> Result<KeyCounts, KeyspaceCommandError> {
         self.key_counts_in_scope(ScanScope::Everywhere, db).await
     }
 
-    pub(crate) async fn count(self, scope: ScanScope, db: Db) -> Result<u64, SweepError> {
+    pub(crate) async fn count_keys(
+        self,
+        scope: ScanScope,
+        db: Db,
+    ) -> Result<u64, KeyspaceCommandError> {
         let tally = self
             .retry_across_failovers(db, || self.key_counts_in_scope(scope, db))
             .await?;
         Ok(tally.keys)
     }
 
-    async fn key_counts_in_scope(self, scope: ScanScope, db: Db) -> Result<KeyCounts, SweepError> {
+    async fn key_counts_in_scope(
+        self,
+        scope: ScanScope,
+        db: Db,
+    ) -> Result<KeyCounts, KeyspaceCommandError> {
         let _epoch = self.core.view.load().epoch.clone();
-        self.fetch_key_counts(&self.region_sources(scope, db)?)
+        self.fetch_key_counts(&self.node_for_each_region(scope, db)?)
             .await
     }
 
     /// Asks each node for the key statistics of its regions, and returns their sum.
     pub(in crate::replication) async fn fetch_key_counts(
         self,
-        sources: &Sources,
-    ) -> Result<KeyCounts, SweepError> {
+        sources: &RegionNodes,
+    ) -> Result<KeyCounts, KeyspaceCommandError> {
         let mut sum = KeyCounts::default();
         let asked = regions_by_node(sources)
             .into_iter()
@@ -438,7 +472,7 @@ impl KeyScanner<'_> {
                 }
             });
         for tally in join_all(asked).await {
-            sum.add(&tally.ok_or(SweepError::CountUnanswered)?);
+            sum.add(&tally.ok_or(KeyspaceCommandError::CountUnanswered)?);
         }
         Ok(sum)
     }
@@ -447,13 +481,13 @@ impl KeyScanner<'_> {
     pub(crate) async fn local_key_counts(
         self,
         regions: &[Region],
-    ) -> Result<KeyCounts, SweepError> {
-        self.core.replica.intake().check_operational()?;
+    ) -> Result<KeyCounts, KeyspaceCommandError> {
+        self.core.replica.write_admission().check_operational()?;
         let _pinned = self.steps.syncs.pin_unowned_regions(regions);
         if !takeover::await_earlier_steps_applied(self.steps, regions).await {
-            return Err(SweepError::Unsettled);
+            return Err(KeyspaceCommandError::Unsettled);
         }
-        self.steps.syncs.catch_up_to_read(regions).await?;
+        self.steps.syncs.catch_up_for_scan(regions).await?;
         let known = regions
             .iter()
             .filter(|region| self.core.replica.is_valid_region(**region));
@@ -464,14 +498,16 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the regions of a database, each with the node through which its coordinator is reached.
-    pub(in crate::replication) fn region_sources(
+    pub(in crate::replication) fn node_for_each_region(
         self,
         scope: ScanScope,
         db: Db,
-    ) -> Result<Vec<(Region, NodeId)>, SweepError> {
+    ) -> Result<Vec<(Region, NodeId)>, KeyspaceCommandError> {
         let view = self.core.view.load();
         let source = |partition| {
-            let node = view.coordinator(partition).ok_or(SweepError::NoReplica)?;
+            let node = view
+                .coordinator(partition)
+                .ok_or(KeyspaceCommandError::NoReplica)?;
             Ok((Region { db, partition }, view.next_hop(node)))
         };
         let partitions = view.ring.partitions().iter();
@@ -482,7 +518,9 @@ impl KeyScanner<'_> {
     }
 }
 
-pub(in crate::replication) fn regions_by_node(sources: &Sources) -> BTreeMap<NodeId, Vec<Region>> {
+pub(in crate::replication) fn regions_by_node(
+    sources: &RegionNodes,
+) -> BTreeMap<NodeId, Vec<Region>> {
     let mut nodes = BTreeMap::<NodeId, Vec<Region>>::new();
     for (region, node) in sources {
         nodes.entry(*node).or_default().push(*region);

@@ -36,7 +36,7 @@ impl Default for SlowScriptLimiter {
 }
 
 impl SlowScriptLimiter {
-    fn entry_and_hash(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
+    fn cache_slot_and_script_hash(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
         let hash = task
             .is_script()
             .then(|| xxh3_64(&script_call::function_name_or_sha(&task.call())))?;
@@ -44,14 +44,14 @@ impl SlowScriptLimiter {
     }
 
     /// Returns whether a task may share a round: it is no script, or a quick one.
-    pub(super) fn may_share_round(&self, task: &Task) -> bool {
-        self.entry_and_hash(task)
+    pub(super) fn is_fast_enough_to_batch(&self, task: &Task) -> bool {
+        self.cache_slot_and_script_hash(task)
             .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
     }
 
     /// Records that a task ran to its end, and how long that `took`.
     pub(super) fn record_duration(&self, task: &Task, took: Duration) {
-        if let Some((place, hash)) = self.entry_and_hash(task) {
+        if let Some((place, hash)) = self.cache_slot_and_script_hash(task) {
             let is_quick = took <= SHARED_SCRIPT;
             place.store(if is_quick { hash } else { 0 }, Ordering::Relaxed);
         }
@@ -68,7 +68,7 @@ impl SlowScriptLimiter {
         loop {
             match timeout(LIVENESS_CHECK.of(core.timeout), &mut turn).await {
                 Ok(turn) => return turn.ok(),
-                Err(_) => core.progress.advance(home),
+                Err(_) => core.progress.record_progress(home),
             }
         }
     }

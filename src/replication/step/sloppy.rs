@@ -20,16 +20,16 @@ use crate::base::invariant::enforce;
 use crate::base::timeouts::replication::NESTED_CALL;
 use crate::commands::core::session::Quorum;
 use crate::metrics;
-use crate::model::intent::{Intent, Part};
+use crate::model::intent::{Intent, IntentPart};
 use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
-use crate::replication::read::vetted::CheckedVersions;
+use crate::replication::read::vetted::PeerCheckedVersions;
 use crate::replication::shared::quorum::{Nodes, check_quorum, distinct_nodes};
 use crate::replication::shared::write_error::WriteError;
 
 /// The parts of a step that must use a sloppy quorum, because a majority of their regions' owners is unreachable. They are stored
 /// together as one intent.
-pub(super) struct SloppyParts {
+pub(super) struct SloppyQuorumIntent {
     intent: Intent,
     /// The nodes that store the intent.
     holders: Nodes,
@@ -37,33 +37,36 @@ pub(super) struct SloppyParts {
     is_stored: bool,
 }
 
-impl SloppyParts {
+impl SloppyQuorumIntent {
     /// Packs into one intent a step's deltas for the regions that use a sloppy quorum, because no majority of their owners is
     /// reachable. Returns `None` if there are no such deltas.
     pub(crate) fn from_deltas(
         steps: &StepEngine,
-        deltas: Vec<(Part, Delta)>,
-        fenced: &[Part],
-    ) -> Result<Option<SloppyParts>, Fault> {
-        let (parts, mut deltas): (Vec<Part>, Vec<Delta>) = deltas.into_iter().unzip();
+        deltas: Vec<(IntentPart, Delta)>,
+        majority_parts: &[IntentPart],
+    ) -> Result<Option<SloppyQuorumIntent>, Fault> {
+        let (parts, mut deltas): (Vec<IntentPart>, Vec<Delta>) = deltas.into_iter().unzip();
         let Some((&id, further)) = parts.split_first() else {
             return Ok(None);
         };
-        let pieces = steps.replica.pages().encode_intent_payload(&mut deltas)?;
+        let pieces = steps
+            .replica
+            .large_values()
+            .encode_intent_payload(&mut deltas)?;
         let intent = Intent {
             id,
             further: further.to_vec(),
-            elsewhere: fenced.to_vec(),
+            elsewhere: majority_parts.to_vec(),
             replies: Bytes::new(),
             pieces,
         };
-        Ok(Some(SloppyParts::new(steps, intent)))
+        Ok(Some(SloppyQuorumIntent::new(steps, intent)))
     }
 
-    fn new(steps: &StepEngine, intent: Intent) -> SloppyParts {
+    fn new(steps: &StepEngine, intent: Intent) -> SloppyQuorumIntent {
         let view = steps.core.view.load();
         let slots = view.replica_slots(intent.id.region);
-        SloppyParts {
+        SloppyQuorumIntent {
             intent,
             holders: distinct_nodes(slots.iter().map(|slot| slot.node).chain([view.me])),
             is_stored: false,
@@ -72,7 +75,7 @@ impl SloppyParts {
 
     /// Stores the step's intent on W nodes. This must succeed before any of the step's writes is applied; otherwise one disk
     /// failure could leave the step half applied.
-    pub(crate) async fn store(
+    pub(crate) async fn store_on_write_quorum(
         &mut self,
         steps: &Arc<StepEngine>,
         quorum: Quorum,
@@ -97,12 +100,12 @@ impl SloppyParts {
         Ok(())
     }
 
-    /// Asks the node that `receiver` returns for each region to apply and replicate the intent's writes to that region. Returns
-    /// whether all writes have reached `quorum`.
-    pub(crate) async fn deliver(
+    /// Asks the node that `coordinator_of` returns for each region to apply and replicate the intent's writes to that region.
+    /// Returns whether all writes have reached `quorum`.
+    pub(crate) async fn deliver_to_coordinators(
         &self,
         steps: &Arc<StepEngine>,
-        receiver: impl Fn(Region) -> Option<NodeId>,
+        coordinator_of: impl Fn(Region) -> Option<NodeId>,
         quorum: Quorum,
     ) -> bool {
         enforce!(
@@ -111,7 +114,7 @@ impl SloppyParts {
         );
         let (intent, mut by_node) = (&self.intent, BTreeMap::<Option<NodeId>, Vec<Region>>::new());
         for part in intent.parts() {
-            let node = receiver(part.region);
+            let node = coordinator_of(part.region);
             by_node.entry(node).or_default().push(part.region);
         }
         let deadline = Instant::now() + NESTED_CALL.of(steps.core.timeout);
@@ -135,38 +138,43 @@ impl SloppyParts {
 }
 
 /// Returns whether this node stores sloppy parts that may have reached only some of their regions.
-pub(crate) fn is_delivering(steps: &StepEngine) -> bool {
+pub(crate) fn has_undelivered_sloppy_intents(steps: &StepEngine) -> bool {
     let intents = steps.replica.intents().all();
-    intents.iter().any(|intent| !intent.id.is_fenced())
+    intents.iter().any(|intent| !intent.id.needs_majority())
 }
 
 /// Stops an undecided step from locking its keys here, if its outcome cannot be learned before owners return and its databases
 /// are sloppy. Should it prove committed, it is merged with the later writes like any concurrent one.
-pub(crate) fn unlock_keys_if_stuck(steps: &StepEngine, intent: &Intent) {
-    let (view, step) = (steps.core.view.load(), intent.fenced_step_parts());
-    let is_sloppy = |part: &Part| {
+pub(crate) fn unlock_keys_if_majority_lost(steps: &StepEngine, intent: &Intent) {
+    let (view, step) = (steps.core.view.load(), intent.parts_needing_majority());
+    let is_sloppy = |part: &IntentPart| {
         !steps.core.quorums.is_strict(part.region.db) && view.has_stand_ins(part.region)
     };
     if steps.awaits_outcome_of(intent)
         && step.iter().all(is_sloppy)
         && step.iter().any(|part| !view.reaches_majority(part.region))
-        && !steps.core.is_view_fresh()
+        && !steps.core.has_view_changed_recently()
     {
         // The step may have added to this node's shares of counters. See rule 3 (counters).
         let evaluator = steps.replica.evaluator();
         intent
             .parts()
             .for_each(|it| evaluator.start_new_counter_shares(it.region));
-        steps.locks.release_in_doubt_early(&intent.id);
+        steps.locks.unlock_undecided_intent_keys(&intent.id);
     }
 }
 
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
-pub(crate) async fn finish_delivery(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
-    let mut parts = SloppyParts::new(steps, intent.clone());
+pub(crate) async fn redeliver_committed_intent(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
+    let mut parts = SloppyQuorumIntent::new(steps, intent.clone());
     let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
-    parts.store(steps, Quorum::PLAIN).await.is_ok()
-        && parts.deliver(steps, receiver, Quorum::PLAIN).await
+    parts
+        .store_on_write_quorum(steps, Quorum::PLAIN)
+        .await
+        .is_ok()
+        && parts
+            .deliver_to_coordinators(steps, receiver, Quorum::PLAIN)
+            .await
 }
 
 /// Applies a committed intent's deltas, and replicates them to a sloppy quorum ([`StepRequest::Deliver`]).
@@ -176,16 +184,16 @@ pub(super) async fn apply_and_replicate(
     regions: &[Region],
     quorum: Quorum,
 ) -> Result<(), WriteError> {
-    let mut deltas = calls::deltas_of(steps, intent).await?;
+    let mut deltas = calls::decode_intent_deltas(steps, intent).await?;
     deltas.retain(|delta| regions.contains(&delta.region));
     let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
     // Ownership changes wait until this reference to the cluster view is dropped.
     let view = steps.core.view.load_full();
     let _pinned = steps.syncs.pin_unowned_regions(&regions);
     for delta in &mut deltas {
-        acceptor::drop_overtaken_patches(&steps.replica, delta);
+        acceptor::drop_patches_with_stale_base(&steps.replica, delta);
     }
-    acceptor::apply(steps, &deltas, None).await?;
+    acceptor::apply_committed_deltas(steps, &deltas, None).await?;
     // The intent is removed once all its parts are delivered, so from then on this copy must survive a power cut.
     if !calls::await_disk_sync(steps, steps.replica.committer().last_submitted()).await {
         return Err(WriteError::Unconfirmed);
@@ -206,16 +214,16 @@ pub(super) async fn apply_and_replicate(
 /// Reads these keys from a sloppy quorum, and merges their versions locally.
 pub(super) async fn merge_from_sloppy_quorum(
     steps: &Arc<StepEngine>,
-    (region, heads): (Region, &[Bytes]),
+    (region, head_rows): (Region, &[Bytes]),
     quorum: Quorum,
-    writes: bool,
-) -> Result<CheckedVersions, WriteError> {
+    is_write: bool,
+) -> Result<PeerCheckedVersions, WriteError> {
     let (view, quorums) = (steps.core.view.load_full(), &steps.core.quorums);
     let owners = view.ring.owner_count(region);
     let reader = &steps.reader;
     let (_, mut asking) =
         reader.plan_read(&view, region, quorums.for_read(region.db, quorum, owners));
-    if writes {
+    if is_write {
         let need = quorums.for_write(region.db, quorum, owners);
         check_quorum(&view, region, need)
             .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
@@ -223,8 +231,8 @@ pub(super) async fn merge_from_sloppy_quorum(
         let others = steps.terms.peers_needed_for_takeover(region, write);
         asking.others = others.min(asking.candidates.len());
     }
-    let (responders, vetted) = reader.merge_from_peers(region, heads, &asking).await?;
-    if !writes && responders.len() < asking.others {
+    let (responders, vetted) = reader.merge_from_peers(region, head_rows, &asking).await?;
+    if !is_write && responders.len() < asking.others {
         metrics::READ_QUORUM_FAILURES.increment();
         return Err(WriteError::FewAnswers {
             have: responders.len(),

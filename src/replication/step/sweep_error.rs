@@ -9,7 +9,7 @@ use crate::storage::StoreError;
 /// Why a scan, key count or flush failed. The messages are shown to clients.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
-pub enum SweepError {
+pub enum KeyspaceCommandError {
     #[error("a partition has no reachable replica")]
     NoReplica,
     #[error("node {0} did not answer a scan")]
@@ -43,17 +43,22 @@ pub enum SweepError {
     Store(#[from] StoreError),
 }
 
-impl SweepError {
+impl KeyspaceCommandError {
     /// Returns whether the cause may be a coordinator that is being replaced.
     pub(super) fn may_be_failover(&self) -> bool {
         matches!(
             self,
-            SweepError::ScanUnanswered(_) | SweepError::CountUnanswered | SweepError::CatchUp(_)
+            KeyspaceCommandError::ScanUnanswered(_)
+                | KeyspaceCommandError::CountUnanswered
+                | KeyspaceCommandError::CatchUp(_)
         )
     }
 
     /// Returns whether the cause may be damaged data on one node, so that another owner is worth trying.
-    pub(in crate::replication) fn may_be_damage(&self) -> bool {
-        matches!(self, SweepError::Fault(_) | SweepError::Refused(_))
+    pub(in crate::replication) fn may_be_data_corruption(&self) -> bool {
+        matches!(
+            self,
+            KeyspaceCommandError::Fault(_) | KeyspaceCommandError::Refused(_)
+        )
     }
 }

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::calls::{self, call_with_deadline};
-use super::verdict::StuckRegions;
+use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::{check, enforce};
@@ -29,7 +29,7 @@ use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::{Fence, Intent};
 use crate::peer::{Gathered, StepRequest, StepResponse};
-use crate::replica::Intake;
+use crate::replica::AcceptedWrites;
 use crate::replication::CoordinatorCore;
 use crate::replication::shared::quorum::Nodes;
 use crate::replication::shared::throttle::WorkPriority;
@@ -88,7 +88,7 @@ impl Fences {
         (term.number > 0
             && replica.terms().latest(region.partition) == term
             && !replica.identity().is_actor_suspended()
-            && replica.intake().check_operational().is_ok())
+            && replica.write_admission().check_operational().is_ok())
         .then_some(term)
     }
 
@@ -119,7 +119,7 @@ impl Fences {
         }
     }
 
-    pub(super) async fn await_unresolved_intents(&self) {
+    pub(super) async fn await_takeover_found_intents(&self) {
         self.found_intents.notified().await;
     }
 
@@ -137,23 +137,26 @@ impl Fences {
 }
 
 /// Returns whether this node could take a region over now.
-fn is_possible(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
+fn can_take_over(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
     (region.db != Db::OWN || view.all_support(INTERNAL_STEPS))
         && view.owns_region(region)
         && view.counts_in_quorum(view.me)
         && view.has_live_majority(region)
-        && steps.replica.intake().accepts(Intake::Removals)
+        && steps
+            .replica
+            .write_admission()
+            .accepts(AcceptedWrites::Removals)
 }
 
-/// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_wanted` is true. Fails at
-/// once if no majority of the owners is available, except that with `insists` it keeps waiting for a short time after the cluster
-/// view has changed. A node that `is_invited` by the coordinator needs no pre-vote.
-pub(in crate::replication) async fn await_fence(
+/// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_still_needed` is true. Fails
+/// at once if no majority of the owners is available, except that with `wait_for_stable_view` it keeps waiting for a short time
+/// after the cluster view has changed. Set `skip_pre_vote` if the coordinator has invited this node.
+pub(in crate::replication) async fn await_takeover(
     steps: &Arc<StepEngine>,
     region: Region,
-    (deadline, insists): (Instant, bool),
-    is_invited: bool,
-    is_wanted: impl Fn() -> bool,
+    (deadline, wait_for_stable_view): (Instant, bool),
+    skip_pre_vote: bool,
+    is_still_needed: impl Fn() -> bool,
 ) -> Result<Term, TakeoverError> {
     let (fences, mut has_begun) = (&steps.fences, false);
     loop {
@@ -163,10 +166,12 @@ pub(in crate::replication) async fn await_fence(
             let view = steps.core.view.load();
             match fences.term(region) {
                 Some(term) if view.has_live_majority(region) => return Ok(term),
-                _ if !is_wanted() => return Err(TakeoverError::Moved),
+                _ if !is_still_needed() => return Err(TakeoverError::Moved),
                 _ if is_overdue(&steps.core, deadline) => return Err(TakeoverError::Late),
-                _ if is_possible(steps, &view, region) => begin(steps, &view, region, is_invited),
-                _ if insists && steps.core.is_view_fresh() => {}
+                _ if can_take_over(steps, &view, region) => {
+                    spawn_takeover(steps, &view, region, skip_pre_vote)
+                }
+                _ if wait_for_stable_view && steps.core.has_view_changed_recently() => {}
                 // This node does not own the region, and coordinates it only until one of its owners is ready. A majority of the
                 // owners is reachable, so keep waiting instead of failing.
                 _ if view.owns_partition_but_not_region(region)
@@ -180,20 +185,20 @@ pub(in crate::replication) async fn await_fence(
             }
         }
         if !std::mem::replace(&mut has_begun, true) {
-            trace::note(TraceEvent::Claims(region.partition));
+            trace::record_event(TraceEvent::Claims(region.partition));
         }
         let _ = timeout(STEP_POLL, ended).await;
     }
 }
 
-/// Waits until this node has [taken over](await_fence) a region. Gives up if its view names another coordinator.
-pub(super) async fn await_own_fence(
+/// Waits until this node has [taken over](await_takeover) a region. Gives up if its view names another coordinator.
+pub(super) async fn await_takeover_if_coordinator(
     steps: &Arc<StepEngine>,
     region: Region,
     deadline: Instant,
 ) -> Result<Term, TakeoverError> {
     let is_own = || steps.core.view.load().coordinator(region.partition) == Some(steps.fences.me);
-    await_fence(steps, region, (deadline, false), false, is_own).await
+    await_takeover(steps, region, (deadline, false), false, is_own).await
 }
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
@@ -205,7 +210,7 @@ pub(crate) async fn await_earlier_steps_applied(
     let deadline = Instant::now() + STEP.of(steps.core.timeout);
     let locks = &steps.locks;
     let has_leftovers =
-        |at: &Region| leftovers::may_change_region(steps, &steps.core.view.load(), *at);
+        |at: &Region| leftovers::has_unfinished_step_in(steps, &steps.core.view.load(), *at);
     let is_blocked = || regions.iter().any(has_leftovers);
     let is_late = || is_overdue(&steps.core, deadline);
     if !locks.wait_while(is_blocked, is_late).await {
@@ -218,10 +223,11 @@ pub(crate) async fn await_earlier_steps_applied(
         .iter()
         .for_each(|region| _ = term_or_start_takeover(steps, *region));
     for region in regions {
-        let fenced = await_own_fence(steps, *region, deadline).await;
-        let is_blocked = || fenced.is_ok() && locks.has_in_doubt_keys(*region);
+        let fenced = await_takeover_if_coordinator(steps, *region, deadline).await;
+        let is_blocked = || fenced.is_ok() && locks.has_undecided_intent_locks(*region);
         let is_late = || {
-            Instant::now() >= deadline && !StuckRegions::find(steps).may_extend_lock_wait([*region])
+            Instant::now() >= deadline
+                && !RegionsWithStuckLocks::snapshot(steps).may_extend_lock_wait([*region])
         };
         if fenced == Err(TakeoverError::Late) || !locks.wait_while(is_blocked, is_late).await {
             return false;
@@ -232,7 +238,7 @@ pub(crate) async fn await_earlier_steps_applied(
 
 /// Returns the terms under which this node has applied every committed step of `regions`, or `None` if it may lack one. The caller
 /// holds the lock on all keys. A region in which no step can commit needs no term.
-pub(crate) fn fully_applied_terms(
+pub(crate) fn terms_if_all_steps_applied(
     steps: &StepEngine,
     regions: &[Region],
 ) -> Option<Vec<(Region, Term)>> {
@@ -242,18 +248,23 @@ pub(crate) fn fully_applied_terms(
         !parts.any(|part| part.region == region)
             && (view.is_sole_member_and_owner()
                 || view.ring.owner_count(region) == 2 && !view.has_live_majority(region)
-                || !steps.replica.intake().accepts(Intake::Removals))
+                || !steps
+                    .replica
+                    .write_admission()
+                    .accepts(AcceptedWrites::Removals))
     };
     let mut terms = Vec::new();
     for &region in regions {
         // Read the term first: a takeover locks the keys of undecided steps before it publishes its term.
         match steps.fences.term(region) {
-            Some(term) if !steps.locks.has_in_doubt_keys(region) => terms.push((region, term)),
+            Some(term) if !steps.locks.has_undecided_intent_locks(region) => {
+                terms.push((region, term))
+            }
             None if is_still(region) => {}
             _ => return None,
         }
     }
-    (!sloppy::is_delivering(steps)).then_some(terms)
+    (!sloppy::has_undelivered_sloppy_intents(steps)).then_some(terms)
 }
 
 /// Returns the term under which this node has fenced `region`. If there is none, returns `None`, and starts a takeover if this
@@ -262,28 +273,31 @@ pub(crate) fn term_or_start_takeover(steps: &Arc<StepEngine>, region: Region) ->
     let (term, view) = (steps.fences.term(region), steps.core.view.load());
     if term.is_none()
         && view.coordinator(region.partition) == Some(view.me)
-        && is_possible(steps, &view, region)
+        && can_take_over(steps, &view, region)
     {
-        begin(steps, &view, region, false);
+        spawn_takeover(steps, &view, region, false);
     }
     term
 }
 
 /// Returns whether this node can confirm that, before this call, no coordinator with a later term had committed anything in these
 /// regions. Relies on read leases if it holds them, and otherwise asks the owners.
-pub(crate) async fn confirm_terms(steps: &StepEngine, terms: &[(Region, Term)]) -> bool {
+pub(crate) async fn confirm_terms_are_current(
+    steps: &StepEngine,
+    terms: &[(Region, Term)],
+) -> bool {
     let view = steps.core.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
         // Ask enough peers that, together with this node, they include a member of every majority that could have granted a later
         // term.
         let others = view.ring.owner_count(region).saturating_sub(1) / 2;
-        if others > 0 && !steps.leases.check_and_renew(&view, region) {
+        if others > 0 && !steps.leases.check_lease_quorum_and_renew(&view, region) {
             unleased.insert((region.partition, others), (region, term, others));
         }
     }
     let unleased: Vec<_> = unleased.into_values().collect();
-    let unconfirmed = || Box::pin(steps.terms.unconfirmed_regions(&unleased));
+    let unconfirmed = || Box::pin(steps.terms.regions_with_unconfirmed_term(&unleased));
     let is_held = |&(region, term): &(Region, Term)| steps.fences.term(region) == Some(term);
     (unleased.is_empty() || unconfirmed().await.is_empty()) && terms.iter().all(is_held)
 }
@@ -299,10 +313,10 @@ pub(super) async fn fence_with_later_term(
     if steps.core.has_slow_script_in(region) {
         return false;
     }
-    steps.terms.adopt(region.partition, term);
+    steps.terms.adopt_term_if_later(region.partition, term);
     steps.fences.resign(region, term);
     let deadline = Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout);
-    let fenced = await_own_fence(steps, region, deadline).await;
+    let fenced = await_takeover_if_coordinator(steps, region, deadline).await;
     fenced.is_ok_and(|own| own > term)
 }
 
@@ -316,12 +330,12 @@ pub(crate) async fn copy_fences_and_intents(
         return true;
     }
     let claims = partitions.iter().map(|at| (*at, Term::NONE)).collect();
-    let gathered = claim_and_merge_from(steps, peer, None, claims).await;
-    gathered.is_some() && steps.core.await_stored().await.is_ok()
+    let gathered = claim_terms_and_pull_intents(steps, peer, None, claims).await;
+    gathered.is_some() && steps.core.await_pending_writes_stored().await.is_ok()
 }
 
 /// Waits asynchronously while a slow script or a long command holds a region.
-pub(super) async fn await_region_release(steps: &StepEngine, region: Region) {
+pub(super) async fn await_region_unlocked(steps: &StepEngine, region: Region) {
     steps.core.running_scripts.await_release(region).await;
     steps
         .transfers
@@ -329,8 +343,16 @@ pub(super) async fn await_region_release(steps: &StepEngine, region: Region) {
         .await;
 }
 
-fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited: bool) {
-    let group = (region.db, view.owner_group(region.partition));
+fn spawn_takeover(
+    steps: &Arc<StepEngine>,
+    view: &ClusterView,
+    region: Region,
+    skip_pre_vote: bool,
+) {
+    let group = (
+        region.db,
+        view.first_partition_with_same_owners(region.partition),
+    );
     if !steps.core.may_issue_dots()
         || steps.given_leases.may_have_pre_restart_leases()
         || !steps.fences.in_progress.lock().insert(group)
@@ -340,7 +362,10 @@ fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited
     let steps = steps.clone();
     steps.core.env.clone().spawn(Box::pin(async move {
         let fences = &steps.fences;
-        if take_over(&steps, region, is_invited).await.is_none() {
+        if claim_term_and_fence(&steps, region, skip_pre_vote)
+            .await
+            .is_none()
+        {
             // Back off, so that a competing takeover can finish.
             fences.ended.notify_waiters();
             steps.terms.back_off(4).await;
@@ -350,19 +375,24 @@ fn begin(steps: &Arc<StepEngine>, view: &ClusterView, region: Region, is_invited
     }));
 }
 
-/// Claims a term for the region `wanted` and fences it. Also does so for the other regions of that database that this node
+/// Claims a term for `target_region` and fences it. Also does so for the other regions of that database that this node
 /// coordinates, that have the same owners, and that still need a fence.
-async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) -> Option<()> {
+async fn claim_term_and_fence(
+    steps: &Arc<StepEngine>,
+    target_region: Region,
+    skip_pre_vote: bool,
+) -> Option<()> {
     let (view, actor) = (steps.core.view.load_full(), steps.replica.actor());
     let (fences, log) = (&steps.fences, steps.replica.intents());
     let region = |partition| Region {
         partition,
-        ..wanted
+        ..target_region
     };
     let is_due = |at: &Partition| {
-        (*at == wanted.partition
+        (*at == target_region.partition
             || view.coordinator(*at) == Some(view.me)
-                && view.owner_group(*at) == view.owner_group(wanted.partition))
+                && view.first_partition_with_same_owners(*at)
+                    == view.first_partition_with_same_owners(target_region.partition))
             && fences.term(region(*at)).is_none()
             && !steps.core.has_slow_script_in(region(*at))
     };
@@ -371,7 +401,8 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     let spent = |at| (at, log.fence(region(at)).map_or(Term::NONE, |it| it.term));
     let spent = Vec::from_iter(view.ring.partitions().iter().filter(is_due).map(spent));
     let is_supported = |at, others: &[NodeId]| {
-        is_invited || view.is_majority(region(at), |node| node == view.me || others.contains(&node))
+        skip_pre_vote
+            || view.is_majority(region(at), |node| node == view.me || others.contains(&node))
     };
     let claims = steps.terms.claim_later_terms(&spent, is_supported).await;
     claims.first()?;
@@ -379,24 +410,24 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the
     // owners lack.
     steps.lost_copies.mark_handoff_incomplete();
-    let terms = gather_from_majority(steps, &view, wanted, claims).await;
+    let terms = pull_state_from_majority(steps, &view, target_region, claims).await;
     let former_coordinators = terms
         .keys()
         .filter_map(|it| Some(log.fence(*it)?.term.node))
         .collect();
     let (decided, intents) = compute_fences(steps, terms).await;
     decided.first()?;
-    store_on_majority(steps, &view, wanted, &decided, &intents).await?;
+    store_on_majority(steps, &view, target_region, &decided, &intents).await?;
     Box::pin(copy_watches(steps, &decided, former_coordinators)).await;
     for intent in &intents {
         lock_keys_of(steps, intent).await;
     }
-    let is_same =
-        steps.replica.actor() == actor && is_possible(steps, &steps.core.view.load(), wanted);
+    let is_same = steps.replica.actor() == actor
+        && can_take_over(steps, &steps.core.view.load(), target_region);
     check!(
         intents
             .iter()
-            .all(|it| steps.locks.is_in_doubt(&it.id) || log.get(&it.id).is_none()),
+            .all(|it| steps.locks.is_intent_undecided(&it.id) || log.get(&it.id).is_none()),
         "a takeover ends although the keys of an open intent are not locked"
     );
     for (region, fence) in decided.iter().filter(|_| is_same) {
@@ -413,24 +444,25 @@ async fn take_over(steps: &Arc<StepEngine>, wanted: Region, is_invited: bool) ->
     if !intents.is_empty() {
         fences.found_intents.notify_one();
     }
-    fences.term(wanted).map(drop)
+    fences.term(target_region).map(drop)
 }
 
 /// Pulls fences, intents and rows from the owners. Returns the regions that were pulled from a majority, with their terms.
-async fn gather_from_majority(
+async fn pull_state_from_majority(
     steps: &Arc<StepEngine>,
     view: &ClusterView,
-    wanted: Region,
+    target_region: Region,
     claims: Vec<(Partition, Term)>,
 ) -> BTreeMap<Region, Term> {
     let claims = &claims;
     let pull = |peer| async move {
-        let gathered = claim_and_merge_from(steps, peer, Some(wanted.db), claims.clone())
-            .await
-            .filter(|it| it.votes)?;
+        let gathered =
+            claim_terms_and_pull_intents(steps, peer, Some(target_region.db), claims.clone())
+                .await
+                .filter(|it| it.votes)?;
         let sync = |(region, digest)| async move {
-            await_region_release(steps, region).await;
-            let has_all = steps.replica.reclaimer().digest(region) == digest
+            await_region_unlocked(steps, region).await;
+            let has_all = steps.replica.reclaimer().merkle_root_and_clock_hash(region) == digest
                 || steps
                     .syncs
                     .sync_region(peer, region, WorkPriority::CatchUp)
@@ -445,11 +477,11 @@ async fn gather_from_majority(
             .await;
         Some((peer, BTreeSet::from_iter(missed.into_iter().flatten())))
     };
-    let peers = view.live_joint_peers(wanted);
+    let peers = view.live_joint_peers(target_region);
     let mut pulls: FuturesUnordered<_> = peers.into_iter().map(pull).collect();
     let mut responders = BTreeMap::from([(view.me, BTreeSet::new())]);
     loop {
-        let db = wanted.db;
+        let db = target_region.db;
         let terms = claims
             .iter()
             .map(|&(partition, term)| (Region { db, partition }, term));
@@ -486,7 +518,7 @@ async fn copy_watches(
         *node != view.me
             && view.is_live(*node)
             && matches!(
-                view.active_fault(*node),
+                view.active_demotion_reason(*node),
                 None | Some(DemotionReason::Stopping)
             )
     });
@@ -509,7 +541,7 @@ async fn copy_watches(
 }
 
 /// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
-async fn claim_and_merge_from(
+async fn claim_terms_and_pull_intents(
     steps: &Arc<StepEngine>,
     peer: NodeId,
     db: Option<Db>,
@@ -518,12 +550,14 @@ async fn claim_and_merge_from(
     let replica = &steps.replica;
     let request = StepRequest::Gather { db, claims };
     let response = call_with_deadline(steps, peer, request, steps.core.call_deadline()).await;
-    calls::is_deposed(steps, &response);
+    calls::record_terms_if_deposed(steps, &response);
     let StepResponse::Gathered { mut gathered } = response else {
         return None;
     };
     let (intents, digests) = (&gathered.intents, &gathered.digests);
-    let is_valid = intents.iter().all(|it| acceptor::is_valid(steps, it))
+    let is_valid = intents
+        .iter()
+        .all(|it| acceptor::has_valid_regions(steps, it))
         && digests.iter().all(|(at, _)| replica.is_valid_region(*at));
     if !is_valid || !calls::fetch_large_data(steps, peer, &mut gathered.intents).await {
         return None;
@@ -551,7 +585,7 @@ async fn compute_fences(
     terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
     let mut fences = BTreeMap::new();
     for (region, term) in terms {
-        await_region_release(steps, region).await;
+        await_region_unlocked(steps, region).await;
         let mut kept = steps.replica.clock(region);
         former.get(&region).inspect(|fence| kept.join(&fence.kept));
         fences.insert(region, Fence { term, kept });
@@ -583,7 +617,7 @@ async fn compute_fences(
 async fn store_on_majority(
     steps: &Arc<StepEngine>,
     view: &ClusterView,
-    wanted: Region,
+    target_region: Region,
     fences: &[(Region, Fence)],
     intents: &[Intent],
 ) -> Option<()> {
@@ -593,14 +627,14 @@ async fn store_on_majority(
             intents: intents.to_vec(),
         };
         let response = call_with_deadline(steps, node, request, steps.core.call_deadline()).await;
-        calls::is_deposed(steps, &response);
+        calls::record_terms_if_deposed(steps, &response);
         matches!(response, StepResponse::Done).then_some(node)
     };
     // Store the fences locally first, so that this node never reuses their terms.
     let mut stored = Nodes::from_slice(&[store(view.me).await?]);
-    let peers = view.live_joint_peers(wanted);
+    let peers = view.live_joint_peers(target_region);
     let mut others: FuturesUnordered<_> = peers.into_iter().map(store).collect();
-    while !view.is_majority(wanted, |node| stored.contains(&node)) {
+    while !view.is_majority(target_region, |node| stored.contains(&node)) {
         stored.extend(others.next().await?);
     }
     Some(())
@@ -609,12 +643,14 @@ async fn store_on_majority(
 /// Locks an intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
 async fn lock_keys_of(steps: &StepEngine, intent: &Intent) {
     let locks = &steps.locks;
-    let deltas = calls::deltas_of(steps, intent).await.unwrap_or_default();
+    let deltas = calls::decode_intent_deltas(steps, intent)
+        .await
+        .unwrap_or_default();
     for (at, part) in intent.parts().enumerate() {
         let keys = deltas.get(at).map_or_else(KeySet::all, |it| it.keys());
-        locks.lock_in_doubt(intent.id, part.region, keys);
+        locks.lock_undecided_intent_keys(intent.id, part.region, keys);
     }
     if steps.replica.intents().get(&intent.id).is_none() {
-        locks.resolve_in_doubt(&intent.id);
+        locks.unlock_decided_intent_keys(&intent.id);
     }
 }

@@ -14,16 +14,16 @@ use super::calls::call_with_deadline;
 use super::{StepEngine, is_overdue, takeover};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
-use crate::model::intent::Part;
+use crate::model::intent::IntentPart;
 use crate::peer::{PartState, StepRequest, StepResponse};
 use crate::replication::CoordinatorCore;
 
 /// Returns whether the step with these parts has committed; `None` if that is not yet known.
-pub async fn outcome(steps: &Arc<StepEngine>, parts: &[Part]) -> Option<bool> {
+pub async fn query_commit_decision(steps: &Arc<StepEngine>, parts: &[IntentPart]) -> Option<bool> {
     if parts.iter().any(|part| is_applied(steps, part)) {
         return Some(true);
     }
-    let mut by_judge = BTreeMap::<Option<NodeId>, Vec<Part>>::new();
+    let mut by_judge = BTreeMap::<Option<NodeId>, Vec<IntentPart>>::new();
     for part in parts {
         let judge = steps.core.view.load().coordinator(part.region.partition);
         by_judge.entry(judge).or_default().push(*part);
@@ -49,18 +49,18 @@ pub async fn outcome(steps: &Arc<StepEngine>, parts: &[Part]) -> Option<bool> {
     all_chosen.then_some(true)
 }
 
-/// Polls [`outcome`] until it is known whether the step has committed. Returns `None` if `deadline` passes, or if one of the
+/// Polls [`query_commit_decision`] until it is known whether the step has committed. Returns `None` if `deadline` passes, or if one of the
 /// step's regions has no reachable majority of owners.
-pub(super) async fn await_outcome(
+pub(super) async fn await_commit_decision(
     steps: &Arc<StepEngine>,
-    parts: &[Part],
+    parts: &[IntentPart],
     deadline: Instant,
 ) -> Option<bool> {
     loop {
-        if let Some(committed) = outcome(steps, parts).await {
+        if let Some(committed) = query_commit_decision(steps, parts).await {
             return Some(committed);
         }
-        if lacks_majority(&steps.core, parts) && !steps.core.is_view_fresh()
+        if lacks_majority(&steps.core, parts) && !steps.core.has_view_changed_recently()
             || is_overdue(&steps.core, deadline)
         {
             return None;
@@ -73,23 +73,23 @@ pub(super) async fn await_outcome(
 /// available.
 ///
 /// This is a snapshot, so it can be used while the lock table's mutex is held.
-pub(super) struct StuckRegions<'a> {
+pub(super) struct RegionsWithStuckLocks<'a> {
     core: &'a CoordinatorCore,
     regions: Vec<Region>,
 }
 
-impl StuckRegions<'_> {
-    pub(crate) fn find(steps: &StepEngine) -> StuckRegions<'_> {
-        let (core, mut regions) = (&*steps.core, steps.locks.in_doubt_regions());
+impl RegionsWithStuckLocks<'_> {
+    pub(crate) fn snapshot(steps: &StepEngine) -> RegionsWithStuckLocks<'_> {
+        let (core, mut regions) = (&*steps.core, steps.locks.regions_locked_by_intents());
         if !regions.is_empty() {
             let mut intents = core.replica.intents().all();
             intents.retain(|it| {
-                steps.awaits_outcome_of(it) && lacks_majority(core, &it.fenced_step_parts())
+                steps.awaits_outcome_of(it) && lacks_majority(core, &it.parts_needing_majority())
             });
             let parts = || intents.iter().flat_map(|it| it.parts());
             regions.retain(|region| parts().any(|part| part.region == *region));
         }
-        StuckRegions { core, regions }
+        RegionsWithStuckLocks { core, regions }
     }
 
     /// Returns whether a command may keep waiting for locks past its deadline. It may while a large operation is in progress,
@@ -102,33 +102,38 @@ impl StuckRegions<'_> {
 }
 
 /// Returns whether a step includes a region in which this node cannot reach a majority of the owners.
-fn lacks_majority(core: &CoordinatorCore, parts: &[Part]) -> bool {
+fn lacks_majority(core: &CoordinatorCore, parts: &[IntentPart]) -> bool {
     let view = core.view.load();
     parts.iter().any(|part| !view.reaches_majority(part.region))
 }
 
 /// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,
 /// rejected, or still undecided.
-pub(super) async fn state_of_parts(steps: &Arc<StepEngine>, parts: &[Part]) -> PartState {
+pub(super) async fn commit_state_of_parts(
+    steps: &Arc<StepEngine>,
+    parts: &[IntentPart],
+) -> PartState {
     let deadline = Instant::now() + FENCE_FOR_PEER.of(steps.core.timeout);
     let mut verdict = PartState::Chosen;
-    parts
-        .iter()
-        .for_each(|part| steps.terms.adopt(part.region.partition, part.term));
+    parts.iter().for_each(|part| {
+        steps
+            .terms
+            .adopt_term_if_later(part.region.partition, part.term)
+    });
     for part in parts {
         if is_applied(steps, part) {
             return PartState::Committed;
         }
-        let _ = takeover::await_own_fence(steps, part.region, deadline).await;
-        verdict = verdict.max(state_of_part(steps, part).unwrap_or(PartState::Open));
+        let _ = takeover::await_takeover_if_coordinator(steps, part.region, deadline).await;
+        verdict = verdict.max(commit_state_of_part(steps, part).unwrap_or(PartState::Open));
     }
     verdict
 }
 
-fn state_of_part(steps: &StepEngine, part: &Part) -> Option<PartState> {
+fn commit_state_of_part(steps: &StepEngine, part: &IntentPart) -> Option<PartState> {
     // Read `ballots` before the clock and the fence. A part leaves `ballots` only after its deltas are applied or its fence is
     // given up, so the opposite order could miss a part that commits meanwhile.
-    let is_chosen = steps.ballots.is_chosen(part);
+    let is_chosen = steps.ballots.is_stored_by_majority(part);
     if steps.core.has_slow_script_in(part.region) {
         return None;
     }
@@ -148,6 +153,6 @@ fn state_of_part(steps: &StepEngine, part: &Part) -> Option<PartState> {
     })
 }
 
-fn is_applied(steps: &StepEngine, part: &Part) -> bool {
+fn is_applied(steps: &StepEngine, part: &IntentPart) -> bool {
     !steps.core.has_slow_script_in(part.region) && steps.replica.has_seen_dot(part.region, part.dot)
 }

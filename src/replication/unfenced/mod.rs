@@ -27,21 +27,23 @@ use tokio::time::{Duration, Instant, timeout_at};
 use super::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::{GrantedTerm, HeldTerms};
-use super::read::vetted::CheckedVersions;
+use super::read::vetted::PeerCheckedVersions;
 use super::read::{QuorumReadPlan, QuorumReader, head_rows_of};
-use super::repair::sync::Syncs;
+use super::repair::sync::AntiEntropyPuller;
 use super::shared::core::NextHop;
 use super::shared::effects::PendingEffects;
 use super::shared::evaluator::Evaluator;
 use super::shared::hooks::Subscribers;
-use super::shared::large::Transfers;
+use super::shared::large::LargeTransfers;
 use super::shared::load::LoadGuard;
-use super::shared::quorum::{Nodes, RequiredQuorum, check_quorum, check_replica_slots, voters};
+use super::shared::quorum::{
+    Nodes, RequiredQuorum, check_quorum, check_slots_can_meet_quorum, nodes_counted_in_quorum,
+};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
-use super::step::locks::Mode;
+use super::step::locks::KeyLockMode;
 use super::step::{StepEngine, entry};
-use super::{CoordinatorCore, Finished, Started, Task};
+use super::{CommandResult, CoordinatorCore, StartedCommand, Task};
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{
     ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
@@ -53,7 +55,7 @@ use crate::commands::CommandError;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::memory::{Budget, COUNTED_FROM};
 use crate::metrics::{self, Acknowledged};
-use crate::model::{Backing, Delta, Draft};
+use crate::model::{Delta, Draft, ReplicaBacking};
 use crate::replica::{Commit, RegionPin};
 use crate::resp::Reply;
 
@@ -62,12 +64,12 @@ type ReplicatingCommit = Commit<Box<FanOut>>;
 
 /// An unfenced write after its synchronous part has run.
 pub(super) enum UnfencedWrite {
-    Done(Finished),
-    Later(BoxFuture<'static, FinishedOrMoved>),
+    Done(CommandResult),
+    Later(BoxFuture<'static, FinishedOrRerouted>),
 }
 
 /// A write's result, or its task if another node became the coordinator before anything was written.
-type FinishedOrMoved = Result<Finished, Box<Task>>;
+type FinishedOrRerouted = Result<CommandResult, Box<Task>>;
 
 /// The state of an unfenced write in progress.
 pub(super) struct WriteInProgress {
@@ -88,7 +90,7 @@ pub(super) struct WriteInProgress {
 }
 
 /// A write that was evaluated and committed here, and is being replicated.
-pub(super) struct Attempt {
+pub(super) struct ReplicationAttempt {
     pub reply: Reply,
     /// `Done`, unless the write had to be undone and the command failed when it was run again.
     pub outcome: CommandOutcome,
@@ -110,36 +112,36 @@ pub struct UnfencedWriter {
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
-    syncs: Arc<Syncs>,
+    syncs: Arc<AntiEntropyPuller>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
     replicator: Arc<Replicator>,
     publisher: Arc<dyn Subscribers>,
     steps: Arc<StepEngine>,
-    transfers: Arc<Transfers>,
+    transfers: Arc<LargeTransfers>,
 }
 
 impl UnfencedWriter {
     #[expect(clippy::too_many_arguments)]
     pub(super) fn new(
         core: &Arc<CoordinatorCore>,
-        load: &Arc<Budget>,
-        behind: &Arc<Budget>,
+        in_flight_budget: &Arc<Budget>,
+        backlog_budget: &Arc<Budget>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
         given_leases: &Arc<GivenLeases>,
-        syncs: &Arc<Syncs>,
+        syncs: &Arc<AntiEntropyPuller>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
         replicator: &Arc<Replicator>,
         publisher: &Arc<dyn Subscribers>,
         steps: &Arc<StepEngine>,
-        transfers: &Arc<Transfers>,
+        transfers: &Arc<LargeTransfers>,
     ) -> Arc<Self> {
         Arc::new(UnfencedWriter {
             core: core.clone(),
-            load: load.clone(),
-            behind: behind.clone(),
+            load: in_flight_budget.clone(),
+            behind: backlog_budget.clone(),
             terms: terms.clone(),
             leases: leases.clone(),
             given_leases: given_leases.clone(),
@@ -162,9 +164,9 @@ impl UnfencedWriter {
         let slots = view.replica_slots(region);
         let owners = view.ring.owner_count(region);
         let need = self.core.quorums.for_write_task(&task, owners);
-        let slots_filled = check_replica_slots(view, &slots, region, need);
+        let slots_filled = check_slots_can_meet_quorum(view, &slots, region, need);
         if let Err(why) = &slots_filled
-            && !self.core.is_view_fresh()
+            && !self.core.has_view_changed_recently()
         {
             return UnfencedWrite::Done(quorum_failure(why));
         }
@@ -192,30 +194,30 @@ impl UnfencedWriter {
             return UnfencedWrite::Later(Box::pin(self.clone().write_after_quorum_read(writing)));
         };
         let this = self.clone();
-        match self.evaluate(&writing, &slots, term, |_| Ok(())) {
+        match self.commit_locally_and_replicate(&writing, &slots, term, |_| Ok(())) {
             Ok((_, Some(attempt))) => UnfencedWrite::Later(Box::pin(
                 this.await_quorum_and_reply(writing, attempt).map(Ok),
             )),
             unchanged => {
-                this.start_confirm_unchanged(view, writing, unchanged.map(|it| it.0), term)
+                this.start_confirming_noop_write(view, writing, unchanged.map(|it| it.0), term)
             }
         }
     }
 
     /// Returns whether a write quorum is reachable for at least one partition of database 0.
-    pub(crate) fn reaches_a_write_quorum(&self) -> bool {
+    pub(crate) fn is_any_write_quorum_reachable(&self) -> bool {
         let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
         view.ring.partitions().iter().any(|partition| {
             let region = Region { db, partition };
             let owners = view.ring.owner_count(region);
-            let need = self.core.quorums.default_write(db, owners);
+            let need = self.core.quorums.default_write_quorum(db, owners);
             let slots = view.replica_slots(region);
             need.is_met_by(slots.owners, &slots)
         })
     }
 
     /// Writes as the sole owner, without a term or a fan-out.
-    pub(super) fn write_as_sole_owner(&self, region: Region, task: &Task) -> Started {
+    pub(super) fn write_as_sole_owner(&self, region: Region, task: &Task) -> StartedCommand {
         let nobody = None::<fn(Delta, bool)>;
         let reported = |finished| {
             if task.quorum.report {
@@ -240,13 +242,13 @@ impl UnfencedWriter {
         {
             Ok((reply, None)) => {
                 self.publisher.publish_effects(noted);
-                once_stored(reported(Finished::done(reply, None)))
+                once_stored(reported(CommandResult::done(reply, None)))
             }
             Ok((reply, Some(commit))) => {
-                trace::note(TraceEvent::Replicates(0));
+                trace::record_event(TraceEvent::Replicates(0));
                 self.publisher.publish_effects(noted);
-                let finished = reported(Finished::done(reply, Some((region, commit.last))));
-                Started::Committed(finished, commit.ticket)
+                let finished = reported(CommandResult::done(reply, Some((region, commit.last))));
+                StartedCommand::Committed(finished, commit.ticket)
             }
             Err(error) => once_stored(error.into()),
         }
@@ -257,19 +259,19 @@ impl UnfencedWriter {
     pub(super) async fn write_after_quorum_read(
         self: Arc<Self>,
         writing: WriteInProgress,
-    ) -> FinishedOrMoved {
+    ) -> FinishedOrRerouted {
         self.await_writable(writing.deadline).await;
-        if let Err(why) = self.await_replica_slots(&writing).await {
+        if let Err(why) = self.await_enough_live_replicas(&writing).await {
             return Ok(quorum_failure(why));
         }
         let has_script = writing.task.has_script();
         if has_script {
-            self.await_authority(&writing).await;
+            self.await_partition_catch_up(&writing).await;
         }
         if let NextHop::Elsewhere = self.core.next_hop(writing.region, &writing.task) {
             return Err(Box::new(writing.task));
         }
-        let taking_over = self.take_over(&writing, None, &[]);
+        let taking_over = self.claim_term_and_read_peers(&writing, None, &[]);
         let progress = &self.core.progress;
         let taken = progress.timeout_at(Some(writing.region), writing.deadline, taking_over);
         let (term, vetted) = match taken.await {
@@ -278,9 +280,10 @@ impl UnfencedWriter {
             Err(_) => return Ok(quorum_failure(WriteError::SlowTakeover)),
         };
         let keys = entry::key_ids(&writing.task);
-        let Some(guard) = entry::lock(&self.steps, keys, Mode::Exclusive, writing.deadline).await
+        let Some(guard) =
+            entry::lock(&self.steps, keys, KeyLockMode::Exclusive, writing.deadline).await
         else {
-            return Ok(Finished::too_few_replicas(entry::KEYS_LOCKED_ERROR));
+            return Ok(CommandResult::too_few_replicas(entry::KEYS_LOCKED_ERROR));
         };
         self.transfers
             .await_keys_released(writing.region, || writing.task.key_set())
@@ -291,18 +294,24 @@ impl UnfencedWriter {
         let check = |draft: &mut Draft| {
             is_vetted = self
                 .reader
-                .are_versions_checked(&vetted, &writing.task, |key| draft.stored_head(key));
+                .have_peers_checked_versions(&vetted, &writing.task, |key| draft.stored_head(key));
             is_vetted
                 .then_some(())
                 .ok_or_else(|| "ERR ask again".into())
         };
-        let evaluated = self.evaluate(&writing, &slots, term, check);
+        let evaluated = self.commit_locally_and_replicate(&writing, &slots, term, check);
         drop(guard);
         match evaluated {
             Ok((_, Some(attempt))) => Ok(self.await_quorum_and_reply(writing, attempt).await),
-            Ok((reply, None)) => self.confirm_unchanged(writing, Ok(reply), term).await,
+            Ok((reply, None)) => {
+                self.confirm_noop_write_with_peers(writing, Ok(reply), term)
+                    .await
+            }
             Err(_) if !is_vetted => self.retry_write(writing).await,
-            Err(error) => self.confirm_unchanged(writing, Err(error), term).await,
+            Err(error) => {
+                self.confirm_noop_write_with_peers(writing, Err(error), term)
+                    .await
+            }
         }
     }
 
@@ -312,7 +321,7 @@ impl UnfencedWriter {
     async fn await_writable(&self, deadline: Instant) {
         let latest = earlier_by(deadline, DOTS_MARGIN.of(self.core.timeout));
         let may_write = async {
-            self.given_leases.await_pre_restart_leases().await;
+            self.given_leases.await_pre_restart_lease_expiry().await;
             self.core.replica.identity().wait_until_actor_usable().await;
         };
         let _ = timeout_at(latest, may_write).await;
@@ -320,7 +329,10 @@ impl UnfencedWriter {
 
     /// Checks that enough replicas are live. Shortly after a view change, waits for the next view, which may have more replicas
     /// or another coordinator.
-    async fn await_replica_slots(&self, writing: &WriteInProgress) -> Result<(), WriteError> {
+    async fn await_enough_live_replicas(
+        &self,
+        writing: &WriteInProgress,
+    ) -> Result<(), WriteError> {
         let WriteInProgress { region, need, .. } = *writing;
         let latest = earlier_by(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         loop {
@@ -332,7 +344,7 @@ impl UnfencedWriter {
             if let NextHop::Elsewhere = self.core.next_hop(region, &writing.task) {
                 return Ok(());
             }
-            let until = latest.min(self.core.view_fresh_until());
+            let until = latest.min(self.core.view_considered_stable_at());
             if Instant::now() >= until {
                 return Err(why);
             }
@@ -342,7 +354,7 @@ impl UnfencedWriter {
 
     /// Waits until the whole partition has been pulled from peers, because a script's keys are not known in advance. After a
     /// timeout, the script runs on the local rows.
-    async fn await_authority(&self, writing: &WriteInProgress) {
+    async fn await_partition_catch_up(&self, writing: &WriteInProgress) {
         let latest = earlier_by(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         let region = writing.region;
         if self.core.view.load().owns_partition_but_not_region(region) {
@@ -360,19 +372,23 @@ impl UnfencedWriter {
         }
     }
 
-    /// Obtains and returns a term later than `deposed`. Then reads the write's rows from the owners that granted the term, and
-    /// from the extra nodes in `also`. The reachable replicas suffice.
-    pub(super) async fn take_over(
+    /// Obtains and returns a term later than `deposing_term`. Then reads the write's rows from the owners that granted the term,
+    /// and from `extra_peers`. The reachable replicas suffice.
+    pub(super) async fn claim_term_and_read_peers(
         &self,
         writing: &WriteInProgress,
-        deposed: Option<Term>,
-        also: &[NodeId],
-    ) -> Result<(Term, CheckedVersions), WriteError> {
-        if let Some(term) = deposed {
-            self.terms.adopt(writing.region.partition, term);
+        deposing_term: Option<Term>,
+        extra_peers: &[NodeId],
+    ) -> Result<(Term, PeerCheckedVersions), WriteError> {
+        if let Some(term) = deposing_term {
+            self.terms
+                .adopt_term_if_later(writing.region.partition, term);
         }
         for tried in 0.. {
-            match self.try_to_take_over(writing, also).await {
+            match self
+                .try_claim_term_and_read_peers(writing, extra_peers)
+                .await
+            {
                 Err(why)
                     if Instant::now() + RETRY_MARGIN.of(self.core.timeout) >= writing.deadline =>
                 {
@@ -386,18 +402,18 @@ impl UnfencedWriter {
         Err(WriteError::Rival)
     }
 
-    async fn try_to_take_over(
+    async fn try_claim_term_and_read_peers(
         &self,
         writing: &WriteInProgress,
-        also: &[NodeId],
-    ) -> Result<(Term, CheckedVersions), WriteError> {
+        extra_peers: &[NodeId],
+    ) -> Result<(Term, PeerCheckedVersions), WriteError> {
         let region = writing.region;
-        trace::note(TraceEvent::Claims(region.partition));
+        trace::record_event(TraceEvent::Claims(region.partition));
         let write = self.core.quorums.configured_w(region.db);
         let others = self.terms.peers_needed_for_takeover(region, write.into());
         let claimed = self.terms.get_or_claim_term(region, others).await;
         let granted_term = claimed.ok_or(WriteError::Rival)?;
-        let asking = self.peers_to_read(&granted_term, others, writing, also);
+        let asking = self.peers_to_read(&granted_term, others, writing, extra_peers);
         let rows = head_rows_of(region, &writing.task);
         let (responders, vetted) = self.reader.merge_from_peers(region, &rows, &asking).await?;
         if responders.len() >= asking.others {
@@ -407,7 +423,7 @@ impl UnfencedWriter {
         // term from other owners.
         self.terms
             .forget_grants(region.partition, granted_term.term);
-        Ok((granted_term.term, CheckedVersions::default()))
+        Ok((granted_term.term, PeerCheckedVersions::default()))
     }
 
     /// Returns the replicas to read before a write is evaluated: the owners that granted the term, then, in a sloppy quorum, the
@@ -415,16 +431,19 @@ impl UnfencedWriter {
     fn peers_to_read(
         &self,
         granted_term: &GrantedTerm,
-        others: usize,
+        responses_needed: usize,
         writing: &WriteInProgress,
-        also: &[NodeId],
+        extra_peers: &[NodeId],
     ) -> QuorumReadPlan {
-        let mut candidates: Nodes = also.iter().copied().collect();
+        let mut candidates: Nodes = extra_peers.iter().copied().collect();
         let view = self.core.view.load();
         let region = writing.region;
         let mut granted = self.terms.live_grantors(region.partition, granted_term);
-        granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
-        let others = also.len() + others.saturating_sub(also.len());
+        granted.retain(|node| {
+            view.ring.owners_of(region).contains(node) && !extra_peers.contains(node)
+        });
+        let responses_needed =
+            extra_peers.len() + responses_needed.saturating_sub(extra_peers.len());
         candidates.extend(granted);
         if !writing.need.strict {
             let slots = view.replica_slots(region);
@@ -435,13 +454,14 @@ impl UnfencedWriter {
                 .collect();
             candidates.extend(more);
         }
-        self.read_plan(others.min(candidates.len()), candidates)
+        self.read_plan(responses_needed.min(candidates.len()), candidates)
     }
 
-    /// Returns the options of the quorum read that precedes a write, which needs responses from `others` of the `candidates`.
-    fn read_plan(&self, others: usize, candidates: Nodes) -> QuorumReadPlan {
+    /// Returns the options of the quorum read that precedes a write, which needs responses from `responses_needed` of the
+    /// `candidates`.
+    fn read_plan(&self, responses_needed: usize, candidates: Nodes) -> QuorumReadPlan {
         QuorumReadPlan {
-            others,
+            others: responses_needed,
             candidates,
             timeout: READ_BEFORE_WRITE.of(self.core.timeout),
         }
@@ -453,15 +473,15 @@ impl UnfencedWriter {
         cell.unwrap_or_default()
     }
 
-    /// Runs the command over a draft, commits it locally, and sends the delta to the other replicas in commit order. `check` runs
-    /// first, under the region's lock, and may refuse the write.
-    fn evaluate(
+    /// Runs the command over a draft, commits it locally, and sends the delta to the other replicas in commit order.
+    /// `precondition` runs first, under the region's lock, and may refuse the write.
+    fn commit_locally_and_replicate(
         &self,
         writing: &WriteInProgress,
         slots: &ReplicaSlots,
         term: Term,
-        mut check: impl FnMut(&mut Draft) -> Result<(), CommandError>,
-    ) -> Result<(Reply, Option<Attempt>), CommandError> {
+        mut precondition: impl FnMut(&mut Draft) -> Result<(), CommandError>,
+    ) -> Result<(Reply, Option<ReplicationAttempt>), CommandError> {
         let under = SendOptions {
             term: Some(term),
             stand_ins_check: !writing.need.strict,
@@ -472,13 +492,15 @@ impl UnfencedWriter {
                 .start_fan_out(slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {
-            check(draft)?;
-            draft.set_backing(self.backing_for_write(writing.region, slots));
-            let answer = self.evaluator.fail_if_damaged(&writing.task, || {
-                self.evaluator.run_write(&writing.task, draft, &mut noted)
-            });
+            precondition(draft)?;
+            draft.set_replica_backing(self.replica_backing_for_write(writing.region, slots));
+            let answer = self
+                .evaluator
+                .run_and_fail_on_corruption(&writing.task, || {
+                    self.evaluator.run_write(&writing.task, draft, &mut noted)
+                });
             self.evaluator.issue_dot_for_removals(draft);
-            trace::note(TraceEvent::Evaluated);
+            trace::record_event(TraceEvent::Evaluated);
             answer
         };
         let (reply, commit) = self.evaluator.evaluate_and_commit(
@@ -488,33 +510,33 @@ impl UnfencedWriter {
             Some(replicate),
         )?;
         self.publisher.publish_effects(noted);
-        Ok(self.reply_and_attempt(writing.region, slots, term, reply, commit))
+        Ok(self.track_replication_of_commit(writing.region, slots, term, reply, commit))
     }
 
     /// Returns what an unfenced write to these replicas rests on.
-    fn backing_for_write(&self, region: Region, slots: &ReplicaSlots) -> Backing {
+    fn replica_backing_for_write(&self, region: Region, slots: &ReplicaSlots) -> ReplicaBacking {
         let owners = slots.owners[0];
-        let reached = voters(slots, 0, true).count();
+        let reached = nodes_counted_in_quorum(slots, 0, true).count();
         let write = usize::from(self.core.quorums.configured_w(region.db)).min(owners);
         if reached + write <= owners && !self.terms.is_authoritative_in(region) {
-            Backing::PartialCopy
+            ReplicaBacking::PartialCopy
         } else if reached < write {
-            Backing::StandIns
+            ReplicaBacking::StandIns
         } else {
-            Backing::Owners
+            ReplicaBacking::Owners
         }
     }
 
-    /// Returns the reply of a locally committed write, and the `Attempt` that tracks its replication. There is no `Attempt` if
+    /// Returns the reply of a locally committed write, and the `ReplicationAttempt` that tracks its replication. There is no `ReplicationAttempt` if
     /// the write changed nothing.
-    pub(super) fn reply_and_attempt(
+    pub(super) fn track_replication_of_commit(
         &self,
         region: Region,
         slots: &ReplicaSlots,
         term: Term,
         reply: Reply,
         commit: Option<ReplicatingCommit>,
-    ) -> (Reply, Option<Attempt>) {
+    ) -> (Reply, Option<ReplicationAttempt>) {
         let Some(Commit {
             last,
             ticket,
@@ -526,9 +548,9 @@ impl UnfencedWriter {
             return (reply, None);
         };
         self.replicator
-            .add_local_commit(&mut fan_out, slots, ticket);
+            .add_local_commit_as_ack(&mut fan_out, slots, ticket);
         self.replicator.mark_if_deposed(region, term, &mut fan_out);
-        let attempt = Attempt {
+        let attempt = ReplicationAttempt {
             reply,
             outcome: CommandOutcome::Done,
             term,
@@ -543,8 +565,8 @@ impl UnfencedWriter {
     pub(super) async fn await_quorum_and_reply(
         self: Arc<Self>,
         writing: WriteInProgress,
-        mut attempt: Attempt,
-    ) -> Finished {
+        mut attempt: ReplicationAttempt,
+    ) -> CommandResult {
         let WriteInProgress { need, deadline, .. } = writing;
         for tried in 0.. {
             let acks = attempt.fan_out.await_acks(&self.replicator, need, deadline);
@@ -552,12 +574,13 @@ impl UnfencedWriter {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
                     let why = attempt.fan_out.quorum_error(&self.replicator, need);
-                    return self.give_up(writing, attempt, why);
+                    return self.give_up_with_unknown_outcome(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
-                    let resolving = self.resolve_before_deadline(&writing, &mut attempt, tried);
+                    let resolving =
+                        self.resolve_conflict_by_deadline(&writing, &mut attempt, tried);
                     if let Err(why) = resolving.await {
-                        return self.give_up(writing, attempt, why);
+                        return self.give_up_with_unknown_outcome(writing, attempt, why);
                     }
                 }
             }
@@ -565,20 +588,20 @@ impl UnfencedWriter {
         let fan_out = attempt.fan_out;
         fan_out
             .pending_nodes()
-            .for_each(|node| trace::note(TraceEvent::Leaves(node)));
-        trace::note(TraceEvent::Enough(fan_out.ack_count(0, need.strict)));
+            .for_each(|node| trace::record_event(TraceEvent::Leaves(node)));
+        trace::record_event(TraceEvent::Enough(fan_out.ack_count(0, need.strict)));
         metrics::write_waited(need.replicas, fan_out.elapsed());
         self.record_ack_metrics(fan_out.acked_slots());
         let stored = fan_out.acked_slots().iter().copied();
         let mut finished = self.build_result(&writing, attempt.reply, Some(attempt.last), stored);
         finished.outcome = attempt.outcome;
-        self.replicator.finish_fan_out(fan_out);
+        self.replicator.finish_fan_out_in_background(fan_out);
         finished
     }
 
-    fn record_ack_metrics(&self, stored: &[ReplicaSlot]) {
+    fn record_ack_metrics(&self, acked_slots: &[ReplicaSlot]) {
         let me = self.core.view.load().me;
-        for slot in stored {
+        for slot in acked_slots {
             metrics::acknowledged(match (slot.node == me, slot.stands_in_for, slot.votes) {
                 (_, _, false) => Acknowledged::NonVoting,
                 (true, ..) => Acknowledged::Coordinator,
@@ -591,15 +614,15 @@ impl UnfencedWriter {
     /// Stops waiting for a write, and replies that its outcome is unknown. Replication continues in the background if capacity
     /// allows. The write is then undone if another coordinator turns out to have written concurrently, since otherwise both
     /// writes would seem to have succeeded.
-    fn give_up(
+    fn give_up_with_unknown_outcome(
         self: Arc<Self>,
         writing: WriteInProgress,
-        mut attempt: Attempt,
+        mut attempt: ReplicationAttempt,
         why: WriteError,
-    ) -> Finished {
-        attempt.fan_out.release_term();
+    ) -> CommandResult {
+        attempt.fan_out.stop_delaying_takeover();
         if writing.abandoned {
-            return Finished::unknown_outcome(why);
+            return CommandResult::unknown_outcome(why);
         }
         metrics::UNKNOWN_OUTCOMES.increment();
         let weight = attempt.fan_out.delta().approx_bytes().min(COUNTED_FROM);
@@ -615,22 +638,22 @@ impl UnfencedWriter {
                 drop(Box::pin(self.await_quorum_and_reply(writing, attempt)).await)
             }));
         }
-        Finished::unknown_outcome(why)
+        CommandResult::unknown_outcome(why)
     }
 
     fn build_result(
         &self,
         writing: &WriteInProgress,
         reply: Reply,
-        last: Option<Dot>,
-        stored: impl IntoIterator<Item = ReplicaSlot>,
-    ) -> Finished {
+        last_dot: Option<Dot>,
+        acked_slots: impl IntoIterator<Item = ReplicaSlot>,
+    ) -> CommandResult {
         let WriteInProgress { region, need, .. } = *writing;
-        let finished = Finished::done(reply, last.map(|last| (region, last)));
+        let finished = CommandResult::done(reply, last_dot.map(|last_dot| (region, last_dot)));
         if !writing.task.quorum.report {
             return finished;
         }
-        let mut nodes: Nodes = stored.into_iter().map(|slot| slot.node).collect();
+        let mut nodes: Nodes = acked_slots.into_iter().map(|slot| slot.node).collect();
         if nodes.is_empty() {
             // A write that changed nothing was sent to no replica, so its `REPORT` reply lists only this node.
             nodes.push(self.core.view.load().me);
@@ -640,9 +663,9 @@ impl UnfencedWriter {
     }
 }
 
-fn quorum_failure(why: impl Display) -> Finished {
+fn quorum_failure(why: impl Display) -> CommandResult {
     metrics::WRITE_QUORUM_FAILURES.increment();
-    Finished::too_few_replicas(why)
+    CommandResult::too_few_replicas(why)
 }
 
 fn earlier_by(deadline: Instant, time: Duration) -> Instant {

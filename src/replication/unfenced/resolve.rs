@@ -18,16 +18,16 @@ use std::convert::identity;
 
 use tokio::time::Instant;
 
-use super::{Attempt, UnfencedWriter, WriteInProgress};
+use super::{ReplicationAttempt, UnfencedWriter, WriteInProgress};
 use crate::base::id::Term;
-use crate::causality::counter::share_of;
+use crate::causality::counter::counter_share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
 use crate::cluster::view::ReplicaSlots;
 use crate::commands::CommandError;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::metrics;
-use crate::model::{Delta, Draft, Fault, RowKey, View, WriteOutcome};
+use crate::model::{ConflictStatus, Delta, Draft, Fault, RowKey, View};
 use crate::replication::fan_out::SendOptions;
 use crate::replication::shared::effects::PendingEffects;
 use crate::replication::shared::trace::{self, TraceEvent};
@@ -51,49 +51,51 @@ enum ConflictDecision {
 impl UnfencedWriter {
     /// Resolves a write's conflict with a concurrent write, or fails if the deadline has passed. While a large operation makes
     /// progress in the region, the first `MAX_LATE_TRIES` tries may run past the deadline.
-    pub(super) async fn resolve_before_deadline(
+    pub(super) async fn resolve_conflict_by_deadline(
         &self,
         writing: &WriteInProgress,
-        attempt: &mut Attempt,
-        tried: u32,
+        attempt: &mut ReplicationAttempt,
+        retries: u32,
     ) -> Result<(), WriteError> {
         let region = Some(writing.region);
         let progress = &self.core.progress;
         let has_time = Instant::now() <= writing.deadline
-            || tried < MAX_LATE_TRIES && progress.extended_deadline(region).is_some();
+            || retries < MAX_LATE_TRIES && progress.extended_deadline(region).is_some();
         if !has_time {
             return Err(WriteError::Rival);
         }
-        trace::note(TraceEvent::ResolvesConflict);
-        let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
+        trace::record_event(TraceEvent::ResolvesConflict);
+        let resolving = Box::pin(self.resolve_conflict(writing, attempt, retries));
         let resolved = progress.timeout_at(region, writing.deadline, resolving);
         resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
     /// Handles a write for which a replica reported a later term or a conflicting version: takes over as coordinator, and
-    /// replaces `attempt` with a new one. `tried` is the number of earlier calls for this write.
+    /// replaces `attempt` with a new one. `retries` is the number of earlier calls for this write.
     async fn resolve_conflict(
         &self,
         writing: &WriteInProgress,
-        attempt: &mut Attempt,
-        tried: u32,
+        attempt: &mut ReplicationAttempt,
+        retries: u32,
     ) -> Result<(), WriteError> {
         let region = writing.region;
         let deposed = attempt.fan_out.deposing_term();
-        let conflicts = attempt.fan_out.conflicts().to_vec();
+        let conflicts = attempt.fan_out.nodes_with_conflicts().to_vec();
         // A node that takes over first waits for the previous coordinator's large writes. If another node is competing for the
         // term, stop counting this write as in progress, or each node could wait for the other.
         if deposed.is_some() || self.core.replica.terms().latest(region.partition) != attempt.term {
-            attempt.fan_out.release_term();
+            attempt.fan_out.stop_delaying_takeover();
         }
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
             // Back off, so that two coordinators do not depose each other in lockstep.
-            self.terms.back_off(tried).await;
+            self.terms.back_off(retries).await;
         } else {
             metrics::CONFLICTS.increment();
         }
-        let (term, _) = self.take_over(writing, deposed, &conflicts).await?;
+        let (term, _) = self
+            .claim_term_and_read_peers(writing, deposed, &conflicts)
+            .await?;
         if term != attempt.term {
             // This node's term has changed since it sent the write. Another node may have coordinated between the two terms, so
             // treat the write as that of a deposed coordinator.
@@ -102,8 +104,11 @@ impl UnfencedWriter {
         let slots = self.core.view.load().replica_slots(region);
         let delta = attempt.fan_out.delta();
         let now = self.core.env.now_ms();
-        let outcome = self.core.replica.outcome_of_attempt(region, delta, now)?;
-        let under = SendOptions::without_stand_in_check(Some(term));
+        let outcome = self
+            .core
+            .replica
+            .outcome_of_write_attempt(region, delta, now)?;
+        let under = SendOptions::no_stand_in_conflict_check(Some(term));
         *attempt = match self.decide_conflict(writing, attempt, outcome) {
             ConflictDecision::Stands => self.replicate_again(&slots, attempt, under, None),
             ConflictDecision::Replies(reply) => {
@@ -112,7 +117,7 @@ impl UnfencedWriter {
             ConflictDecision::Again if Instant::now() > writing.deadline && !writing.abandoned => {
                 return Err(WriteError::Rival);
             }
-            ConflictDecision::Again => self.evaluate_again(writing, &slots, attempt, term)?,
+            ConflictDecision::Again => self.undo_and_rerun_write(writing, &slots, attempt, term)?,
         };
         Ok(())
     }
@@ -120,10 +125,13 @@ impl UnfencedWriter {
     fn decide_conflict(
         &self,
         writing: &WriteInProgress,
-        attempt: &Attempt,
-        outcome: WriteOutcome,
+        attempt: &ReplicationAttempt,
+        outcome: ConflictStatus,
     ) -> ConflictDecision {
-        let (delta, conditional) = (attempt.fan_out.delta(), attempt.fan_out.is_conditional());
+        let (delta, conditional) = (
+            attempt.fan_out.delta(),
+            attempt.fan_out.is_conditional_write(),
+        );
         // A pending owner reports a conflict for a stale row too. Then this node has received no new version meanwhile.
         let is_spurious = || {
             let replica = &self.core.replica;
@@ -131,14 +139,14 @@ impl UnfencedWriter {
                 && !replica.has_remote_changes_since(writing.region, attempt.last)
         };
         // A client's context defines what its write replaces, and the write's dot may already be in another client's context.
-        if has_client_context(writing) || is_spurious() {
+        if has_client_causal_context(writing) || is_spurious() {
             return ConflictDecision::Stands;
         }
-        let is_contested = outcome == WriteOutcome::Contested;
+        let is_contested = outcome == ConflictStatus::Contested;
         let mut removals = delta.rows.iter().map(|(_, change)| is_pure_delete(change));
         let runs_again = if !writing.task.is_command() {
             // An increment would count twice. A second run might also write other keys, and lose the values that the first replaced.
-            let counts = new_versions(delta).any(|version| share_of(version).is_some());
+            let counts = new_versions(delta).any(|version| counter_share_of(version).is_some());
             is_contested
                 && !(counts || conditional && (attempt.took_sums || supersedes_any_version(delta)))
         } else if delta.has_only_increments() {
@@ -149,7 +157,7 @@ impl UnfencedWriter {
             // A second run would not find the removed data. Only a plain deletion is repeated, for the versions that it had not seen.
             !(writing.abandoned || attempt.took_sums)
                 && removals.all(identity)
-                && (is_contested || self.has_undeleted_versions(delta))
+                && (is_contested || self.has_versions_surviving_delete(delta))
         } else {
             // Undoing a write also loses the value that it replaced, which the competing write may never have seen.
             is_contested && !(conditional && supersedes_any_version(delta))
@@ -162,12 +170,12 @@ impl UnfencedWriter {
     }
 
     /// Returns whether a row that `delta` deletes still holds a concurrent version, which the deleting command had not seen.
-    fn has_undeleted_versions(&self, delta: &Delta) -> bool {
+    fn has_versions_surviving_delete(&self, delta: &Delta) -> bool {
         let now = self.core.env.now_ms();
         let mut deleted = delta.rows.iter().filter(|(_, it)| is_pure_delete(it));
         deleted.any(|(row, change)| {
             let cell = self.core.replica.reader().cell(delta.region, row);
-            cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
+            cell.is_ok_and(|cell| delta.has_concurrent_version(change, &cell, now))
         })
     }
 
@@ -180,9 +188,9 @@ impl UnfencedWriter {
         };
         let is_share = |version: &&Version| matches!(version.payload, Payload::Share(_));
         let mine = change.new.iter().find(is_share)?;
-        let (name, then) = share_of(mine)?;
+        let (name, then) = counter_share_of(mine)?;
         let cell = self.core.replica.reader().cell(delta.region, row).ok()?;
-        let mut runs = cell.versions().iter().filter_map(share_of);
+        let mut runs = cell.versions().iter().filter_map(counter_share_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
         let now_ms = self.core.env.now_ms();
@@ -197,26 +205,26 @@ impl UnfencedWriter {
     fn replicate_again(
         &self,
         slots: &ReplicaSlots,
-        attempt: &Attempt,
-        under: SendOptions,
+        attempt: &ReplicationAttempt,
+        options: SendOptions,
         reply: Option<Reply>,
-    ) -> Attempt {
+    ) -> ReplicationAttempt {
         let fan_out = &attempt.fan_out;
-        let term = under.term.unwrap_or(attempt.term);
+        let term = options.term.unwrap_or(attempt.term);
         let mut delta = fan_out.delta().clone();
-        let conditional = fan_out.is_conditional();
+        let conditional = fan_out.is_conditional_write();
         if conditional {
-            self.mark_local_versions_kept(&mut delta);
+            self.mark_local_siblings_as_seen(&mut delta);
         }
         let region = delta.region;
         let replicator = &self.replicator;
-        let mut fan_out = replicator.start_fan_out(slots, delta, under, conditional);
+        let mut fan_out = replicator.start_fan_out(slots, delta, options, conditional);
         // Count this node towards the quorum once the delta is committed here. The delta is already in the commit queue, so
         // waiting for the queue's last ticket suffices.
         let ticket = self.core.replica.committer().last_submitted();
-        replicator.add_local_commit(&mut fan_out, slots, ticket);
+        replicator.add_local_commit_as_ack(&mut fan_out, slots, ticket);
         replicator.mark_if_deposed(region, term, &mut fan_out);
-        Attempt {
+        ReplicationAttempt {
             reply: reply.unwrap_or_else(|| attempt.reply.clone()),
             term,
             fan_out,
@@ -226,7 +234,7 @@ impl UnfencedWriter {
 
     /// Adds to `delta.kept` the other versions that this replica now has in the delta's rows. Replicas then treat them as seen by
     /// the write, and do not report them as conflicts.
-    fn mark_local_versions_kept(&self, delta: &mut Delta) {
+    fn mark_local_siblings_as_seen(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
             let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
                 continue;
@@ -239,24 +247,24 @@ impl UnfencedWriter {
     }
 
     /// Undoes a write that had a conflict, and runs its command again. Both happen in one draft, and so commit atomically.
-    fn evaluate_again(
+    fn undo_and_rerun_write(
         &self,
         writing: &WriteInProgress,
         slots: &ReplicaSlots,
-        attempt: &Attempt,
+        attempt: &ReplicationAttempt,
         term: Term,
-    ) -> Result<Attempt, WriteError> {
+    ) -> Result<ReplicationAttempt, WriteError> {
         let former = attempt.fan_out.delta();
         // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
-            draft.set_backing(self.backing_for_write(former.region, slots));
+            draft.set_replica_backing(self.replica_backing_for_write(former.region, slots));
             let answer =
                 self.evaluator
                     .run_write(&writing.task, draft, &mut PendingEffects::default());
             self.evaluator.issue_dot_for_removals(draft);
             answer
         };
-        let under = SendOptions::without_stand_in_check(Some(term));
+        let under = SendOptions::no_stand_in_conflict_check(Some(term));
         let (replica, replicator) = (&self.core.replica, &self.replicator);
         let replicate =
             Some(|delta, conditional| replicator.start_fan_out(slots, delta, under, conditional));
@@ -283,9 +291,10 @@ impl UnfencedWriter {
                 (error.into_reply(), commit)
             }
         };
-        let (_, again) = self.reply_and_attempt(writing.region, slots, term, reply, commit);
+        let (_, again) =
+            self.track_replication_of_commit(writing.region, slots, term, reply, commit);
         let again = again.ok_or(WriteError::NothingToWithdraw)?;
-        Ok(Attempt {
+        Ok(ReplicationAttempt {
             outcome,
             took_sums: attempt.took_sums | again.took_sums,
             ..again
@@ -302,7 +311,7 @@ fn is_pure_delete(change: &RowChange) -> bool {
 
 /// Returns whether a client's causal context defines what the command replaces, as in `DYNAMO PUT` and `DYNAMO DEL`. False for
 /// internal commands.
-fn has_client_context(writing: &WriteInProgress) -> bool {
+fn has_client_causal_context(writing: &WriteInProgress) -> bool {
     writing.task.spec.has(Mark::NamesContext)
 }
 

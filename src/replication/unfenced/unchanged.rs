@@ -9,16 +9,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{FinishedOrMoved, UnfencedWrite, UnfencedWriter, WriteInProgress, quorum_failure};
+use super::{FinishedOrRerouted, UnfencedWrite, UnfencedWriter, WriteInProgress, quorum_failure};
 use crate::base::id::{Region, Term};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, CommandError};
 use crate::replication::read::head_rows_of;
-use crate::replication::shared::quorum::{Nodes, RequiredQuorum, voters};
+use crate::replication::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{Finished, Task};
+use crate::replication::{CommandResult, Task};
 
 /// From this many retries on, a write backs off before each one, since it may have to wait for a read lease to expire.
 const RETRIES_BEFORE_BACKOFF: u32 = 8;
@@ -38,8 +38,8 @@ fn needs_peer_confirmation(need: RequiredQuorum, answer: &Answer) -> bool {
 
 impl UnfencedWriter {
     /// Replies to a write that changed nothing. Its result may be based on stale data, so the reply waits until [peers confirm
-    /// it](UnfencedWriter::confirm_unchanged), unless it needs no peers or is covered by read leases.
-    pub(super) fn start_confirm_unchanged(
+    /// it](UnfencedWriter::confirm_noop_write_with_peers), unless it needs no peers or is covered by read leases.
+    pub(super) fn start_confirming_noop_write(
         self: Arc<Self>,
         view: &ClusterView,
         writing: WriteInProgress,
@@ -47,41 +47,45 @@ impl UnfencedWriter {
         term: Term,
     ) -> UnfencedWrite {
         let WriteInProgress { region, need, .. } = writing;
-        if !needs_peer_confirmation(need, &answer) || self.leases.check_and_renew(view, region) {
-            UnfencedWrite::Done(self.answer_unchanged(&writing, answer))
+        if !needs_peer_confirmation(need, &answer)
+            || self.leases.check_lease_quorum_and_renew(view, region)
+        {
+            UnfencedWrite::Done(self.reply_to_noop_write(&writing, answer))
         } else {
-            UnfencedWrite::Later(Box::pin(self.confirm_unchanged(writing, answer, term)))
+            UnfencedWrite::Later(Box::pin(
+                self.confirm_noop_write_with_peers(writing, answer, term),
+            ))
         }
     }
 
     /// Replies to a write command that changed nothing. If its term cannot be confirmed and replicas have newer
     /// data, the command is evaluated again.
-    pub(super) async fn confirm_unchanged(
+    pub(super) async fn confirm_noop_write_with_peers(
         self: Arc<Self>,
         mut writing: WriteInProgress,
         answer: Answer,
         term: Term,
-    ) -> FinishedOrMoved {
+    ) -> FinishedOrRerouted {
         let WriteInProgress { region, need, .. } = writing;
         if !needs_peer_confirmation(need, &answer) {
-            return Ok(self.answer_unchanged(&writing, answer));
+            return Ok(self.reply_to_noop_write(&writing, answer));
         }
         let before = self.local_dots_and_digests(region, &writing.task);
         if self.is_term_confirmed(region, term).await {
-            return Ok(self.answer_unchanged(&writing, answer));
+            return Ok(self.reply_to_noop_write(&writing, answer));
         }
         // If the term has changed, evaluate the command again. Do so only once: with sloppy quorums, two coordinators could
         // keep deposing each other.
         if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
             return self.retry_write(writing).await;
         }
-        let ticket = self.core.replica.last_ticket(region);
+        let ticket = self.core.replica.last_commit_ticket(region);
         if let Err(error) = self.core.replica.committer().wait(ticket).await {
-            return Ok(Finished::too_few_replicas(error));
+            return Ok(CommandResult::too_few_replicas(error));
         }
         // During an ownership change, a quorum of the pending owners (side 1) must have the data too.
         for side in [0, 1] {
-            let reading = self.read_quorum_of_side(side, region, need, &writing.task);
+            let reading = self.read_from_joint_quorum_side(side, region, need, &writing.task);
             if let Err(finished) = reading.await {
                 return Ok(finished);
             }
@@ -93,18 +97,21 @@ impl UnfencedWriter {
         {
             return self.retry_write(writing).await;
         }
-        Ok(self.answer_unchanged(&writing, answer))
+        Ok(self.reply_to_noop_write(&writing, answer))
     }
 
     /// Returns whether this node is still the coordinator under `term`: enough owners know no later term, or have given it a read
     /// lease.
     async fn is_term_confirmed(&self, region: Region, term: Term) -> bool {
         let held = [(region, term)];
-        self.leases.unconfirmed_regions(&held).await.is_empty()
+        self.leases
+            .regions_with_unconfirmed_term(&held)
+            .await
+            .is_empty()
     }
 
-    fn answer_unchanged(&self, writing: &WriteInProgress, answer: Answer) -> Finished {
-        answer.map_or_else(Finished::from, |reply| {
+    fn reply_to_noop_write(&self, writing: &WriteInProgress, answer: Answer) -> CommandResult {
+        answer.map_or_else(CommandResult::from, |reply| {
             self.build_result(writing, reply, None, [])
         })
     }
@@ -114,7 +121,7 @@ impl UnfencedWriter {
     pub(super) fn retry_write(
         self: Arc<Self>,
         mut writing: WriteInProgress,
-    ) -> BoxFuture<'static, FinishedOrMoved> {
+    ) -> BoxFuture<'static, FinishedOrRerouted> {
         Box::pin(async move {
             writing.repeats += 1;
             if let Some(tried) = writing.repeats.checked_sub(RETRIES_BEFORE_BACKOFF) {
@@ -137,17 +144,17 @@ impl UnfencedWriter {
         head_rows_of(region, task).iter().map(known).collect()
     }
 
-    async fn read_quorum_of_side(
+    async fn read_from_joint_quorum_side(
         &self,
         side: usize,
         region: Region,
         need: RequiredQuorum,
         task: &Task,
-    ) -> Result<(), Finished> {
+    ) -> Result<(), CommandResult> {
         let view = self.core.view.load_full();
         let slots = view.replica_slots(region);
         let replicas = need.asked.min(slots.owners[side]);
-        let counting = voters(&slots, side, need.strict);
+        let counting = nodes_counted_in_quorum(&slots, side, need.strict);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let have = here.len();
         let rows = head_rows_of(region, task);
@@ -163,7 +170,7 @@ impl UnfencedWriter {
                 "{} of {replicas} replicas answered",
                 have + responders.len()
             ))),
-            Err(fault) => Err(Finished::too_few_replicas(fault)),
+            Err(fault) => Err(CommandResult::too_few_replicas(fault)),
         }
     }
 }

@@ -16,8 +16,8 @@ pub(super) fn try_pay(
     spec: Option<&'static Spec>,
     args: &Arguments,
 ) -> bool {
-    let credit = node.coordinator.credit();
-    !credit.is_on()
+    let credit = node.coordinator.write_credit();
+    !credit.is_throttling_writes()
         || adding(session, spec, args).is_none()
         || !credit.is_data_limit_reached() && credit.try_spend(args)
 }
@@ -31,12 +31,12 @@ pub(super) async fn pay(
     spec: Option<&'static Spec>,
     args: &Arguments,
 ) -> Result<(), CommandError> {
-    let credit = node.coordinator.credit();
-    if credit.is_on()
+    let credit = node.coordinator.write_credit();
+    if credit.is_throttling_writes()
         && let Some(spec) = adding(session, spec, args)
     {
         credit.spend(args).await;
-        if node.evictor.is_full().await && spec.flags.has(Flags::DENYOOM) {
+        if node.evictor.is_any_node_over_data_limit().await && spec.flags.has(Flags::DENYOOM) {
             stats.rejected(spec);
             return Err(DATA_FULL.into());
         }

@@ -28,8 +28,10 @@ use crate::config::OutputLimit;
 use crate::memory::{HEADROOM, Share};
 use crate::metrics;
 use crate::node::Node;
-use crate::replication::Finished;
-use crate::replication::shared::large::long_replies::{count_remaining, encode_next_elements};
+use crate::replication::CommandResult;
+use crate::replication::shared::large::long_replies::{
+    count_remaining_elements, encode_next_elements,
+};
 use crate::resp::{Long, Protocol, Reply};
 use crate::server::clients::Unread;
 use crate::server::listener::close_and_drain;
@@ -283,7 +285,7 @@ impl Connection {
             // The commit failed, so one error replaces all replies that depend on it. The client cannot match replies to requests
             // after that, so the connection closes.
             self.replies.truncate(at);
-            self.encode(&Finished::unknown_outcome(error).reply);
+            self.encode(&CommandResult::unknown_outcome(error).reply);
             ended = Err(End::AfterReply);
         }
         // Send invalidations after the replies, or the client could cache a value that is already invalidated. With `REDIRECT`
@@ -361,7 +363,9 @@ impl Connection {
         let mut part = BytesMut::new();
         let mut more = true;
         let shape = long.shape();
-        let count = count_remaining(&*env, long).await.ok_or(End::Gone)?;
+        let count = count_remaining_elements(&*env, long)
+            .await
+            .ok_or(End::Gone)?;
         shape.put_head(count, protocol, &mut part);
         while more {
             let put = move |item: &Reply, left, out: &mut BytesMut| {

@@ -4,7 +4,7 @@
 use super::Connection;
 use crate::commands::core::spec::Flags;
 use crate::commands::{Session, Spec};
-use crate::coordinator::tracking::HoldBack;
+use crate::coordinator::tracking::InvalidationDelay;
 
 impl Connection {
     /// Appends the invalidations that have arrived to the output.
@@ -26,7 +26,7 @@ impl Connection {
     pub(super) fn release_invalidations(&self) {
         self.server
             .tracking
-            .delay_invalidations(self.session.id, HoldBack::Nothing);
+            .delay_invalidations(self.session.id, InvalidationDelay::Nothing);
     }
 }
 

@@ -7,7 +7,7 @@ use crate::memory::HEADROOM;
 use crate::node::CurrentNode;
 use crate::replication::MANY_ARGUMENTS;
 use crate::resp::{Long, Protocol, Reply, ReplyShape, encode};
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// Values of at least this size are streamed to the client in parts of [`FLUSH_BYTES`](super::FLUSH_BYTES).
 const LARGE_BYTES: usize = 4 << 20;
@@ -19,7 +19,7 @@ pub(super) struct ReplyBuffer {
     /// Streamed replies, each with its offset in the output buffer.
     long: Vec<(usize, Protocol, Long)>,
     /// The commit that replies in the buffer wait for, and where in the buffer the first of them begins.
-    commit: Option<(Ticket, usize)>,
+    commit: Option<(CommitTicket, usize)>,
     /// Where in the buffer the replies begin that are never sent.
     end: Option<usize>,
 }
@@ -48,7 +48,7 @@ impl ReplyBuffer {
 
     /// Records that the replies buffered from now on must not be sent until the write with `ticket` is committed.
     #[inline]
-    pub(super) fn depend_on(&mut self, ticket: Ticket) {
+    pub(super) fn depend_on(&mut self, ticket: CommitTicket) {
         let (last, _) = self.commit.get_or_insert((ticket, self.output.len()));
         *last = ticket.max(*last);
     }
@@ -60,7 +60,7 @@ impl ReplyBuffer {
     /// Takes the ticket of the commit that must finish before the buffered replies are sent, and the buffer offset of the first
     /// reply that waits for it.
     #[inline]
-    pub(super) fn take_commit(&mut self) -> Option<(Ticket, usize)> {
+    pub(super) fn take_commit(&mut self) -> Option<(CommitTicket, usize)> {
         self.commit.take()
     }
 

@@ -24,10 +24,10 @@ use crate::coordinator::scripts::read_keys;
 use crate::memory::HEADROOM;
 use crate::node::Node;
 use crate::replication::shared::transaction;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::tracking::lists_reads;
-use crate::storage::Ticket;
+use crate::storage::CommitTicket;
 
 /// The memory overhead of a command queued by `MULTI`, excluding its arguments.
 const QUEUED_BYTES: u64 = 64;
@@ -227,7 +227,7 @@ impl Connection {
         node: &Arc<Node>,
         mut queue: Vec<Queued>,
         watched: &[WatchedKey],
-    ) -> (Finished, Option<Ticket>) {
+    ) -> (CommandResult, Option<CommitTicket>) {
         let (db, early) = (self.session.db, count_early(&queue));
         let coordinator = &node.coordinator;
         if early > 0 {
@@ -288,7 +288,7 @@ impl Connection {
         if !queued.uses_keys() {
             let news = News::of(&queued.call()).filter(|_| publishes);
             return news.map_or(Role::Deferred, |it| {
-                Role::InStep(Some(transaction::publish_arguments(it)))
+                Role::InStep(Some(transaction::encode_publish_call(it)))
             });
         }
         if let Some(Prefixed { quorum, inner }) = Prefixed::of(&queued.call()) {
@@ -330,7 +330,7 @@ impl Connection {
         (db, quorum): (Db, Quorum),
         queue: &[Queued],
         watched: &[WatchedKey],
-    ) -> (Finished, Option<Ticket>) {
+    ) -> (CommandResult, Option<CommitTicket>) {
         let commands = || queue.iter().filter_map(|it| Some((it.db, it.in_step()?)));
         if commands().next().is_none() && watched.is_empty() {
             return (Reply::Array(Vec::new()).into(), None);
@@ -338,10 +338,15 @@ impl Connection {
         let session = &self.session;
         let task = || Task {
             requester: session.requester.clone(),
-            ..transaction::exec_task(db, quorum, watched, commands())
+            ..transaction::build_exec_task(db, quorum, watched, commands())
         };
-        match finished(node.coordinator.start_step(task(), session.mode)).await {
-            (data, _) if data.needs_wider_scope() => (
+        match finished(
+            node.coordinator
+                .start_atomic_task_on_any_keys(task(), session.mode),
+        )
+        .await
+        {
+            (data, _) if data.needs_other_regions() => (
                 Box::pin(self.server.run_with_questions(node, session, task())).await,
                 None,
             ),
@@ -390,8 +395,8 @@ impl Connection {
         &mut self,
         node: &Arc<Node>,
         queue: Vec<Queued>,
-        data: Finished,
-    ) -> Finished {
+        data: CommandResult,
+    ) -> CommandResult {
         let Reply::Array(replies) = data.reply else {
             return data;
         };
@@ -405,7 +410,7 @@ impl Connection {
                 let mut reply = replies.next().unwrap_or(Reply::Nil);
                 let tracking = &self.server.tracking;
                 if queued.lists_reads {
-                    reply = read_keys::track_and_strip_keys(reply, tracking, self.session.id);
+                    reply = read_keys::track_and_strip_read_keys(reply, tracking, self.session.id);
                 }
                 // A `CLIENT TRACKING` inside `MULTI` runs after the transaction's data commands, so the keys that they read were
                 // not tracked. Invalidate the client's whole cache.
@@ -426,13 +431,18 @@ impl Connection {
                 self.run_queued(node, &queued).await
             });
         }
-        Finished {
+        CommandResult {
             reply: Reply::Array(all),
             ..data
         }
     }
 
-    fn start_now(&mut self, node: &Arc<Node>, spec: &'static Spec, args: Arguments) -> Started {
+    fn start_now(
+        &mut self,
+        node: &Arc<Node>,
+        spec: &'static Spec,
+        args: Arguments,
+    ) -> StartedCommand {
         let (server, session) = (&self.server, &mut self.session);
         server.start(node, session, Ok(spec), args, &self.wrote).0
     }
@@ -480,10 +490,10 @@ fn count_early(queue: &[Queued]) -> usize {
 }
 
 /// Awaits a started command. Returns its result, and the commit that its reply must wait for.
-pub(super) async fn finished(started: Started) -> (Finished, Option<Ticket>) {
+pub(super) async fn finished(started: StartedCommand) -> (CommandResult, Option<CommitTicket>) {
     match started {
-        Started::Done(finished) => (finished, None),
-        Started::Committed(finished, ticket) => (finished, Some(ticket)),
-        Started::Later(later) => (later.await.fetch_whole_reply().await, None),
+        StartedCommand::Done(finished) => (finished, None),
+        StartedCommand::Committed(finished, ticket) => (finished, Some(ticket)),
+        StartedCommand::Later(later) => (later.await.fetch_whole_reply().await, None),
     }
 }

@@ -10,7 +10,7 @@ use crate::commands::Spec;
 use crate::commands::core::spec::Flags;
 use crate::memory::{HEADROOM, NoHeadroom, STEP};
 use crate::node::Node;
-use crate::replication::Finished;
+use crate::replication::CommandResult;
 use crate::tls::Stream;
 
 /// After this many requests the connection yields to other tasks: about one socket read of small requests.
@@ -94,7 +94,7 @@ impl Connection {
 
 /// Replaces the reply of a read with an OOM error if there is no memory to buffer it.
 #[inline]
-pub(super) fn unless_too_large(finished: Finished, spec: Option<&Spec>) -> Finished {
+pub(super) fn unless_too_large(finished: CommandResult, spec: Option<&Spec>) -> CommandResult {
     if HEADROOM.is_limited()
         && spec.is_some_and(|spec| spec.flags.has(Flags::READONLY))
         && HEADROOM.refuses_buffer(finished.reply.weight())

@@ -14,8 +14,8 @@ use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::coordinator::access::AccessControl;
 use crate::coordinator::blocking::waiting;
-use crate::coordinator::tracking::HoldBack;
-use crate::replication::{Finished, Task};
+use crate::coordinator::tracking::InvalidationDelay;
+use crate::replication::{CommandResult, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
 use crate::server::clients::Unblock;
@@ -65,7 +65,7 @@ impl Connection {
         if let Some(tracking) = &self.session.tracking {
             let may_cache = tracking.remembers() || !tracking.options.prefixes.is_empty();
             let reads = task.spec.flags.has(Flags::READONLY);
-            table.delay_invalidations(self.session.id, HoldBack::OwnChanges);
+            table.delay_invalidations(self.session.id, InvalidationDelay::OwnChanges);
             tracked.extend(task.call().keys().filter(|_| reads && may_cache).cloned());
         }
         let forbidden = forbidden(&server, self.session.clone(), task.clone());
@@ -109,7 +109,7 @@ impl Connection {
         table.track_keys_after_read(self.session.id, &tracked);
         let (finished, ran) = match waited {
             Ok(finished) => (finished, Some(spec)),
-            Err(Some((reply, ran))) => (Finished::from_reply(reply), ran),
+            Err(Some((reply, ran))) => (CommandResult::from_reply(reply), ran),
             Err(None) => return Err(End::AfterReply),
         };
         // Time spent blocked does not count as execution time.

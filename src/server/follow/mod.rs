@@ -236,7 +236,7 @@ impl Sender<'_> {
         loop {
             let began = Instant::now();
             let mut sent = 0;
-            let mut changes = export.next_pass();
+            let mut changes = export.next_read_pass();
             while let Some(bytes) = changes.next().await? {
                 self.send(&bytes).await?;
                 sent += bytes.len();

@@ -16,7 +16,7 @@ use crate::commands::dump::migrate::Migration;
 use crate::config::Requirement;
 use crate::coordinator::Coordinator;
 use crate::coordinator::migrate::DumpedKey;
-use crate::replication::{CommandWrites, Finished, Started, Task};
+use crate::replication::{CommandResult, CommandWrites, StartedCommand, Task};
 use crate::resp::{Reply, encode_command};
 
 /// The number of keys that are held in memory at once.
@@ -42,8 +42,8 @@ enum MigrateError {
     Here(String, CommandOutcome),
 }
 
-impl From<Finished> for MigrateError {
-    fn from(failed: Finished) -> MigrateError {
+impl From<CommandResult> for MigrateError {
+    fn from(failed: CommandResult) -> MigrateError {
         MigrateError::Here(failed.error_text(), failed.outcome)
     }
 }
@@ -67,15 +67,15 @@ impl Server {
         coordinator: &Arc<Coordinator>,
         task: Task,
         migration: Migration,
-    ) -> Started {
+    ) -> StartedCommand {
         let mut transfer = Transfer::new(self, coordinator, task, migration);
-        Started::Later(coordinator.spawn_detached(async move {
+        StartedCommand::Later(coordinator.spawn_detached(async move {
             let result = transfer.run().await;
             let outcome = match result {
                 Err(MigrateError::Here(_, outcome)) => outcome,
                 _ => CommandOutcome::Done,
             };
-            Finished {
+            CommandResult {
                 reply: result.unwrap_or_else(|error| Reply::error(error.to_string())),
                 wrote: transfer.wrote,
                 outcome,

@@ -45,7 +45,7 @@ pub fn of(server: &Server) -> Facts {
 
 fn eviction(server: &Server) -> EvictionFacts {
     let config = server.settings.config();
-    let fill = server.node().evictor.fill_report();
+    let fill = server.node().evictor.data_usage_report();
     let evicts = config.eviction.policy.is_some();
     EvictionFacts {
         policy: evicts.then(|| config.maxmemory_policy.clone()),
@@ -133,7 +133,12 @@ fn clients(server: &Server) -> ClientsFacts {
         connected: server.clients.len() as u64,
         max: server.clients.limit(&server.settings.config()) as u64,
         blocked: all.iter().filter(|client| client.blocked).count() as u64,
-        awaited_keys: server.node().coordinator.waiters().queues().key_counts(),
+        awaited_keys: server
+            .node()
+            .coordinator
+            .waiters()
+            .queues()
+            .blocking_key_counts(),
         max_input_buffer: most(|client| client.query_buffer),
         max_output_buffer: most(|client| client.output_buffer_peak),
     }
@@ -176,7 +181,11 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
         loading: server.is_starting(),
         unsynced_changes: submitted.saturating_sub(committer.synced().0),
         last_sync_s: server.sampler.synced_s(server.sampler.samples().synced_s),
-        writable: node.replica().intake().check_unrestricted().is_ok(),
+        writable: node
+            .replica()
+            .write_admission()
+            .check_accepts_all_writes()
+            .is_ok(),
         disk_bytes: usage.disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
         delayed_syncs: 0,
@@ -330,15 +339,23 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let census = Census::of(node);
     let layout = node.coordinator.view().load().ring.clone();
     let (left, eta) = to_take_over(node);
-    let sickness = node.coordinator.view().load().active_fault(node.me);
+    let sickness = node
+        .coordinator
+        .view()
+        .load()
+        .active_demotion_reason(node.me);
     let sickness = sickness.filter(|it| DemotionReason::RUNNING_FAULTS.contains(it));
     let change = node.leadership.last_change();
     let seconds_since = |ms| node.coordinator.env().now_ms().saturating_sub(ms) / 1_000;
     let eta_seconds = eta.unwrap_or_default().as_secs();
-    let script = node.coordinator.steps().busiest_spanning_script();
+    let script = node.coordinator.step_engine().most_run_cross_node_script();
     let script = script.map(|(name, runs)| format!("{},{runs}", name.escape_ascii()));
     let is_ready = node.is_ready() && !server.is_starting();
-    let refusal = node.replica().intake().check_unrestricted().err();
+    let refusal = node
+        .replica()
+        .write_admission()
+        .check_accepts_all_writes()
+        .err();
     let changed_ago = change.as_ref().map(|it| seconds_since(it.at_ms));
     let is_lonely = node.members.has_lost_all_peers();
     let disputes = node.gossip.peers_with_other_layout().len();
@@ -526,7 +543,7 @@ impl Census {
                 let counting = owners.iter().filter(|it| view.counts_in_quorum(**it));
                 owners.contains(&view.me) && counting.count() < least(region.db).min(owners.len())
             };
-            let databases = || (0..coordinator.databases()).map(|db| Db(db as u8));
+            let databases = || (0..coordinator.database_count()).map(|db| Db(db as u8));
             let fewer =
                 owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
             fewer.count() as u64

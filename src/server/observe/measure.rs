@@ -117,7 +117,7 @@ fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {
     page.set(&m::DISK_FREE_BYTES, free);
     page.set(&m::DISK_SIZE_BYTES, size);
     page.set(&m::DISK_LEAST_BYTES, least);
-    let fill = node.evictor.fill_report();
+    let fill = node.evictor.data_usage_report();
     page.set(&m::DATA_BYTES, fill.data);
     page.set(&m::DATA_LIMIT_BYTES, fill.eviction_threshold().unwrap_or(0));
 }
@@ -131,12 +131,20 @@ fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
     page.whole(&m::BUILD_INFO, &[OWN_VERSION], 1);
     page.whole(&m::NODE_INFO, &[&id, &name, &zone, &config.cluster_name], 1);
     page.set(&m::READY, node.is_ready());
-    let sickness = node.coordinator.view().load().active_fault(node.me);
+    let sickness = node
+        .coordinator
+        .view()
+        .load()
+        .active_demotion_reason(node.me);
     for reason in DemotionReason::RUNNING_FAULTS {
         let applies = sickness == Some(reason);
         page.whole(&m::SICK, &[reason.name()], applies.into());
     }
-    let is_writable = node.replica().intake().check_unrestricted().is_ok();
+    let is_writable = node
+        .replica()
+        .write_admission()
+        .check_accepts_all_writes()
+        .is_ok();
     page.set(&m::WRITABLE, is_writable);
     page.set(&m::MEMORY_ALLOCATED, system::allocated());
 }
@@ -290,7 +298,10 @@ fn commits(node: &Node, page: &mut MetricsPage) {
     page.set(&m::COMMIT_PENDING_BYTES, committer.bytes_pending());
     page.set(&m::COMMIT_PENDING, last.saturating_sub(committed));
     page.set(&m::COMMIT_UNSYNCED, committed.saturating_sub(synced));
-    page.set(&m::IN_FLIGHT_BYTES, replica.pages().budget().used());
+    page.set(
+        &m::IN_FLIGHT_BYTES,
+        replica.large_values().memory_budget().used(),
+    );
     page.set(&m::ROW_CACHE_BYTES, replica.row_cache().memory_bytes());
     page.set(&m::ROW_CACHE_HITS, replica.row_cache().hits());
     page.set(&m::ROW_CACHE_MISSES, replica.row_cache().misses());

@@ -15,7 +15,7 @@ use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::commands::core::host::Host;
 use crate::commands::node::info::render;
 use crate::node::{Node, StatusSource};
-use crate::replication::Started;
+use crate::replication::StartedCommand;
 use crate::resp::Reply;
 use crate::resp::parts::{field, int, items, text};
 use crate::server::{Server, operate};
@@ -206,14 +206,15 @@ impl Server {
     pub(in crate::server) fn register_with(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn StatusSource> = self.clone();
         node.set_status_source(Arc::downgrade(&this));
-        node.coordinator.set_access(Arc::<Server>::downgrade(self));
+        node.coordinator
+            .set_access_control(Arc::<Server>::downgrade(self));
         node.backups.set_host(Arc::<Server>::downgrade(self));
     }
 
     /// Replies with the output of `redynamo status`, as an array of lines.
-    pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> Started {
+    pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> StartedCommand {
         let (server, node) = (self.clone(), node.clone());
-        Started::Later(Box::pin(async move {
+        StartedCommand::Later(Box::pin(async move {
             let _ = server.probed_health(PROBE_WAIT).await;
             let survey = server.survey(&node).await;
             let shown = status::text(&survey);

@@ -126,12 +126,12 @@ fn queued_submissions_are_committed_in_one_write() {
     for i in 0..10 {
         assert_eq!(
             committer.submit(put(&i.to_string(), "v"), b""),
-            Ok(Ticket(i + 1))
+            Ok(CommitTicket(i + 1))
         );
     }
-    assert_eq!(committer.committed(), Ticket(0));
+    assert_eq!(committer.committed(), CommitTicket(0));
     assert_eq!(committer.commit_pending(), 10);
-    assert_eq!(committer.committed(), Ticket(10));
+    assert_eq!(committer.committed(), CommitTicket(10));
     assert_eq!(committer.commit_pending(), 0);
     assert_eq!(store.write_and_sync_counts(), (1, 0));
     assert_eq!(
@@ -168,7 +168,7 @@ fn only_the_last_change_to_a_row_in_a_batch_is_written() {
 #[test]
 fn submitting_no_changes_does_not_advance_the_commit_queue_ticket() {
     let (_, committer) = setup(SyncPolicy::No);
-    assert_eq!(committer.submit([], b""), Ok(Ticket(0)));
+    assert_eq!(committer.submit([], b""), Ok(CommitTicket(0)));
     committer.submit(put("a", "1"), b"").unwrap();
     assert_eq!(committer.submit([], b""), Ok(committer.last_submitted()));
 }
@@ -271,7 +271,7 @@ fn waiter_is_woken_only_when_its_submission_commits() {
     let count = Arc::new(Count::default());
     let later = Arc::new(Count::default());
     let mut wait = pin!(committer.wait(first));
-    let mut wait_later = pin!(committer.wait(Ticket(first.0 + 1)));
+    let mut wait_later = pin!(committer.wait(CommitTicket(first.0 + 1)));
     assert!(poll(wait.as_mut(), &count).is_pending());
     assert!(poll(wait.as_mut(), &count).is_pending());
     assert!(poll(wait_later.as_mut(), &later).is_pending());
@@ -384,7 +384,7 @@ fn oversized_key_fails_only_its_own_submission() {
         committer.submit(both, b"half"),
         Err(StoreError::KeyLength(70_000))
     );
-    assert_eq!(committer.submit(put("b", "1"), b"b"), Ok(Ticket(2)));
+    assert_eq!(committer.submit(put("b", "1"), b"b"), Ok(CommitTicket(2)));
     committer.commit_pending();
     let keys: Vec<Bytes> = store
         .range(Space::Data, b"", b"", 9)
@@ -589,7 +589,7 @@ fn stopping_the_committer_drains_the_queue_and_syncs() {
         let committer = committer.clone();
         thread::spawn(move || body(&committer))
     });
-    let mut last = Ticket::default();
+    let mut last = CommitTicket::default();
     for i in 0..1000 {
         last = committer.submit(put(&i.to_string(), "v"), b"n").unwrap();
     }

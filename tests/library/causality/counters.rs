@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
 use redynamo::causality::counter::{
-    CancelledSums, cancelled_by_replacing, cancelled_by_versions, net_total, share_of,
+    CancelledIncrements, cancelled_by_replacing, cancelled_by_versions, counter_share_of, net_total,
 };
 use redynamo::causality::{Cell, Clock, CounterShare, Dot, Payload, Stamp, Value, Version};
 
@@ -371,7 +371,10 @@ impl World {
         let (first, sum) = match (last, self.rules.runs) {
             (Some((run, version)), _) => {
                 held.extend(&self.holds[&version.dot]);
-                (Some(*run), share_of(version).map_or(0, |(_, run)| run.sum))
+                (
+                    Some(*run),
+                    counter_share_of(version).map_or(0, |(_, run)| run.sum),
+                )
             }
             (None, Runs::FirstDot) => (None, 0),
             (None, Runs::ActorFromZero) => (Some(Dot::new(replica.actor, 0)), 0),
@@ -477,7 +480,7 @@ impl World {
         let lives = |run: Dot| {
             cell.versions()
                 .iter()
-                .filter_map(share_of)
+                .filter_map(counter_share_of)
                 .any(|(name, _)| name == run)
         };
         let needed = |version: &Version| match &version.payload {
@@ -493,7 +496,7 @@ impl World {
 
     /// Returns whether a counter tombstone can be collected: every owner and every actor that it names has it, every owner has
     /// all dots that those actors have issued, and none of them holds a live version of a named share.
-    fn is_spent(&self, counter_tombstone: Dot, seen: &CancelledSums) -> bool {
+    fn is_spent(&self, counter_tombstone: Dot, seen: &CancelledIncrements) -> bool {
         let named = |replica: &&Replica| seen.iter().any(|(run, ..)| run.actor == replica.actor);
         let (owners, stand_in) = self.replicas.split_at(OWNERS);
         let mut issued = Clock::new();
@@ -505,7 +508,7 @@ impl World {
             let cell = replica.visible(ROW);
             cell.versions()
                 .iter()
-                .filter_map(share_of)
+                .filter_map(counter_share_of)
                 .any(|(run, _)| seen.get(run).is_some())
         };
         owners
@@ -519,12 +522,12 @@ impl World {
                 || !named_stand_in().any(holds_run))
     }
 
-    fn sees_replacing(&self, cell: &Cell) -> CancelledSums {
+    fn sees_replacing(&self, cell: &Cell) -> CancelledIncrements {
         let mut seen = self.sees(cell);
         let own = cell
             .versions()
             .iter()
-            .filter_map(|version| Some((share_of(version)?, version.dot.counter)));
+            .filter_map(|version| Some((counter_share_of(version)?, version.dot.counter)));
         match self.rules.sight {
             Sight::LargerSum => own.for_each(|((run, state), counter)| {
                 note_larger(&mut seen, run, counter, state.sum)
@@ -534,7 +537,7 @@ impl World {
         seen
     }
 
-    fn sees(&self, cell: &Cell) -> CancelledSums {
+    fn sees(&self, cell: &Cell) -> CancelledIncrements {
         let versions = cell.versions();
         match self.rules.sight {
             Sight::LaterDot => cancelled_by_versions(versions.iter()),
@@ -543,7 +546,7 @@ impl World {
                 |value| value.seen.clone(),
             ),
             Sight::LargerSum => {
-                let mut seen = CancelledSums::default();
+                let mut seen = CancelledIncrements::default();
                 for version in versions {
                     cancelled_by_versions([version].into_iter())
                         .iter()
@@ -576,12 +579,12 @@ fn own_versions<'a>(cell: &'a Cell, replica: &Replica, forgot: u64) -> Vec<(Dot,
     let runs = cell
         .versions()
         .iter()
-        .filter_map(|version| Some((share_of(version)?.0, version)));
+        .filter_map(|version| Some((counter_share_of(version)?.0, version)));
     runs.filter(|(run, _)| run.actor == replica.actor && (run.counter > forgot || run.counter == 0))
         .collect()
 }
 
-fn value(base: i128, seen: CancelledSums) -> Payload {
+fn value(base: i128, seen: CancelledIncrements) -> Payload {
     Payload::Value(Value {
         seen,
         ..Value::plain(base.to_string().into())
@@ -612,7 +615,7 @@ fn base(cell: &Cell) -> i128 {
 }
 
 /// Merges incorrectly on purpose: keeps the larger sum of a counter share instead of the later one.
-fn note_larger(seen: &mut CancelledSums, run: Dot, counter: u64, sum: i128) {
+fn note_larger(seen: &mut CancelledIncrements, run: Dot, counter: u64, sum: i128) {
     if seen.get(run).is_none_or(|(_, known)| known < sum) {
         seen.retain(|name| name != run);
         seen.record_sum(run, counter, sum);

@@ -5,9 +5,11 @@ use std::collections::BTreeSet;
 
 use redynamo::base::rng::Rng;
 use redynamo::causality::counter::{
-    cancelled_by_replacing, cancelled_by_versions, net_total, share_of,
+    cancelled_by_replacing, cancelled_by_versions, counter_share_of, net_total,
 };
-use redynamo::causality::expiry::{Deadline, latest_deadline, ttl_generation, value_deadline};
+use redynamo::causality::expiry::{
+    Deadline, dot_of_last_ttl_reset, latest_deadline, value_deadline,
+};
 use redynamo::causality::{Cell, CounterShare, Dot, Expiry, Payload, Stamp, Value, Version};
 
 use super::seeds::{Outcome, holds, is_caught};
@@ -170,7 +172,7 @@ fn run(me: &mut Replica, rule: Rule, command: Command, at: u64) {
     let all: Vec<Dot> = cell.dots().collect();
     let values: Vec<Dot> = values(&cell).map(|(version, _)| version.dot).collect();
     let generations = self::values(&cell)
-        .map(|(version, value)| ttl_generation(version, value))
+        .map(|(version, value)| dot_of_last_ttl_reset(version, value))
         .collect();
     let old = winner(&cell);
     match command {
@@ -242,7 +244,7 @@ fn carry_on(
                 std::str::from_utf8(value.data.inline_bytes()).unwrap(),
             ))
             .into(),
-            generation: Some(ttl_generation(version, value)),
+            generation: Some(dot_of_last_ttl_reset(version, value)),
             ..value.clone()
         },
     };
@@ -339,7 +341,7 @@ fn increment(me: &mut Replica, by: i128, also_superseded: Vec<Dot>, at: u64) -> 
         .iter()
         .filter(|version| !also_superseded.contains(&version.dot));
     let own = own
-        .filter_map(|version| Some((share_of(version)?, version.dot)))
+        .filter_map(|version| Some((counter_share_of(version)?, version.dot)))
         .find(|((run, _), _)| run.actor == me.actor);
     let run = CounterShare::new(
         own.map(|((run, _), _)| run),
@@ -374,7 +376,7 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let deadline = latest_deadline(cell.versions());
     let is_gone = |version: &&Version| {
         matches!(version.payload, Payload::Expiry(_))
-            || deadline.hides(version.stamp, cell.versions(), now)
+            || deadline.has_expired_write(version.stamp, cell.versions(), now)
     };
     let gone: Vec<&Version> = cell.versions().iter().filter(is_gone).collect();
     let passed = deadline.ms().is_some_and(|ms| ms < now);
@@ -396,7 +398,7 @@ fn count(me: &Replica, now: u64) -> Option<i128> {
     let shown: Cell = cell
         .versions()
         .iter()
-        .filter(|version| !deadline.hides(version.stamp, cell.versions(), now))
+        .filter(|version| !deadline.has_expired_write(version.stamp, cell.versions(), now))
         .cloned()
         .collect();
     net_total(
@@ -422,7 +424,7 @@ fn the_latest_concurrent_deadline_wins_and_persist_overrides_all() {
             for (side, deadline) in [&mut one, &mut other].into_iter().zip(commands) {
                 let cell = side.visible(ROW);
                 let generations = values(&cell)
-                    .map(|(version, value)| ttl_generation(version, value))
+                    .map(|(version, value)| dot_of_last_ttl_reset(version, value))
                     .collect();
                 expire(
                     side,
@@ -564,13 +566,13 @@ fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
 fn an_elapsed_ttl_does_not_hide_later_writes_to_the_key() {
     for now in 90..110 {
         let (deadline, written) = (Deadline::At(100), Stamp::first_in_ms(now));
-        let has_passed = deadline.hides(Stamp::first_in_ms(50), &[], now);
+        let has_passed = deadline.has_expired_write(Stamp::first_in_ms(50), &[], now);
         assert_eq!(
             has_passed,
             now > 100,
             "as Redis: a key lives to the end of its millisecond"
         );
         // A write made after the deadline has passed must survive an equal deadline from another replica.
-        assert_eq!(deadline.hides(written, &[], 1000), !has_passed);
+        assert_eq!(deadline.has_expired_write(written, &[], 1000), !has_passed);
     }
 }

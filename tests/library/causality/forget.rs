@@ -84,7 +84,10 @@ fn run(seed: u64, rule: Forgets) -> Outcome {
                 }
             }
             90..96 => {
-                let before = machines[STAND_IN].replica.reclaimer().digest(REGION);
+                let before = machines[STAND_IN]
+                    .replica
+                    .reclaimer()
+                    .merkle_root_and_clock_hash(REGION);
                 for owner in &machines[..STAND_IN] {
                     owner.sync_from(&machines[STAND_IN]).map_err(refused)?;
                 }
@@ -141,7 +144,10 @@ fn forget(stand_in: &mut Machine, given_back: (u128, u64), rule: Forgets) {
         stand_in.store.write(removed, Durability::Synced).unwrap();
         return stand_in.restart();
     }
-    let now = stand_in.replica.reclaimer().digest(REGION);
+    let now = stand_in
+        .replica
+        .reclaimer()
+        .merkle_root_and_clock_hash(REGION);
     let expected = if rule == Forgets::TheRestToo {
         now
     } else {
@@ -150,7 +156,7 @@ fn forget(stand_in: &mut Machine, given_back: (u128, u64), rule: Forgets) {
     let forgotten = stand_in
         .replica
         .reclaimer()
-        .forget_region(REGION, expected, || false)
+        .drop_region_if_unchanged(REGION, expected, || false)
         .unwrap();
     stand_in.commit();
     assert!(forgotten.is_none() || stand_in.clock().is_empty());

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 use redynamo::base::codec::Reader;
 use redynamo::base::rng::Rng;
 use redynamo::causality::context::Context;
-use redynamo::causality::counter::{cancelled_by_replacing, share_of};
-use redynamo::causality::expiry::ttl_generation;
+use redynamo::causality::counter::{cancelled_by_replacing, counter_share_of};
+use redynamo::causality::expiry::dot_of_last_ttl_reset;
 use redynamo::causality::{
     Cell, Clock, CounterShare, Dot, Expiry, Payload, RowChange, Stamp, Value,
 };
@@ -119,7 +119,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
                         _ => None,
                     })?;
             let value = Value {
-                generation: Some(ttl_generation(version, value)),
+                generation: Some(dot_of_last_ttl_reset(version, value)),
                 ..value.clone()
             };
             me.commit(row, Payload::Value(value), vec![version.dot])
@@ -128,7 +128,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
             let runs = cell
                 .versions()
                 .iter()
-                .filter_map(|version| Some((share_of(version)?, version.dot)));
+                .filter_map(|version| Some((counter_share_of(version)?, version.dot)));
             let own = runs
                 .filter(|((run, _), _)| run.actor == me.actor)
                 .max_by_key(|(_, dot)| dot.counter);
@@ -146,7 +146,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
                 .versions()
                 .iter()
                 .filter_map(|version| match &version.payload {
-                    Payload::Value(value) => Some(ttl_generation(version, value)),
+                    Payload::Value(value) => Some(dot_of_last_ttl_reset(version, value)),
                     _ => None,
                 });
             let expiry = Expiry {

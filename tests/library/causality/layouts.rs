@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use redynamo::base::id::{ClusterId, NodeId, Partition};
 use redynamo::base::rng::Rng;
 use redynamo::cluster::{
-    CurrentOwners, EditTarget, Layouts, Member, MemberState, Membership, Placement,
+    CurrentOwners, LayoutEditTarget, Layouts, Member, MemberState, Membership, Placement,
 };
 use redynamo::ring::Partitions;
 
@@ -286,7 +286,7 @@ impl World {
             .doing
             .iter()
             .all(|doing| doing.by != at || doing.force == now);
-        knows.advance_change(*id, drained || self.rule == Rule::UndrainedSteps);
+        knows.advance_layout_change(*id, drained || self.rule == Rule::UndrainedSteps);
         let now = knows.current_owners();
         let held = |owners: &[NodeId]| owners.contains(id);
         let reads = held(now.layout.owners(KEY));
@@ -333,8 +333,8 @@ impl World {
                 zone: String::new(),
             }),
         };
-        next.stage_edit(about, place);
-        if next.propose(&[EditTarget::Member(about)]).is_ok() {
+        next.stage_placement(about, place);
+        if next.propose(&[LayoutEditTarget::Member(about)]).is_ok() {
             knows.merge(&next);
         }
     }
@@ -443,7 +443,7 @@ impl World {
         let owners = left.peek().map_or(Vec::new(), |node| {
             node.knows.active_layout().owners(KEY).to_vec()
         });
-        if left.any(|node| node.knows.layouts.change().is_some()) {
+        if left.any(|node| node.knows.layouts.change_in_progress().is_some()) {
             return Err("a change does not end");
         }
         let has = |row: &u32, owner: &&NodeId| self.nodes[owner.0 as usize - 1].rows.contains(row);

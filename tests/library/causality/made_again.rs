@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use redynamo::base::kind::{Kind, Tag};
+use redynamo::base::kind::{Kind, RowTag};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::name::with_hash_prefix;
 use redynamo::model::score::to_value;
@@ -30,7 +30,7 @@ fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
 fn sizes(machine: &Machine) -> (u64, u64) {
     machine.replica.view(REGION, 0, |view| {
         let held = view.open_collection(b"z", Kind::Zset).unwrap().unwrap();
-        let index = view.iter_elements(b"z", held, Tag::ZSET_INDEX, ElementRange::default());
+        let index = view.iter_elements(b"z", held, RowTag::ZSET_INDEX, ElementRange::default());
         (held.count, index.unwrap().count() as u64)
     })
 }
@@ -51,7 +51,10 @@ fn recreating_a_large_sorted_set_keeps_a_concurrently_added_member() {
         assert_eq!(sizes(machine), (MEMBERS + 1, MEMBERS + 1));
     }
     assert_eq!(
-        owner.replica.reclaimer().digest(REGION),
-        coordinator.replica.reclaimer().digest(REGION)
+        owner.replica.reclaimer().merkle_root_and_clock_hash(REGION),
+        coordinator
+            .replica
+            .reclaimer()
+            .merkle_root_and_clock_hash(REGION)
     );
 }

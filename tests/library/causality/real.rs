@@ -6,15 +6,15 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
 use redynamo::base::rng::Rng;
-use redynamo::causality::context::{ContextKey, Sealer};
+use redynamo::causality::context::{ContextKey, ContextSigner};
 use redynamo::causality::expiry::Deadline;
 use redynamo::causality::{Cell, Clock, Dot};
 use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
-    Applied, Commit, ComparisonAction, DescribedRange, LeafRows, Options, PullGuard,
-    RangeComparison, RangeFindings, Replica, Snapshot, described_row_count,
+    AntiEntropyPullGuard, Applied, Commit, ComparisonAction, DescribedRange, LeafRows, Options,
+    RangeComparison, RangeDifferences, RegionSyncSnapshot, Replica, described_row_count,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -273,8 +273,8 @@ pub enum Flaw {
 
 /// A sync that advances one request at a time, while both replicas may change.
 pub struct Sync {
-    peer: Arc<Snapshot>,
-    pulling: PullGuard,
+    peer: Arc<RegionSyncSnapshot>,
+    pulling: AntiEntropyPullGuard,
     /// The Merkle leaves that differed when the sync began, with the peer's hashes.
     differed: Vec<(u16, u128)>,
     /// Whether the sync verifies that all rows have arrived before it joins the peer's clock.
@@ -310,7 +310,7 @@ pub struct Traffic {
 
 impl Sync {
     pub fn begin(me: &Machine, peer: &Machine) -> Result<Sync, Fault> {
-        let mine = me.replica.anti_entropy().incarnation(REGION);
+        let mine = me.replica.anti_entropy().region_incarnation(REGION);
         let (snapshot, _) = peer.replica.anti_entropy().snapshot(REGION)?;
         peer.commit();
         let leaves_of = |machine: &Machine| -> Vec<u128> {
@@ -372,7 +372,7 @@ impl Sync {
                     found.reached = None;
                 }
                 self.comparison
-                    .handle_findings(found)
+                    .handle_peer_differences(found)
                     .expect("each page is about something")
             }
             ComparisonAction::Merge(rows) => rows,
@@ -381,10 +381,10 @@ impl Sync {
                 let theirs = if self.blind {
                     self.peer.incarnation
                 } else {
-                    peer.replica.anti_entropy().incarnation(REGION)
+                    peer.replica.anti_entropy().region_incarnation(REGION)
                 };
                 let mine = if self.blind {
-                    me.replica.anti_entropy().incarnation(REGION)
+                    me.replica.anti_entropy().region_incarnation(REGION)
                 } else {
                     self.mine
                 };
@@ -394,7 +394,7 @@ impl Sync {
                     // Bypass `merge_peer_clock`, which asserts that the sync was verified: a restart clears that state.
                     me.replica
                         .anti_entropy()
-                        .merge_copy_clock(REGION, &self.peer, mine)?;
+                        .merge_backup_clock(REGION, &self.peer, mine)?;
                 } else {
                     me.replica
                         .anti_entropy()
@@ -449,7 +449,7 @@ impl Sync {
             let held = peer
                 .replica
                 .anti_entropy()
-                .list_held_versions(REGION, &leaves, &from, &due)?;
+                .list_stored_versions(REGION, &leaves, &from, &due)?;
             missing.extend(self.pulling.missing_rows(&held.rows)?);
             next = held.next;
         }
@@ -468,7 +468,7 @@ impl Sync {
         Ok(missing.is_empty())
     }
 
-    fn count(&mut self, key_ranges: Vec<DescribedRange>, found: &RangeFindings) {
+    fn count(&mut self, key_ranges: Vec<DescribedRange>, found: &RangeDifferences) {
         let mut asked = BytesMut::new();
         let mut answered = BytesMut::new();
         self.traffic.read += described_row_count(&key_ranges);
@@ -478,7 +478,7 @@ impl Sync {
             catch_up: false,
         })
         .put(FEATURES, &mut asked);
-        Response::Compared(RangeFindings {
+        Response::Compared(RangeDifferences {
             rows: Vec::new(),
             ..found.clone()
         })
@@ -530,7 +530,7 @@ fn open_as(store: &Arc<MemoryStore>, fresh: u64, returning: bool) -> Replica {
         databases: 1,
         partitions: Partitions::new(1).unwrap(),
         cache_bytes: 1 << 16,
-        sealer: Sealer {
+        sealer: ContextSigner {
             cluster: ClusterId(7),
             key: ContextKey::derive(b"secret"),
         },

@@ -14,7 +14,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use redynamo::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use redynamo::base::rng::Rng;
 use redynamo::causality::{Clock, Dot};
-use redynamo::model::intent::{Fence, Intent, Part};
+use redynamo::model::intent::{Fence, Intent, IntentPart};
 
 use self::Wrong::*;
 use super::seeds::{Outcome, holds, is_caught};
@@ -136,7 +136,7 @@ type Place = (usize, usize);
 struct Owner {
     term: Option<Term>,
     fence: Option<Fence>,
-    intents: BTreeMap<Part, Intent>,
+    intents: BTreeMap<IntentPart, Intent>,
     clock: Clock,
     /// The client replies from the intents that this owner has applied.
     replies: BTreeSet<Bytes>,
@@ -153,7 +153,7 @@ struct Reign {
     /// The fence of this coordinator's term. `None` until the takeover completes.
     fence: Option<Fence>,
     is_locked: bool,
-    chosen: BTreeSet<Part>,
+    chosen: BTreeSet<IntentPart>,
 }
 
 impl Owner {
@@ -161,7 +161,7 @@ impl Owner {
         (self.term <= Some(term)).then(|| self.term = Some(term))
     }
 
-    fn merge(&mut self, fence: Option<Fence>, intents: BTreeMap<Part, Intent>) {
+    fn merge(&mut self, fence: Option<Fence>, intents: BTreeMap<IntentPart, Intent>) {
         self.fence = self
             .fence
             .take()
@@ -185,7 +185,7 @@ struct Attempt {
 
 /// The oracle's record of one step (an atomic commit).
 struct Step {
-    parts: Vec<Part>,
+    parts: Vec<IntentPart>,
     reply: Bytes,
     committed: Cell<Option<bool>>,
 }
@@ -201,7 +201,7 @@ struct World {
     attempts: RefCell<Vec<Attempt>>,
     steps: RefCell<Vec<Step>>,
     /// For each part of a step, whether the completed takeovers have rejected it.
-    rejected: RefCell<BTreeMap<Part, bool>>,
+    rejected: RefCell<BTreeMap<IntentPart, bool>>,
     outcome: Cell<Outcome>,
 }
 
@@ -262,7 +262,7 @@ fn require(is_so: bool) -> Option<()> {
     is_so.then_some(())
 }
 
-fn region_of(part: &Part) -> usize {
+fn region_of(part: &IntentPart) -> usize {
     part.region.partition.0.into()
 }
 
@@ -331,7 +331,7 @@ impl World {
     fn unlocked(&self, at: Place) -> Option<Term> {
         let owner = self.owner(at);
         let fence = owner.reign.fence.as_ref()?;
-        let locks = |part: &Part| {
+        let locks = |part: &IntentPart| {
             part.term == fence.term || !(fence.rejects(part) || self.is(KeysNotLocked))
         };
         (!owner.reign.is_locked && !owner.intents.keys().any(locks)).then_some(fence.term)
@@ -392,7 +392,7 @@ impl World {
         Some(())
     }
 
-    fn lock(&self, at: Place) -> Option<Part> {
+    fn lock(&self, at: Place) -> Option<IntentPart> {
         let (term, actor) = (self.unlocked(at)?, ActorId(at.1 as u64));
         let mut owner = self.owner(at);
         owner.reign.is_locked = true;
@@ -405,7 +405,7 @@ impl World {
             db: Db(0),
             partition: Partition(at.0 as u16),
         };
-        Some(Part {
+        Some(IntentPart {
             region,
             term,
             dot: Dot::new(actor, counter),
@@ -428,7 +428,7 @@ impl World {
     }
 
     /// Returns whether a part of a step is chosen or rejected, or `None` if the coordinator does not know.
-    fn judge(&self, part: &Part) -> Option<bool> {
+    fn judge(&self, part: &IntentPart) -> Option<bool> {
         let (at, term) = self.coordinator(region_of(part))?;
         let reign = &self.owner(at).reign;
         if part.term < term {
@@ -440,7 +440,7 @@ impl World {
 
     fn has_committed(&self, intent: &Intent) -> Option<bool> {
         let verdicts: Vec<_> = intent
-            .fenced_step_parts()
+            .parts_needing_majority()
             .iter()
             .map(|part| self.judge(part))
             .collect();
@@ -537,7 +537,7 @@ impl World {
     }
 
     /// A new fence, and the intents that are stored with it.
-    fn decide(&self, owner: &Owner, term: Term) -> (Fence, BTreeMap<Part, Intent>) {
+    fn decide(&self, owner: &Owner, term: Term) -> (Fence, BTreeMap<IntentPart, Intent>) {
         let (mut kept, mut intents) = (Clock::new(), owner.intents.clone());
         if !self.is(ClockNotKept) {
             kept.join(&owner.clock);
@@ -647,7 +647,7 @@ impl World {
         self.outcome.set(Err(fault));
     }
 
-    fn observe_part(&self, part: &Part, committed: bool) {
+    fn observe_part(&self, part: &IntentPart, committed: bool) {
         let steps = self.steps.borrow();
         self.observe(
             steps.iter().rfind(|it| it.parts.contains(part)).unwrap(),

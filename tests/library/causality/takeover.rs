@@ -2,7 +2,7 @@
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::base::rng::Rng;
-use redynamo::model::{Draft, Fault, WriteOutcome};
+use redynamo::model::{ConflictStatus, Draft, Fault};
 
 use super::real::{Machine, REGION, Told, converge, refused, set};
 use super::seeds::{Outcome, holds, is_caught};
@@ -68,7 +68,7 @@ impl Coordinators {
                 machine
                     .replica
                     .terms()
-                    .grant(&[(PARTITION, first)])
+                    .grant_terms(&[(PARTITION, first)])
                     .unwrap(),
             )
         });
@@ -83,7 +83,10 @@ impl Coordinators {
     fn acknowledges(&self, at: usize, me: usize) -> bool {
         let replica = &self.machines[at].replica;
         let deposed = replica.terms().latest(PARTITION) > self.terms[me];
-        replica.terms().adopt(PARTITION, self.terms[me]).unwrap();
+        replica
+            .terms()
+            .adopt_term_if_newer(PARTITION, self.terms[me])
+            .unwrap();
         !deposed
     }
 
@@ -101,7 +104,7 @@ impl Coordinators {
             let (granted, _) = self.machines[*owner]
                 .replica
                 .terms()
-                .grant(&[(PARTITION, claimed)])?;
+                .grant_terms(&[(PARTITION, claimed)])?;
             assert_eq!(granted, [(PARTITION, claimed)]);
         }
         self.terms[me] = claimed;
@@ -162,9 +165,9 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
                 .map_err(refused)?;
             let outcome = all.machines[me]
                 .replica
-                .outcome_of_attempt(REGION, &told.delta, 0)
+                .outcome_of_write_attempt(REGION, &told.delta, 0)
                 .map_err(refused)?;
-            if rule != Takeover::TermsUnlessItStands || outcome != WriteOutcome::Stands {
+            if rule != Takeover::TermsUnlessItStands || outcome != ConflictStatus::Stands {
                 let again = all.machines[me]
                     .run_again(&told.delta, |draft| set(draft, 0, &value))
                     .map_err(refused)?;
@@ -314,11 +317,11 @@ fn step(
     all.ask(rng, me, rule)?;
     let outcome = all.machines[me]
         .replica
-        .outcome_of_attempt(REGION, &told.delta, 0)?;
+        .outcome_of_write_attempt(REGION, &told.delta, 0)?;
     match outcome {
-        WriteOutcome::Replaced if rule.replaced_is_won => one.answer = Some(true),
-        WriteOutcome::Stands => one.tell(me, (true, Some(told.clone()))),
-        WriteOutcome::Replaced | WriteOutcome::Contested => {
+        ConflictStatus::Replaced if rule.replaced_is_won => one.answer = Some(true),
+        ConflictStatus::Stands => one.tell(me, (true, Some(told.clone()))),
+        ConflictStatus::Replaced | ConflictStatus::Contested => {
             let again = all.machines[me].run_again(&told.delta, |draft| nx(draft, me))?;
             if let Some(withdrawal) = again.1.as_ref().filter(|_| !again.0) {
                 (0..3)

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::Decoded;
 use redynamo::base::id::{ActorId, ClusterId, Db};
 use redynamo::causality::Dot;
-use redynamo::causality::context::{Context, ContextKey, Sealer};
+use redynamo::causality::context::{Context, ContextKey, ContextSigner};
 use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
@@ -119,7 +119,7 @@ fn fuzzed_peer_frames_cause_no_panic_or_excessive_allocation() {
 /// Fuzzes the body of a causal context directly, since the MAC check would reject random input.
 #[test]
 fn fuzzed_client_contexts_round_trip_or_are_rejected() {
-    let sealer = Sealer {
+    let sealer = ContextSigner {
         cluster: ClusterId(1),
         key: ContextKey::derive(b"fuzz"),
     };
@@ -135,9 +135,9 @@ fn fuzzed_client_contexts_round_trip_or_are_rejected() {
     target("contexts").fuzz(seeds.to_vec(), |input| {
         match Context::read(Bytes::copy_from_slice(input)) {
             Ok(context) => {
-                let text = context.seal(&sealer, Db(0), b"k");
+                let text = context.sign_and_encode(&sealer, Db(0), b"k");
                 assert_eq!(
-                    Context::open(text.as_bytes(), &sealer, Db(0), b"k"),
+                    Context::verify_and_decode(text.as_bytes(), &sealer, Db(0), b"k"),
                     Ok(context.clone())
                 );
                 outcome((
@@ -148,7 +148,7 @@ fn fuzzed_client_contexts_round_trip_or_are_rejected() {
             }
             Err(error) => {
                 // As a client's token, the same input must be rejected without a panic.
-                assert!(Context::open(input, &sealer, Db(0), b"k").is_err());
+                assert!(Context::verify_and_decode(input, &sealer, Db(0), b"k").is_err());
                 outcome((input.len().checked_ilog2(), error.to_string()))
             }
         }

@@ -200,7 +200,7 @@ pub fn a_paused_node_is_removed(trial: Trial) -> Verdict {
             return Err("a removed node acknowledges a write that members do not read".into());
         }
         sleep(Duration::from_secs(2)).await;
-        let why = removed.members.why_dismissed();
+        let why = removed.members.why_membership_ended();
         if !why.is_some_and(|why| why.contains("was removed")) {
             return Err("a removed node goes on serving clients".into());
         }

@@ -61,8 +61,13 @@ pub fn an_owner_refuses(trial: Trial) -> Verdict {
             // Force a disk write, so that the node detects the failure.
             let terms = second.replica().terms();
             let next = terms.latest(Partition(0)).next(second.me);
-            terms.adopt(Partition(0), next).unwrap();
-            while second.replica().intake().check_operational().is_ok() {
+            terms.adopt_term_if_newer(Partition(0), next).unwrap();
+            while second
+                .replica()
+                .write_admission()
+                .check_operational()
+                .is_ok()
+            {
                 sleep(Duration::from_millis(1)).await;
             }
             cluster.part(0, 1, None);

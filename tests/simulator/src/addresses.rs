@@ -232,7 +232,7 @@ impl Dialler {
                         .lock()
                         .violate(format!("member {me} is dismissed: {why}"));
                 }
-                self.node.members.dismiss_self(&why);
+                self.node.members.end_own_membership(&why);
                 return None;
             }
         };

@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_millis(5);
 pub struct Vault(BackupConfig);
 
 impl BackupHost for Vault {
-    fn destination(&self) -> (BackupConfig, u64) {
+    fn config_and_disk_reserve(&self) -> (BackupConfig, u64) {
         (self.0.clone(), 0)
     }
 
@@ -147,7 +147,7 @@ pub async fn export(world: &World, at: usize) -> Result<Vec<u8>, ExportError> {
         &Follower::default(),
     )
     .await?;
-    let (mut round, mut records) = (export.next_pass(), Vec::new());
+    let (mut round, mut records) = (export.next_read_pass(), Vec::new());
     while let Some(chunk) = round.next().await? {
         records.extend_from_slice(&chunk);
     }

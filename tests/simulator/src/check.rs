@@ -396,8 +396,8 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
         .partitions()
         .tokens(Partition(at))
         .ok_or("no such partition")?;
-    let from = RowKey::token_bound(db, tokens.start().raw());
-    let to = RowKey::token_bound(db, tokens.end().raw() + 1);
+    let from = RowKey::token_lower_bound(db, tokens.start().raw());
+    let to = RowKey::token_lower_bound(db, tokens.end().raw() + 1);
     let rows = replica
         .store()
         .range(Space::Data, &from, &to, usize::MAX)

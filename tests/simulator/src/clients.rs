@@ -26,7 +26,7 @@ use redynamo::coordinator::Coordinator;
 use redynamo::coordinator::blocking::waiting;
 use redynamo::env::Env;
 use redynamo::replication::routing::pipeline::Pipeline;
-use redynamo::replication::{Finished, Task};
+use redynamo::replication::{CommandResult, Task};
 use redynamo::resp::{Arguments, Reply};
 
 /// How long a client waits for an answer.
@@ -61,8 +61,8 @@ pub struct ClientResult {
 }
 
 impl ClientResult {
-    fn of(finished: Option<Finished>) -> ClientResult {
-        let Some(Finished {
+    fn of(finished: Option<CommandResult>) -> ClientResult {
+        let Some(CommandResult {
             reply,
             wrote,
             outcome,
@@ -300,7 +300,7 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
 }
 
 /// Pipelines two writes to one key, as a client connection does.
-async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> Vec<Finished> {
+async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> Vec<CommandResult> {
     let mut pipeline = Pipeline::default();
     for task in [first, second] {
         assert!(
@@ -312,7 +312,11 @@ async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> 
 }
 
 /// Dispatches a command as the server does.
-async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes>) -> Finished {
+async fn execute(
+    coordinator: &Arc<Coordinator>,
+    asking: Asking,
+    args: Vec<Bytes>,
+) -> CommandResult {
     let Asking { db, quorum, wrote } = asking;
     let spec = match commands::resolve(&args) {
         Ok(spec) => spec,

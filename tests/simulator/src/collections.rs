@@ -23,7 +23,7 @@ use super::streams::check_stream;
 use super::world::World;
 use super::zsets::{check_queue, check_score};
 use redynamo::base::id::{Db, Region};
-use redynamo::base::kind::{Kind, Tag};
+use redynamo::base::kind::{Kind, RowTag};
 use redynamo::commands::elements::member_of;
 use redynamo::commands::stream::fields;
 use redynamo::model::key_reader::PAGE_ROWS;
@@ -164,7 +164,7 @@ pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
         Some(b'y') => {
             let there: Vec<Bytes> = elements(world, key, Kind::List)?
                 .iter()
-                .map(|element| element.text(0))
+                .map(|element| element.visible_value(0))
                 .collect();
             check_list(
                 ops,
@@ -178,7 +178,7 @@ pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
             let found = there
                 .iter()
                 .find(|element| member_of(element) == field[1..]);
-            let text = found.map_or(Bytes::from_static(b"0"), |element| element.text(0));
+            let text = found.map_or(Bytes::from_static(b"0"), |element| element.visible_value(0));
             let sum = std::str::from_utf8(&text)
                 .ok()
                 .and_then(|text| text.parse().ok());
@@ -264,7 +264,7 @@ pub(super) fn elements_of(
     world: &World,
     key: &[u8],
     kind: Kind,
-    tag: Tag,
+    tag: RowTag,
 ) -> Result<Vec<Element>, String> {
     let region = Region {
         db: Db(0),
@@ -292,7 +292,7 @@ pub(super) fn elements_of(
         };
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (page, next) = view.tagged_page(
+            let (page, next) = view.read_page_with_tag(
                 key,
                 held,
                 tag,

@@ -7,7 +7,7 @@ use super::old;
 use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
 use redynamo::config::StrictDatabases;
-use redynamo::model::TextSizes;
+use redynamo::model::SizeThresholds;
 use redynamo::node::NodeOptions;
 use redynamo::replication::shared::throttle::ThrottleSettings;
 use redynamo::ring::{Partitions, Replicas};
@@ -63,7 +63,7 @@ pub struct SimConfig {
     /// The maximum bytes of rows in one anti-entropy message.
     pub page: u64,
     /// The size thresholds at which values are stored in pages and sent in parts.
-    pub text_sizes: TextSizes,
+    pub text_sizes: SizeThresholds,
     /// The layout changes that operators make.
     pub operators: Operators,
 }
@@ -197,7 +197,7 @@ impl SimConfig {
             contended: Rng::new(rng.clone().next_u64() ^ 0xc047).chance(0.1),
             old: Vec::new(),
             page: ThrottleSettings::default().page,
-            text_sizes: TextSizes::default(),
+            text_sizes: SizeThresholds::default(),
             operators: Operators::default(),
         };
         SimConfig {
@@ -295,7 +295,7 @@ impl SimConfig {
         if rng.chance(0.3) {
             // Raise the large-value thresholds with preloaded collections, which would otherwise be sent in too many pieces.
             let scale = if self.old.is_empty() { 1 } else { 64 };
-            self.text_sizes = TextSizes {
+            self.text_sizes = SizeThresholds {
                 edited: 20,
                 paged: 20,
                 blob: scale * (24 + rng.below(60) as usize),
@@ -333,7 +333,7 @@ impl SimConfig {
 
     /// Returns whether clients write some large values.
     pub(crate) fn has_large_values(&self) -> bool {
-        self.text_sizes != TextSizes::default()
+        self.text_sizes != SizeThresholds::default()
     }
 
     /// Gives all databases the same N, which some regression seeds depend on.

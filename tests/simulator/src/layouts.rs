@@ -12,7 +12,7 @@ use super::plant::Plant;
 use super::world::{Crash, MachineRole, World};
 use redynamo::base::id::{Db, NodeId};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::{EditTarget, Member, MemberState, Membership};
+use redynamo::cluster::{LayoutEditTarget, Member, MemberState, Membership};
 use redynamo::node::{AdmitOutcome, LayoutRequest, Node};
 
 /// The layout changes that simulated operators may make in a run.
@@ -85,7 +85,7 @@ impl World {
         let is_new = at >= self.config.nodes
             && !self.has_served(at)
             && (!node.is_ready() || node.is_isolated());
-        let serves = node.members.why_dismissed().is_none() && !is_new;
+        let serves = node.members.why_membership_ended().is_none() && !is_new;
         if serves {
             self.note_serving(at);
         }
@@ -97,7 +97,7 @@ impl World {
         for at in 0..self.len() {
             let dismissed = || {
                 let node = self.node(at).map(|(node, _)| node);
-                node.filter(|node| node.members.why_dismissed().is_some())
+                node.filter(|node| node.members.why_membership_ended().is_some())
             };
             if let Some(node) = dismissed() {
                 node.drain_forwarded_commands().await;
@@ -138,8 +138,8 @@ impl World {
             let leaving = nodes
                 .iter()
                 .filter(|node| node.layout.is_leaving())
-                .map(|node| EditTarget::Member(node.me));
-            let leaving: Vec<EditTarget> = leaving.collect();
+                .map(|node| LayoutEditTarget::Member(node.me));
+            let leaving: Vec<LayoutEditTarget> = leaving.collect();
             // Start a layout change that only removes the leaving nodes. If that is refused, as when only members of weight 0
             // would remain, include all other staged changes too.
             let commit = |node: &Arc<Node>| {
@@ -224,7 +224,7 @@ impl World {
             .filter(|id| latest.member(*id).is_none());
         let placeless: Vec<NodeId> = placeless.collect();
         let agrees = latest.hash() == other.membership().latest_layout().hash();
-        let changes = members.layouts.change().is_some();
+        let changes = members.layouts.change_in_progress().is_some();
         let leaves = node.layout.is_leaving();
         let rests = !changes && !leaves && agrees && gone.is_empty() && placeless.is_empty();
         (!rests).then(|| {

@@ -23,7 +23,7 @@ pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<()
                 intent
                     .parts()
                     .any(|part| (part.region, part.dot) == (region, dot))
-                    && node.coordinator.steps().awaits_outcome_of(intent)
+                    && node.coordinator.step_engine().awaits_outcome_of(intent)
             });
             node.coordinator.leases().has_lease_quorum(region)
                 && !node.replica().clock(region).contains(dot)

@@ -5,12 +5,12 @@ use std::convert::Infallible;
 use parking_lot::Mutex;
 
 use super::oracle::Oracle;
-use redynamo::causality::Text;
-use redynamo::causality::text::{LargeText, Patch};
+use redynamo::causality::StringData;
+use redynamo::causality::text::{LargeString, Patch};
 use redynamo::model::Delta;
 use redynamo::node::Node;
 use redynamo::peer::{DeltaRequest, LargeRequest, Request};
-use redynamo::replication::shared::large::Versions;
+use redynamo::replication::shared::large::VersionedValues;
 
 /// Reports the deltas in an outgoing request to the oracle.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
@@ -20,7 +20,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         return batch.changes().for_each(show);
     }
     if let Request::Large(LargeRequest::Lent { loan, .. }) = request
-        && let Some(Ok(lent)) = transfers.loan_bytes(*loan).map(Request::read)
+        && let Some(Ok(lent)) = transfers.read_whole_offered_value(*loan).map(Request::read)
     {
         return show_delta(oracle, at_ms, node, &lent);
     }
@@ -30,7 +30,9 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         && let Some(stored) = node.replica().intents().get(&intent.id)
     {
         for mut delta in stored.deltas().unwrap_or_default() {
-            let whole = |_: &_, piece: &Text| Ok(piece.read(0..piece.len()).ok().map(Text::from));
+            let whole = |_: &_, piece: &StringData| {
+                Ok(piece.read(0..piece.len()).ok().map(StringData::from))
+            };
             let _ = redynamo::model::intent::replace_value_data(&mut delta, whole);
             oracle
                 .lock()
@@ -40,14 +42,16 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     let Some(mut delta) = request.delta().cloned() else {
         return;
     };
-    let mut fetch = |piece: &Text| match piece.large() {
-        Some(LargeText::Lent(loan)) => {
-            Ok::<_, Infallible>(transfers.loan_bytes(*loan).map(Text::from))
-        }
+    let mut fetch = |piece: &StringData| match piece.large() {
+        Some(LargeString::Lent(loan)) => Ok::<_, Infallible>(
+            transfers
+                .read_whole_offered_value(*loan)
+                .map(StringData::from),
+        ),
         _ => Ok(None),
     };
     for (.., text) in delta.texts() {
-        let Ok(()) = text.replace_pieces(&mut fetch);
+        let Ok(()) = text.replace_patch_writes_or_self(&mut fetch);
     }
     let is_repair = matches!(
         request,
@@ -61,7 +65,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
 pub(super) fn forget_bases(delta: &mut Delta) {
     for (.., text) in delta.texts() {
         if let Some(patch) = text.patch().cloned() {
-            *text = LargeText::Patch(Patch {
+            *text = LargeString::Patch(Patch {
                 base: None,
                 ..patch
             })

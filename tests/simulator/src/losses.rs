@@ -125,8 +125,8 @@ impl Known {
         let Partition(at) = region.partition;
         let tokens = replica.partitions().tokens(Partition(at))?;
         let bounds = (
-            RowKey::token_bound(region.db, tokens.start().raw()),
-            RowKey::token_bound(region.db, tokens.end().raw() + 1),
+            RowKey::token_lower_bound(region.db, tokens.start().raw()),
+            RowKey::token_lower_bound(region.db, tokens.end().raw() + 1),
         );
         let rows = replica
             .store()

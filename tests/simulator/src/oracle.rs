@@ -11,7 +11,7 @@ use redynamo::base::codec::Reader;
 use redynamo::base::id::{ActorId, Db, Region};
 use redynamo::base::kind::RowRole;
 use redynamo::causality::cell::put_versions;
-use redynamo::causality::{Cell, Dot, Payload, Text, Version};
+use redynamo::causality::{Cell, Dot, Payload, StringData, Version};
 use redynamo::model::{Delta, RowKey};
 use redynamo::replica::load_paged_values;
 use redynamo::ring::Partitions;
@@ -200,7 +200,7 @@ impl Oracle {
             if let Some(Err(fault)) = store.map(|store| load_paged_values(store, &mut cell)) {
                 self.violate(format!("a value on disk cannot be read: {fault}"));
             }
-            cell.retain(|version| version.payload.text().and_then(Text::large).is_none());
+            cell.retain(|version| version.payload.text().and_then(StringData::large).is_none());
             cell.versions()
                 .iter()
                 .for_each(|version| self.sees_version(region, &change.key, version));

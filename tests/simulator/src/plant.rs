@@ -12,8 +12,8 @@ use super::config::{Faults, SimConfig};
 use super::loans::forget_bases;
 use super::planted_writes::{acknowledgement, change_deltas, deltas_of, is_same_write};
 use redynamo::base::id::{ActorId, NodeId, Partition};
-use redynamo::base::kind::{Kind, Tag};
-use redynamo::causality::cell::{RowAnswer, RowChange};
+use redynamo::base::kind::{Kind, RowTag};
+use redynamo::causality::cell::{DotComparison, RowChange};
 use redynamo::causality::{Cell, Clock, CounterShare, Payload, Value, Version};
 use redynamo::cluster::{Membership, PingReport};
 use redynamo::env::CallError;
@@ -24,7 +24,7 @@ use redynamo::peer::{
     Acknowledgement, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, Request, Response,
     StepResponse, SyncRequest, TermRequest,
 };
-use redynamo::replica::{RangeFindings, SHUTDOWN_MARKER_KEY};
+use redynamo::replica::{RangeDifferences, SHUTDOWN_MARKER_KEY};
 use redynamo::storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
@@ -197,7 +197,7 @@ impl Plant {
             }),
             (Plant::HeldInWordOnly, Request::Cluster(ClusterRequest::Members(members))) => {
                 let left = members.unswitched_partitions();
-                for id in members.change_members().incarnations.into_keys() {
+                for id in members.layout_participants().incarnations.into_keys() {
                     members.record_copied(id, &left);
                 }
             }
@@ -213,13 +213,13 @@ impl Plant {
                     .into_iter()
                     .filter(same)
                     .collect();
-                for id in members.change_members().incarnations.into_keys() {
+                for id in members.layout_participants().incarnations.into_keys() {
                     members.record_copied(id, &left);
                 }
             }
             (Plant::LayoutNotReceived, Request::Cluster(ClusterRequest::Members(members))) => {
-                for id in members.change_members().incarnations.into_keys() {
-                    members.advance_change(id, true);
+                for id in members.layout_participants().incarnations.into_keys() {
+                    members.advance_layout_change(id, true);
                 }
             }
             (
@@ -269,7 +269,7 @@ impl Plant {
                 Some(Response::Terms(claims.clone()))
             }
             (Plant::RowsUnasked, Request::Sync(SyncRequest::Row { .. })) => {
-                Some(Response::Row(RowAnswer::default()))
+                Some(Response::Row(DotComparison::default()))
             }
             (Plant::AmnesiaIgnored, Request::Sync(SyncRequest::Row { region, row, dots })) => node
                 .replica()
@@ -371,7 +371,7 @@ impl Plant {
                 Request::Sync(SyncRequest::Snapshot(region)),
                 Response::Snapshot(snapshot),
             ) => {
-                let own = asker.replica().anti_entropy().incarnation(*region);
+                let own = asker.replica().anti_entropy().region_incarnation(*region);
                 // Ignore errors: the deliberate bug then merely has no effect on this message.
                 let _ = asker.replica().anti_entropy().merge_peer_clock(
                     *region,
@@ -414,20 +414,20 @@ impl Plant {
                 .load()
                 .owns_partition_but_not_region(*region) =>
             {
-                *answer = RowAnswer::default();
+                *answer = DotComparison::default();
             }
             (Plant::RepairByTime, _, Response::Row(answer)) => keep_latest(answer),
             (Plant::RowsWithoutDeletions, _, Response::Row(answer)) => {
                 answer.change.superseded.clear()
             }
-            (Plant::SyncedRowsStale, _, Response::Compared(RangeFindings { rows, .. })) => {
+            (Plant::SyncedRowsStale, _, Response::Compared(RangeDifferences { rows, .. })) => {
                 rows.iter_mut().for_each(|(_, cell)| forget_latest(cell))
             }
-            (Plant::PagesCutShort, _, Response::Compared(RangeFindings { rows, .. })) => {
+            (Plant::PagesCutShort, _, Response::Compared(RangeDifferences { rows, .. })) => {
                 drop(rows.pop())
             }
             (Plant::PagesTakenForAll, _, Response::Compared(found)) => found.reached = None,
-            (Plant::RowsMisplaced, _, Response::Compared(RangeFindings { rows, .. })) => {
+            (Plant::RowsMisplaced, _, Response::Compared(RangeDifferences { rows, .. })) => {
                 if let [.., (_, one), (_, other)] = &mut rows[..] {
                     std::mem::swap(one, other);
                 }
@@ -617,7 +617,7 @@ impl Plant {
             }
             Plant::PlacesForgotten => {
                 batch.retain(|change| {
-                    change.space != Space::Data || !is_of(&change.key, Tag::ZSET_INDEX)
+                    change.space != Space::Data || !is_of(&change.key, RowTag::ZSET_INDEX)
                 });
             }
             Plant::NotesForgotten => batch.retain(|change| !is_note(change.space, &change.key)),
@@ -695,7 +695,7 @@ fn is_note(space: Space, key: &Bytes) -> bool {
     space == Space::Clocks && key.len() == 9
 }
 
-fn is_of(row: &Bytes, tag: Tag) -> bool {
+fn is_of(row: &Bytes, tag: RowTag) -> bool {
     RowKey::tag_and_element(row).is_some_and(|(of, _)| of == tag)
 }
 
@@ -720,7 +720,7 @@ fn send_as_value(version: &mut Version) {
 /// Deletes the regions that the pending layout assigns to other nodes.
 fn forget_what_moves(node: &Arc<Node>) {
     let members = node.membership();
-    let Some(change) = members.layouts.change() else {
+    let Some(change) = members.layouts.change_in_progress() else {
         return;
     };
     for region in node
@@ -729,9 +729,11 @@ fn forget_what_moves(node: &Arc<Node>) {
         .unowned_regions(|region| change.next.owners_of(region).contains(&node.me))
     {
         // Ignore errors: the deliberate bug then merely has no effect on this region.
-        let _ = node.replica().reclaimer().forget_region(
+        let _ = node.replica().reclaimer().drop_region_if_unchanged(
             region,
-            node.replica().reclaimer().digest(region),
+            node.replica()
+                .reclaimer()
+                .merkle_root_and_clock_hash(region),
             || false,
         );
     }
@@ -746,7 +748,7 @@ fn reach_too_far(clear: &mut Clock, actor: ActorId) {
     clear.add_interval(actor, last + 1, last + 1_000);
 }
 
-fn keep_latest(answer: &mut RowAnswer) {
+fn keep_latest(answer: &mut DotComparison) {
     let RowChange { new, superseded } = &mut answer.change;
     if let Some(latest) = new.iter().map(|version| (version.stamp, version.dot)).max() {
         superseded.extend(

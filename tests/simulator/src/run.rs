@@ -30,7 +30,7 @@ use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
 use redynamo::causality::{Cell, Payload};
 use redynamo::commands::core::session::Quorum;
-use redynamo::model::TextSizes;
+use redynamo::model::SizeThresholds;
 use redynamo::model::VisibleRow;
 
 /// The time allowed for recovery after all faults have ended.
@@ -97,7 +97,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     };
     if choice.plant.is_some_and(|it| !it.is_about_large_values()) {
         // Disable large values: the planted bug cannot alter messages that are sent in pieces.
-        config.text_sizes = TextSizes::default();
+        config.text_sizes = SizeThresholds::default();
     }
     if choice.plant.is_some() {
         // Disable simulated memory shortages: a command refused for lack of memory cannot expose the planted bug.

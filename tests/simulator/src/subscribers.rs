@@ -39,7 +39,7 @@ pub fn subscribe_everywhere(world: &World) -> Vec<Arc<Subscriber>> {
         }
         let (node, _) = world.node(at)?;
         let publisher = node.coordinator.publisher();
-        publisher.set_audience(subscriber.clone());
+        publisher.set_local_subscribers(subscriber.clone());
         Some(subscriber)
     };
     (0..world.len()).filter_map(subscribe).collect()
@@ -75,7 +75,7 @@ impl LocalSubscribers for Subscriber {
         1
     }
 
-    fn listening(&self, _: &Listening) -> Reply {
+    fn answer_pubsub_query(&self, _: &Listening) -> Reply {
         Reply::Array(Vec::new())
     }
 
@@ -83,9 +83,9 @@ impl LocalSubscribers for Subscriber {
         &self.counts
     }
 
-    fn line_of_script(&self, _: Db, _: &Call) -> Option<Bytes> {
+    fn script_call_monitor_line(&self, _: Db, _: &Call) -> Option<Bytes> {
         None
     }
 
-    fn show(&self, _: &[Bytes]) {}
+    fn send_monitor_lines(&self, _: &[Bytes]) {}
 }

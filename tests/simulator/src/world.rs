@@ -23,7 +23,7 @@ use redynamo::base::codec::Reader;
 use redynamo::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use redynamo::base::rng::Rng;
 use redynamo::causality::Dot;
-use redynamo::causality::context::{ContextKey, Sealer};
+use redynamo::causality::context::{ContextKey, ContextSigner};
 use redynamo::cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, Membership};
 use redynamo::env::Env;
 use redynamo::node::{Failover, MEMBERSHIP_KEY, Node};
@@ -275,7 +275,7 @@ impl World {
         };
         node.coordinator.throttle().set_settings(rules);
         if self.config.unbatched {
-            node.coordinator.disable_batches();
+            node.coordinator.disable_peer_batching();
             node.coordinator.leases().set_enabled(false);
         }
         running.up = Some((node.clone(), env.clone()));
@@ -328,7 +328,7 @@ impl World {
         env.end();
         node.stop();
         self.net.down(machine.id);
-        let missed = node.replica().anti_entropy().missed_row_count();
+        let missed = node.replica().anti_entropy().rows_missed_by_pulls();
         if missed > 0 && self.plant.is_none() {
             self.oracle.lock().violate(format!(
                 "node {at} was not brought {missed} rows that a peer had"
@@ -428,7 +428,7 @@ impl World {
         if let Some((node, _)) = self.node(at) {
             self.machines[at]
                 .disk
-                .remember(node.replica().identity().is_marked_always_synced());
+                .remember(node.replica().identity().is_fsync_always_recorded());
         }
     }
 
@@ -582,7 +582,7 @@ impl World {
     }
 
     fn open(&self, machine: &Machine, returning: bool) -> Result<Arc<Replica>, String> {
-        let sealer = Sealer {
+        let sealer = ContextSigner {
             cluster: ClusterId(7),
             key: ContextKey::derive(b"sim"),
         };

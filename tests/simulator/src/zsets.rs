@@ -12,7 +12,7 @@ use super::collections::{FIELDS, check_set, elements, elements_of};
 use super::history::{Deed, Op, SimKey, check_counter};
 use super::world::World;
 use redynamo::base::id::Db;
-use redynamo::base::kind::{Kind, Tag};
+use redynamo::base::kind::{Kind, RowTag};
 use redynamo::commands::elements::member_of;
 use redynamo::commands::zset::{place_at, score_of};
 use redynamo::model::Element;
@@ -119,7 +119,7 @@ fn check_order(world: &World, key: &[u8], members: &[Element]) -> Result<(), Str
         .map(|member| place_at(to_sort_key(score_of(member, 0)), &member_of(member)))
         .collect();
     wanted.sort();
-    let indexed = elements_of(world, key, Kind::Zset, Tag::ZSET_INDEX)?;
+    let indexed = elements_of(world, key, Kind::Zset, RowTag::ZSET_INDEX)?;
     let found: Vec<Bytes> = indexed.into_iter().map(|element| element.name).collect();
     if found == wanted {
         Ok(())

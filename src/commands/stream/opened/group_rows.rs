@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{Opened, behind, consumer_of, pending_of, sides_of};
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::commands::elements::break_if;
 use crate::commands::stream::group::{
     Consumer, ConsumerGroup, PendingEntry, consumer_rows, group_row, owned_rows, pending_row,
@@ -180,8 +180,13 @@ impl Opened<'_> {
         let mut to = Some(Bytes::from(behind(&pending_rows(&group.name))));
         while let Some(end) = to {
             let span = ElementRange::new(&from, Some(&end));
-            let (page, next) =
-                reader.tagged_page_back(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
+            let (page, next) = reader.read_page_with_tag_back(
+                self.key,
+                self.held,
+                RowTag::STREAM_SIDE,
+                span,
+                1,
+            )?;
             if let Some(last) = page.first() {
                 return Ok(Some((first, Id::of_name(&last.name))));
             }
@@ -231,7 +236,7 @@ impl Opened<'_> {
             });
         }
         let rows = owned_rows(&group.name, consumer);
-        self.beside(reader, Tag::STREAM_PENDING, &rows, from, |name, _| {
+        self.beside(reader, RowTag::STREAM_PENDING, &rows, from, |name, _| {
             Ok(each(Id::of_name(&name)))
         })
     }
@@ -259,7 +264,7 @@ impl Opened<'_> {
     ) -> Result<u64, Fault> {
         let (mut count, rows) = (0u64, owned_rows(&group.name, b""));
         let from = group.pending_from;
-        self.beside(reader, Tag::STREAM_PENDING, &rows, from, |_, _| {
+        self.beside(reader, RowTag::STREAM_PENDING, &rows, from, |_, _| {
             count += 1;
             Ok(ControlFlow::Continue(()))
         })?;

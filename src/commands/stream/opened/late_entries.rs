@@ -2,11 +2,11 @@
 
 use super::Opened;
 use crate::base::id::ActorId;
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::commands::elements::break_if;
 use crate::commands::stream::group::PLACE_ROW;
 use crate::commands::stream::id::Id;
-use crate::model::{Backing, Draft, DraftContext, Fault};
+use crate::model::{Draft, DraftContext, Fault, ReplicaBacking};
 
 /// The prefix of the rows that mark entries which may arrive late. It is that of a producer with the empty name, which no client
 /// can use and version 0.3.0 ignores.
@@ -28,16 +28,16 @@ impl Opened<'_> {
     /// Prepares a stream whose metadata is loaded for being written by `draft`. If marked entries have arrived, returns the id
     /// after which consumer groups must look for them.
     pub(super) fn prepare_to_write(&mut self, draft: &mut Draft) -> Result<Option<Id>, Fault> {
-        let context = draft.context_of(self.key)?;
-        (self.writer, self.is_sloppy) = (context.actor, context.backing != Backing::Owners);
-        if context.backing == Backing::PartialCopy {
+        let context = draft.draft_context_of_key(self.key)?;
+        (self.writer, self.is_sloppy) = (context.actor, context.backing != ReplicaBacking::Owners);
+        if context.backing == ReplicaBacking::PartialCopy {
             self.expect_gaps(context);
         }
         if self.is_sloppy || !self.log.has_marks {
             return Ok(None);
         }
         let mut marked = Vec::new();
-        self.beside(draft, Tag::STREAM_SIDE, MARK_ROWS, Id::MIN, |name, _| {
+        self.beside(draft, RowTag::STREAM_SIDE, MARK_ROWS, Id::MIN, |name, _| {
             marked.push(Id::of_name(&name));
             Ok(break_if(marked.len() == MARKS_AT_ONCE))
         })?;

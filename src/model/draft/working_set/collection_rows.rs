@@ -1,11 +1,11 @@
 //! Edits of a collection's rows that keep its key summary current, and the ways to clear a collection.
 
 use super::*;
-use crate::base::kind::{RowRole, Tag};
+use crate::base::kind::{RowRole, RowTag};
 use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use crate::causality::{Clock, KindSummary};
 use crate::model::draft::collections::kind_summary_mut;
-use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE_ROWS};
+use crate::model::key_reader::{ExportedElement, HeadWithSummaries, PAGE_ROWS};
 use crate::model::summarize::summarize_row_change;
 
 /// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
@@ -28,11 +28,11 @@ impl RowEditor<'_> {
     pub(in crate::model::draft) fn change_element<T>(
         &mut self,
         key: &[u8],
-        tag: Tag,
+        tag: RowTag,
         name: &[u8],
-        change: impl FnOnce(&mut Edit) -> T,
+        change: impl FnOnce(&mut RowEdit) -> T,
     ) -> Result<T, Fault> {
-        let head_at = self.locate_head(key)?;
+        let head_at = self.find_or_load_head(key)?;
         let head = &self.set.rows[head_at].key;
         let row = long_member::element_row_key(head, tag, name);
         let long = long_member::member_if_long(head, tag, name);
@@ -45,27 +45,27 @@ impl RowEditor<'_> {
         self.change_row(head_at, tag, row, |edit| {
             let changed = change(edit);
             if let Some(member) = long {
-                long_member::attach_member(Arc::make_mut(&mut edit.row.cell), member);
+                long_member::append_member_to_scores(Arc::make_mut(&mut edit.row.cell), member);
             }
             changed
         })
     }
 
-    /// Runs `change` on a row of the key whose head row is at `head_at`.
+    /// Runs `change` on a row of the key whose head row is at `head_index`.
     pub(in crate::model::draft) fn change_row<T>(
         &mut self,
-        head_at: usize,
-        tag: Tag,
+        head_index: usize,
+        tag: RowTag,
         row: Bytes,
-        change: impl FnOnce(&mut Edit) -> T,
+        change: impl FnOnce(&mut RowEdit) -> T,
     ) -> Result<T, Fault> {
         *self.has_read = true;
-        self.set.collections_mut(head_at);
-        self.set.rows[head_at].more = true;
-        let head = self.set.rows[head_at].cell.versions();
+        self.set.collections_mut(head_index);
+        self.set.rows[head_index].more = true;
+        let head = self.set.rows[head_index].cell.versions();
         let ends = expiry::key_level_deadline(head);
-        let past = ends.expired_cutoff_ms(head, self.scope.context().moment.now);
-        let at = self.locate_row(row)?;
+        let past = ends.expired_writes_up_to_ms(head, self.scope.context().moment.now);
+        let at = self.find_or_load_row(row)?;
         let before = self.set.rows[at].cell.clone();
         let mut edit = self.set.edit(at, self.scope);
         match past {
@@ -77,7 +77,7 @@ impl RowEditor<'_> {
         if past.is_some() && edit.deadline() < Deadline::At(edit.earliest.ms()) {
             edit.expire(edit.deadline(), None, self.row_source.shared_features());
         }
-        if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_at, at])
+        if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_index, at])
             && let Some(collections) = &mut head.collections
             && let Some((kind, (_, name))) = tag.kind().zip(RowKey::tag_and_element(&row.key))
         {
@@ -109,18 +109,18 @@ impl RowEditor<'_> {
         self.remove_versions_in_clock(key, None, clear)
     }
 
-    /// Removes the versions that `clear` contains from a key's rows, optionally only for one type.
+    /// Removes the versions that `clock` contains from a key's rows, optionally only for one type.
     pub(in crate::model::draft) fn remove_versions_in_clock(
         &mut self,
         key: &[u8],
         kind: Option<Kind>,
-        clear: &Clock,
+        clock: &Clock,
     ) -> Result<(), Fault> {
         self.change_each_row(key, |tag, cell| {
             let wanted = kind.is_none() || tag.kind() == kind;
-            let named = wanted && cell.dots().any(|dot| clear.contains(dot));
-            named.then_some(|edit: &mut Edit| {
-                edit.remove_versions_where(|version| clear.contains(version.dot))
+            let named = wanted && cell.dots().any(|dot| clock.contains(dot));
+            named.then_some(|edit: &mut RowEdit| {
+                edit.remove_versions_where(|version| clock.contains(version.dot))
             })
         })
     }
@@ -131,9 +131,12 @@ impl RowEditor<'_> {
         head: &Bytes,
         dots: &[Dot],
     ) -> Result<(), Fault> {
-        let at = self.locate_row(head.clone())?;
+        let at = self.find_or_load_row(head.clone())?;
         let row = &mut self.set.rows[at];
-        let held = dots.iter().copied().filter(|dot| row.cell.holds(*dot));
+        let held = dots
+            .iter()
+            .copied()
+            .filter(|dot| row.cell.contains_dot(*dot));
         row.supersede_dots(held.collect());
         Ok(())
     }
@@ -147,15 +150,18 @@ impl RowEditor<'_> {
 
     /// Returns a key's head row and the draft's changed collection summaries. Unlike an ordinary read, this does not mark the
     /// write as conditional (dependent on data that it read).
-    pub(in crate::model::draft) fn head_facts(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
-        let at = self.locate_head(key)?;
+    pub(in crate::model::draft) fn head_facts(
+        &mut self,
+        key: &[u8],
+    ) -> Result<HeadWithSummaries, Fault> {
+        let at = self.find_or_load_head(key)?;
         let head = &self.set.rows[at];
         let changed = head.collections.as_ref().map(|it| it.parts.clone());
         check!(
             changed.is_some() || head.cell.summary() == head.before.summary(),
             "the summary of an untouched key has changed"
         );
-        Ok(HeadFacts {
+        Ok(HeadWithSummaries {
             head: head.cell.clone(),
             changed,
         })
@@ -168,13 +174,13 @@ impl RowEditor<'_> {
             return Ok(());
         }
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
-        let head_at = self.locate_head(key)?;
+        let head_at = self.find_or_load_head(key)?;
         self.set.collections_mut(head_at);
         let by_row = rows <= ROW_BY_ROW_DELETE_MAX_ROWS;
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
-        let is_foreign = |part: &KindSummary| part.has_foreign_shares(Some(actor), forgot);
+        let is_foreign = |part: &KindSummary| part.may_have_unseen_increments(Some(actor), forgot);
         if by_row || (rows <= EAGER_COUNTER_DELETE_MAX_ROWS && parts.iter().any(is_foreign)) {
-            self.delete_rows_singly(key, by_row)?;
+            self.delete_rows_one_by_one(key, by_row)?;
         }
         if !by_row {
             self.write_range_tombstone(head_at);
@@ -183,17 +189,17 @@ impl RowEditor<'_> {
     }
 
     /// Keeps only the increments that other actors made to counters concurrently with their deletion, by subtracting the deleted
-    /// totals. `seen` lists each row with its totals at the time of deletion.
-    pub(crate) fn subtract_cancelled_sums(
+    /// totals. `cancelled` lists each row with its totals at the time of deletion.
+    pub(crate) fn subtract_deleted_increments(
         &mut self,
         head: &Bytes,
-        seen: &[((Tag, Bytes), CancelledSums)],
+        cancelled: &[((RowTag, Bytes), CancelledIncrements)],
     ) -> Result<(), Fault> {
-        let head_at = self.locate_row(head.clone())?;
-        for ((tag, row), seen) in seen {
+        let head_at = self.find_or_load_row(head.clone())?;
+        for ((tag, row), cancelled) in cancelled {
             if self.load_if_exists(row)? {
                 self.change_row(head_at, *tag, row.clone(), |edit| {
-                    edit.subtract_cancelled_sums(seen)
+                    edit.subtract_deleted_increments(cancelled)
                 })?;
             }
         }
@@ -203,7 +209,7 @@ impl RowEditor<'_> {
     /// Removes all but the tombstones from the head row of an absent or deleted key. Returns whether anything was removed.
     pub(in crate::model::draft) fn clear_head_row(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let spent = |version: &Version| version.payload.is_tombstone();
-        let at = self.locate_head(key)?;
+        let at = self.find_or_load_head(key)?;
         let mut head = self.set.edit(at, self.scope);
         let all_spent = head.row.versions().all(spent);
         if !all_spent {
@@ -212,15 +218,15 @@ impl RowEditor<'_> {
         Ok(!all_spent)
     }
 
-    /// Applies the edit that `choose` returns to each element and metadata row of a key. Visits the draft's rows first, then the
-    /// stored rows page by page.
-    fn change_each_row<C: FnOnce(&mut Edit)>(
+    /// Applies the edit that `edit_for_row` returns to each element and metadata row of a key. Visits the draft's rows first,
+    /// then the stored rows page by page.
+    fn change_each_row<C: FnOnce(&mut RowEdit)>(
         &mut self,
         key: &[u8],
-        choose: impl Fn(Tag, &Cell) -> Option<C>,
+        edit_for_row: impl Fn(RowTag, &Cell) -> Option<C>,
     ) -> Result<(), Fault> {
         *self.has_read = true;
-        let (head_at, known) = (self.locate_head(key)?, self.set.rows.len());
+        let (head_at, known) = (self.find_or_load_head(key)?, self.set.rows.len());
         let head = self.set.rows[head_at].key.clone();
         let own = self.set.live_key_row_positions(&head).into_iter();
         let own = own.map(|at| &self.set.rows[at]);
@@ -234,7 +240,9 @@ impl RowEditor<'_> {
                 let tag = tag.filter(|tag| {
                     matches!(tag.role(), RowRole::Element | RowRole::Side) && !cell.is_empty()
                 });
-                if let Some((tag, change)) = tag.and_then(|tag| Some((tag, choose(tag, &cell)?))) {
+                if let Some((tag, change)) =
+                    tag.and_then(|tag| Some((tag, edit_for_row(tag, &cell)?)))
+                {
                     self.change_row(head_at, tag, row, change)?;
                 }
             }
@@ -244,29 +252,29 @@ impl RowEditor<'_> {
         }
     }
 
-    /// Deletes a collection's rows one by one. Unless `all` is set, deletes only the rows for which a range tombstone is not
-    /// enough, because it cannot record how much of a counter was deleted. These are the counters that may have increments
+    /// Deletes a collection's rows one by one. Unless `delete_all_rows` is set, deletes only the rows for which a range tombstone
+    /// is not enough, because it cannot record how much of a counter was deleted. These are the counters that may have increments
     /// unknown to this node, and the rows that record previously deleted amounts.
-    fn delete_rows_singly(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
+    fn delete_rows_one_by_one(&mut self, key: &[u8], delete_all_rows: bool) -> Result<(), Fault> {
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
         let foreign = |version: &Version| {
-            share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
+            counter_share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
                 || cancelled_by_version(version).is_some()
         };
         self.change_each_row(key, |_, cell| {
-            let wanted = all || cell.versions().iter().any(foreign);
-            wanted.then_some(|edit: &mut Edit| edit.delete_content())
+            let wanted = delete_all_rows || cell.versions().iter().any(foreign);
+            wanted.then_some(|edit: &mut RowEdit| edit.delete_content())
         })
     }
 
-    fn write_range_tombstone(&mut self, head_at: usize) {
-        let head = self.set.rows[head_at].key.clone();
+    fn write_range_tombstone(&mut self, head_index: usize) {
+        let head = self.set.rows[head_index].key.clone();
         let mut clear = self.row_source.clock(&head);
-        self.set.save_row(head_at);
-        self.set.rows[head_at].supersede_range_tombstones(&mut clear);
+        self.set.save_row(head_index);
+        self.set.rows[head_index].supersede_range_tombstones(&mut clear);
         self.set
-            .edit(head_at, self.scope)
+            .edit(head_index, self.scope)
             .write(Payload::RangeTombstone(clear));
         let mut parts = KindSummaries::new();
         for at in self.set.live_key_row_positions(&head) {
@@ -282,42 +290,42 @@ impl RowEditor<'_> {
             }
         }
         self.set.has_cleared = true;
-        let collections = self.set.collections_mut(head_at);
+        let collections = self.set.collections_mut(head_index);
         collections.cleared = true;
         collections.parts = parts;
     }
 }
 
-impl Edit<'_> {
-    /// Removes the versions written at or before `until`, which have expired with the key, and stamps new versions after it.
-    fn remove_expired_until(&mut self, until: u64) {
-        if until >= self.context.moment.now {
-            self.earliest = Stamp::first_in_ms(until.saturating_add(1));
+impl RowEdit<'_> {
+    /// Removes the versions written at or before `cutoff_ms`, which have expired with the key, and stamps new versions after it.
+    fn remove_expired_until(&mut self, cutoff_ms: u64) {
+        if cutoff_ms >= self.context.moment.now {
+            self.earliest = Stamp::first_in_ms(cutoff_ms.saturating_add(1));
         }
-        self.remove_versions_where(|version| version.stamp.ms() <= until);
+        self.remove_versions_where(|version| version.stamp.ms() <= cutoff_ms);
     }
 
-    fn remove_versions_where(&mut self, ended: impl Fn(&Version) -> bool) {
-        let seen = cancelled_by_replacing(self.row.versions().filter(|it| ended(it)));
-        self.row.supersede(ended);
-        self.leave_counter_tombstone(self.retain_needed_sums(seen));
+    fn remove_versions_where(&mut self, should_remove: impl Fn(&Version) -> bool) {
+        let seen = cancelled_by_replacing(self.row.versions().filter(|it| should_remove(it)));
+        self.row.supersede(should_remove);
+        self.leave_counter_tombstone(self.drop_own_deleted_counter_shares(seen));
     }
 }
 
 impl Row {
-    /// Supersedes the row's range tombstones, and merges their clocks into the new tombstone `clear`.
-    fn supersede_range_tombstones(&mut self, clear: &mut Clock) {
+    /// Supersedes the row's range tombstones, and merges their clocks into the new `range_tombstone`.
+    fn supersede_range_tombstones(&mut self, range_tombstone: &mut Clock) {
         self.cell
             .range_tombstones()
-            .for_each(|(_, clock)| clear.join(clock));
+            .for_each(|(_, clock)| range_tombstone.join(clock));
         self.supersede_dots(self.cell.range_tombstones().map(|(dot, _)| dot).collect());
     }
 
     /// Supersedes the given versions, even if they are range tombstones.
-    fn supersede_dots(&mut self, former: SmallVec<[Dot; 2]>) {
-        if !former.is_empty() {
-            Arc::make_mut(&mut self.cell).retain(|version| !former.contains(&version.dot));
-            self.superseded.extend(former);
+    fn supersede_dots(&mut self, dots: SmallVec<[Dot; 2]>) {
+        if !dots.is_empty() {
+            Arc::make_mut(&mut self.cell).retain(|version| !dots.contains(&version.dot));
+            self.superseded.extend(dots);
         }
     }
 }

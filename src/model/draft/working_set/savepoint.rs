@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Collections, RowEditor, WorkingSet};
-use crate::base::kind::{Kind, Tag};
+use crate::base::kind::{Kind, RowTag};
 use crate::causality::Cell;
 use crate::model::key_reader::is_expired_key;
 use crate::model::name::strip_hash_prefix;
@@ -77,19 +77,21 @@ impl KeyTransition {
         rows.filter_map(|(row, ..)| field_of(row)).collect()
     }
 
-    /// Counts the rows that the command added (if `came` is true) or removed, among those that the filter accepts.
+    /// Counts the rows that the command added (if `count_added` is true) or removed, among those that the filter accepts.
     pub fn count_added_or_removed(
         &self,
         now: u64,
-        came: bool,
-        is_meant: impl Fn(Tag, &[u8]) -> bool,
+        count_added: bool,
+        includes_row: impl Fn(RowTag, &[u8]) -> bool,
     ) -> usize {
         let shows = |cell: &Cell| VisibleRow::of(cell, now).is_some();
         let meant = self.rows.iter().filter(|(row, ..)| {
-            RowKey::tag_and_element(row).is_some_and(|(tag, name)| is_meant(tag, name))
+            RowKey::tag_and_element(row).is_some_and(|(tag, name)| includes_row(tag, name))
         });
         meant
-            .filter(|(_, before, after)| (shows(before), shows(after)) == (!came, came))
+            .filter(|(_, before, after)| {
+                (shows(before), shows(after)) == (!count_added, count_added)
+            })
             .count()
     }
 }
@@ -113,7 +115,7 @@ impl RowEditor<'_> {
             return;
         };
         for saved in saved.rows {
-            self.set.mark_stale(saved.at);
+            self.set.mark_row_dirty_for_scans(saved.at);
             let row = &mut self.set.rows[saved.at];
             let context = self.scope.context_for(&row.key);
             context.counter -= (row.made.len() - saved.made) as u64;
@@ -175,14 +177,14 @@ impl WorkingSet {
     }
 
     /// Saves a row in the current savepoint before the row changes.
-    pub(super) fn save_row(&mut self, at: usize) {
-        self.mark_stale(at);
-        let row = &mut self.rows[at];
+    pub(super) fn save_row(&mut self, row_index: usize) {
+        self.mark_row_dirty_for_scans(row_index);
+        let row = &mut self.rows[row_index];
         if let Some(saved) = &mut self.saved
             && row.kept.is_none_or(|(save, _)| save != self.saves)
         {
             saved.rows.push(SavedRow {
-                at,
+                at: row_index,
                 cell: row.cell.clone(),
                 made: row.made.len(),
                 superseded: row.superseded.len(),

@@ -65,9 +65,9 @@ pub(super) enum WalkEnd {
 }
 
 impl CachedRows {
-    /// Creates an empty cache. `is_known` means that the key is known to have no rows.
-    pub(crate) fn new(is_known: bool) -> CachedRows {
-        let first = RowBlock::new(b"", is_known);
+    /// Creates an empty cache. `is_known_empty` means that the key is known to have no rows.
+    pub(crate) fn new(is_known_empty: bool) -> CachedRows {
+        let first = RowBlock::new(b"", is_known_empty);
         CachedRows {
             weight: first.memory_bytes(),
             first,
@@ -87,7 +87,9 @@ impl CachedRows {
 
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        let piece = self.blocks_down_from(&LowerBound::from_name(name)).next()?;
+        let piece = self
+            .blocks_descending_from(&LowerBound::from_name(name))
+            .next()?;
         let (at, is_there) = piece.find(name);
         let entry = piece.entry(at);
         entry.is_known.then(|| {
@@ -132,7 +134,7 @@ impl CachedRows {
         let later =
             std::iter::once_with(|| self.others.range((Excluded(&bound), Unbounded))).flatten();
         let first = self
-            .blocks_down_from(&bound)
+            .blocks_descending_from(&bound)
             .take(1)
             .map(|piece| (piece, piece.find(from).0));
         for (piece, start) in first.chain(later.map(|(_, piece)| (piece, 0))) {
@@ -161,7 +163,7 @@ impl CachedRows {
         mut each: impl FnMut(&[u8], &[u8]) -> bool,
     ) -> WalkEnd {
         let mut reached = to;
-        for piece in self.blocks_down_from(&LowerBound::from_name(to)) {
+        for piece in self.blocks_descending_from(&LowerBound::from_name(to)) {
             piece.mark_used();
             let (at, is_bound) = piece.find(to);
             let end = at + usize::from(!is_bound);
@@ -183,10 +185,10 @@ impl CachedRows {
     }
 
     /// Evicts the next block of rows, unless it was used since the previous eviction pass. Returns false at the end of a pass.
-    pub(crate) fn evict_next(&mut self) -> bool {
+    pub(crate) fn try_evict_next_block(&mut self) -> bool {
         let next = match self.hand.take() {
             None => Some(LowerBound::from_name(b"")),
-            Some(last) => self.bound_after(&last),
+            Some(last) => self.next_block_bound(&last),
         };
         let Some(bound) = next else { return false };
         self.modify_block(&bound.2, |piece| {
@@ -201,20 +203,22 @@ impl CachedRows {
     fn mark_range_cached(&mut self, from: &[u8], to: &[u8]) {
         let mut next = Some(LowerBound::from_name(from));
         while let Some(bound) = next.filter(|bound| &bound.2[..] < to) {
-            next = self.bound_after(&bound).filter(|next| &next.2[..] <= to);
+            next = self
+                .next_block_bound(&bound)
+                .filter(|next| &next.2[..] <= to);
             let end = next.is_none().then_some(to);
             self.modify_block(&bound.2, |piece| piece.mark_range_cached(&bound.2, end));
         }
     }
 
     /// Returns the lower bound of the first block that begins after `name`.
-    fn bound_after(&self, name: &LowerBound) -> Option<LowerBound> {
+    fn next_block_bound(&self, name: &LowerBound) -> Option<LowerBound> {
         let mut later = self.others.range((Excluded(name), Unbounded));
         later.next().map(|(bound, _)| bound.clone())
     }
 
     /// Returns the block of cached rows that covers `name`, then all lower blocks in descending order.
-    fn blocks_down_from<'s>(
+    fn blocks_descending_from<'s>(
         &'s self,
         name: &LowerBound,
     ) -> impl Iterator<Item = &'s RowBlock> + use<'s> {
@@ -238,7 +242,7 @@ impl CachedRows {
         } else if piece.has_no_rows() {
             let bound = LowerBound::from_name(piece.entry(0).name);
             let is_known = piece.entry(0).is_known;
-            let before = self.blocks_down_from(&bound).nth(1);
+            let before = self.blocks_descending_from(&bound).nth(1);
             if before.is_some_and(|it| it.entry(it.len() - 1).is_known == is_known) {
                 self.weight -= self.others.remove(&bound).map_or(0, |it| it.memory_bytes());
             }

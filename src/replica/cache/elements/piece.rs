@@ -46,9 +46,9 @@ impl BlockSlot {
 }
 
 impl RowBlock {
-    pub(crate) fn new(bound: &[u8], is_known: bool) -> RowBlock {
+    pub(crate) fn new(bound: &[u8], is_range_cached: bool) -> RowBlock {
         let mut piece = RowBlock::default();
-        piece.insert(0, bound, b"", is_known);
+        piece.insert(0, bound, b"", is_range_cached);
         piece
     }
 
@@ -64,8 +64,8 @@ impl RowBlock {
     }
 
     #[inline]
-    pub(crate) fn entry(&self, at: usize) -> Interval<'_> {
-        let place = self.places[at];
+    pub(crate) fn entry(&self, index: usize) -> Interval<'_> {
+        let place = self.places[index];
         let (name, value) =
             self.bytes[place.start as usize..][..place.len()].split_at(place.name_len.into());
         Interval {
@@ -92,8 +92,8 @@ impl RowBlock {
         }
     }
 
-    fn name_of(&self, place: &BlockSlot) -> &[u8] {
-        &self.bytes[place.start as usize..][..place.name_len.into()]
+    fn name_of(&self, slot: &BlockSlot) -> &[u8] {
+        &self.bytes[slot.start as usize..][..slot.name_len.into()]
     }
 
     /// Recomputes the common prefix of the row names, and the four following bytes that each entry keeps for fast search.
@@ -160,8 +160,8 @@ impl RowBlock {
             return None;
         }
         let half = self.len() / 2;
-        let mut upper = self.copy_of(&self.places[half..], 0);
-        *self = self.copy_of(&self.places[..half], 0);
+        let mut upper = self.copy_slots_to_new_block(&self.places[half..], 0);
+        *self = self.copy_slots_to_new_block(&self.places[..half], 0);
         self.rebuild_search_prefixes();
         upper.rebuild_search_prefixes();
         Some(upper)
@@ -177,7 +177,7 @@ impl RowBlock {
         at + 1
     }
 
-    fn insert(&mut self, at: usize, name: &[u8], value: &[u8], is_known: bool) {
+    fn insert(&mut self, index: usize, name: &[u8], value: &[u8], is_range_cached: bool) {
         let len = name.len() + value.len();
         if self.bytes.len() + len > self.bytes.capacity() {
             self.compact(len + self.live.min(MAX_BLOCK_BYTES) / 2);
@@ -187,9 +187,9 @@ impl RowBlock {
             start: self.bytes.len() as u32,
             value_len: value.len() as u32,
             name_len: name.len() as u16,
-            is_known,
+            is_known: is_range_cached,
         };
-        self.places.insert(at, place);
+        self.places.insert(index, place);
         self.bytes.extend_from_slice(name);
         self.bytes.extend_from_slice(value);
         self.live += len;
@@ -198,23 +198,23 @@ impl RowBlock {
         }
     }
 
-    fn compact(&mut self, spare: usize) {
-        *self = self.copy_of(&self.places, spare);
+    fn compact(&mut self, spare_bytes: usize) {
+        *self = self.copy_slots_to_new_block(&self.places, spare_bytes);
     }
 
-    /// Copies the given entries into a new piece with `spare` bytes of extra capacity.
-    fn copy_of(&self, places: &[BlockSlot], spare: usize) -> RowBlock {
-        let live = places.iter().map(|place| place.len()).sum();
-        let mut bytes = Vec::with_capacity(live + spare);
-        let moved = places.iter().map(|place| {
+    /// Copies the given entries into a new piece with `spare_bytes` of extra capacity.
+    fn copy_slots_to_new_block(&self, slots: &[BlockSlot], spare_bytes: usize) -> RowBlock {
+        let live = slots.iter().map(|place| place.len()).sum();
+        let mut bytes = Vec::with_capacity(live + spare_bytes);
+        let moved = slots.iter().map(|place| {
             let start = bytes.len() as u32;
             bytes.extend_from_slice(&self.bytes[place.start as usize..][..place.len()]);
             BlockSlot { start, ..*place }
         });
-        let places = moved.collect();
+        let slots = moved.collect();
         RowBlock {
             bytes,
-            places,
+            places: slots,
             live,
             common: self.common,
             is_used: self.is_used.load(Ordering::Relaxed).into(),
@@ -222,8 +222,8 @@ impl RowBlock {
     }
 }
 
-fn search_prefix(name: &[u8], common: u16) -> u32 {
-    let rest = name.get(common.into()..).unwrap_or_default();
+fn search_prefix(name: &[u8], common_prefix_len: u16) -> u32 {
+    let rest = name.get(common_prefix_len.into()..).unwrap_or_default();
     let padded = || std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
     u32::from_be_bytes(rest.first_chunk().copied().unwrap_or_else(padded))
 }

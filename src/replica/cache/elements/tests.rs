@@ -60,7 +60,9 @@ fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
                     );
                     assert!(check_walks(&cached, &model, &from, &to));
                 }
-                0..=2 if seed % 4 > 0 => (0..rng.below(20)).for_each(|_| _ = cached.evict_next()),
+                0..=2 if seed % 4 > 0 => {
+                    (0..rng.below(20)).for_each(|_| _ = cached.try_evict_next_block())
+                }
                 0..=5 => {
                     model.remove(&from);
                     cached.put(&from, b"");
@@ -82,7 +84,7 @@ fn cached_ranges_match_the_store_under_writes_fills_and_eviction() {
             cached.memory_bytes(),
             pieces.map(RowBlock::memory_bytes).sum::<usize>()
         );
-        (0..3).for_each(|_| while cached.evict_next() {});
+        (0..3).for_each(|_| while cached.try_evict_next_block() {});
         assert_eq!(cached.memory_bytes(), CachedRows::new(false).memory_bytes());
     }
 }

@@ -11,10 +11,10 @@ use crate::base::scratch::carve;
 use crate::causality::Cell;
 use crate::model::key_reader::RowPage;
 use crate::model::row::next_row_key;
-use crate::model::view::CellScroll;
+use crate::model::view::KeyedCellIter;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::elements::{MAX_NAME_BYTES, WalkEnd};
-use crate::replica::cache::row_cache::{decode_zero_copy, without_hidden};
+use crate::replica::cache::row_cache::{decode_zero_copy, without_tombstoned_versions};
 use crate::storage::{MAX_PAGE_BYTES, Space, StoreError};
 
 /// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
@@ -31,18 +31,18 @@ type StoredRow = (Bytes, Bytes);
 
 /// The rows `[from, to)` of one key, and the order in which to read them.
 #[derive(Clone)]
-pub(super) struct Scan {
+pub(super) struct RangeScan {
     from: Bytes,
     to: Bytes,
     descends: bool,
 }
 
-impl Scan {
-    pub(crate) fn new(from: &Bytes, to: &Bytes, descends: bool) -> Scan {
-        Scan {
+impl RangeScan {
+    pub(crate) fn new(from: &Bytes, to: &Bytes, is_descending: bool) -> RangeScan {
+        RangeScan {
             from: from.clone(),
             to: to.clone(),
-            descends,
+            descends: is_descending,
         }
     }
 
@@ -72,7 +72,7 @@ impl Scan {
     }
 
     /// Returns the length of the key prefix that all rows of the range share, or `None` if the range cannot be cached.
-    fn prefix_len(&self) -> Option<usize> {
+    fn key_prefix_len(&self) -> Option<usize> {
         let len = RowKey::collection_prefix(&self.from)?.len() - 1;
         let fits = self.from.len().max(self.to.len()) < MAX_NAME_BYTES + len;
         (fits && self.to.starts_with(&self.from[..len])).then_some(len)
@@ -81,12 +81,16 @@ impl Scan {
 
 impl RegionRows<'_> {
     /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
-    pub(super) fn scan_visible_rows(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
-        let (head, limit) = (self.head_of_range(&scan)?, limit.max(1));
+    pub(super) fn scan_visible_rows(
+        &self,
+        mut scan: RangeScan,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
+        let (head, limit) = (self.head_row_of_scanned_key(&scan)?, limit.max(1));
         let (mut rows, end) = self.read_cached(&mut scan, (limit, MAX_PAGE_BYTES));
         let mut next = None;
         if matches!(end, WalkEnd::Unknown(_)) {
-            let (read, rest) = self.read_through(&head, &scan, limit - rows.len())?;
+            let (read, rest) = self.read_range_and_cache(&head, &scan, limit - rows.len())?;
             rows.extend(read);
             next = rest;
         }
@@ -97,32 +101,38 @@ impl RegionRows<'_> {
         Ok((self.decode_visible(&head, rows)?, next))
     }
 
-    /// Returns the first row whose key starts with `kin`, or the last one if `descends` is set. Returns `None` if that row is not
+    /// Returns the first row whose key starts with `row_prefix`, or the last one if `is_descending` is set. Returns `None` if that row is not
     /// cached.
     pub(super) fn cached_first_or_last_row(
         &self,
-        kin: &[u8],
-        descends: bool,
+        row_prefix: &[u8],
+        is_descending: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        let Some((tag, key)) = kin.split_last() else {
+        let Some((tag, key)) = row_prefix.split_last() else {
             return Ok(None);
         };
-        let (from, to) = concat_row(kin, b"", &[key, &[tag.saturating_add(1)]]);
-        let mut scan = Scan { from, to, descends };
-        let head = self.head_of_range(&scan)?;
+        let (from, to) = concat_row(row_prefix, b"", &[key, &[tag.saturating_add(1)]]);
+        let mut scan = RangeScan {
+            from,
+            to,
+            descends: is_descending,
+        };
+        let head = self.head_row_of_scanned_key(&scan)?;
         let (rows, _) = self.read_cached(&mut scan, (1, usize::MAX));
         Ok(self.decode_visible(&head, rows)?.pop())
     }
 
     /// Returns an iterator over a snapshot of the rows in a range.
-    pub(super) fn iter_range_snapshot(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
-        let head = self.head_of_range(&scan)?;
+    pub(super) fn iter_range_snapshot(&self, mut scan: RangeScan) -> Result<KeyedCellIter, Fault> {
+        let head = self.head_row_of_scanned_key(&scan)?;
         let (cached, end) = self.read_cached(&mut scan, CACHE_COPY_MAX_ROWS_AND_BYTES);
         match (&end, cached.last()) {
             (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.bound_after(row)),
             // The scan has reached rows that are not cached. Load a few of them, so that repeated scans of the range are
             // eventually served from memory.
-            (WalkEnd::Unknown(_), _) => drop(self.read_through(&head, &scan, READ_AHEAD_ROWS)?),
+            (WalkEnd::Unknown(_), _) => {
+                drop(self.read_range_and_cache(&head, &scan, READ_AHEAD_ROWS)?)
+            }
             _ => {}
         }
         let rest = (end != WalkEnd::Complete).then(|| {
@@ -132,18 +142,18 @@ impl RegionRows<'_> {
             } else {
                 self.store.iter_range(Space::Data, &scan.from, &scan.to)
             };
-            merge_pending(stored, self.pending_in(&scan), scan.descends)
+            merge_pending(stored, self.uncommitted_rows_in(&scan), scan.descends)
         });
         let state = self.state;
         let clear = state.clear.clone();
-        let hides = head.hidden_dots().map(Cow::into_owned);
+        let hides = head.tombstoned_dots().map(Cow::into_owned);
         let pages = state.has_pages.then(|| self.pages.snapshot()).transpose()?;
         let show = move |read: Result<StoredRow, Fault>| {
             let (row, stored) = read?;
-            let cell = without_hidden(decode_zero_copy(stored)?, clear.as_ref());
-            let mut cell = without_hidden(cell, hides.as_ref());
+            let cell = without_tombstoned_versions(decode_zero_copy(stored)?, clear.as_ref());
+            let mut cell = without_tombstoned_versions(cell, hides.as_ref());
             if let Some(pages) = pages.as_ref().filter(|_| cell.has_large_value()) {
-                pages.load_or_open_values(Arc::make_mut(&mut cell), usize::MAX)?;
+                pages.load_or_stream_paged_values(Arc::make_mut(&mut cell), usize::MAX)?;
             }
             Ok((!cell.is_empty()).then_some((row, cell)))
         };
@@ -151,33 +161,33 @@ impl RegionRows<'_> {
         Ok(Box::new(rows.map(show).filter_map(Result::transpose)))
     }
 
-    fn head_of_range(&self, scan: &Scan) -> Result<Arc<Cell>, Fault> {
-        self.state.check_reservation(&scan.from)?;
+    fn head_row_of_scanned_key(&self, scan: &RangeScan) -> Result<Arc<Cell>, Fault> {
+        self.state.check_reservation_allows_row(&scan.from)?;
         let kin = RowKey::collection_prefix(&scan.from).ok_or_else(|| {
             Fault::Store("cannot determine which key a scanned row range belongs to".into())
         })?;
-        self.cache.head(self.store, kin)
+        self.cache.get_or_load_head_row(self.store, kin)
     }
 
-    /// Reads up to `count` rows or `size` bytes from the cache. If it reaches an uncached range, it advances `scan` to that
+    /// Reads up to `max_rows` rows or `max_bytes` bytes from the cache. If it reaches an uncached range, it advances `scan` to that
     /// point.
     fn read_cached(
         &self,
-        scan: &mut Scan,
-        (count, size): (usize, usize),
+        scan: &mut RangeScan,
+        (max_rows, max_bytes): (usize, usize),
     ) -> (Vec<StoredRow>, WalkEnd) {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         if scan.from >= scan.to {
             return (rows, WalkEnd::Complete);
         }
-        let Some(len) = scan.prefix_len() else {
+        let Some(len) = scan.key_prefix_len() else {
             return (rows, WalkEnd::Unknown(Vec::new()));
         };
         let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
         let take = |name: &[u8], value: &[u8]| {
             rows.push(concat_row(prefix, name, &[value]));
             bytes += prefix.len() + name.len() + value.len();
-            rows.len() < count && bytes < size
+            rows.len() < max_rows && bytes < max_bytes
         };
         let end = self.cache.read_rows(&scan.from[..=len], |_, cached| {
             Some(if scan.descends {
@@ -193,15 +203,16 @@ impl RegionRows<'_> {
     }
 
     /// Reads a range from the store and the commit queue, and caches the visible rows and some that follow them.
-    fn read_through(
+    fn read_range_and_cache(
         &self,
         head: &Cell,
-        scan: &Scan,
+        scan: &RangeScan,
         limit: usize,
     ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
         self.cache.count_miss();
-        let Some((len, (first, end))) =
-            scan.prefix_len().zip(RowKey::collection_bounds(&scan.from))
+        let Some((len, (first, end))) = scan
+            .key_prefix_len()
+            .zip(RowKey::collection_bounds(&scan.from))
         else {
             return self.read_stored_range(scan, limit);
         };
@@ -212,7 +223,7 @@ impl RegionRows<'_> {
             end.max(scan.to.clone())
         });
         let (mut rows, next) = self.read_stored_range(&read, limit.max(READ_AHEAD_ROWS))?;
-        if head.hidden_dots().is_some() || self.state.clear.is_some() {
+        if head.tombstoned_dots().is_some() || self.state.clear.is_some() {
             let visible = self.decode_visible(head, rows.clone())?;
             let mut visible = visible.into_iter().peekable();
             rows.retain(|(row, _)| visible.next_if(|(shown, _)| shown == row).is_some());
@@ -233,7 +244,7 @@ impl RegionRows<'_> {
     /// bound at which to resume if there may be more.
     pub(super) fn read_stored_range(
         &self,
-        scan: &Scan,
+        scan: &RangeScan,
         limit: usize,
     ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
         let page = self
@@ -245,11 +256,11 @@ impl RegionRows<'_> {
             read.end_at(next.clone());
         }
         let stored = page.rows.into_iter().map(Ok);
-        let rows = merge_pending(stored, self.pending_in(&read), scan.descends);
+        let rows = merge_pending(stored, self.uncommitted_rows_in(&read), scan.descends);
         Ok((rows.collect::<Result<_, _>>()?, next))
     }
 
-    fn pending_in(&self, scan: &Scan) -> Vec<StoredRow> {
+    fn uncommitted_rows_in(&self, scan: &RangeScan) -> Vec<StoredRow> {
         let mut pending = self.state.pending.borrow_mut().range(
             &scan.from,
             &scan.to,
@@ -267,10 +278,11 @@ impl RegionRows<'_> {
         head: &Cell,
         rows: Vec<StoredRow>,
     ) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
-        let (hides, mut shown) = (head.hidden_dots(), Vec::with_capacity(rows.len()));
+        let (hides, mut shown) = (head.tombstoned_dots(), Vec::with_capacity(rows.len()));
         for (row, stored) in rows {
-            let cell = without_hidden(decode_zero_copy(stored)?, self.state.clear.as_ref());
-            let cell = without_hidden(cell, hides.as_deref());
+            let cell =
+                without_tombstoned_versions(decode_zero_copy(stored)?, self.state.clear.as_ref());
+            let cell = without_tombstoned_versions(cell, hides.as_deref());
             if !cell.is_empty() {
                 shown.push((row, cell));
             }
@@ -279,13 +291,13 @@ impl RegionRows<'_> {
     }
 }
 
-/// Builds a row whose key is `prefix + name` and whose value is the concatenation of `rest`. Both are copied into a shared
+/// Builds a row whose key is `prefix + name` and whose value is the concatenation of `value_parts`. Both are copied into a shared
 /// buffer, to avoid an allocation per row.
-fn concat_row(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
+fn concat_row(prefix: &[u8], name: &[u8], value_parts: &[&[u8]]) -> StoredRow {
     let len = prefix.len() + name.len();
-    let rest_len: usize = rest.iter().map(|part| part.len()).sum();
+    let rest_len: usize = value_parts.iter().map(|part| part.len()).sum();
     let mut both = carve(len + rest_len, |out| {
-        for part in [prefix, name].iter().chain(rest) {
+        for part in [prefix, name].iter().chain(value_parts) {
             out.extend_from_slice(part);
         }
     });
@@ -297,11 +309,13 @@ fn concat_row(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
 fn merge_pending(
     stored: impl Iterator<Item = Result<StoredRow, StoreError>>,
     pending: Vec<StoredRow>,
-    descends: bool,
+    is_descending: bool,
 ) -> impl Iterator<Item = Result<StoredRow, Fault>> {
     let (mut stored, mut pending) = (stored.peekable(), pending.into_iter().peekable());
     let next = move || match (stored.peek(), pending.peek()) {
-        (Some(Ok((row, _))), Some((other, _))) if other == row || (other < row) != descends => {
+        (Some(Ok((row, _))), Some((other, _)))
+            if other == row || (other < row) != is_descending =>
+        {
             if other == row {
                 stored.next();
             }

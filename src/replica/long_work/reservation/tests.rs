@@ -12,7 +12,7 @@ use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, ElementRange, KeyReader, RowKey, TextSizes, Ttl, View};
+use crate::model::{Delta, Draft, ElementRange, KeyReader, RowKey, SizeThresholds, Ttl, View};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
 use crate::ring::Token;
@@ -22,9 +22,9 @@ const SET: Kind = Kind::Set;
 const LONG_ROWS: usize = 40;
 
 fn open(store: &Arc<MemoryStore>, actor: u64, long_rows: usize) -> Arc<Replica> {
-    let text_sizes = TextSizes {
+    let text_sizes = SizeThresholds {
         long_rows,
-        ..TextSizes::default()
+        ..SizeThresholds::default()
     };
     let options = Options {
         text_sizes,
@@ -86,7 +86,11 @@ fn members(replica: &Replica, key: &str) -> usize {
 }
 
 fn is_reserved(replica: &Replica, key: &str) -> bool {
-    let holds = |key| replica.long_work().holds_keys(REGION, || key_set(key));
+    let holds = |key| {
+        replica
+            .long_work_registry()
+            .holds_keys(REGION, || key_set(key))
+    };
     holds(key) && !holds("another")
 }
 
@@ -116,7 +120,10 @@ fn change(rng: &mut Rng, key: &str, most: u64) -> impl Fn(&mut Draft) -> Result<
 fn assert_same(one: &Replica, other: &Replica, seed: u64) {
     let all = |replica: &Replica| {
         let keys = ["large", "huge", "a", "b"].map(|key| members(replica, key));
-        let known = (replica.reclaimer().digest(REGION), replica.clock(REGION));
+        let known = (
+            replica.reclaimer().merkle_root_and_clock_hash(REGION),
+            replica.clock(REGION),
+        );
         (
             keys,
             known,
@@ -165,7 +172,7 @@ fn writes_concurrent_with_a_key_reservation_match_serial_execution() {
             }
             assert_same(&replica, &plain, seed);
         }
-        let last = replica.last_issued(REGION).unwrap();
+        let last = replica.last_issued_dot(REGION).unwrap();
         let has = |counter| plain.has_seen_dot(REGION, Dot::new(last.actor, counter));
         assert!((1..=last.counter).all(has), "seed {seed} leaves a gap");
         replica.committer().commit_pending();
@@ -181,19 +188,21 @@ fn applying_a_large_delta_does_not_block_other_keys() {
     let large = command(&writer, "large", |it| add(it, "large", 0..9_000), || ());
     let small = command(&writer, "a", |it| add(it, "a", 0..1), || ()).unwrap();
     let weak = Arc::downgrade(&replica);
-    replica.long_work().set_begin_callback(Box::new(move |_| {
-        let replica = weak.upgrade().unwrap();
-        assert!(is_reserved(&replica, "large"));
-        replica.apply(&small, 0, false).unwrap();
-        assert_eq!(
-            (members(&replica, "a"), replica.key_counts(REGION).keys),
-            (1, 1)
-        );
-        Box::new(())
-    }));
+    replica
+        .long_work_registry()
+        .set_begin_callback(Box::new(move |_| {
+            let replica = weak.upgrade().unwrap();
+            assert!(is_reserved(&replica, "large"));
+            replica.apply(&small, 0, false).unwrap();
+            assert_eq!(
+                (members(&replica, "a"), replica.key_counts(REGION).keys),
+                (1, 1)
+            );
+            Box::new(())
+        }));
     replica.apply(&large.unwrap(), 0, false).unwrap();
     assert_same(&replica, &writer, 0);
-    assert!(replica.has_remote_changes_since(REGION, replica.last_issued(REGION).unwrap()));
+    assert!(replica.has_remote_changes_since(REGION, replica.last_issued_dot(REGION).unwrap()));
     replica.committer().commit_pending();
     assert_same(&open(&store, 3, LONG_ROWS), &writer, 0);
 }
@@ -241,7 +250,7 @@ fn long_command_that_uses_an_undeclared_key_reserves_all_keys() {
         // instead of committing only its first write.
         add(draft, "a", 0..2).or(Ok(()))
     };
-    let holds_all = || assert!(replica.long_work().holds_whole_region(REGION));
+    let holds_all = || assert!(replica.long_work_registry().holds_whole_region(REGION));
     command(&replica, "large", both, holds_all);
     assert_eq!(
         (members(&replica, "large"), members(&replica, "a")),

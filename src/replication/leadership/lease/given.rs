@@ -65,10 +65,18 @@ impl GivenLeases {
         GrantedLeases { ms, partitions }
     }
 
-    fn grant_one(&self, holder: NodeId, partition: Partition, term: Term, ms: u64) -> bool {
+    fn grant_one(
+        &self,
+        holder: NodeId,
+        partition: Partition,
+        term: Term,
+        duration_ms: u64,
+    ) -> bool {
         let terms = self.core.replica.terms();
-        let (Some(place), Ok(_)) = (self.lease_entry(partition), terms.adopt(partition, term))
-        else {
+        let (Some(place), Ok(_)) = (
+            self.lease_entry(partition),
+            terms.adopt_term_if_newer(partition, term),
+        ) else {
             return false;
         };
         // A thread that changes the term or the layout publishes the change first, and then inspects the leases under this lock.
@@ -78,7 +86,7 @@ impl GivenLeases {
         let is_taken = place.is_some_and(|it| it.holder != holder && it.until_ms > now_ms);
         let gives = !is_taken && !view.epoch.is_changing() && terms.latest(partition) == term;
         if gives {
-            let until_ms = now_ms + ms;
+            let until_ms = now_ms + duration_ms;
             *place = Some(GivenLease {
                 holder,
                 term,
@@ -91,19 +99,20 @@ impl GivenLeases {
     /// Returns whether a read lease that this node gave under an earlier term, or before a restart, may still be valid. If so,
     /// the node must not yet grant `term` or acknowledge a write under it. Store `term` before calling this, so that no further
     /// such lease can be given.
-    pub(crate) fn blocks_term(&self, partition: Partition, term: Term) -> bool {
-        self.pre_restart_time_left().is_some() || self.conflicting_lease(partition, term).is_some()
+    pub(crate) fn has_lease_blocking_term(&self, partition: Partition, term: Term) -> bool {
+        self.pre_restart_lease_time_left().is_some()
+            || self.conflicting_lease(partition, term).is_some()
     }
 
     /// Returns whether read leases that this node granted before its restart may still be valid. It cannot write until they
     /// expire, so it should not start coordinating yet: that would depose coordinators that can.
     pub(crate) fn may_have_pre_restart_leases(&self) -> bool {
-        self.pre_restart_time_left().is_some()
+        self.pre_restart_lease_time_left().is_some()
     }
 
     /// Waits until all leases that this node may have granted before its restart have expired.
-    pub(crate) async fn await_pre_restart_leases(&self) {
-        while let Some(left) = self.pre_restart_time_left() {
+    pub(crate) async fn await_pre_restart_lease_expiry(&self) {
+        while let Some(left) = self.pre_restart_lease_time_left() {
             sleep(left).await;
         }
     }
@@ -113,12 +122,12 @@ impl GivenLeases {
         let now_ms = self.core.env.uptime_ms();
         let lasts =
             |place: &Mutex<Option<GivenLease>>| place.lock().is_some_and(|it| it.until_ms > now_ms);
-        self.pre_restart_time_left().is_some() || self.places.iter().any(lasts)
+        self.pre_restart_lease_time_left().is_some() || self.places.iter().any(lasts)
     }
 
     /// Waits until no read lease that this node gave under an earlier term than those in `terms` is valid. Asks the holders to
     /// release their leases, so that only those of unreachable holders must expire.
-    pub(crate) async fn await_earlier_leases(&self, terms: &[(Partition, Term)]) {
+    pub(crate) async fn await_end_of_earlier_leases(&self, terms: &[(Partition, Term)]) {
         let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
         for (partition, term) in terms {
             if let Some(lease) = self.conflicting_lease(*partition, *term) {
@@ -128,28 +137,28 @@ impl GivenLeases {
         }
         let recalls = by_holder.into_iter();
         join_all(recalls.map(|(holder, terms)| self.revoke(holder, terms))).await;
-        self.await_pre_restart_leases().await;
+        self.await_pre_restart_lease_expiry().await;
         // Assert that no read lease of an earlier term remains. This holds only for a term that is already stored, since until
         // then such leases can still be granted. See rule 14 (read leases).
         for (partition, term) in terms {
             check!(
                 self.core.replica.terms().latest(*partition) < *term
-                    || !self.blocks_term(*partition, *term),
+                    || !self.has_lease_blocking_term(*partition, *term),
                 "term {term} of {partition:?} started while another node holds a lease"
             );
         }
     }
 
-    /// Revokes read leases by telling `holder` that the newer `terms` have replaced its own. If it does not confirm, waits until
+    /// Revokes read leases by telling `holder` that `newer_terms` have replaced its own. If it does not confirm, waits until
     /// the leases expire.
-    async fn revoke(&self, holder: NodeId, terms: Vec<(Partition, Term)>) {
+    async fn revoke(&self, holder: NodeId, newer_terms: Vec<(Partition, Term)>) {
         let left = || {
-            let leases = terms
+            let leases = newer_terms
                 .iter()
                 .filter_map(|it| self.conflicting_lease(it.0, it.1));
             self.time_until(leases.map(|lease| lease.until_ms).max()?)
         };
-        let request = Request::Term(TermRequest::Claim(terms.clone()));
+        let request = Request::Term(TermRequest::Claim(newer_terms.clone()));
         let call = self.core.env.call(holder, &request);
         if let Ok(Ok(Response::Terms(known))) = timeout(left().unwrap_or_default(), call).await {
             for (partition, known) in known {
@@ -170,7 +179,7 @@ impl GivenLeases {
         (is_against && self.time_until(lease.until_ms).is_some()).then_some(lease)
     }
 
-    fn pre_restart_time_left(&self) -> Option<Duration> {
+    fn pre_restart_lease_time_left(&self) -> Option<Duration> {
         let until_ms = self.forgotten_until_ms.load(Ordering::Relaxed);
         let left = (until_ms > 0).then(|| self.time_until(until_ms))?;
         if left.is_none() {

@@ -86,23 +86,23 @@ impl HeldLeases {
         self.is_on.load(Ordering::Relaxed)
     }
 
-    /// Returns whether leases allow a local read instead of a quorum read with R = `replicas`. Triggers renewal if they expire
+    /// Returns whether leases allow a local read instead of a quorum read with R = `read_quorum`. Triggers renewal if they expire
     /// soon.
     pub(in crate::replication) fn allow_local_read(
         &self,
         view: &ClusterView,
         region: Region,
-        replicas: usize,
+        read_quorum: usize,
     ) -> bool {
         // Leases can replace a quorum read only up to R = N − W + 1. A client that sets a higher R also wants to see writes with
         // fewer than W acknowledgements, which the lease holder may lack.
         let most = min_overlapping_owners(view.ring.owner_count(region), self.write_quorum(region));
-        (2..=most).contains(&replicas) && self.check_and_renew(view, region)
+        (2..=most).contains(&read_quorum) && self.check_lease_quorum_and_renew(view, region)
     }
 
     /// Returns whether this node holds enough valid leases on a region. Triggers renewal if they expire soon.
     #[inline]
-    pub(in crate::replication) fn check_and_renew(
+    pub(in crate::replication) fn check_lease_quorum_and_renew(
         &self,
         view: &ClusterView,
         region: Region,
@@ -205,17 +205,17 @@ impl HeldLeases {
     }
 
     /// Records the leases that a peer has granted.
-    pub fn record_grants(&self, asked: &LeaseRequest, leased: &GrantedLeases) {
+    pub fn record_grants(&self, request: &LeaseRequest, grants: &GrantedLeases) {
         // Shorten the lease by 1/16 to allow for clock drift, and by 1 ms per node for clock resolution.
-        let ms = (leased.ms - leased.ms / 16).saturating_sub(2);
-        let until_ms = asked.asked_ms.saturating_add(ms);
-        for partition in &leased.partitions {
-            let found = asked.terms.binary_search_by_key(partition, |it| it.0);
-            let Some((_, term)) = found.ok().and_then(|at| asked.terms.get(at)) else {
+        let ms = (grants.ms - grants.ms / 16).saturating_sub(2);
+        let until_ms = request.asked_ms.saturating_add(ms);
+        for partition in &grants.partitions {
+            let found = request.terms.binary_search_by_key(partition, |it| it.0);
+            let Some((_, term)) = found.ok().and_then(|at| request.terms.get(at)) else {
                 continue;
             };
-            self.update_unless_invalidated(*partition, asked.mark, |lessors| {
-                for it in lessors.iter_mut().filter(|it| it.node == asked.peer) {
+            self.update_lessors_if_current(*partition, request.mark, |lessors| {
+                for it in lessors.iter_mut().filter(|it| it.node == request.peer) {
                     (it.term, it.until_ms) = (it.term, it.until_ms).max((*term, until_ms));
                 }
             });
@@ -227,15 +227,15 @@ impl HeldLeases {
     }
 
     /// Records that these partitions were synced from a voting peer, which may then be asked for leases. Does nothing if leases
-    /// were invalidated after `mark`, which the caller obtains before the sync.
+    /// were invalidated after `generation_before_sync`, which the caller obtains before the sync.
     pub(crate) fn record_synced_from(
         &self,
         node: NodeId,
         partitions: &[Partition],
-        mark: LeaseGeneration,
+        generation_before_sync: LeaseGeneration,
     ) {
         for partition in partitions {
-            self.update_unless_invalidated(*partition, mark, |lessors| {
+            self.update_lessors_if_current(*partition, generation_before_sync, |lessors| {
                 if lessors.iter().all(|it| it.node != node) {
                     lessors.push(Lessor {
                         node,
@@ -266,15 +266,15 @@ impl HeldLeases {
         }
     }
 
-    fn update_unless_invalidated(
+    fn update_lessors_if_current(
         &self,
         partition: Partition,
-        mark: LeaseGeneration,
+        expected_generation: LeaseGeneration,
         change: impl FnOnce(&mut SmallVec<[Lessor; 2]>),
     ) {
         if let Some(place) = self.places.get(usize::from(partition.0)) {
             let mut lessors = place.lock();
-            if self.generation().0 == mark.0 {
+            if self.generation().0 == expected_generation.0 {
                 change(&mut lessors);
             }
         }

@@ -20,8 +20,8 @@ pub(crate) use self::held::HeldLeases;
 /// The maximum lease duration. Longer leases would save few pings, and delay every restart and takeover.
 const MAX_LEASE_MS: u64 = 250;
 
-/// Returns the duration of a read lease: at most a quarter of the peer timeout `timeout`. A new coordinator that must wait for a
+/// Returns the duration of a read lease: at most a quarter of `peer_timeout`. A new coordinator that must wait for a
 /// lease to expire thus has most of the timeout left.
-fn lease_duration_ms(timeout: Duration) -> u64 {
-    MAX_LEASE_MS.min(timeout.as_millis() as u64 / 4)
+fn lease_duration_ms(peer_timeout: Duration) -> u64 {
+    MAX_LEASE_MS.min(peer_timeout.as_millis() as u64 / 4)
 }

@@ -16,25 +16,28 @@ use crate::base::timeouts::replication::{CLAIM_GRACE, HANDOVER, HANDOVER_POLL};
 use crate::peer::{Request, Response, TermRequest};
 
 /// A guard that marks a large write as still being fetched by replicas, which delays a new coordinator's takeover.
-pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
+pub(in crate::replication) struct LargeWriteGuard(Arc<HeldTerms>, Partition);
 
 impl HeldTerms {
     /// Counts a large write as in progress until the returned guard is dropped, so that a new coordinator can wait for the
     /// replicas to fetch it.
-    pub(in crate::replication) fn begin_slow_write(
+    pub(in crate::replication) fn begin_large_write(
         self: &Arc<Self>,
         partition: Partition,
-    ) -> SlowWrite {
+    ) -> LargeWriteGuard {
         self.with_partition(partition, |place| place.slow_writes += 1);
-        SlowWrite(self.clone(), partition)
+        LargeWriteGuard(self.clone(), partition)
     }
 
     /// Returns the partitions in which this node is replicating or may be evaluating a large write, with their latest terms.
-    pub fn partitions_with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
+    pub fn partitions_with_large_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
         // Check key reservations before `slow_writes`. A large write increments `slow_writes` before it ends its reservation, so
         // the opposite order could miss it in both.
         let has_some = |at: &&Partition| {
-            self.core.replica.long_work().holds_keys_in_partition(**at)
+            self.core
+                .replica
+                .long_work_registry()
+                .holds_keys_in_partition(**at)
                 || self.with_partition(**at, |place| place.slow_writes) > Some(0)
         };
         let with_term = |at: &Partition| (*at, self.core.replica.terms().latest(*at));
@@ -49,18 +52,18 @@ impl HeldTerms {
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
         let progress = &self.core.progress;
         let is_busy = |at| progress.extended_deadline(Some(any_region(at))).is_some();
-        let waits = |at: &&Partition| view.is_changing(**at) || is_busy(**at);
+        let waits = |at: &&Partition| view.is_changing_owners(**at) || is_busy(**at);
         for partition in partitions.iter().filter(waits) {
             let node = self.core.replica.terms().latest(*partition).node;
             if node != view.me && view.is_live(node) {
                 former.entry(node).or_default().push(*partition);
             }
         }
-        let wait = |(node, partitions)| self.await_writes_of(node, partitions);
+        let wait = |(node, partitions)| self.await_large_writes_of(node, partitions);
         join_all(former.into_iter().map(wait)).await;
     }
 
-    async fn await_writes_of(&self, node: NodeId, partitions: Vec<Partition>) {
+    async fn await_large_writes_of(&self, node: NodeId, partitions: Vec<Partition>) {
         let request = Request::Term(TermRequest::Writing(partitions));
         let (began, time) = (Instant::now(), CLAIM_GRACE.of(self.core.timeout));
         while began.elapsed() < HANDOVER
@@ -83,7 +86,7 @@ fn any_region(partition: Partition) -> Region {
     }
 }
 
-impl Drop for SlowWrite {
+impl Drop for LargeWriteGuard {
     fn drop(&mut self) {
         self.0
             .with_partition(self.1, |place| place.slow_writes -= 1);

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use super::{HeldTerms, Nodes, peers_to_ask};
+use super::{HeldTerms, Nodes, other_live_owners};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::timeouts::replication::CLAIM;
 use crate::peer::{Request, Response, TermRequest};
@@ -19,16 +19,16 @@ impl HeldTerms {
     pub(crate) async fn claimable_partitions(&self, partitions: &[Partition]) -> Vec<Partition> {
         let has_term = |at: &Partition| self.held_term(*at).is_some();
         let (mut held, wanting): (Vec<_>, Vec<_>) = partitions.iter().copied().partition(has_term);
-        let enough = |at, by: &[NodeId]| self.meets_all_write_quorums(at, by);
+        let enough = |at, by: &[NodeId]| self.intersects_all_write_quorums(at, by);
         held.extend(self.pre_vote(&wanting, enough).await);
         held
     }
 
-    /// Asks the other owners of `partitions` for their support. Returns the partitions whose supporters are `enough`.
+    /// Asks the other owners of `partitions` for their support. Returns the partitions whose supporters satisfy `is_quorum`.
     pub(super) async fn pre_vote(
         &self,
         partitions: &[Partition],
-        enough: impl Fn(Partition, &[NodeId]) -> bool,
+        is_quorum: impl Fn(Partition, &[NodeId]) -> bool,
     ) -> Vec<Partition> {
         let view = self.core.view.load_full();
         if !view.all_support_demotions() {
@@ -36,7 +36,7 @@ impl HeldTerms {
         }
         let mut by_peer = BTreeMap::<NodeId, Vec<Partition>>::new();
         for at in partitions {
-            for peer in peers_to_ask(&view, *at) {
+            for peer in other_live_owners(&view, *at) {
                 by_peer.entry(peer).or_default().push(*at);
             }
         }
@@ -50,7 +50,7 @@ impl HeldTerms {
         let mut supporters: BTreeMap<Partition, Nodes> =
             partitions.iter().map(|at| (*at, Nodes::new())).collect();
         let deadline = Instant::now() + CLAIM.of(self.core.timeout);
-        while !supporters.iter().all(|(at, by)| enough(*at, by))
+        while !supporters.iter().all(|(at, by)| is_quorum(*at, by))
             && let Ok(Some((peer, answer))) = timeout_at(deadline, answers.next()).await
         {
             if let Ok(Response::Terms(supported)) = answer {
@@ -59,7 +59,7 @@ impl HeldTerms {
                 }
             }
         }
-        supporters.retain(|at, by| enough(*at, by));
+        supporters.retain(|at, by| is_quorum(*at, by));
         supporters.into_keys().collect()
     }
 
@@ -72,7 +72,7 @@ impl HeldTerms {
         let (view, terms) = (self.core.view.load(), self.core.replica.terms());
         let supported = partitions
             .iter()
-            .filter(|at| !view.has_other_fit_coordinator(**at, candidate));
+            .filter(|at| !view.has_other_healthy_coordinator(**at, candidate));
         supported.map(|at| (*at, terms.latest(*at))).collect()
     }
 }

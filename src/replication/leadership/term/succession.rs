@@ -26,7 +26,7 @@ impl HeldTerms {
         let call = self.send_claims(peer, claim_nothing);
         match timeout(self.core.timeout, call).await.ok()?.ok()? {
             Response::Terms(terms) => {
-                let (_, ticket) = self.core.replica.terms().grant(&terms).ok()?;
+                let (_, ticket) = self.core.replica.terms().grant_terms(&terms).ok()?;
                 self.core.replica.committer().wait(ticket).await.ok()?;
                 Some(true)
             }
@@ -55,7 +55,7 @@ impl HeldTerms {
             };
             let informants = owners.iter().filter(|id| reported.get(id) == Some(&true));
             !owners.contains(&view.me)
-                || self.core.min_copies(owners.len(), write) >= owners.len()
+                || self.core.guaranteed_copies(owners.len(), write) >= owners.len()
                 || informants.count() >= write
                 || !owners.iter().any(is_awaited)
         };
@@ -67,15 +67,15 @@ impl HeldTerms {
         })
     }
 
-    /// Returns whether this node and `granted` intersect every write quorum of the partition's pending owners, if any.
-    pub(crate) fn meets_pending_write_quorums(
+    /// Returns whether this node and `grantors` intersect every write quorum of the partition's pending owners, if any.
+    pub(crate) fn intersects_pending_owner_quorums(
         &self,
         partition: Partition,
-        granted: &[NodeId],
+        grantors: &[NodeId],
     ) -> bool {
         let view = self.core.view.load();
         let has_granted = |id: &&NodeId| {
-            granted.contains(id) || **id == view.me && view.counts_in_quorum(view.me)
+            grantors.contains(id) || **id == view.me && view.counts_in_quorum(view.me)
         };
         let is_bound = |(region, write)| {
             // Ignore removed members, which cannot acknowledge writes.
@@ -84,7 +84,7 @@ impl HeldTerms {
             present.clone().filter(has_granted).count()
                 >= min_overlapping_owners(present.count(), write)
         };
-        !view.is_changing(partition)
+        !view.is_changing_owners(partition)
             || self
                 .distinct_write_quorums(&view, partition)
                 .into_iter()

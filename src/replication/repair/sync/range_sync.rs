@@ -5,29 +5,29 @@
 
 use std::sync::Arc;
 
-use super::{SyncError, SyncVolume, Syncs};
+use super::{AntiEntropyPuller, SyncError, SyncVolume};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Response, SyncRequest};
-use crate::replica::{ComparisonAction, RangeComparison, Snapshot, described_row_count};
+use crate::replica::{ComparisonAction, RangeComparison, RegionSyncSnapshot, described_row_count};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
-impl Syncs {
+impl AntiEntropyPuller {
     /// Runs `comparison` against a peer, and merges all differing rows.
     pub(super) async fn merge_key_ranges(
         &self,
-        (peer, work): (NodeId, WorkPriority),
+        (peer, priority): (NodeId, WorkPriority),
         region: Region,
         mut comparison: RangeComparison,
-        theirs: &Arc<Snapshot>,
+        peer_snapshot: &Arc<RegionSyncSnapshot>,
     ) -> Result<SyncVolume, SyncError> {
         let throttle = &self.core.throttle;
-        let source = (peer, region, work);
+        let source = (peer, region, priority);
         let mut changed = SyncVolume::default();
         loop {
             let replica = self.core.replica.clone();
-            let known = theirs.clone();
-            let permit = throttle.acquire_permit(work).await;
+            let known = peer_snapshot.clone();
+            let permit = throttle.acquire_permit(priority).await;
             let read = blocking(&*self.core.env, move || {
                 let next = comparison.next_action(&replica, region, &known);
                 (comparison, next)
@@ -38,8 +38,8 @@ impl Syncs {
             let key_ranges = match next? {
                 ComparisonAction::Ask(key_ranges) => key_ranges,
                 ComparisonAction::Merge(rows) => {
-                    throttle.acquire_rows(work, rows.len(), 0).await;
-                    changed.rows += self.merge_peer_rows(source, rows, theirs).await?;
+                    throttle.acquire_rows(priority, rows.len(), 0).await;
+                    changed.rows += self.merge_peer_rows(source, rows, peer_snapshot).await?;
                     continue;
                 }
                 ComparisonAction::Done => return Ok(changed),
@@ -48,18 +48,20 @@ impl Syncs {
             let request = SyncRequest::Compare {
                 region,
                 key_ranges,
-                catch_up: work == WorkPriority::CatchUp,
+                catch_up: priority == WorkPriority::CatchUp,
             };
             let Response::Compared(found) = self.ask(peer, request).await? else {
                 return Err(SyncError::Away);
             };
-            if found.incarnation != theirs.incarnation {
+            if found.incarnation != peer_snapshot.incarnation {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.row_and_byte_counts();
-            throttle.acquire_rows(work, rows, bytes + read).await;
-            let rows = comparison.handle_findings(found).ok_or(SyncError::Away)?;
-            changed.rows += self.merge_peer_rows(source, rows, theirs).await?;
+            throttle.acquire_rows(priority, rows, bytes + read).await;
+            let rows = comparison
+                .handle_peer_differences(found)
+                .ok_or(SyncError::Away)?;
+            changed.rows += self.merge_peer_rows(source, rows, peer_snapshot).await?;
             changed.bytes += bytes as u64;
         }
     }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
-use crate::base::kind::Tag;
+use crate::base::kind::RowTag;
 use crate::base::num::parse_i64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::SYNTAX;
@@ -20,15 +20,15 @@ use crate::replication::read::ReadCommand;
 use crate::resp::Reply;
 
 static INTERNAL_COMMANDS: [Spec; 6] = [
-    read_command_spec(".IMAGE", "key", key_outline).arity(2),
-    read_command_spec(".PARCELS", "key from", exported_elements).arity(3),
+    read_command_spec(".IMAGE", "key", export_key_without_elements).arity(2),
+    read_command_spec(".PARCELS", "key from", export_element_page).arity(3),
     write_command_spec(".PUT", "key nx [value deadline ...]", put_string).arity(-3),
     write_command_spec(".FILL", "key over deadline text [parcel ...]", put_elements)
         .arity(-5)
         .events(Events::StoringInner),
     // Sent only by 0.3.0.
     write_command_spec(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
-    write_command_spec(".REMOVE", "key context", remove_versions).arity(3),
+    write_command_spec(".REMOVE", "key context", remove_versions_in_context).arity(3),
 ];
 
 pub(crate) const fn read_command_spec(
@@ -50,7 +50,7 @@ pub(crate) const fn write_command_spec(
 }
 
 /// Looks up an internal command by name.
-pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
+pub(crate) fn find_internal_command(name: &[u8]) -> Option<&'static Spec> {
     INTERNAL_COMMANDS
         .iter()
         .find(|spec| spec.name.as_bytes() == name)
@@ -58,7 +58,7 @@ pub(crate) fn internal_spec(name: &[u8]) -> Option<&'static Spec> {
 
 /// A snapshot of a key without the elements of its collections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KeyOutline {
+pub(crate) struct KeyWithoutElements {
     /// The causal context of the read.
     pub(crate) context: Bytes,
     /// The key's string value and its siblings.
@@ -71,7 +71,7 @@ pub(crate) struct KeyOutline {
 
 /// `.IMAGE key`: returns the causal context, whether the key holds collections, their expiry time, and then the value and expiry
 /// time of each string version, winner first. Returns nil for a missing key.
-fn key_outline(call: &Call, view: &mut View) -> Answer {
+fn export_key_without_elements(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let holds = view.contents(key)?;
     if holds.kind().is_none() {
@@ -79,7 +79,7 @@ fn key_outline(call: &Call, view: &mut View) -> Answer {
     }
     let image = view.visible_values(key)?;
     let cell = view.cell(key)?;
-    let context = view.seal_context(key, &cell);
+    let context = view.signed_causal_context(key, &cell);
     let head = [
         Reply::bulk(context),
         Reply::Int((!holds.parts.is_empty()).into()),
@@ -93,8 +93,8 @@ fn key_outline(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Array(head.into_iter().chain(parts).collect()))
 }
 
-/// Parses the reply of the internal `.IMAGE` command ([`key_outline`]), which describes a key without its elements.
-pub(crate) fn parse_key_outline(parts: Vec<Reply>) -> Option<KeyOutline> {
+/// Parses the reply of the internal `.IMAGE` command ([`export_key_without_elements`]), which describes a key without its elements.
+pub(crate) fn parse_key_without_elements(parts: Vec<Reply>) -> Option<KeyWithoutElements> {
     let mut parts = parts.into_iter();
     let (Some(Reply::Bulk(context)), Some(Reply::Int(more)), Some(Reply::Int(ends))) =
         (parts.next(), parts.next(), parts.next())
@@ -106,7 +106,7 @@ pub(crate) fn parse_key_outline(parts: Vec<Reply>) -> Option<KeyOutline> {
         values.push((data, deadline_of(deadline)));
     }
     let image = group_siblings(values);
-    Some(KeyOutline {
+    Some(KeyWithoutElements {
         context,
         image,
         more: more != 0,
@@ -115,7 +115,7 @@ pub(crate) fn parse_key_outline(parts: Vec<Reply>) -> Option<KeyOutline> {
 }
 
 /// `.PARCELS key from`: returns the next cursor (nil at the end), followed by a page of the key's elements.
-fn exported_elements(call: &Call, view: &mut View) -> Answer {
+fn export_element_page(call: &Call, view: &mut View) -> Answer {
     let (elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
     let encoded = elements.iter().map(|it| Reply::Bulk(encode(it)));
     let parts = [Reply::bulk_or_nil(next)].into_iter().chain(encoded);
@@ -158,7 +158,7 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
     }
     if let Some(ms) = parse_i64(call.arg(3)).and_then(|ms| u64::try_from(ms).ok()) {
         let text = call.arg(4) == "1";
-        draft.set_copy_deadline(key, text, Deadline::At(ms))?;
+        draft.set_copied_key_deadline(key, text, Deadline::At(ms))?;
     }
     let count = elements.len();
     draft.editor().put_exported_elements(key, elements)?;
@@ -166,10 +166,10 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// `.REMOVE key context`: deletes only the versions in the causal context.
-fn remove_versions(call: &Call, draft: &mut Draft) -> Answer {
+fn remove_versions_in_context(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let context = draft
-        .open_context(key, call.arg(2))
+        .verify_causal_context(key, call.arg(2))
         .map_err(|error| format!("ERR invalid context: {error}"))?;
     draft.remove_with_context(key, &context)?;
     Ok(Reply::ok())
@@ -192,7 +192,7 @@ pub fn encode(exported: &ExportedElement) -> Bytes {
 pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
     use crate::base::codec::DecodeError::Unknown;
     let mut reader = Reader::new(raw.clone());
-    let tag = Tag::of(reader.u8()?).ok_or(Unknown("tag"))?;
+    let tag = RowTag::of(reader.u8()?).ok_or(Unknown("tag"))?;
     let name = reader.bytes()?;
     let mut values = Vec::new();
     for _ in 0..reader.count()? {

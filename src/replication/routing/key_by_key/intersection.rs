@@ -8,11 +8,11 @@ use super::KeyByKeyRunner;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::model::name::strip_hash_prefix;
-use crate::replication::Finished;
+use crate::replication::CommandResult;
 use crate::resp::Reply;
 
 /// One of the sets to intersect.
-struct Input<'a> {
+struct InputSet<'a> {
     key: &'a Bytes,
     kind: Kind,
     count: i64,
@@ -20,7 +20,10 @@ struct Input<'a> {
 
 impl KeyByKeyRunner<'_> {
     /// Counts the members common to all keys. Also accepts sorted sets if `kind` is `Zset`.
-    pub(super) async fn count_intersection(self, kind: Kind) -> Result<Finished, Finished> {
+    pub(super) async fn count_intersection(
+        self,
+        kind: Kind,
+    ) -> Result<CommandResult, CommandResult> {
         let keys: Vec<&Bytes> = self.task.call().keys().collect();
         let limit = parse_limit(&self.task.args, keys.len());
         let mut inputs = Vec::with_capacity(keys.len());
@@ -41,7 +44,7 @@ impl KeyByKeyRunner<'_> {
                 .map(|element| strip_hash_prefix(&element.name))
                 .collect();
             for other in others {
-                members = self.members_among(other, members).await?;
+                members = self.filter_members_in_set(other, members).await?;
             }
             common += members.len() as i64;
             from = next;
@@ -54,7 +57,7 @@ impl KeyByKeyRunner<'_> {
         self,
         key: &'a Bytes,
         kind: Kind,
-    ) -> Result<Input<'a>, Finished> {
+    ) -> Result<InputSet<'a>, CommandResult> {
         let is_sorted = kind == Kind::Zset
             && self.run_command("TYPE", [key.clone()]).await?.reply != Reply::status("set");
         let (kind, name) = if is_sorted {
@@ -63,19 +66,19 @@ impl KeyByKeyRunner<'_> {
             (Kind::Set, "SCARD")
         };
         match self.run_command(name, [key.clone()]).await?.reply {
-            Reply::Int(count) => Ok(Input { key, kind, count }),
-            _ => Err(Finished::too_few_replicas(
+            Reply::Int(count) => Ok(InputSet { key, kind, count }),
+            _ => Err(CommandResult::too_few_replicas(
                 "unexpected internal reply: a member count was expected",
             )),
         }
     }
 
     /// Returns those `members` that are in `set`.
-    async fn members_among(
+    async fn filter_members_in_set(
         self,
-        set: &Input<'_>,
+        set: &InputSet<'_>,
         members: Vec<Bytes>,
-    ) -> Result<Vec<Bytes>, Finished> {
+    ) -> Result<Vec<Bytes>, CommandResult> {
         if members.is_empty() {
             return Ok(members);
         }
@@ -86,7 +89,7 @@ impl KeyByKeyRunner<'_> {
         };
         let args = [std::slice::from_ref(set.key), &members].concat();
         let Reply::Array(answers) = self.run_command(name, args).await?.reply else {
-            return Err(Finished::too_few_replicas(
+            return Err(CommandResult::too_few_replicas(
                 "unexpected internal reply: one result per member was expected",
             ));
         };
@@ -99,8 +102,8 @@ impl KeyByKeyRunner<'_> {
 }
 
 /// Returns the `LIMIT` of validated arguments. Only `LIMIT` options can follow the keys, and the last one wins.
-fn parse_limit(args: &[Bytes], keys: usize) -> i64 {
-    let given = args.get(2 + keys..).and_then(<[Bytes]>::last);
+fn parse_limit(args: &[Bytes], key_count: usize) -> i64 {
+    let given = args.get(2 + key_count..).and_then(<[Bytes]>::last);
     let limit = given.and_then(|limit| parse_i64(limit));
     limit.filter(|limit| *limit > 0).unwrap_or(i64::MAX)
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::element_export::{KeyOutline, internal_spec, parse_key_outline};
+use self::element_export::{KeyWithoutElements, find_internal_command, parse_key_without_elements};
 use super::Router;
 use crate::base::id::Db;
 use crate::commands::Spec;
@@ -26,7 +26,7 @@ use crate::memory::NoHeadroom;
 use crate::model::VisibleValues;
 use crate::model::key_reader::ExportedElements;
 use crate::replication::shared::hooks::Subscribers;
-use crate::replication::{Finished, Started, Task, arguments};
+use crate::replication::{CommandResult, StartedCommand, Task, arguments};
 use crate::resp::Reply;
 
 /// Returns whether a step that ended with `outcome` may succeed key by key.
@@ -36,17 +36,17 @@ pub(super) fn may_succeed_key_by_key(task: &Task, outcome: CommandOutcome) -> bo
 
 impl Router {
     /// Starts a command in pieces, or refuses it for lack of memory if its pieces would be no smaller.
-    pub(super) fn start_key_by_key(self: &Arc<Self>, task: Task) -> Started {
+    pub(super) fn start_key_by_key(self: &Arc<Self>, task: Task) -> StartedCommand {
         // The pieces are not atomic together, so they must all run even if the client leaves.
         let (this, task) = (
             self.clone(),
             Task::new(task.spec, task.args, task.db, task.quorum),
         );
-        Started::Later(self.spawn_detached(async move {
-            let fallback = this.key_by_key(&task);
+        StartedCommand::Later(self.spawn_detached(async move {
+            let fallback = this.key_by_key_runner(&task);
             let done = match task.spec.key_by_key {
                 KeyByKey::None => Err(NoHeadroom.into()),
-                KeyByKey::Split(combine) => return this.run_split(task, combine).await,
+                KeyByKey::Split(combine) => return this.run_split_by_region(task, combine).await,
                 KeyByKey::Rename => fallback.rename(false).await,
                 KeyByKey::RenameIfAbsent => fallback.rename(true).await,
                 KeyByKey::Copy => fallback.copy_or_move().await,
@@ -56,7 +56,7 @@ impl Router {
         }))
     }
 
-    pub(crate) fn key_by_key<'a>(self: &'a Arc<Self>, task: &'a Task) -> KeyByKeyRunner<'a> {
+    pub(crate) fn key_by_key_runner<'a>(self: &'a Arc<Self>, task: &'a Task) -> KeyByKeyRunner<'a> {
         KeyByKeyRunner {
             router: self,
             publisher: &self.publisher,
@@ -74,30 +74,34 @@ pub(crate) struct KeyByKeyRunner<'a> {
 }
 
 impl KeyByKeyRunner<'_> {
-    async fn rename(self, only_new: bool) -> Result<Finished, Finished> {
+    async fn rename(self, only_if_absent: bool) -> Result<CommandResult, CommandResult> {
         let source = self.arg(1);
         let target = self.arg(2);
-        let Some(read) = self.read_outline(&source).await? else {
+        let Some(read) = self.read_key_without_elements(&source).await? else {
             return Ok(Reply::error(NO_SUCH_KEY).into());
         };
         let put = self
-            .copy_key(&source, self.task.db, &target, &read, only_new)
+            .copy_key(&source, self.task.db, &target, &read, only_if_absent)
             .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
-        let removed = self.remove_read_versions(&source, &read).await?;
+        let removed = self.remove_copied_versions(&source, &read).await?;
         self.publisher
-            .notify_generic(self.task.db, "rename_from", &source);
+            .publish_generic_keyspace_event(self.task.db, "rename_from", &source);
         self.publisher
-            .notify_generic(self.task.db, "rename_to", &target);
-        Ok(Finished::done(
-            if only_new { Reply::Int(1) } else { Reply::ok() },
+            .publish_generic_keyspace_event(self.task.db, "rename_to", &target);
+        Ok(CommandResult::done(
+            if only_if_absent {
+                Reply::Int(1)
+            } else {
+                Reply::ok()
+            },
             put.wrote.followed_by(&removed.wrote),
         ))
     }
 
-    async fn copy_or_move(self) -> Result<Finished, Finished> {
+    async fn copy_or_move(self) -> Result<CommandResult, CommandResult> {
         let (source, own) = (self.arg(1), self.task.db);
         let CopyTarget {
             db,
@@ -105,18 +109,22 @@ impl KeyByKeyRunner<'_> {
             replace,
             moves,
         } = CopyTarget::of(&self.task.call(), own)?;
-        let Some(read) = self.read_outline(&source).await? else {
+        let Some(read) = self.read_key_without_elements(&source).await? else {
             return Ok(Reply::Int(0).into());
         };
         let mut put = self.copy_key(&source, db, &key, &read, !replace).await?;
         if put.reply == Reply::Int(1) {
             if moves {
                 put.wrote
-                    .append(&self.remove_read_versions(&source, &read).await?.wrote);
-                self.publisher.notify_generic(own, "move_from", &source);
+                    .append(&self.remove_copied_versions(&source, &read).await?.wrote);
+                self.publisher
+                    .publish_generic_keyspace_event(own, "move_from", &source);
             }
-            self.publisher
-                .notify_generic(db, if moves { "move_to" } else { "copy_to" }, &key);
+            self.publisher.publish_generic_keyspace_event(
+                db,
+                if moves { "move_to" } else { "copy_to" },
+                &key,
+            );
         }
         Ok(put)
     }
@@ -124,13 +132,13 @@ impl KeyByKeyRunner<'_> {
     async fn read_exported_elements(
         self,
         key: &Bytes,
-        from: Bytes,
-    ) -> Result<ExportedElements, Finished> {
+        cursor: Bytes,
+    ) -> Result<ExportedElements, CommandResult> {
         let done = self
-            .run_internal(self.task.db, ".PARCELS", vec![key.clone(), from])
+            .run_internal_command(self.task.db, ".PARCELS", vec![key.clone(), cursor])
             .await?;
         let odd = || {
-            Finished::too_few_replicas(
+            CommandResult::too_few_replicas(
                 "unexpected internal reply: rows of a collection were expected",
             )
         };
@@ -158,20 +166,24 @@ impl KeyByKeyRunner<'_> {
         source: &Bytes,
         db: Db,
         target: &Bytes,
-        read: &KeyOutline,
-        only_new: bool,
-    ) -> Result<Finished, Finished> {
+        source_state: &KeyWithoutElements,
+        only_if_absent: bool,
+    ) -> Result<CommandResult, CommandResult> {
         let mut put = self
-            .put_value_and_siblings(db, target, read.image.as_ref(), only_new)
+            .put_value_and_siblings(db, target, source_state.image.as_ref(), only_if_absent)
             .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
-        let mut from = Some(Bytes::new()).filter(|_| read.more);
-        let mut ends = element_export::deadline_argument(read.ends);
+        let mut from = Some(Bytes::new()).filter(|_| source_state.more);
+        let mut ends = element_export::deadline_argument(source_state.ends);
         while let Some(first) = from {
             let (page, next) = self.read_exported_elements(source, first).await?;
-            let text = if read.image.is_some() { "1" } else { "0" };
+            let text = if source_state.image.is_some() {
+                "1"
+            } else {
+                "0"
+            };
             let head = [
                 target.clone(),
                 "0".into(),
@@ -182,9 +194,9 @@ impl KeyByKeyRunner<'_> {
                 .into_iter()
                 .chain(page.iter().map(element_export::encode))
                 .collect();
-            let filled = self.run_internal(db, ".FILL", args).await;
+            let filled = self.run_internal_command(db, ".FILL", args).await;
             let filled = filled.map_err(|_| {
-                Finished::unknown_outcome("the key was only partly written under its new name")
+                CommandResult::unknown_outcome("the key was only partly written under its new name")
             })?;
             put.wrote.append(&filled.wrote);
             from = next;
@@ -192,16 +204,19 @@ impl KeyByKeyRunner<'_> {
         Ok(put)
     }
 
-    async fn read_outline(self, key: &Bytes) -> Result<Option<KeyOutline>, Finished> {
+    async fn read_key_without_elements(
+        self,
+        key: &Bytes,
+    ) -> Result<Option<KeyWithoutElements>, CommandResult> {
         let done = self
-            .run_internal(self.task.db, ".IMAGE", vec![key.clone()])
+            .run_internal_command(self.task.db, ".IMAGE", vec![key.clone()])
             .await?;
         match done.reply {
             Reply::Nil => Ok(None),
-            Reply::Array(parts) => parse_key_outline(parts)
+            Reply::Array(parts) => parse_key_without_elements(parts)
                 .map(Some)
-                .ok_or_else(|| Finished::too_few_replicas("a serialized key has no value")),
-            _ => Err(Finished::too_few_replicas(
+                .ok_or_else(|| CommandResult::too_few_replicas("a serialized key has no value")),
+            _ => Err(CommandResult::too_few_replicas(
                 "unexpected internal reply: a serialized key was expected",
             )),
         }
@@ -211,37 +226,37 @@ impl KeyByKeyRunner<'_> {
         self,
         db: Db,
         key: &Bytes,
-        image: Option<&VisibleValues>,
-        only_new: bool,
-    ) -> Result<Finished, Finished> {
+        values: Option<&VisibleValues>,
+        only_if_absent: bool,
+    ) -> Result<CommandResult, CommandResult> {
         let mut args = vec![
             key.clone(),
-            Bytes::from_static(if only_new { b"1" } else { b"0" }),
+            Bytes::from_static(if only_if_absent { b"1" } else { b"0" }),
         ];
-        for (data, deadline) in image
+        for (data, deadline) in values
             .iter()
-            .flat_map(|image| [&image.winner].into_iter().chain(&image.siblings))
+            .flat_map(|values| [&values.winner].into_iter().chain(&values.siblings))
         {
             args.push(data.clone());
             args.push(element_export::deadline_argument(*deadline));
         }
-        self.run_internal(db, ".PUT", args).await
+        self.run_internal_command(db, ".PUT", args).await
     }
 
-    async fn remove_read_versions(
+    async fn remove_copied_versions(
         self,
         key: &Bytes,
-        read: &KeyOutline,
-    ) -> Result<Finished, Finished> {
+        source_state: &KeyWithoutElements,
+    ) -> Result<CommandResult, CommandResult> {
         let removed = self
-            .run_internal(
+            .run_internal_command(
                 self.task.db,
                 ".REMOVE",
-                vec![key.clone(), read.context.clone()],
+                vec![key.clone(), source_state.context.clone()],
             )
             .await;
         removed.map_err(|_| {
-            Finished::unknown_outcome(
+            CommandResult::unknown_outcome(
                 "the key exists under its new name and may still exist under the old name",
             )
         })
@@ -252,47 +267,47 @@ impl KeyByKeyRunner<'_> {
         self,
         name: &'static str,
         args: impl IntoIterator<Item = Bytes>,
-    ) -> Result<Finished, Finished> {
+    ) -> Result<CommandResult, CommandResult> {
         let spec = crate::commands::find(name.as_bytes()).ok_or_else(|| {
-            Finished::too_few_replicas(
+            CommandResult::too_few_replicas(
                 "internal error: a command is missing from the command table",
             )
         })?;
-        self.run_spec(self.task.db, spec, args).await
+        self.run_command_by_spec(self.task.db, spec, args).await
     }
 
     /// Runs an internal command at its key's coordinator. An error reply is returned as `Err`.
-    pub(crate) async fn run_internal(
+    pub(crate) async fn run_internal_command(
         self,
         db: Db,
         name: &'static str,
         args: Vec<Bytes>,
-    ) -> Result<Finished, Finished> {
-        let spec = internal_spec(name.as_bytes()).ok_or_else(|| {
-            Finished::too_few_replicas(
+    ) -> Result<CommandResult, CommandResult> {
+        let spec = find_internal_command(name.as_bytes()).ok_or_else(|| {
+            CommandResult::too_few_replicas(
                 "an internal command is missing from the command table; this is a bug in redynamo",
             )
         })?;
-        self.run_spec(db, spec, args).await
+        self.run_command_by_spec(db, spec, args).await
     }
 
-    fn arg(self, at: usize) -> Bytes {
-        self.task.args.get(at).cloned().unwrap_or_default()
+    fn arg(self, index: usize) -> Bytes {
+        self.task.args.get(index).cloned().unwrap_or_default()
     }
 
-    pub(crate) async fn run_spec(
+    pub(crate) async fn run_command_by_spec(
         self,
         db: Db,
         spec: &'static Spec,
         args: impl IntoIterator<Item = Bytes>,
-    ) -> Result<Finished, Finished> {
+    ) -> Result<CommandResult, CommandResult> {
         let args = arguments([spec.name.into()].into_iter().chain(args));
         self.try_run(Task::new(spec, args, db, self.task.quorum))
             .await
     }
 
     /// Runs a command to its end. An error reply is returned as `Err`.
-    async fn try_run(self, task: Task) -> Result<Finished, Finished> {
+    async fn try_run(self, task: Task) -> Result<CommandResult, CommandResult> {
         let done = Box::pin(self.router.run(task)).await;
         if done.reply.is_error() {
             Err(done)

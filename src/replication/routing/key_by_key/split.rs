@@ -10,7 +10,7 @@ use crate::base::id::Region;
 use crate::commands::core::spec::{Combine, Flags, Keys};
 use crate::memory::HEADROOM;
 use crate::replication::routing::Router;
-use crate::replication::{Finished, MANY_ARGUMENTS, Task, arguments};
+use crate::replication::{CommandResult, MANY_ARGUMENTS, Task, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The position of a key in a command split by region: its subcommand, and its index among that subcommand's keys.
@@ -21,7 +21,11 @@ struct SplitKeyPosition {
 
 impl Router {
     /// Runs one subcommand per region.
-    pub(super) async fn run_split(self: &Arc<Self>, task: Task, combine: Combine) -> Finished {
+    pub(super) async fn run_split_by_region(
+        self: &Arc<Self>,
+        task: Task,
+        combine: Combine,
+    ) -> CommandResult {
         let Task {
             spec, db, quorum, ..
         } = task;
@@ -37,12 +41,12 @@ impl Router {
             Box::pin(self.run(Task::new(spec, args, db, quorum))).await
         };
         let mut growth = HEADROOM.growth();
-        let keep = |finished: Finished| {
+        let keep = |finished: CommandResult| {
             if writes || !HEADROOM.is_limited() {
                 return finished;
             }
             let kept = growth.keep(finished.reply.memory());
-            kept.map_or_else(Finished::from, |()| finished)
+            kept.map_or_else(CommandResult::from, |()| finished)
         };
         let at_once = if is_large {
             LARGE_PARTS_AT_ONCE
@@ -50,16 +54,16 @@ impl Router {
             MANY_ARGUMENTS
         };
         let running = stream::iter(parts).map(run).buffered(at_once);
-        let done: Vec<Finished> = running.map(keep).collect().await;
+        let done: Vec<CommandResult> = running.map(keep).collect().await;
         if is_large {
             self.env.step_aside();
         }
         let wrote = done.iter().map(|finished| &finished.wrote).collect();
         if let Some(failed) = combined_failure(&done, writes) {
-            return Finished { wrote, ..failed };
+            return CommandResult { wrote, ..failed };
         }
         let replies = done.into_iter().map(|finished| finished.reply);
-        Finished::done(combine_replies(replies.collect(), combine, &places), wrote)
+        CommandResult::done(combine_replies(replies.collect(), combine, &places), wrote)
     }
 }
 
@@ -96,10 +100,10 @@ fn split_by_region(mut task: Task, regions: &[Region]) -> (Vec<Arguments>, Vec<S
 
 /// Returns the result of a split command if one of its subcommands failed. A write is reported as having had no effect only if no
 /// subcommand can have taken effect.
-fn combined_failure(parts: &[Finished], writes: bool) -> Option<Finished> {
+fn combined_failure(parts: &[CommandResult], is_write: bool) -> Option<CommandResult> {
     let failed = parts.iter().find(|part| part.reply.is_error())?;
-    if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
-        Some(Finished::unknown_outcome(
+    if is_write && parts.iter().any(|part| part.outcome.may_be_done()) {
+        Some(CommandResult::unknown_outcome(
             "the replicas of some keys did not respond as expected",
         ))
     } else {
@@ -108,18 +112,18 @@ fn combined_failure(parts: &[Finished], writes: bool) -> Option<Finished> {
 }
 
 /// Combines the replies of the per-region subcommands into one.
-fn combine_replies(replies: Vec<Reply>, combine: Combine, places: &[SplitKeyPosition]) -> Reply {
+fn combine_replies(replies: Vec<Reply>, combine: Combine, positions: &[SplitKeyPosition]) -> Reply {
     let count = |reply: &Reply| if let Reply::Int(n) = reply { *n } else { 0 };
     match combine {
         Combine::Sum => Reply::Int(replies.iter().map(count).sum()),
         Combine::AllOk => Reply::ok(),
-        Combine::Interleave => Reply::array(places.iter().map(|it| reply_for_key(&replies, it))),
+        Combine::Interleave => Reply::array(positions.iter().map(|it| reply_for_key(&replies, it))),
     }
 }
 
-fn reply_for_key(replies: &[Reply], place: &SplitKeyPosition) -> Reply {
-    match replies.get(place.part) {
-        Some(Reply::Array(items)) => items.get(place.key).cloned().unwrap_or(Reply::Nil),
+fn reply_for_key(replies: &[Reply], position: &SplitKeyPosition) -> Reply {
+    match replies.get(position.part) {
+        Some(Reply::Array(items)) => items.get(position.key).cloned().unwrap_or(Reply::Nil),
         _ => Reply::Nil,
     }
 }

@@ -25,35 +25,46 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-pub(crate) use self::sources::SourceTable;
+pub(crate) use self::sources::TransferTable;
 use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::peer::{FetchRequest, PeerRefusal, Request, Response};
 
 /// Why a chunk of data could not be fetched from a peer.
 #[derive(Debug)]
-pub(crate) enum PartError {
+pub(crate) enum ChunkFetchError {
     /// The link failed, or the time limit passed.
     Silent(CallError),
     Refused(PeerRefusal),
 }
 
 /// Fetches large data from one peer in chunks.
-pub(crate) struct PartReader {
+pub(crate) struct PeerChunkReader {
     env: Arc<dyn Env>,
     peer: NodeId,
     /// The time limit for fetching each chunk.
     limit: Duration,
 }
 
-impl PartReader {
-    pub(crate) fn new(env: &Arc<dyn Env>, peer: NodeId, limit: Duration) -> PartReader {
+impl PeerChunkReader {
+    pub(crate) fn new(
+        env: &Arc<dyn Env>,
+        peer: NodeId,
+        chunk_timeout: Duration,
+    ) -> PeerChunkReader {
         let env = env.clone();
-        PartReader { env, peer, limit }
+        PeerChunkReader {
+            env,
+            peer,
+            limit: chunk_timeout,
+        }
     }
 
     /// Fetches one chunk. If the connection breaks, a read of a loan is retried once, since it is idempotent.
-    pub(crate) async fn fetch_chunk(&self, request: FetchRequest) -> Result<Response, PartError> {
+    pub(crate) async fn fetch_chunk(
+        &self,
+        request: FetchRequest,
+    ) -> Result<Response, ChunkFetchError> {
         let may_repeat = matches!(request, FetchRequest::Read(..));
         let request = Request::Fetch(request);
         let call = async {
@@ -63,36 +74,39 @@ impl PartReader {
             }
         };
         match timeout(self.limit, call).await {
-            Ok(Ok(Response::Refused(why))) => Err(PartError::Refused(why)),
-            Ok(response) => response.map_err(PartError::Silent),
-            Err(_) => Err(PartError::Silent(CallError::NoAnswer)),
+            Ok(Ok(Response::Refused(why))) => Err(ChunkFetchError::Refused(why)),
+            Ok(response) => response.map_err(ChunkFetchError::Silent),
+            Err(_) => Err(ChunkFetchError::Silent(CallError::NoAnswer)),
         }
     }
 
-    /// Returns a handle to the data that the peer holds under id `number`. Dropping the handle releases that data.
-    pub(in crate::replication) fn into_source(self, number: u64) -> RemoteSource {
+    /// Returns a handle to the data that the peer holds under id `transfer_id`. Dropping the handle releases that data.
+    pub(in crate::replication) fn into_transfer(self, transfer_id: u64) -> RemoteTransfer {
         let reader = self;
-        RemoteSource { reader, number }
+        RemoteTransfer {
+            reader,
+            number: transfer_id,
+        }
     }
 }
 
 /// A handle to data that a peer holds for this node to fetch. Dropping it makes the peer release the data.
-pub(in crate::replication) struct RemoteSource {
-    reader: PartReader,
+pub(in crate::replication) struct RemoteTransfer {
+    reader: PeerChunkReader,
     number: u64,
 }
 
-impl RemoteSource {
+impl RemoteTransfer {
     /// Fetches one chunk from the peer. `request` builds the request from the transfer's id.
     pub(crate) async fn fetch_chunk(
         &self,
         request: impl FnOnce(u64) -> FetchRequest,
-    ) -> Result<Response, PartError> {
+    ) -> Result<Response, ChunkFetchError> {
         self.reader.fetch_chunk(request(self.number)).await
     }
 }
 
-impl Drop for RemoteSource {
+impl Drop for RemoteTransfer {
     fn drop(&mut self) {
         let enough = Request::Fetch(FetchRequest::Enough(self.number));
         drop(self.reader.env.call(self.reader.peer, &enough));

@@ -7,46 +7,50 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Data that peers are fetching from this node, keyed by transfer id, with last-use times. Holds at most `MAX` entries.
-pub(crate) struct SourceTable<T, const MAX: usize = { usize::MAX }>(
+pub(crate) struct TransferTable<T, const MAX: usize = { usize::MAX }>(
     Mutex<BTreeMap<u64, (T, Instant)>>,
 );
 
-impl<T, const MAX: usize> Default for SourceTable<T, MAX> {
+impl<T, const MAX: usize> Default for TransferTable<T, MAX> {
     fn default() -> Self {
-        SourceTable(Mutex::default())
+        TransferTable(Mutex::default())
     }
 }
 
-impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
-    /// Adds an entry under id `number`. Returns false if the table is full.
-    pub(crate) fn insert(&self, number: u64, source: T) -> bool {
+impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
+    /// Adds an entry under id `transfer_id`. Returns false if the table is full.
+    pub(crate) fn insert(&self, transfer_id: u64, source: T) -> bool {
         let mut all = self.0.lock();
         let fits = all.len() < MAX;
         if fits {
-            all.insert(number, (source, Instant::now()));
+            all.insert(transfer_id, (source, Instant::now()));
         }
         fits
     }
 
-    /// Returns the entry with id `number`, and resets its idle time.
-    pub(crate) fn touch(&self, number: u64) -> Option<T> {
+    /// Returns the entry with id `transfer_id`, and resets its idle time.
+    pub(crate) fn get_and_touch(&self, transfer_id: u64) -> Option<T> {
         let mut all = self.0.lock();
-        let (source, used) = all.get_mut(&number)?;
+        let (source, used) = all.get_mut(&transfer_id)?;
         *used = Instant::now();
         Some(source.clone())
     }
 
-    /// Runs `access` on the entry with id `number`, without resetting its idle time.
-    pub(crate) fn with<R>(&self, number: u64, access: impl FnOnce(&mut T) -> R) -> Option<R> {
-        Some(access(&mut self.0.lock().get_mut(&number)?.0))
+    /// Runs `access` on the entry with id `transfer_id`, without resetting its idle time.
+    pub(crate) fn with_entry_mut<R>(
+        &self,
+        transfer_id: u64,
+        access: impl FnOnce(&mut T) -> R,
+    ) -> Option<R> {
+        Some(access(&mut self.0.lock().get_mut(&transfer_id)?.0))
     }
 
-    pub(crate) fn last_used(&self, number: u64) -> Option<Instant> {
-        self.0.lock().get(&number).map(|(_, used)| *used)
+    pub(crate) fn last_used(&self, transfer_id: u64) -> Option<Instant> {
+        self.0.lock().get(&transfer_id).map(|(_, used)| *used)
     }
 
-    pub(crate) fn remove(&self, number: u64) {
-        self.0.lock().remove(&number);
+    pub(crate) fn remove(&self, transfer_id: u64) {
+        self.0.lock().remove(&transfer_id);
     }
 
     /// Drops each entry for which `keep`, given the entry and its idle time, returns false.
@@ -62,13 +66,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn at_the_transfer_limit_a_new_transfer_is_refused_until_an_idle_one_is_dropped() {
-        let sources = SourceTable::<char, 2>::default();
+        let sources = TransferTable::<char, 2>::default();
         assert!(sources.insert(1, 'a') && sources.insert(2, 'b') && !sources.insert(3, 'c'));
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(sources.touch(1), Some('a'));
-        assert_eq!(sources.with(2, |source| *source), Some('b'));
+        assert_eq!(sources.get_and_touch(1), Some('a'));
+        assert_eq!(sources.with_entry_mut(2, |source| *source), Some('b'));
         sources.retain(|_, idle| idle < Duration::from_secs(1));
-        assert_eq!((sources.touch(1), sources.touch(2)), (Some('a'), None));
+        assert_eq!(
+            (sources.get_and_touch(1), sources.get_and_touch(2)),
+            (Some('a'), None)
+        );
         assert!(sources.insert(3, 'c'));
     }
 }

@@ -66,15 +66,19 @@ impl ChangeQueues {
     }
 
     /// Whether a request for these keys would overtake a request in the region's queue.
-    pub(crate) fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+    pub(crate) fn is_any_key_queued(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let overlaps = |last: &QueueTail| last.keys.overlaps(&keys());
         let line = || (region, Bytes::new());
         self.queued_count() > 0 && self.last.lock().get(&line()).is_some_and(overlaps)
     }
 
     /// Enters a region's queue for the given keys.
-    pub(crate) fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> QueuePosition {
-        let place = self.enter(region, [Bytes::new()].into_iter());
+    pub(crate) fn enqueue_for_region(
+        self: &Arc<Self>,
+        region: Region,
+        keys: &KeySet,
+    ) -> QueuePosition {
+        let place = self.enqueue_for_rows(region, [Bytes::new()].into_iter());
         if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
             last.keys.join(keys);
         }
@@ -83,7 +87,7 @@ impl ChangeQueues {
 
     /// Queues a request behind the earlier requests for each of `rows`. It joins all these queues atomically, so that two
     /// requests cannot wait for each other.
-    pub(crate) fn enter(
+    pub(crate) fn enqueue_for_rows(
         self: &Arc<Self>,
         region: Region,
         rows: impl Iterator<Item = Bytes>,
@@ -150,7 +154,9 @@ mod tests {
             partition: Partition(0),
         };
         let lines = Arc::new(ChangeQueues::default());
-        let enter = |rows: &[&'static str]| lines.enter(region, rows.iter().map(|it| (*it).into()));
+        let enter = |rows: &[&'static str]| {
+            lines.enqueue_for_rows(region, rows.iter().map(|it| (*it).into()))
+        };
         let is_due = |place: &mut QueuePosition| place.wait().now_or_never().is_some();
         let (mut a, mut b, mut both) = (enter(&["a"]), enter(&["b"]), enter(&["b", "a", "b"]));
         assert!(is_due(&mut a) && is_due(&mut b) && !is_due(&mut both));

@@ -9,15 +9,17 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::FutureExt;
 
-use super::Transfers;
+use super::LargeTransfers;
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
 use crate::base::limits::PART_TAKEN_WITHIN;
 use crate::base::timeouts;
 use crate::env::{Env, blocking};
 use crate::peer::{FetchRequest, PeerRefusal, Response};
-use crate::replication::shared::fetch::{PartError, PartReader, RemoteSource, SourceTable};
-use crate::replication::{CoordinatorCore, Finished};
+use crate::replication::shared::fetch::{
+    ChunkFetchError, PeerChunkReader, RemoteTransfer, TransferTable,
+};
+use crate::replication::{CommandResult, CoordinatorCore};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
 /// The approximate size of the elements in one response.
@@ -26,34 +28,35 @@ const PART_BYTES: usize = 256 * 1024;
 /// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
 pub(crate) struct LongReplies {
     core: Arc<CoordinatorCore>,
-    transfers: Arc<Transfers>,
-    kept: SourceTable<Long>,
+    transfers: Arc<LargeTransfers>,
+    kept: TransferTable<Long>,
 }
 
 impl LongReplies {
     pub(in crate::replication) fn new(
         core: &Arc<CoordinatorCore>,
-        transfers: &Arc<Transfers>,
+        transfers: &Arc<LargeTransfers>,
     ) -> LongReplies {
         LongReplies {
             core: core.clone(),
             transfers: transfers.clone(),
-            kept: SourceTable::default(),
+            kept: TransferTable::default(),
         }
     }
 
     /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
-    pub(crate) fn build_response(&self, asker: NodeId, finished: Finished) -> Response {
+    pub(crate) fn build_response(&self, requester: NodeId, finished: CommandResult) -> Response {
         let view = self.core.view.load();
         // Only members may fetch a reply in chunks. A removed node can still forward commands, but its fetches are refused.
-        let has_long = finished.reply.has_long() && view.is_member(asker);
+        let has_long = finished.reply.has_long() && view.is_member(requester);
         match finished.reply {
             Reply::Long(long)
-                if long.shape() == ReplyShape::Bulk && !self.transfers.can_lend_to(asker) =>
+                if long.shape() == ReplyShape::Bulk
+                    && !self.transfers.can_peer_fetch_chunks(requester) =>
             {
                 self.core.env.step_aside();
                 let reply = long.whole();
-                Finished { reply, ..finished }.into_response()
+                CommandResult { reply, ..finished }.into_response()
             }
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
@@ -74,7 +77,8 @@ impl LongReplies {
             }
             _ => {
                 let response = finished.into_response();
-                self.transfers.prepare_response(asker, None, response)
+                self.transfers
+                    .replace_large_data_with_handles(requester, None, response)
             }
         }
     }
@@ -88,45 +92,48 @@ impl LongReplies {
     }
 
     /// Returns the next elements of the long reply with this id.
-    pub(crate) async fn next_part(&self, asker: NodeId, number: u64) -> Response {
-        let Some(long) = self.kept.touch(number) else {
+    pub(crate) async fn read_next_chunk(&self, requester: NodeId, reply_id: u64) -> Response {
+        let Some(long) = self.kept.get_and_touch(reply_id) else {
             return Response::Refused(PeerRefusal::ReplyNotKept);
         };
-        let Some(left) = count_remaining(&*self.core.env, &long).await else {
+        let Some(left) = count_remaining_elements(&*self.core.env, &long).await else {
             return Response::Refused(PeerRefusal::Stopping);
         };
         let put = |item: &Reply, _, out: &mut BytesMut| item.put(out);
         match encode_next_elements(&*self.core.env, &long, BytesMut::new(), PART_BYTES, put).await {
             Ok((items, _)) => {
                 let items = items.freeze();
-                self.transfers
-                    .prepare_response(asker, None, Response::Part { left, items })
+                self.transfers.replace_large_data_with_handles(
+                    requester,
+                    None,
+                    Response::Part { left, items },
+                )
             }
             Err(Broken(why)) => Response::Refused(PeerRefusal::Failed(why)),
         }
     }
 
     /// Drops the streamed reply with this id, because the peer will not fetch the rest of it.
-    pub(crate) fn forget(&self, number: u64) {
-        self.kept.remove(number);
+    pub(crate) fn remove_reply(&self, reply_id: u64) {
+        self.kept.remove(reply_id);
     }
 
     /// Drops the replies that peers have stopped fetching. Call it periodically.
-    pub(crate) fn forget_idle(&self) {
+    pub(crate) fn remove_idle_replies(&self) {
         self.kept
             .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
     }
 
-    /// Builds a reply of name-value pairs whose values are streamed from `node`. `kept` has each pair's name, and the shape and
-    /// id of the long reply that `node` keeps as its value.
-    pub(in crate::replication) async fn open_remote_pairs(
+    /// Builds a reply of name-value pairs whose values are streamed from `node`. `entries` has each pair's name, and the shape
+    /// and id of the long reply that `node` keeps as its value.
+    pub(in crate::replication) async fn stream_map_reply_from_peer(
         &self,
         node: NodeId,
-        kept: Vec<(Reply, ReplyShape, u64)>,
-    ) -> Finished {
-        let mut pairs = Vec::with_capacity(kept.len());
-        for (name, shape, number) in kept {
-            let opened = self.open_remote_reply(node, shape, number).await;
+        entries: Vec<(Reply, ReplyShape, u64)>,
+    ) -> CommandResult {
+        let mut pairs = Vec::with_capacity(entries.len());
+        for (name, shape, number) in entries {
+            let opened = self.stream_reply_from_peer(node, shape, number).await;
             if !matches!(opened.reply, Reply::Long(_)) {
                 return opened;
             }
@@ -136,35 +143,42 @@ impl LongReplies {
     }
 
     /// Opens the long reply with this id on `node`, and fetches its first part.
-    pub(in crate::replication) async fn open_remote_reply(
+    pub(in crate::replication) async fn stream_reply_from_peer(
         &self,
         node: NodeId,
         shape: ReplyShape,
-        number: u64,
-    ) -> Finished {
+        reply_id: u64,
+    ) -> CommandResult {
         let source = Arc::new(RemoteLongReply {
-            parts: PartReader::new(&self.core.env, node, PART_TAKEN_WITHIN).into_source(number),
+            parts: PeerChunkReader::new(&self.core.env, node, PART_TAKEN_WITHIN)
+                .into_transfer(reply_id),
             transfers: self.transfers.clone(),
             node,
         });
-        match source.fetch_part().await {
+        match source.fetch_next_chunk().await {
             Ok((left, first)) => {
                 let more = move || {
                     let source = source.clone();
                     let broken = |Broken(why)| vec![Reply::error(why)];
-                    async move { source.fetch_part().await.map_or_else(broken, |it| it.1) }.boxed()
+                    async move {
+                        source
+                            .fetch_next_chunk()
+                            .await
+                            .map_or_else(broken, |it| it.1)
+                    }
+                    .boxed()
                 };
                 Reply::Long(Long::elsewhere(shape, left, first, more)).into()
             }
-            Err(broken) => Finished::too_few_replicas(broken),
+            Err(broken) => CommandResult::too_few_replicas(broken),
         }
     }
 }
 
-impl Finished {
+impl CommandResult {
     /// Fetches the rest of a reply that another node is streaming, so that it can be read here or nested in another reply. A
     /// large string becomes one bulk string.
-    pub async fn fetch_whole_reply(mut self) -> Finished {
+    pub async fn fetch_whole_reply(mut self) -> CommandResult {
         let inner = match &mut self.reply {
             Reply::Named(pairs) => pairs.iter_mut().map(|(_, value)| value).collect(),
             reply => vec![reply],
@@ -182,19 +196,25 @@ impl Finished {
 
 /// A long reply that is being fetched from a peer.
 struct RemoteLongReply {
-    parts: RemoteSource,
-    transfers: Arc<Transfers>,
+    parts: RemoteTransfer,
+    transfers: Arc<LargeTransfers>,
     node: NodeId,
 }
 
 impl RemoteLongReply {
-    async fn fetch_part(&self) -> Result<(u64, Vec<Reply>), Broken> {
+    async fn fetch_next_chunk(&self) -> Result<(u64, Vec<Reply>), Broken> {
         let answer = self.parts.fetch_chunk(FetchRequest::Part).await;
         let answer = answer.map_err(|error| match error {
-            PartError::Silent(_) => Broken("the node that holds the reply does not answer".into()),
-            PartError::Refused(why) => Broken(why.to_string()),
+            ChunkFetchError::Silent(_) => {
+                Broken("the node that holds the reply does not answer".into())
+            }
+            ChunkFetchError::Refused(why) => Broken(why.to_string()),
         })?;
-        match self.transfers.fetch_lent_response(self.node, answer).await {
+        match self
+            .transfers
+            .fetch_response_if_large(self.node, answer)
+            .await
+        {
             Ok(Response::Part { left, items }) => {
                 let items = decode_replies(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))
@@ -217,13 +237,13 @@ fn decode_replies(items: Bytes) -> Decoded<Vec<Reply>> {
 }
 
 /// Returns the number of remaining elements of a reply, or `None` if the node is stopping.
-pub(crate) async fn count_remaining(env: &dyn Env, long: &Long) -> Option<u64> {
+pub(crate) async fn count_remaining_elements(env: &dyn Env, long: &Long) -> Option<u64> {
     let long = long.clone();
     blocking(env, move || long.left()).await
 }
 
-/// Encodes elements into `out` on a blocking thread until it holds `enough` bytes. `put` receives each element and the number
-/// remaining. Returns the buffer, and whether more elements follow.
+/// Encodes elements into `out` on a blocking thread until it holds `target_bytes` bytes. `encode_element` receives each element
+/// and the number remaining. Returns the buffer, and whether more elements follow.
 ///
 /// # Errors
 /// Fails if the reply ends before its announced number of elements.
@@ -231,15 +251,15 @@ pub(crate) async fn encode_next_elements(
     env: &dyn Env,
     long: &Long,
     mut out: BytesMut,
-    enough: usize,
-    put: impl Fn(&Reply, u64, &mut BytesMut) + Copy + Send + 'static,
+    target_bytes: usize,
+    encode_element: impl Fn(&Reply, u64, &mut BytesMut) + Copy + Send + 'static,
 ) -> Result<(BytesMut, bool), Broken> {
     loop {
         let here = long.clone();
         let read = blocking(env, move || {
             let read = here.read(|item, left| {
-                put(&item, left, &mut out);
-                out.len() < enough
+                encode_element(&item, left, &mut out);
+                out.len() < target_bytes
             });
             (read, out)
         });

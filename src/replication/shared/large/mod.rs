@@ -26,7 +26,7 @@ use std::sync::Arc;
 use self::lines::ChangeQueues;
 use self::loans::Loans;
 pub(crate) use self::receiving::TransferError;
-pub use self::receiving::Versions;
+pub use self::receiving::VersionedValues;
 use crate::base::id::Region;
 use crate::base::timeouts;
 use crate::memory::Turnstile;
@@ -34,7 +34,7 @@ use crate::model::KeySet;
 use crate::replication::CoordinatorCore;
 
 /// Transfers large values and messages between nodes in parts.
-pub struct Transfers {
+pub struct LargeTransfers {
     core: Arc<CoordinatorCore>,
     loans: Loans,
     /// Queues that keep later changes from overtaking a large change, so that they take effect in arrival order.
@@ -44,9 +44,9 @@ pub struct Transfers {
     turnstile: Turnstile,
 }
 
-impl Transfers {
-    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<Transfers> {
-        Arc::new(Transfers {
+impl LargeTransfers {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<LargeTransfers> {
+        Arc::new(LargeTransfers {
             core: core.clone(),
             loans: Loans::default(),
             lines: Arc::default(),
@@ -57,25 +57,26 @@ impl Transfers {
     /// Waits asynchronously while a long-running command holds any of these keys. Stops waiting if a slow script holds the
     /// region, since requests are then refused.
     pub(crate) async fn await_keys_released(&self, region: Region, keys: impl FnOnce() -> KeySet) {
-        let long_work = self.core.replica.long_work();
+        let long_work = self.core.replica.long_work_registry();
         if !long_work.holds_keys(region, KeySet::all) {
             return;
         }
         let keys = keys();
         let has_slow_script = || self.core.has_slow_script_in(region);
-        while long_work.wait_if_held(region, &keys).await && !has_slow_script() {}
+        while long_work.wait_if_keys_held(region, &keys).await && !has_slow_script() {}
     }
 
     /// Whether a long-running command holds any of these keys, or a queued request waits for them.
     pub(crate) fn are_keys_busy(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
-        self.lines.has_waiting(region, keys) || self.core.replica.is_held_by_long_work(region, keys)
+        self.lines.is_any_key_queued(region, keys)
+            || self.core.replica.is_held_by_long_work(region, keys)
     }
 
     pub(in crate::replication) fn change_queues(&self) -> &Arc<ChangeQueues> {
         &self.lines
     }
 
-    pub(crate) fn turnstile(&self) -> &Turnstile {
+    pub(crate) fn incoming_memory_limiter(&self) -> &Turnstile {
         &self.turnstile
     }
 }

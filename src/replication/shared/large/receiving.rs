@@ -9,20 +9,20 @@ use futures_util::{Stream, StreamExt, stream};
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::Transfers;
+use super::LargeTransfers;
 use super::lines::QueuePosition;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
-use crate::causality::cell::texts_of;
-use crate::causality::text::{LargeText, Loan};
-use crate::causality::{Dot, Text};
+use crate::causality::cell::value_data_by_dot;
+use crate::causality::text::{LargeString, Loan};
+use crate::causality::{Dot, StringData};
 use crate::env::blocking;
 use crate::memory::{HEADROOM, Share};
 use crate::model::text::split_range;
 use crate::model::{Delta, Fault};
 use crate::peer::{FetchRequest, Response};
 use crate::replica::LeafRows;
-use crate::replication::shared::fetch::{PartReader, RemoteSource};
+use crate::replication::shared::fetch::{PeerChunkReader, RemoteTransfer};
 use crate::replication::shared::throttle::WorkPriority;
 
 /// The number of chunks of a large value that are requested concurrently.
@@ -40,47 +40,47 @@ pub(crate) enum TransferError {
 }
 
 /// Gives access to the values in a message that carries rows, so that large ones can be transferred separately.
-pub trait Versions: Send {
+pub trait VersionedValues: Send {
     /// Iterates over the values of all versions, each with its row key and dot.
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)>;
 }
 
-impl Versions for Delta {
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+impl VersionedValues for Delta {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
         self.rows.iter_mut().flat_map(|(row, change)| {
             let row = &*row;
-            texts_of(&mut change.new).map(move |(dot, text)| (row, dot, text))
+            value_data_by_dot(&mut change.new).map(move |(dot, text)| (row, dot, text))
         })
     }
 }
 
-impl Versions for LeafRows {
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+impl VersionedValues for LeafRows {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
         self.iter_mut().flat_map(|(row, cell)| {
             let row = &*row;
-            cell.dots_and_texts_mut()
+            cell.dots_and_value_data_mut()
                 .map(move |(dot, text)| (row, dot, text))
         })
     }
 }
 
 /// A value that a peer holds for this node to fetch. Dropping it releases the value on the peer.
-struct BorrowedValue {
-    source: RemoteSource,
+struct RemoteValueHandle {
+    source: RemoteTransfer,
     loan: Loan,
     part_bytes: usize,
 }
 
-impl Transfers {
+impl LargeTransfers {
     /// Fetches the large values of the rows in a peer's response. Returns a guard that holds back incoming patches to these rows.
     /// Keep it until the rows are merged, since the patches may modify the fetched versions.
     pub(crate) async fn fetch_response_values(
         &self,
         (peer, region): (NodeId, Region),
-        rows: &mut impl Versions,
-        work: Option<WorkPriority>,
+        rows: &mut impl VersionedValues,
+        priority: Option<WorkPriority>,
     ) -> Result<Option<QueuePosition>, TransferError> {
-        let loans = self.borrow_all(peer, rows);
+        let loans = self.open_remote_values(peer, rows);
         let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has_seen_dot(region, *dot);
         if !loans.iter().any(is_new) {
             return Ok(None);
@@ -88,37 +88,39 @@ impl Transfers {
         // Wait briefly: a patch in flight may deliver the missing version, which saves fetching the whole value.
         sleep(timeouts::node::patch_in_flight(self.core.timeout)).await;
         let lent = loans.iter().map(|(row, ..)| row.clone());
-        let mut place = self.lines.enter(region, lent);
+        let mut place = self.lines.enqueue_for_rows(region, lent);
         place.wait().await;
-        self.fetch_loans(region, rows, loans, (work, false)).await?;
+        self.fetch_remote_values_into_rows(region, rows, loans, (priority, false))
+            .await?;
         Ok(Some(place))
     }
 
-    /// Fetches the large values of `rows` into blobs. Unless `all` is set, skips the versions that this replica has seen, since
-    /// applying ignores them.
+    /// Fetches the large values of `rows` into blobs. Unless `include_seen_versions` is set, skips the versions that this replica
+    /// has seen, since applying ignores them.
     pub(crate) async fn fetch_large_values(
         &self,
         (peer, region): (NodeId, Region),
-        rows: &mut impl Versions,
-        all: bool,
+        rows: &mut impl VersionedValues,
+        include_seen_versions: bool,
     ) -> Result<(), TransferError> {
-        let loans = self.borrow_all(peer, rows);
-        self.fetch_loans(region, rows, loans, (None, all)).await
+        let loans = self.open_remote_values(peer, rows);
+        self.fetch_remote_values_into_rows(region, rows, loans, (None, include_seen_versions))
+            .await
     }
 
-    /// Fetches an intent's large values (`pieces`) from `peer` into local blob files. Values that this node already has are taken
-    /// from `known`, at the same index.
+    /// Fetches an intent's large `values` from `peer` into local blob files. Values that this node already has are taken
+    /// from `local_copies`, at the same index.
     pub(crate) async fn fetch_intent_values(
         &self,
         (peer, region): (NodeId, Region),
-        pieces: &mut [Text],
-        known: Option<&[Text]>,
+        values: &mut [StringData],
+        local_copies: Option<&[StringData]>,
     ) -> Result<(), TransferError> {
-        for (at, piece) in pieces.iter_mut().enumerate() {
-            if let Some(LargeText::Lent(loan)) = piece.large() {
-                let borrowed = self.borrow(peer, *loan);
-                *piece = match known.and_then(|known| known.get(at)) {
-                    Some(known) => known.clone(),
+        for (at, piece) in values.iter_mut().enumerate() {
+            if let Some(LargeString::Lent(loan)) = piece.large() {
+                let borrowed = self.open_remote_value(peer, *loan);
+                *piece = match local_copies.and_then(|copies| copies.get(at)) {
+                    Some(copy) => copy.clone(),
                     None => self.fetch_blob(region, &borrowed, None).await?,
                 };
             }
@@ -127,13 +129,13 @@ impl Transfers {
     }
 
     /// Notifies a peer that this node will not fetch the large values of `rows`.
-    pub(crate) fn decline_loans(&self, peer: NodeId, rows: &mut impl Versions) {
-        drop(self.borrow_all(peer, rows));
+    pub(crate) fn release_unfetched_values(&self, peer: NodeId, rows: &mut impl VersionedValues) {
+        drop(self.open_remote_values(peer, rows));
     }
 
     /// If a peer's response was too large to send directly ([`Response::Lent`]), fetches and decodes it. Returns other responses
     /// unchanged. Large values in rows are fetched separately.
-    pub(crate) async fn fetch_lent_response(
+    pub(crate) async fn fetch_response_if_large(
         &self,
         peer: NodeId,
         answer: Response,
@@ -148,18 +150,18 @@ impl Transfers {
         }
     }
 
-    /// Fetches a large encoded message from `peer` into memory, in chunks. If `may_be_refused` is set, fails if it exceeds the
-    /// memory budget. Also returns this node's uptime in milliseconds at or before the request for the last chunk, with which the
-    /// caller can extend a command's deadline by the transfer time.
+    /// Fetches a large encoded message from `peer` into memory, in chunks. If `enforce_memory_limit` is set, fails if it exceeds
+    /// the memory budget. Also returns this node's uptime in milliseconds at or before the request for the last chunk, with which
+    /// the caller can extend a command's deadline by the transfer time.
     pub(crate) async fn fetch_message(
         &self,
         peer: NodeId,
         loan: Loan,
-        may_be_refused: bool,
+        enforce_memory_limit: bool,
     ) -> Result<(Bytes, u64), TransferError> {
-        let borrowed = self.borrow(peer, loan);
-        let budget = self.core.replica.pages().budget();
-        let share: Share = if may_be_refused {
+        let borrowed = self.open_remote_value(peer, loan);
+        let budget = self.core.replica.large_values().memory_budget();
+        let share: Share = if enforce_memory_limit {
             budget.take(loan.len).ok_or(Fault::NoMemory)?
         } else {
             budget.force(loan.len)
@@ -168,14 +170,14 @@ impl Transfers {
         message
             .try_reserve_exact(loan.len)
             .map_err(|_| Fault::NoMemory)?;
-        let mut parts = std::pin::pin!(borrowed.parts());
+        let mut parts = std::pin::pin!(borrowed.stream_chunks());
         let ahead = MAX_CHUNKS_IN_FLIGHT * borrowed.part_bytes;
         let mut asked_ms = self.core.env.uptime_ms();
         while let Some(part) = parts.next().await {
             if loan.len - message.len() > ahead {
                 asked_ms = self.core.env.uptime_ms();
             }
-            if may_be_refused && HEADROOM.is_exhausted() {
+            if enforce_memory_limit && HEADROOM.is_exhausted() {
                 return Err(Fault::NoMemory.into());
             }
             message.extend_from_slice(&part?);
@@ -184,51 +186,53 @@ impl Transfers {
         Ok((share.attach(message), asked_ms))
     }
 
-    fn borrow(&self, peer: NodeId, loan: Loan) -> BorrowedValue {
+    fn open_remote_value(&self, peer: NodeId, loan: Loan) -> RemoteValueHandle {
         let limit = timeouts::node::loan_part(self.core.timeout);
-        BorrowedValue {
-            source: PartReader::new(&self.core.env, peer, limit).into_source(loan.number),
+        RemoteValueHandle {
+            source: PeerChunkReader::new(&self.core.env, peer, limit).into_transfer(loan.number),
             loan,
-            part_bytes: self.core.replica.pages().sizes().part,
+            part_bytes: self.core.replica.large_values().size_thresholds().part,
         }
     }
 
-    fn borrow_all(
+    fn open_remote_values(
         &self,
         peer: NodeId,
-        rows: &mut impl Versions,
-    ) -> Vec<(Bytes, Dot, BorrowedValue)> {
+        rows: &mut impl VersionedValues,
+    ) -> Vec<(Bytes, Dot, RemoteValueHandle)> {
         let mut loans = Vec::new();
         for (row, dot, text) in rows.texts() {
-            for piece in text.pieces() {
-                if let Some(LargeText::Lent(loan)) = piece.large() {
-                    loans.push((row.clone(), dot, self.borrow(peer, *loan)));
+            for piece in text.patch_writes_or_self() {
+                if let Some(LargeString::Lent(loan)) = piece.large() {
+                    loans.push((row.clone(), dot, self.open_remote_value(peer, *loan)));
                 }
             }
         }
         loans
     }
 
-    async fn fetch_loans(
+    async fn fetch_remote_values_into_rows(
         &self,
         region: Region,
-        rows: &mut impl Versions,
-        loans: Vec<(Bytes, Dot, BorrowedValue)>,
-        (work, all): (Option<WorkPriority>, bool),
+        rows: &mut impl VersionedValues,
+        loans: Vec<(Bytes, Dot, RemoteValueHandle)>,
+        (priority, include_seen_versions): (Option<WorkPriority>, bool),
     ) -> Result<(), TransferError> {
         let mut fetched = BTreeMap::new();
         for (_, dot, borrowed) in loans {
-            if all || !self.core.replica.has_seen_dot(region, dot) {
-                let text = self.fetch_blob(region, &borrowed, work).await?;
+            if include_seen_versions || !self.core.replica.has_seen_dot(region, dot) {
+                let text = self.fetch_blob(region, &borrowed, priority).await?;
                 fetched.insert(borrowed.loan.number, text);
             }
         }
-        let mut replace = |piece: &Text| match piece.large() {
-            Some(LargeText::Lent(loan)) => Ok::<_, Infallible>(fetched.get(&loan.number).cloned()),
+        let mut replace = |piece: &StringData| match piece.large() {
+            Some(LargeString::Lent(loan)) => {
+                Ok::<_, Infallible>(fetched.get(&loan.number).cloned())
+            }
             _ => Ok(None),
         };
         for (.., text) in rows.texts() {
-            let Ok(()) = text.replace_pieces(&mut replace);
+            let Ok(()) = text.replace_patch_writes_or_self(&mut replace);
         }
         Ok(())
     }
@@ -236,21 +240,24 @@ impl Transfers {
     async fn fetch_blob(
         &self,
         region: Region,
-        borrowed: &BorrowedValue,
-        work: Option<WorkPriority>,
-    ) -> Result<Text, TransferError> {
+        borrowed: &RemoteValueHandle,
+        priority: Option<WorkPriority>,
+    ) -> Result<StringData, TransferError> {
         let (env, progress) = (&*self.core.env, &self.core.progress);
-        let (pages, len) = (self.core.replica.pages().clone(), borrowed.loan.len);
+        let (pages, len) = (self.core.replica.large_values().clone(), borrowed.loan.len);
         let begun = blocking(env, move || pages.new_blob(len)).await;
         let mut blob = begun.ok_or(TransferError::Broken)??;
-        let mut parts = std::pin::pin!(borrowed.parts());
+        let mut parts = std::pin::pin!(borrowed.stream_chunks());
         while let Some(part) = parts.next().await {
             let part = part?;
             // Report progress, which extends the timeouts of waiting commands, only while storing a part. Waiting for a stalled
             // peer must not extend them.
             let _in_progress = progress.begin(region);
-            if let Some(work) = work {
-                self.core.throttle.acquire_rows(work, 0, part.len()).await;
+            if let Some(priority) = priority {
+                self.core
+                    .throttle
+                    .acquire_rows(priority, 0, part.len())
+                    .await;
             }
             let written = blocking(env, move || blob.write(&part).map(|()| blob)).await;
             blob = written.ok_or(TransferError::Broken)??;
@@ -261,15 +268,15 @@ impl Transfers {
     }
 }
 
-impl BorrowedValue {
-    fn parts(&self) -> impl Stream<Item = Result<Bytes, TransferError>> {
+impl RemoteValueHandle {
+    fn stream_chunks(&self) -> impl Stream<Item = Result<Bytes, TransferError>> {
         let ranges = stream::iter(split_range(0..self.loan.len, self.part_bytes));
         ranges
-            .map(|range| self.part(range))
+            .map(|range| self.fetch_range(range))
             .buffered(MAX_CHUNKS_IN_FLIGHT)
     }
 
-    async fn part(&self, range: Range<usize>) -> Result<Bytes, TransferError> {
+    async fn fetch_range(&self, range: Range<usize>) -> Result<Bytes, TransferError> {
         let len = range.len();
         let request = move |number| FetchRequest::Read(number, range);
         match self.source.fetch_chunk(request).await {

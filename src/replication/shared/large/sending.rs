@@ -18,79 +18,86 @@ use futures_util::future::{FutureExt, ready};
 use tokio::time::Instant;
 
 use super::loans::{LentValue, chain_buffers};
-use super::{Transfers, Versions};
+use super::{LargeTransfers, VersionedValues};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
-use crate::causality::Text;
-use crate::causality::cell::texts_of;
-use crate::causality::text::{LargeText, Loan};
+use crate::causality::StringData;
+use crate::causality::cell::value_data_by_dot;
+use crate::causality::text::{LargeString, Loan};
 use crate::cluster::FEATURES;
 use crate::env::{CallError, blocking};
 use crate::metrics;
-use crate::model::text::load_unbudgeted;
+use crate::model::text::load_without_memory_budget;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::response::failure_response;
 use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
-use crate::replication::shared::change_stream::Call;
+use crate::replication::shared::change_stream::PeerCallFuture;
 
 /// A large forwarded command that the coordinator may fetch. Dropping this guard withdraws the command.
-pub(in crate::replication) struct LentCommand<'a> {
-    transfers: &'a Transfers,
+pub(in crate::replication) struct LargeCommandGuard<'a> {
+    transfers: &'a LargeTransfers,
     number: u64,
 }
 
-impl Transfers {
+impl LargeTransfers {
     /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
     pub(crate) fn is_large(&self, delta: &Delta) -> bool {
-        delta.approx_bytes() > self.max_message_bytes() || has_open_large_value(delta)
+        delta.approx_bytes() > self.max_message_bytes() || has_local_large_value(delta)
     }
 
     /// Sends a request like [`Env::call`](crate::env::Env::call), but lets the peer fetch a large delta or value in parts.
-    pub fn call(&self, peer: NodeId, request: &Request) -> Call {
+    pub fn call(&self, peer: NodeId, request: &Request) -> PeerCallFuture {
         let not_sent = || ready(Err(CallError::NotSent)).boxed();
         let Some(delta) = request.delta() else {
             return self.core.env.call(peer, request);
         };
-        let is_patch = |(.., text): (_, _, &Text)| text.patch().is_some();
-        if delta.large_texts().any(is_patch) && !self.can_lend_to(peer) {
+        let is_patch = |(.., text): (_, _, &StringData)| text.patch().is_some();
+        if delta.large_values().any(is_patch) && !self.can_peer_fetch_chunks(peer) {
             return not_sent();
         }
-        if has_open_large_value(delta) {
+        if has_local_large_value(delta) {
             let mut request = request.clone();
             let lent = request.delta_mut().map(|delta| {
                 let region = delta.region;
-                self.lend_texts(peer, Some(region), delta.texts().map(|(.., text)| text))
+                self.offer_large_values_for_fetch(
+                    peer,
+                    Some(region),
+                    delta.texts().map(|(.., text)| text),
+                )
             });
             return match lent {
                 Some(Ok(())) => self.call(peer, &request),
                 _ => not_sent(),
             };
         }
-        if delta.approx_bytes() <= self.max_message_bytes() || !self.can_lend_to(peer) {
+        if delta.approx_bytes() <= self.max_message_bytes() || !self.can_peer_fetch_chunks(peer) {
             return self.core.env.call(peer, request);
         }
-        self.call_with_loan(peer, delta.region, request).0
+        self.call_with_chunked_request(peer, delta.region, request)
+            .0
     }
 
-    /// Forwards a command to `peer`. A large response must then be [fetched](Transfers::fetch_lent_response) separately.
-    pub(in crate::replication) fn forward(
+    /// Forwards a command to `peer`. A large response must then be [fetched](LargeTransfers::fetch_response_if_large) separately.
+    pub(in crate::replication) fn forward_command(
         &self,
         peer: NodeId,
         region: Region,
         request: &Request,
-    ) -> (Call, Option<LentCommand<'_>>) {
-        if request.approximate_bytes() <= self.max_message_bytes() || !self.can_lend_to(peer) {
+    ) -> (PeerCallFuture, Option<LargeCommandGuard<'_>>) {
+        if request.approximate_bytes() <= self.max_message_bytes()
+            || !self.can_peer_fetch_chunks(peer)
+        {
             return (self.core.env.call(peer, request), None);
         }
-        let (call, loan) = self.call_with_loan(peer, region, request);
+        let (call, loan) = self.call_with_chunked_request(peer, region, request);
         let transfers = self;
-        let lent = loan.map(|Loan { number, .. }| LentCommand { transfers, number });
+        let lent = loan.map(|Loan { number, .. }| LargeCommandGuard { transfers, number });
         (call, lent)
     }
 
     /// Prepares a response for sending: replaces large values, or the whole response if it is large, with handles that the peer
     /// fetches.
-    pub(crate) fn prepare_response(
+    pub(crate) fn replace_large_data_with_handles(
         &self,
         peer: NodeId,
         region: Option<Region>,
@@ -98,34 +105,39 @@ impl Transfers {
     ) -> Response {
         let lent = match &mut answer {
             Response::Row(row) => {
-                let texts = texts_of(&mut row.change.new).map(|(_, text)| text);
-                self.lend_texts(peer, region, texts)
+                let texts = value_data_by_dot(&mut row.change.new).map(|(_, text)| text);
+                self.offer_large_values_for_fetch(peer, region, texts)
             }
-            Response::Compared(found) => {
-                self.lend_texts(peer, region, found.rows.texts().map(|(.., text)| text))
-            }
+            Response::Compared(found) => self.offer_large_values_for_fetch(
+                peer,
+                region,
+                found.rows.texts().map(|(.., text)| text),
+            ),
             _ => Ok(()),
         };
         if let Err(fault) = lent {
             return failure_response(fault);
         }
-        if answer.approximate_bytes() <= self.max_message_bytes() || !self.can_lend_to(peer) {
+        if answer.approximate_bytes() <= self.max_message_bytes()
+            || !self.can_peer_fetch_chunks(peer)
+        {
             return answer;
         }
         self.core.env.step_aside();
         let mut encoded = BytesMut::with_capacity(answer.approximate_bytes());
         answer.put(&mut encoded);
-        let text = self.charge_to_budget(encoded.freeze()).into();
+        let text = self.charge_to_memory_budget(encoded.freeze()).into();
         // If the loan table is full, send the response whole: a completed write must not be reported as refused.
-        self.lend(text, region).map_or(answer, Response::Lent)
+        self.offer_value_for_fetch(text, region)
+            .map_or(answer, Response::Lent)
     }
 
     /// Answers a peer that fetches a range of a loan.
-    pub async fn read_loan(&self, number: u64, range: Range<usize>) -> Response {
-        let Some(LentValue { text, region }) = self.loans.touch(number) else {
+    pub async fn serve_chunk(&self, transfer_id: u64, range: Range<usize>) -> Response {
+        let Some(LentValue { text, region }) = self.loans.get_and_touch(transfer_id) else {
             return Response::Refused(PeerRefusal::LoanEnded);
         };
-        region.inspect(|region| self.core.progress.advance(*region));
+        region.inspect(|region| self.core.progress.record_progress(*region));
         metrics::TRANSFER_BYTES.add(range.len() as u64);
         match blocking(&*self.core.env, move || text.read(range)).await {
             Some(Ok(bytes)) => Response::Bytes(bytes),
@@ -135,22 +147,25 @@ impl Transfers {
     }
 
     /// Returns all bytes of a loan, so that the simulator can inspect data that a message only refers to.
-    pub fn loan_bytes(&self, loan: Loan) -> Option<Bytes> {
-        load_unbudgeted(&self.loans.touch(loan.number)?.text).ok()
+    pub fn read_whole_offered_value(&self, loan: Loan) -> Option<Bytes> {
+        load_without_memory_budget(&self.loans.get_and_touch(loan.number)?.text).ok()
     }
 
     /// Frees the data of a loan that the peer has finished fetching.
-    pub fn end_loan(&self, number: u64) {
+    pub fn free_transfer_data(&self, transfer_id: u64) {
         // Free the bytes but keep the loan's entry: this node's timeout for the peer's response runs from the loan's last read,
         // which the entry records.
-        if let Some(text) = self.loans.with(number, |it| std::mem::take(&mut it.text)) {
+        if let Some(text) = self
+            .loans
+            .with_entry_mut(transfer_id, |it| std::mem::take(&mut it.text))
+        {
             // Freeing hundreds of megabytes is slow, so it happens on another thread.
             self.core.env.drop_aside(text);
         }
     }
 
     /// Drops the loans that peers have stopped fetching. Call it periodically.
-    pub(crate) fn forget_idle(&self) {
+    pub(crate) fn remove_idle_transfers(&self) {
         let timeout = self.core.timeout;
         self.loans.retain(|LentValue { region, text }, idle| {
             // Keep an unread loan longer while large data is being transferred or stored in its region, since the peer's fetch
@@ -165,16 +180,16 @@ impl Transfers {
         });
     }
 
-    fn call_with_loan(
+    fn call_with_chunked_request(
         &self,
         peer: NodeId,
         region: Region,
         request: &Request,
-    ) -> (Call, Option<Loan>) {
+    ) -> (PeerCallFuture, Option<Loan>) {
         self.core.env.step_aside();
-        let own = |bytes| self.charge_to_budget(bytes);
+        let own = |bytes| self.charge_to_memory_budget(bytes);
         let buffers = request.encode_as_buffers(FEATURES, self.max_message_bytes(), own);
-        let Some(loan) = self.lend(chain_buffers(buffers), Some(region)) else {
+        let Some(loan) = self.offer_value_for_fetch(chain_buffers(buffers), Some(region)) else {
             return (ready(Err(CallError::NotSent)).boxed(), None);
         };
         let keys = request.keys().map(KeySet::bounded_superset);
@@ -183,70 +198,72 @@ impl Transfers {
     }
 
     /// Replaces large values with handles that the peer fetches, or with their bytes if the peer cannot fetch.
-    pub(in crate::replication) fn lend_texts<'a>(
+    pub(in crate::replication) fn offer_large_values_for_fetch<'a>(
         &self,
         peer: NodeId,
         region: Option<Region>,
-        mut texts: impl Iterator<Item = &'a mut Text>,
+        mut texts: impl Iterator<Item = &'a mut StringData>,
     ) -> Result<(), Fault> {
-        let mut lend = |piece: &Text| match piece.large() {
-            Some(LargeText::Open(_)) if self.can_lend_to(peer) => {
-                let loan = self.lend(piece.clone(), region);
+        let mut lend = |piece: &StringData| match piece.large() {
+            Some(LargeString::Open(_)) if self.can_peer_fetch_chunks(peer) => {
+                let loan = self.offer_value_for_fetch(piece.clone(), region);
                 let loan = loan.ok_or_else(|| {
                     Fault::Busy("too much data is waiting to be fetched by other nodes".into())
                 })?;
-                Ok(Some(LargeText::Lent(loan).into()))
+                Ok(Some(LargeString::Lent(loan).into()))
             }
-            Some(LargeText::Open(_)) => {
+            Some(LargeString::Open(_)) => {
                 self.core.env.step_aside();
-                load_unbudgeted(piece).map(|bytes| Some(bytes.into()))
+                load_without_memory_budget(piece).map(|bytes| Some(bytes.into()))
             }
             _ => Ok(None),
         };
-        texts.try_for_each(|text| text.replace_pieces(&mut lend))
+        texts.try_for_each(|text| text.replace_patch_writes_or_self(&mut lend))
     }
 
     /// Registers a value for a peer to fetch. The id is random, so that a request from before a restart cannot match another
     /// value.
-    fn lend(&self, text: Text, region: Option<Region>) -> Option<Loan> {
+    fn offer_value_for_fetch(&self, text: StringData, region: Option<Region>) -> Option<Loan> {
         let (number, len) = (self.core.env.random(), text.len());
         let is_lent = self.loans.insert(number, LentValue { text, region });
         is_lent.then_some(Loan { number, len })
     }
 
     /// Charges an encoded buffer to the memory budget until the buffer is dropped.
-    fn charge_to_budget(&self, bytes: Bytes) -> Bytes {
-        let budget = self.core.replica.pages().budget();
+    fn charge_to_memory_budget(&self, bytes: Bytes) -> Bytes {
+        let budget = self.core.replica.large_values().memory_budget();
         budget.force(bytes.len()).attach(bytes)
     }
 
     fn max_message_bytes(&self) -> usize {
-        self.core.replica.pages().sizes().message
+        self.core.replica.large_values().size_thresholds().message
     }
 
     /// Returns whether `peer` can be asked to fetch large data from this node in parts. Both must still be cluster members, or
     /// its fetch requests may be refused.
-    pub(crate) fn can_lend_to(&self, peer: NodeId) -> bool {
+    pub(crate) fn can_peer_fetch_chunks(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
         view.is_member(peer) && view.is_member(view.me)
     }
 }
 
-impl LentCommand<'_> {
+impl LargeCommandGuard<'_> {
     /// Returns when the peer last fetched a chunk of this large forwarded command.
     pub(crate) fn last_fetched_at(&self) -> Option<Instant> {
         self.transfers.loans.last_used(self.number)
     }
 }
 
-impl Drop for LentCommand<'_> {
+impl Drop for LargeCommandGuard<'_> {
     fn drop(&mut self) {
-        self.transfers.end_loan(self.number);
+        self.transfers.free_transfer_data(self.number);
         self.transfers.loans.remove(self.number);
     }
 }
 
-fn has_open_large_value(delta: &Delta) -> bool {
-    let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
-    pieces.any(|piece| matches!(piece.large(), Some(LargeText::Open(_))))
+fn has_local_large_value(delta: &Delta) -> bool {
+    let mut pieces = delta
+        .large_values()
+        .flat_map(|(.., text)| text.patch_writes_or_self());
+    pieces.any(|piece| matches!(piece.large(), Some(LargeString::Open(_))))
 }

@@ -9,9 +9,9 @@ use crate::base::id::{NodeId, Region, Term};
 impl HeldLeases {
     /// Returns the regions whose term is confirmed neither by leases nor by enough owners to intersect every write quorum. Adopts
     /// any later term that an owner reports.
-    pub(in crate::replication) async fn unconfirmed_regions(
+    pub(in crate::replication) async fn regions_with_unconfirmed_term(
         &self,
-        held: &[(Region, Term)],
+        held_terms: &[(Region, Term)],
     ) -> Vec<Region> {
         let to_ask = |&(region, term): &(Region, Term)| {
             let write = self.write_quorum(region);
@@ -20,33 +20,33 @@ impl HeldLeases {
                 && (others == 0 || self.has_lease_quorum(region));
             (!is_certain).then_some((region, term, others))
         };
-        let asked: Vec<_> = held.iter().filter_map(to_ask).collect();
+        let asked: Vec<_> = held_terms.iter().filter_map(to_ask).collect();
         if asked.is_empty() {
             return Vec::new();
         }
-        self.terms.unconfirmed_regions(&asked).await
+        self.terms.regions_with_unconfirmed_term(&asked).await
     }
 
-    /// Asks the owners to confirm this node's terms in `held`, and returns the regions that another coordinator may have written
-    /// to. With sloppy quorums, an unconfirmed region is returned only if a later term is known.
+    /// Asks the owners to confirm this node's terms in `held_terms`, and returns the regions that another coordinator may have
+    /// written to. With sloppy quorums, an unconfirmed region is returned only if a later term is known.
     pub(in crate::replication) async fn possibly_stale_regions(
         &self,
-        held: &[(Region, Term)],
+        held_terms: &[(Region, Term)],
     ) -> Vec<Region> {
-        let mut doubtful = self.unconfirmed_regions(held).await;
-        doubtful.retain(|region| self.may_be_stale(*region, held));
+        let mut doubtful = self.regions_with_unconfirmed_term(held_terms).await;
+        doubtful.retain(|region| self.may_be_stale(*region, held_terms));
         doubtful
     }
 
     /// Returns whether this node's copy of `region` must be treated as stale, given that the owners did not confirm this node's
-    /// term. It must if the database uses strict quorums, or if a term later than the one in `held` is known.
+    /// term. It must if the database uses strict quorums, or if a term later than the one in `held_terms` is known.
     pub(in crate::replication) fn may_be_stale(
         &self,
         region: Region,
-        held: &[(Region, Term)],
+        held_terms: &[(Region, Term)],
     ) -> bool {
         let latest = self.core.replica.terms().latest(region.partition);
-        self.core.quorums.is_strict(region.db) || !held.contains(&(region, latest))
+        self.core.quorums.is_strict(region.db) || !held_terms.contains(&(region, latest))
     }
 
     /// Returns whether this node has every acknowledged write that `peer` has as an owner of a region.
