@@ -26,9 +26,9 @@ pub struct Version {
 
 impl Version {
     /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
-    pub(crate) fn copy_out_of_buffer(&self) -> Version {
+    pub(crate) fn detached_from_receive_buffer(&self) -> Version {
         let mut version = self.clone();
-        if let Some(StringData::Whole(bytes)) = version.payload.text_mut()
+        if let Some(StringData::Whole(bytes)) = version.payload.value_data_mut()
             && bytes.len() < 64 << 10
         {
             *bytes = Bytes::copy_from_slice(bytes);
@@ -63,7 +63,7 @@ pub(crate) fn value_data_by_dot(
 ) -> impl Iterator<Item = (Dot, &mut StringData)> {
     versions
         .iter_mut()
-        .filter_map(|version| Some((version.dot, version.payload.text_mut()?)))
+        .filter_map(|version| Some((version.dot, version.payload.value_data_mut()?)))
 }
 
 /// The live versions of a row, sorted by dot. The cell of a key's head row also holds the key summary.
@@ -206,14 +206,16 @@ impl Cell {
     }
 
     /// Returns the versions that hold a value. If there are several, they are siblings (concurrent writes).
-    pub fn values(&self) -> impl Iterator<Item = &Version> {
+    pub fn value_versions(&self) -> impl Iterator<Item = &Version> {
         self.versions
             .iter()
             .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
     pub(crate) fn value_data(&self) -> impl Iterator<Item = &StringData> {
-        self.versions.iter().filter_map(|it| it.payload.text())
+        self.versions
+            .iter()
+            .filter_map(|it| it.payload.value_data())
     }
 
     pub(crate) fn value_data_mut(&mut self) -> impl Iterator<Item = &mut StringData> {
@@ -229,13 +231,13 @@ impl Cell {
     /// Returns the data of version `dot`, if the cell has that version and it holds a value.
     pub(crate) fn value_data_of(&self, dot: Dot) -> Option<&StringData> {
         let version = self.versions.iter().find(|version| version.dot == dot);
-        version?.payload.text()
+        version?.payload.value_data()
     }
 
     /// Returns whether any value in the cell is a large value that is not held inline.
     #[inline]
     pub fn has_large_value(&self) -> bool {
-        self.value_data().any(|text| text.large().is_some())
+        self.value_data().any(|text| text.as_large().is_some())
     }
 
     /// Returns the dots of the versions in ascending order.
@@ -406,7 +408,7 @@ impl Cell {
             versions: SmallVec::from_buf([Version {
                 dot: Dot::new(ActorId(u64::from_be_bytes(*actor)), counter),
                 stamp: Stamp(u64::from_be_bytes(*stamp)),
-                payload: Payload::Value(super::Value::plain(to_bytes(value))),
+                payload: Payload::Value(super::Value::without_expiry(to_bytes(value))),
             }]),
             summary: None,
         })
@@ -445,7 +447,7 @@ mod tests {
         Version {
             dot: dot(counter),
             stamp: Stamp::first_in_ms(counter),
-            payload: Payload::Value(Value::plain("v".into())),
+            payload: Payload::Value(Value::without_expiry("v".into())),
         }
     }
 

@@ -48,7 +48,7 @@ impl Clock {
                 at
             }
         };
-        insert(&mut self.actors[at].1, low, high)
+        insert_interval(&mut self.actors[at].1, low, high)
     }
 
     /// Adds every dot of `other` (set union).
@@ -227,12 +227,12 @@ fn union_intervals(one: &Intervals, other: &Intervals) -> Intervals {
             (None, _) => other.next(),
         };
         let Some((low, high)) = next else { return all };
-        insert(&mut all, *low, *high);
+        insert_interval(&mut all, *low, *high);
     }
 }
 
 /// Inserts `low..=high`, merging adjacent and overlapping intervals. Returns whether any counter was new.
-fn insert(intervals: &mut Intervals, low: u64, high: u64) -> bool {
+fn insert_interval(intervals: &mut Intervals, low: u64, high: u64) -> bool {
     // Fast path: the new counter usually follows the last interval.
     match intervals.last_mut() {
         None => {

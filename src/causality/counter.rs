@@ -60,7 +60,7 @@ impl CancelledIncrements {
 
     /// Returns the state in which the write saw the counter share whose first dot is `share`: the sequence number of the share's
     /// latest dot, and its sum.
-    pub fn get(&self, share: Dot) -> Option<(u64, i128)> {
+    pub fn dot_counter_and_sum(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)
             .map(|(_, counter, sum)| (*counter, *sum))
@@ -170,11 +170,12 @@ pub(crate) fn live_and_cancelled_sums<'a>(
             None => live.push((share, version.dot.counter, *sum)),
         }
     }
-    live.into_iter()
-        .filter_map(move |(share, counter, sum)| match cancelled.get(share) {
+    live.into_iter().filter_map(move |(share, counter, sum)| {
+        match cancelled.dot_counter_and_sum(share) {
             Some((covered, _)) if counter <= covered => None,
             replaced => Some((sum, replaced.map(|(_, sum)| sum))),
-        })
+        }
+    })
 }
 
 #[cfg(test)]
@@ -220,7 +221,7 @@ mod tests {
             dot(counter),
             Payload::Value(Value {
                 seen,
-                ..Value::plain(Bytes::new())
+                ..Value::without_expiry(Bytes::new())
             }),
         )
     }
@@ -285,11 +286,15 @@ mod tests {
         let mut one = seen(&[(1, 3, 9)]);
         one.merge(&seen(&[(1, 4, 2), (6, 6, 1)]));
         assert_eq!(
-            (one.get(dot(1)), one.get(dot(6)), one.get(dot(7))),
+            (
+                one.dot_counter_and_sum(dot(1)),
+                one.dot_counter_and_sum(dot(6)),
+                one.dot_counter_and_sum(dot(7))
+            ),
             (Some((4, 2)), Some((6, 1)), None)
         );
         one.merge(&seen(&[(1, 3, 9)]));
-        assert_eq!(one.get(dot(1)), Some((4, 2)));
+        assert_eq!(one.dot_counter_and_sum(dot(1)), Some((4, 2)));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! The deadline of a SET is part of its version. EXPIRE and PERSIST write a separate version that applies only to the values that
 //! they saw, identified by [`dot_of_last_ttl_reset`]. Among concurrent expiries the latest deadline wins, and PERSIST beats any deadline. An
-//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::expires_writes_up_to_ms`].
+//! expiry hides only versions stamped at or before its deadline, or its own stamp if that is later: see [`Deadline::expiry_cutoff_ms`].
 
 use super::cell::Version;
 use super::dot::Dot;
@@ -34,7 +34,7 @@ impl Deadline {
 
     /// Returns the write time up to which this deadline hides a row's `versions` once it has passed. That is the deadline itself,
     /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
-    pub(crate) fn expires_writes_up_to_ms(self, versions: &[Version]) -> Option<u64> {
+    pub(crate) fn expiry_cutoff_ms(self, versions: &[Version]) -> Option<u64> {
         let ahead = versions
             .iter()
             .filter_map(|version| match &version.payload {
@@ -46,15 +46,15 @@ impl Deadline {
         Some(ahead.fold(self.ms()?, u64::max))
     }
 
-    /// Returns the [reach](Self::expires_writes_up_to_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
+    /// Returns the [reach](Self::expiry_cutoff_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
     /// its millisecond, so a later write has a later stamp and stays visible.
-    pub(crate) fn expired_writes_up_to_ms(self, versions: &[Version], now: u64) -> Option<u64> {
-        (self < Deadline::At(now)).then(|| self.expires_writes_up_to_ms(versions))?
+    pub(crate) fn expiry_cutoff_ms_if_passed(self, versions: &[Version], now: u64) -> Option<u64> {
+        (self < Deadline::At(now)).then(|| self.expiry_cutoff_ms(versions))?
     }
 
     /// Returns whether one of a row's `versions` that was written at `stamp` has expired at `now`.
-    pub fn has_expired_write(self, stamp: Stamp, versions: &[Version], now: u64) -> bool {
-        self.expired_writes_up_to_ms(versions, now)
+    pub fn is_write_expired(self, stamp: Stamp, versions: &[Version], now: u64) -> bool {
+        self.expiry_cutoff_ms_if_passed(versions, now)
             .is_some_and(|until| stamp.ms() <= until)
     }
 }
@@ -78,7 +78,7 @@ pub(crate) fn key_level_deadline(versions: &[Version]) -> Deadline {
 
 /// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
 pub(crate) fn elements_expired_up_to_ms(head: &[Version], now: u64) -> Option<u64> {
-    key_level_deadline(head).expired_writes_up_to_ms(head, now)
+    key_level_deadline(head).expiry_cutoff_ms_if_passed(head, now)
 }
 
 /// Returns a value's generation: the dot of the write that last reset its time to live.
@@ -139,7 +139,7 @@ mod tests {
             Payload::Value(Value {
                 deadline,
                 generation,
-                ..Value::plain("v".into())
+                ..Value::without_expiry("v".into())
             }),
         )
     }
@@ -228,10 +228,10 @@ mod tests {
     #[test]
     fn a_passed_deadline_hides_only_versions_written_at_or_before_it() {
         let deadline = Deadline::At(100);
-        assert!(!deadline.has_expired_write(Stamp::first_in_ms(50), &[], 100));
-        assert!(deadline.has_expired_write(Stamp::first_in_ms(50), &[], 101));
-        assert!(deadline.has_expired_write(Stamp(Stamp::first_in_ms(101).0 - 1), &[], 101));
-        assert!(!deadline.has_expired_write(Stamp::first_in_ms(101), &[], 200));
-        assert!(!Deadline::Never.has_expired_write(Stamp::default(), &[], u64::MAX));
+        assert!(!deadline.is_write_expired(Stamp::first_in_ms(50), &[], 100));
+        assert!(deadline.is_write_expired(Stamp::first_in_ms(50), &[], 101));
+        assert!(deadline.is_write_expired(Stamp(Stamp::first_in_ms(101).0 - 1), &[], 101));
+        assert!(!deadline.is_write_expired(Stamp::first_in_ms(101), &[], 200));
+        assert!(!Deadline::Never.is_write_expired(Stamp::default(), &[], u64::MAX));
     }
 }

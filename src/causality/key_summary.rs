@@ -143,7 +143,7 @@ impl KindSummary {
 
     /// Returns whether the collection is absent and its remaining rows are only counter tombstones.
     pub fn has_only_tombstones(&self) -> bool {
-        !self.exists() && self.rows == self.shares
+        !self.collection_exists() && self.rows == self.shares
     }
 
     /// Returns whether the collection may contain counters whose latest totals this node does not know: an actor other than
@@ -159,7 +159,7 @@ impl KindSummary {
     }
 
     /// Returns whether the collection exists, ignoring expiry.
-    pub(crate) fn exists(&self) -> bool {
+    pub(crate) fn collection_exists(&self) -> bool {
         self.count > 0 || self.side > 0
     }
 

@@ -29,14 +29,14 @@ pub enum Payload {
 }
 
 impl Payload {
-    pub fn text(&self) -> Option<&StringData> {
+    pub fn value_data(&self) -> Option<&StringData> {
         match self {
             Payload::Value(value) => Some(&value.data),
             _ => None,
         }
     }
 
-    pub fn text_mut(&mut self) -> Option<&mut StringData> {
+    pub fn value_data_mut(&mut self) -> Option<&mut StringData> {
         match self {
             Payload::Value(value) => Some(&mut value.data),
             _ => None,
@@ -45,7 +45,7 @@ impl Payload {
 
     /// Returns the approximate size of the value's data ([`StringData::approx_bytes`]), or 0 for other payloads.
     pub(crate) fn data_len(&self) -> usize {
-        self.text().map_or(0, StringData::approx_bytes)
+        self.value_data().map_or(0, StringData::approx_bytes)
     }
 
     pub(crate) fn is_tombstone(&self) -> bool {
@@ -71,7 +71,7 @@ pub struct Value {
 
 impl Value {
     /// Creates a value that has no expiry and replaces no counter.
-    pub fn plain(data: Bytes) -> Self {
+    pub fn without_expiry(data: Bytes) -> Self {
         Value {
             data: data.into(),
             deadline: None,
@@ -149,7 +149,7 @@ impl Payload {
     pub fn read(reader: &mut Reader) -> Decoded<Payload> {
         let share = |first, sum| Payload::Share(CounterShare::new(first, sum));
         Ok(match reader.u8()? {
-            VALUE => Payload::Value(Value::plain(reader.bytes()?)),
+            VALUE => Payload::Value(Value::without_expiry(reader.bytes()?)),
             tag @ (VALUE_WITH_METADATA | LARGE_VALUE) => Payload::Value(Value {
                 data: match tag {
                     LARGE_VALUE => StringData::decode(reader)?,

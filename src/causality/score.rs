@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn sequential_score_increments_round_one_by_one_and_concurrent_ones_are_summed_per_actor() {
-        let base = Payload::Value(Value::plain("0.1".into()));
+        let base = Payload::Value(Value::without_expiry("0.1".into()));
         let mut row = Cell::from_versions([Version {
             dot: Dot::new(ActorId(1), 1),
             stamp: Stamp::default(),

@@ -156,27 +156,27 @@ impl StringData {
         }
     }
 
-    pub fn large(&self) -> Option<&LargeString> {
+    pub fn as_large(&self) -> Option<&LargeString> {
         match self {
             StringData::Whole(_) => None,
             StringData::Large(large) => Some(large),
         }
     }
 
-    pub(crate) fn paged(&self) -> Option<&PagedString> {
-        match self.large()? {
+    pub(crate) fn as_paged(&self) -> Option<&PagedString> {
+        match self.as_large()? {
             LargeString::Paged(paged) => Some(paged),
             _ => None,
         }
     }
 
     /// Returns whether [`StringData::read`] can read the value: it is inline or opened for reading.
-    pub(crate) fn is_inline_or_snapshot(&self) -> bool {
-        matches!(self.large(), None | Some(LargeString::Open(_)))
+    pub(crate) fn is_directly_readable(&self) -> bool {
+        matches!(self.as_large(), None | Some(LargeString::Open(_)))
     }
 
-    pub fn patch(&self) -> Option<&Patch> {
-        match self.large()? {
+    pub fn as_patch(&self) -> Option<&Patch> {
+        match self.as_large()? {
             LargeString::Patch(patch) => Some(patch),
             _ => None,
         }
@@ -195,7 +195,7 @@ impl StringData {
     /// Reads `range`, clamped to the length, from a value that is inline or opened for reading.
     pub fn read(&self, range: Range<usize>) -> Result<Bytes, StringReadError> {
         let range = range.start.min(self.len())..range.end.min(self.len());
-        match (self, self.large()) {
+        match (self, self.as_large()) {
             _ if range.is_empty() => Ok(Bytes::new()),
             (StringData::Whole(bytes), _) => Ok(bytes.slice(range)),
             (_, Some(LargeString::Open(source))) => source.read(range),
@@ -204,8 +204,8 @@ impl StringData {
     }
 
     /// Returns the data of each write if this value is a patch, and otherwise the value itself.
-    pub fn patch_writes_or_self(&self) -> impl Iterator<Item = &StringData> {
-        let writes = self.patch().map(|patch| &patch.writes[..]);
+    pub fn data_pieces(&self) -> impl Iterator<Item = &StringData> {
+        let writes = self.as_patch().map(|patch| &patch.writes[..]);
         let itself = writes.is_none().then_some(self);
         let writes = writes.unwrap_or_default().iter();
         writes.map(|(_, text)| text).chain(itself)
@@ -213,11 +213,11 @@ impl StringData {
 
     /// Changes how the bytes are represented. The callback `replacement_for` receives the whole value or, for a patch, each of
     /// its writes, and returns a replacement, or `None` to keep that piece.
-    pub fn replace_patch_writes_or_self<E>(
+    pub fn replace_data_pieces<E>(
         &mut self,
         replacement_for: &mut impl FnMut(&StringData) -> Result<Option<StringData>, E>,
     ) -> Result<(), E> {
-        let Some(patch) = self.patch() else {
+        let Some(patch) = self.as_patch() else {
             if let Some(replacement) = replacement_for(self)? {
                 *self = replacement;
             }
@@ -237,7 +237,7 @@ impl StringData {
 
     /// Encodes a representation tag and the content. `Edited` and `Open` values exist only in memory and cannot be decoded.
     pub fn put(&self, out: &mut impl BufMut) {
-        match self.large() {
+        match self.as_large() {
             None => {
                 out.put_u8(WHOLE);
                 put_bytes(out, self.inline_bytes());

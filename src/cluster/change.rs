@@ -114,7 +114,7 @@ impl LayoutChange {
 
     /// Records that `member` has reached `phase` of the layout change, at a time when it knew of `removed_count` removed members.
     /// Returns false if the same or a later report was already recorded.
-    pub fn record_phase(
+    pub fn record_phase_if_newer(
         &mut self,
         member: NodeId,
         phase: LayoutChangePhase,
@@ -147,7 +147,7 @@ impl LayoutChange {
     }
 
     /// Records that this incarnation of a new owner has fully copied `partitions`. Returns whether any was added.
-    pub fn record_copied(
+    pub fn add_copied_partitions(
         &mut self,
         owner: NodeId,
         incarnation: u64,
@@ -205,7 +205,7 @@ impl LayoutChange {
             *reported = (*reported).max(*theirs);
         }
         for (owner, (incarnation, partitions)) in &other.holds {
-            self.record_copied(*owner, *incarnation, partitions.iter().copied());
+            self.add_copied_partitions(*owner, *incarnation, partitions.iter().copied());
         }
         self.flipped.extend(&other.flipped);
     }

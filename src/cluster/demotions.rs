@@ -193,7 +193,7 @@ impl Demotions {
     }
 
     /// Moves the demotion of `node` on to `phase`, unless it is already further.
-    pub(crate) fn advance(&mut self, node: NodeId, phase: DemotionPhase) {
+    pub(crate) fn advance_to_phase(&mut self, node: NodeId, phase: DemotionPhase) {
         if let Some(demotion) = self.0.get_mut(&node) {
             demotion.phase = demotion.phase.max(phase);
         }
@@ -235,11 +235,11 @@ mod tests {
     fn a_recovered_node_stays_behind_until_its_demotion_is_lifted() {
         let mut demotions = Demotions::default();
         demotions.demote(&[A], DemotionReason::Unreachable, 0);
-        demotions.advance(A, DemotionPhase::Recovered);
+        demotions.advance_to_phase(A, DemotionPhase::Recovered);
         assert_eq!(order(&demotions), [B, C, A]);
         demotions.demote(&[B], DemotionReason::Request, 0);
         assert_eq!(order(&demotions), [C, A, B]);
-        demotions.advance(A, DemotionPhase::Lifted);
+        demotions.advance_to_phase(A, DemotionPhase::Lifted);
         assert_eq!(order(&demotions), [A, C, B]);
     }
 
@@ -248,7 +248,7 @@ mod tests {
         let mut demotions = Demotions::default();
         demotions.demote(&[A], DemotionReason::Slow, 0);
         demotions.demote(&[B], DemotionReason::Stopping, 0);
-        demotions.advance(B, DemotionPhase::Recovered);
+        demotions.advance_to_phase(B, DemotionPhase::Recovered);
         assert_eq!(order(&demotions), [C, B, A]);
     }
 
@@ -258,7 +258,7 @@ mod tests {
         let mut fail = |reason, now_ms, recovers| {
             demotions.demote(&[A], reason, now_ms);
             if recovers {
-                demotions.advance(A, DemotionPhase::Recovered);
+                demotions.advance_to_phase(A, DemotionPhase::Recovered);
             }
             demotions.get(A).unwrap().failures
         };
@@ -284,7 +284,7 @@ mod tests {
                     DemotionPhase::Recovered,
                     DemotionPhase::Lifted,
                 ][phase];
-                demotions.advance(NodeId(node), phase);
+                demotions.advance_to_phase(NodeId(node), phase);
             }
             demotions
         })

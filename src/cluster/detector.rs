@@ -186,12 +186,12 @@ impl Detector {
     /// Records a reply from `node` and the health that it reported.
     pub(crate) fn note_health_reply(&mut self, node: NodeId, now: Duration, health: Health) {
         self.note_response(node, now);
-        self.peer(node).health = health;
+        self.get_or_insert_peer(node).health = health;
     }
 
     /// Records the clock offset of `node`. Returns the previous offset.
-    pub(crate) fn note_clock_offset(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
-        self.peer(node).ahead_ms.replace(ahead_ms)
+    pub(crate) fn replace_clock_offset_ms(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
+        self.get_or_insert_peer(node).ahead_ms.replace(ahead_ms)
     }
 
     /// Returns the last measured clock offset of `node`.
@@ -202,7 +202,7 @@ impl Detector {
     /// Records that `node` replied to any request at `now`.
     pub(crate) fn note_response(&mut self, node: NodeId, now: Duration) {
         let timeout = self.timeout;
-        let peer = self.peer(node);
+        let peer = self.get_or_insert_peer(node);
         let interval = peer
             .at
             .replace(now)
@@ -222,18 +222,18 @@ impl Detector {
 
     /// Resets the health and the clock offset of `node` after it has restarted.
     pub(crate) fn note_restart(&mut self, node: NodeId) {
-        let peer = self.peer(node);
+        let peer = self.get_or_insert_peer(node);
         (peer.health, peer.ahead_ms) = (Health::default(), None);
     }
 
     /// Records which members `node` reported as unreachable. `unreachable` is `None` if its member list differs from this node's.
-    pub(crate) fn note_unavailable_report(
+    pub(crate) fn note_unavailable_reported_by(
         &mut self,
         node: NodeId,
         now: Duration,
         unreachable: Option<Vec<NodeId>>,
     ) {
-        self.peer(node).misses = unreachable.map(|nodes| (now, nodes));
+        self.get_or_insert_peer(node).misses = unreachable.map(|nodes| (now, nodes));
     }
 
     /// Returns whether `witness` recently reported `node` as unreachable or not ready.
@@ -278,7 +278,7 @@ impl Detector {
         health: Health,
         sees_me_live: bool,
     ) {
-        let peer = self.peer(node);
+        let peer = self.get_or_insert_peer(node);
         if sees_me_live {
             peer.asked = Some(now);
         }
@@ -327,14 +327,14 @@ impl Detector {
     /// Records a failed call to `node`.
     ///
     /// Returns whether this is the first failure since the last reply from `node`.
-    pub(crate) fn note_failed_call(
+    pub(crate) fn note_failure_and_check_first(
         &mut self,
         node: NodeId,
         now: Duration,
         cause: SuspicionCause,
     ) -> bool {
         let again = self.ping_interval();
-        let peer = self.peer(node);
+        let peer = self.get_or_insert_peer(node);
         // A call that could not be sent leaves the peer's liveness unknown: the link may still be connecting.
         peer.tried |= cause == SuspicionCause::Unanswered;
         if cause == SuspicionCause::Unsent {
@@ -351,7 +351,7 @@ impl Detector {
 
     /// Marks `node` as down at once, because it refused a connection or is unreachable.
     pub(crate) fn mark_down(&mut self, node: NodeId, now: Duration) {
-        let peer = self.peer(node);
+        let peer = self.get_or_insert_peer(node);
         (peer.at, peer.tried) = (None, true);
         peer.refused.get_or_insert(now);
     }
@@ -370,11 +370,17 @@ impl Detector {
         since_last_reply: Option<Duration>,
     ) {
         let reached = since_last_reply.is_some_and(|ago| ago <= self.timeout);
-        self.peer(node).testimony.insert(witness, (now, reached));
+        self.get_or_insert_peer(node)
+            .testimony
+            .insert(witness, (now, reached));
     }
 
     /// Returns the nodes to ping at `now`, and the time until the next ping is due.
-    pub(crate) fn due_pings(&mut self, nodes: &[NodeId], now: Duration) -> (Vec<NodeId>, Duration) {
+    pub(crate) fn take_due_pings_and_next_wait(
+        &mut self,
+        nodes: &[NodeId],
+        now: Duration,
+    ) -> (Vec<NodeId>, Duration) {
         let mut due = Vec::new();
         let mut wait = self.ping_interval();
         for node in nodes {
@@ -383,7 +389,7 @@ impl Detector {
             } else {
                 self.ping_interval()
             };
-            let peer = self.peer(*node);
+            let peer = self.get_or_insert_peer(*node);
             let left = peer.pinged.map_or(Duration::ZERO, |at| {
                 pace.saturating_sub(now.saturating_sub(at))
             });
@@ -397,7 +403,11 @@ impl Detector {
     }
 
     /// Returns the down or suspect nodes that are due for an indirect probe through other peers.
-    pub(crate) fn due_indirect_probes(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
+    pub(crate) fn take_due_indirect_probes(
+        &mut self,
+        nodes: &[NodeId],
+        now: Duration,
+    ) -> Vec<NodeId> {
         let again = timeouts::node::probe_retry(self.timeout);
         let is_due = |detector: &Detector, node: &NodeId| {
             let probed = detector.peers.get(node).and_then(|peer| peer.probed);
@@ -410,7 +420,7 @@ impl Detector {
             .filter(|node| is_due(self, node))
             .collect();
         due.iter()
-            .for_each(|node| self.peer(*node).probed = Some(now));
+            .for_each(|node| self.get_or_insert_peer(*node).probed = Some(now));
         due
     }
 
@@ -437,7 +447,7 @@ impl Detector {
         else {
             return MAX_PHI;
         };
-        let (mean, deviation) = peer.interval_stats(self.ping_interval());
+        let (mean, deviation) = peer.reply_interval_mean_stddev_ms(self.ping_interval());
         phi_of_deviations((millis(silence) - mean) / deviation)
     }
 
@@ -494,7 +504,7 @@ impl Detector {
         self.timeout / PINGS_PER_TIMEOUT
     }
 
-    fn peer(&mut self, node: NodeId) -> &mut Peer {
+    fn get_or_insert_peer(&mut self, node: NodeId) -> &mut Peer {
         self.peers.entry(node).or_default()
     }
 }
@@ -502,16 +512,16 @@ impl Detector {
 impl Peer {
     /// Returns the mean and deviation of the reply intervals, in milliseconds. Both are at least `period`, so that the faster
     /// pings to a suspect peer do not skew them.
-    fn interval_stats(&self, period: Duration) -> (f64, f64) {
+    fn reply_interval_mean_stddev_ms(&self, period: Duration) -> (f64, f64) {
         if let Some(known) = self.rhythm.get() {
             return known;
         }
-        let rhythm = self.compute_interval_stats(period);
+        let rhythm = self.compute_interval_mean_stddev_ms(period);
         self.rhythm.set(Some(rhythm));
         rhythm
     }
 
-    fn compute_interval_stats(&self, period: Duration) -> (f64, f64) {
+    fn compute_interval_mean_stddev_ms(&self, period: Duration) -> (f64, f64) {
         let period = millis(period).max(1.0);
         let intervals = || {
             self.intervals

@@ -35,7 +35,9 @@ impl Watch {
 
     /// Advances to the next ping. Returns whether the peer is then considered live.
     fn step(&mut self, answers: bool) -> bool {
-        let (due, wait) = self.detector.due_pings(&[NODE], at(self.now));
+        let (due, wait) = self
+            .detector
+            .take_due_pings_and_next_wait(&[NODE], at(self.now));
         for _ in due {
             let lost = self.rng.chance(self.loss) || self.rng.chance(self.loss);
             if answers && !lost {
@@ -114,10 +116,14 @@ fn unanswered_call_makes_a_peer_suspect_until_it_replies() {
     let mut detector = Detector::new(TIMEOUT);
     detector.note_health_reply(NODE, at(1_000), Health::HEALTHY);
     assert!(!detector.is_suspect(NODE, at(1_010)));
-    let pace = detector.due_pings(&[NODE], at(1_010)).1;
-    assert!(detector.note_failed_call(NODE, at(1_010), SuspicionCause::Unanswered));
+    let pace = detector.take_due_pings_and_next_wait(&[NODE], at(1_010)).1;
+    assert!(detector.note_failure_and_check_first(NODE, at(1_010), SuspicionCause::Unanswered));
     assert!(
-        (0..50).all(|_| !detector.note_failed_call(NODE, at(1_010), SuspicionCause::Unanswered)),
+        (0..50).all(|_| !detector.note_failure_and_check_first(
+            NODE,
+            at(1_010),
+            SuspicionCause::Unanswered
+        )),
         "the first is news"
     );
     assert!(
@@ -125,7 +131,7 @@ fn unanswered_call_makes_a_peer_suspect_until_it_replies() {
         "suspect, not dead"
     );
     assert_eq!(
-        detector.due_pings(&[NODE], at(1_010)).1,
+        detector.take_due_pings_and_next_wait(&[NODE], at(1_010)).1,
         pace / 4,
         "it is asked more often"
     );
@@ -137,13 +143,13 @@ fn unanswered_call_makes_a_peer_suspect_until_it_replies() {
 fn two_send_failures_or_a_refused_connection_mark_a_peer_down() {
     let mut detector = Detector::new(TIMEOUT);
     detector.note_health_reply(NODE, at(1_000), Health::HEALTHY);
-    detector.note_failed_call(NODE, at(1_001), SuspicionCause::Unsent);
-    detector.note_failed_call(NODE, at(1_002), SuspicionCause::Unsent);
+    detector.note_failure_and_check_first(NODE, at(1_001), SuspicionCause::Unsent);
+    detector.note_failure_and_check_first(NODE, at(1_002), SuspicionCause::Unsent);
     assert!(
         detector.is_live(NODE, at(1_002)),
         "calls that fail together are one failure"
     );
-    detector.note_failed_call(NODE, at(1_251), SuspicionCause::Unsent);
+    detector.note_failure_and_check_first(NODE, at(1_251), SuspicionCause::Unsent);
     assert!(!detector.is_live(NODE, at(1_251)));
     detector.note_response(NODE, at(1_260));
     assert!(detector.is_live(NODE, at(1_260)) && detector.health(NODE) == Health::HEALTHY);
@@ -211,13 +217,24 @@ fn suspect_peer_is_periodically_probed_through_other_nodes() {
     detector.note_health_reply(NODE, at(0), Health::HEALTHY);
     let asked: Vec<u64> = (0..100)
         .map(|n| n * 100)
-        .filter(|now| !detector.due_indirect_probes(&[NODE], at(*now)).is_empty())
+        .filter(|now| {
+            !detector
+                .take_due_indirect_probes(&[NODE], at(*now))
+                .is_empty()
+        })
         .collect();
     assert_eq!(asked, [600, 4_600, 8_600]);
     detector.note_health_reply(NODE, at(9_000), Health::HEALTHY);
-    assert!(detector.due_indirect_probes(&[NODE], at(9_100)).is_empty());
-    detector.note_failed_call(NODE, at(9_200), SuspicionCause::Unanswered);
-    assert_eq!(detector.due_indirect_probes(&[NODE], at(9_200)), [NODE]);
+    assert!(
+        detector
+            .take_due_indirect_probes(&[NODE], at(9_100))
+            .is_empty()
+    );
+    detector.note_failure_and_check_first(NODE, at(9_200), SuspicionCause::Unanswered);
+    assert_eq!(
+        detector.take_due_indirect_probes(&[NODE], at(9_200)),
+        [NODE]
+    );
 }
 
 #[test]
@@ -242,15 +259,15 @@ fn peer_is_reached_through_a_third_node_unless_a_refused_connection_suggests_it_
         .iter()
         .for_each(|node| detector.note_health_reply(*node, at(1_000), Health::HEALTHY));
     assert_eq!(way(&detector, 1_000), None, "no node has reported yet");
-    detector.note_unavailable_report(third, at(1_000), Some(Vec::new()));
+    detector.note_unavailable_reported_by(third, at(1_000), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_000),
         None,
         "one that is away itself is no way"
     );
-    detector.note_unavailable_report(other, at(1_000), Some(vec![NODE]));
+    detector.note_unavailable_reported_by(other, at(1_000), Some(vec![NODE]));
     assert_eq!(way(&detector, 1_000), None);
-    detector.note_unavailable_report(other, at(1_000), Some(Vec::new()));
+    detector.note_unavailable_reported_by(other, at(1_000), Some(Vec::new()));
     assert_eq!(way(&detector, 1_000), Some(other));
     detector.mark_down(NODE, at(1_001));
     assert_eq!(
@@ -259,12 +276,12 @@ fn peer_is_reached_through_a_third_node_unless_a_refused_connection_suggests_it_
         "it has ended, and the others have yet to notice"
     );
     detector.note_health_reply(other, at(1_900), Health::HEALTHY);
-    detector.note_unavailable_report(other, at(1_900), Some(Vec::new()));
+    detector.note_unavailable_reported_by(other, at(1_900), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_900),
         Some(other),
         "they should have: only the link is broken"
     );
-    detector.note_unavailable_report(other, at(1_900), None);
+    detector.note_unavailable_reported_by(other, at(1_900), None);
     assert_eq!(way(&detector, 1_900), None, "it knows of other members");
 }

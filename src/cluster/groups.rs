@@ -58,7 +58,7 @@ impl CoordinatorOrder {
 }
 
 /// Maps each partition to the first partition with the same owners and pending owners in every database.
-pub(super) fn group_partitions_by_owners(
+pub(super) fn first_partitions_with_same_owners(
     ring: &Ring,
     pending_owners: &BTreeMap<Partition, Vec<NodeId>>,
 ) -> Vec<Partition> {

@@ -230,7 +230,7 @@ impl Membership {
     /// Returns the target layout of the change in progress, adjusted for removed members.
     fn target_layout(&self) -> Option<Arc<Layout>> {
         let next = &self.layouts.change.as_ref()?.next;
-        let is_left = |id: NodeId| self.is_present(id);
+        let is_left = |id: NodeId| self.is_current_member(id);
         if !next.has_ownerless_region(is_left) {
             return Some(next.clone());
         }
@@ -329,7 +329,7 @@ impl Membership {
             } else {
                 LayoutChangePhase::Joint
             };
-            news |= change.record_phase(me, step, present.removed);
+            news |= change.record_phase_if_newer(me, step, present.removed);
         }
         if change.all_reached(LayoutChangePhase::Joint, present) {
             news |= change.switch_copied_partitions(&course);
@@ -372,10 +372,11 @@ impl Membership {
     }
 
     /// Records that `me` has fully copied `partitions`. Returns whether any was added.
-    pub fn record_copied(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
+    pub fn add_copied_partitions(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
         let incarnation = self.members.get(&me).map_or(0, |member| member.incarnation);
         let change = self.layouts.change.as_mut();
-        change.is_some_and(|it| it.record_copied(me, incarnation, partitions.iter().copied()))
+        change
+            .is_some_and(|it| it.add_copied_partitions(me, incarnation, partitions.iter().copied()))
     }
 
     /// Stages a placement for a member; `None` excludes it from the layout.
@@ -402,7 +403,7 @@ impl Membership {
     /// Returns a member's state, taking a requested departure into account.
     pub fn state_of(&self, member: &Member) -> MemberState {
         let edit = self.layouts.edits.get(&member.id);
-        if member.is_present() && edit.is_some_and(|edit| edit.leaves) {
+        if member.is_current_member() && edit.is_some_and(|edit| edit.leaves) {
             MemberState::Leaving
         } else {
             member.state
@@ -464,7 +465,7 @@ impl Membership {
     }
 
     /// Returns, for each new owner, how many partitions it gains in the layout change and how many of them it has copied.
-    pub fn gained_and_copied_partitions(&self) -> BTreeMap<NodeId, (usize, usize)> {
+    pub fn gained_and_copied_counts(&self) -> BTreeMap<NodeId, (usize, usize)> {
         let mut gains = BTreeMap::new();
         let Some((change, course)) = self.layout_change_plan() else {
             return gains;
@@ -510,7 +511,7 @@ impl Membership {
     }
 
     /// Returns a member's placement in the latest layout.
-    pub fn placement_of(&self, id: NodeId) -> Option<Placement> {
+    pub fn latest_placement(&self, id: NodeId) -> Option<Placement> {
         let latest = self.latest_layout();
         latest.member(id).map(|member| Placement {
             weight: member.weight,
@@ -522,15 +523,15 @@ impl Membership {
     pub fn staged_placement(&self, id: NodeId) -> Option<Placement> {
         match self.layouts.edits.get(&id) {
             Some(edit) => edit.place.clone(),
-            None => self.placement_of(id),
+            None => self.latest_placement(id),
         }
     }
 
     /// Returns the changes that are staged but not committed.
     pub fn staged_edits(&self) -> Vec<LayoutEditTarget> {
         let staged_for =
-            |member: &&Member| self.staged_placement(member.id) != self.placement_of(member.id);
-        let gone = |id: &NodeId| !self.is_present(*id);
+            |member: &&Member| self.staged_placement(member.id) != self.latest_placement(member.id);
+        let gone = |id: &NodeId| !self.is_current_member(*id);
         let latest = self.latest_layout();
         let members = self.current_members().filter(staged_for).map(|it| it.id);
         let removed = latest.members().iter().map(|member| member.id).filter(gone);
@@ -553,7 +554,7 @@ impl Membership {
             let place = if edits.contains(&LayoutEditTarget::Member(member.id)) {
                 self.staged_placement(member.id)
             } else {
-                self.placement_of(member.id)
+                self.latest_placement(member.id)
             };
             place.map(|Placement { weight, zone }| LayoutMember {
                 id: member.id,
@@ -562,11 +563,11 @@ impl Membership {
             })
         };
         let members: Vec<LayoutMember> = self.current_members().filter_map(member).collect();
-        let replicas = self.planned_replicas(edits);
+        let replicas = self.planned_replication_factors(edits);
         plan(&members, self.partitions, replicas, Some(&latest))
     }
 
-    fn planned_replicas(&self, edits: &[LayoutEditTarget]) -> Replicas {
+    fn planned_replication_factors(&self, edits: &[LayoutEditTarget]) -> Replicas {
         let mut replicas = self.latest_layout().replicas().clone();
         for subject in edits {
             match subject {
@@ -583,7 +584,10 @@ impl Membership {
     }
 
     /// Starts a layout change that applies the given staged changes.
-    pub fn propose(&mut self, edits: &[LayoutEditTarget]) -> Result<Arc<Layout>, ProposalError> {
+    pub fn propose_layout_change(
+        &mut self,
+        edits: &[LayoutEditTarget],
+    ) -> Result<Arc<Layout>, ProposalError> {
         if let Some(change) = &self.layouts.change {
             return Err(ProposalError::ChangeUnderWay(change.next.version()));
         }
@@ -602,7 +606,7 @@ impl Membership {
     pub(crate) fn discard_staged_edits(&mut self) {
         for subject in self.staged_edits() {
             match subject {
-                LayoutEditTarget::Member(id) => self.stage_placement(id, self.placement_of(id)),
+                LayoutEditTarget::Member(id) => self.stage_placement(id, self.latest_placement(id)),
                 LayoutEditTarget::Replicas => {
                     self.stage_replication_factor(self.latest_layout().replicas().default_factor())
                 }

@@ -216,13 +216,14 @@ impl Member {
     }
 
     /// Returns whether the member has not been removed.
-    pub fn is_present(&self) -> bool {
+    pub fn is_current_member(&self) -> bool {
         self.state != MemberState::Removed
     }
 
     /// Merges another node's record of the same member, keeping the newer description and state.
     fn merge(&mut self, other: &Member) {
-        let decided = |member: &Member| (!member.is_present(), member.decision, member.state);
+        let decided =
+            |member: &Member| (!member.is_current_member(), member.decision, member.state);
         let decision = std::cmp::max(decided(self), decided(other));
         // Break ties deterministically: two nodes may see different addresses for the same incarnation.
         let described = |it: &Member| {
@@ -243,12 +244,12 @@ impl Member {
     }
 
     /// Returns `host:cluster-port` without IPv6 brackets (`::1:7002`), as Redis does. Cluster clients split at the last colon.
-    pub(crate) fn cluster_addr(&self) -> String {
+    pub(crate) fn redis_cluster_addr(&self) -> String {
         format!("{}:{}", self.host, self.cluster_port)
     }
 
     /// Returns the member with `port` set to its TLS or plaintext port; `None` if it has no such port.
-    pub(crate) fn with_client_port(&self, tls: bool) -> Option<Member> {
+    pub(crate) fn with_tls_or_plaintext_port(&self, tls: bool) -> Option<Member> {
         let has_port = if tls {
             self.tls_port != 0
         } else {
@@ -314,7 +315,11 @@ impl Membership {
 
     /// Removes a member permanently. Returns false if it is unknown or already removed.
     pub fn remove(&mut self, id: NodeId) -> bool {
-        let Some(member) = self.members.get_mut(&id).filter(|it| it.is_present()) else {
+        let Some(member) = self
+            .members
+            .get_mut(&id)
+            .filter(|it| it.is_current_member())
+        else {
             return false;
         };
         member.state = MemberState::Removed;
@@ -324,12 +329,14 @@ impl Membership {
 
     /// Returns the members that have not been removed.
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().filter(|member| member.is_present())
+        self.members
+            .values()
+            .filter(|member| member.is_current_member())
     }
 
     /// Whether `id` is a member that has not been removed.
-    pub(crate) fn is_present(&self, id: NodeId) -> bool {
-        self.members.get(&id).is_some_and(Member::is_present)
+    pub(crate) fn is_current_member(&self, id: NodeId) -> bool {
+        self.members.get(&id).is_some_and(Member::is_current_member)
     }
 
     /// Looks up a current member by name.
@@ -571,8 +578,8 @@ mod tests {
             cluster_port: 7002,
             ..member(1)
         };
-        assert_eq!(at("::1").cluster_addr(), "::1:7002");
-        assert_eq!(at("10.0.0.1").cluster_addr(), "10.0.0.1:7002");
+        assert_eq!(at("::1").redis_cluster_addr(), "::1:7002");
+        assert_eq!(at("10.0.0.1").redis_cluster_addr(), "10.0.0.1:7002");
         assert_eq!(
             (at("::1").client_addr(), at("::1").peer_addr()),
             ("[::1]:7001".to_owned(), "[::1]:2".to_owned())

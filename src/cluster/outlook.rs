@@ -95,7 +95,11 @@ impl PeerUptimes {
     }
 
     /// Returns a lower bound on a peer's clock at local time `local_uptime_ms`; `None` without a sample.
-    pub(crate) fn min_peer_uptime_ms(&self, node: NodeId, local_uptime_ms: u64) -> Option<u64> {
+    pub(crate) fn peer_uptime_lower_bound_ms(
+        &self,
+        node: NodeId,
+        local_uptime_ms: u64,
+    ) -> Option<u64> {
         let sights = self.0.lock();
         let OffsetBounds { ahead, before, .. } = sights.get(&node)?;
         Some(
@@ -113,27 +117,36 @@ mod tests {
     fn peer_clock_estimate_uses_the_fastest_reply_and_is_never_ahead() {
         let uptimes = PeerUptimes::default();
         let peer = NodeId(1);
-        assert_eq!(uptimes.min_peer_uptime_ms(peer, 1_000), None);
+        assert_eq!(uptimes.peer_uptime_lower_bound_ms(peer, 1_000), None);
         // The peer's clock is 5,000 ms ahead, and replies take 40, 1 and 900 ms.
         for (sent, took) in [(1_000, 40), (2_000, 1), (3_000, 900)] {
             uptimes.record_uptime(peer, sent + 5_000, sent + took);
         }
-        assert_eq!(uptimes.min_peer_uptime_ms(peer, 10_000), Some(14_999));
+        assert_eq!(
+            uptimes.peer_uptime_lower_bound_ms(peer, 10_000),
+            Some(14_999)
+        );
         // Neither a reply delayed by a minute nor the start of a new sampling window changes the estimate.
         uptimes.record_uptime(peer, 15_000, 70_000);
-        assert_eq!(uptimes.min_peer_uptime_ms(peer, 70_000), Some(74_999));
+        assert_eq!(
+            uptimes.peer_uptime_lower_bound_ms(peer, 70_000),
+            Some(74_999)
+        );
         uptimes.record_uptime(peer, 75_000, 70_002);
         uptimes.record_uptime(peer, 145_000, 140_002);
-        assert_eq!(uptimes.min_peer_uptime_ms(peer, 150_000), Some(154_998));
+        assert_eq!(
+            uptimes.peer_uptime_lower_bound_ms(peer, 150_000),
+            Some(154_998)
+        );
         uptimes.mark_stale(peer);
         assert_eq!(
-            uptimes.min_peer_uptime_ms(peer, 150_000),
+            uptimes.peer_uptime_lower_bound_ms(peer, 150_000),
             Some(154_998),
             "over a new link"
         );
         uptimes.record_uptime(peer, 20, 150_000);
         assert_eq!(
-            uptimes.min_peer_uptime_ms(peer, 150_000),
+            uptimes.peer_uptime_lower_bound_ms(peer, 150_000),
             Some(20),
             "its machine has started again"
         );

@@ -117,7 +117,11 @@ impl<T> Default for ConditionTimer<T> {
 
 impl<T: PartialEq> ConditionTimer<T> {
     /// Records the condition's `state` at `now`. Returns for how long it has been the same, or `None` if it does not hold.
-    pub(crate) fn track_duration(&mut self, state: Option<T>, now: Duration) -> Option<Duration> {
+    pub(crate) fn update_time_in_state(
+        &mut self,
+        state: Option<T>,
+        now: Duration,
+    ) -> Option<Duration> {
         self.0 = match (self.0.take(), state) {
             (Some((former, since)), Some(state)) if former == state => Some((state, since)),
             (_, state) => state.map(|state| (state, now)),

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::demotions::{Demotion, DemotionReason};
 use super::detector::Health;
-use super::groups::{CoordinatorOrder, group_partitions_by_owners};
+use super::groups::{CoordinatorOrder, first_partitions_with_same_owners};
 use super::layouts::CurrentOwners;
 use super::member::{DEMOTIONS, Member};
 use super::slots::SlotMap;
@@ -169,7 +169,7 @@ impl OwnershipEpoch {
             _ => Arc::new(Ring::new(owners.layout)),
         };
         OwnershipEpoch {
-            groups: group_partitions_by_owners(&ring, &owners.pending_owners),
+            groups: first_partitions_with_same_owners(&ring, &owners.pending_owners),
             ring,
             pending_owners: owners.pending_owners,
             change: owners.change,
@@ -244,10 +244,7 @@ impl ClusterView {
             is_whole: false,
             slots,
         };
-        view.sole = Vec::from_iter(
-            view.partitions()
-                .map(|at| view.max_n_without_other_replicas(at)),
-        );
+        view.sole = Vec::from_iter(view.partitions().map(|at| view.max_n_as_sole_replica(at)));
         view.is_sole_everywhere =
             view.is_sole_member() && view.sole.iter().all(|most| *most == u8::MAX);
         view.has_demotions = !view.is_sole_member() && view.all_support(DEMOTIONS);
@@ -256,7 +253,7 @@ impl ClusterView {
         view
     }
 
-    fn max_n_without_other_replicas(&self, partition: Partition) -> u8 {
+    fn max_n_as_sole_replica(&self, partition: Partition) -> u8 {
         let mut ids = self.ring.preference_list(partition).iter();
         // A sole owner is not always the only replica: while it is excluded from quorums, writes also go to a stand-in, if one is
         // available.
@@ -513,12 +510,12 @@ impl ClusterView {
         coordinator.is_some_and(|node| node != candidate && self.can_coordinate(node))
     }
 
-    pub(crate) fn reaches_most_members(&self) -> bool {
+    pub(crate) fn is_member_majority_live(&self) -> bool {
         self.nodes.values().filter(|it| it.live).count() > self.nodes.len() / 2
     }
 
     /// Returns whether `node` usually coordinates some partitions and other nodes the rest, so that its role spreads the load.
-    pub(crate) fn shares_coordinator_load(&self, node: NodeId) -> bool {
+    pub(crate) fn normally_coordinates_some_not_all(&self, node: NodeId) -> bool {
         (1..usize::from(self.ring.partitions().count()))
             .contains(&self.partitions_normally_coordinated(node))
     }
@@ -560,7 +557,7 @@ impl ClusterView {
     }
 
     /// Returns whether a majority of a region's owners is available, either directly or through a relay node.
-    pub(crate) fn reaches_majority(&self, region: Region) -> bool {
+    pub(crate) fn has_live_or_relayed_majority(&self, region: Region) -> bool {
         self.is_whole
             || self.is_majority(region, |node| {
                 self.counts_in_quorum(node) || self.next_hop(node) != node
@@ -568,7 +565,7 @@ impl ClusterView {
     }
 
     /// Whether this node reaches a member, directly or through another.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+    pub(crate) fn reaches_directly_or_by_relay(&self, node: NodeId) -> bool {
         node == self.me || self.is_live(self.next_hop(node))
     }
 

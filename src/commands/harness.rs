@@ -17,7 +17,7 @@ use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::swap::{SwapVolume, TakenKey};
 use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{
-    AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Script, ScriptCall,
+    NO_SCRIPT, NO_SCRIPT_TO_SHOW, Script, ScriptCall, ScriptingSubcommand,
 };
 use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
@@ -64,7 +64,7 @@ impl RowSource for Rows {
         Ok((shown.collect(), next))
     }
 
-    fn clock(&self, _: &[u8]) -> Clock {
+    fn region_clock(&self, _: &[u8]) -> Clock {
         self.clock.clone()
     }
 
@@ -360,7 +360,7 @@ impl TestReplica {
         };
         let mut draft = Draft::new(rows, &self.sealer, context);
         let answer = run(&mut draft)?;
-        let (changed, counter) = draft.finish();
+        let (changed, counter) = draft.into_changes_and_dot_counter();
         let changes: Vec<_> = changed.iter().map(|row| row.change()).collect();
         assert_all_named(self.actor, before..counter, changes.iter());
         rows.counter = counter;
@@ -469,33 +469,35 @@ impl TestReplica {
         Ok(reply)
     }
 
-    fn about_scripts(&mut self, asked: AboutScripts) -> Result<Reply, CommandError> {
+    fn about_scripts(&mut self, asked: ScriptingSubcommand) -> Result<Reply, CommandError> {
         Ok(match asked {
-            AboutScripts::Load(text) => {
+            ScriptingSubcommand::Load(text) => {
                 let program = Program::new(text)?;
                 lua::check(&program)?;
                 self.scripts.insert(program.sha.clone(), program.clone());
                 Reply::Bulk(program.sha)
             }
-            AboutScripts::Show(sha) => Reply::Bulk(
+            ScriptingSubcommand::Show(sha) => Reply::Bulk(
                 self.scripts
                     .get(&sha)
                     .ok_or(NO_SCRIPT_TO_SHOW)?
                     .text
                     .clone(),
             ),
-            AboutScripts::Exist(shas) => Reply::array(
+            ScriptingSubcommand::Exist(shas) => Reply::array(
                 shas.iter()
                     .map(|sha| Reply::Int(self.scripts.contains_key(sha).into())),
             ),
-            AboutScripts::Flush => {
+            ScriptingSubcommand::Flush => {
                 self.scripts.clear();
                 Reply::ok()
             }
-            AboutScripts::Kill { .. } => {
+            ScriptingSubcommand::Kill { .. } => {
                 return Err("NOTBUSY No scripts in execution right now.".into());
             }
-            AboutScripts::Functions(_) => return Err("ERR functions are kept by a cluster".into()),
+            ScriptingSubcommand::Functions(_) => {
+                return Err("ERR functions are kept by a cluster".into());
+            }
         })
     }
 
@@ -600,7 +602,7 @@ impl TestReplica {
         let mut exported_elements = Vec::new();
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
-            let (page, next) = self.view(db, |view| view.exported_elements(key, &first))?;
+            let (page, next) = self.view(db, |view| view.export_element_page(key, &first))?;
             exported_elements.extend(page);
             from = next;
         }

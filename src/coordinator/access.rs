@@ -23,14 +23,20 @@ pub(crate) trait AccessControl: Send + Sync {
     fn store_and_broadcast_users(&self) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Answers a peer's request about settings, subscribers, monitors or pauses.
-    fn answer_peer(
+    fn answer_server_request(
         self: Arc<Self>,
         from: NodeId,
         request: ServerRequest,
     ) -> BoxFuture<'static, Response>;
 
     /// Counts and logs an ACL denial of `command`. Returns the error text for the client.
-    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String;
+    fn log_and_describe_denial(
+        &self,
+        session: &Session,
+        command: &str,
+        denial: &Denial,
+        context: CallSite,
+    ) -> String;
 }
 
 /// A weak reference to the server's ACL state, set when the server starts.

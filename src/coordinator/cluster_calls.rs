@@ -38,17 +38,17 @@ impl Coordinator {
         let is_step = match call {
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => true,
             ClusterCall::Keys(_) | ClusterCall::DbSize | ClusterCall::RandomKey => {
-                !self.reads_without_majority(&self.view().load(), &task)
+                !self.is_any_read_without_majority(&self.view().load(), &task)
             }
             // A page of a scan, for one, promises nothing that needs a lock.
             _ => false,
         };
         if is_step {
-            return self.start_atomic_task_on_any_keys(task, mode);
+            return self.start_atomic_cross_slot_task(task, mode);
         }
         let (this, writes) = (self.clone(), task.spec.flags.has(Flags::WRITE));
         let sweeping = async move {
-            this.run_cluster_call_in(scope, call, task, connection_writes)
+            this.run_cluster_call_in_scope(scope, call, task, connection_writes)
                 .await
         };
         StartedCommand::Later(if writes {
@@ -65,12 +65,12 @@ impl Coordinator {
         task: Task,
         connection_writes: ConnectionWrites,
     ) -> CommandResult {
-        self.run_cluster_call_in(ScanScope::Everywhere, call, task, connection_writes)
+        self.run_cluster_call_in_scope(ScanScope::Everywhere, call, task, connection_writes)
             .await
     }
 
     /// Runs a call that concerns many partitions, limited to those of `scope`.
-    async fn run_cluster_call_in(
+    async fn run_cluster_call_in_scope(
         self: &Arc<Self>,
         scope: ScanScope,
         call: ClusterCall,
@@ -96,9 +96,9 @@ impl Coordinator {
                 .map(|keys| Reply::Int(keys as i64)),
             ClusterCall::RandomKey => scanner.random_key(scope, db).await,
             ClusterCall::Flush(which) => {
-                let _flushing = self.tracking.begin_flush();
+                let _flushing = self.tracking.coalesce_flush_invalidations();
                 if self.view().load().is_sole_member_and_owner() {
-                    let started = self.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
+                    let started = self.start_atomic_cross_slot_task(task, ClientMode::Standalone);
                     return self.await_finished(started).await;
                 }
                 return self.database_flusher().flush(scope, which, &task).await;
@@ -120,7 +120,9 @@ impl Coordinator {
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
                 Ok(asked.combine(vec![self.publisher.query_local_subscriptions(&asked)]))
             }
-            ClusterCall::Listening(asked) => Ok(self.publisher.query_subscriptions(&asked).await),
+            ClusterCall::Listening(asked) => {
+                Ok(self.publisher.query_cluster_subscriptions(&asked).await)
+            }
             ClusterCall::Scripts(asked) => {
                 return self.script_catalog().run_subcommand(asked).await;
             }
@@ -134,7 +136,7 @@ impl Coordinator {
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
             ClusterCall::Where(key) => Ok(self.key_placement(db, &key).await),
             ClusterCall::CopyTo { .. } | ClusterCall::Move { .. } | ClusterCall::Swap(_) => {
-                let started = self.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
+                let started = self.start_atomic_cross_slot_task(task, ClientMode::Standalone);
                 return self.await_finished(started).await;
             }
             ClusterCall::Wait {
@@ -155,13 +157,13 @@ impl Coordinator {
     }
 
     /// Returns whether any part of the task's database is read without a majority of its owners, and so without a lock.
-    fn reads_without_majority(&self, view: &ClusterView, task: &Task) -> bool {
+    fn is_any_read_without_majority(&self, view: &ClusterView, task: &Task) -> bool {
         !view.is_sole_member_and_owner()
             && view.ring.partitions().iter().any(|partition| {
                 let (steps, db) = (self.step_engine(), task.db);
                 let region = Region { db, partition };
                 entry::lacks_quorum_overlap(self, view, region, task.quorum, true)
-                    || !view.reaches_majority(region)
+                    || !view.has_live_or_relayed_majority(region)
                         && (view.ring.owner_count(region) <= 2
                             || entry::may_run_without_majority(steps, region, task.quorum, true))
             })
@@ -216,13 +218,13 @@ impl Coordinator {
         let row = RowKey::head(region.db, key);
         let shown = |dot: Dot| Reply::bulk(dot.to_string());
         if node == self.view().load().me {
-            let cell = self.replica().reader().cell(region, &row).ok()?;
+            let cell = self.replica().reader().read_cell(region, &row).ok()?;
             return Some(cell.dots().map(shown).collect());
         }
         let asking = self
             .anti_entropy_puller()
             .fetch_row_delta(node, region, &row, Vec::new());
-        let mut held = timeout(self.timeout(), asking).await.ok()?.ok()?;
+        let mut held = timeout(self.peer_timeout(), asking).await.ok()?.ok()?;
         self.transfers().release_unfetched_values(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
         Some(versions.map(|version| shown(version.dot)).collect())

@@ -40,7 +40,7 @@ fn evict_key_if_unchanged(call: &Call, draft: &mut Draft) -> Answer {
         draft.delete_expired(key, |_| true)?;
         return Ok(Reply::Int(0));
     };
-    let head = draft.cell(key)?;
+    let head = draft.head_cell(key)?;
     if last_write_ms(&head) > Some(written.unsigned_abs()) || is_volatile && deadline.ms().is_none()
     {
         return Ok(Reply::Nil);
@@ -51,7 +51,7 @@ fn evict_key_if_unchanged(call: &Call, draft: &mut Draft) -> Answer {
 impl Coordinator {
     /// Evicts `victims`, and returns whether at least one of them no longer exists. Unless `even_if_rewritten` is set, skips keys
     /// that were written after they were chosen for eviction.
-    pub(crate) async fn evict_keys(
+    pub(crate) async fn try_evict_keys(
         self: &Arc<Self>,
         victims: &[Victim],
         only_with_ttl: bool,

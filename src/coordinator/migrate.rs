@@ -60,7 +60,7 @@ impl Coordinator {
     }
 
     /// Deletes a dumped key. Returns `None` and keeps the key if it has changed since the dump.
-    pub(crate) async fn delete_dumped(
+    pub(crate) async fn delete_dumped_key_if_unchanged(
         self: &Arc<Self>,
         task: &Task,
         dumped: &DumpedKey,
@@ -126,6 +126,6 @@ fn dump(call: &Call, view: &mut View) -> Answer {
 /// `.DELIF key fingerprint`: deletes the key if its fingerprint matches. Returns 1 if it was deleted.
 fn delete_if_unchanged(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let is_unchanged = fingerprint(&*draft.cell(key)?, draft.now(), 0) == call.arg(2);
+    let is_unchanged = fingerprint(&*draft.head_cell(key)?, draft.now(), 0) == call.arg(2);
     Ok(Reply::Int((is_unchanged && draft.remove(key)?).into()))
 }

@@ -30,12 +30,12 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<Option<bool>, CommandResult> {
-        let (task, mut rows) = (internal_put_task(db)?, BackedUpKey::from_rows(rows));
+        let (task, mut rows) = (build_internal_put_task(db)?, BackedUpKey::from_rows(rows));
         let fallback = self.key_by_key_runner(&task);
         let read = rows.with_view(self, db, |view| {
             Ok((view.contents(key)?, view.visible_values(key)?))
         });
-        let (holds, image) = read.map_err(unreadable_error)?;
+        let (holds, image) = read.map_err(unreadable_backup_error)?;
         if holds.kind().is_none() {
             return Ok(None);
         }
@@ -53,8 +53,8 @@ impl Coordinator {
         let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {
             let (page, next) = rows
-                .with_view(self, db, |view| view.exported_elements(key, &first))
-                .map_err(unreadable_error)?;
+                .with_view(self, db, |view| view.export_element_page(key, &first))
+                .map_err(unreadable_backup_error)?;
             from = next;
             if page.is_empty() {
                 continue;
@@ -85,9 +85,9 @@ impl Coordinator {
         while let Some(first) = from {
             let (page, next) = rows
                 .with_view(self, Db::OWN, |view| {
-                    view.exported_elements(LIBRARIES_KEY, &first)
+                    view.export_element_page(LIBRARIES_KEY, &first)
                 })
-                .map_err(unreadable_error)?;
+                .map_err(unreadable_backup_error)?;
             codes.extend(page.into_iter().map(|field| field.image.winner.0));
             from = next;
         }
@@ -95,7 +95,7 @@ impl Coordinator {
     }
 }
 
-fn internal_put_task(db: Db) -> Result<Task, CommandResult> {
+fn build_internal_put_task(db: Db) -> Result<Task, CommandResult> {
     let spec = find_internal_command(b".PUT").ok_or_else(|| {
         CommandResult::too_few_replicas(
             "an internal command is missing from the command table; this is a bug in redynamo",
@@ -104,7 +104,7 @@ fn internal_put_task(db: Db) -> Result<Task, CommandResult> {
     Ok(Task::new(spec, arguments([]), db, Quorum::default()))
 }
 
-fn unreadable_error(fault: Fault) -> CommandResult {
+fn unreadable_backup_error(fault: Fault) -> CommandResult {
     CommandResult::too_few_replicas(fault.to_string())
 }
 
@@ -170,7 +170,7 @@ impl RowSource for BackedUpKey {
         Ok((rows, within.next().map(|(row, _)| row.clone())))
     }
 
-    fn clock(&self, _: &[u8]) -> Clock {
+    fn region_clock(&self, _: &[u8]) -> Clock {
         Clock::new()
     }
 }

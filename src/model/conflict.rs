@@ -40,7 +40,7 @@ impl Delta {
         let deadlines = || others().any(|version| matches!(version.payload, Payload::Expiry(_)));
         values()
             || (!only_increments_counter(change) && shares())
-            || (sets_values(change) && deadlines())
+            || (sets_or_removes_values(change) && deadlines())
     }
 
     /// Returns whether the versions written by `change` are intact, replaced or in conflict in the current `cell`.
@@ -76,7 +76,7 @@ fn derives_from(version: &Version, change: &RowChange) -> bool {
 }
 
 /// Returns whether a change sets or removes values, as opposed to only incrementing or setting an expiry.
-fn sets_values(change: &RowChange) -> bool {
+fn sets_or_removes_values(change: &RowChange) -> bool {
     let ends = |version: &Version| matches!(version.payload, Payload::Expiry(_));
     let only_ends = !change.new.is_empty() && change.new.iter().all(ends);
     !only_ends && !only_increments_counter(change)
@@ -93,9 +93,9 @@ fn contributes_to_counter(version: &Version, cell: &Cell, now: u64) -> bool {
             && other.dot.counter > counter
     };
     let spent = cancelled_by_versions(cell.versions().iter())
-        .get(share)
+        .dot_counter_and_sum(share)
         .is_some_and(|(covered, _)| counter <= covered);
     !spent
         && !cell.versions().iter().any(later)
-        && !latest_deadline(cell.versions()).has_expired_write(version.stamp, cell.versions(), now)
+        && !latest_deadline(cell.versions()).is_write_expired(version.stamp, cell.versions(), now)
 }

@@ -110,8 +110,8 @@ impl Delta {
     pub(crate) fn large_values(&self) -> impl Iterator<Item = (&Bytes, Dot, &StringData)> + Clone {
         self.rows.iter().flat_map(|(row, change)| {
             change.new.iter().filter_map(move |version| {
-                let text = version.payload.text()?;
-                text.large().map(|_| (row, version.dot, text))
+                let text = version.payload.value_data()?;
+                text.as_large().map(|_| (row, version.dot, text))
             })
         })
     }

@@ -171,7 +171,7 @@ impl ChangedRow {
     }
 
     /// Returns the dots of the versions that the change left in place.
-    pub(crate) fn kept_dots(&self) -> impl Iterator<Item = Dot> + '_ {
+    pub(crate) fn surviving_dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.before
             .dots()
             .filter(|dot| self.after.contains_dot(*dot))
@@ -227,8 +227,8 @@ impl<'a> Draft<'a> {
     pub fn signed_causal_context(&mut self, key: &[u8]) -> Result<String, Fault> {
         self.has_read = true;
         let more = !self.head_with_summaries(key)?.kind_summaries().is_empty();
-        let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
-        let context = Context::from_versions(self.row(key)?.cell.versions());
+        let clear = more.then(|| self.row_source.region_clock(&self.head_row_key(key)));
+        let context = Context::from_versions(self.load_head_row(key)?.cell.versions());
         Ok(Context { clear, ..context }.sign_and_encode(self.sealer, self.db(), key))
     }
 
@@ -259,7 +259,8 @@ impl<'a> Draft<'a> {
             backdated: true,
             unknown_until_ms: 0,
         };
-        self.row_source.restore_usage(self.db(), key, now, usage);
+        self.row_source
+            .set_key_access_stats(self.db(), key, now, usage);
     }
 
     /// Returns the state from which the draft writes the region of `key`.
@@ -276,7 +277,7 @@ impl<'a> Draft<'a> {
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.has_read = true;
         let now = self.now();
-        let row = self.row(key)?;
+        let row = self.load_head_row(key)?;
         let text = VisibleRow::of(&row.cell, now).is_some();
         Ok(text || (row.more && self.kind(key)?.is_some()))
     }
@@ -285,7 +286,7 @@ impl<'a> Draft<'a> {
     pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         self.has_read = true;
         let now = self.now();
-        let row = self.row(key)?;
+        let row = self.load_head_row(key)?;
         let text = VisibleRow::of(&row.cell, now).map(|visible| visible.deadline());
         if !row.more {
             return Ok(text);
@@ -294,9 +295,9 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the cell of `key`, including the draft's changes.
-    pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+    pub fn head_cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         self.has_read = true;
-        Ok(self.row(key)?.cell.clone())
+        Ok(self.load_head_row(key)?.cell.clone())
     }
 
     /// Returns the committed head row of `key`, ignoring the draft's changes. Unlike other reads, this does not make the command
@@ -310,8 +311,11 @@ impl<'a> Draft<'a> {
     pub fn string_siblings(&mut self, key: &[u8]) -> Result<Option<VisibleValues>, Fault> {
         self.has_read = true;
         let now = self.now();
-        let cell = self.row(key)?.cell.clone();
-        Ok(VisibleValues::from_cell(&*self.load_cell(cell)?, now))
+        let cell = self.load_head_row(key)?.cell.clone();
+        Ok(VisibleValues::from_cell(
+            &*self.load_large_values(cell)?,
+            now,
+        ))
     }
 
     /// Replaces all content of `key` with a string.
@@ -330,7 +334,7 @@ impl<'a> Draft<'a> {
         let at = self.editor().find_or_load_head(key)?;
         let carried = match (ttl, self.rows.row_at(at).more) {
             (_, false) => ttl,
-            (ttl, true) => self.clear_for_overwrite(key, ttl)?,
+            (ttl, true) => self.delete_collections_carrying_ttl(key, ttl)?,
         };
         self.rows.edit(at, &mut self.scope).set(data, carried);
         Ok(())
@@ -344,26 +348,26 @@ impl<'a> Draft<'a> {
 
     fn replace_winning_data(&mut self, key: &[u8], data: StringData) -> Result<(), Fault> {
         self.has_read = true;
-        if self.row(key)?.more {
-            self.clear_for_overwrite(key, Ttl::Keep)?;
+        if self.load_head_row(key)?.more {
+            self.delete_collections_carrying_ttl(key, Ttl::Keep)?;
         }
-        self.edit(key)?.replace_winning_value(data);
+        self.edit_head_row(key)?.replace_winning_value(data);
         Ok(())
     }
 
     /// Adds `by` to the integer at `key` (0 if absent), and returns the sum. Concurrent increments on other nodes are preserved.
     pub fn increment(&mut self, key: &[u8], by: i64) -> Result<i64, IncrError> {
         self.has_read = true;
-        if self.row(key)?.more {
-            self.prepare_write(key, Kind::Text)?;
+        if self.load_head_row(key)?.more {
+            self.open_key_for_write(key, Kind::Text)?;
         }
-        self.edit(key)?.increment(by)
+        self.edit_head_row(key)?.increment(by)
     }
 
     /// Removes `key`, and returns whether it existed.
     pub fn remove(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.has_read = true;
-        let mut row = self.edit(key)?;
+        let mut row = self.edit_head_row(key)?;
         if row.row.more {
             return self.remove_collection_key(key);
         }
@@ -375,26 +379,26 @@ impl<'a> Draft<'a> {
     }
 
     /// Sets or removes the deadline of `key`, and returns whether the key exists.
-    pub fn expire(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
+    pub fn set_deadline(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
         self.has_read = true;
-        if self.row(key)?.more {
-            return self.expire_collection_key(key, deadline);
+        if self.load_head_row(key)?.more {
+            return self.set_collection_key_deadline(key, deadline);
         }
         let shared = self.row_source.shared_features();
-        let mut row = self.edit(key)?;
+        let mut row = self.edit_head_row(key)?;
         if row.visible().is_none() {
             return Ok(false);
         }
-        row.expire(deadline, None, shared);
+        row.set_deadline(deadline, None, shared);
         Ok(true)
     }
 
     /// Replaces all content of `key` with `values`, preserving siblings.
     pub fn put_string_siblings(&mut self, key: &[u8], values: &VisibleValues) -> Result<(), Fault> {
-        if self.row(key)?.more {
-            self.clear_for_overwrite(key, Ttl::Set(Deadline::Never))?;
+        if self.load_head_row(key)?.more {
+            self.delete_collections_carrying_ttl(key, Ttl::Set(Deadline::Never))?;
         }
-        self.edit(key)?.put_visible_values(values);
+        self.edit_head_row(key)?.put_visible_values(values);
         Ok(())
     }
 
@@ -407,8 +411,9 @@ impl<'a> Draft<'a> {
         context: &Context,
     ) -> Result<(), Fault> {
         self.check_dots_issued(key, context)?;
-        self.editor().delete_elements_in_context(key, context)?;
-        self.edit(key)?.put_with_context(data, deadline, context);
+        self.editor().delete_elements_covered_by(key, context)?;
+        self.edit_head_row(key)?
+            .put_with_context(data, deadline, context);
         Ok(())
     }
 
@@ -419,8 +424,8 @@ impl<'a> Draft<'a> {
         context: &Context,
     ) -> Result<bool, Fault> {
         self.check_dots_issued(key, context)?;
-        self.editor().delete_elements_in_context(key, context)?;
-        let mut row = self.edit(key)?;
+        self.editor().delete_elements_covered_by(key, context)?;
+        let mut row = self.edit_head_row(key)?;
         row.remove_with_context(context);
         if row.row.more {
             return Ok(self.kind(key)?.is_some());
@@ -436,7 +441,7 @@ impl<'a> Draft<'a> {
         should_delete_field: impl Fn(&Bytes) -> bool,
     ) -> Result<bool, Fault> {
         self.has_read = true;
-        let mut row = self.edit(key)?;
+        let mut row = self.edit_head_row(key)?;
         if row.row.more {
             return self.delete_expired_collections(
                 key,
@@ -454,32 +459,32 @@ impl<'a> Draft<'a> {
 
     /// Returns the number of concurrent values of `key`, for enforcing the sibling limit.
     pub fn sibling_count(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        Ok(self.row(key)?.cell.values().count())
+        Ok(self.load_head_row(key)?.cell.value_versions().count())
     }
 
     /// Returns the changed rows and the last dot counter issued.
-    pub fn finish(mut self) -> (SmallVec<[ChangedRow; 1]>, u64) {
+    pub fn into_changes_and_dot_counter(mut self) -> (SmallVec<[ChangedRow; 1]>, u64) {
         if invariant::is_checking() {
             self.rows
                 .iter()
-                .for_each(|row| row.assert_delta_matches(self.scope.context()));
+                .for_each(|row| row.assert_delta_reproduces_change(self.scope.context()));
         }
         // Use a plain loop, because an iterator chain would copy each row in memory more often.
         let mut changed = SmallVec::new();
         for row in self.rows.drain() {
             if row.is_changed() {
-                changed.push(row.finish());
+                changed.push(row.into_changed_row());
             }
         }
         (changed, self.scope.context().counter)
     }
 
-    fn row(&mut self, key: &[u8]) -> Result<&Row, Fault> {
+    fn load_head_row(&mut self, key: &[u8]) -> Result<&Row, Fault> {
         let at = self.editor().find_or_load_head(key)?;
         Ok(self.rows.row_at(at))
     }
 
-    fn edit(&mut self, key: &[u8]) -> Result<RowEdit<'_>, Fault> {
+    fn edit_head_row(&mut self, key: &[u8]) -> Result<RowEdit<'_>, Fault> {
         let at = self.editor().find_or_load_head(key)?;
         Ok(self.rows.edit(at, &mut self.scope))
     }
@@ -514,7 +519,7 @@ impl Row {
     }
 
     /// Asserts that the row's delta reproduces the draft's change on other replicas.
-    fn assert_delta_matches(&self, context: &DraftContext) {
+    fn assert_delta_reproduces_change(&self, context: &DraftContext) {
         let DraftContext { actor, counter, .. } = *context;
         let is_issued = |dot: &Dot| dot.actor == actor && dot.counter <= counter;
         check!(
@@ -561,7 +566,7 @@ impl Row {
         }
     }
 
-    fn finish(self) -> ChangedRow {
+    fn into_changed_row(self) -> ChangedRow {
         ChangedRow {
             row: self.key,
             before: self.before,

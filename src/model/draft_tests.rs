@@ -35,7 +35,7 @@ impl RowSource for Rows {
         Ok((Vec::new(), None))
     }
 
-    fn clock(&self, _: &[u8]) -> Clock {
+    fn region_clock(&self, _: &[u8]) -> Clock {
         self.clock.clone()
     }
 }
@@ -62,7 +62,7 @@ impl Rows {
         let context = self.context(now);
         let mut draft = Draft::new(self, &sealer, context);
         share(&mut draft);
-        let (changed, counter) = draft.finish();
+        let (changed, counter) = draft.into_changes_and_dot_counter();
         self.counter = counter;
         for row in &changed {
             self.apply(row);
@@ -88,7 +88,7 @@ impl Rows {
             actor: self.actor,
             counter: self.counter,
             forgot: self.forgot,
-            backing: Backing::Owners,
+            backing: ReplicaBacking::Owners,
         }
     }
 
@@ -149,7 +149,7 @@ fn a_draft_reads_its_own_writes() {
         set(draft, "k", "41");
         assert_eq!(draft.increment(b"k", 1), Ok(42));
         assert_eq!(draft.string_bytes(b"k"), Ok(Some("42".into())));
-        assert_eq!(draft.expire(b"k", Deadline::At(NOW + 5)), Ok(true));
+        assert_eq!(draft.set_deadline(b"k", Deadline::At(NOW + 5)), Ok(true));
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 5))));
         assert_eq!(draft.remove(b"k"), Ok(true));
         assert_eq!(draft.exists(b"k"), Ok(false));
@@ -184,7 +184,7 @@ fn no_op_writes_produce_no_change_and_do_not_advance_the_dot_counter() {
     let mut rows = Rows::new(1);
     let changed = rows.edit(|draft| {
         assert_eq!(draft.remove(b"k"), Ok(false));
-        assert_eq!(draft.expire(b"k", Deadline::Never), Ok(false));
+        assert_eq!(draft.set_deadline(b"k", Deadline::Never), Ok(false));
         assert_eq!(draft.delete_expired(b"k", |_| true), Ok(false));
     });
     assert!(changed.is_empty());
@@ -206,7 +206,7 @@ fn draft_reads_and_writes_propagate_store_errors() {
         Err(IncrError::Fault(gone.clone()))
     );
     assert_eq!(draft.remove(b"k"), Err(gone));
-    assert!(draft.finish().0.is_empty());
+    assert!(draft.into_changes_and_dot_counter().0.is_empty());
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn repeated_set_and_increment_by_one_actor_leaves_no_counter_metadata() {
     });
     assert_eq!(
         rows.payloads("k"),
-        [Payload::Value(Value::plain("0".into()))]
+        [Payload::Value(Value::without_expiry("0".into()))]
     );
 }
 
@@ -312,7 +312,7 @@ fn overwriting_a_counter_with_keepttl_stores_the_deadline_in_the_new_value() {
     let mut rows = Rows::new(1);
     rows.edit(|draft| {
         draft.increment(b"k", 5).unwrap();
-        draft.expire(b"k", Deadline::At(NOW + 50)).unwrap();
+        draft.set_deadline(b"k", Deadline::At(NOW + 50)).unwrap();
         draft.set(b"k", "5x".into(), Ttl::Keep).unwrap();
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 50))));
     });
@@ -340,7 +340,7 @@ fn append_keeps_siblings_and_its_result_remains_the_winning_value() {
         let siblings = one.payloads("k");
         assert_eq!(siblings.len(), 2);
         assert!(
-            siblings.contains(&Payload::Value(Value::plain("behind;".into()))),
+            siblings.contains(&Payload::Value(Value::without_expiry("behind;".into()))),
             "{siblings:?}"
         );
     }
@@ -400,7 +400,7 @@ fn a_write_supersedes_the_versions_in_its_context_even_if_they_are_replicated_la
     put.iter().for_each(|changed| one.apply(changed));
     assert_eq!(
         other.payloads("k"),
-        [Payload::Value(Value::plain("late".into()))]
+        [Payload::Value(Value::without_expiry("late".into()))]
     );
     assert_eq!(one.payloads("k"), other.payloads("k"));
 }
@@ -462,7 +462,7 @@ fn perform(verb: &Verb, draft: &mut Draft, key: &[u8]) {
         Verb::Keep(number) => draft.set(key, text(number), Ttl::Keep).unwrap(),
         Verb::Increment(by) => drop(draft.increment(key, *by).unwrap()),
         Verb::Remove => drop(draft.remove(key).unwrap()),
-        Verb::Expire(deadline) => drop(draft.expire(key, *deadline).unwrap()),
+        Verb::Expire(deadline) => drop(draft.set_deadline(key, *deadline).unwrap()),
         Verb::Add(number) => {
             draft
                 .put_with_context(key, text(number), Deadline::Never, &Context::default())

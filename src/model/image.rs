@@ -16,7 +16,7 @@ pub struct VisibleValues {
 }
 
 impl VisibleValues {
-    /// Returns the visible values of a [loaded](super::ReadText::load_cell) cell at `now`, or `None` if the key is absent.
+    /// Returns the visible values of a [loaded](super::ReadText::load_large_values) cell at `now`, or `None` if the key is absent.
     pub fn from_cell(cell: &Cell, now: u64) -> Option<VisibleValues> {
         let visible = VisibleRow::of(cell, now)?;
         let first = visible.winning_sibling().map(|(version, _)| version.dot);

@@ -110,7 +110,7 @@ impl Intent {
     }
 
     /// Splits [`Intent::replies`] into the step's messages and the replies proper.
-    pub(crate) fn messages_and_replies(&self) -> (Option<Bytes>, Bytes) {
+    pub(crate) fn pubsub_messages_and_replies(&self) -> (Option<Bytes>, Bytes) {
         let mut reader = Reader::new(self.replies.clone());
         match (reader.u64(), reader.bytes()) {
             (Ok(MESSAGES_MARKER), Ok(messages)) => (Some(messages), reader.rest()),
@@ -120,7 +120,7 @@ impl Intent {
 
     /// Returns whether any of the intent's data is in a local or remote blob.
     pub fn is_large(&self) -> bool {
-        self.pieces.iter().any(|piece| piece.large().is_some())
+        self.pieces.iter().any(|piece| piece.as_large().is_some())
     }
 
     /// Encodes `deltas` for an intent: first their large values, then the deltas, which refer to those values by index.
@@ -134,7 +134,7 @@ impl Intent {
             }
             let mut delta = delta.clone();
             replace_value_data(&mut delta, |_, piece| {
-                Ok(piece.large().map(|_| {
+                Ok(piece.as_large().map(|_| {
                     pieces.push(piece.clone());
                     value_placeholder(pieces.len() as u64 - 1, piece.len())
                 }))
@@ -152,7 +152,7 @@ impl Intent {
         let (body, values) = self.pieces.split_last().ok_or_else(invalid)?;
         let mut reader = Reader::new(load_without_memory_budget(body)?);
         let lent = |loan: &Loan| values.get(loan.number as usize).ok_or_else(invalid);
-        let value = |_: &Bytes, piece: &StringData| match piece.large() {
+        let value = |_: &Bytes, piece: &StringData| match piece.as_large() {
             Some(LargeString::Lent(loan)) => Ok(Some(lent(loan)?.clone())),
             _ => Ok(None),
         };
@@ -204,7 +204,7 @@ pub fn replace_value_data(
 ) -> Result<(), Fault> {
     for (row, change) in &mut delta.rows {
         for (_, text) in value_data_by_dot(&mut change.new) {
-            text.replace_patch_writes_or_self(&mut |piece| replacement_for(row, piece))?;
+            text.replace_data_pieces(&mut |piece| replacement_for(row, piece))?;
         }
     }
     Ok(())
@@ -217,7 +217,7 @@ pub fn replace_value_data(
 pub(crate) fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     let needs_marker = |row: &&mut ChangedRow| {
-        row.made.is_empty() || row.after.value_data().any(|it| it.patch().is_some())
+        row.made.is_empty() || row.after.value_data().any(|it| it.as_patch().is_some())
     };
     if let Some(row) = changed.iter_mut().find(needs_marker) {
         *counter += 1;
@@ -274,7 +274,7 @@ wire!(struct Fence { term, kept });
 wire!(struct DotSource { last, forgot, clock });
 wire!(StringData, |it, out| it.put(out), |reader| {
     let piece = StringData::decode(reader)?;
-    let is_piece = matches!(piece.large(), None | Some(LargeString::Lent(_)));
+    let is_piece = matches!(piece.as_large(), None | Some(LargeString::Lent(_)));
     is_piece
         .then_some(piece)
         .ok_or(DecodeError::Invalid("piece"))?

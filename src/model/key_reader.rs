@@ -70,7 +70,9 @@ impl KeyContents {
 /// Returns a key's type from its head row alone. Elements with their own deadlines count as present until they are deleted.
 pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     let past = elements_expired_up_to_ms(head.versions(), now);
-    let there = |part: &&KindSummary| part.exists() && past.is_none_or(|past| part.latest > past);
+    let there = |part: &&KindSummary| {
+        part.collection_exists() && past.is_none_or(|past| part.latest > past)
+    };
     let last = summaries_of(head).iter().rfind(there);
     let text = || VisibleRow::of(head, now).map(|_| Kind::Text);
     last.map(|part| part.kind).or_else(text)
@@ -109,7 +111,7 @@ pub(crate) fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
     let Some(summary) = head.summary() else {
         return text;
     };
-    let there = || summary.parts.iter().filter(|part| part.exists());
+    let there = || summary.parts.iter().filter(|part| part.collection_exists());
     let whole = key_level_deadline(head.versions())
         .ms()
         .filter(|_| there().next().is_some());
@@ -212,23 +214,28 @@ pub trait KeyReader: ReadText {
     fn next_random(&mut self) -> u64;
 
     /// Returns the size limits of Redis' compact encodings.
-    fn compact_limits(&mut self) -> CompactLimits;
+    fn compact_encoding_limits(&mut self) -> CompactLimits;
 
     /// Returns the encoded row key of the head row of `key`.
-    fn head_row(&self, key: &[u8]) -> Bytes;
+    fn head_row_key(&self, key: &[u8]) -> Bytes;
 
     /// Reads a row, excluding versions hidden by a range tombstone.
-    fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
+    fn read_cell(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
 
     /// Reads up to `limit` stored rows of one key in `[from, to)`, ascending, excluding versions hidden by a range tombstone.
     /// Also returns a cursor if there may be more.
-    fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
+    fn read_row_page(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// Reads rows of one key in `[from, to)`, descending. If there may be more, also returns the `to` for the next page.
-    fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
+    fn read_row_page_rev(
+        &mut self,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<RowPage, Fault>;
 
     /// Returns the first or last row with `row_prefix`, if it is cached.
-    fn cached_end_row(
+    fn first_or_last_row_if_cached(
         &mut self,
         row_prefix: &Bytes,
         from_back: bool,
@@ -238,7 +245,7 @@ pub trait KeyReader: ReadText {
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault>;
 
     /// Returns the row at the zero-based `rank` among the rows with `row_prefix`.
-    fn row_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
+    fn row_key_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault>;
 
     /// Returns a key's head row and the summaries of its collections.
     fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault>;
@@ -255,7 +262,7 @@ pub trait KeyReader: ReadText {
         let (known, now) = (self.head_with_summaries(key)?, self.now());
         let text = VisibleRow::of(&known.head, now).is_some();
         let mut ends = key_level_deadline(known.head.versions());
-        let past = ends.expired_writes_up_to_ms(known.head.versions(), now);
+        let past = ends.expiry_cutoff_ms_if_passed(known.head.versions(), now);
         let mut parts = SmallVec::new();
         for part in known.kind_summaries() {
             parts.extend(self.collection_info(key, part, past)?);
@@ -276,7 +283,7 @@ pub trait KeyReader: ReadText {
         let kind = summary.kind;
         let now = self.now();
         let hidden_until = expired_until_ms.filter(|until| summary.latest > *until);
-        if !summary.exists() || (expired_until_ms.is_some() && hidden_until.is_none()) {
+        if !summary.collection_exists() || (expired_until_ms.is_some() && hidden_until.is_none()) {
             return Ok(None);
         }
         let held = CollectionInfo {
@@ -310,15 +317,15 @@ pub trait KeyReader: ReadText {
         if kind != Kind::Hash {
             return Ok(ended);
         }
-        let (head, now) = (self.head_row(key), self.now());
+        let (head, now) = (self.head_row_key(key), self.now());
         let mut from = Some(RowKey::element(&head, RowTag::HASH_ENDS, b""));
         let end = RowKey::element(&head, RowTag::HASH_ENDS, &now.to_be_bytes());
         while let Some(first) = from {
-            let (rows, next) = self.rows(&first, &end, PAGE_ROWS)?;
+            let (rows, next) = self.read_row_page(&first, &end, PAGE_ROWS)?;
             for (row, _) in rows {
                 let index = RowKey::element_of(&row);
                 let name = index.slice(DEADLINE_PREFIX_BYTES.min(index.len())..);
-                let cell = self.row(&RowKey::element(&head, kind.tag(), &name))?;
+                let cell = self.read_cell(&RowKey::element(&head, kind.tag(), &name))?;
                 // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
                 // change.
                 let there = |at| VisibleRow::of(&cell, at).is_some();
@@ -362,8 +369,8 @@ pub trait KeyReader: ReadText {
         tag: RowTag,
         name: &[u8],
     ) -> Result<Option<Element>, Fault> {
-        let row = long_member::element_row_key(&self.head_row(key), tag, name);
-        let (cell, now) = (self.row(&row)?, self.now());
+        let row = long_member::element_row_key(&self.head_row_key(key), tag, name);
+        let (cell, now) = (self.read_cell(&row)?, self.now());
         Ok(unexpired_cell(cell, collection, now).map(|cell| Element {
             name: Bytes::copy_from_slice(name),
             cell,
@@ -371,7 +378,7 @@ pub trait KeyReader: ReadText {
     }
 
     /// Reads about `limit` elements of a collection in ascending order.
-    fn page(
+    fn read_element_page(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
@@ -390,24 +397,28 @@ pub trait KeyReader: ReadText {
         span: ElementRange,
         limit: usize,
     ) -> Result<ElementPage, Fault> {
-        let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
-        Ok(visible_page(self.rows(&from, &to, limit)?, collection, now))
+        let ((from, to), now) = (span.row_bounds(&self.head_row_key(key), tag), self.now());
+        Ok(visible_page(
+            self.read_row_page(&from, &to, limit)?,
+            collection,
+            now,
+        ))
     }
 
     /// Reads about `limit` elements from the end of `span`, descending. If there may be more, also returns the end of the next
     /// page.
-    fn page_back(
+    fn read_element_page_rev(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
         span: ElementRange,
         limit: usize,
     ) -> Result<ElementPage, Fault> {
-        self.read_page_with_tag_back(key, collection, collection.kind.tag(), span, limit)
+        self.read_page_with_tag_rev(key, collection, collection.kind.tag(), span, limit)
     }
 
     /// Reads about `limit` of a collection's rows of type `tag`, in descending order.
-    fn read_page_with_tag_back(
+    fn read_page_with_tag_rev(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
@@ -415,37 +426,37 @@ pub trait KeyReader: ReadText {
         span: ElementRange,
         limit: usize,
     ) -> Result<ElementPage, Fault> {
-        let ((from, to), now) = (span.row_bounds(&self.head_row(key), tag), self.now());
+        let ((from, to), now) = (span.row_bounds(&self.head_row_key(key), tag), self.now());
         Ok(visible_page(
-            self.rows_back(&from, &to, limit)?,
+            self.read_row_page_rev(&from, &to, limit)?,
             collection,
             now,
         ))
     }
 
     /// Returns the first or last element if it is cached. On `None`, the caller must read a page.
-    fn cached_end_element(
+    fn cached_first_or_last_element(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
         from_back: bool,
     ) -> Result<Option<Element>, Fault> {
-        let kin = RowKey::element(&self.head_row(key), collection.kind.tag(), b"");
+        let kin = RowKey::element(&self.head_row_key(key), collection.kind.tag(), b"");
         let now = self.now();
-        let known = self.cached_end_row(&kin, from_back)?;
+        let known = self.first_or_last_row_if_cached(&kin, from_back)?;
         Ok(known.and_then(|row| Element::from_row_if_visible(row, collection, now)))
     }
 
     /// Returns the name under which the row `name` is stored, for use as a bound. It differs only for a [`long_member`].
-    fn stored_name(&self, key: &[u8], tag: RowTag, name: Bytes) -> Bytes {
-        match long_member::stored_name(&self.head_row(key), tag, &name) {
+    fn stored_element_name(&self, key: &[u8], tag: RowTag, name: Bytes) -> Bytes {
+        match long_member::stored_element_name(&self.head_row_key(key), tag, &name) {
             Cow::Owned(abbreviated) => abbreviated.into(),
             Cow::Borrowed(_) => name,
         }
     }
 
     /// Counts the collection's rows with `tag` that sort before `name`, which need not exist.
-    fn rank(
+    fn rank_of_element(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
@@ -453,7 +464,7 @@ pub trait KeyReader: ReadText {
         name: &[u8],
     ) -> Result<u64, Fault> {
         if collection.hidden_until.is_none() {
-            return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
+            return self.rank_of_row(&RowKey::element(&self.head_row_key(key), tag, name));
         }
         let mut from = Some(Bytes::new());
         let mut rank = 0;
@@ -466,7 +477,7 @@ pub trait KeyReader: ReadText {
     }
 
     /// Returns the name of the row with `tag` at the zero-based `rank`, or `None` if that is out of range.
-    fn at_rank(
+    fn element_name_at_rank(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
@@ -481,7 +492,8 @@ pub trait KeyReader: ReadText {
             && rank >= MAX_ROWS_SCANNED_FROM_END
             && from_end > MAX_ROWS_SCANNED_FROM_END
         {
-            let row = self.row_at_rank(&RowKey::element(&self.head_row(key), tag, b""), rank)?;
+            let row =
+                self.row_key_at_rank(&RowKey::element(&self.head_row_key(key), tag, b""), rank)?;
             return Ok(row.map(|row| RowKey::element_of(&row)));
         }
         let back = rank >= from_end;
@@ -491,7 +503,7 @@ pub trait KeyReader: ReadText {
             let limit = (left + 1).min(PAGE_ROWS as u64) as usize;
             let (page, next) = if back {
                 let to = Some(&place[..]).filter(|place| !place.is_empty());
-                self.read_page_with_tag_back(
+                self.read_page_with_tag_rev(
                     key,
                     collection,
                     tag,
@@ -508,7 +520,11 @@ pub trait KeyReader: ReadText {
                 )?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
-                return Ok(Some(self.stored_name(key, tag, element.name.clone())));
+                return Ok(Some(self.stored_element_name(
+                    key,
+                    tag,
+                    element.name.clone(),
+                )));
             }
             (from, left) = (next, left - page.len() as u64);
         }
@@ -526,24 +542,25 @@ pub trait KeyReader: ReadText {
         let before = if span.from.is_empty() {
             0
         } else {
-            self.rank(key, collection, tag, span.from)?
+            self.rank_of_element(key, collection, tag, span.from)?
         };
         let until = span.to.map_or(Ok(collection.count), |to| {
-            self.rank(key, collection, tag, to)
+            self.rank_of_element(key, collection, tag, to)
         })?;
         Ok(until.saturating_sub(before))
     }
 
     /// Exports one page of a key's visible collection rows, of all types. `from` is the previous page's cursor, or empty for the
     /// first page. Each page is in insertion order, so that a copy preserves that order.
-    fn exported_elements(&mut self, key: &[u8], from: &Bytes) -> Result<ExportedElements, Fault> {
-        let (holds, head, now) = (self.contents(key)?, self.head_row(key), self.now());
+    fn export_element_page(&mut self, key: &[u8], from: &Bytes) -> Result<ExportedElements, Fault> {
+        let (holds, head, now) = (self.contents(key)?, self.head_row_key(key), self.now());
         let first = if from.is_empty() {
             RowKey::element(&head, Kind::Hash.tag(), b"")
         } else {
             from.clone()
         };
-        let (mut rows, next) = self.rows(&first, &RowKey::key_upper_bound(&head), PAGE_ROWS)?;
+        let (mut rows, next) =
+            self.read_row_page(&first, &RowKey::key_upper_bound(&head), PAGE_ROWS)?;
         order::sort_by_insertion(&mut rows, |(_, cell)| cell);
         let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, _) = RowKey::tag_and_element(&row)?;
@@ -577,7 +594,7 @@ pub trait KeyReader: ReadText {
     ) -> Result<(), E> {
         let mut from = Some(Bytes::copy_from_slice(span.from));
         while let Some(first) = from {
-            let (elements, next) = self.page(
+            let (elements, next) = self.read_element_page(
                 key,
                 collection,
                 ElementRange::new(&first, span.to),
@@ -620,7 +637,7 @@ impl View<'_> {
         tag: RowTag,
         span: ElementRange,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
-        let (from, to) = span.row_bounds(&self.head_row(key), tag);
+        let (from, to) = span.row_bounds(&self.head_row_key(key), tag);
         let rows = self.source().iter_rows(&from, &to)?;
         Ok(visible_elements(rows, collection, View::now(self)))
     }
@@ -633,7 +650,7 @@ impl View<'_> {
         tag: RowTag,
         span: ElementRange,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
-        let (from, to) = span.row_bounds(&self.head_row(key), tag);
+        let (from, to) = span.row_bounds(&self.head_row_key(key), tag);
         let rows = self.source().iter_rows_back(&from, &to)?;
         Ok(visible_elements(rows, collection, View::now(self)))
     }
@@ -669,38 +686,45 @@ impl KeyReader for View<'_> {
         self.source().next_random()
     }
 
-    fn compact_limits(&mut self) -> CompactLimits {
-        self.source().compact_limits()
+    fn compact_encoding_limits(&mut self) -> CompactLimits {
+        self.source().compact_encoding_limits()
     }
 
-    fn head_row(&self, key: &[u8]) -> Bytes {
+    fn head_row_key(&self, key: &[u8]) -> Bytes {
         RowKey::head(self.db(), key)
     }
 
-    fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_cell(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let cell = self.source().read_row(row)?;
-        self.load_element(row, cell)
+        self.load_values_if_element(row, cell)
     }
 
-    fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+    fn read_row_page(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         let (mut rows, next) = self.source().range(from, to, limit)?;
-        self.load_elements(&mut rows)?;
+        self.load_values_of_elements(&mut rows)?;
         Ok((rows, next))
     }
 
-    fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+    fn read_row_page_rev(
+        &mut self,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
         let (mut rows, next) = self.source().range_back(from, to, limit)?;
-        self.load_elements(&mut rows)?;
+        self.load_values_of_elements(&mut rows)?;
         Ok((rows, next))
     }
 
-    fn cached_end_row(
+    fn first_or_last_row_if_cached(
         &mut self,
         row_prefix: &Bytes,
         from_back: bool,
     ) -> Result<Option<KeyedCell>, Fault> {
-        let mut found = self.source().cached_end_row(row_prefix, from_back)?;
-        self.load_elements(found.as_mut_slice())?;
+        let mut found = self
+            .source()
+            .first_or_last_row_if_cached(row_prefix, from_back)?;
+        self.load_values_of_elements(found.as_mut_slice())?;
         Ok(found)
     }
 
@@ -708,7 +732,7 @@ impl KeyReader for View<'_> {
         self.source().rank(row)
     }
 
-    fn row_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+    fn row_key_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         self.source().at_rank(row_prefix, rank)
     }
 

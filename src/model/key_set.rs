@@ -30,21 +30,24 @@ impl KeySet {
     }
 
     /// Returns whether the set contains the key that `row` belongs to.
-    pub(crate) fn has_row(&self, row: &[u8]) -> bool {
-        RowKey::token_of(row).is_none_or(|token| self.overlaps_range((token.raw(), token.raw())))
+    pub(crate) fn contains_key_of_row(&self, row: &[u8]) -> bool {
+        RowKey::token_of(row)
+            .is_none_or(|token| self.overlaps_token_range((token.raw(), token.raw())))
     }
 
     pub(crate) fn overlaps(&self, other: &KeySet) -> bool {
         if self.ranges.len() > other.ranges.len() {
             return other.overlaps(self);
         }
-        self.ranges.iter().any(|range| other.overlaps_range(*range))
+        self.ranges
+            .iter()
+            .any(|range| other.overlaps_token_range(*range))
     }
 
     /// Adds the keys of another set.
-    pub fn join(&mut self, other: &KeySet) {
+    pub fn union_with(&mut self, other: &KeySet) {
         if other.ranges.len() > MAX_RANGES {
-            return self.join(&other.clone().bounded_superset());
+            return self.union_with(&other.clone().bounded_superset());
         }
         for &(first, last) in &other.ranges {
             let from = self.ranges.partition_point(|range| range.1 < first);
@@ -87,7 +90,7 @@ impl KeySet {
         Ok(KeySet { ranges })
     }
 
-    fn overlaps_range(&self, (first, last): (u64, u64)) -> bool {
+    fn overlaps_token_range(&self, (first, last): (u64, u64)) -> bool {
         let at = self.ranges.partition_point(|range| range.1 < first);
         self.ranges.get(at).is_some_and(|range| range.0 <= last)
     }
@@ -123,7 +126,7 @@ mod tests {
         fn key_sets_overlap_if_they_share_a_key_hash(lists: [Vec<u8>; 3]) {
             let [a, b, c] = lists.each_ref().map(|list| set(list.iter().take(12).map(|it| (*it).into())));
             let mut both = a.clone();
-            both.join(&b);
+            both.union_with(&b);
             let has = |at: usize, token: &u8| lists[at].iter().take(12).any(|it| it == token);
             let shared = lists[2].iter().take(12).any(|it| has(0, it) || has(1, it));
             prop_assert_eq!(both.overlaps(&c), shared);
@@ -136,9 +139,9 @@ mod tests {
     #[test]
     fn a_key_set_with_too_many_hash_ranges_collapses_into_one_that_covers_them_all() {
         let mut grown = set([1]);
-        grown.join(&set((5..).step_by(2).take(MAX_RANGES)));
+        grown.union_with(&set((5..).step_by(2).take(MAX_RANGES)));
         assert_eq!(grown.ranges[..], [(1, 3 + 2 * MAX_RANGES as u64)]);
-        grown.join(&KeySet::all());
+        grown.union_with(&KeySet::all());
         assert_eq!(grown, KeySet::all());
     }
 

@@ -27,13 +27,13 @@ const ABBREVIATION_KEPT_BYTES: usize = 1024;
 /// Returns the member in `name` if the name needs an abbreviation under the key whose head row is `head`.
 #[inline]
 pub(crate) fn member_if_long<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Option<&'a [u8]> {
-    let is_long = head.len() + name.len() > MAX_ROW_KEY_BYTES && is_of_sorted_set(tag);
+    let is_long = head.len() + name.len() > MAX_ROW_KEY_BYTES && is_sorted_set_tag(tag);
     name.get(PREFIX_BYTES..).filter(|_| is_long)
 }
 
 /// Returns the name under which an element or its index row is stored.
 #[inline]
-pub(crate) fn stored_name<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Cow<'a, [u8]> {
+pub(crate) fn stored_element_name<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Cow<'a, [u8]> {
     match member_if_long(head, tag, name).zip(name.get(..PREFIX_BYTES + ABBREVIATION_KEPT_BYTES)) {
         Some((member, kept)) => [kept, digest(&SHA256, member).as_ref()].concat().into(),
         None => name.into(),
@@ -43,7 +43,7 @@ pub(crate) fn stored_name<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Cow<'
 /// Returns the row key of the element `name`.
 #[inline]
 pub(crate) fn element_row_key(head: &[u8], tag: RowTag, name: &[u8]) -> Bytes {
-    RowKey::element(head, tag, &stored_name(head, tag, name))
+    RowKey::element(head, tag, &stored_element_name(head, tag, name))
 }
 
 /// Appends `member` to the scores in its cell that lack it.
@@ -68,7 +68,7 @@ pub(crate) fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
 pub(crate) fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     let mut name = RowKey::element_of(row);
     if name.len() == PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN
-        && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_of_sorted_set(tag))
+        && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_sorted_set_tag(tag))
         && let Some(member) = member_stored_in_cell(&cell)
     {
         name = [&name[..PREFIX_BYTES], &member[..]].concat().into();
@@ -80,6 +80,6 @@ pub(crate) fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     Element { name, cell }
 }
 
-fn is_of_sorted_set(tag: RowTag) -> bool {
+fn is_sorted_set_tag(tag: RowTag) -> bool {
     tag == Kind::Zset.tag() || tag == RowTag::ZSET_INDEX
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
-use super::summarize::{TouchedRow, index_row_of, indexed_element_row, without_tombstoned};
+use super::summarize::{TouchedRow, element_key_of_index_row, index_row_of, without_tombstoned};
 use super::view::{Fault, RowSource};
 use crate::base::kind::{RowRole, RowTag};
 use crate::causality::{Cell, Clock};
@@ -36,7 +36,7 @@ pub fn index_updates_for_key(
         while let Some(first) = from {
             let (rows, next) = row_source.range(&first, &end, PAGE_ROWS)?;
             for (row, cell) in rows {
-                if !indexed_element_row(head, &row, &cell)
+                if !element_key_of_index_row(head, &row, &cell)
                     .is_some_and(|element| changes.contains(&element))
                 {
                     rebuilt.extend(repairs_for_index_row(row_source, &row, range_tombstone)?);
@@ -61,7 +61,7 @@ pub(crate) fn repairs_for_index_row(
         return Ok(Vec::new());
     };
     let index = row_source.read_row(row)?;
-    let Some(element) = indexed_element_row(&head, row, &index) else {
+    let Some(element) = element_key_of_index_row(&head, row, &index) else {
         return Ok(Vec::new());
     };
     let clears: Vec<&Clock> = range_tombstone.into_iter().collect();

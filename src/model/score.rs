@@ -35,12 +35,12 @@ pub(crate) fn normalize_zero(score: f64) -> f64 {
 }
 
 /// Encodes a score as a member's stored value.
-pub fn to_value(score: f64) -> Bytes {
+pub fn to_stored_bytes(score: f64) -> Bytes {
     Bytes::copy_from_slice(&normalize_zero(score).to_be_bytes())
 }
 
 /// Decodes the score in a member's stored value.
-pub fn from_value(value: &[u8]) -> f64 {
+pub fn from_stored_bytes(value: &[u8]) -> f64 {
     let score = value.first_chunk().copied().map_or(0.0, f64::from_be_bytes);
     if score.is_nan() { 0.0 } else { score }
 }
@@ -51,7 +51,7 @@ impl VisibleRow<'_> {
         let winner = self
             .winning_sibling()
             .map(|(_, value)| value.data.inline_bytes());
-        score_of(self.versions(), winner.map(|data| from_value(data)))
+        score_of(self.versions(), winner.map(|data| from_stored_bytes(data)))
     }
 }
 
@@ -66,7 +66,7 @@ mod tests {
         fn score_encoding_preserves_order_and_round_trips(a: f64, b: f64) {
             prop_assume!(!a.is_nan() && !b.is_nan());
             prop_assert_eq!(to_sort_key(a).cmp(&to_sort_key(b)), a.partial_cmp(&b).unwrap());
-            prop_assert_eq!((from_sort_key(to_sort_key(a)), from_value(&to_value(a))), (a, a));
+            prop_assert_eq!((from_sort_key(to_sort_key(a)), from_stored_bytes(&to_stored_bytes(a))), (a, a));
         }
     }
 

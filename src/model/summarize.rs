@@ -57,7 +57,7 @@ pub fn updated_key_summary(
         let after = without_tombstoned(&change.after, &fresh);
         let part = summary.kind_summary_mut(kind);
         let name = RowKey::tag_and_element(row).map_or(&[][..], |(_, name)| name);
-        summarize_row_change(part, *tag, name, &before, &after);
+        apply_row_change_to_summary(part, *tag, name, &before, &after);
         part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
     }
     for part in &summary.parts {
@@ -96,7 +96,7 @@ pub fn add_row_to_summary(
         && let Some(kind) = tag.kind()
     {
         let part = summary.kind_summary_mut(kind);
-        summarize_row_change(part, tag, name, &Cell::default(), cell);
+        apply_row_change_to_summary(part, tag, name, &Cell::default(), cell);
         part.digest ^= hash(row, cell);
     }
 }
@@ -131,7 +131,7 @@ pub fn index_row_of(head: &[u8], tag: RowTag, row: &[u8], cell: &Cell) -> Option
     let name = match index {
         RowTag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
         RowTag::STREAM_PENDING => {
-            stream_pel_index_name(name, visible.winning_sibling()?.1.data.inline_bytes())?
+            pel_entry_to_index_name(name, visible.winning_sibling()?.1.data.inline_bytes())?
         }
         _ => [
             &to_sort_key(visible.score()).to_be_bytes(),
@@ -143,12 +143,12 @@ pub fn index_row_of(head: &[u8], tag: RowTag, row: &[u8], cell: &Cell) -> Option
         |version: &&Version| matches!(version.payload, Payload::Value(_) | Payload::Share(_));
     let stands_for = cell.versions().iter().filter(says).map(|version| {
         // The index row of a long member repeats the value, which holds the member.
-        let value = version.payload.text().map(StringData::inline_bytes);
+        let value = version.payload.value_data().map(StringData::inline_bytes);
         let long = value.filter(|it| index == RowTag::ZSET_INDEX && it.len() > SCORE_BYTES);
         Version {
             dot: version.dot,
             stamp: version.stamp,
-            payload: Payload::Value(Value::plain(long.cloned().unwrap_or_default())),
+            payload: Payload::Value(Value::without_expiry(long.cloned().unwrap_or_default())),
         }
     });
     Some((RowKey::element(head, index, &name), stands_for.collect()))
@@ -161,7 +161,7 @@ pub(crate) const PENDING_ROW: u8 = 3;
 const ID_BYTES: usize = 16;
 
 /// Returns the name of the index row of a pending entry: group, consumer (from the start of the row's value), then the id.
-fn stream_pel_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
+fn pel_entry_to_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let (group, id) = name
         .strip_prefix(&[PENDING_ROW])?
         .split_last_chunk::<ID_BYTES>()?;
@@ -169,8 +169,8 @@ fn stream_pel_index_name(name: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     Some([group, data.get(..2 + len)?, id].concat())
 }
 
-/// Inverts [`stream_pel_index_name`]: returns the row name of the pending entry that an index row refers to.
-fn stream_pel_entry_name(index: &[u8]) -> Option<Vec<u8>> {
+/// Inverts [`pel_entry_to_index_name`]: returns the row name of the pending entry that an index row refers to.
+fn pel_index_to_entry_name(index: &[u8]) -> Option<Vec<u8>> {
     let len = usize::from(u16::from_be_bytes(*index.first_chunk()?));
     let (_, id) = index.split_last_chunk::<ID_BYTES>()?;
     Some([&[PENDING_ROW][..], index.get(..2 + len)?, id].concat())
@@ -183,7 +183,7 @@ pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, name: &[u8]) {
 }
 
 /// Returns the row key of the element that an index row refers to.
-pub(crate) fn indexed_element_row(head: &[u8], index: &[u8], cell: &Cell) -> Option<Bytes> {
+pub(crate) fn element_key_of_index_row(head: &[u8], index: &[u8], cell: &Cell) -> Option<Bytes> {
     let (tag, place) = RowKey::tag_and_element(index)?;
     // Get the element's name by skipping the score or deadline by which the index is sorted. Both take `SCORE_BYTES`.
     let named = || place.get(SCORE_BYTES..);
@@ -194,7 +194,7 @@ pub(crate) fn indexed_element_row(head: &[u8], index: &[u8], cell: &Cell) -> Opt
             long_member::element_row_key(head, Kind::Zset.tag(), &name)
         }
         RowTag::STREAM_PENDING => {
-            RowKey::element(head, RowTag::STREAM_SIDE, &stream_pel_entry_name(place)?)
+            RowKey::element(head, RowTag::STREAM_SIDE, &pel_index_to_entry_name(place)?)
         }
         _ => RowKey::element(head, Kind::Hash.tag(), named()?),
     })
@@ -231,7 +231,7 @@ impl RowContribution {
 }
 
 /// Updates a collection's summary, except its digest, for a change to one row.
-pub(super) fn summarize_row_change(
+pub(super) fn apply_row_change_to_summary(
     summary: &mut KindSummary,
     tag: RowTag,
     name: &[u8],

@@ -63,14 +63,18 @@ pub trait ReadText {
     fn source(&mut self) -> &mut dyn RowSource;
 
     /// Reads a small range of a value, clamped to the value's length.
-    fn read_part(&mut self, text: &StringData, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_small_string_range(
+        &mut self,
+        text: &StringData,
+        range: Range<usize>,
+    ) -> Result<Bytes, Fault> {
         let range = range.start.min(text.len())..range.end.min(text.len());
-        match text.large() {
+        match text.as_large() {
             _ if range.is_empty() => Ok(Bytes::new()),
             Some(LargeString::Paged(paged)) => self.source().read_pages(paged, range),
             Some(LargeString::Edited(edited)) => {
                 let base = edited.base.as_ref();
-                let below = base.map(|(_, base)| self.read_part(base, range.clone()));
+                let below = base.map(|(_, base)| self.read_small_string_range(base, range.clone()));
                 Ok(apply_edits_to_range(edited, below.transpose()?, range))
             }
             _ => Ok(text.read(range)?),
@@ -81,56 +85,63 @@ pub trait ReadText {
     ///
     /// # Errors
     /// [`Fault::NoMemory`] if the buffer does not fit the budget for in-flight data.
-    fn read_text(&mut self, text: &StringData, range: Range<usize>) -> Result<Bytes, Fault> {
+    fn read_string_range(
+        &mut self,
+        text: &StringData,
+        range: Range<usize>,
+    ) -> Result<Bytes, Fault> {
         let range = range.start.min(text.len())..range.end.min(text.len());
-        let (part, budget) = (self.source().size_thresholds().part, self.source().budget());
-        if text.large().is_none() || range.len() <= part {
-            return self.read_part(text, range);
+        let (part, budget) = (
+            self.source().size_thresholds().part,
+            self.source().memory_budget(),
+        );
+        if text.as_large().is_none() || range.len() <= part {
+            return self.read_small_string_range(text, range);
         }
         read_into_buffer(range, part, budget.as_ref(), |part| {
-            self.read_part(text, part)
+            self.read_small_string_range(text, part)
         })
     }
 
     /// Loads all bytes of a value.
-    fn load_text(&mut self, text: &StringData) -> Result<Bytes, Fault> {
+    fn load_whole_string(&mut self, text: &StringData) -> Result<Bytes, Fault> {
         match text {
             StringData::Whole(bytes) => Ok(bytes.clone()),
-            large => self.read_text(large, 0..large.len()),
+            large => self.read_string_range(large, 0..large.len()),
         }
     }
 
     /// Returns the cell with all its large values loaded into memory.
-    fn load_cell(&mut self, mut cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
+    fn load_large_values(&mut self, mut cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         if cell.has_large_value() {
             for text in Arc::make_mut(&mut cell).value_data_mut() {
-                *text = self.load_text(text)?.into();
+                *text = self.load_whole_string(text)?.into();
             }
         }
         Ok(cell)
     }
 
     /// Loads the large values of an element row. A head row is returned unchanged, because few commands need its bytes.
-    fn load_element(&mut self, row: &[u8], cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
+    fn load_values_if_element(&mut self, row: &[u8], cell: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         if cell.has_large_value() && !RowKey::is_head(row) {
-            self.load_cell(cell)
+            self.load_large_values(cell)
         } else {
             Ok(cell)
         }
     }
 
     /// Loads the large values of several element rows.
-    fn load_elements(&mut self, rows: &mut [(Bytes, Arc<Cell>)]) -> Result<(), Fault> {
+    fn load_values_of_elements(&mut self, rows: &mut [(Bytes, Arc<Cell>)]) -> Result<(), Fault> {
         for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large_value()) {
-            *cell = self.load_element(row, cell.clone())?;
+            *cell = self.load_values_if_element(row, cell.clone())?;
         }
         Ok(())
     }
 
     /// Returns a snapshot of the value that can be read after the region's lock is released.
     fn open_snapshot_of(&mut self, text: &StringData) -> Result<StringData, Fault> {
-        match text.large() {
-            Some(LargeString::Paged(paged)) => self.source().open_pages(paged),
+        match text.as_large() {
+            Some(LargeString::Paged(paged)) => self.source().open_pages_snapshot(paged),
             Some(LargeString::Edited(edited)) => {
                 let base = edited
                     .base

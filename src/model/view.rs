@@ -97,7 +97,7 @@ pub trait RowSource {
     }
 
     /// Returns the first or last row with `row_prefix`, if it is cached.
-    fn cached_end_row(
+    fn first_or_last_row_if_cached(
         &mut self,
         _row_prefix: &[u8],
         _from_back: bool,
@@ -133,7 +133,7 @@ pub trait RowSource {
     }
 
     /// Opens a snapshot of a paged value, which later writes do not affect.
-    fn open_pages(&mut self, _paged: &PagedString) -> Result<StringData, Fault> {
+    fn open_pages_snapshot(&mut self, _paged: &PagedString) -> Result<StringData, Fault> {
         Err(Fault::Store(NO_PAGES.into()))
     }
 
@@ -143,12 +143,12 @@ pub trait RowSource {
     }
 
     /// Returns the memory budget to which loaded large values are charged.
-    fn budget(&self) -> Option<Arc<Budget>> {
+    fn memory_budget(&self) -> Option<Arc<Budget>> {
         None
     }
 
     /// Returns the region's clock for a head row that has been read. Deleting a collection uses it as the range tombstone.
-    fn clock(&self, head: &[u8]) -> Clock;
+    fn region_clock(&self, head: &[u8]) -> Clock;
 
     /// Locks another region for a [multi-region draft](super::Draft::allow_any_region), and returns its actor and dot counter.
     fn lock_region(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
@@ -192,17 +192,17 @@ pub trait RowSource {
     }
 
     /// Returns the size limits of Redis' compact encodings.
-    fn compact_limits(&self) -> CompactLimits {
+    fn compact_encoding_limits(&self) -> CompactLimits {
         CompactLimits::default()
     }
 
     /// Returns a key's last access time and access frequency, if they are tracked.
-    fn usage(&self, _db: Db, _key: &[u8], _now: u64) -> KeyUsage {
+    fn key_access_stats(&self, _db: Db, _key: &[u8], _now: u64) -> KeyUsage {
         KeyUsage::default()
     }
 
     /// Sets a key's access frequency under an LFU eviction policy, and otherwise its last access time.
-    fn restore_usage(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
+    fn set_key_access_stats(&self, _db: Db, _key: &[u8], _now: u64, _usage: KeyUsage) {}
 }
 
 /// Concatenates the pages that `read` returns. Each page names the start of the next one.
@@ -286,7 +286,7 @@ impl<'a> View<'a> {
     /// Returns the signed causal context for a client that has read `cell` under `key`.
     pub fn signed_causal_context(&self, key: &[u8], cell: &Cell) -> String {
         let more = cell.summary().is_some_and(|it| !it.parts.is_empty());
-        let clear = more.then(|| self.row_source.clock(&RowKey::head(self.db, key)));
+        let clear = more.then(|| self.row_source.region_clock(&RowKey::head(self.db, key)));
         let context = Context::from_versions(cell.versions());
         Context { clear, ..context }.sign_and_encode(self.sealer, self.db, key)
     }
@@ -317,14 +317,15 @@ impl<'a> View<'a> {
         self.has_met_expired
     }
 
-    pub fn usage(&self, key: &[u8]) -> KeyUsage {
-        self.row_source.usage(self.db, key, self.moment.now)
+    pub fn key_access_stats(&self, key: &[u8]) -> KeyUsage {
+        self.row_source
+            .key_access_stats(self.db, key, self.moment.now)
     }
 
     /// Like [`View::string`], but loads all bytes.
     pub fn string_bytes(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let text = self.string(key)?;
-        text.map(|text| self.load_text(&text)).transpose()
+        text.map(|text| self.load_whole_string(&text)).transpose()
     }
 
     /// Returns the string at `key`, if it exists. The bytes of a large value are not loaded.
@@ -363,7 +364,7 @@ impl<'a> View<'a> {
     /// Returns a copy of the visible string values of `key` with their deadlines.
     pub fn visible_values(&mut self, key: &[u8]) -> Result<Option<VisibleValues>, Fault> {
         let cell = self.cell(key)?;
-        let loaded = self.load_cell(cell)?;
+        let loaded = self.load_large_values(cell)?;
         Ok(VisibleValues::from_cell(&loaded, self.now()))
     }
 }

@@ -45,7 +45,7 @@ impl<'a> VisibleRow<'a> {
         let seen = cancelled_by_versions(versions.iter());
         let unexpired = versions
             .iter()
-            .filter(|it| !end.has_expired_write(it.stamp, versions, now));
+            .filter(|it| !end.is_write_expired(it.stamp, versions, now));
         visible.shares = net_total(unexpired, &seen);
         (visible.winner.is_some() || visible.shares.is_some()).then_some(visible)
     }
@@ -62,7 +62,7 @@ impl<'a> VisibleRow<'a> {
         row.iter()
             .filter_map(move |version| match &version.payload {
                 Payload::Value(value)
-                    if !value_deadline(version, value, row).has_expired_write(
+                    if !value_deadline(version, value, row).is_write_expired(
                         version.stamp,
                         row,
                         now,
@@ -100,7 +100,7 @@ impl<'a> VisibleRow<'a> {
             shares.any(|(_, share)| share.reached.is_some())
         };
         match (self.winner, self.shares) {
-            (_, Some(_)) if of_score() => score::to_value(self.score()).into(),
+            (_, Some(_)) if of_score() => score::to_stored_bytes(self.score()).into(),
             (Some((_, value)), None) => value.data.clone(),
             (None, shares) => spelled(shares.unwrap_or(0)),
             (Some((_, value)), Some(shares)) => match parse_i64(value.data.inline_bytes()) {

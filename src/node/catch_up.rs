@@ -108,7 +108,7 @@ impl CatchUp {
             if self.core.replica().identity().is_actor_suspended()
                 || self.members.take_disk_outdated_flag()
             {
-                if !self.leave_quorums_until_caught_up().await {
+                if !self.try_become_amnesiac().await {
                     sleep(POLL_INTERVAL).await;
                     continue;
                 }
@@ -125,7 +125,7 @@ impl CatchUp {
     }
 
     /// Takes a new actor id and stops counting in quorums, because a peer has shown that this node's disk is outdated.
-    async fn leave_quorums_until_caught_up(&self) -> bool {
+    async fn try_become_amnesiac(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and is excluded from quorums until it has caught up with the other nodes"
         );
@@ -180,7 +180,7 @@ impl CatchUp {
             return self.replace_unconfirmed_actor_id(progress).await;
         }
         let supported = self.core.terms().claimable_partitions(&coordinated).await;
-        let holds = self.core.terms().claim(&supported).await;
+        let holds = self.core.terms().claim_terms(&supported).await;
         self.pull_partitions(&coordinated, &holds, WorkPriority::CatchUp, progress)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
@@ -246,7 +246,7 @@ impl CatchUp {
                     continue;
                 }
                 if !self.is_recovered()
-                    && !takeover::copy_fences_and_intents(
+                    && !takeover::try_copy_fences_and_intents(
                         self.core.coordinator.step_engine(),
                         peer,
                         &partitions,
@@ -256,7 +256,10 @@ impl CatchUp {
                     away.insert(peer);
                     continue;
                 }
-                let pulled = self.core.sync_with(peer, &partitions, priority).await;
+                let pulled = self
+                    .core
+                    .pull_partitions_from(peer, &partitions, priority)
+                    .await;
 
                 if pulled.ended == Some(SyncError::Away) {
                     away.insert(peer);
@@ -345,7 +348,7 @@ impl CatchUp {
         }
         self.core.replica().identity().confirm_actor();
         if !self.core.replica().identity().is_amnesiac()
-            || !self.pull_from_stand_ins(progress).await
+            || !self.try_pull_from_all_live_peers(progress).await
         {
             return;
         }
@@ -355,7 +358,7 @@ impl CatchUp {
         );
         if !coordinator
             .terms()
-            .recover_granted_terms(&peers, &self.owned_or_pending_partitions())
+            .try_recover_granted_terms(&peers, &self.owned_or_pending_partitions())
             .await
         {
             return;
@@ -408,7 +411,7 @@ impl CatchUp {
                 .count();
             // After replacing a damaged store, require a response from an owner that counts in quorums. Otherwise owners that all
             // lost their data could sync with each other and consider themselves caught up.
-            let has_source = votes > 0 || !self.core.replica().damage().is_refilling();
+            let has_source = votes > 0 || !self.core.replica().known_damage().is_refilling();
             has_source
                 && (votes >= need
                     || owners
@@ -460,13 +463,19 @@ impl CatchUp {
     /// Pulls this node's partitions from all live members, which may hold data as stand-ins or former owners. Returns whether all
     /// pulls succeeded. If too few owners remain to recover from, returns false until every member has been pulled from,
     /// including those now down.
-    async fn pull_from_stand_ins(self: &Arc<Self>, progress: &mut RecoveryProgress) -> bool {
+    async fn try_pull_from_all_live_peers(
+        self: &Arc<Self>,
+        progress: &mut RecoveryProgress,
+    ) -> bool {
         let mine = self.owned_or_pending_partitions();
         for peer in self.core.live_peers_except(self.core.me) {
             if progress.stand_ins.contains(&peer) {
                 continue;
             }
-            let pulled = self.core.sync_with(peer, &mine, WorkPriority::Repair).await;
+            let pulled = self
+                .core
+                .pull_partitions_from(peer, &mine, WorkPriority::Repair)
+                .await;
             if pulled.ended.is_some() {
                 return false;
             }
@@ -506,12 +515,12 @@ impl CatchUp {
 
     /// Whether this node has caught up as far as possible, and counts in quorums. This can be true without the node being ready:
     /// while a member is down, peers may be unable to confirm that this node's actor id is safe to reuse.
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn is_caught_up_as_far_as_possible(&self) -> bool {
         let view = self.core.view();
         self.core.is_ready()
             || view.nodes.values().any(|standing| !standing.live)
                 && self.core.health().votes
-                && !self.core.replica().damage().affects_whole_store()
+                && !self.core.replica().known_damage().affects_whole_store()
                 && self.stale_and_unclaimed_partitions().0.is_empty()
     }
 
@@ -520,15 +529,15 @@ impl CatchUp {
         // A partition that has lost its other owners must not keep a returning node from the rest of its partitions.
         let is_orphaned = |at: &Partition| {
             let mut others = view.ring.owners(*at).iter().filter(|id| **id != view.me);
-            others.all(|id| !view.reaches(*id))
+            others.all(|id| !view.reaches_directly_or_by_relay(*id))
         };
-        let has_returned = self.was_ready.load(Ordering::Relaxed) && view.reaches_most_members();
+        let has_returned = self.was_ready.load(Ordering::Relaxed) && view.is_member_majority_live();
         let leases = self.core.coordinator.given_leases();
         let is_whole = self.is_recovered()
             && behind.iter().all(|at| has_returned && is_orphaned(at))
             && !leases.may_have_pre_restart_leases();
         self.was_ready.fetch_or(is_whole, Ordering::Relaxed);
-        if is_whole && !self.core.set_ready(true) {
+        if is_whole && !self.core.swap_ready_flag(true) {
             tracing::info!("This node has caught up and may coordinate its partitions");
             // Ping all peers, so that they agree at once on who coordinates.
             let this = self.clone();

@@ -41,7 +41,7 @@ impl CurrentNode {
     }
 
     /// Calls `react` at once, and again whenever the view may have changed, even across replacements of the node. Never returns.
-    pub(crate) async fn watch_view(&self, react: impl Fn(&Node)) {
+    pub(crate) async fn watch_view_forever(&self, react: impl Fn(&Node)) {
         loop {
             let replaced = self.replaced.notified();
             let node = self.get();

@@ -14,7 +14,7 @@ use crate::resp::Reply;
 /// The source of a node's status report, implemented by the server.
 pub(crate) trait StatusSource: Send + Sync {
     /// Returns the node's current status.
-    fn describe(&self) -> Reply;
+    fn build_status_report(&self) -> Reply;
 }
 
 /// Why a member's status is unavailable.
@@ -37,7 +37,7 @@ impl Node {
     /// Returns this node's status, or nil if no server is attached.
     pub(super) fn status_report(&self) -> Reply {
         let by: Option<Arc<dyn StatusSource>> = self.described_by.get().and_then(Weak::upgrade);
-        by.map_or(Reply::Nil, |by| by.describe())
+        by.map_or(Reply::Nil, |by| by.build_status_report())
     }
 
     /// Requests the status of every member, and returns the results by node id.

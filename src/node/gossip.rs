@@ -52,14 +52,16 @@ impl Gossip {
         let liveness = &self.liveness;
         while !self.core.is_stopping() {
             let others = self.core.peer_ids();
-            let (due, wait) = liveness.detector().due_pings(&others, liveness.now());
+            let (due, wait) = liveness
+                .detector()
+                .take_due_pings_and_next_wait(&others, liveness.now());
             for peer in due {
                 self.core.spawn(self.clone().ping(peer));
             }
             self.members.refresh_view(false);
             let questionable = liveness
                 .detector()
-                .due_indirect_probes(&others, liveness.now());
+                .take_due_indirect_probes(&others, liveness.now());
             for peer in questionable {
                 self.core
                     .spawn(liveness.clone().probe_via_random_peers(peer));
@@ -70,7 +72,7 @@ impl Gossip {
     }
 
     /// Sends extra pings when read leases need renewal.
-    pub(super) async fn lease_loop(self: Arc<Self>) {
+    pub(super) async fn read_lease_renewal_loop(self: Arc<Self>) {
         let leases = self.core.coordinator.leases();
         while !self.core.is_stopping() {
             let limit = self.core.options.failure_timeout;
@@ -107,7 +109,7 @@ impl Gossip {
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
         let leases = self.core.coordinator.leases().build_request(peer);
         let digest = self.members.digest();
-        let outlook = Some(self.ping_report());
+        let outlook = Some(self.build_ping_report());
         let assessment = self.leadership.assessment_to_send(peer);
         let request = Request::Cluster(ClusterRequest::Ping {
             digest,
@@ -142,7 +144,7 @@ impl Gossip {
                 self.members.refresh_view(false);
                 self.note_layout_mismatch(peer, digest.has_layout_mismatch(&theirs));
                 if theirs.members != digest.members {
-                    self.members.exchange_members(peer).await;
+                    self.members.try_exchange_members(peer).await;
                 }
             }
             Ok(Err(CallError::NotSent)) => self.liveness.mark_suspect(peer, SuspicionCause::Unsent),
@@ -154,7 +156,7 @@ impl Gossip {
     }
 
     /// Returns this node's uptime, and the members that it considers down or not ready.
-    pub(super) fn ping_report(&self) -> PingReport {
+    pub(super) fn build_ping_report(&self) -> PingReport {
         let view = self.core.view();
         let members = view.nodes.iter();
         let misses = members.filter(|(_, it)| !it.live || !it.health.ready);
@@ -178,7 +180,7 @@ impl Gossip {
         let misses = (peer_digest.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
-            .note_unavailable_report(peer, self.liveness.now(), misses);
+            .note_unavailable_reported_by(peer, self.liveness.now(), misses);
     }
 
     /// Estimates a peer's clock offset. Its clock showed `peer_now_ms` at some time since `ping_sent_ms`,
@@ -193,7 +195,7 @@ impl Gossip {
         // The peer read its clock at an unknown moment of the round trip, so only a range of clock offsets is known. Choose the
         // offset in that range that is closest to the previous estimate.
         let ahead_ms = known.unwrap_or(0).clamp(a.min(b), a.max(b));
-        let before = detector.note_clock_offset(peer, ahead_ms);
+        let before = detector.replace_clock_offset_ms(peer, ahead_ms);
         drop(detector);
         let limit = self.core.options.max_skew.as_millis() as u64;
         if ahead_ms.unsigned_abs() > limit

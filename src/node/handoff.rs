@@ -80,7 +80,7 @@ impl Handoff {
     }
 
     /// Delivers hints to all live owners concurrently, in order for each owner.
-    pub(super) async fn hint_loop(self: Arc<Self>) {
+    pub(super) async fn hint_delivery_loop(self: Arc<Self>) {
         let mut back_off = BackOff::new();
         while !self.core.is_stopping() {
             let stats = self.core.replica().hints().stats();
@@ -101,7 +101,7 @@ impl Handoff {
     }
 
     /// Waits until all hints for live owners are delivered, and returns the number of remaining hints.
-    pub(crate) async fn wait_for_hint_delivery(&self) -> u64 {
+    pub(crate) async fn drain_hints_and_count_remaining(&self) -> u64 {
         let (core, hints) = (&self.core, self.core.replica().hints());
         let is_done = || {
             let mut owners = hints.stats().into_iter();
@@ -159,7 +159,7 @@ impl Handoff {
             .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
             .collect();
         let coordinator = &self.core.coordinator;
-        let time_limit = timeouts::node::hint_delivery(coordinator.timeout());
+        let time_limit = timeouts::node::hint_delivery(coordinator.peer_timeout());
         let arrived = sent.into_iter().map(|(number, region, calls)| async move {
             // `calls` is empty if this node has become the region's only owner. The hint then counts as delivered, since this
             // node has already applied its delta.
@@ -192,7 +192,12 @@ impl Handoff {
             conditional: false,
         });
         to.into_iter()
-            .map(|peer| self.core.coordinator.transfers().call(peer, &request))
+            .map(|peer| {
+                self.core
+                    .coordinator
+                    .transfers()
+                    .call_peer_chunked_if_large(peer, &request)
+            })
             .collect()
     }
 
@@ -234,7 +239,7 @@ impl Handoff {
                     let began = Instant::now();
                     let forgotten = self.drop_if_unchanged(region, given.digest).await;
                     rests_until = Instant::now()
-                        + self.pause_after_region_drop(began.elapsed(), is_restoring());
+                        + self.pause_length_after_region_drop(began.elapsed(), is_restoring());
                     back_off.note_attempt(region, forgotten);
                 }
             }
@@ -244,13 +249,13 @@ impl Handoff {
 
     /// Returns how long handoff pauses after dropping a region, so that clients are not slowed down. The pause grows with the
     /// time that the drop took, and is zero if no clients could be delayed.
-    fn pause_after_region_drop(&self, drop_time: Duration, restoring: bool) -> Duration {
+    fn pause_length_after_region_drop(&self, drop_time: Duration, restoring: bool) -> Duration {
         if restoring {
             // Do not pause while a backup is being restored: the restore waits for the handoff, and would take seconds longer per
             // region.
             return Duration::ZERO;
         }
-        let slice = self.core.coordinator.throttle().current_rate();
+        let slice = self.core.coordinator.background_throttle().current_rate();
         if slice.foreground.is_some() && !self.core.partitions_where(ClusterView::owns).is_empty() {
             (drop_time * DROP_PAUSE_FACTOR).min(MAX_DROP_PAUSE)
         } else {
@@ -349,7 +354,7 @@ impl Handoff {
         progress: &mut HandoffProgress,
     ) {
         let time_limit =
-            timeouts::node::region_pull(self.core.coordinator.timeout(), progress.timeouts);
+            timeouts::node::region_pull(self.core.coordinator.peer_timeout(), progress.timeouts);
         let began = Instant::now();
         let left = owner_incarnations
             .iter()

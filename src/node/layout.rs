@@ -140,9 +140,9 @@ impl LayoutChanges {
     }
 
     /// Advances layout changes until the node stops.
-    pub(super) async fn layout_loop(self: Arc<Self>) {
+    pub(super) async fn layout_change_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
-            let pause = if self.advance_change() {
+            let pause = if self.advance_and_check_in_progress() {
                 CHANGE_POLL_INTERVAL
             } else {
                 IDLE_POLL_INTERVAL
@@ -152,14 +152,14 @@ impl LayoutChanges {
     }
 
     /// Publishes this node's progress, and advances the layout change if possible. Returns whether a change is in progress.
-    fn advance_change(self: &Arc<Self>) -> bool {
+    fn advance_and_check_in_progress(self: &Arc<Self>) -> bool {
         let mut membership = self.members.lock();
         self.note_transfer_start(&membership);
         let changing = membership.layouts.change_in_progress().is_some();
-        if !membership.is_present(self.core.me) {
+        if !membership.is_current_member(self.core.me) {
             return false;
         }
-        let founded = self.freeze_initial_layout(&mut membership);
+        let founded = self.freeze_initial_layout_if_due(&mut membership);
         if membership.has_provisional_layout() {
             return false;
         }
@@ -177,7 +177,7 @@ impl LayoutChanges {
         if version > before {
             tracing::info!("Layout {version} is in force");
         }
-        if !membership.is_present(self.core.me) {
+        if !membership.is_current_member(self.core.me) {
             self.leave_cluster();
             return false;
         }
@@ -190,7 +190,7 @@ impl LayoutChanges {
     /// Freezes the layout once the cluster holds its first data. From then on only a layout change
     /// replaces it, and a new node owns nothing until it has pulled its partitions. Returns whether
     /// this call froze it.
-    pub(super) fn freeze_initial_layout(&self, membership: &mut Membership) -> bool {
+    pub(super) fn freeze_initial_layout_if_due(&self, membership: &mut Membership) -> bool {
         let founds = membership.has_provisional_layout()
             && self.core.holds_data()
             && membership.current_members().count() > 1;
@@ -265,7 +265,7 @@ impl LayoutChanges {
             news = true;
         }
         let staged = membership.staged_edits();
-        let removed = |id: &NodeId| !membership.is_present(*id);
+        let removed = |id: &NodeId| !membership.is_current_member(*id);
         // This node joins the layout only after all peers know its health. Otherwise they would count it as unavailable, and find
         // too few of the new owners for a quorum.
         let has_met = self.liveness.now()
@@ -279,7 +279,7 @@ impl LayoutChanges {
         let due = |subject: &LayoutEditTarget| matches!(subject, LayoutEditTarget::Member(id) if removed(id) || joins(id));
         let due: Vec<LayoutEditTarget> = staged.into_iter().filter(due).collect();
         if !due.is_empty()
-            && let Ok(next) = membership.propose(&due)
+            && let Ok(next) = membership.propose_layout_change(&due)
         {
             log_proposal(&next);
             news = true;
@@ -307,13 +307,13 @@ impl LayoutChanges {
         for peer in self.core.random_live_peers(me, MAX_NOTIFIED_PEERS) {
             let this = self.clone();
             self.core.spawn(async move {
-                this.members.exchange_members(peer).await;
+                this.members.try_exchange_members(peer).await;
             });
         }
     }
 
     /// Pulls the partitions that layout changes assign to this node.
-    pub(super) async fn transfer_loop(self: Arc<Self>) {
+    pub(super) async fn partition_transfer_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let work = {
                 let membership = self.members.lock();
@@ -377,14 +377,15 @@ impl LayoutChanges {
         let coordinator = &self.core.coordinator;
         let syncs = coordinator.anti_entropy_puller();
         let has_intents =
-            takeover::copy_fences_and_intents(coordinator.step_engine(), owner, partitions).await;
+            takeover::try_copy_fences_and_intents(coordinator.step_engine(), owner, partitions)
+                .await;
         let mut pulled = syncs
             .sync_with(owner, partitions, WorkPriority::Repair)
             .await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
             let terms = coordinator.terms();
-            pulled.votes = terms.fetch_terms_from(owner, partitions).await == Some(true);
+            pulled.votes = terms.adopt_peer_terms_if_voting(owner, partitions).await == Some(true);
         }
         pulled
     }
@@ -400,7 +401,9 @@ impl LayoutChanges {
         // The partitions were pulled for the layout `target`. Record nothing if another proposed layout has replaced it
         // meanwhile.
         let is_same = *membership.latest_layout() == *target;
-        if !is_same || partitions.is_empty() || !membership.record_copied(self.core.me, partitions)
+        if !is_same
+            || partitions.is_empty()
+            || !membership.add_copied_partitions(self.core.me, partitions)
         {
             return false;
         }
@@ -554,7 +557,7 @@ impl LayoutChanges {
             }
             LayoutRequest::Replace { gone, by } => {
                 let place = membership
-                    .placement_of(*gone)
+                    .latest_placement(*gone)
                     .ok_or(LayoutError::NothingToReplace)?;
                 if membership.members.get(by).map(|it| membership.state_of(it))
                     != Some(MemberState::Up)
@@ -639,7 +642,7 @@ fn propose_layout(
     let mut wanted = membership.staged_edits();
     wanted.retain(|at| targets.is_empty() || targets.contains(at));
     if !wanted.is_empty() {
-        let proposed = membership.propose(&wanted)?;
+        let proposed = membership.propose_layout_change(&wanted)?;
         log_proposal(&proposed);
     } else if targets.is_empty() {
         return Err(LayoutError::NothingStaged);
@@ -654,7 +657,10 @@ fn log_proposal(target: &Layout) {
 
 /// Returns the weight and zone that a member is configured with.
 fn configured_placement(members: &Membership, node: NodeId) -> Result<Placement, LayoutError> {
-    let present = members.members.get(&node).filter(|it| it.is_present());
+    let present = members
+        .members
+        .get(&node)
+        .filter(|it| it.is_current_member());
     let member = present.ok_or(LayoutError::NotPresent)?;
     Ok(Placement {
         weight: member.weight,

@@ -143,7 +143,7 @@ impl Leadership {
     }
 
     /// Samples how long writes wait for this node's disk, so that peers can tell if it is slow.
-    pub(super) async fn disk_wait_loop(self: Arc<Self>) {
+    pub(super) async fn disk_wait_sampling_loop(self: Arc<Self>) {
         let (timeout, mut suspect_until) = (self.core.options.failure_timeout, Instant::now());
         while !self.core.is_stopping() {
             if !self.core.view().is_sole_member() {
@@ -212,7 +212,7 @@ impl Leadership {
             live: Vec::new(),
             state: &mut state,
         };
-        review.observe_peers();
+        review.update_live_and_slow_peers();
         review.demote_faulty_peers();
         review.update_own_demotion(self.is_long_operation_running());
         state.demotions.clone()
@@ -224,7 +224,7 @@ impl Leadership {
         if !view.all_support_demotions() {
             return Err(FailoverError::Unsupported);
         }
-        if !view.reaches_most_members() {
+        if !view.is_member_majority_live() {
             return Err(FailoverError::NoMajority);
         }
         let is_well = |node: &NodeId| {
@@ -254,12 +254,12 @@ impl Leadership {
                 return Err(FailoverError::Unfit);
             }
             Failover::To(node) => {
-                demotions.advance(node, DemotionPhase::Lifted);
+                demotions.advance_to_phase(node, DemotionPhase::Lifted);
                 demotions.demote(&co_owners(node), DemotionReason::Request, now_ms);
             }
             Failover::Reset => well
                 .iter()
-                .for_each(|node| demotions.advance(*node, DemotionPhase::Lifted)),
+                .for_each(|node| demotions.advance_to_phase(*node, DemotionPhase::Lifted)),
         }
         Ok(())
     }
@@ -272,7 +272,7 @@ impl Leadership {
             return;
         };
         // The views of a starting or isolated node say nothing about the cluster.
-        if !old.can_coordinate(from) || !new.can_coordinate(to) || !new.reaches_most_members() {
+        if !old.can_coordinate(from) || !new.can_coordinate(to) || !new.is_member_majority_live() {
             return;
         }
         let name = |node| {
@@ -304,7 +304,7 @@ impl Leadership {
         self.state.lock().last_change = Some(CoordinatorChange { at_ms, text });
     }
 
-    pub(crate) fn last_change(&self) -> Option<CoordinatorChange> {
+    pub(crate) fn last_coordinator_change(&self) -> Option<CoordinatorChange> {
         self.state.lock().last_change.clone()
     }
 }
@@ -322,7 +322,7 @@ struct DemotionReview<'a> {
 }
 
 impl DemotionReview<'_> {
-    fn observe_peers(&mut self) {
+    fn update_live_and_slow_peers(&mut self) {
         let (me, state) = (self.core.me, &mut *self.state);
         let is_live = |node: &NodeId| *node != me && self.detector.is_live(*node, self.now);
         self.live = self.view.nodes.keys().copied().filter(is_live).collect();
@@ -344,7 +344,7 @@ impl DemotionReview<'_> {
             if self.state.demotions.active_demotion_reason(peer).is_some() {
                 continue;
             }
-            if let Some(reason) = self.absence_reason(peer)
+            if let Some(reason) = self.reason_to_demote_absent_peer(peer)
                 && self.is_majority(1 + self.count_unavailable_reports(peer))
             {
                 self.demote(peer, reason);
@@ -358,7 +358,7 @@ impl DemotionReview<'_> {
 
     /// Returns why a peer that was ready is away. One that has not restarted says so itself if it is no longer ready: its reports
     /// may overtake each other, so an old one proves nothing.
-    fn absence_reason(&self, peer: NodeId) -> Option<DemotionReason> {
+    fn reason_to_demote_absent_peer(&self, peer: NodeId) -> Option<DemotionReason> {
         let was_ready_in = *self.state.seen_ready.get(&peer)?;
         let has_restarted = self.view.nodes.get(&peer)?.member.incarnation > was_ready_in;
         if self.live.contains(&peer) {
@@ -402,12 +402,12 @@ impl DemotionReview<'_> {
         let stalled = self
             .state
             .stall
-            .track_duration(waits.then_some(committed), self.now);
-        let is_cut_off = self.is_cut_off();
+            .update_time_in_state(waits.then_some(committed), self.now);
+        let is_cut_off = self.is_cut_off_from_owner_majority();
         let cut_off = self
             .state
             .cut_off
-            .track_duration(is_cut_off.then_some(()), self.now);
+            .update_time_in_state(is_cut_off.then_some(()), self.now);
         let peers = self.view.nodes.keys();
         let ahead_ms: Vec<i64> = peers
             .filter_map(|it| self.detector.clock_offset_ms(*it))
@@ -428,7 +428,7 @@ impl DemotionReview<'_> {
 
     /// Returns whether this node lacks a majority of some partition's owners only because of its own links: enough of them ping
     /// it, or respond to a third node.
-    fn is_cut_off(&self) -> bool {
+    fn is_cut_off_from_owner_majority(&self) -> bool {
         let (view, me) = (self.view, self.core.me);
         if self.live.len() + 1 == view.nodes.len() || !self.state.was_ready {
             return false;
@@ -462,7 +462,7 @@ impl DemotionReview<'_> {
             DemotionReason::Unreachable | DemotionReason::CutOff | DemotionReason::StalledDisk
         );
         if std::mem::replace(&mut self.state.caught_up_for, number) != number && missed_writes {
-            self.core.catch_up_again();
+            self.core.request_catch_up();
         }
         // A single broken link does not keep a node sick, but it does keep it from getting its role back.
         let complaints = self
@@ -472,13 +472,15 @@ impl DemotionReview<'_> {
         let well_for = self
             .state
             .recovery
-            .track_duration(is_well.then_some(number), self.now);
+            .update_time_in_state(is_well.then_some(number), self.now);
         // The demotion of a slow node can reach it before the complaints that caused it.
         let is_settled =
             reason != DemotionReason::Slow || well_for >= Some(self.core.options.failure_timeout);
         if is_well && is_settled {
             tracing::info!("This node is well again");
-            self.state.demotions.advance(me, DemotionPhase::Recovered);
+            self.state
+                .demotions
+                .advance_to_phase(me, DemotionPhase::Recovered);
         }
     }
 
@@ -491,7 +493,7 @@ impl DemotionReview<'_> {
         let well_for = self
             .state
             .recovery
-            .track_duration(is_well.then_some(number), self.now);
+            .update_time_in_state(is_well.then_some(number), self.now);
         // A restart mends most faults, so the first one needs no probation.
         let strikes = match own.reason {
             DemotionReason::Request => return,
@@ -501,8 +503,10 @@ impl DemotionReview<'_> {
                 .saturating_sub((self.state.restarted_after == number).into()),
         };
         let probation = timeouts::node::probation(self.core.options.failure_timeout, strikes);
-        if well_for >= Some(probation) && self.view.shares_coordinator_load(me) {
-            self.state.demotions.advance(me, DemotionPhase::Lifted);
+        if well_for >= Some(probation) && self.view.normally_coordinates_some_not_all(me) {
+            self.state
+                .demotions
+                .advance_to_phase(me, DemotionPhase::Lifted);
         }
     }
 

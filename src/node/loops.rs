@@ -63,7 +63,7 @@ impl PeriodicJobs {
                 && self.reaping.load(Ordering::Relaxed)
                 && coordinator
                     .reaper()
-                    .delete_expired_key_batch(self.core.options.max_skew)
+                    .reap_batch_and_check_for_more(self.core.options.max_skew)
                     .await;
             sleep(if is_behind {
                 Duration::from_millis(1)
@@ -75,7 +75,7 @@ impl PeriodicJobs {
     }
 
     /// Removes the rows that range tombstones hide.
-    pub(super) async fn purge_loop(self: Arc<Self>) {
+    pub(super) async fn purge_deleted_rows_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         while !self.core.is_stopping() {
             turn = turn.wrapping_add(1);
@@ -205,7 +205,7 @@ impl PeriodicJobs {
     pub(super) async fn background_throttle_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(INTERVAL).await;
-            self.core.coordinator.throttle().recompute_rate();
+            self.core.coordinator.background_throttle().recompute_rate();
         }
     }
 
@@ -215,7 +215,7 @@ impl PeriodicJobs {
             let has_more = if self.core.replica().reclaimer().has_space_to_reclaim() {
                 let turn = self
                     .core
-                    .run_blocking_on_replica(|it| it.reclaimer().reclaim_space());
+                    .run_blocking_on_replica(|it| it.reclaimer().reclaim_next_space_batch());
                 turn.await.unwrap_or(Ok(false))
             } else {
                 Ok(false)
@@ -232,7 +232,7 @@ impl PeriodicJobs {
     }
 
     /// Reports the regions in which large commands or transfers are progressing, so that peers extend their timeouts.
-    pub(super) async fn progress_report_loop(self: Arc<Self>) {
+    pub(super) async fn report_long_work_progress_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
             let regions = coordinator

@@ -160,7 +160,7 @@ impl Members {
         let mut detector = self.liveness.detector();
         for (id, former) in &before.members {
             match members.members.get(id) {
-                Some(member) if !member.is_present() => detector.forget(*id),
+                Some(member) if !member.is_current_member() => detector.forget(*id),
                 Some(member) if member.incarnation > former.incarnation => {
                     detector.note_restart(*id)
                 }
@@ -174,13 +174,13 @@ impl Members {
     /// example because the clock was set back, the node takes a still higher one.
     fn reconcile_own_record(&self, members: &mut Membership, own_record: Option<Member>) {
         // Do nothing if this node has left the cluster voluntarily, since it is already shutting down.
-        let own_record = own_record.filter(Member::is_present);
+        let own_record = own_record.filter(Member::is_current_member);
         let (Some(own_record), Some(recorded)) =
             (own_record, members.members.get_mut(&self.core.me))
         else {
             return;
         };
-        if !recorded.is_present() {
+        if !recorded.is_current_member() {
             self.end_own_membership(&removal_message(self.core.me));
         } else if recorded.incarnation > own_record.incarnation {
             let is_here = recorded.peer_port == own_record.peer_port
@@ -209,7 +209,7 @@ impl Members {
     }
 
     /// Sets this node's previous incarnation as read from disk; 0 on the first start.
-    pub(crate) fn set_last_incarnation(&self, last_incarnation: u64) {
+    pub(crate) fn set_previous_incarnation(&self, last_incarnation: u64) {
         self.last_incarnation
             .store(last_incarnation, Ordering::Relaxed);
     }
@@ -289,7 +289,7 @@ impl Members {
     }
 
     pub(super) fn was_removed(&self, id: NodeId) -> bool {
-        self.lock().members.get(&id).map(Member::is_present) == Some(false)
+        self.lock().members.get(&id).map(Member::is_current_member) == Some(false)
     }
 
     /// Returns why this node's membership ended, or `None` while it is a member.
@@ -326,7 +326,7 @@ impl Members {
             self.merge_membership(&next);
             return Ok(AdmitOutcome::Known(member.incarnation));
         }
-        let may_hold_data = self.may_hold_data().await;
+        let may_hold_data = self.any_member_may_hold_data().await;
         next = self.membership();
         if let Some(other) = next.member_named(&newcomer.name) {
             let id = other.id;
@@ -372,7 +372,7 @@ impl Members {
         newcomer: &Member,
     ) -> Result<Option<String>, HandshakeRefusal> {
         let (id, incarnation, at) = (member.id, member.incarnation, member.peer_addr());
-        if !member.is_present() {
+        if !member.is_current_member() {
             return Ok(Some(removal_message(id)));
         }
         if newcomer.incarnation == incarnation || newcomer.peer_addr() == at {
@@ -395,12 +395,13 @@ impl Members {
     }
 
     /// Whether any member may hold data. An unresponsive member is assumed to hold some.
-    async fn may_hold_data(&self) -> bool {
+    async fn any_member_may_hold_data(&self) -> bool {
         if self.core.holds_data() || !self.membership().has_provisional_layout() {
             return true;
         }
         let peers = self.core.peer_ids().into_iter();
-        let exchanged = join_all(peers.map(|peer| self.await_member(peer))).await;
+        let exchanged =
+            join_all(peers.map(|peer| self.try_exchange_members_with_retry(peer))).await;
         exchanged.contains(&false)
             || self.core.holds_data()
             || !self.membership().has_provisional_layout()
@@ -408,9 +409,9 @@ impl Members {
 
     /// Exchanges memberships with a peer, with retries since a new member may not be listening yet. Returns whether that
     /// succeeded.
-    async fn await_member(&self, peer: NodeId) -> bool {
+    async fn try_exchange_members_with_retry(&self, peer: NodeId) -> bool {
         let asking = async {
-            while !self.exchange_members(peer).await {
+            while !self.try_exchange_members(peer).await {
                 sleep(timeouts::node::NEW_MEMBER_RETRY).await;
             }
         };
@@ -460,7 +461,7 @@ impl Members {
             opinion.get(&id).copied().unwrap_or_default()
         });
         let epoch = if members_changed {
-            epoch_of(&membership, &old)
+            ownership_epoch_for(&membership, &old)
         } else {
             old.epoch.clone()
         };
@@ -569,13 +570,13 @@ impl Members {
 
     /// Exchanges memberships with several peers concurrently. Returns the peers that responded.
     pub(super) async fn exchange_members_with_all(&self, peers: Vec<NodeId>) -> Vec<NodeId> {
-        let exchange = |peer| async move { self.exchange_members(peer).await.then_some(peer) };
+        let exchange = |peer| async move { self.try_exchange_members(peer).await.then_some(peer) };
         let responders = join_all(peers.into_iter().map(exchange)).await;
         responders.into_iter().flatten().collect()
     }
 
     /// Exchanges memberships with a peer. Returns whether the peer responded.
-    pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
+    pub(super) async fn try_exchange_members(&self, peer: NodeId) -> bool {
         let request = Request::Cluster(ClusterRequest::Members(self.membership()));
         let Some(Response::Members(theirs)) = self.core.call_peer(peer, request).await else {
             return false;
@@ -613,7 +614,12 @@ impl Members {
         past.retain(|epoch| epoch.strong_count() > 0);
         // Also wait until the read leases that this node granted have expired. A removed node that is unaware of the new layout
         // could otherwise still use one to serve stale reads.
-        past.is_empty() && !self.core.coordinator.given_leases().has_unexpired()
+        past.is_empty()
+            && !self
+                .core
+                .coordinator
+                .given_leases()
+                .may_have_unexpired_leases()
     }
 
     /// Locks the membership. After changing it, the caller must store it (`store_membership`), unlock, and update the view (`refresh_view`).
@@ -644,7 +650,7 @@ fn removal_message(id: NodeId) -> String {
 }
 
 /// Returns the partition ownership for this membership, reusing the epoch of `old` if ownership is unchanged.
-fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
+fn ownership_epoch_for(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
     let epoch = OwnershipEpoch::new(membership.current_owners(), Some(&old.epoch));
     if epoch == *old.epoch {
         old.epoch.clone()

@@ -41,7 +41,11 @@ impl MissedUpdates {
 
     /// Records that the rows in `newly_missed` have missed an earlier update, and so must be fetched from a peer. Returns the
     /// rows of `delta` that await such a fetch, including those recorded by earlier calls.
-    pub(super) fn note_missed_rows(&self, delta: &Delta, newly_missed: Vec<Bytes>) -> Vec<Bytes> {
+    pub(super) fn note_and_list_rows_to_fetch(
+        &self,
+        delta: &Delta,
+        newly_missed: Vec<Bytes>,
+    ) -> Vec<Bytes> {
         let mut open = self.open.lock();
         if newly_missed.is_empty() && open.is_empty() {
             return newly_missed;
@@ -62,17 +66,19 @@ impl MissedUpdates {
 
 impl Node {
     /// Fetches rows with missed updates from a peer. Returns whether all fetches succeeded.
-    pub(super) async fn fetch_missed_updates(
+    pub(super) async fn try_fetch_missed_updates(
         &self,
         from: NodeId,
         region: Region,
         rows: Vec<Bytes>,
     ) -> bool {
-        let fetches = rows.into_iter().map(|it| self.fetch_row(from, region, it));
+        let fetches = rows
+            .into_iter()
+            .map(|it| self.try_fetch_missed_row(from, region, it));
         join_all(fetches).await.into_iter().all(|filled| filled)
     }
 
-    async fn fetch_row(&self, from: NodeId, region: Region, row: Bytes) -> bool {
+    async fn try_fetch_missed_row(&self, from: NodeId, region: Region, row: Bytes) -> bool {
         let fetching = async {
             let _place = self.missed_updates.places.acquire().await;
             self.coordinator

@@ -148,7 +148,7 @@ impl Node {
         let digest = membership.digest(epoch.ring.layout());
         let alone = membership.current_members().count() == 1;
         if alone {
-            skip_recovery(&replica);
+            mark_recovered_without_peers(&replica);
         }
         let own = Health {
             ready: alone,
@@ -188,11 +188,11 @@ impl Node {
         let liveness = Liveness::new(&core, &watch);
         let leadership = Leadership::new(&core, &liveness);
         let members = Members::new(&core, &liveness, &leadership, membership, digest);
-        Node::assemble(core, liveness, leadership, members)
+        Node::from_components(core, liveness, leadership, members)
     }
 
     /// Creates the remaining components, passing each only the components that it depends on.
-    fn assemble(
+    fn from_components(
         core: Arc<NodeCore>,
         liveness: Arc<Liveness>,
         leadership: Arc<Leadership>,
@@ -225,24 +225,24 @@ impl Node {
     pub fn start(self: &Arc<Self>) {
         self.spawn(self.chores.clone().background_throttle_loop());
         self.spawn(self.gossip.clone().ping_loop());
-        self.spawn(self.gossip.clone().lease_loop());
-        self.spawn(self.leadership.clone().disk_wait_loop());
+        self.spawn(self.gossip.clone().read_lease_renewal_loop());
+        self.spawn(self.leadership.clone().disk_wait_sampling_loop());
         self.spawn(self.catch_up.clone().catch_up_loop());
         self.spawn(self.sync_schedule.clone().sync_loop());
-        self.spawn(self.layout.clone().layout_loop());
-        self.spawn(self.layout.clone().transfer_loop());
-        self.spawn(self.handoff.clone().hint_loop());
+        self.spawn(self.layout.clone().layout_change_loop());
+        self.spawn(self.layout.clone().partition_transfer_loop());
+        self.spawn(self.handoff.clone().hint_delivery_loop());
         let backups = self.backups.clone();
         let is_restoring = move || backups.is_restoring();
         self.spawn(self.handoff.clone().region_handoff_loop(is_restoring));
         self.spawn(self.chores.clone().expiry_loop());
-        self.spawn(self.chores.clone().purge_loop());
+        self.spawn(self.chores.clone().purge_deleted_rows_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
         self.spawn(self.chores.clone().disk_space_reclaim_loop());
         self.spawn(self.chores.clone().cache_warm_up_loop());
-        self.spawn(self.chores.clone().progress_report_loop());
+        self.spawn(self.chores.clone().report_long_work_progress_loop());
         self.spawn(self.chores.clone().repair_blocked_client_queues_loop());
-        self.spawn(intents::resolve_loop(self.clone()));
+        self.spawn(intents::resolve_intents_loop(self.clone()));
     }
 
     /// Returns this node's own member record.
@@ -256,7 +256,7 @@ impl Node {
 }
 
 /// Skips recovery on a node without peers: no other node can confirm its actor id or supply lost data.
-fn skip_recovery(replica: &Replica) {
+fn mark_recovered_without_peers(replica: &Replica) {
     replica.identity().confirm_actor();
     if replica.identity().is_amnesiac() {
         tracing::warn!(

@@ -35,7 +35,7 @@ pub(crate) fn check_not_sole_owner(
     me: NodeId,
 ) -> Result<(), ReplacementRefusal> {
     let ring = Ring::new(membership.current_owners().layout);
-    let is_other = |id: &NodeId| *id != me && membership.is_present(*id);
+    let is_other = |id: &NodeId| *id != me && membership.is_current_member(*id);
     let mut dbs = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
     let is_sole = dbs.any(|db| {
         ring.partitions().iter().any(|partition| {
@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// Whether there are other owners, and all of them are ready.
-    pub(crate) fn are_other_owners_intact(&self) -> bool {
+    pub(crate) fn are_other_owners_ready(&self) -> bool {
         let view = self.coordinator.view().load();
         co_owners(&view).iter().all(|id| is_ready_voter(&view, *id))
             && check_not_sole_owner(&self.membership(), self.me).is_ok()

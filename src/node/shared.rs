@@ -65,20 +65,20 @@ impl NodeCore {
     }
 
     /// Records whether this node has caught up, and returns the previous value.
-    pub(super) fn set_ready(&self, ready: bool) -> bool {
+    pub(super) fn swap_ready_flag(&self, ready: bool) -> bool {
         self.ready.swap(ready, Ordering::Relaxed)
     }
 
     /// Marks this node as not ready, and all partitions as not caught up.
     pub(super) fn mark_not_caught_up(&self) {
-        self.set_ready(false);
+        self.swap_ready_flag(false);
         for partition in self.replica().partitions().iter() {
             self.terms().set_caught_up(partition, false);
         }
     }
 
     /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
-    pub(crate) fn catch_up_again(&self) {
+    pub(crate) fn request_catch_up(&self) {
         if !self.view().is_sole_member() {
             self.mark_not_caught_up();
             self.catch_up_due.notify_one();
@@ -153,14 +153,14 @@ impl NodeCore {
 
     /// Waits until the background throttle admits this much repair work.
     pub(super) async fn pace_repair(&self, rows: usize, bytes: usize) {
-        let throttle = self.coordinator.throttle();
+        let throttle = self.coordinator.background_throttle();
         throttle
             .acquire_rows(WorkPriority::Repair, rows, bytes)
             .await;
     }
 
     /// Pulls partitions from a peer, and logs a failure.
-    pub(super) async fn sync_with(
+    pub(super) async fn pull_partitions_from(
         &self,
         peer: NodeId,
         partitions: &[Partition],
@@ -210,8 +210,8 @@ impl NodeCore {
         // A node with a damaged table reports not ready, so that peers coordinate instead and do not rely on its copies. So
         // does one with a damaged intent: its takeovers would never end, because no peer can fetch that intent.
         let replica = self.replica();
-        let is_damaged =
-            replica.damage().affects_whole_store() || !replica.intents().damaged_blobs().is_empty();
+        let is_damaged = replica.known_damage().affects_whole_store()
+            || !replica.intents().damaged_blobs().is_empty();
         may && (!is_damaged || self.view().is_sole_member())
             && replica.write_admission().accepts(AcceptedWrites::All)
     }

@@ -89,7 +89,7 @@ impl SyncSchedule {
             let _ = timeout(pause + jitter, self.wakeup.notified()).await;
             let mut away = BTreeSet::new();
             for (peer, partitions) in self.partitions_due_for_sync() {
-                if !away.contains(&peer) && !self.sync_with_peer(peer, &partitions).await {
+                if !away.contains(&peer) && !self.try_sync_with_peer(peer, &partitions).await {
                     away.insert(peer);
                 }
             }
@@ -119,11 +119,11 @@ impl SyncSchedule {
         batches
     }
 
-    async fn sync_with_peer(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
+    async fn try_sync_with_peer(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {
         self.state.lock().running = Some((peer, partitions.len()));
         let pulled = self
             .core
-            .sync_with(peer, partitions, WorkPriority::Repair)
+            .pull_partitions_from(peer, partitions, WorkPriority::Repair)
             .await;
         self.state.lock().running = None;
         self.record_synced(peer, &pulled.partitions);
@@ -190,7 +190,7 @@ impl SyncSchedule {
 
     /// Schedules an immediate comparison, optionally limited to one partition or peer. Returns the number of (partition, peer)
     /// pairs scheduled.
-    pub fn sync_now(&self, partition: Option<Partition>, peer: Option<NodeId>) -> usize {
+    pub fn schedule_syncs_now(&self, partition: Option<Partition>, peer: Option<NodeId>) -> usize {
         let mut pairs = self.sync_ages();
         pairs.retain(|pair| partition.is_none_or(|partition| partition == pair.partition));
         pairs.retain(|pair| peer.is_none_or(|peer| peer == pair.peer));

@@ -56,7 +56,7 @@ impl SharedFailureDetector {
         if self
             .detector
             .lock()
-            .note_failed_call(peer, self.now(), cause)
+            .note_failure_and_check_first(peer, self.now(), cause)
         {
             self.wakeup.notify_one();
         }
@@ -171,7 +171,8 @@ impl Liveness {
     /// Asks a few peers for their last contact with a silent member. The results only inform operators.
     pub(super) async fn probe_via_random_peers(self: Arc<Self>, member: NodeId) {
         let witnesses = self.core.random_live_peers(member, INDIRECT_PROBE_PEERS);
-        self.probe(member, u64::MAX, witnesses).await;
+        self.probe_reachable_via_witnesses(member, u64::MAX, witnesses)
+            .await;
     }
 
     /// Calls `node`, and returns whether it responds and has not restarted since `incarnation`.
@@ -196,7 +197,11 @@ impl Liveness {
     pub(super) async fn is_reached_by_anyone(&self, member: NodeId, incarnation: u64) -> bool {
         let began = self.watch.now();
         let witnesses = || self.core.live_peers_except(member);
-        if self.is_live(member) || self.probe(member, incarnation, witnesses()).await {
+        if self.is_live(member)
+            || self
+                .probe_reachable_via_witnesses(member, incarnation, witnesses())
+                .await
+        {
             return true;
         }
         // No node reaches the member, but it may still be able to send. Count it as alive if it pings this node again within one
@@ -222,7 +227,12 @@ impl Liveness {
     }
 
     /// Asks `witnesses` for their last contact with a member. Returns whether any of them reaches it.
-    async fn probe(&self, member: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
+    async fn probe_reachable_via_witnesses(
+        &self,
+        member: NodeId,
+        incarnation: u64,
+        witnesses: Vec<NodeId>,
+    ) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
             let answer = self.ask_last_contact(witness, member, incarnation).await;
             let Some(Response::LastContact(ago)) = answer else {

@@ -9,13 +9,13 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::replica::{
-    DescribedRange, HeldVersions, KeyRange, PartialResponseEnd, RangeContents, RangeDifferences,
+    HeldVersions, KeyRange, PartialResponseEnd, RangeContents, RangeDifferences, RangeHashes,
 };
 
-pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) {
+pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[RangeHashes]) {
     let mut last = Bytes::new();
     put_varint(out, key_ranges.len() as u64);
-    for DescribedRange { key_range, said } in key_ranges {
+    for RangeHashes { key_range, said } in key_ranges {
         put_prefix_compressed(out, &last, &key_range.from);
         put_prefix_compressed(out, &key_range.from, &key_range.to);
         last = key_range.to.clone();
@@ -33,7 +33,7 @@ pub(super) fn put_key_ranges(out: &mut BytesMut, key_ranges: &[DescribedRange]) 
     }
 }
 
-pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange>> {
+pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<RangeHashes>> {
     let mut last = Bytes::new();
     reader.list(|reader| {
         let from = read_prefix_compressed(reader, &last)?;
@@ -45,7 +45,7 @@ pub(super) fn read_key_ranges(reader: &mut Reader) -> Decoded<Vec<DescribedRange
             _ => return Err(DecodeError::Unknown("stretch")),
         };
         let key_range = KeyRange { from, to };
-        Ok(DescribedRange { key_range, said })
+        Ok(RangeHashes { key_range, said })
     })
 }
 
@@ -138,13 +138,13 @@ mod tests {
 
     use super::*;
 
-    fn described() -> impl Strategy<Value = DescribedRange> {
+    fn described() -> impl Strategy<Value = RangeHashes> {
         let said = prop_oneof![
             prop::collection::vec(any::<u128>(), 0..4).prop_map(RangeContents::Rows),
             any::<(u64, u128)>().prop_map(|(rows, digest)| RangeContents::Digest(rows, digest)),
         ];
         let name = || prop::collection::vec(0u8..3, 0..6).prop_map(Bytes::from);
-        (name(), name(), said).prop_map(|(from, to, said)| DescribedRange {
+        (name(), name(), said).prop_map(|(from, to, said)| RangeHashes {
             key_range: KeyRange { from, to },
             said,
         })
@@ -176,7 +176,7 @@ mod tests {
             from: names[at].clone(),
             to: names[at + 1].clone(),
         };
-        let said = |at| DescribedRange {
+        let said = |at| RangeHashes {
             key_range: key_range(at),
             said: RangeContents::Digest(1, 2),
         };

@@ -90,7 +90,7 @@ impl EncodedRows {
     /// Returns the changes to write to the store, and their number. Call it only once: it takes the row keys from `self.heads`
     /// instead of copying them.
     #[inline]
-    fn take_store_changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
+    fn take_store_changes_and_count(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
         let heads = self.heads.iter_mut().zip(&self.marks);
         let heads = heads.map(|(head, mark)| Change {
@@ -180,7 +180,7 @@ impl RowWriter<'_> {
         replicate_as_conditional: Option<bool>,
     ) -> Result<(Delta, RowUpdates, GainedDots), Fault> {
         // The dot counter must never go back, or a dot would be issued twice. See rule 6 (amnesia).
-        let last = state.dot(state.counter);
+        let last = state.own_actor_dot(state.counter);
         enforce!(
             last_dot_counter >= last.counter,
             "the write counter of {region} decreased from {last} to {last_dot_counter}"
@@ -195,10 +195,10 @@ impl RowWriter<'_> {
             "{region} issued version number {last_dot_counter}, beyond its reserved range"
         );
         let mut gained = GainedDots::default();
-        (state.counter..last_dot_counter).for_each(|n| gained.push(state.dot(n + 1)));
+        (state.counter..last_dot_counter).for_each(|n| gained.push(state.own_actor_dot(n + 1)));
         let mut delta = Delta::new(region);
         let mut updates = RowUpdates::new();
-        let first = state.dot(state.counter + 1);
+        let first = state.own_actor_dot(state.counter + 1);
         let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
         let mut superseded = changed.iter().flat_map(|it| &it.superseded);
         delta.first = superseded.any(passed).then_some(first);
@@ -222,7 +222,7 @@ impl RowWriter<'_> {
             if let Some(conditional) = replicate_as_conditional {
                 self.prepare_large_values_for_peers(state, &mut changed)?;
                 delta.rows.push((changed.row.clone(), changed.change()));
-                let kept = changed.kept_dots().filter(|_| conditional);
+                let kept = changed.surviving_dots().filter(|_| conditional);
                 delta.kept.extend(kept);
             }
             updates.push(self.validated_row_update(
@@ -246,10 +246,10 @@ impl RowWriter<'_> {
         }
         let texts = Arc::make_mut(&mut changed.after).dots_and_value_data_mut();
         for (_, text) in texts.filter(|(dot, _)| changed.made.contains(dot)) {
-            text.replace_patch_writes_or_self(&mut |piece| {
+            text.replace_data_pieces(&mut |piece| {
                 let rows = piece.len() / ROW_BYTES;
                 state.effort.add_processed_rows(rows, self.long_work)?;
-                self.pages.prepare_value_for_peers(piece)
+                self.pages.to_blob_or_inline_if_needed(piece)
             })?;
         }
         Ok(())
@@ -259,11 +259,15 @@ impl RowWriter<'_> {
     /// changes.
     fn check_patch_bases_exist(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
         for (row, dot, text) in delta.large_values() {
-            if let Some(base) = text.patch().and_then(|patch| patch.base)
+            if let Some(base) = text.as_patch().and_then(|patch| patch.base)
                 && !state.clock.contains(dot)
                 && let hides = self.reader.tombstoned_dots(state, row)?
                 && !hides.is_some_and(|it| it.contains(dot))
-                && !self.reader.rows(state).read_row(row)?.contains_dot(base)
+                && !self
+                    .reader
+                    .locked_region_rows(state)
+                    .read_row(row)?
+                    .contains_dot(base)
             {
                 return Err(Fault::NoBase(row.clone()));
             }
@@ -297,8 +301,8 @@ impl RowWriter<'_> {
                 .filter(|dot| !state.clock.contains(*dot)),
         );
         for (row, change) in head_rows_first(&delta.rows) {
-            let before = self.reader.rows(state).read_row(row)?;
-            let hides = self.tombstoned_dots_with_batch(state, row, &updates)?;
+            let before = self.reader.locked_region_rows(state).read_row(row)?;
+            let hides = self.tombstoned_dots_after_updates(state, row, &updates)?;
             let known = gained.len();
             let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
@@ -315,7 +319,7 @@ impl RowWriter<'_> {
             if change.superseded.iter().any(is_unknown) && stands.dots().any(|dot| !is_new(dot)) {
                 missed_updates.push(row.clone());
             }
-            state.notify_pulls_of_new_versions(row, change, None);
+            state.notify_syncs_of_new_versions(row, change, None);
             if let Some(after) = after {
                 self.count_remote_write(row, &before, &after);
                 updates.push(self.validated_row_update(
@@ -362,7 +366,7 @@ impl RowWriter<'_> {
         peer_cell: &Cell,
         peer: KnownDots<'_>,
     ) -> Result<Option<CommitTicket>, Fault> {
-        let before = self.reader.rows(state).read_row(row)?;
+        let before = self.reader.locked_region_rows(state).read_row(row)?;
         state.syncs_in_flight.mark_row_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
@@ -385,7 +389,7 @@ impl RowWriter<'_> {
             self.watches
                 .invalidate_if_unseen_writes(row, cells, gained.iter(), |_| false);
         }
-        state.notify_pulls_of_new_versions(row, &change, Some(peer.clock));
+        state.notify_syncs_of_new_versions(row, &change, Some(peer.clock));
         state
             .syncs_in_flight
             .record_deleted_by_pull(&change.superseded, peer.clock);
@@ -420,8 +424,8 @@ impl RowWriter<'_> {
         let mut state = self.regions.lock(region);
         let is_unissued = |version| version_has_unissued_dot(&state, version);
         self.identity
-            .reject_unissued_dot(&state, || versions.clone().any(is_unissued))?;
-        let before = self.reader.rows(&state).read_row(row)?;
+            .fail_and_suspend_on_unissued_dot(&state, || versions.clone().any(is_unissued))?;
+        let before = self.reader.locked_region_rows(&state).read_row(row)?;
         let mut after = Cell::clone(&before);
         let mut gained = GainedDots::default();
         for version in versions.filter(|version| !before.contains_dot(version.dot)) {
@@ -527,7 +531,7 @@ impl RowWriter<'_> {
     }
 
     /// Returns the dots that range tombstones hide in a row, including the tombstones in the current batch.
-    fn tombstoned_dots_with_batch(
+    fn tombstoned_dots_after_updates(
         &self,
         state: &RegionState,
         row: &Bytes,
@@ -581,7 +585,7 @@ impl RowWriter<'_> {
         self.observer.notify_rows_if_observed(region, &updates);
         if self.taps.any_open() {
             self.taps
-                .mark_rows_dirty(&mut self.reader.rows(state), region, &updates);
+                .mark_rows_dirty(&mut self.reader.locked_region_rows(state), region, &updates);
         }
         if !state.syncs_in_flight.is_empty() {
             state
@@ -604,7 +608,7 @@ impl RowWriter<'_> {
             }
             let shown = state.clear.is_none().then_some(&*head.before);
             self.store_large_values(state, pages, (&head.row, shown), &mut head.after)?;
-            growth.count_head_change(&head.row, &head.before, &head.after);
+            growth.account_for_head_change(&head.row, &head.before, &head.after);
             let difference =
                 merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
             let hash = self.row_cache.hash(&head.row);
@@ -629,7 +633,7 @@ impl RowWriter<'_> {
                 let leaf = merkle_leaf_of(self.partitions, head.token);
                 entries.put_head_change(leaf, *hash, &head.before, &head.after);
             }
-            entries.put_size(&growth);
+            entries.put_data_size_change(&growth);
             entries.finish(self.stamps.latest());
         }
         Ok(EncodedRows {
@@ -674,7 +678,7 @@ impl RowWriter<'_> {
             self.cache_element(state, row, ticket);
         }
         if !encoded_rows.moved.is_empty() {
-            let mut rows = self.reader.rows(state);
+            let mut rows = self.reader.locked_region_rows(state);
             state
                 .ranks
                 .borrow_mut()
@@ -692,11 +696,15 @@ impl RowWriter<'_> {
         state.reset_derived_state();
         let mut fault = None;
         for row in self.reader.stored_row_keys(region)? {
-            match self.reader.rows(state).read_row(&row) {
+            match self.reader.locked_region_rows(state).read_row(&row) {
                 Ok(cell) => self.add_head_to_derived_state(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let rebuilt = reindex::repairs_for_index_row(&mut self.reader.rows(state), &row, None);
+            let rebuilt = reindex::repairs_for_index_row(
+                &mut self.reader.locked_region_rows(state),
+                &row,
+                None,
+            );
             rebuilt
                 .and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
@@ -719,7 +727,9 @@ impl RowWriter<'_> {
         let hash = merkle_hash_change(self.hash_seed, row, &Cell::default(), cell);
         state.tree.xor_into_leaf(leaf, hash);
         state.update_key_counts_and_expiry(token, &Cell::default(), cell);
-        state.size.count_head_change(row, &Cell::default(), cell);
+        state
+            .size
+            .account_for_head_change(row, &Cell::default(), cell);
     }
 
     /// Adds a stored row of any kind to a derived state that is computed from scratch.
@@ -730,11 +740,13 @@ impl RowWriter<'_> {
         cell: &Cell,
     ) {
         self.add_head_to_derived_state(state, row, cell);
-        state.size.count_element_change(row, &Cell::default(), cell);
+        state
+            .size
+            .account_for_element_change(row, &Cell::default(), cell);
     }
 
     /// Rewrites a row's stored representation. No dot is issued, so peers see no change.
-    pub(super) fn rewrite_row(
+    pub(super) fn rewrite_row_locally(
         &self,
         state: &mut RegionState,
         region: Region,

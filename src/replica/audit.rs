@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Replica;
-use super::cache::row_cache::decode;
+use super::cache::row_cache::copy_and_decode_cell;
 use super::region::{AuditStatus, KeyCounts, RegionState, row_hash};
 use crate::base::id::Region;
 use crate::base::invariant::check;
@@ -82,7 +82,7 @@ impl Replica {
             if weight > MAX_AUDITED_ROWS {
                 return ControlFlow::Break(());
             }
-            rows.push(decode(raw).map(|cell| (Bytes::copy_from_slice(row), cell)));
+            rows.push(copy_and_decode_cell(raw).map(|cell| (Bytes::copy_from_slice(row), cell)));
             ControlFlow::Continue(())
         })?;
         *rows_read += weight.max(1);

@@ -45,20 +45,20 @@ impl DataSize {
         }
     }
 
-    pub(crate) fn stored_elements(&self) -> u64 {
+    pub(crate) fn stored_element_count(&self) -> u64 {
         self.stored_elements.try_into().unwrap_or(0)
     }
 
     /// Accounts for a change in a head row's visible versions.
     #[inline]
-    pub(crate) fn count_head_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn account_for_head_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let (old, new) = (element_count(before), element_count(after));
         self.head_bytes += row_bytes(row, after, new) - row_bytes(row, before, old);
         self.visible_elements += new - old;
     }
 
     /// Accounts for a change in an element row's stored versions.
-    pub(crate) fn count_element_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+    pub(crate) fn account_for_element_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
         let Some((tag, _)) = RowKey::tag_and_element(row).filter(|(tag, _)| counts(tag.role()))
         else {

@@ -211,7 +211,7 @@ impl ExpiryIndex {
     }
 
     /// Starts or resumes scanning a Merkle leaf for expired keys. Returns the key hash at which to resume, or 0.
-    pub(crate) fn begin_leaf_scan(&mut self, leaf: usize) -> u64 {
+    pub(crate) fn begin_or_resume_leaf_scan(&mut self, leaf: usize) -> u64 {
         let Some(spilled) = &mut self.spilled else {
             return 0;
         };
@@ -275,17 +275,19 @@ impl ExpiryIndex {
 
 /// Returns the deadline of a head row's key, or of its first expiring element; `None` if the key is absent or never expires.
 pub(crate) fn head_deadline(row: &Cell) -> Option<u64> {
-    let collections = row.summary().and_then(|it| collections_deadline(row, it));
+    let collections = row
+        .summary()
+        .and_then(|it| earliest_collection_deadline(row, it));
     string_deadline(row).into_iter().chain(collections).min()
 }
 
 /// Returns the earliest deadline of a key's collections or their elements. The key's deadline is ignored if elements were written
 /// after it, because those keep the collection alive.
-fn collections_deadline(row: &Cell, summary: &KeySummary) -> Option<u64> {
-    let there = || summary.parts.iter().filter(|part| part.exists());
+fn earliest_collection_deadline(row: &Cell, summary: &KeySummary) -> Option<u64> {
+    let there = || summary.parts.iter().filter(|part| part.collection_exists());
     let end = key_level_deadline(row.versions());
     let whole = end
-        .expires_writes_up_to_ms(row.versions())
+        .expiry_cutoff_ms(row.versions())
         .filter(|reach| there().next().is_some() && there().all(|part| part.latest <= *reach))
         .and(end.ms());
     let own = there().filter(|it| it.ending > 0).map(|it| it.next_end);

@@ -90,8 +90,8 @@ impl NewHint {
     pub(super) fn new(owner: NodeId, delta: &Delta, now: u64) -> Option<NewHint> {
         let mut pieces = delta
             .large_values()
-            .flat_map(|(.., text)| text.patch_writes_or_self());
-        if pieces.any(|piece| piece.large().is_some()) || delta.approx_bytes() > MAX_HINT_BYTES {
+            .flat_map(|(.., text)| text.data_pieces());
+        if pieces.any(|piece| piece.as_large().is_some()) || delta.approx_bytes() > MAX_HINT_BYTES {
             metrics::HINTS_SKIPPED.increment();
             return None;
         }

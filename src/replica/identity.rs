@@ -227,7 +227,7 @@ impl Identity {
 
     /// Stops this node from writing under `actor`. Called when a request contains a dot of that actor that this node has no
     /// record of issuing, and so might issue again. Returns false if `actor` is already stopped or is not the current actor.
-    pub(super) fn suspend_actor(&self, actor: ActorId) -> bool {
+    pub(super) fn suspend_actor_if_active(&self, actor: ActorId) -> bool {
         let incarnation = self.incarnation();
         incarnation.actor == actor && !incarnation.doubted.swap(true, Ordering::AcqRel)
     }
@@ -330,7 +330,7 @@ impl Identity {
     /// Fails if a request contains a dot under this node's actor id that the node has no record of issuing. This reveals data
     /// loss, so the node also stops issuing dots until it has a new actor id. The callback `has_unissued_dot` tests for such a dot, under
     /// the region's lock.
-    pub(super) fn reject_unissued_dot(
+    pub(super) fn fail_and_suspend_on_unissued_dot(
         &self,
         state: &RegionState,
         has_unissued_dot: impl FnOnce() -> bool,
@@ -338,7 +338,10 @@ impl Identity {
         if !has_unissued_dot() {
             return Ok(());
         }
-        if state.actor.is_some_and(|actor| self.suspend_actor(actor)) {
+        if state
+            .actor
+            .is_some_and(|actor| self.suspend_actor_if_active(actor))
+        {
             tracing::warn!(
                 "{UNISSUED_DOT_MESSAGE}: this node cannot coordinate writes until it has taken a new actor id"
             );

@@ -135,7 +135,7 @@ impl WriteAdmissionGate {
     /// Fails if the store failed before committing the region's range tombstone. A read would otherwise show the effect of a
     /// flush that was never stored.
     #[inline]
-    pub(super) fn check_tombstone_stored(&self, state: &RegionState) -> Result<(), Fault> {
+    pub(super) fn check_range_tombstone_not_lost(&self, state: &RegionState) -> Result<(), Fault> {
         match state.hidden_until {
             Some(ticket) if ticket > self.committer.committed() => self.check_operational(),
             _ => Ok(()),

@@ -94,7 +94,7 @@ impl IntentLog {
     }
 
     /// Stores a new coordinator's fences and the intents that they accept, unless a later term is known.
-    pub(crate) fn accept_fences(
+    pub(crate) fn accept_fences_and_intents(
         &self,
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
@@ -106,7 +106,7 @@ impl IntentLog {
     }
 
     /// Stores fences and intents copied from another replica.
-    pub fn merge(
+    pub fn merge_from_peer(
         &self,
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
@@ -142,7 +142,7 @@ impl IntentLog {
 
     /// Returns the blobs of all intents that are known to be damaged.
     pub(crate) fn damaged_blobs(&self) -> Vec<DamagedPart> {
-        if self.pages.damage().failed_reads() == 0 {
+        if self.pages.known_damage().failed_reads() == 0 {
             return Vec::new();
         }
         let damaged = |intent: Arc<Intent>| self.pages.damaged_intent_blobs(&intent);
@@ -151,7 +151,7 @@ impl IntentLog {
 
     /// Returns a consistent snapshot of the fences and intents of the regions that `region_filter` selects. An intent is omitted if
     /// all its parts in those regions use a sloppy quorum.
-    pub fn snapshot_regions(
+    pub fn snapshot_fences_and_intents(
         &self,
         region_filter: impl Fn(Region) -> bool,
     ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
@@ -234,7 +234,7 @@ impl IntentLog {
     fn encode_for_storage(&self, intent: &Intent) -> Result<Bytes, Fault> {
         if intent.is_large() {
             let mut stored = intent.clone();
-            stored.pieces = self.pages.retain_intent_blobs(&intent.pieces)?;
+            stored.pieces = self.pages.pin_blobs_and_replace_with_ids(&intent.pieces)?;
             return Ok(stored.to_bytes());
         }
         let bytes: usize = intent.pieces.iter().map(|piece| piece.len()).sum();

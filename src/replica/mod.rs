@@ -95,7 +95,7 @@ pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;
 pub use self::sync::pulling::AntiEntropyPullGuard;
 pub use self::sync::range_digests::{
-    ComparisonAction, DescribedRange, RangeComparison, RangeDifferences, described_row_count,
+    ComparisonAction, RangeComparison, RangeDifferences, RangeHashes, total_rows_in_ranges,
 };
 pub(crate) use self::sync::range_digests::{KeyRange, PartialResponseEnd, RangeContents};
 pub use self::sync::region_snapshot::RegionSyncSnapshot;
@@ -199,8 +199,8 @@ impl Replica {
     }
 
     /// Returns the record of which parts of the store are known to be damaged.
-    pub fn damage(&self) -> &Damage {
-        self.pages.damage()
+    pub fn known_damage(&self) -> &Damage {
+        self.pages.known_damage()
     }
 
     /// Returns the storage for large values.
@@ -268,18 +268,23 @@ impl Replica {
         &self.sealer
     }
 
-    pub fn view<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> T {
+    pub fn with_region_view<T>(
+        &self,
+        region: Region,
+        now: u64,
+        read: impl FnOnce(&mut View) -> T,
+    ) -> T {
         let read =
             |rows: &mut dyn RowSource| read(&mut view_of(rows, &self.sealer, region.db, now));
         match self.regions.lock_existing_for_keys(region, &KeySet::all) {
-            Ok(Some(state)) => self.read_locked(&state, read),
+            Ok(Some(state)) => self.read_locked_region(&state, read),
             found => read(&mut EmptyRowSource(found.map(drop))),
         }
     }
 
     /// Runs `read` on a read-only view of the keys in `access_request`. `read` may be called again from the start: if it runs long and
     /// must reserve its keys, or if a rank query releases the region's lock while counting a large collection.
-    pub(crate) fn view_keys<T>(
+    pub(crate) fn with_view_of_keys<T>(
         &self,
         (region, access_request): (Region, AccessRequest),
         now: u64,
@@ -292,7 +297,7 @@ impl Replica {
         }
         loop {
             let attempt =
-                |state: &mut RegionAccess| Ok(self.read_with_batched_rank_build(state, &mut read));
+                |state: &mut RegionAccess| Ok(self.read_and_check_needs_retry(state, &mut read));
             match self
                 .regions
                 .with_exclusive_key_access(region, access_request, attempt)
@@ -305,19 +310,32 @@ impl Replica {
     }
 
     /// Runs `read` once. Also returns whether it must be retried because a rank query has not finished counting rows.
-    fn read_with_batched_rank_build<T>(
+    fn read_and_check_needs_retry<T>(
         &self,
         state: &RegionState,
         read: impl FnOnce(&mut dyn RowSource) -> T,
     ) -> (T, bool) {
-        state.ranks.borrow_mut().set_build_in_batches(true);
-        let answer = self.read_locked(state, read);
-        (answer, state.ranks.borrow_mut().set_build_in_batches(false))
+        state
+            .ranks
+            .borrow_mut()
+            .set_batched_and_take_unfinished(true);
+        let answer = self.read_locked_region(state, read);
+        (
+            answer,
+            state
+                .ranks
+                .borrow_mut()
+                .set_batched_and_take_unfinished(false),
+        )
     }
 
-    fn read_locked<T>(&self, state: &RegionState, read: impl FnOnce(&mut dyn RowSource) -> T) -> T {
-        match self.intake.check_tombstone_stored(state) {
-            Ok(()) => read(&mut self.reader().rows(state)),
+    fn read_locked_region<T>(
+        &self,
+        state: &RegionState,
+        read: impl FnOnce(&mut dyn RowSource) -> T,
+    ) -> T {
+        match self.intake.check_range_tombstone_not_lost(state) {
+            Ok(()) => read(&mut self.reader().locked_region_rows(state)),
             failed => read(&mut EmptyRowSource(failed)),
         }
     }
@@ -353,15 +371,16 @@ impl Replica {
             .with_exclusive_key_access(region, access_request, |state| {
                 check_admission()?;
                 loop {
-                    let mut row_source = self.reader().rows(state);
+                    let mut row_source = self.reader().locked_region_rows(state);
                     let context =
                         state.draft_context(region, self.partitions, self.stamps.tick(now));
                     let mut draft = Draft::new(&mut row_source, &self.sealer, context);
                     let answer = change(&mut draft);
                     let (unissued, conditional) =
                         (draft.client_sent_unissued_dot(), draft.depends_on_reads());
-                    let (changed, counter) = draft.finish();
-                    self.identity.reject_unissued_dot(state, || unissued)?;
+                    let (changed, counter) = draft.into_changes_and_dot_counter();
+                    self.identity
+                        .fail_and_suspend_on_unissued_dot(state, || unissued)?;
                     let answer = answer?;
                     if changed.is_empty() {
                         return Ok((answer, None));
@@ -393,7 +412,7 @@ impl Replica {
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
         state.effort.forbid_interrupts();
-        let last = state.dot(last_dot_counter);
+        let last = state.own_actor_dot(last_dot_counter);
         if last_dot_counter > state.counter {
             self.identity
                 .check_may_issue_dots(last.actor, last_dot_counter)?;
@@ -428,7 +447,7 @@ impl Replica {
             return Ok(None);
         }
         let clear = state.clock.clone();
-        let first = tombstone_gets_dot.then(|| state.dot(state.counter + 1));
+        let first = tombstone_gets_dot.then(|| state.own_actor_dot(state.counter + 1));
         if let Some(dot) = first {
             self.identity.check_may_issue_dots(dot.actor, dot.counter)?;
         }
@@ -476,7 +495,7 @@ impl Replica {
 
     /// Applies deltas of one region in order, under one lock. A delta's flag is true if its command depended on data that it
     /// read, so that concurrent versions must be reported as a conflict.
-    pub(crate) fn apply_all<'d>(
+    pub(crate) fn apply_deltas<'d>(
         &self,
         region: Region,
         deltas: impl Iterator<Item = (&'d Delta, bool)> + Clone,
@@ -485,7 +504,7 @@ impl Replica {
         let mut state = self.lock_or_reserve_for(region, deltas.clone().map(|(delta, _)| delta));
         let apply = |(delta, conditional)| {
             let state = state.as_mut().map_err(|fault| fault.clone())?;
-            self.receive_delta(state, delta, now, conditional, None)
+            self.validate_and_apply_delta(state, delta, now, conditional, None)
         };
         deltas.map(apply).collect()
     }
@@ -498,7 +517,7 @@ impl Replica {
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
         let mut state = self.lock_or_reserve_for(delta.region, std::iter::once(delta))?;
-        self.receive_delta(&mut state, delta, now, is_conditional_write, hint)
+        self.validate_and_apply_delta(&mut state, delta, now, is_conditional_write, hint)
     }
 
     /// Obtains exclusive access for applying `deltas`. Normally this locks the region. If a delta has many rows, only the deltas'
@@ -512,10 +531,10 @@ impl Replica {
         let is_long = deltas.clone().all(|delta| delta.clear.is_none())
             && deltas
                 .clone()
-                .any(|delta| self.long_work.is_long_running(delta.rows.len()));
+                .any(|delta| self.long_work.reaches_long_work_threshold(delta.rows.len()));
         let keys = || {
             let joined = deltas.clone().map(Delta::keys).reduce(|mut all, keys| {
-                all.join(&keys);
+                all.union_with(&keys);
                 all
             });
             joined.unwrap_or_default()
@@ -534,7 +553,7 @@ impl Replica {
     }
 
     /// Applies the delta of a peer or of a committed step. The caller must have locked the region or reserved the delta's keys.
-    fn receive_delta(
+    fn validate_and_apply_delta(
         &self,
         state: &mut RegionState,
         delta: &Delta,
@@ -544,7 +563,7 @@ impl Replica {
     ) -> Result<Applied, Fault> {
         self.stamps.observe(delta, now);
         self.identity
-            .reject_unissued_dot(state, || delta_has_unissued_dot(state, delta))?;
+            .fail_and_suspend_on_unissued_dot(state, || delta_has_unissued_dot(state, delta))?;
         self.row_writer().apply_delta_locked(
             state,
             delta,
@@ -565,7 +584,7 @@ impl Replica {
             // result is false.
             let _ = self
                 .identity
-                .reject_unissued_dot(state, || state.is_unissued(dot));
+                .fail_and_suspend_on_unissued_dot(state, || state.is_unissued(dot));
             state.clock.contains(dot)
         })
     }
@@ -581,7 +600,7 @@ impl Replica {
     }
 
     /// Returns the number of expiring keys in a region, and the sum of their deadlines.
-    pub(crate) fn expiry_sum(&self, region: Region) -> ExpirySum {
+    pub(crate) fn deadline_sum(&self, region: Region) -> ExpirySum {
         self.read_region_state(region, |state| state.expiry_index.deadline_sum())
     }
 
@@ -654,7 +673,7 @@ impl RowSource for EmptyRowSource {
         self.0.clone().map(|()| (Vec::new(), None))
     }
 
-    fn clock(&self, _: &[u8]) -> Clock {
+    fn region_clock(&self, _: &[u8]) -> Clock {
         Clock::new()
     }
 }

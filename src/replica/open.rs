@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::ReplicaOpenError::Damaged;
 use super::Replica;
-use super::cache::row_cache::{RowCache, decode};
+use super::cache::row_cache::{RowCache, copy_and_decode_cell};
 use super::checkpoint::has_blob;
 use super::checkpoint::region_notes::ReplayedClockLog;
 use super::hints::Hints;
@@ -141,14 +141,17 @@ impl Replica {
             replica.evaluator().start_new_counter_shares(part.region);
         }
         let mut from = Bytes::new();
-        for [first, end] in replica.checkpoints().restore(notes.derived)? {
+        for [first, end] in replica
+            .checkpoints()
+            .restore_checkpointed_ranges(notes.derived)?
+        {
             if from < first {
                 replica.derive_state_from_rows(&from, &first)?;
             }
             from = end;
         }
         replica.derive_state_from_rows(&from, &[])?;
-        replica.pages.find_garbage()?;
+        replica.pages.queue_garbage_at_startup()?;
         Ok(replica)
     }
 
@@ -201,7 +204,7 @@ impl Replica {
 
     fn install_region(&self, region: Region, state: RegionState) -> Result<(), ReplicaOpenError> {
         self.check_region_valid(region)?;
-        if self.regions.install(region, state) {
+        if self.regions.install_if_absent(region, state) {
             Ok(())
         } else {
             Err(Damaged(format!("{region} was opened twice")))
@@ -243,13 +246,13 @@ impl Replica {
             .filter(|region| self.is_valid_region(*region))
             .ok_or_else(odd)?;
         let row = Bytes::copy_from_slice(row);
-        let cell = Arc::new(decode(raw)?);
+        let cell = Arc::new(copy_and_decode_cell(raw)?);
         let mut state = self.regions.lock(region);
         if cell.has_large_value() {
             state.has_pages = true;
             let leaf = has_blob(&cell).then(|| merkle_leaf_of(self.partitions, token));
             state.blob_leaves.extend(leaf);
-            self.pages.count_blob_references(&cell);
+            self.pages.add_blob_references(&cell);
         }
         if raw.len() >= self.pages.size_thresholds().message && may_be_paged(&row) {
             self.overgrown.add(region, row.clone());
@@ -261,11 +264,11 @@ impl Replica {
         if !RowKey::is_head(&row) {
             state
                 .size
-                .count_element_change(&row, &Default::default(), &cell);
+                .account_for_element_change(&row, &Default::default(), &cell);
             return Ok(latest(&cell));
         }
         self.row_cache.preload_head(&row, &cell, raw);
-        let visible = self.reader().rows(&state).read_row(&row)?;
+        let visible = self.reader().locked_region_rows(&state).read_row(&row)?;
         self.row_writer()
             .add_head_to_derived_state(&mut state, &row, &visible);
         Ok(latest(&visible))

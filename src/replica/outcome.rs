@@ -21,7 +21,7 @@ impl Replica {
         };
         let mut worst = ConflictStatus::Stands;
         for (row, change) in &earlier_attempt.rows {
-            let cell = self.reader().rows(&state).read_row(row)?;
+            let cell = self.reader().locked_region_rows(&state).read_row(row)?;
             worst = worst.max(earlier_attempt.conflict_status(change, &cell, now));
         }
         Ok(worst)

@@ -207,7 +207,7 @@ impl RegionState {
 
     /// Reports versions received from another node to the anti-entropy syncs in progress. `source_peer_clock` identifies the sync that delivered
     /// them, if any, by its peer's clock.
-    pub(crate) fn notify_pulls_of_new_versions(
+    pub(crate) fn notify_syncs_of_new_versions(
         &mut self,
         row: &Bytes,
         change: &RowChange,
@@ -226,7 +226,7 @@ impl RegionState {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
-    pub(crate) fn dot(&self, counter: u64) -> Dot {
+    pub(crate) fn own_actor_dot(&self, counter: u64) -> Dot {
         Dot::new(self.actor.unwrap_or(ActorId(0)), counter)
     }
 
@@ -335,17 +335,17 @@ impl RegionState {
     pub(crate) fn check_reservation_allows_row(&self, row: &[u8]) -> Result<(), Fault> {
         match &self.fence {
             None => Ok(()),
-            Some(ReservedKeys::Within(keys)) if keys.has_row(row) => Ok(()),
-            Some(ReservedKeys::Around(keys)) if !keys.has_row(row) => Ok(()),
+            Some(ReservedKeys::Within(keys)) if keys.contains_key_of_row(row) => Ok(()),
+            Some(ReservedKeys::Around(keys)) if !keys.contains_key_of_row(row) => Ok(()),
             Some(_) => Err(self.effort.interrupt(InterruptReason::Strayed)),
         }
     }
 
     /// Returns a private state for a reservation of `keys`. It takes over their cached data, and collects changes to the Merkle
     /// tree, counts and deadlines for [`RegionState::merge_back`].
-    pub(crate) fn split_off(&mut self, keys: &KeySet) -> RegionState {
+    pub(crate) fn split_off_for_reservation(&mut self, keys: &KeySet) -> RegionState {
         let ended = std::mem::take(&mut self.ended).into_iter();
-        let (ended, others) = ended.partition(|row| keys.has_row(row));
+        let (ended, others) = ended.partition(|row| keys.contains_key_of_row(row));
         self.ended = others;
         RegionState {
             clock: self.clock.clone(),
@@ -368,7 +368,7 @@ impl RegionState {
             last: self.last,
             ended,
             has_unlisted: false,
-            syncs_in_flight: self.syncs_in_flight.split_off(),
+            syncs_in_flight: self.syncs_in_flight.empty_copy_for_reservation(),
             has_pages: self.has_pages,
             blob_leaves: BTreeSet::new(),
             checkpoint: self.checkpoint,
@@ -503,7 +503,7 @@ impl RegionState {
 
     /// Returns the change that stores the region's record.
     pub(crate) fn to_store_change(&self, region: Region) -> Change {
-        Change::put(Space::Clocks, record_key(region), self.to_record())
+        Change::put(Space::Clocks, region_record_key(region), self.to_record())
     }
 
     /// Decodes a stored region record. A checkpoint or a scan then supplies the counts and Merkle tree.
@@ -547,7 +547,7 @@ impl RegionState {
             region,
             partitions,
             moment,
-            actor: self.dot(0).actor,
+            actor: self.own_actor_dot(0).actor,
             counter: self.counter,
             forgot: self.forgot,
             backing: ReplicaBacking::Owners,
@@ -563,7 +563,7 @@ const NO_REMOTE_CHANGE: u64 = u64::MAX;
 const OLD_RECORD_FORMAT: u8 = 1;
 const RECORD_FORMAT: u8 = 2;
 
-pub(crate) fn record_key(region: Region) -> Bytes {
+pub(crate) fn region_record_key(region: Region) -> Bytes {
     let mut out = Vec::with_capacity(4);
     out.put_u8(b'R');
     put_region(region, &mut out);
@@ -642,7 +642,7 @@ fn is_plain_string(cell: &Cell) -> bool {
 fn key_count_contribution(cell: &Cell) -> [bool; 4] {
     if let Some(summary) = cell.summary().filter(|_| cell.versions().is_empty()) {
         // Fast path: the head row of most collections has only a summary, and no versions.
-        let there = || summary.parts.iter().filter(|part| part.exists());
+        let there = || summary.parts.iter().filter(|part| part.collection_exists());
         let expiring = there().any(|part| part.ending > 0);
         return [there().next().is_some(), expiring, false, false];
     }
@@ -689,7 +689,7 @@ mod tests {
     fn row(values: u64) -> Cell {
         let mut cell = Cell::default();
         (1..=values).for_each(|at| {
-            let payload = Payload::Value(Value::plain("v".into()));
+            let payload = Payload::Value(Value::without_expiry("v".into()));
             cell.insert(Version {
                 dot: Dot::new(ActorId(1), at),
                 stamp: Stamp::first_in_ms(at),

@@ -74,7 +74,7 @@ impl RegionTable {
     }
 
     /// Installs a region's stored state. Returns false if the region already has one.
-    pub(crate) fn install(&self, region: Region, mut state: RegionState) -> bool {
+    pub(crate) fn install_if_absent(&self, region: Region, mut state: RegionState) -> bool {
         let identity = &self.identity;
         state.resume_after_restart(&identity.incarnation(), identity.is_actor_reused());
         self.states[self.index_of(region)]
@@ -143,7 +143,7 @@ impl RegionTable {
         let state = self.state(region);
         let locked = state.try_lock().or_else(|| self.lock_with_timeout(region));
         let locked = locked.unwrap_or_else(|| block_in_place(|| state.lock()));
-        self.init_region_lock_guard(region, locked)
+        self.prepare_locked_region(region, locked)
     }
 
     /// Locks a region if it exists, without waiting for a long command to release its reserved keys. The caller must not read
@@ -177,7 +177,7 @@ impl RegionTable {
             let locked = state
                 .try_lock()
                 .map_or_else(|| self.wait_for_lock(region), Ok)?;
-            let locked = self.init_region_lock_guard(region, locked);
+            let locked = self.prepare_locked_region(region, locked);
             if let Some(state) = self.keep_lock_or_wait_for_keys(region, locked, keys) {
                 return Ok(state);
             }
@@ -186,7 +186,7 @@ impl RegionTable {
 
     /// Locks a region for a caller that already holds others. Returns `None` instead of waiting for a long-running operation.
     /// Unless all held regions sort before this one (`is_in_lock_order`), waiting could deadlock, so the timeout is very short.
-    pub(crate) fn try_lock_additional(
+    pub(crate) fn try_lock_while_holding_others(
         &self,
         region: Region,
         keys: LazyKeys,
@@ -198,7 +198,7 @@ impl RegionTable {
         let is_free = locked
             .reserved_keys()
             .is_none_or(|it| !it.overlaps(&keys()));
-        is_free.then(|| self.init_region_lock_guard(region, locked))
+        is_free.then(|| self.prepare_locked_region(region, locked))
     }
 
     /// Locks a region if it exists, once none of `keys` is reserved. Fails if a script has held the region for too long.
@@ -335,7 +335,7 @@ impl RegionTable {
 
     /// Prepares a region that was just locked: switches it to the node's current actor, and starts counting the rows that the
     /// lock holder processes, to detect a long-running operation.
-    fn init_region_lock_guard<'a>(
+    fn prepare_locked_region<'a>(
         &self,
         region: Region,
         mut state: MutexGuard<'a, RegionState>,

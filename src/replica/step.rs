@@ -163,7 +163,8 @@ impl StepEvaluator<'_> {
         let unissued = draft.client_sent_unissued_dot();
         let changes = draft.into_changes_by_region();
         if let Some(state) = held.states.values().next() {
-            self.identity.reject_unissued_dot(state, || unissued)?;
+            self.identity
+                .fail_and_suspend_on_unissued_dot(state, || unissued)?;
         }
         Ok((answer?, changes))
     }
@@ -246,7 +247,7 @@ impl StepEvaluator<'_> {
             let unchanged = || is_flushed.then(|| (Default::default(), state.counter));
             if let Some((changed, counter)) = changes.remove(region).or_else(unchanged) {
                 state.effort.forbid_interrupts();
-                last = Some((*region, state.dot(counter)));
+                last = Some((*region, state.own_actor_dot(counter)));
                 drafts.push((&mut **state, *region, (changed, counter)));
             }
         }
@@ -254,7 +255,9 @@ impl StepEvaluator<'_> {
             changes.is_empty(),
             "a transaction changed a region that it has not locked"
         );
-        let ticket = self.apply_path.commit_regions(drafts, &held.flushed)?;
+        let ticket = self
+            .apply_path
+            .flush_dbs_and_commit_drafts(drafts, &held.flushed)?;
         let has_flushed = !held.flushed.is_empty();
         Ok(last.map(|last| StepCommit {
             last,

@@ -222,7 +222,9 @@ impl DirtyRegion {
             let versions = before.versions();
             let data: usize = versions.iter().map(|it| it.payload.data_len()).sum();
             self.bytes += ENTRY_BYTES + row.len() + data;
-            let copies = versions.iter().map(|version| version.copy_out_of_buffer());
+            let copies = versions
+                .iter()
+                .map(|version| version.detached_from_receive_buffer());
             former.insert(Bytes::copy_from_slice(row), Arc::new(copies.collect()));
         }
         Ok(())

@@ -113,7 +113,7 @@ fn row(key: &str) -> Bytes {
 
 fn text(replica: &Replica, key: &str) -> Option<String> {
     let text = replica
-        .view(REGION, 0, |view| view.string_bytes(key.as_bytes()))
+        .with_region_view(REGION, 0, |view| view.string_bytes(key.as_bytes()))
         .unwrap();
     text.map(|text| String::from_utf8(text.to_vec()).unwrap())
 }
@@ -135,7 +135,7 @@ fn batch_of_deltas_applies_in_order_and_continues_after_an_invalid_one() {
     let mut broken = set(&writer, "m", "4");
     broken.rows[0].0 = RowKey::head(Db(1), b"m");
     let deltas = [&first, &broken, &second, &other].map(|delta| (delta, true));
-    let applied = replica.apply_all(REGION, deltas.into_iter(), 0);
+    let applied = replica.apply_deltas(REGION, deltas.into_iter(), 0);
     let conflicts = applied
         .iter()
         .map(|it| it.as_ref().ok().map(|it| it.conflict));
@@ -200,10 +200,10 @@ fn prefetch_waits_for_no_lock_and_changes_nothing() {
     let keys: Vec<Bytes> = (0..60).map(|n| format!("k{n}").into()).collect();
     let state = replica.regions.lock(REGION);
     let before = state.root_and_clock_hash();
-    replica.reader().prefetch(REGION.db, &keys);
+    replica.reader().prefetch_keys_for_write(REGION.db, &keys);
     assert_eq!(state.root_and_clock_hash(), before);
     drop(state);
-    replica.reader().prefetch(REGION.db, &keys);
+    replica.reader().prefetch_keys_for_write(REGION.db, &keys);
     assert_eq!(replica.regions.lock(REGION).root_and_clock_hash(), before);
     assert_eq!(
         (text(&replica, "k0"), text(&replica, "k59")),
@@ -379,7 +379,7 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
     assert_eq!(
         owner
             .reader()
-            .cell(REGION, &row("n"))
+            .read_cell(REGION, &row("n"))
             .unwrap()
             .versions()
             .len(),
@@ -396,7 +396,7 @@ fn increment_after_a_region_drop_starts_a_new_counter_share() {
 #[test]
 fn hincrby_recovered_after_its_hash_was_deleted_does_not_resurrect_earlier_increments() {
     let count = |draft: &mut Draft, field: u8, by: i64| {
-        draft.prepare_write(b"h", Kind::Hash)?;
+        draft.open_key_for_write(b"h", Kind::Hash)?;
         draft
             .increment_element(b"h", Kind::Hash, &[field], by)
             .map_err(|_| Fault::WrongKind)
@@ -608,7 +608,7 @@ fn stale_row_received_during_a_sync_does_not_resurrect_a_deleted_key() {
         [&former, &owner].map(|peer| Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0));
     let (began, cell) = (
         mine.anti_entropy().region_incarnation(REGION),
-        |peer: &Replica, key| (*peer.reader().cell(REGION, &row(key)).unwrap()).clone(),
+        |peer: &Replica, key| (*peer.reader().read_cell(REGION, &row(key)).unwrap()).clone(),
     );
     let pulling = mine.begin_pull(REGION, &current);
     let bring = |peer: &Replica, snapshot: &RegionSyncSnapshot| {
@@ -666,7 +666,11 @@ fn region_record_in_the_old_format_is_readable() {
     replica.record_clean_shutdown().unwrap();
     store
         .write(
-            vec![Change::put(Space::Clocks, region::record_key(REGION), old)],
+            vec![Change::put(
+                Space::Clocks,
+                region::region_record_key(REGION),
+                old,
+            )],
             Durability::Synced,
         )
         .unwrap();
@@ -727,7 +731,7 @@ fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
         let running = threads.spawn(|| run(&replica, script).map(drop));
         held.recv().unwrap();
         assert_eq!(
-            replica.view(REGION, 0, |view| view.string_bytes(b"k")),
+            replica.with_region_view(REGION, 0, |view| view.string_bytes(b"k")),
             Err(busy())
         );
         assert_eq!(run(&replica, |draft| write(draft, "k", "w")), Err(busy()));
@@ -766,7 +770,7 @@ fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
     );
     let earlier = here
         .reader()
-        .cell(REGION, &RowKey::head(Db(0), b"k"))
+        .read_cell(REGION, &RowKey::head(Db(0), b"k"))
         .unwrap()
         .versions()[0]
         .clone();

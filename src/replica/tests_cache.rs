@@ -38,7 +38,7 @@ fn reading_a_recreated_key_does_not_scan_its_deleted_rows() {
         let (from, to) = (row("k"), RowKey::key_upper_bound(&row("k")));
         let (rows, next) = replica
             .reader()
-            .rows(&replica.regions.lock(REGION))
+            .locked_region_rows(&replica.regions.lock(REGION))
             .range(&from, &to, 2)
             .unwrap();
         assert_eq!(
@@ -63,7 +63,7 @@ fn uncommitted_elements_stay_readable_after_cache_eviction() {
                         model.remove(&name),
                     ),
                     _ => {
-                        draft.prepare_write(b"k", kind)?;
+                        draft.open_key_for_write(b"k", kind)?;
                         (
                             draft.put_element(b"k", kind, name.as_bytes(), Bytes::new(), ttl)?,
                             model.insert(name),

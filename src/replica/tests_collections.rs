@@ -20,7 +20,7 @@ const SET: Kind = Kind::Set;
 
 pub(super) fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Outgoing), Fault> {
     run(replica, |draft| {
-        draft.prepare_write(key.as_bytes(), SET)?;
+        draft.open_key_for_write(key.as_bytes(), SET)?;
         draft.put_element(
             key.as_bytes(),
             SET,
@@ -44,7 +44,7 @@ pub(super) fn remove(
 pub(super) fn members(replica: &Replica, key: &str) -> Vec<String> {
     let mut found = Vec::new();
     replica
-        .view(REGION, 0, |view| {
+        .with_region_view(REGION, 0, |view| {
             let Some(held) = view.open_collection(key.as_bytes(), SET)? else {
                 return Ok(());
             };
@@ -63,7 +63,7 @@ fn scroll(
     replica: &Replica,
     key: &str,
 ) -> Option<impl Iterator<Item = Result<Element, Fault>> + use<>> {
-    replica.view(REGION, 0, |view| {
+    replica.with_region_view(REGION, 0, |view| {
         let held = view.open_collection(key.as_bytes(), SET).unwrap()?;
         Some(
             view.iter_elements(key.as_bytes(), held, SET.tag(), ElementRange::default())
@@ -80,13 +80,13 @@ fn names(elements: impl Iterator<Item = Result<Element, Fault>>) -> Vec<String> 
 
 fn count(replica: &Replica, key: &str) -> Option<u64> {
     replica
-        .view(REGION, 0, |view| view.open_collection(key.as_bytes(), SET))
+        .with_region_view(REGION, 0, |view| view.open_collection(key.as_bytes(), SET))
         .unwrap()
         .map(|held| held.count)
 }
 
 fn summary(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
-    let cell = replica.reader().cell(REGION, head).unwrap();
+    let cell = replica.reader().read_cell(REGION, head).unwrap();
     cell.summary().cloned()
 }
 
@@ -198,7 +198,7 @@ fn the_delta_that_deletes_a_small_hash_lists_only_fields_incremented_by_other_no
     let ((_, mine), (_, theirs)) = (new(1), new(2));
     let write = |replica: &Replica, field: u64| {
         let write = |draft: &mut Draft| {
-            draft.prepare_write(b"h", Kind::Hash)?;
+            draft.open_key_for_write(b"h", Kind::Hash)?;
             let name = field.to_be_bytes();
             match field % 10 {
                 0 => draft
@@ -353,7 +353,7 @@ impl World {
                 run(replica, |draft| draft.remove(key.as_bytes())).map(|(_, outgoing)| outgoing)
             }
             16..=20 => run(replica, |draft| {
-                draft.prepare_write(key.as_bytes(), Kind::Hash)?;
+                draft.open_key_for_write(key.as_bytes(), Kind::Hash)?;
                 Ok(draft
                     .increment_element(key.as_bytes(), Kind::Hash, member.as_bytes(), by)
                     .is_ok())
@@ -361,7 +361,7 @@ impl World {
             .map(|(_, outgoing)| outgoing),
             21 => run(replica, |draft| write(draft, key, "v")).map(|(_, outgoing)| outgoing),
             24..=31 => run(replica, |draft| {
-                draft.prepare_write(key.as_bytes(), Kind::Zset)?;
+                draft.open_key_for_write(key.as_bytes(), Kind::Zset)?;
                 let (name, score) = (with_hash_prefix(member.as_bytes()), f64::from(by as i32));
                 match by {
                     -4..=-2 => drop(draft.remove_element(key.as_bytes(), Kind::Zset, &name)?),
@@ -372,7 +372,7 @@ impl World {
             })
             .map(|(_, outgoing)| outgoing),
             22 => run(replica, |draft| {
-                draft.expire(key.as_bytes(), Deadline::At(1 << 40))
+                draft.set_deadline(key.as_bytes(), Deadline::At(1 << 40))
             })
             .map(|(_, outgoing)| outgoing),
             _ => run(replica, |draft| {
@@ -434,7 +434,7 @@ impl World {
         loop {
             let rows = match comparison.next_action(mine, REGION, &snapshot).unwrap() {
                 ComparisonAction::Ask(key_ranges) => comparison
-                    .handle_peer_differences(
+                    .advance_and_get_rows_to_merge(
                         theirs
                             .anti_entropy()
                             .compare_ranges(REGION, &key_ranges, 100)
@@ -517,7 +517,7 @@ impl World {
         let rows = rows.filter(|row| {
             RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() != RowRole::Index)
         });
-        let cells = rows.map(|row| self.replicas[of].reader().cell(REGION, &row).unwrap());
+        let cells = rows.map(|row| self.replicas[of].reader().read_cell(REGION, &row).unwrap());
         cells
             .flat_map(|cell| {
                 cell.versions()
@@ -535,10 +535,14 @@ impl World {
         let state = replica.regions.lock(REGION);
         let mut tree = HashTree::new();
         for key in KEYS {
-            let head = replica.reader().rows(&state).read_row(&row(key)).unwrap();
+            let head = replica
+                .reader()
+                .locked_region_rows(&state)
+                .read_row(&row(key))
+                .unwrap();
             let counted = replica
                 .reader()
-                .rows(&state)
+                .locked_region_rows(&state)
                 .recompute_summary(&row(key), &head, &head, &[])
                 .unwrap();
             let facts = |summary: &KeySummary| {
@@ -578,7 +582,7 @@ impl World {
 
 /// Checks that a sorted set's score index matches its members exactly.
 fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
-    let mut row_source = replica.reader().rows(state);
+    let mut row_source = replica.reader().locked_region_rows(state);
     let mut rows = |tag| {
         row_source
             .range(
@@ -688,7 +692,7 @@ fn element_of_a_deleted_collection_is_reported_to_peers_as_superseded() {
     let element = RowKey::element(&row("k"), SET.tag(), b"7");
     let dots: Vec<Dot> = replica
         .reader()
-        .cell(REGION, &element)
+        .read_cell(REGION, &element)
         .unwrap()
         .dots()
         .collect();

@@ -52,7 +52,7 @@ impl Counters {
             let field = self.world.rng.below(FIELDS).to_string();
             let by = self.world.rng.below(9) as i64 - 3;
             let (_, outgoing) = run(&self.world.replicas[me], |draft| {
-                draft.prepare_write(KEY, Kind::Hash)?;
+                draft.open_key_for_write(KEY, Kind::Hash)?;
                 Ok(draft
                     .increment_element(KEY, Kind::Hash, field.as_bytes(), by)
                     .unwrap())
@@ -127,7 +127,7 @@ impl Counters {
 
     fn shown(&self, of: usize) -> BTreeMap<String, i64> {
         let mut shown = BTreeMap::new();
-        let view = self.world.replicas[of].view(REGION, 0, |view| {
+        let view = self.world.replicas[of].with_region_view(REGION, 0, |view| {
             let Some(held) = view.open_collection(KEY, Kind::Hash)? else {
                 return Ok(());
             };

@@ -23,7 +23,7 @@ fn version(dot: Dot, payload: Payload) -> Version {
 }
 
 fn value(dot: Dot) -> Version {
-    version(dot, Payload::Value(Value::plain("v".into())))
+    version(dot, Payload::Value(Value::without_expiry("v".into())))
 }
 
 fn change(new: impl IntoIterator<Item = Version>, superseded: &[Dot]) -> Delta {
@@ -46,7 +46,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     let incarnation = snapshot.incarnation;
     let apply = |delta: Delta| replica.apply(&delta, 0, false).map(drop);
     let new = |payload| apply(change([version(other, payload)], &[]));
-    let plain = || Value::plain("v".into());
+    let plain = || Value::without_expiry("v".into());
     let put = |context: Context| {
         let sealed = context.sign_and_encode(&sealer(), REGION.db, b"k");
         let put = |draft: &mut Draft| {
@@ -196,7 +196,7 @@ fn node_suspects_data_loss_when_asked_about_an_own_dot_that_it_has_no_record_of(
     let (_, replica) = new(1);
     replica
         .anti_entropy()
-        .change_for_peer(REGION, &row("k"), &DotComparison::default())
+        .row_change_missing_at_peer(REGION, &row("k"), &DotComparison::default())
         .unwrap();
     assert!(!replica.identity().is_actor_suspended());
 }

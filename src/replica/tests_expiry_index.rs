@@ -1,7 +1,7 @@
 //! Tests the expiry index against a scan of all rows.
 
 use super::*;
-use crate::replica::cache::row_cache::decode;
+use crate::replica::cache::row_cache::copy_and_decode_cell;
 
 /// An operation on one key or on the whole replica.
 #[derive(Debug, Clone, Copy)]
@@ -84,7 +84,7 @@ impl Side {
             match step {
                 Step::Set(end) => draft.set(key, "v".into(), Ttl::Set(end.into()))?,
                 Step::Increment => drop(draft.increment(key, 1)),
-                Step::Expire(end) => drop(draft.expire(key, end.into())?),
+                Step::Expire(end) => drop(draft.set_deadline(key, end.into())?),
                 Step::Reap => drop(draft.delete_expired(key, |_| true)?),
                 _ => drop(draft.remove(key)?),
             }
@@ -128,7 +128,7 @@ impl Side {
             .and_then(|state| state.clear.clone());
         let rows = self.store.range(Space::Data, &[], &[], usize::MAX).unwrap();
         let expired = rows.into_iter().filter(|(_, raw)| {
-            let mut cell = decode(raw).unwrap();
+            let mut cell = copy_and_decode_cell(raw).unwrap();
             cell.retain(|version| {
                 !clear
                     .as_ref()
@@ -189,7 +189,7 @@ fn keys_trimmed_from_the_expiry_index_still_expire_on_time() {
     side.replica.reclaimer().trim_expiry_indexes(50 * 8 * 32);
     let entries = |side: &Side| side.replica.regions.lock(REGION).expiry_index.entry_count();
     assert_eq!(
-        (entries(&side), side.replica.expiry_sum(REGION).keys),
+        (entries(&side), side.replica.deadline_sum(REGION).keys),
         (50, 600)
     );
     assert_eq!(
@@ -200,7 +200,7 @@ fn keys_trimmed_from_the_expiry_index_still_expire_on_time() {
     assert_eq!((side.reap_all(1_000).len(), entries(&side)), (300, 0));
     let left = (
         side.replica.key_counts(REGION),
-        side.replica.expiry_sum(REGION),
+        side.replica.deadline_sum(REGION),
     );
     assert_eq!(left, Default::default());
 }
@@ -276,7 +276,7 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
     let (_, replica) = new(1);
     for key in (0..7).map(|key| [key]) {
         let add = |draft: &mut Draft| {
-            draft.prepare_write(&key, Kind::Set)?;
+            draft.open_key_for_write(&key, Kind::Set)?;
             let ttl = Ttl::Set(Deadline::Never);
             let put = |name| draft.put_element(&key, Kind::Set, &[name], Bytes::new(), ttl);
             (0..9).map(put).try_for_each(|put| put.map(drop))

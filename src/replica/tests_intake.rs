@@ -76,10 +76,10 @@ fn region_refuses_reads_after_its_flushdb_fails_to_commit() {
     assert_eq!(text(&replica, "k"), None, "it is on its way");
     replica.committer.commit_pending();
     assert!(no_writes(
-        replica.view(REGION, 0, |view| view.string_bytes(b"k"))
+        replica.with_region_view(REGION, 0, |view| view.string_bytes(b"k"))
     ));
     assert!(
-        no_writes(replica.reader().cell(REGION, &row("k")))
+        no_writes(replica.reader().read_cell(REGION, &row("k")))
             && no_writes(replica.reader().scan_keys(REGION, 0, 10, 0, None))
     );
     store.stop_failing_writes();
@@ -95,7 +95,7 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     set(&replica, "other", "v");
     replica
         .write_admission()
-        .set_accepted_writes(Intake::Leaving, "little room");
+        .set_accepted_writes(AcceptedWrites::Leaving, "little room");
     assert!(
         no_writes(replica.write_admission().check_accepts_all_writes()),
         "others are to take over"
@@ -103,7 +103,7 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     set(&replica, "k", "w");
     replica
         .write_admission()
-        .set_accepted_writes(Intake::Removals, "little room");
+        .set_accepted_writes(AcceptedWrites::Removals, "little room");
     assert_eq!(
         change(&replica, |draft| write(draft, "k", "x")),
         Err(Fault::NoWrites("little room".into()))
@@ -125,7 +125,7 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     );
     replica
         .write_admission()
-        .set_accepted_writes(Intake::Nothing, "no room");
+        .set_accepted_writes(AcceptedWrites::Nothing, "no room");
     assert!(no_writes(change(&replica, |draft| draft
         .remove(b"other")
         .map(drop))));
@@ -140,6 +140,6 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     );
     replica
         .write_admission()
-        .set_accepted_writes(Intake::All, "");
+        .set_accepted_writes(AcceptedWrites::All, "");
     set(&replica, "k", "again");
 }

@@ -29,7 +29,7 @@ fn perform(replica: &Replica, deed: Deed) -> Outgoing {
             Deed::SetIfThere if draft.exists(b"k")? => write(draft, "k", "8")?,
             Deed::SetIfThere => {}
             Deed::Increment => drop(draft.increment(b"k", 1)),
-            Deed::Expire => drop(draft.expire(b"k", Deadline::At(1 << 40))?),
+            Deed::Expire => drop(draft.set_deadline(b"k", Deadline::At(1 << 40))?),
             Deed::Delete => drop(draft.remove(b"k")?),
         }
         Ok(())
@@ -80,12 +80,12 @@ proptest! {
                 apply(peer, &delta);
             }
         }
-        let mut known: BTreeSet<Dot> = sides[0].reader().cell(REGION, &row("k")).unwrap().dots().collect();
+        let mut known: BTreeSet<Dot> = sides[0].reader().read_cell(REGION, &row("k")).unwrap().dots().collect();
         let Some((delta, conditional)) = perform(&sides[0], deed) else { return Ok(()) };
         prop_assert_eq!(conditional, !matches!(deed, Deed::Set));
         known.extend(delta.rows[0].1.new.iter().map(|version| version.dot));
         let applied = sides[1].apply(&delta, 0, conditional).unwrap();
-        let after = sides[1].reader().cell(REGION, &row("k")).unwrap();
+        let after = sides[1].reader().read_cell(REGION, &row("k")).unwrap();
         prop_assert!(applied.conflict == (conditional && surprises(deed, &known, &after)), "{delta:?} {after:?}");
         let again = sides[1].apply(&delta, 0, conditional).unwrap();
         prop_assert_eq!(again.conflict, applied.conflict, "as often as it is asked");
@@ -103,7 +103,7 @@ fn outdated_version_of_a_counter_share_causes_no_conflict() {
     assert_eq!(
         other
             .reader()
-            .cell(REGION, &row("k"))
+            .read_cell(REGION, &row("k"))
             .unwrap()
             .versions()
             .len(),
@@ -143,28 +143,28 @@ fn replica_reports_whether_a_write_is_still_current_has_a_sibling_or_was_overwri
     let attempt = set(&one, "k", "mine");
     assert_eq!(
         one.outcome_of_write_attempt(REGION, &attempt, 0),
-        Ok(WriteOutcome::Stands)
+        Ok(ConflictStatus::Stands)
     );
     apply(&one, &set(&other, "k", "theirs"));
     assert_eq!(
         one.outcome_of_write_attempt(REGION, &attempt, 0),
-        Ok(WriteOutcome::Contested)
+        Ok(ConflictStatus::Contested)
     );
     set(&one, "k", "later");
     assert_eq!(
         one.outcome_of_write_attempt(REGION, &attempt, 0),
-        Ok(WriteOutcome::Replaced)
+        Ok(ConflictStatus::Replaced)
     );
     assert_eq!(
         new(3).1.outcome_of_write_attempt(REGION, &attempt, 0),
-        Ok(WriteOutcome::Replaced),
+        Ok(ConflictStatus::Replaced),
         "nothing is known of it"
     );
     let removal = run(&one, |draft| draft.remove(b"k")).unwrap().1.unwrap().0;
     set(&one, "k", "again");
     assert_eq!(
         one.outcome_of_write_attempt(REGION, &removal, 0),
-        Ok(WriteOutcome::Stands),
+        Ok(ConflictStatus::Stands),
         "what is gone is gone"
     );
 }
@@ -187,7 +187,7 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
     apply(&one, &append(&other, "3;"));
     assert_eq!(
         one.reader()
-            .cell(REGION, &row("k"))
+            .read_cell(REGION, &row("k"))
             .unwrap()
             .versions()
             .len(),
@@ -196,7 +196,7 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
     );
     assert_eq!(
         one.outcome_of_write_attempt(REGION, &attempt, 0),
-        Ok(WriteOutcome::Replaced)
+        Ok(ConflictStatus::Replaced)
     );
 }
 
@@ -280,7 +280,7 @@ fn losing_concurrent_set_nx_withdraws_its_value_and_reports_failure() {
         assert_eq!(
             third
                 .reader()
-                .cell(REGION, &row("k"))
+                .read_cell(REGION, &row("k"))
                 .unwrap()
                 .versions()
                 .len(),
@@ -306,7 +306,7 @@ fn retried_write_replaces_old_values_on_replicas_that_missed_the_first_attempt()
     assert_eq!(
         third
             .reader()
-            .cell(REGION, &row("k"))
+            .read_cell(REGION, &row("k"))
             .unwrap()
             .versions()
             .len(),

@@ -7,7 +7,7 @@ fn missing(pulling: &AntiEntropyPullGuard, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
         .anti_entropy()
-        .list_stored_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
+        .list_versions_with_dots(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
         .unwrap();
     pulling.missing_rows(&held.rows).unwrap()
 }
@@ -56,7 +56,7 @@ fn check_for_missing_rows_returns_an_error_after_a_failed_commit() {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
         .anti_entropy()
-        .list_stored_versions(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
+        .list_versions_with_dots(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
         .unwrap();
     assert!(pulling.missing_rows(&held.rows).is_err(), "it had come");
 }

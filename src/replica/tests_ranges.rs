@@ -10,7 +10,7 @@ fn range_reads_include_uncommitted_rows() {
             REGION,
             0,
             |draft| {
-                draft.prepare_write(b"k", SET)?;
+                draft.open_key_for_write(b"k", SET)?;
                 draft.put_element(
                     b"k",
                     SET,
@@ -29,9 +29,9 @@ fn range_reads_include_uncommitted_rows() {
     let expected: Vec<String> = (0..700).map(|n| format!("{n:03}")).collect();
     assert_eq!(members(&replica, "k"), expected);
     let page = |from: &[u8], to: Option<&[u8]>| {
-        replica.view(REGION, 0, |view| {
+        replica.with_region_view(REGION, 0, |view| {
             let held = view.open_collection(b"k", SET)?.unwrap();
-            view.page(b"k", held, ElementRange { from, to }, PAGE_ROWS)
+            view.read_element_page(b"k", held, ElementRange { from, to }, PAGE_ROWS)
         })
     };
     let (elements, next) = page(b"100", Some(b"103")).unwrap();
@@ -40,9 +40,9 @@ fn range_reads_include_uncommitted_rows() {
     let (mut back, mut to): (Vec<String>, Option<Bytes>) = (Vec::new(), None);
     loop {
         let (elements, next) = replica
-            .view(REGION, 0, |view| {
+            .with_region_view(REGION, 0, |view| {
                 let held = view.open_collection(b"k", SET)?.unwrap();
-                view.page_back(
+                view.read_element_page_rev(
                     b"k",
                     held,
                     ElementRange {
@@ -96,8 +96,8 @@ fn range_read_omits_an_element_whose_write_was_just_rolled_back() {
     let attempt = add(&replica, "s", "b").unwrap().1.unwrap().0;
     let again = |draft: &mut Draft| {
         draft.editor().undo_attempt(&attempt)?;
-        let head = draft.head_row(b"s");
-        draft.rows(
+        let head = draft.head_row_key(b"s");
+        draft.read_row_page(
             &RowKey::element(&head, SET.tag(), b""),
             &RowKey::key_upper_bound(&head),
             PAGE_ROWS,

@@ -4,7 +4,10 @@ use super::*;
 
 /// Checks the cached ranks of the rows with the prefix `kin` against a scan.
 pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
-    let (mut row_source, mut ranks) = (replica.reader().rows(state), state.ranks.borrow_mut());
+    let (mut row_source, mut ranks) = (
+        replica.reader().locked_region_rows(state),
+        state.ranks.borrow_mut(),
+    );
     let (mut there, (first, end)) = (Vec::new(), RowKey::collection_bounds(kin).unwrap());
     let each = |row: &Bytes| {
         there.push(row.clone());
@@ -36,7 +39,7 @@ fn ranks_in_a_large_collection_match_a_scan_including_uncommitted_changes() {
             .collect();
         let adds = rng.below(300) > round / 2;
         let checked = run(&replica, |draft| {
-            draft.prepare_write(b"k", SET)?;
+            draft.open_key_for_write(b"k", SET)?;
             for name in &names {
                 if adds {
                     draft.put_element(
@@ -56,7 +59,7 @@ fn ranks_in_a_large_collection_match_a_scan_including_uncommitted_changes() {
         });
         checked.unwrap();
         replica
-            .view(REGION, 0, |view| check_places(view, &there, &mut rng))
+            .with_region_view(REGION, 0, |view| check_places(view, &there, &mut rng))
             .unwrap();
         check_ranks(
             &replica,
@@ -88,7 +91,7 @@ fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
     let kin = RowKey::element(&row("k"), SET.tag(), b"");
     let turn = || {
         let state = replica.regions.lock(REGION);
-        replica.read_with_batched_rank_build(&state, |rows| rows.at_rank(&kin, 70))
+        replica.read_and_check_needs_retry(&state, |rows| rows.at_rank(&kin, 70))
     };
     while let (found, true) = turn() {
         assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
@@ -101,7 +104,7 @@ fn rank_counts_built_in_batches_stay_correct_under_interleaved_writes() {
     assert!(turns > 5, "{turns}");
     for _ in 0..50 {
         replica
-            .view_keys((REGION, AccessRequest::WHOLE_REGION), 0, |view| {
+            .with_view_of_keys((REGION, AccessRequest::WHOLE_REGION), 0, |view| {
                 check_places(view, &there, &mut rng)
             })
             .unwrap();
@@ -120,20 +123,20 @@ fn check_places(
     };
     let place = rng.below(there.len() as u64 + 1);
     let name = format!("{:03}", rng.below(400));
-    let found = reader.at_rank(b"k", held, SET.tag(), place)?;
+    let found = reader.element_name_at_rank(b"k", held, SET.tag(), place)?;
     assert_eq!(
         found.as_deref(),
         there.iter().nth(place as usize).map(String::as_bytes),
         "place {place}"
     );
-    let row = reader.row_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
+    let row = reader.row_key_at_rank(&RowKey::element(&row("k"), SET.tag(), b""), place)?;
     assert_eq!(row.map(|row| RowKey::element_of(&row)), found);
     let span = ElementRange {
         from: name.as_bytes(),
         to: None,
     };
     assert_eq!(
-        reader.rank(b"k", held, SET.tag(), name.as_bytes())?,
+        reader.rank_of_element(b"k", held, SET.tag(), name.as_bytes())?,
         there.range(..name.clone()).count() as u64
     );
     assert_eq!(

@@ -108,7 +108,7 @@ impl Watch {
         self.unchecked.is_empty()
     }
 
-    fn to_sent(&self, key: KeyId) -> Option<SentWatch> {
+    fn to_wire_if_valid(&self, key: KeyId) -> Option<SentWatch> {
         self.is_valid().then_some(SentWatch {
             key,
             offset: self.offset,
@@ -141,7 +141,13 @@ impl Watches {
 
     /// Watches a key whose head row is `cell`, and returns its offset. That is `new_offset` unless the key is watched already.
     /// The caller holds the key's lock.
-    pub(crate) fn watch_key(&self, key: KeyId, cell: &Cell, now: u64, new_offset: u128) -> u128 {
+    pub(crate) fn watch_and_get_digest_offset(
+        &self,
+        key: KeyId,
+        cell: &Cell,
+        now: u64,
+        new_offset: u128,
+    ) -> u128 {
         let is_current = |it: &Watch| {
             it.is_valid() && it.offset != 0 && it.seen == fingerprint_hash(cell, now, it.offset)
         };
@@ -243,7 +249,7 @@ impl Watches {
     }
 
     /// Counts the writes that a peer has checked as checked, for those of its watches that this replica has too.
-    pub(crate) fn merge_checked_writes(&self, theirs: &RegionWatches) {
+    pub(crate) fn merge_writes_checked_by_peer(&self, theirs: &RegionWatches) {
         let mut table = self.table.lock();
         let Some(watches) = table.regions.get_mut(&theirs.region) else {
             return;
@@ -260,7 +266,7 @@ impl Watches {
     }
 
     /// Returns whether enough watches have begun for a sweep. If so, the caller must call [`Watches::end_sweep`].
-    pub(crate) fn begin_sweep(&self) -> bool {
+    pub(crate) fn begin_sweep_if_due(&self) -> bool {
         let table = &mut *self.table.lock();
         // With many watches in use, sweep less often, so that the cost per watch stays constant.
         let due_at = table.count_after_sweep + WATCHES_PER_SWEEP.max(table.count_after_sweep);
@@ -325,10 +331,10 @@ impl Replica {
         let table = self.watches.table.lock();
         let all = table.regions.get(&region)?;
         let watches: Vec<_> = match only_key {
-            Some(key) => vec![all.get(&key)?.to_sent(key)?],
+            Some(key) => vec![all.get(&key)?.to_wire_if_valid(key)?],
             None => all
                 .iter()
-                .filter_map(|(key, it)| it.to_sent(*key))
+                .filter_map(|(key, it)| it.to_wire_if_valid(*key))
                 .collect(),
         };
         (!watches.is_empty()).then_some(RegionWatches {
@@ -339,12 +345,12 @@ impl Replica {
     }
 
     /// Copies another owner's watches. Returns whether all their keys now have a valid watch here.
-    pub(crate) fn adopt_watches(&self, theirs: &RegionWatches) -> bool {
+    pub(crate) fn try_adopt_peer_watches(&self, theirs: &RegionWatches) -> bool {
         if !self.can_lock_promptly(theirs.region) {
             return false;
         }
         let state = self.regions.lock(theirs.region);
-        self.watches.merge_checked_writes(theirs);
+        self.watches.merge_writes_checked_by_peer(theirs);
         let checked_elsewhere = theirs.checked.without(&state.clock);
         let unchecked = state.clock.without(&theirs.checked);
         let is_in_region = |it: &&SentWatch| it.key.region(self.partitions) == theirs.region;

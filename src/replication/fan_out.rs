@@ -81,7 +81,7 @@ pub(in crate::replication) struct SendOptions {
 
 impl SendOptions {
     /// Returns the options for a non-strict delta that stand-ins do not check for conflicts.
-    pub(crate) fn no_stand_in_conflict_check(term: Option<Term>) -> SendOptions {
+    pub(crate) fn without_stand_in_conflict_check(term: Option<Term>) -> SendOptions {
         SendOptions {
             term,
             stand_ins_check: false,
@@ -202,7 +202,10 @@ impl Replicator {
             let expected = if is_small && self.core.sends_batches_to(&view, owner.node) {
                 AckSource::Streamed(self.streams.send(owner.node, &request))
             } else {
-                AckSource::Called(self.transfers.call(owner.node, &request))
+                AckSource::Called(
+                    self.transfers
+                        .call_peer_chunked_if_large(owner.node, &request),
+                )
             };
             pending.push((*owner, expected));
         }
@@ -239,7 +242,7 @@ impl Replicator {
         need: RequiredQuorum,
     ) -> Result<Nodes, WriteError> {
         let slots = self.core.view.load().replica_slots(delta.region);
-        let under = SendOptions::no_stand_in_conflict_check(None);
+        let under = SendOptions::without_stand_in_conflict_check(None);
         let mut fan_out = self.start_fan_out(&slots, delta, under, false);
         let ticket = self.core.replica.committer().last_submitted();
         self.add_local_commit_as_ack(&mut fan_out, &slots, ticket);
@@ -341,7 +344,7 @@ impl Replicator {
         });
         peers
             .iter()
-            .for_each(|peer| drop(self.transfers.call(*peer, &request)));
+            .for_each(|peer| drop(self.transfers.call_peer_chunked_if_large(*peer, &request)));
     }
 
     fn local_replica_slot(&self, slots: &[ReplicaSlot]) -> ReplicaSlot {
@@ -382,8 +385,10 @@ impl FanOut {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
                 return FanOutResult::Doubted;
             }
-            let enough = need.is_met(self.owners, |side| self.ack_count(side, need.strict));
-            if enough && (need.zones <= 1 || !self.send_to_missing_zones(replicator, need)) {
+            let enough =
+                need.is_met_by_ack_counts(self.owners, |side| self.ack_count(side, need.strict));
+            if enough && (need.zones <= 1 || !self.check_zone_shortfall_and_hint(replicator, need))
+            {
                 return FanOutResult::Enough;
             }
             if self.pending.is_empty() {
@@ -405,7 +410,7 @@ impl FanOut {
             let until = if self.hurried {
                 deadline
             } else {
-                self.stand_in_deadline(replicator).min(deadline)
+                self.stand_in_hedge_deadline(replicator).min(deadline)
             };
             let answer = poll_fn(
                 |context| match self.poll_next_ack(replicator, true, context) {
@@ -464,10 +469,10 @@ impl FanOut {
         polled
     }
 
-    fn stand_in_deadline(&mut self, replicator: &Replicator) -> Instant {
+    fn stand_in_hedge_deadline(&mut self, replicator: &Replicator) -> Instant {
         let peers = self.pending.iter();
         let peers = peers.filter(|(_, expected)| !matches!(expected, AckSource::Committed(..)));
-        let late = peers.map(|(it, _)| replicator.peer_latencies.give_up_after(it.node));
+        let late = peers.map(|(it, _)| replicator.peer_latencies.stand_in_fallback_delay(it.node));
         let late = late.max().unwrap_or(Duration::ZERO);
         // Cap the wait, so that enough time remains to try a stand-in.
         let most = STAND_IN_AFTER.of(replicator.core.timeout);
@@ -489,7 +494,11 @@ impl FanOut {
 
     /// Returns whether too few zones have stored the delta. In a sloppy quorum, also sends it to a stand-in in each zone not yet
     /// reached.
-    fn send_to_missing_zones(&mut self, replicator: &Replicator, need: RequiredQuorum) -> bool {
+    fn check_zone_shortfall_and_hint(
+        &mut self,
+        replicator: &Replicator,
+        need: RequiredQuorum,
+    ) -> bool {
         let view = replicator.core.view.load();
         let region = self.delta.region;
         if need.zone_shortfall(&view, region, &self.stored).is_none() {
@@ -584,7 +593,9 @@ impl FanOut {
             delta: self.delta.clone(),
             conditional: self.stand_ins_check,
         });
-        let call = replicator.transfers.call(slot.node, &request);
+        let call = replicator
+            .transfers
+            .call_peer_chunked_if_large(slot.node, &request);
         self.used.push(slot.node);
         self.pending.push((slot, AckSource::Called(call)));
     }

@@ -73,7 +73,7 @@ pub enum ReadProgress {
 /// A reply ended short of the count in its header, so the connection must be closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a reply was interrupted: {0}")]
-pub struct Broken(pub String);
+pub struct ReplyInterrupted(pub String);
 
 impl ReplyShape {
     /// Appends the header for `count` items.
@@ -249,21 +249,24 @@ impl Long {
     ///
     /// # Errors
     /// Fails if fewer elements can be read than the header declared.
-    pub fn read(&self, mut take: impl FnMut(Reply, u64) -> bool) -> Result<ReadProgress, Broken> {
+    pub fn read(
+        &self,
+        mut take: impl FnMut(Reply, u64) -> bool,
+    ) -> Result<ReadProgress, ReplyInterrupted> {
         let mut left = self.left();
         let mut rest = self.rest.lock();
         while left > 0 {
             match (rest.items.next(), &mut rest.more) {
                 (Some(Reply::Error(why)), _) => {
                     let Some(resume) = rest.resume.take() else {
-                        return Err(Broken(String::from_utf8_lossy(&why).into_owned()));
+                        return Err(ReplyInterrupted(String::from_utf8_lossy(&why).into_owned()));
                     };
                     rest.items = Box::new(std::iter::empty());
                     rest.more = Some(resume.into_more(left, Reply::Error(why)));
                 }
                 (Some(item), _) => {
                     let Some(after) = left.checked_sub(self.shape.size_of(&item)) else {
-                        return Err(Broken(
+                        return Err(ReplyInterrupted(
                             "the reply is longer than announced in its header".into(),
                         ));
                     };
@@ -278,7 +281,9 @@ impl Long {
                     }
                 }
                 (None, Some(more)) => return Ok(ReadProgress::Here(more())),
-                (None, None) => return Err(Broken(format!("{left} elements are missing"))),
+                (None, None) => {
+                    return Err(ReplyInterrupted(format!("{left} elements are missing")));
+                }
             }
         }
         Ok(ReadProgress::All)
@@ -335,7 +340,7 @@ mod tests {
         })
     }
 
-    fn written(long: &Long, protocol: Protocol) -> Result<BytesMut, Broken> {
+    fn written(long: &Long, protocol: Protocol) -> Result<BytesMut, ReplyInterrupted> {
         let mut out = BytesMut::new();
         long.shape.put_head(long.left(), protocol, &mut out);
         loop {

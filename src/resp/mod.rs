@@ -15,6 +15,6 @@ pub(crate) mod reply;
 pub(crate) use client_side::encode_command;
 pub use decode::{Arguments, Decoder, Limits, ProtocolError};
 pub use encode::{Protocol, encode};
-pub(crate) use long::{Broken, ReadProgress};
 pub use long::{Long, ReplyShape};
+pub(crate) use long::{ReadProgress, ReplyInterrupted};
 pub use reply::Reply;

@@ -106,7 +106,7 @@ pub async fn healing_loop(server: Arc<Server>) {
     let (mut undamaged_at, mut failed_reads) = (Instant::now(), 0);
     loop {
         let (node, dir) = (server.node(), server.settings().config().dir.clone());
-        let damage = node.replica().damage();
+        let damage = node.replica().known_damage();
         let fails_reads = damage.failed_reads() != failed_reads;
         failed_reads = damage.failed_reads();
         let mut reason_to_replace = None;
@@ -144,17 +144,17 @@ fn advance_store_replacement(
     let replica = node.replica();
     // If the replacement store runs out of disk space while it is refilled from intact owners, delete the data kept in
     // `damaged/`. Do so even if the replacement has failed, since its recovery may need the space.
-    if replica.damage().is_refilling()
+    if replica.known_damage().is_refilling()
         && !replica.write_admission().accepts(AcceptedWrites::All)
         && is_short_of_space(node, dir)
-        && node.are_other_owners_intact()
+        && node.are_other_owners_ready()
     {
         aside::truncate_damaged_stores(dir)?;
     }
     if replica.write_admission().check_operational().is_err() {
         return Ok(());
     }
-    if replica.damage().is_refilling() {
+    if replica.known_damage().is_refilling() {
         finish_refill(node, dir)?;
     }
     update_recovery_file(node, dir)?;
@@ -186,7 +186,7 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     // Report the node as refilling from its peers for as long as the old, damaged store remains on disk. If no intact replica is
     // left to refill from, an operator ends this state by deleting the damaged store.
     replica
-        .damage()
+        .known_damage()
         .set_refilling(aside::has_damaged_store(dir)?);
     Ok(())
 }

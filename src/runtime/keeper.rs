@@ -200,7 +200,7 @@ impl StoreMonitor {
         }
         (self.intake, self.intake_since) = (next, Instant::now());
         if next == AcceptedWrites::All {
-            node.catch_up_again();
+            node.request_catch_up();
         }
         gossip_to_all_peers(node);
     }
@@ -299,7 +299,7 @@ impl StoreMonitor {
         self.open = open;
         let options = node_options(&config);
         let node = Node::new(self.env.clone(), replica, membership, old.me, options);
-        node.members.set_last_incarnation(last_incarnation);
+        node.members.set_previous_incarnation(last_incarnation);
         Ok(node)
     }
 

@@ -137,7 +137,7 @@ impl Links {
         introduction: HandshakeContext,
     ) {
         let begin_missing = |_: &Node| self.start_missing_links(&current, &introduction);
-        current.watch_view(begin_missing).await;
+        current.watch_view_forever(begin_missing).await;
     }
 
     /// Skips the reconnect backoff for a peer that has just connected to this node.

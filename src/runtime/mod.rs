@@ -229,7 +229,8 @@ async fn serve(
         store,
     };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
-    node.members.set_last_incarnation(joined.last_incarnation);
+    node.members
+        .set_previous_incarnation(joined.last_incarnation);
     node.members.store_current_membership();
     server.switch_to(node.clone());
     node.start();
@@ -685,7 +686,7 @@ fn adopt_replaced_id(
 /// Replaces this node's membership record with one of a higher incarnation, even if the clock was set back.
 fn register_new_incarnation(membership: &mut Membership, mut me: Member) -> Result<(), StartError> {
     let former = membership.members.get(&me.id);
-    if former.is_some_and(|former| !former.is_present()) {
+    if former.is_some_and(|former| !former.is_current_member()) {
         return Err(StartError(format!(
             "node {} was removed from cluster {}: to join again it needs an empty directory",
             me.id, membership.cluster

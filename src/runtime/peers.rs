@@ -230,13 +230,13 @@ fn answer_request(
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());
         tokio::spawn(async move {
-            let answer = node.answer(from, request);
+            let answer = node.answer_peer_request(from, request);
             drop(node);
             answers.push(id, &answer.await);
         });
         return;
     }
-    let mut answer = node.answer(from, request);
+    let mut answer = node.answer_peer_request(from, request);
     match (&mut answer).now_or_never() {
         Some(response) => answers.push(id, &response),
         None => {

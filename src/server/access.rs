@@ -32,7 +32,7 @@ impl Server {
             } else {
                 call.spec.full_name()
             };
-            self.deny(session, &command, &denial, session.context())
+            self.log_and_describe_denial(session, &command, &denial, session.context())
                 .into()
         })
     }
@@ -78,7 +78,7 @@ impl AccessControl for Server {
         Box::pin(self.accounts.spread_users())
     }
 
-    fn answer_peer(
+    fn answer_server_request(
         self: Arc<Self>,
         from: NodeId,
         request: ServerRequest,
@@ -86,7 +86,13 @@ impl AccessControl for Server {
         self.shared.clone().answer(from, request)
     }
 
-    fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {
+    fn log_and_describe_denial(
+        &self,
+        session: &Session,
+        command: &str,
+        denial: &Denial,
+        context: CallSite,
+    ) -> String {
         // Redis treats a denied `SORT` pattern as an ordinary command error, and omits it from `ACL LOG`.
         if denial.reason != DenialReason::UnnamedKeys {
             self.accounts

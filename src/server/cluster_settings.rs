@@ -328,7 +328,9 @@ impl ClusterSettings {
 /// Applies the runtime-changeable settings that are not constructor options to `node`. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
     let coordinator = &node.coordinator;
-    coordinator.throttle().set_settings(rules(config));
+    coordinator
+        .background_throttle()
+        .set_settings(rules(config));
     coordinator
         .quorums()
         .set_required_write_zones(config.write_zones);
@@ -343,7 +345,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
     scripts.set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
     cache.set_type_settings(config.type_settings);
-    cache.set_compact_limits(config.compact_limits);
+    cache.set_compact_encoding_limits(config.compact_limits);
     let classes = Classes::of(&config.keyspace_events);
     coordinator.publisher().set_event_classes(classes);
 }

@@ -54,7 +54,7 @@ use crate::memory::NO_MEMORY;
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::{Trace, trace_events};
+use crate::replication::shared::trace::{Trace, sorted_formatted_events};
 use crate::replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand};
 use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
 use crate::storage::{CommitTicket, StoreError};
@@ -425,7 +425,7 @@ impl Connection {
             // A key is tracked when its read is added. An earlier write that ran only afterwards would end that tracking.
             let is_tracked =
                 self.session.tracking.is_some() && matches!(spec.run, Handler::Read(_));
-            Pipeline::accepts(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
+            Pipeline::can_queue(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
         })
     }
 
@@ -485,7 +485,7 @@ impl Connection {
         } else {
             let start = || server.start(node, session, called, args, &self.wrote);
             let (started, ran) = match &trace {
-                Some((trace, _)) => trace.start_traced(start),
+                Some((trace, _)) => trace.start_command_in_trace(start),
                 None => start(),
             };
             (Some(started), ran)
@@ -588,7 +588,7 @@ impl Connection {
         }
         let steps = || {
             running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
-                trace_events(&self.server.node().coordinator, trace)
+                sorted_formatted_events(&self.server.node().coordinator, trace)
             })
         };
         if let Some(held) = running.held {
@@ -707,7 +707,9 @@ impl Server {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One latency sample covers the batch, since all its writes waited for the same commit.
-        node.coordinator.throttle().record_latency(began.elapsed());
+        node.coordinator
+            .background_throttle()
+            .record_latency(began.elapsed());
         self.spikes.note("commit", began.elapsed());
         committed
     }

@@ -23,7 +23,7 @@ use crate::coordinator::Coordinator;
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::{Trace, events_to_reply, finish_with_trace};
+use crate::replication::shared::trace::{Trace, await_result_and_trace_events, events_to_reply};
 use crate::replication::{CommandResult, ConnectionWrites, StartedCommand, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -98,7 +98,10 @@ impl Server {
             self.track(node, session, &call, session.quorum);
         }
         let task = task_of(session, spec, args, session.quorum);
-        (pipeline.add(&node.coordinator, task), Some(spec))
+        (
+            pipeline.queue_or_run_now(&node.coordinator, task),
+            Some(spec),
+        )
     }
 
     pub(super) fn start_admitted(
@@ -266,7 +269,7 @@ impl Server {
         }
         let trace = Trace::current_or_new();
         let coordinator = node.coordinator.clone();
-        let (started, ()) = trace.start_traced(|| {
+        let (started, ()) = trace.start_command_in_trace(|| {
             let started = self.start_admitted(node, session, spec, args, quorum, wrote);
             (started, ())
         });
@@ -290,7 +293,7 @@ async fn explain(
     trace: &Trace,
     started: StartedCommand,
 ) -> CommandResult {
-    let (finished, steps) = finish_with_trace(coordinator, trace, started).await;
+    let (finished, steps) = await_result_and_trace_events(coordinator, trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
     let reply = Reply::map([
         ("reply", finished.reply),

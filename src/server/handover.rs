@@ -104,7 +104,7 @@ impl Handover {
     /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
     async fn pass_on_work(&self, node: &Arc<Node>, time_limit: Duration) {
         let moving = timeout(time_limit, self.move_clients(node));
-        let delivering = timeout(time_limit, node.handoff.wait_for_hint_delivery());
+        let delivering = timeout(time_limit, node.handoff.drain_hints_and_count_remaining());
         let (gone, left) = join(moving, delivering).await;
         if gone.is_err() {
             tracing::info!(
@@ -184,9 +184,11 @@ impl Handover {
     fn successor(&self, client: &Session) -> Option<String> {
         let view = self.current.get().coordinator.view().load_full();
         let own = &view.nodes.get(&view.me)?.member;
-        let port = own.with_client_port(client.tls).map(|own| own.port);
+        let port = own
+            .with_tls_or_plaintext_port(client.tls)
+            .map(|own| own.port);
         let others = view.nodes.values().filter_map(|standing| {
-            let member = standing.member.with_client_port(client.tls)?;
+            let member = standing.member.with_tls_or_plaintext_port(client.tls)?;
             // Send redis-py only to a node with the same port as this one. It ignores the port in the notification, so on a
             // single machine it would reconnect to this node.
             let finds = Some(member.port) == port || !is_redis_py(client);

@@ -372,9 +372,9 @@ mod tests {
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.throttle().recompute_rate();
+        coordinator.background_throttle().recompute_rate();
         assert_eq!(
-            coordinator.throttle().current_rate().reason,
+            coordinator.background_throttle().current_rate().reason,
             ThrottleReason::Unlimited
         );
         set(&server, "slowlog-max-len", "0").unwrap();

@@ -233,7 +233,7 @@ fn transfers(node: &Node) -> Reply {
     let own = node.layout.transfer_progress();
     let elapsed = node.layout.transfer_elapsed().unwrap_or_default();
     let took = elapsed.as_secs_f64().max(0.001);
-    let gains = members.gained_and_copied_partitions();
+    let gains = members.gained_and_copied_counts();
     let (settled, latest) = (members.active_layout(), members.latest_layout());
     let bytes = bytes_of(node, &settled, &latest);
     let moves = settled.moves(&latest);
@@ -282,7 +282,7 @@ fn transfers(node: &Node) -> Reply {
 
 /// Returns the number of partitions that this node has yet to fetch, and the estimated time at the current rate.
 pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
-    let counts = node.membership().gained_and_copied_partitions();
+    let counts = node.membership().gained_and_copied_counts();
     let (due, held) = counts.get(&node.me).copied().unwrap_or_default();
     let eta = node.layout.transfer_time_left((due, held));
     ((due - held) as u64, eta)
@@ -348,11 +348,15 @@ fn staged(members: &Membership, view: &ClusterView, subject: LayoutEditTarget) -
         }
     };
     let name = name_of(view, id);
-    if !members.members.get(&id).is_some_and(Member::is_present) {
+    if !members
+        .members
+        .get(&id)
+        .is_some_and(Member::is_current_member)
+    {
         return Reply::bulk(format!("REMOVE {name}"));
     }
     Reply::bulk(match members.staged_placement(id) {
-        Some(place) if members.placement_of(id).is_none() => {
+        Some(place) if members.latest_placement(id).is_none() => {
             format!("JOIN {name} WEIGHT {}", place.weight)
         }
         Some(place) => format!("JOIN {name} WEIGHT {} ZONE {}", place.weight, place.zone),

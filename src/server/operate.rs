@@ -102,7 +102,7 @@ pub(super) fn nodes(node: &Node) -> Reply {
         let described = described(&view, &members, standing);
         let believed = believed(&view, standing, opinions.get(&id));
         let own = local_only_fields(node, id == view.me);
-        let tls = standing.member.with_client_port(true);
+        let tls = standing.member.with_tls_or_plaintext_port(true);
         let tls = tls.map(|member| ("tls-address", Reply::bulk(member.client_addr())));
         let fields = described.into_iter().chain(believed);
         Reply::map(fields.chain(round_trip(node, id)).chain(own).chain(tls))
@@ -216,12 +216,14 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
         }
         SyncScope::Node(called) => (None, Some(member_called(&view, called)?)),
     };
-    Ok(int(node.sync_schedule.sync_now(partition, peer) as u64))
+    Ok(int(
+        node.sync_schedule.schedule_syncs_now(partition, peer) as u64
+    ))
 }
 
 /// Returns the current rate limit of background work, and the reason for it.
 fn background_reply(node: &Node) -> Reply {
-    let throttle = node.coordinator.throttle();
+    let throttle = node.coordinator.background_throttle();
     let slice = throttle.current_rate();
     Reply::map([
         ("bytes-per-second", int(slice.bytes_per_s)),
@@ -292,7 +294,7 @@ fn described(
     standing: &MemberStatus,
 ) -> [(&'static str, Reply); 11] {
     let (member, id) = (&standing.member, standing.member.id);
-    let place = members.placement_of(id).unwrap_or(Placement {
+    let place = members.latest_placement(id).unwrap_or(Placement {
         weight: member.weight,
         zone: member.zone.clone(),
     });

@@ -262,7 +262,7 @@ impl PubSub {
 }
 
 impl LocalSubscribers for PubSub {
-    fn subscribers(&self) -> &SubscriberCounts {
+    fn cluster_subscriber_counts(&self) -> &SubscriberCounts {
         &self.subscribers
     }
 
@@ -284,7 +284,7 @@ impl LocalSubscribers for PubSub {
         }
     }
 
-    fn count(&self, news: &News) -> usize {
+    fn count_matching_subscribers(&self, news: &News) -> usize {
         let register = self.register.read();
         let receivers = register.receivers(news);
         receivers.filter(|it| !it.1.is_sentinel).count()

@@ -144,7 +144,7 @@ impl Server {
             }
             let finished = coordinator
                 .await_finished(
-                    coordinator.start_atomic_task_on_any_keys(task.clone(), session.mode),
+                    coordinator.start_atomic_cross_slot_task(task.clone(), session.mode),
                 )
                 .await;
             let (is_open, sends) = (
@@ -267,7 +267,7 @@ impl NodeQuestions {
     fn recall(&self, call: &Call, draft: &mut Draft, migration: Option<Box<Migration>>) -> Answer {
         let mut dumps = Vec::new();
         for key in migration.iter().flat_map(|it| &it.keys) {
-            dumps.extend(draft.read(|view| DumpedKey::dump(view, key))?);
+            dumps.extend(draft.with_read_view(|view| DumpedKey::dump(view, key))?);
         }
         let mut hasher = Xxh3::with_seed(draft.db().0.into());
         for part in call
@@ -368,14 +368,14 @@ impl Questions for NodeQuestions {
                 // Locks and queues decide by these numbers, so they must be of the same moment as the keys.
                 ClusterCall::Listening(asked @ Listening::Numbers { .. }) => Ok(coordinator
                     .publisher()
-                    .count_subscribers(&asked, session.mode)),
+                    .numsub_from_cached_counts(&asked, session.mode)),
                 ClusterCall::CountInSlot(slot) => Ok(int_reply(
                     draft
-                        .read(|view| keys_in_slot(view, slot, usize::MAX))?
+                        .with_read_view(|view| keys_in_slot(view, slot, usize::MAX))?
                         .len(),
                 )),
                 ClusterCall::KeysInSlot { slot, count } => {
-                    let keys = draft.read(|view| keys_in_slot(view, slot, count))?;
+                    let keys = draft.with_read_view(|view| keys_in_slot(view, slot, count))?;
                     Ok(Reply::array(keys.into_iter().map(Reply::Bulk)))
                 }
                 ClusterCall::Migrate(migration) => self.recall(call, draft, Some(migration)),

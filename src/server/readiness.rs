@@ -121,7 +121,7 @@ impl Server {
         self.check_serving(node, available)?;
         check_store(node)?;
         check_probes(node)?;
-        if !node.catch_up.is_done() {
+        if !node.catch_up.is_caught_up_as_far_as_possible() {
             return Err(Unready::CatchingUp);
         }
         if available.failures_tolerated > 0 {
@@ -132,7 +132,7 @@ impl Server {
         }
         let (members, view) = (node.membership(), node.coordinator.view().load());
         let is_about_to_join = !node.options().joins_staged
-            && members.placement_of(node.me).is_none()
+            && members.latest_placement(node.me).is_none()
             && (members
                 .staged_edits()
                 .contains(&LayoutEditTarget::Member(node.me))
@@ -181,7 +181,10 @@ impl Server {
             let tolerated = available.failures_tolerated;
             facts.extend([
                 ("weak_databases", weak.join(" ")),
-                ("caught_up", flag(node.catch_up.is_done())),
+                (
+                    "caught_up",
+                    flag(node.catch_up.is_caught_up_as_far_as_possible()),
+                ),
                 ("keys_readable", available.readable.name().to_owned()),
                 ("keys_writable", available.writable.name().to_owned()),
                 ("stand_ins_needed", flag(available.needs_stand_ins)),

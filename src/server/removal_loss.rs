@@ -22,7 +22,7 @@ pub(super) fn removal_loss(
     view: &ClusterView,
     after: &Membership,
 ) -> Option<RemovalLoss> {
-    let is_removed = |id: &NodeId| !after.members.get(id).is_some_and(Member::is_present);
+    let is_removed = |id: &NodeId| !after.members.get(id).is_some_and(Member::is_current_member);
     if !view.nodes.keys().any(is_removed) {
         return None;
     }

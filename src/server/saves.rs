@@ -103,7 +103,7 @@ impl SaveOrder {
         partial.as_mut_os_string().push(".partial");
         let written = tokio::select! {
             written = self.write(&export, wants, &partial) => written,
-            error = export.keep_alive() => Err(error.into()),
+            error = export.send_keepalives_until_error() => Err(error.into()),
         };
         drop(export);
         let path = self.path.clone();

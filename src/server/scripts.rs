@@ -160,7 +160,7 @@ impl Calling {
         };
         let place = place.unwrap_or_default();
         let started = match coordinator
-            .start_atomic_task_on_any_keys(self.task(session, &place), session.mode)
+            .start_atomic_cross_slot_task(self.task(session, &place), session.mode)
         {
             StartedCommand::Done(finished) if !finished.needs_other_regions() => {
                 return StartedCommand::Done(self.for_client(session, finished));
@@ -209,13 +209,13 @@ impl Calling {
         let coordinator = &self.node.coordinator;
         let given = self.args.get(2..).unwrap_or_default();
         let running = coordinator.scripts().running();
-        running.begin(coordinator.env(), name, given, function.is_some())
+        running.register_script_run(coordinator.env(), name, given, function.is_some())
     }
 
     /// Builds the task that runs the script. `place` is the key by which the task is routed.
     fn task(&self, session: &Session, place: &Bytes) -> Task {
         let (keys, rest) = (self.keys(), self.rest());
-        let mut task = script::eval_task(
+        let mut task = script::build_eval_task(
             session.db,
             self.quorum,
             &self.found,

@@ -89,7 +89,7 @@ impl Scrubs {
                 Duration::from_millis(node.coordinator.env().now_ms().saturating_sub(since_ms));
             let interval = self.settings.config().scrub_interval;
             let is_due = interval.is_some_and(|it| age >= it)
-                || node.replica().damage().has(&DamagedPart::SomeTable);
+                || node.replica().known_damage().has(&DamagedPart::SomeTable);
             if !self.begin_scrub(is_due && Instant::now() >= not_before) {
                 continue;
             }
@@ -144,7 +144,7 @@ impl Scrubs {
     async fn scrub(&self, node: &Node) -> Result<(), Fault> {
         flush_wal(node).await;
         self.check_files(node).await?;
-        if node.replica().damage().first_file_error().is_some() {
+        if node.replica().known_damage().first_file_error().is_some() {
             // A table file is damaged, so end the scrub. Large values cannot be located without the tables, and the repair
             // replaces the whole store, including those values.
             return Ok(());
@@ -152,10 +152,10 @@ impl Scrubs {
         let scrubber = node.coordinator.value_scrubber();
         for region in node.replica().regions().collect::<Vec<_>>() {
             let replica = node.replica().clone();
-            let verify = move || replica.checkpoints().verify(region);
+            let verify = move || replica.checkpoints().verify_and_repair_region(region);
             let verified = blocking(&**node.coordinator.env(), verify).await;
             let bytes = verified.ok_or(Fault::Stopped)??;
-            scrubber.count_bytes_and_throttle(bytes).await;
+            scrubber.record_bytes_and_throttle(bytes).await;
         }
         scrubber
             .verify_and_repair_values(ValueScrubScope::All)
@@ -167,7 +167,7 @@ impl Scrubs {
     }
 
     async fn check_files(&self, node: &Node) -> Result<(), Fault> {
-        let (env, damage) = (&**node.coordinator.env(), node.replica().damage());
+        let (env, damage) = (&**node.coordinator.env(), node.replica().known_damage());
         let mut unconfirmed = damage.parts();
         unconfirmed.retain(|part, _| !matches!(part, DamagedPart::Value(_)));
         let dir = self.settings.config().dir.clone();
@@ -184,7 +184,7 @@ impl Scrubs {
                 Some(Ok(bytes)) => {
                     node.coordinator
                         .value_scrubber()
-                        .count_bytes_and_throttle(bytes)
+                        .record_bytes_and_throttle(bytes)
                         .await
                 }
                 Some(Err(bad)) if bad.is_damaged() => {
@@ -209,7 +209,7 @@ impl Scrubs {
             return Reply::ok();
         }
         let node = self.current.get();
-        let damage = node.replica().damage();
+        let damage = node.replica().known_damage();
         let until = if state.is_running {
             totals()
         } else {
@@ -231,7 +231,7 @@ impl Scrubs {
     /// Returns the `INFO` fields about scrubs and damage.
     pub(super) fn damage_facts(&self) -> [(&'static str, String); 5] {
         let (state, node) = (self.state.lock(), self.current.get());
-        let damage = node.replica().damage();
+        let damage = node.replica().known_damage();
         let (parts, kept) = (damage.parts(), state.kept.as_ref());
 
         [
@@ -250,7 +250,7 @@ fn totals() -> [u64; 2] {
 }
 
 fn damaged_values(node: &Node) -> BTreeSet<DamagedPart> {
-    let parts = node.replica().damage().parts().into_keys();
+    let parts = node.replica().known_damage().parts().into_keys();
     parts
         .filter(|part| matches!(part, DamagedPart::Value(_)))
         .collect()

@@ -51,7 +51,7 @@ impl Sentinel {
         let own = config.sentinel_port.filter(|_| session.is_sentinel);
         let offset = own.map(|own| i32::from(own) - i32::from(config.client_port()));
         let nodes = view.nodes.values().filter_map(|standing| {
-            let member = standing.member.with_client_port(session.tls)?;
+            let member = standing.member.with_tls_or_plaintext_port(session.tls)?;
             let shifted = |offset| u16::try_from(i32::from(standing.member.port) + offset).ok();
             Some(SentinelNode {
                 id: format!("{:016x}{:024}", member.id.0, 0),
@@ -84,7 +84,12 @@ impl Sentinel {
     pub(super) fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
         let live = view.nodes.values().filter(|standing| standing.live);
         let (member, _) = live
-            .filter_map(|standing| Some((standing.member.with_client_port(tls)?, standing.health)))
+            .filter_map(|standing| {
+                Some((
+                    standing.member.with_tls_or_plaintext_port(tls)?,
+                    standing.health,
+                ))
+            })
             .max_by_key(|(member, health)| {
                 (
                     view.can_coordinate(member.id),
@@ -97,7 +102,10 @@ impl Sentinel {
                 )
             })?;
         let node = self.current.get();
-        let has_quorum = node.coordinator.writer().is_any_write_quorum_reachable();
+        let has_quorum = node
+            .coordinator
+            .unfenced_writer()
+            .is_any_write_quorum_reachable();
         has_quorum.then_some(member)
     }
 

@@ -86,7 +86,7 @@ impl SharedState {
         loop {
             sleep(COMPARE_EVERY).await;
             self.pubsub
-                .subscribers()
+                .cluster_subscriber_counts()
                 .prune_lost_peers(&self.current.get().coordinator.view().load());
             tokio::join!(
                 self.cluster_settings.exchange_settings(Vec::new()),
@@ -134,7 +134,10 @@ impl SharedState {
                 return settings.answer_settings(records, digest);
             }
             ServerRequest::Subscribers { update } => {
-                let follows_on = self.pubsub.subscribers().apply_update(from, update);
+                let follows_on = self
+                    .pubsub
+                    .cluster_subscriber_counts()
+                    .apply_update_if_in_sequence(from, update);
                 return ready(Response::Number(follows_on.into())).boxed();
             }
             ServerRequest::SendSubscribers => {
@@ -166,7 +169,10 @@ impl SharedState {
     async fn send_subscribers_to(&self, peer: NodeId) {
         let env = self.current.get().coordinator.env().clone();
         let time_limit = self.current.get().options().peer_timeout;
-        let sending = self.pubsub.subscribers().send_updates(&*env, peer);
+        let sending = self
+            .pubsub
+            .cluster_subscriber_counts()
+            .send_updates(&*env, peer);
         let _ = timeout(time_limit, sending).await;
     }
 

@@ -95,7 +95,7 @@ impl Slots {
                 }
             }
         };
-        self.current.watch_view(notify_clients).await;
+        self.current.watch_view_forever(notify_clients).await;
     }
 
     /// Returns the notification of moved slots that is due to a client, if any, and records it in the session.

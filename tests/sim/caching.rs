@@ -344,7 +344,7 @@ impl Client {
     async fn read_by_script(&self, key: &'static str) -> Reply {
         let program = Arc::new(Program::new("return redis.call(unpack(ARGV))".into()).unwrap());
         let args = words(&read_of(key));
-        let mut task = script::eval_task(
+        let mut task = script::build_eval_task(
             Db(0),
             Quorum::PLAIN,
             &program.into(),
@@ -356,7 +356,7 @@ impl Client {
         script::enable_read_key_reporting(&mut task);
         let started = self
             .coordinator
-            .start_atomic_task_on_any_keys(task, ClientMode::Standalone);
+            .start_atomic_cross_slot_task(task, ClientMode::Standalone);
         let result = self
             .coordinator
             .await_finished(started)
@@ -406,7 +406,7 @@ impl Client {
                 ..Quorum::PLAIN
             },
         );
-        let keys: Vec<Bytes> = task.call().keys().cloned().collect();
+        let keys: Vec<Bytes> = task.as_call().keys().cloned().collect();
         let is_written = |key: &str| keys.is_empty() || keys.iter().any(|it| it == key);
         if KEYS.iter().any(|key| is_written(key) && run.is_frozen(key)) {
             return;

@@ -72,7 +72,7 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
                 .unwrap()
                 .0
                 .coordinator
-                .throttle()
+                .background_throttle()
                 .set_settings(slow)
         });
         [1, 2].iter().for_each(|at| put_everywhere(&world, *at));

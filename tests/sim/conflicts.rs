@@ -154,7 +154,7 @@ fn a_contested_script_runs_again_unless_it_counted_or_built_on_a_value() {
                 ..STRICT
             };
             let keys = ["k", "{k}n"].map(Bytes::from);
-            let task = script::eval_task(
+            let task = script::build_eval_task(
                 Db(0),
                 quorum,
                 &program,
@@ -164,7 +164,7 @@ fn a_contested_script_runs_again_unless_it_counted_or_built_on_a_value() {
                 (&keys, &[]),
             );
             let coordinator = cluster.node(0).coordinator.clone();
-            let started = coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
+            let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
             let reply = coordinator.await_finished(started).await.reply;
             assert!(!reply.is_error(), "{source}: {reply:?}");
             assert_siblings(&cluster, values).await;

@@ -262,7 +262,7 @@ async fn run_in_order(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<C
     let mut pipeline = Pipeline::default();
     let at_once = tasks
         .into_iter()
-        .filter_map(|it| pipeline.add(coordinator, it));
+        .filter_map(|it| pipeline.queue_or_run_now(coordinator, it));
     let mut results: Vec<CommandResult> = at_once.collect();
     results.extend(pipeline.run(coordinator).await);
     results

@@ -214,13 +214,17 @@ fn a_manually_requested_sync_runs_immediately() {
             pairs.map(|pair| pair.age).max().unwrap()
         };
         assert!(age(Partition(3)) >= Duration::from_secs(500));
-        assert_eq!(own.sync_schedule.sync_now(Some(Partition(3)), None), 2);
+        assert_eq!(
+            own.sync_schedule
+                .schedule_syncs_now(Some(Partition(3)), None),
+            2
+        );
         sleep(Duration::from_secs(5)).await;
         assert!(
             age(Partition(3)) <= Duration::from_secs(5)
                 && age(Partition(4)) >= Duration::from_secs(500)
         );
-        assert_eq!(own.sync_schedule.sync_now(None, None), 32);
+        assert_eq!(own.sync_schedule.schedule_syncs_now(None, None), 32);
         sleep(Duration::from_secs(5)).await;
         assert!(
             own.sync_schedule
@@ -262,7 +266,14 @@ fn a_sync_of_large_values_that_span_several_pages_loses_none() {
             .iter()
             .for_each(|other| world.set_cut(*other, 2, None));
         for _ in 0..3 {
-            (0..3).for_each(|at| assert!(node(&world, at).sync_schedule.sync_now(None, None) > 0));
+            (0..3).for_each(|at| {
+                assert!(
+                    node(&world, at)
+                        .sync_schedule
+                        .schedule_syncs_now(None, None)
+                        > 0
+                )
+            });
             sleep(Duration::from_secs(20)).await;
         }
         for n in 0..12 {
@@ -312,7 +323,10 @@ fn handoff_completes_even_if_the_transfer_takes_longer_than_its_initial_request_
             partition: Partition(0),
         }));
         let began = Instant::now();
-        let pulled = cluster.node(0).answer(cluster.node(3).me, pull).await;
+        let pulled = cluster
+            .node(0)
+            .answer_peer_request(cluster.node(3).me, pull)
+            .await;
         let took = began.elapsed();
         assert!(matches!(pulled, Response::Done), "{pulled:?}");
         assert!(took > first_timeout.mul_f64(1.3), "{took:?}");

@@ -213,7 +213,7 @@ fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
         }
         let held = node
             .replica()
-            .view(region, 0, |view| view.string_bytes(key.as_bytes()));
+            .with_region_view(region, 0, |view| view.string_bytes(key.as_bytes()));
         assert!(held.unwrap().unwrap() == wanted);
         world.end();
     });

@@ -199,7 +199,7 @@ fn every_node_estimates_the_remaining_transfer_time_of_a_new_owner() {
             for at in 0..4 {
                 let gains = node(&world, at)
                     .membership()
-                    .gained_and_copied_partitions()
+                    .gained_and_copied_counts()
                     .get(&world.id(3))
                     .copied()
                     .unwrap_or_default();

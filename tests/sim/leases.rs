@@ -140,7 +140,7 @@ fn a_takeover_waits_for_lease_expiry_only_if_the_holder_is_unreachable() {
                 cut_off_the_coordinator(&cluster);
             }
             let (began, terms) = (Instant::now(), cluster.node(1).coordinator.terms().clone());
-            assert_eq!(terms.claim(&[Partition(0)]).await.len(), 1);
+            assert_eq!(terms.claim_terms(&[Partition(0)]).await.len(), 1);
             assert!(!holds(&cluster));
             cluster.world.end();
             began.elapsed()

@@ -53,7 +53,7 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
             Arc::new(Program::new([MOVE, RELOAD][run.world.below(2) as usize].into()).unwrap())
                 .into();
         let name = [format!("token:{}", run.world.below(1_000)).into()];
-        script::eval_task(
+        script::build_eval_task(
             db,
             quorum,
             &program,
@@ -71,7 +71,7 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
         let finished = if moves || is_step {
             coordinator
                 .await_finished(
-                    coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone),
+                    coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone),
                 )
                 .await
         } else {

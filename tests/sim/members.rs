@@ -187,7 +187,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
                 .all(|view| !view.nodes.contains_key(&gone) && view.nodes.len() == 3)
         );
         let claims = |by: NodeId| {
-            node(&world, 0).answer(
+            node(&world, 0).answer_peer_request(
                 by,
                 Request::Term(TermRequest::Claim(vec![(Partition(0), Term::NONE)])),
             )

@@ -111,7 +111,7 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     let task = transaction::build_exec_task(Db(0), Quorum::PLAIN, &[], in_database);
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
+        let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
         let _ = tell.send(coordinator.await_finished(started).await.reply);
     }));
     match told.await.ok()? {

@@ -27,7 +27,7 @@ fn a_script_error_is_not_mistaken_for_a_coordinator_timeout() {
         let program = Arc::new(Program::new(text.into()).unwrap()).into();
         let quorum = Quorum::default();
         let given = (&keys[..], &[OWN.into()][..]);
-        let task = script::eval_task(Db(0), quorum, &program, false, None, &keys[0], given);
+        let task = script::build_eval_task(Db(0), quorum, &program, false, None, &keys[0], given);
         let finished = world.node(0).unwrap().0.coordinator.run(task).await;
         assert_eq!(finished.reply, Reply::error(OWN));
         assert_eq!(finished.outcome, CommandOutcome::Done);
@@ -80,7 +80,7 @@ fn a_forwarded_commands_reply_has_an_outcome_code() {
             })
         };
         let no_group = CommandOutcome::NotDone(Obstacle::NoGroup);
-        let typed = node.answer(world.id(1), execute()).await;
+        let typed = node.answer_peer_request(world.id(1), execute()).await;
         assert!(
             matches!(typed, Response::Finished { outcome, .. } if outcome == no_group),
             "{typed:?}"

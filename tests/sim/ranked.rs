@@ -196,7 +196,7 @@ impl Cluster {
             .node(0)
             .replica()
             .reader()
-            .cell(region, &RowKey::head(Db(0), key.as_bytes()))
+            .read_cell(region, &RowKey::head(Db(0), key.as_bytes()))
             .unwrap();
         cell.versions().len()
     }

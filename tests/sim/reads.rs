@@ -29,7 +29,7 @@ fn a_quorum_read_does_not_resurrect_an_overwritten_value() {
             };
             let write = |actor, text: &'static str, stamp, superseded: &[Dot]| {
                 let dot = Dot::new(ActorId(actor), 1);
-                let payload = Payload::Value(Value::plain(text.into()));
+                let payload = Payload::Value(Value::without_expiry(text.into()));
                 let new = [Version {
                     dot,
                     stamp,

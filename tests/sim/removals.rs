@@ -109,7 +109,9 @@ fn a_removed_node_does_not_busy_loop_when_it_has_no_peer_to_fetch_a_partition_fr
         let removed = node(&world, owner);
         let mut members = removed.membership();
         members.stage_replication_factor(2);
-        members.propose(&[LayoutEditTarget::Replicas]).unwrap();
+        members
+            .propose_layout_change(&[LayoutEditTarget::Replicas])
+            .unwrap();
         members.remove(removed.me);
         members.advance_layout_change(world.id(1 - owner), true);
         assert_eq!(

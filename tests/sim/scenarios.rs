@@ -12,7 +12,7 @@ use redynamo::commands::resolve;
 use redynamo::model::RowKey;
 use redynamo::node::NodeOptions;
 use redynamo::replication::Task;
-use redynamo::replication::shared::trace::{Trace, finish_with_trace};
+use redynamo::replication::shared::trace::{Trace, await_result_and_trace_events};
 use redynamo::resp::{Arguments, Reply};
 use redynamo::ring::Partitions;
 use redynamo::storage::SyncPolicy;
@@ -131,8 +131,8 @@ pub async fn explained(world: &World, at: usize, words: &str) -> Vec<String> {
         .collect();
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let trace = Trace::begin();
-    let (started, ()) = trace.start_traced(|| (coordinator.start(task), ()));
-    let (_, steps) = finish_with_trace(&coordinator, &trace, started).await;
+    let (started, ()) = trace.start_command_in_trace(|| (coordinator.start(task), ()));
+    let (_, steps) = await_result_and_trace_events(&coordinator, &trace, started).await;
     steps.into_iter().map(|step| step.what).collect()
 }
 
@@ -270,7 +270,7 @@ fn a_rename_deletes_its_source_although_the_link_breaks_once_the_target_is_writt
         while node
             .replica()
             .reader()
-            .cell(region, &row)
+            .read_cell(region, &row)
             .unwrap()
             .is_empty()
         {

@@ -564,7 +564,7 @@ async fn serve(
                 // Route the script by the key of its first command.
                 Keys::OneSlot => args[3].clone(),
             };
-            script::eval_task(
+            script::build_eval_task(
                 Db(db),
                 quorum,
                 &program,
@@ -576,7 +576,7 @@ async fn serve(
         }
     };
     let started = match spread {
-        Keys::Anywhere => coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone),
+        Keys::Anywhere => coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone),
         Keys::OneSlot => coordinator.start(task),
     };
     coordinator.await_finished(started).await

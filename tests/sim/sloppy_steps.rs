@@ -83,7 +83,7 @@ pub async fn exec_with_reply(
     );
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_atomic_task_on_any_keys(task, ClientMode::Standalone);
+        let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
         let finished = coordinator.await_finished(started).await;
         let _ = tell.send((finished.outcome, finished.reply));
     }));

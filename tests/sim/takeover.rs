@@ -618,13 +618,13 @@ fn a_late_unacknowledged_append_does_not_displace_an_acknowledged_one() {
                 .node(0)
                 .replica()
                 .reader()
-                .cell(region, &row)
+                .read_cell(region, &row)
                 .unwrap();
             assert_eq!(cluster.ask(0, STRICT, "APPEND log b;").await, Reply::Int(4));
             sleep(Duration::from_secs(1)).await;
 
             let mut unknown = first.versions()[0].clone();
-            let payload = Payload::Value(Value::plain("a;unknown;".into()));
+            let payload = Payload::Value(Value::without_expiry("a;unknown;".into()));
             (unknown.dot, unknown.payload) = (Dot::new(ActorId(77), 1), payload);
             let change = RowChange {
                 new: [unknown].into_iter().collect(),
@@ -648,7 +648,7 @@ fn a_late_unacknowledged_append_does_not_displace_an_acknowledged_one() {
                 .node(2)
                 .replica()
                 .reader()
-                .cell(region, &row)
+                .read_cell(region, &row)
                 .unwrap();
             let shown = format!("{cell:?}");
             assert!(

@@ -190,7 +190,7 @@ fn an_owner_fetches_a_missed_write_before_acknowledging_a_later_one() {
                 .node(2)
                 .replica()
                 .reader()
-                .cell(region, &RowKey::head(Db(0), b"k"))
+                .read_cell(region, &RowKey::head(Db(0), b"k"))
                 .unwrap();
             assert_eq!(cell.versions().len(), 1, "seed {seed}");
             cluster.heal().await;
@@ -257,7 +257,7 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
 
             // Simulate a write of the key by another coordinator, stored only on the two other nodes.
             let first = node(0);
-            let cell = first.replica().reader().cell(lost, &row).unwrap();
+            let cell = first.replica().reader().read_cell(lost, &row).unwrap();
             let mut missed = cell.versions()[0].clone();
             missed.dot = Dot::new(ActorId(77), 1);
             let change = RowChange {
@@ -286,7 +286,11 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
                     .terms()
                     .adopt_term_if_newer(lost.partition, theirs)
                     .unwrap();
-                first.coordinator.terms().claim(&[lost.partition]).await
+                first
+                    .coordinator
+                    .terms()
+                    .claim_terms(&[lost.partition])
+                    .await
             };
             let regions = [lost, pulled];
             let flush = first

@@ -162,7 +162,7 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
         );
         let text = "local key = ARGV[1] .. 1 for _ = 1, 3 do key = redis.call('GET', key) end return redis.call('SET', key, 'script')";
         let program = Arc::new(Program::new(text.into()).unwrap()).into();
-        let task = script::eval_task(
+        let task = script::build_eval_task(
             Db(0),
             Quorum::PLAIN,
             &program,
@@ -174,7 +174,7 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
         let coordinator = world.node(0).unwrap().0.coordinator.clone();
         for round in 0..20 {
             let running =
-                coordinator.start_atomic_task_on_any_keys(task.clone(), ClientMode::Standalone);
+                coordinator.start_atomic_cross_slot_task(task.clone(), ClientMode::Standalone);
             let writing = async {
                 sleep(Duration::from_millis(round % 5)).await;
                 send(world, 1, &format!("SET {busy} client")).await

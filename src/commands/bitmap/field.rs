@@ -234,7 +234,7 @@ fn run_all(
 ) -> Result<(Reply, BTreeMap<usize, u8>), Fault> {
     let (mut replies, mut written) = (Vec::new(), BTreeMap::new());
     for step in steps {
-        let old = reader.read_part(text, step.bytes())?;
+        let old = reader.read_small_string_range(text, step.bytes())?;
         let old = |at: usize| old.get(at - step.bytes().start).copied();
         let byte = |at| written.get(&at).copied().or(old(at)).unwrap_or(0);
         let mut bytes: Vec<u8> = step.bytes().map(byte).collect();

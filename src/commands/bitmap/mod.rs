@@ -123,7 +123,10 @@ fn setbit(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let old = draft.string(key)?.unwrap_or_default();
     let (at, mask) = place(at);
-    let byte = draft.read_part(&old, at..at + 1)?.first().copied();
+    let byte = draft
+        .read_small_string_range(&old, at..at + 1)?
+        .first()
+        .copied();
     let was = byte.map(|byte| byte & mask != 0);
     // Write a new version only if the bit changes or the string must grow.
     if was != Some(set) {
@@ -137,7 +140,10 @@ fn setbit(call: &Call, draft: &mut Draft) -> Answer {
 fn getbit(call: &Call, view: &mut View) -> Answer {
     let (at, mask) = place(offset(call.arg(2), 1)?);
     let text = view.string(call.arg(1))?.unwrap_or_default();
-    let byte = view.read_part(&text, at..at + 1)?.first().copied();
+    let byte = view
+        .read_small_string_range(&text, at..at + 1)?
+        .first()
+        .copied();
     Ok(Reply::Int(byte.is_some_and(|byte| byte & mask != 0).into()))
 }
 
@@ -163,7 +169,7 @@ fn bitcount(call: &Call, view: &mut View) -> Answer {
     };
     let mut count = 0;
     for part in split_range(span.bytes(), view.source().size_thresholds().part) {
-        count += span.count(part.start, &view.read_part(&text, part)?);
+        count += span.count(part.start, &view.read_small_string_range(&text, part)?);
     }
     Ok(Reply::Int(count as i64))
 }
@@ -199,7 +205,8 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::Int(-1));
     };
     for part in split_range(span.bytes(), view.source().size_thresholds().part) {
-        if let Some(found) = span.find(part.start, &view.read_part(&text, part)?, set) {
+        if let Some(found) = span.find(part.start, &view.read_small_string_range(&text, part)?, set)
+        {
             return Ok(Reply::Int(found as i64));
         }
     }

@@ -159,7 +159,7 @@ impl Filter<'_, Draft<'_>> {
         if header.total(|layer| layer.bytes) > MAX_BLOOM_BYTES {
             return Err("ERR Insufficient memory to create filter".into());
         }
-        self.held = self.reader.prepare_write(self.key, Kind::Bloom)?;
+        self.held = self.reader.open_key_for_write(self.key, Kind::Bloom)?;
         for shape in &header.layers {
             let layer =
                 Layer::after(self.layers.last(), header.scaling, *shape).ok_or(BAD_CHUNK)?;

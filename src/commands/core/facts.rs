@@ -399,12 +399,12 @@ pub struct SlowEntry {
     pub(crate) addr: String,
     pub name: Bytes,
     /// The command's trace, if one was kept.
-    pub steps: Vec<TracedStep>,
+    pub steps: Vec<FormattedTraceEvent>,
 }
 
 /// One step of a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct TracedStep {
+pub struct FormattedTraceEvent {
     /// Microseconds since the command arrived.
     pub(crate) at_us: u64,
     pub node: String,

@@ -116,7 +116,7 @@ pub enum Script {
 
 /// A parsed `SCRIPT` or `FUNCTION` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AboutScripts {
+pub enum ScriptingSubcommand {
     /// Loads a script and returns its SHA-1.
     Load(Bytes),
     /// Returns 1 or 0 for each SHA-1, depending on whether the script is cached.
@@ -130,12 +130,12 @@ pub enum AboutScripts {
         /// True for `FUNCTION KILL`, false for `SCRIPT KILL`.
         function: bool,
     },
-    Functions(AboutFunctions),
+    Functions(FunctionSubcommand),
 }
 
 /// A parsed `FUNCTION` subcommand.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AboutFunctions {
+pub enum FunctionSubcommand {
     Load {
         code: Bytes,
         /// Whether an existing library may be replaced.

@@ -10,7 +10,7 @@ use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
 pub(crate) use super::key_search::KeySearch;
 use super::notify::Events;
-use super::requests::{AboutScripts, Listening, Migration, ScriptCall};
+use super::requests::{Listening, Migration, ScriptCall, ScriptingSubcommand};
 use super::session::{Quorum, Session};
 use super::syntax::ArgumentKind;
 use super::waiting::Waits;
@@ -235,7 +235,7 @@ pub enum ClusterCall {
     /// A `PUBSUB` query across nodes.
     Listening(Listening),
     /// A `SCRIPT` or `FUNCTION` subcommand.
-    Scripts(AboutScripts),
+    Scripts(ScriptingSubcommand),
     /// Writes the RDB file (`SAVE`).
     Save,
     /// Whether commands succeed through this node.

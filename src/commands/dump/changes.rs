@@ -103,7 +103,7 @@ impl Changes {
     ) -> Result<Patch, Fault> {
         let now = view.now();
         for (row, before) in former {
-            let cell = view.row(row)?;
+            let cell = view.read_cell(row)?;
             // Only its former cell names a long member that was removed.
             let named = if cell.is_empty() { before } else { &cell };
             let member = strip_hash_prefix(&long_member::row_to_element(row, named.clone()).name);

@@ -212,10 +212,10 @@ pub(crate) fn encode_key(
     let Some(kind) = view.kind(key)? else {
         return Ok(None);
     };
-    let head = view.head_row(key);
+    let head = view.head_row_key(key);
     let mut encoder = KeyEncoder::new(view.now(), version);
     let cell = view.cell(key)?;
-    encoder.add(&head, view.load_cell(cell)?)?;
+    encoder.add(&head, view.load_large_values(cell)?)?;
     let tags: &[RowTag] = match kind {
         Kind::Text => &[],
         Kind::Stream => &[kind.tag(), RowTag::STREAM_SIDE],
@@ -227,7 +227,7 @@ pub(crate) fn encode_key(
         let end = RowKey::tag_upper_bound(&head, *tag);
         let mut from = Some(RowKey::element(&head, *tag, b""));
         while let Some(first) = from {
-            let (rows, next) = view.rows(&first, &end, PAGE_ROWS)?;
+            let (rows, next) = view.read_row_page(&first, &end, PAGE_ROWS)?;
             rows.into_iter()
                 .try_for_each(|(row, cell)| encoder.add(&row, cell))?;
             from = next;

@@ -63,14 +63,14 @@ pub(super) fn list_changes(
             view.next_random()
         );
         for (marked, position) in (0..).zip(&removed) {
-            let index = view.rank(key, held, Kind::List.tag(), position)? + marked;
+            let index = view.rank_of_element(key, held, Kind::List.tag(), position)? + marked;
             out.command(&[b"LSET", key, index.to_string().as_bytes(), mark.as_bytes()]);
         }
         let count = removed.len().to_string();
         out.command(&[b"LREM", key, count.as_bytes(), mark.as_bytes()]);
     }
     for (position, element) in rewritten {
-        let index = view.rank(key, held, Kind::List.tag(), &position)?;
+        let index = view.rank_of_element(key, held, Kind::List.tag(), &position)?;
         out.command(&[b"LSET", key, index.to_string().as_bytes(), &element]);
     }
     Ok(Patch::Written)
@@ -89,10 +89,15 @@ fn kept_ends(
         let mut resume: Option<Bytes> = None;
         loop {
             let (page, next) = if backwards {
-                view.page_back(key, held, ElementRange::new(b"", resume.as_deref()), limit)?
+                view.read_element_page_rev(
+                    key,
+                    held,
+                    ElementRange::new(b"", resume.as_deref()),
+                    limit,
+                )?
             } else {
                 let from = resume.as_deref().unwrap_or_default();
-                view.page(key, held, ElementRange::new(from, None), limit)?
+                view.read_element_page(key, held, ElementRange::new(from, None), limit)?
             };
             let found = page.into_iter().map(|element| element.name).find(is_kept);
             if found.is_some() || next.is_none() {

@@ -14,7 +14,7 @@ use crate::commands::list::{End, push};
 use crate::commands::stream::restore_stream;
 use crate::memory::HEADROOM;
 use crate::model::name::with_hash_prefix;
-use crate::model::score::to_value;
+use crate::model::score::to_stored_bytes;
 use crate::model::{Draft, Ttl};
 use crate::rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
 use crate::rdb::{self, DumpPayload, Item, Type};
@@ -107,7 +107,7 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
             _ => restore_collection(draft, key, kind, items)?,
         }
         if expires_ms.is_some() {
-            draft.expire(key, expires_ms.into())?;
+            draft.set_deadline(key, expires_ms.into())?;
         }
     }
     draft.restore_access_stats(key, options.idle_seconds, options.frequency);
@@ -158,7 +158,7 @@ fn restore_collection(
 ) -> Result<(), CommandError> {
     let mut items = items.peekable();
     items.peek().ok_or(BAD_FORMAT)?;
-    draft.prepare_write(key, kind)?;
+    draft.open_key_for_write(key, kind)?;
     let mut list = Vec::new();
     for item in items {
         let (name, value, deadline) = match item? {
@@ -167,7 +167,7 @@ fn restore_collection(
                 continue;
             }
             Item::Element(member) => (member, Bytes::new(), Deadline::Never),
-            Item::Scored { member, score } => (member, to_value(score), Deadline::Never),
+            Item::Scored { member, score } => (member, to_stored_bytes(score), Deadline::Never),
             Item::Field {
                 expires: Some(ms), ..
             } if ms <= draft.now() => continue,

@@ -32,7 +32,7 @@ use crate::causality::counter::counter_share_of;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
 use crate::model::ReadText;
-use crate::model::score::{from_value, to_value};
+use crate::model::score::{from_stored_bytes, to_stored_bytes};
 use crate::model::{Draft, Fault, KeyReader, RowKey, View, VisibleRow};
 use crate::resp::Reply;
 
@@ -135,7 +135,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::map(shown(context, &cell, view.now(), of.kind)));
     }
     let (cell, parts) = (view.cell(key)?, view.contents(key)?.parts);
-    let cell = view.load_cell(cell)?;
+    let cell = view.load_large_values(cell)?;
     let kinds = parts.iter().map(|held| {
         let count = ("count", int_reply(held.count));
         Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
@@ -174,7 +174,7 @@ fn value_of(kind: Kind, data: Bytes) -> Reply {
     match kind {
         Kind::Stream => Reply::Array(fields(&data)),
         // Scores are stored as binary doubles.
-        Kind::Zset => Reply::Bulk(text_of(from_value(&data))),
+        Kind::Zset => Reply::Bulk(text_of(from_stored_bytes(&data))),
         _ => Reply::Bulk(data),
     }
 }
@@ -229,7 +229,7 @@ impl Of {
 
     /// Returns the element's row key, to which its causal contexts are bound.
     fn row(&self, reader: &impl KeyReader, key: &[u8]) -> Bytes {
-        RowKey::element(&reader.head_row(key), self.kind.tag(), &self.name)
+        RowKey::element(&reader.head_row_key(key), self.kind.tag(), &self.name)
     }
 
     fn cell(&self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Arc<Cell>, Fault> {
@@ -319,13 +319,13 @@ fn put_element(
     if matches!(of.kind, Kind::Set | Kind::Zset) {
         // `DYNAMO.PUT ... MEMBER` always writes a sorted set score, because members of plain sets have no value.
         of.kind = Kind::Zset;
-        value.0 = to_value(parse_f64(&value.0).ok_or(NOT_A_FLOAT)?);
+        value.0 = to_stored_bytes(parse_f64(&value.0).ok_or(NOT_A_FLOAT)?);
         if value.1 != Deadline::Never {
             return Err(SYNTAX.into());
         }
     }
     let context = open(draft, &of.row(draft, key), text)?;
-    draft.prepare_write(key, of.kind)?;
+    draft.open_key_for_write(key, of.kind)?;
     let ended = matches!(value.1, Deadline::At(at) if at <= draft.now());
     let value = (!ended).then_some(value);
     draft.resolve_element_siblings(key, of.kind, &of.name, &context, value)?;
@@ -377,7 +377,7 @@ fn del(call: &Call, draft: &mut Draft) -> Answer {
         // The reply is the number of values that survive the deletion. A collection counts as one.
         return Ok(Reply::Int(1));
     }
-    Ok(values_left(&*draft.cell(key)?, draft.now()))
+    Ok(values_left(&*draft.head_cell(key)?, draft.now()))
 }
 
 fn values_left(cell: &Cell, now: u64) -> Reply {

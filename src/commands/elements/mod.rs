@@ -208,7 +208,8 @@ fn follow(
         from.filter(|_| found.len() < enough && (pages < MAX_PAGES || found.is_empty()))
     {
         pages += 1;
-        let (page, next) = reader.page(key, held, ElementRange::new(&first, None), enough)?;
+        let (page, next) =
+            reader.read_element_page(key, held, ElementRange::new(&first, None), enough)?;
         found.extend(page);
         from = next;
     }
@@ -278,7 +279,8 @@ pub(crate) fn scan(
     let mut last = start;
     while let Some(first) = from {
         let limit = count.saturating_sub(examined).clamp(1, PAGE_ROWS as u64) as usize;
-        let (elements, next) = reader.page(key, held, ElementRange::new(&first, None), limit)?;
+        let (elements, next) =
+            reader.read_element_page(key, held, ElementRange::new(&first, None), limit)?;
         from = next;
         for element in elements {
             let hash = hash_prefix(&element.name);

@@ -18,7 +18,7 @@ pub(crate) fn encoding(
     key: &[u8],
     held: CollectionInfo,
 ) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
-    let limits = reader.compact_limits();
+    let limits = reader.compact_encoding_limits();
     let (listpack, intset, table) = match held.kind {
         Kind::Zset => (limits.zset, 0, "skiplist"),
         Kind::Set => (limits.set, limits.intset, "hashtable"),

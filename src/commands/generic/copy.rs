@@ -91,7 +91,7 @@ pub(super) fn check_database(
     db: Db,
     in_cluster_mode: &'static str,
 ) -> Result<(), CommandError> {
-    match draft.scope().selectable_databases() {
+    match draft.scope().selectable_database_count() {
         _ if draft.scope().can_select(db) => Ok(()),
         None => Err(Obstacle::OtherRegion.into()),
         Some(0) => Err(in_cluster_mode.into()),

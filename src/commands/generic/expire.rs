@@ -19,7 +19,7 @@ pub(super) fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     }
     // A negative time is also in the past.
     let done = match u64::try_from(time) {
-        Ok(at) if at > draft.now() => draft.expire(key, Deadline::At(at))?,
+        Ok(at) if at > draft.now() => draft.set_deadline(key, Deadline::At(at))?,
         _ => draft.remove(key)?,
     };
     Ok(Reply::Int(done.into()))
@@ -75,7 +75,7 @@ impl Conditions {
 
 pub(super) fn persist(call: &Call, draft: &mut Draft) -> Answer {
     let ends = matches!(draft.deadline(call.arg(1))?, Some(Deadline::At(_)));
-    let done = ends && draft.expire(call.arg(1), Deadline::Never)?;
+    let done = ends && draft.set_deadline(call.arg(1), Deadline::Never)?;
     Ok(Reply::Int(done.into()))
 }
 

@@ -57,7 +57,7 @@ pub(in crate::commands) fn freq(call: &Call, view: &mut View) -> Answer {
     if !view.exists(call.arg(2))? {
         return Ok(Reply::Nil);
     }
-    let frequency = view.usage(call.arg(2)).frequency.ok_or(
+    let frequency = view.key_access_stats(call.arg(2)).frequency.ok_or(
         "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
          between policies at runtime LRU and LFU data will take some time to adjust.",
     )?;
@@ -71,7 +71,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
     if !view.exists(call.arg(2))? {
         return Ok(Reply::Nil);
     }
-    let usage = view.usage(call.arg(2));
+    let usage = view.key_access_stats(call.arg(2));
     if usage.frequency.is_some() {
         return Err("ERR An LFU maxmemory policy is selected, idle time not tracked. Please note that when switching \
                     between policies at runtime LRU and LFU data will take some time to adjust."

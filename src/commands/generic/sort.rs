@@ -318,7 +318,7 @@ pub(super) fn sort_ro(call: &Call, view: &mut View) -> Answer {
 
 pub(super) fn sort(call: &Call, draft: &mut Draft) -> Answer {
     let sort = Sort::parse(call)?;
-    let shown = draft.read(|view| sorted(&sort, view, call.arg(1)))?;
+    let shown = draft.with_read_view(|view| sorted(&sort, view, call.arg(1)))?;
     let Some(target) = &sort.store else {
         return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)));
     };

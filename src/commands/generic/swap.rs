@@ -131,7 +131,7 @@ impl TakenKey {
         }
         let mut from = (!holds.parts.is_empty()).then(Bytes::new);
         while let Some(first) = from {
-            let (page, next) = draft.exported_elements(key, &first)?;
+            let (page, next) = draft.export_element_page(key, &first)?;
             page.iter()
                 .try_for_each(|it| moved.add(key.len() + it.name.len(), Some(&it.image)))?;
             elements.extend(page);
@@ -151,7 +151,7 @@ impl TakenKey {
             return Ok(());
         }
         // Remove any leftover rows of an expired key.
-        draft.prepare_write(key, Kind::Text)?;
+        draft.open_key_for_write(key, Kind::Text)?;
         if let Some(image) = &self.image {
             draft.put_string_siblings(key, image)?;
         }

@@ -372,7 +372,7 @@ fn find_in(
         let Some(last) = page.last() else {
             return Ok(());
         };
-        let last = reader.stored_name(key, RowTag::ZSET_INDEX, last.place());
+        let last = reader.stored_element_name(key, RowTag::ZSET_INDEX, last.place());
         from = [&last[..], &[0]].concat().into();
         for scored in page {
             let point = Point::of_score(scored.score);

@@ -229,7 +229,7 @@ fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<
     if end <= Deadline::At(draft.now()) {
         return draft.remove_element(key, Kind::Hash, &with_hash_prefix(field));
     }
-    draft.expire_element(key, Kind::Hash, &with_hash_prefix(field), end)?;
+    draft.set_element_deadline(key, Kind::Hash, &with_hash_prefix(field), end)?;
     Ok(false)
 }
 
@@ -353,7 +353,7 @@ impl<'a> FieldOptions<'a> {
 fn setex(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
     let FieldOptions { there, ttl, fields } = FieldOptions::parse(call, now)?;
-    let held = draft.prepare_write(key, Kind::Hash)?;
+    let held = draft.open_key_for_write(key, Kind::Hash)?;
     for [field, _] in fields.as_chunks().0 {
         let is_there = text(draft, key, held, field)?.is_some();
         if there.is_some_and(|there| there != is_there) {

@@ -169,7 +169,7 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
     if !pairs.len().is_multiple_of(2) {
         return Err(wrong_arity(&call.spec.full_name()));
     }
-    draft.prepare_write(key, Kind::Hash)?;
+    draft.open_key_for_write(key, Kind::Hash)?;
     let mut new = 0;
     for pair in pairs.chunks_exact(2) {
         new += i64::from(set(draft, key, &pair[0], &pair[1])?);
@@ -185,7 +185,7 @@ fn set(draft: &mut Draft, key: &[u8], field: &[u8], value: &Bytes) -> Result<boo
 
 fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    let held = draft.prepare_write(key, Kind::Hash)?;
+    let held = draft.open_key_for_write(key, Kind::Hash)?;
     if text(draft, key, held, call.arg(2))?.is_some() {
         return Ok(Reply::Int(0));
     }
@@ -195,7 +195,7 @@ fn hsetnx(call: &Call, draft: &mut Draft) -> Answer {
 
 fn hincrby(call: &Call, draft: &mut Draft) -> Answer {
     let (key, by) = (call.arg(1), call.int(3)?);
-    draft.prepare_write(key, Kind::Hash)?;
+    draft.open_key_for_write(key, Kind::Hash)?;
     match draft.increment_element(key, Kind::Hash, &with_hash_prefix(call.arg(2)), by) {
         Err(IncrError::NotAnInteger) => Err("ERR hash value is not an integer".into()),
         sum => Ok(Reply::Int(sum?)),
@@ -208,7 +208,7 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     if !parse_long_double(by).ok_or(NOT_A_FLOAT)?.is_finite() {
         return Err("ERR value is NaN or Infinity".into());
     }
-    let held = draft.prepare_write(key, Kind::Hash)?;
+    let held = draft.open_key_for_write(key, Kind::Hash)?;
     let current = text(draft, key, held, field)?.unwrap_or(Bytes::from_static(b"0"));
     if parse_long_double(&current).is_none() {
         return Err("ERR hash value is not a float".into());

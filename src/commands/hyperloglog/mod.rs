@@ -99,8 +99,8 @@ fn noted_in(draft: &mut Draft, key: &[u8]) -> Result<Option<Registers>, CommandE
     let now = draft.now();
     // Fails with `WRONGTYPE` if the key is not a string.
     draft.string(key)?;
-    let cell = draft.cell(key)?;
-    noted(&*draft.load_cell(cell)?, now)
+    let cell = draft.head_cell(key)?;
+    noted(&*draft.load_large_values(cell)?, now)
 }
 
 fn put(draft: &mut Draft, key: &[u8], registers: &Registers) -> Result<(), CommandError> {
@@ -127,7 +127,7 @@ fn pfcount(call: &Call, view: &mut View) -> Answer {
         let now = view.now();
         view.string_bytes(key)?;
         let cell = view.cell(key)?;
-        if let Some(registers) = noted(&*view.load_cell(cell)?, now)? {
+        if let Some(registers) = noted(&*view.load_large_values(cell)?, now)? {
             all.merge(&registers);
         }
     }

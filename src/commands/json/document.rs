@@ -167,10 +167,10 @@ impl<'a, L: KeyReader> Document<'a, L> {
             let reader = &mut *self.reader;
             let held = reader.open_collection(self.key, Kind::Json)?;
             let held = held.unwrap_or(self.held);
-            let first = reader.rank(self.key, held, Kind::Json.tag(), &range.start.0)?;
+            let first = reader.rank_of_element(self.key, held, Kind::Json.tag(), &range.start.0)?;
             let mut bound = |index: u64| -> Result<Address> {
                 let rank = first.saturating_add(index);
-                let name = reader.at_rank(self.key, held, Kind::Json.tag(), rank)?;
+                let name = reader.element_name_at_rank(self.key, held, Kind::Json.tag(), rank)?;
                 let within = name.map(Address).filter(|it| *it < range.end);
                 Ok(within.unwrap_or_else(|| range.end.clone()))
             };
@@ -256,7 +256,9 @@ impl<'a, L: KeyReader> Document<'a, L> {
     fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
         self.effort.spend(range.start.0.len())?;
         let most = MAX_ROWS_SCANNED_FROM_END as usize;
-        let (rows, next) = self.reader.page(self.key, self.held, span(range), most)?;
+        let (rows, next) = self
+            .reader
+            .read_element_page(self.key, self.held, span(range), most)?;
         Ok(next.is_none().then_some(rows))
     }
 }

@@ -41,7 +41,7 @@ impl<'a, 'd> Editor<'a, 'd> {
 
     /// Writes a document to an absent key.
     pub(crate) fn create(draft: &'a mut Draft<'d>, key: &'a [u8], value: &Json) -> Result<()> {
-        draft.prepare_write(key, Kind::Json)?;
+        draft.open_key_for_write(key, Kind::Json)?;
         let held = CollectionInfo {
             kind: Kind::Json,
             count: 0,

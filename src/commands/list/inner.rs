@@ -256,6 +256,6 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], elements: &[Bytes]) -> Resu
     if elements.is_empty() {
         return Ok(());
     }
-    draft.prepare_write(key, Kind::List)?;
+    draft.open_key_for_write(key, Kind::List)?;
     push(draft, key, End::Right, elements)
 }

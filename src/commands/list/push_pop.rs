@@ -27,7 +27,7 @@ pub(super) fn position_of(name: &[u8]) -> Result<ListPosition, Fault> {
         .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
 }
 
-/// Pushes elements in order onto one end of a list. The caller must have called `Draft::prepare_write`.
+/// Pushes elements in order onto one end of a list. The caller must have called `Draft::open_key_for_write`.
 pub(crate) fn push(
     draft: &mut Draft,
     key: &[u8],
@@ -120,7 +120,7 @@ fn push_all(call: &Call, draft: &mut Draft, end: End, only_there: bool) -> Answe
     let held = if only_there {
         draft.open_collection(key, Kind::List)?
     } else {
-        draft.prepare_write(key, Kind::List)?
+        draft.open_key_for_write(key, Kind::List)?
     };
     if only_there && held.is_none() {
         return Ok(Reply::Int(0));
@@ -219,7 +219,7 @@ pub(super) fn move_element(call: &Call, draft: &mut Draft, from: End, to: End) -
         put_persistent(draft, source, Kind::List, name, text.clone())?;
         return Ok(Reply::Bulk(text));
     }
-    draft.prepare_write(target, Kind::List)?;
+    draft.open_key_for_write(target, Kind::List)?;
     push(draft, target, to, std::slice::from_ref(&text))?;
     draft.remove_scanned_element(source, held, &element)?;
     Ok(Reply::Bulk(text))

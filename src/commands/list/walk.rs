@@ -37,9 +37,11 @@ fn walk_in_pages(
         let (elements, next) = match from {
             End::Left => {
                 let span = ElementRange::new(place.unwrap_or_default(), None);
-                reader.page(key, held, span, limit)?
+                reader.read_element_page(key, held, span, limit)?
             }
-            End::Right => reader.page_back(key, held, ElementRange::new(b"", place), limit)?,
+            End::Right => {
+                reader.read_element_page_rev(key, held, ElementRange::new(b"", place), limit)?
+            }
         };
         if elements.into_iter().try_for_each(&mut each).is_break() || next.is_none() {
             return Ok(());
@@ -61,7 +63,7 @@ pub(crate) fn from_end(
         return Ok(taken);
     }
     if len == 1
-        && let Some(element) = reader.cached_end_element(key, held, end == End::Right)?
+        && let Some(element) = reader.cached_first_or_last_element(key, held, end == End::Right)?
     {
         taken.push(element);
         return Ok(taken);
@@ -85,13 +87,14 @@ pub(crate) fn slice(
     let mut taken = Vec::new();
     let mut from = match first {
         0 => Some(Bytes::new()),
-        _ => reader.at_rank(key, held, held.kind.tag(), first)?,
+        _ => reader.element_name_at_rank(key, held, held.kind.tag(), first)?,
     };
     while let Some(place) = from
         && let left @ 1.. = len.saturating_sub(taken.len() as u64)
     {
         let limit = usize::try_from(left).unwrap_or(PAGE_ROWS).min(PAGE_ROWS);
-        let (page, next) = reader.page(key, held, ElementRange::new(&place, None), limit)?;
+        let (page, next) =
+            reader.read_element_page(key, held, ElementRange::new(&place, None), limit)?;
         taken.extend(page);
         from = next;
     }

@@ -72,7 +72,7 @@ fn usage(call: &Call, view: &mut View) -> Answer {
 
 /// Returns the stored size of a key in bytes. A large collection's size is estimated from its first rows.
 pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, CommandError> {
-    let head = view.head_row(key);
+    let head = view.head_row_key(key);
     let mut bytes = row_bytes(&head, &*view.cell(key)?);
     for held in view.contents(key)?.parts {
         let tag = held.kind.tag();
@@ -89,7 +89,7 @@ pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, Comman
 fn row_bytes(row: &[u8], cell: &Cell) -> usize {
     let mut stored = BytesMut::new();
     cell.put(&mut stored);
-    let paged = cell.value_data().filter(|text| text.large().is_some());
+    let paged = cell.value_data().filter(|text| text.as_large().is_some());
     row.len() + stored.len() + paged.map(|text| text.len()).sum::<usize>()
 }
 
@@ -206,13 +206,15 @@ mod tests {
             Ok((Vec::new(), None))
         }
 
-        fn clock(&self, _: &[u8]) -> Clock {
+        fn region_clock(&self, _: &[u8]) -> Clock {
             Clock::new()
         }
     }
 
     fn usage_of(command: &str, value: &str) -> Answer {
-        let payload = Payload::Value(Value::plain(Bytes::copy_from_slice(value.as_bytes())));
+        let payload = Payload::Value(Value::without_expiry(Bytes::copy_from_slice(
+            value.as_bytes(),
+        )));
         let version = Version {
             dot: Dot::new(ActorId(1), 1),
             stamp: Stamp::first_in_ms(5),

@@ -26,7 +26,7 @@ use crate::resp::{Arguments, Reply};
 use super::verify::{Caller, may_call, verify};
 
 /// The rights and callbacks of a running script.
-pub struct Around<'a> {
+pub struct ScriptRunContext<'a> {
     /// The client whose rights apply; `None` for unrestricted access.
     pub(crate) caller: Option<Caller<'a>>,
     /// Whether the node has reached its data limit. If so, the script's first write is rejected if it adds data.
@@ -74,12 +74,12 @@ pub struct What<'a> {
 /// # Errors
 /// Fails on a storage fault, if the script was stopped, or if it needs a region outside the draft ([`Obstacle::OtherRegion`]).
 /// The caller must then discard the draft.
-pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
+pub fn run(what: &What, draft: &mut Draft, around: ScriptRunContext) -> Answer {
     // Restore the selected database afterwards, so that a `SELECT` in the script does not affect the caller.
     draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
 }
 
-fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
+fn run_selecting(what: &What, draft: &mut Draft, around: ScriptRunContext) -> Answer {
     let input = lua::ScriptInput {
         program: what.program,
         function: what.function,
@@ -125,7 +125,7 @@ fn read_whole(reply: Reply) -> Result<Reply, Bytes> {
 
 struct DraftHost<'a, 'd, 'h> {
     draft: &'a mut Draft<'h>,
-    around: Around<'d>,
+    around: ScriptRunContext<'d>,
     read_only: bool,
     end: Option<End>,
 }
@@ -159,7 +159,10 @@ impl DraftHost<'_, '_, '_> {
                     [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
                 ))
             }
-            InScript::Selects => self.draft.select(Db(int_as(call.arg(1))?)).then(Reply::ok),
+            InScript::Selects => self
+                .draft
+                .try_select_db(Db(int_as(call.arg(1))?))
+                .then(Reply::ok),
             InScript::Runs | InScript::RefusesBlock => None,
         }
     }
@@ -186,7 +189,9 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
         // After the first write, ignore the data limit, so that the script is not stopped halfway.
         self.around.is_full &= !spec.flags.has(Flags::WRITE);
         let answer = match spec.in_step() {
-            Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
+            Handler::Read(read) if self.covers(&call) => {
+                self.draft.with_read_view(|view| read(&call, view))
+            }
             Handler::Write(write) if self.covers(&call) => {
                 self.draft.editor().set_savepoint();
                 write(&call, self.draft)

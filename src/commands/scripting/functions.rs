@@ -1,10 +1,10 @@
 //! Functions: scripts that the cluster keeps under a name, in libraries.
 
-use super::{AboutScripts, KEYS, RUNS, Script, ScriptCall};
+use super::{KEYS, RUNS, Script, ScriptCall, ScriptingSubcommand};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::{Call, is_one_of};
 use crate::commands::core::errors::{CommandError, misused};
-pub(crate) use crate::commands::core::requests::{AboutFunctions, Policy};
+pub(crate) use crate::commands::core::requests::{FunctionSubcommand, Policy};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, Spec};
 use crate::commands::help;
@@ -29,7 +29,7 @@ const SUBCOMMANDS: &[Spec] = &[
         .flags(Flags::WRITE)
         .tips(SHARDS)
         .doc("Deletes a library and its functions.", "7.0.0", "O(1)"),
-    sub("DUMP", "", |_, _| asked(AboutFunctions::Dump)).doc(
+    sub("DUMP", "", |_, _| asked(FunctionSubcommand::Dump)).doc(
         "Serializes all libraries for FUNCTION RESTORE.",
         "7.0.0",
         "O(N) where N is the number of functions",
@@ -44,7 +44,9 @@ const SUBCOMMANDS: &[Spec] = &[
         ),
     help::spec("FUNCTION", Group::Scripting, "7.0.0"),
     sub("KILL", "", |_, _| {
-        Ok(ClusterCall::Scripts(AboutScripts::Kill { function: true }))
+        Ok(ClusterCall::Scripts(ScriptingSubcommand::Kill {
+            function: true,
+        }))
     })
     .flags(Flags::ALLOW_BUSY)
     .tips(super::ONE)
@@ -84,7 +86,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "7.0.0",
         "O(N) where N is the number of functions on the payload",
     ),
-    sub("STATS", "", |_, _| asked(AboutFunctions::Stats))
+    sub("STATS", "", |_, _| asked(FunctionSubcommand::Stats))
         .flags(Flags::ALLOW_BUSY)
         .tips(STATS)
         .doc(
@@ -107,8 +109,8 @@ const fn sub(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
         .flags(Flags::NOSCRIPT)
 }
 
-fn asked(about: AboutFunctions) -> Result<ClusterCall, CommandError> {
-    Ok(ClusterCall::Scripts(AboutScripts::Functions(about)))
+fn asked(about: FunctionSubcommand) -> Result<ClusterCall, CommandError> {
+    Ok(ClusterCall::Scripts(ScriptingSubcommand::Functions(about)))
 }
 
 fn called(call: &Call) -> Result<ScriptCall, CommandError> {
@@ -121,13 +123,13 @@ fn called(call: &Call) -> Result<ScriptCall, CommandError> {
 }
 
 fn delete(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    asked(AboutFunctions::Delete(call.arg(2).clone()))
+    asked(FunctionSubcommand::Delete(call.arg(2).clone()))
 }
 
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     match call.args.get(2..) {
-        None | Some([]) => asked(AboutFunctions::Flush),
-        Some([how]) if is_one_of(how, &["SYNC", "ASYNC"]) => asked(AboutFunctions::Flush),
+        None | Some([]) => asked(FunctionSubcommand::Flush),
+        Some([how]) if is_one_of(how, &["SYNC", "ASYNC"]) => asked(FunctionSubcommand::Flush),
         Some([_]) => Err("ERR FUNCTION FLUSH only supports SYNC|ASYNC option".into()),
         Some(_) => Err(misused(call)),
     }
@@ -148,7 +150,7 @@ fn list(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
             return Err(format!("ERR Unknown argument {word}").into());
         }
     }
-    asked(AboutFunctions::List { pattern, with_code })
+    asked(FunctionSubcommand::List { pattern, with_code })
 }
 
 fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -161,7 +163,7 @@ fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
         return Err(format!("ERR Unknown option given: {other}").into());
     }
     let replace = !options.is_empty();
-    asked(AboutFunctions::Load { code, replace })
+    asked(FunctionSubcommand::Load { code, replace })
 }
 
 fn restore(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -178,5 +180,5 @@ fn restore(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
             _ => return Err(misused(call)),
         };
     let payload = call.arg(2).clone();
-    asked(AboutFunctions::Restore { payload, policy })
+    asked(FunctionSubcommand::Restore { payload, policy })
 }

@@ -14,7 +14,7 @@ use super::core::errors::{CommandError, NOT_AN_INTEGER};
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::help;
-pub use crate::commands::core::requests::{AboutScripts, Script, ScriptCall};
+pub use crate::commands::core::requests::{Script, ScriptCall, ScriptingSubcommand};
 
 pub static TABLE: &[Spec] = &[
     eval("EVAL", "script", "Runs a script.", "2.6.0").access(ANY),
@@ -99,7 +99,7 @@ const SCRIPT: &[Spec] = &[
         "O(N) with N being the number of scripts in cache",
     ),
     help::spec("SCRIPT", Group::Scripting, "5.0.0"),
-    sub("KILL", "", Handler::Cluster(|_, _| Ok(ClusterCall::Scripts(AboutScripts::Kill { function: false }))))
+    sub("KILL", "", Handler::Cluster(|_, _| Ok(ClusterCall::Scripts(ScriptingSubcommand::Kill { function: false }))))
         .flags(Flags::ALLOW_BUSY)
         .tips(ONE)
         .doc("Terminates the script that has run for too long, unless it has written.", "2.6.0", "O(1)"),
@@ -176,20 +176,22 @@ fn sha_of(given: &Bytes) -> Option<Bytes> {
 }
 
 fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    Ok(ClusterCall::Scripts(AboutScripts::Load(
+    Ok(ClusterCall::Scripts(ScriptingSubcommand::Load(
         call.arg(2).clone(),
     )))
 }
 
 fn show(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     let sha = sha_of(call.arg(2)).ok_or(NO_SCRIPT_TO_SHOW)?;
-    Ok(ClusterCall::Scripts(AboutScripts::Show(sha)))
+    Ok(ClusterCall::Scripts(ScriptingSubcommand::Show(sha)))
 }
 
 fn exists(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     let given = call.cursor(2).rest();
     let shas = given.iter().map(|sha| sha_of(sha).unwrap_or_default());
-    Ok(ClusterCall::Scripts(AboutScripts::Exist(shas.collect())))
+    Ok(ClusterCall::Scripts(ScriptingSubcommand::Exist(
+        shas.collect(),
+    )))
 }
 
 fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -198,7 +200,7 @@ fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
         Some([how]) if is_one_of(how, &["SYNC", "ASYNC"]) => {}
         _ => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
     }
-    Ok(ClusterCall::Scripts(AboutScripts::Flush))
+    Ok(ClusterCall::Scripts(ScriptingSubcommand::Flush))
 }
 
 fn debug(call: &Call, _: &Session, _: &dyn super::core::host::Host) -> super::Answer {

@@ -51,7 +51,7 @@ fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
     let key = call.arg(1);
     draft.remove(key)?;
     if !elements.is_empty() {
-        draft.prepare_write(key, Kind::Set)?;
+        draft.open_key_for_write(key, Kind::Set)?;
     }
     let count = elements.len();
     for element in elements {
@@ -118,7 +118,7 @@ fn among(
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
         let (elements, next) =
-            reader.page(first, *held, ElementRange::new(&at, None), PAGE_ROWS)?;
+            reader.read_element_page(first, *held, ElementRange::new(&at, None), PAGE_ROWS)?;
         from = next;
         'members: for element in elements {
             if found.len() as u64 >= most {

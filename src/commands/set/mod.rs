@@ -201,7 +201,7 @@ pub(crate) fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, 
 
 fn sadd(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
-    draft.prepare_write(key, Kind::Set)?;
+    draft.open_key_for_write(key, Kind::Set)?;
     let mut added = 0;
     for member in call.cursor(2).rest() {
         added += i64::from(add(draft, key, member)?);
@@ -220,7 +220,7 @@ fn smove(call: &Call, draft: &mut Draft) -> Answer {
     }
     if source != destination {
         draft.remove_element(source, Kind::Set, &with_hash_prefix(member))?;
-        draft.prepare_write(destination, Kind::Set)?;
+        draft.open_key_for_write(destination, Kind::Set)?;
         add(draft, destination, member)?;
     }
     Ok(Reply::Int(1))

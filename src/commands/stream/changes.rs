@@ -27,8 +27,8 @@ pub(in crate::commands) fn stream_changes(
     let Some(stream) = Opened::read(view, key)? else {
         return Ok(Patch::Impossible);
     };
-    let log_row = RowKey::element(&view.head_row(key), RowTag::STREAM_SIDE, LOG);
-    let cell = view.row(&log_row)?;
+    let log_row = RowKey::element(&view.head_row_key(key), RowTag::STREAM_SIDE, LOG);
+    let cell = view.read_cell(&log_row)?;
     let former_cell = former.get(&log_row).unwrap_or(&cell).clone();
     let log_in = |cell| {
         let name = Bytes::new();

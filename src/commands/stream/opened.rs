@@ -99,7 +99,7 @@ impl<'k> Opened<'k> {
         if let Some(stream) = Self::change(draft, key)? {
             return Ok(stream);
         }
-        draft.prepare_write(key, Kind::Stream)?;
+        draft.open_key_for_write(key, Kind::Stream)?;
         let held = CollectionInfo {
             kind: Kind::Stream,
             count: 0,
@@ -269,8 +269,8 @@ impl<'k> Opened<'k> {
                 return Ok(());
             }
             let (page, next) = match way {
-                Way::Up => reader.page(self.key, self.held, span, limit)?,
-                Way::Down => reader.page_back(self.key, self.held, span, limit)?,
+                Way::Up => reader.read_element_page(self.key, self.held, span, limit)?,
+                Way::Down => reader.read_element_page_rev(self.key, self.held, span, limit)?,
             };
             let visit = |entry: &Element| each(Id::of_name(&entry.name), entry);
             if page.iter().try_for_each(visit).is_break() {

@@ -62,7 +62,7 @@ fn equals(rows: &mut impl ReadText, text: &StringData, operand: &[u8]) -> Result
         return Ok(false);
     }
     for part in split_range(0..text.len(), rows.source().size_thresholds().part) {
-        if operand.get(part.clone()) != Some(&rows.read_part(text, part)?[..]) {
+        if operand.get(part.clone()) != Some(&rows.read_small_string_range(text, part)?[..]) {
             return Ok(false);
         }
     }
@@ -72,7 +72,7 @@ fn equals(rows: &mut impl ReadText, text: &StringData, operand: &[u8]) -> Result
 fn digest_of(rows: &mut impl ReadText, text: &StringData) -> Result<String, Fault> {
     let mut hash = Xxh3::new();
     for part in split_range(0..text.len(), rows.source().size_thresholds().part) {
-        hash.update(&rows.read_part(text, part)?);
+        hash.update(&rows.read_small_string_range(text, part)?);
     }
     Ok(format!("{:0DIGEST_DIGITS$x}", hash.digest()))
 }

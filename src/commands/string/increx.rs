@@ -155,7 +155,7 @@ fn add_float(call: &Call, draft: &mut Draft, options: &Options, by: Extended) ->
 fn set_deadline(draft: &mut Draft, key: &[u8], deadline: Option<Deadline>) -> Result<(), Fault> {
     match deadline {
         Some(Deadline::At(at)) => expire_at(draft, key, at),
-        Some(never) => draft.expire(key, never).map(drop),
+        Some(never) => draft.set_deadline(key, never).map(drop),
         None => Ok(()),
     }
 }

@@ -207,8 +207,8 @@ fn get(call: &Call, view: &mut View) -> Answer {
 /// Replies with a byte range of a string. A large range is streamed from a snapshot.
 fn reply_with(view: &mut View, text: &StringData, range: Range<usize>) -> Answer {
     let sizes = view.source().size_thresholds();
-    if text.large().is_none() || range.len() <= sizes.message {
-        return Ok(Reply::Bulk(view.read_text(text, range)?));
+    if text.as_large().is_none() || range.len() <= sizes.message {
+        return Ok(Reply::Bulk(view.read_string_range(text, range)?));
     }
     let (len, open) = (range.len() as u64, view.open_snapshot_of(text)?);
     let pieces = split_range(range, sizes.part)

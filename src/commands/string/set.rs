@@ -131,7 +131,7 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     match (&end, end.deadline(call, draft.now())?) {
         (_, Some(deadline)) => expire_at(draft, key, deadline)?,
         (End::Persist, None) if draft.deadline(key)? != Some(Deadline::Never) => {
-            draft.expire(key, Deadline::Never)?;
+            draft.set_deadline(key, Deadline::Never)?;
         }
         _ => {}
     }
@@ -157,7 +157,7 @@ pub(super) fn expire_at(draft: &mut Draft, key: &[u8], deadline: u64) -> Result<
     if deadline <= draft.now() {
         draft.remove(key)
     } else {
-        draft.expire(key, Deadline::At(deadline))
+        draft.set_deadline(key, Deadline::At(deadline))
     }
     .map(drop)
 }

@@ -114,7 +114,7 @@ pub(crate) fn add(
     scored: &[(f64, &Bytes)],
     asked: Conditions,
 ) -> Answer {
-    draft.prepare_write(key, Kind::Zset)?;
+    draft.open_key_for_write(key, Kind::Zset)?;
     let mut count = 0;
     for (score, member) in scored {
         // Rewrite even an unchanged score, so that the member survives a concurrent removal.
@@ -139,7 +139,7 @@ pub(crate) fn zincrby(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn raise(draft: &mut Draft, key: &[u8], member: &[u8], by: f64, asked: Conditions) -> Answer {
-    let held = draft.prepare_write(key, Kind::Zset)?;
+    let held = draft.open_key_for_write(key, Kind::Zset)?;
     let now = super::members::score(draft, key, held, member)?;
     let sum = now.map_or(by, |now| now + by);
     // Redis checks for NaN after `NX`, but before `GT` and `LT`.

@@ -207,7 +207,7 @@ impl<'a> Asked<'a> {
         // Read page by page, so that `LIMIT` can stop the scan early.
         while let Some(at) = from {
             let span = ElementRange::new(&at, None);
-            let (elements, next) = reader.page(first.key, held, span, PAGE_ROWS)?;
+            let (elements, next) = reader.read_element_page(first.key, held, span, PAGE_ROWS)?;
             from = next;
             'members: for element in elements {
                 let mut score = number(first.weight * first.score_of(&element, reader.now()));

@@ -11,7 +11,7 @@ use crate::commands::elements::{READ_AT_ONCE, find_member, put_persistent, with_
 use crate::model::key_reader::{
     CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS,
 };
-use crate::model::score::to_value;
+use crate::model::score::to_stored_bytes;
 use crate::model::{Draft, Element, Fault, KeyReader, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
@@ -71,7 +71,7 @@ impl RankWindow {
             let limit = wanted.clamp(1, PAGE_ROWS as u64) as usize;
             let span = ElementRange::new(&self.from, self.to.as_deref());
             let (page, next) = if self.back {
-                reader.read_page_with_tag_back(key, held, RowTag::ZSET_INDEX, span, limit)?
+                reader.read_page_with_tag_rev(key, held, RowTag::ZSET_INDEX, span, limit)?
             } else {
                 reader.read_page_with_tag(key, held, RowTag::ZSET_INDEX, span, limit)?
             };
@@ -177,14 +177,15 @@ impl RankWindow {
         if self.skip <= MAX_ROWS_SCANNED_FROM_END {
             return Ok(true);
         }
-        let mut rank_of = |place: &Bytes| reader.rank(key, held, RowTag::ZSET_INDEX, place);
+        let mut rank_of =
+            |place: &Bytes| reader.rank_of_element(key, held, RowTag::ZSET_INDEX, place);
         let rank = match (&self.to, self.back) {
             (_, false) => Some(rank_of(&self.from)?.saturating_add(self.skip)),
             (None, true) => held.count.checked_sub(self.skip.saturating_add(1)),
             (Some(to), true) => rank_of(to)?.checked_sub(self.skip.saturating_add(1)),
         };
         let Some(rank) = rank else { return Ok(false) };
-        let Some(place) = reader.at_rank(key, held, RowTag::ZSET_INDEX, rank)? else {
+        let Some(place) = reader.element_name_at_rank(key, held, RowTag::ZSET_INDEX, rank)? else {
             return Ok(false);
         };
         self.skip = 0;
@@ -203,11 +204,11 @@ impl RankWindow {
 pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Reply, Fault> {
     draft.remove(key)?;
     if !members.is_empty() {
-        draft.prepare_write(key, Kind::Zset)?;
+        draft.open_key_for_write(key, Kind::Zset)?;
     }
     for Scored { member, score } in members {
         let name = with_hash_prefix(member);
-        put_persistent(draft, key, Kind::Zset, &name, to_value(*score))?;
+        put_persistent(draft, key, Kind::Zset, &name, to_stored_bytes(*score))?;
     }
     Ok(Reply::Int(members.len() as i64))
 }

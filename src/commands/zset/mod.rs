@@ -71,8 +71,8 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
         });
     };
     let member = member.clone();
-    let place = view.stored_name(key, RowTag::ZSET_INDEX, Scored { member, score }.place());
-    let before = view.rank(key, held, RowTag::ZSET_INDEX, &place)?;
+    let place = view.stored_element_name(key, RowTag::ZSET_INDEX, Scored { member, score }.place());
+    let before = view.rank_of_element(key, held, RowTag::ZSET_INDEX, &place)?;
     let rank = if back {
         held.count.saturating_sub(before + 1)
     } else {

@@ -198,7 +198,7 @@ impl Range {
         };
         let (first, last) = (end(false)?, end(true)?);
         let at = first.filter(|_| first == last);
-        let stored = |place| reader.stored_name(key, RowTag::ZSET_INDEX, place);
+        let stored = |place| reader.stored_element_name(key, RowTag::ZSET_INDEX, place);
         Ok(at.map(|at| (low.place(at, false, stored), high.place(at, true, stored))))
     }
 

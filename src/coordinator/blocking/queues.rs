@@ -186,7 +186,7 @@ impl WaitQueues {
     }
 
     /// Marks a key as changed. Returns the lock to hold while waking its clients.
-    pub(super) fn mark_changed(
+    pub(super) fn mark_changed_and_get_wake_lock(
         &self,
         queue_key: &WaitQueueKey,
     ) -> Option<Arc<tokio::sync::Mutex<()>>> {
@@ -264,7 +264,7 @@ impl Waiter {
     }
 
     /// Waits until the woken client has retried its command.
-    pub(super) async fn await_retry(&self) {
+    pub(super) async fn await_command_retried(&self) {
         self.back.notified().await;
     }
 

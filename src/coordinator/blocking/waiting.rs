@@ -90,7 +90,7 @@ impl Waiters {
     }
 
     async fn wake_queue(&self, queue_key: &WaitQueueKey, wait_if_busy: bool) {
-        let Some(serving) = self.queues.mark_changed(queue_key) else {
+        let Some(serving) = self.queues.mark_changed_and_get_wake_lock(queue_key) else {
             return;
         };
         loop {
@@ -104,7 +104,7 @@ impl Waiters {
             };
             while self
                 .queues
-                .take_changed_flag(queue_key, self.fingerprint_of(queue_key))
+                .take_changed_flag(queue_key, self.key_contents_fingerprint(queue_key))
             {
                 self.wake_in_order(queue_key).await;
             }
@@ -130,7 +130,10 @@ impl Waiters {
             };
             behind = waiter.position();
             waiter.wake_for_key(key);
-            if timeout(BLOCKED_TURN, waiter.await_retry()).await.is_err() {
+            if timeout(BLOCKED_TURN, waiter.await_command_retried())
+                .await
+                .is_err()
+            {
                 self.queues.remove_waiter(waiter.id());
             }
             in_vain.extend(waiter.condition_hash_if_blocked());
@@ -141,11 +144,11 @@ impl Waiters {
         self.core
             .replica()
             .reader()
-            .cell(self.core.region_of(db, key), &RowKey::head(db, key))
+            .read_cell(self.core.region_of(db, key), &RowKey::head(db, key))
             .unwrap_or_default()
     }
 
-    fn fingerprint_of(&self, (db, key, _): &WaitQueueKey) -> Bytes {
+    fn key_contents_fingerprint(&self, (db, key, _): &WaitQueueKey) -> Bytes {
         fingerprint(&self.read_head_cell(*db, key), self.core.env().now_ms(), 0)
     }
 
@@ -160,7 +163,8 @@ impl Waiters {
         let lost = waiters.filter(|(node, _)| !view.is_live(*node));
         lost.for_each(|who| self.queues.remove_waiter(who));
         let all = self.queues.keys_with_fingerprints().into_iter();
-        let changed = all.filter(|(wanted, seen)| *seen != Some(self.fingerprint_of(wanted)));
+        let changed =
+            all.filter(|(wanted, seen)| *seen != Some(self.key_contents_fingerprint(wanted)));
         let changed: Vec<WaitQueueKey> = changed.map(|(wanted, _)| wanted).collect();
         if !changed.is_empty() {
             self.wake_queues(changed, true).await;
@@ -169,7 +173,7 @@ impl Waiters {
 
     /// Queues the client for all keys that its command waits for.
     fn enqueue_client(&self, task: &Task, waits: &Waits) -> WaitRegistrations {
-        let call = task.call();
+        let call = task.as_call();
         let view = self.core.view().load();
         let mut places = Vec::<WaitRegistration>::new();
         let waiter = self.core.env().random();
@@ -365,7 +369,7 @@ pub async fn run_blocking_command<E>(
     };
     let mut cancelled = pin!(cancelled);
     let mut pause = MIN_REQUEUE_BACKOFF;
-    let period = (waits.retry_after)(&task.call());
+    let period = (waits.retry_after)(&task.as_call());
     let next_retry = || OptionFuture::from(period.map(sleep));
     let mut retry = pin!(next_retry());
     loop {
@@ -383,7 +387,7 @@ pub async fn run_blocking_command<E>(
             let turn = tokio::select! {
                 biased;
                 end = &mut cancelled => return Err(end),
-                turn = next_wake_up(&current_coordinator, &queues, &mut places) => turn,
+                turn = await_wake_up_or_reroute(&current_coordinator, &queues, &mut places) => turn,
                 Some(()) = &mut retry => {
                     tried = try_command(current_coordinator(), task.clone()).await;
                     retry.set(next_retry());
@@ -393,7 +397,7 @@ pub async fn run_blocking_command<E>(
             let Some((place, key)) = turn else { break };
             let mut woken = task.clone();
             if let Some(key) = key {
-                woken.args = (waits.alone)(&task.call(), key);
+                woken.args = (waits.alone)(&task.as_call(), key);
             }
             tried = try_command(current_coordinator(), woken).await;
             if matches!(tried, BlockingAttemptResult::Nothing) {
@@ -411,7 +415,7 @@ pub async fn run_blocking_command<E>(
 }
 
 /// Waits until the blocked client is woken. Returns `None` if it loses its queue position or a key changes coordinator.
-async fn next_wake_up(
+async fn await_wake_up_or_reroute(
     current_coordinator: &impl Fn() -> Arc<Coordinator>,
     queues: &WaitQueues,
     registrations: &mut WaitRegistrations,
@@ -443,7 +447,7 @@ impl BlockedClients for Waiters {
         self.queues.has_waiters() && call.keys().any(has_queue)
     }
 
-    fn serve_blocked_before_reply(
+    fn delay_reply_for_blocked_clients(
         self: Arc<Self>,
         ready_keys: ReadyKeys,
         is_blocking_command: bool,

@@ -82,7 +82,7 @@ pub(super) async fn await_regions_caught_up(
     coordinator: &Arc<Coordinator>,
     clocks: &[(Region, Clock)],
 ) {
-    let deadline = Instant::now() + timeouts::node::replica_lag(coordinator.timeout());
+    let deadline = Instant::now() + timeouts::node::replica_lag(coordinator.peer_timeout());
     let mut behind = clocks.to_vec();
     behind.retain(|(region, _)| {
         coordinator.replica().is_valid_region(*region)

@@ -64,7 +64,7 @@ impl CutPurpose<'_> {
         }
     }
 
-    fn open_feed_request(self, partitions: Vec<Partition>) -> FeedStep {
+    fn build_open_feed_request(self, partitions: Vec<Partition>) -> FeedStep {
         match self {
             CutPurpose::Export(_, wants) => FeedStep::Open(FeedPlan {
                 partitions,
@@ -130,8 +130,9 @@ impl ClusterCut {
             nodes,
             holders: Vec::new(),
         };
-        let open = |node| purpose.open_feed_request(shares.get(&node).cloned().unwrap_or_default());
-        cut.request_all_or_drop_nodes(&shares, coordinator.timeout(), open)
+        let open =
+            |node| purpose.build_open_feed_request(shares.get(&node).cloned().unwrap_or_default());
+        cut.request_all_drop_failed_optional(&shares, coordinator.peer_timeout(), open)
             .await?;
         // Lock the nodes in the same order as transactions do, to avoid deadlocks.
         let mut held = Vec::new();
@@ -165,10 +166,10 @@ impl ClusterCut {
         for reply in pause_replies {
             clocks.extend(decode_reply::<Vec<(Region, Clock)>>(reply)?);
         }
-        let limit = timeouts::node::replica_snapshot(self.coordinator.timeout());
+        let limit = timeouts::node::replica_snapshot(self.coordinator.peer_timeout());
         let copy = |_| FeedStep::CutBackup(clocks.clone());
         let replies = self
-            .request_all_or_drop_nodes(partitions_by_node, limit, copy)
+            .request_all_drop_failed_optional(partitions_by_node, limit, copy)
             .await?;
         let mut holders: BTreeMap<Region, Vec<NodeId>> =
             clocks.iter().map(|it| (it.0, Vec::new())).collect();
@@ -183,7 +184,7 @@ impl ClusterCut {
 
     /// Sends a step to all nodes, and returns the replies of those that remain in the cut. A peer that coordinates nothing is
     /// left out if it fails, or takes longer than `time_limit`.
-    async fn request_all_or_drop_nodes(
+    async fn request_all_drop_failed_optional(
         &mut self,
         partitions_by_node: &PartitionsByNode,
         time_limit: Duration,
@@ -258,7 +259,7 @@ fn partitions_by_coordinator(
         let mut regions = hold::regions_of(coordinator, partition);
         let node = view
             .coordinator(partition)
-            .filter(|_| regions.all(|region| hold::has_enough_owners(coordinator, &view, region)))
+            .filter(|_| regions.all(|region| hold::has_owner_quorum_up(coordinator, &view, region)))
             .ok_or(ExportError::Owners(partition.0))?;
         shares.entry(node).or_default().push(partition);
     }

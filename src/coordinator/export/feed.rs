@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::copies::{self, ReplicaSnapshot};
-use super::hold::{CommandPause, check_enough_owners_up, regions_of};
+use super::hold::{CommandPause, check_owner_quorums_up, regions_of};
 use super::records::{RdbEncoder, decode_row};
 use super::{CHUNK_BYTES, ExportError};
 use crate::base::id::{Partition, Region};
@@ -111,7 +111,9 @@ pub(crate) async fn handle_feed_request(
             open_feed(coordinator, feed_id, partitions, None).await?;
         }
         FeedStep::Hold => return pause_writes(coordinator, &feed?).await,
-        FeedStep::Cut => return run_blocking(coordinator, feed?, ExportFeed::take_snapshot).await,
+        FeedStep::Cut => {
+            return run_on_blocking_thread(coordinator, feed?, ExportFeed::take_snapshot).await;
+        }
         FeedStep::CutBackup(clocks) => {
             return snapshot_for_backup(coordinator, &feed?, &clocks).await;
         }
@@ -120,9 +122,14 @@ pub(crate) async fn handle_feed_request(
             hold.ok_or(ExportError::Slow)?.release(coordinator).await?;
         }
         FeedStep::Measure => {
-            return run_blocking(coordinator, feed?, |feed, _| feed.measure_next_rdb_chunk()).await;
+            return run_on_blocking_thread(coordinator, feed?, |feed, _| {
+                feed.measure_next_rdb_chunk()
+            })
+            .await;
         }
-        FeedStep::Read => return run_blocking(coordinator, feed?, ExportFeed::next_chunk).await,
+        FeedStep::Read => {
+            return run_on_blocking_thread(coordinator, feed?, ExportFeed::next_chunk).await;
+        }
         FeedStep::Keep => {
             let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
@@ -131,7 +138,7 @@ pub(crate) async fn handle_feed_request(
                 .write_admission()
                 .check_operational()?;
             if feed.plan()?.changes {
-                check_enough_owners_up(coordinator, &feed.regions)?;
+                check_owner_quorums_up(coordinator, &feed.regions)?;
             }
         }
         FeedStep::Close => open.remove(feed_id),
@@ -167,7 +174,7 @@ async fn open_feed(
         copy: Mutex::default(),
         _pinned,
     };
-    if !table.insert(feed_id, Arc::new(feed)) {
+    if !table.insert_if_not_full(feed_id, Arc::new(feed)) {
         return Err(ExportError::TooMany);
     }
     let watchdog = drop_feed_when_idle(Arc::downgrade(coordinator), feed_id);
@@ -185,7 +192,7 @@ async fn pause_writes(
     // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
     if !coordinator.view().load().is_sole_member() {
         let feed = Arc::downgrade(feed);
-        let longest = timeouts::node::cut_write_hold(coordinator.timeout());
+        let longest = timeouts::node::cut_write_hold(coordinator.peer_timeout());
         coordinator.env().spawn(Box::pin(async move {
             sleep(longest).await;
             if let Some(feed) = feed.upgrade() {
@@ -211,13 +218,13 @@ async fn snapshot_for_backup(
     }
     copies::await_regions_caught_up(coordinator, clocks).await;
     let copy = ReplicaSnapshot::take(coordinator).await?;
-    check_enough_owners_up(coordinator, &feed.regions)?;
+    check_owner_quorums_up(coordinator, &feed.regions)?;
     let covered = copy.up_to_date_regions(clocks);
     *feed.copy.lock() = Some(copy);
     Ok(Reply::Bulk(covered.to_bytes()))
 }
 
-async fn run_blocking(
+async fn run_on_blocking_thread(
     coordinator: &Arc<Coordinator>,
     feed: Arc<ExportFeed>,
     work: fn(&ExportFeed, &CoordinatorCore) -> Result<Reply, ExportError>,
@@ -264,7 +271,7 @@ impl ExportFeed {
         }
         // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
         // acknowledged writes.
-        check_enough_owners_up(coordinator, &self.regions)?;
+        check_owner_quorums_up(coordinator, &self.regions)?;
         let now = coordinator.env().now_ms();
         let records = |copies| Some(RdbEncoder::new(copies, now, plan.version));
         *self.output.lock() = FeedOutput {
@@ -289,7 +296,7 @@ impl ExportFeed {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
             Some(records) => records.next_chunk()?,
-            None => output.read_changes(coordinator, self.plan()?.version)?,
+            None => output.next_changes_chunk(coordinator, self.plan()?.version)?,
         };
         if ended {
             output.to_send = None;
@@ -299,7 +306,7 @@ impl ExportFeed {
 }
 
 impl FeedOutput {
-    fn read_changes(
+    fn next_changes_chunk(
         &mut self,
         coordinator: &CoordinatorCore,
         version: Option<RdbVersion>,
@@ -312,7 +319,7 @@ impl FeedOutput {
             && let Some(&region) = self.round.last()
         {
             let now = coordinator.env().now_ms();
-            match coordinator.replica().view(region, now, |view| {
+            match coordinator.replica().with_region_view(region, now, |view| {
                 take_region_changes(view, tap, region, version)
             }) {
                 // A script has locked the region. Leave the region in the list, so that its changes are read for the export's

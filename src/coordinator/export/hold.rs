@@ -32,7 +32,7 @@ impl CommandPause {
         coordinator: &Arc<Coordinator>,
         regions: &[Region],
     ) -> Result<(), ExportError> {
-        check_enough_owners_up(coordinator, regions)?;
+        check_owner_quorums_up(coordinator, regions)?;
         if !takeover::await_earlier_steps_applied(coordinator.step_engine(), regions).await {
             return Err(CatchUpError::TooMuch.into());
         }
@@ -46,12 +46,14 @@ impl CommandPause {
     ) -> Result<CommandPause, ExportError> {
         let (steps, deadline) = (
             coordinator.step_engine(),
-            Instant::now() + coordinator.timeout(),
+            Instant::now() + coordinator.peer_timeout(),
         );
-        let guard = entry::lock(steps, KeyIds::new(), KeyLockMode::Everything, deadline).await;
+        let guard =
+            entry::lock_keys_with_deadline(steps, KeyIds::new(), KeyLockMode::Everything, deadline)
+                .await;
         Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
-            _closed: coordinator.gate().close(),
+            _closed: coordinator.write_gate().close(),
             terms: takeover::terms_if_all_steps_applied(steps, regions)
                 .ok_or(ExportError::Unsettled)?,
         })
@@ -83,7 +85,7 @@ pub(super) fn regions_of(
 
 /// Returns whether enough owners of a region are up to know all its acknowledged writes and committed steps. Stand-ins do not
 /// count, because they lack keys written before the outage.
-pub(super) fn has_enough_owners(
+pub(super) fn has_owner_quorum_up(
     core: &CoordinatorCore,
     view: &ClusterView,
     region: Region,
@@ -99,7 +101,7 @@ pub(super) fn has_enough_owners(
 }
 
 /// Fails unless this node owns each region, and enough of its owners are up.
-pub(super) fn check_enough_owners_up(
+pub(super) fn check_owner_quorums_up(
     core: &CoordinatorCore,
     regions: &[Region],
 ) -> Result<(), ExportError> {
@@ -108,7 +110,7 @@ pub(super) fn check_enough_owners_up(
     let speaks_for = |region: Region| {
         core.replica().is_valid_region(region)
             && view.owns_region(region)
-            && has_enough_owners(core, &view, region)
+            && has_owner_quorum_up(core, &view, region)
     };
     let lacking = regions.iter().find(|region| !speaks_for(**region));
     lacking.map_or(Ok(()), |it| Err(ExportError::Owners(it.partition.0)))

@@ -135,7 +135,7 @@ impl Export {
     }
 
     /// Sends keepalives to all nodes of the export until one fails, and returns that error.
-    pub async fn keep_alive(&self) -> ExportError {
+    pub async fn send_keepalives_until_error(&self) -> ExportError {
         loop {
             sleep(KEEPALIVE_INTERVAL).await;
             if let Err(error) = self.cut.request_from_all_nodes(FeedStep::Keep).await {

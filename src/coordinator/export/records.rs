@@ -47,7 +47,7 @@ impl RdbEncoder {
         let mut more = true;
         while more && out.len() < CHUNK_BYTES {
             if self.rest.is_empty() {
-                more = self.begin_key(&mut out)?;
+                more = self.try_start_encoding_next_key(&mut out)?;
             }
             out.extend_from_slice(&self.rest.split_to(self.rest.len().min(CHUNK_BYTES)));
         }
@@ -56,7 +56,7 @@ impl RdbEncoder {
     }
 
     /// Reads the rows of the next key; false if there is none.
-    fn begin_key(&mut self, out: &mut Vec<u8>) -> Result<bool, Fault> {
+    fn try_start_encoding_next_key(&mut self, out: &mut Vec<u8>) -> Result<bool, Fault> {
         let Some((first, cell)) = self.rows.next().transpose()? else {
             return Ok(false);
         };

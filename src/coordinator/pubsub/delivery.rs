@@ -71,7 +71,7 @@ impl Outboxes {
             return;
         }
         outbox.push(env, batch.clone());
-        outbox.drop_oldest(HEADROOM.queue_limit());
+        outbox.trim_to_max_bytes(HEADROOM.queue_limit());
         if outbox.kept.is_empty() {
             // Should the dropped batch not arrive, this empty one shows the gap.
             outbox.push(env, Bytes::new());
@@ -173,7 +173,7 @@ impl Outbox {
         true
     }
 
-    fn drop_oldest(&mut self, max_bytes: usize) {
+    fn trim_to_max_bytes(&mut self, max_bytes: usize) {
         while self.bytes > max_bytes && self.drop_oldest_batch() {}
         // The answer to a later batch confirms the dropped ones too.
         while (self.calls.front()).is_some_and(|(number, _)| *number < self.position.oldest) {

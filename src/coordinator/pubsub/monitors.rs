@@ -30,7 +30,11 @@ impl Publisher {
         audience.send_monitor_lines(lines);
         let view = self.core.view().load();
         for &peer in view.nodes.keys() {
-            if audience.subscribers().peer_has_monitor_clients(peer) && view.is_live(peer) {
+            if audience
+                .cluster_subscriber_counts()
+                .peer_has_monitor_clients(peer)
+                && view.is_live(peer)
+            {
                 lines
                     .chunks(MAX_LINES_PER_REQUEST)
                     .for_each(|lines| self.send_lines(peer, lines));
@@ -64,7 +68,10 @@ impl Publisher {
         answer: BoxFuture<'static, Response>,
     ) -> BoxFuture<'static, Response> {
         let audience = self.audience.get();
-        if audience.is_none_or(|it| !it.subscribers().peer_has_monitor_clients(peer)) {
+        if audience.is_none_or(|it| {
+            !it.cluster_subscriber_counts()
+                .peer_has_monitor_clients(peer)
+        }) {
             return answer;
         }
         let this = self.clone();
@@ -72,7 +79,7 @@ impl Publisher {
             let response = answer.await;
             if this.unconfirmed_lines.used() > 0 {
                 let last = Request::Server(ServerRequest::Monitored { lines: Vec::new() });
-                let limit = MONITOR_LINES.of(this.core.timeout());
+                let limit = MONITOR_LINES.of(this.core.peer_timeout());
                 let _ = timeout(limit, this.core.env().call(peer, &last)).await;
             }
             response

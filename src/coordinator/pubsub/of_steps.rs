@@ -100,7 +100,7 @@ impl StepPubSub for Publisher {
 
     fn republish_intent_messages(&self, intent: &Intent) {
         let is_open = self.steps.lock().open.remove(&intent.id);
-        if let (true, (Some(messages), _)) = (is_open, intent.messages_and_replies())
+        if let (true, (Some(messages), _)) = (is_open, intent.pubsub_messages_and_replies())
             && let Ok(mut batch) = PubSubBatch::from_bytes(messages)
         {
             batch.is_repeat = true;

@@ -38,13 +38,13 @@ pub trait LocalSubscribers: Send + Sync {
     fn disconnect_all(&self);
 
     /// Returns how many subscribers a message would reach.
-    fn count(&self, message: &News) -> usize;
+    fn count_matching_subscribers(&self, message: &News) -> usize;
 
     /// Returns the reply to a `PUBSUB` query.
     fn answer_pubsub_query(&self, query: &Listening) -> Reply;
 
     /// Returns the numbers of subscribers and monitors of all nodes.
-    fn subscribers(&self) -> &SubscriberCounts;
+    fn cluster_subscriber_counts(&self) -> &SubscriberCounts;
 
     /// Returns the `MONITOR` line for a script's command, if any node has monitors.
     fn script_call_monitor_line(&self, db: Db, call: &Call) -> Option<Bytes>;
@@ -106,7 +106,7 @@ impl Publisher {
         let view = self.core.view().load();
         let audience = self.audience.get().filter(|_| !view.is_sole_member());
         audience.map_or(0, |it| {
-            it.subscribers()
+            it.cluster_subscriber_counts()
                 .count_matching_on_live_peers(&view, message)
         })
     }
@@ -123,21 +123,27 @@ impl Publisher {
     }
 
     /// Answers `PUBSUB NUMSUB` without waiting, from the counts that the peers have sent.
-    pub(crate) fn count_subscribers(&self, query: &Listening, mode: ClientMode) -> Reply {
+    pub(crate) fn numsub_from_cached_counts(&self, query: &Listening, mode: ClientMode) -> Reply {
         let mut answers = vec![self.query_local_subscriptions(query)];
         if let (Listening::Numbers { shard, channels }, Some(audience), ClientMode::Standalone) =
             (query, self.audience.get(), mode)
         {
-            let (counts, view) = (audience.subscribers(), self.core.view().load());
+            let (counts, view) = (
+                audience.cluster_subscriber_counts(),
+                self.core.view().load(),
+            );
             answers.push(Reply::array(channels.iter().map(|name| {
-                int_reply(counts.peer_channel_subscribers(&view, *shard, name))
+                int_reply(counts.count_peer_channel_subscribers(&view, *shard, name))
             })));
         }
         query.combine(answers)
     }
 
     /// Combines the replies of all live nodes to a `PUBSUB` query. Nodes that time out are omitted.
-    pub(in crate::coordinator) async fn query_subscriptions(&self, query: &Listening) -> Reply {
+    pub(in crate::coordinator) async fn query_cluster_subscriptions(
+        &self,
+        query: &Listening,
+    ) -> Reply {
         let here = self.query_local_subscriptions(query);
         let request = Request::Client(ClientRequest::Listening(query.clone()));
         let answers = self.core.call_live_peers(&request).await.into_iter();
@@ -166,13 +172,13 @@ impl Subscribers for Publisher {
         if !effects.monitored.lines.is_empty() {
             self.send_to_monitors(&effects.monitored.lines);
         }
-        self.notify(effects.events);
+        self.publish_keyspace_events(effects.events);
         for news in effects.news {
             self.publish(news);
         }
     }
 
-    fn notify(&self, events: Vec<Event>) {
+    fn publish_keyspace_events(&self, events: Vec<Event>) {
         let mut batch = PubSubBatch::default();
         for event in events {
             self.append_event_messages(event, &mut batch.news);
@@ -186,7 +192,10 @@ impl Subscribers for Publisher {
     }
 
     fn subscriber_count(&self, message: &News) -> usize {
-        let here = self.audience.get().map_or(0, |it| it.count(message));
+        let here = self
+            .audience
+            .get()
+            .map_or(0, |it| it.count_matching_subscribers(message));
         here.saturating_add(self.count_remote_subscribers(message))
     }
 
@@ -200,7 +209,7 @@ impl Subscribers for Publisher {
         let encoded = LazyCell::new(|| batch.to_bytes());
         for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
             if view.supports(peer, NUMBERED_MESSAGES) {
-                let counts = self.audience.get().map(|it| it.subscribers());
+                let counts = self.audience.get().map(|it| it.cluster_subscriber_counts());
                 let is_wanted =
                     |news| counts.is_none_or(|it| it.count_matching_on_peer(peer, news) > 0);
                 let run = (peer, standing.member.incarnation);

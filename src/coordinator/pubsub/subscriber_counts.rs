@@ -114,7 +114,7 @@ impl SubscriberCounts {
     }
 
     /// Applies a peer's update; false if an earlier one is missing.
-    pub fn apply_update(&self, from: NodeId, update: CountUpdate) -> bool {
+    pub fn apply_update_if_in_sequence(&self, from: NodeId, update: CountUpdate) -> bool {
         let mut peers = self.peers.write();
         let known = peers.entry(from).or_default();
         if update.number == 0 {
@@ -157,7 +157,7 @@ impl SubscriberCounts {
     }
 
     /// Returns how many clients of live peers have subscribed to a channel by its name.
-    pub(super) fn peer_channel_subscribers(
+    pub(super) fn count_peer_channel_subscribers(
         &self,
         view: &ClusterView,
         is_shard: bool,

@@ -15,7 +15,7 @@ use crate::base::timeouts::replication::{LIBRARIES_CACHED, LIBRARY_LOAD};
 use crate::commands::CommandError;
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::dump::BAD_FOOTER;
-use crate::commands::scripting::functions::{AboutFunctions, Policy};
+use crate::commands::scripting::functions::{FunctionSubcommand, Policy};
 use crate::commands::transactions::WatchedKey;
 use crate::coordinator::Coordinator;
 use crate::lua::functions::{Function, read_library};
@@ -224,7 +224,7 @@ impl Libraries {
     }
 
     /// Reloads the libraries in the background if the cache is old.
-    pub(crate) fn refresh(&self, coordinator: &Arc<Coordinator>) {
+    pub(crate) fn spawn_reload_if_due(&self, coordinator: &Arc<Coordinator>) {
         if self.claim_reload_if_due() {
             let shared = coordinator.clone();
             coordinator.env().spawn(Box::pin(async move {
@@ -274,13 +274,13 @@ impl Libraries {
     pub(super) async fn run_subcommand(
         &self,
         coordinator: &Arc<Coordinator>,
-        subcommand: AboutFunctions,
+        subcommand: FunctionSubcommand,
     ) -> CommandResult {
         if !matches!(
             subcommand,
-            AboutFunctions::Load { .. }
-                | AboutFunctions::Restore { .. }
-                | AboutFunctions::Delete(_)
+            FunctionSubcommand::Load { .. }
+                | FunctionSubcommand::Restore { .. }
+                | FunctionSubcommand::Delete(_)
         ) {
             return self.run_subcommand_once(coordinator, subcommand, &[]).await;
         }
@@ -310,7 +310,7 @@ impl Libraries {
     async fn run_subcommand_once(
         &self,
         coordinator: &Arc<Coordinator>,
-        subcommand: AboutFunctions,
+        subcommand: FunctionSubcommand,
         watched: &[WatchedKey],
     ) -> CommandResult {
         let known = match self.read_libraries(coordinator).await {
@@ -318,14 +318,14 @@ impl Libraries {
             Err(failed) => return failed,
         };
         let done = match subcommand {
-            AboutFunctions::Load { code, replace } => {
+            FunctionSubcommand::Load { code, replace } => {
                 self.load_library(coordinator, watched, &known, &code, replace)
                     .await
             }
-            AboutFunctions::Delete(name) if !known.contains_key(&name) => {
+            FunctionSubcommand::Delete(name) if !known.contains_key(&name) => {
                 Err(Reply::error("ERR Library not found").into())
             }
-            AboutFunctions::Delete(name) => {
+            FunctionSubcommand::Delete(name) => {
                 self.change_libraries(
                     coordinator,
                     watched,
@@ -333,7 +333,7 @@ impl Libraries {
                 )
                 .await
             }
-            AboutFunctions::Flush => {
+            FunctionSubcommand::Flush => {
                 self.change_libraries(
                     coordinator,
                     watched,
@@ -341,13 +341,13 @@ impl Libraries {
                 )
                 .await
             }
-            AboutFunctions::List { pattern, with_code } => {
-                Ok(list(&known, pattern.as_ref(), with_code))
+            FunctionSubcommand::List { pattern, with_code } => {
+                Ok(function_list_reply(&known, pattern.as_ref(), with_code))
             }
-            AboutFunctions::Stats => Ok(self.function_stats(coordinator, &known)),
-            AboutFunctions::Dump => Ok(Reply::Bulk(dump(&known))),
-            AboutFunctions::Restore { payload, policy } => {
-                self.restore(
+            FunctionSubcommand::Stats => Ok(self.function_stats(coordinator, &known)),
+            FunctionSubcommand::Dump => Ok(Reply::Bulk(dump(&known))),
+            FunctionSubcommand::Restore { payload, policy } => {
+                self.restore_from_dump(
                     coordinator,
                     watched,
                     LibrariesByName::clone(&known),
@@ -386,7 +386,7 @@ impl Libraries {
         }
         if !wanted.is_empty() {
             let payload = functions_payload(wanted.iter());
-            self.restore(
+            self.restore_from_dump(
                 coordinator,
                 &[],
                 LibrariesByName::clone(&known),
@@ -441,7 +441,7 @@ impl Libraries {
                 .into_iter()
                 .find(Reply::is_error)
                 .map_or(Ok(Reply::ok()), |error| {
-                    Err(CommandResult::done(error, done.wrote))
+                    Err(CommandResult::completed(error, done.wrote))
                 }),
             _ => Err(done),
         }
@@ -479,7 +479,7 @@ impl Libraries {
         ])
     }
 
-    async fn restore(
+    async fn restore_from_dump(
         &self,
         coordinator: &Arc<Coordinator>,
         watched: &[WatchedKey],
@@ -518,7 +518,11 @@ impl Libraries {
     }
 }
 
-fn list(libraries: &LibrariesByName, pattern: Option<&Bytes>, with_code: bool) -> Reply {
+fn function_list_reply(
+    libraries: &LibrariesByName,
+    pattern: Option<&Bytes>,
+    with_code: bool,
+) -> Reply {
     let fitting = libraries
         .values()
         .filter(|library| pattern.is_none_or(|p| glob::matches_nocase(p, &library.name)));

@@ -7,7 +7,7 @@ use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::errors::Answer;
 use crate::commands::core::spec::Flags;
 use crate::commands::node::pubsub::News;
-use crate::commands::script_host::on_draft::Around;
+use crate::commands::script_host::on_draft::ScriptRunContext;
 use crate::commands::script_host::verify::Caller;
 use crate::commands::{Call, Session};
 use crate::coordinator::access::AccessSlot;
@@ -56,7 +56,7 @@ impl ScriptRunner for LuaRunner {
             count
         };
         let is_function = call.arg(2).len() > 1;
-        let run = self.core.running_scripts().begin(
+        let run = self.core.running_scripts().register_script_run(
             self.core.env(),
             script_call::function_name_or_sha(call),
             call.args
@@ -64,9 +64,9 @@ impl ScriptRunner for LuaRunner {
                 .unwrap_or_default(),
             is_function,
         );
-        run.0.record_locked_regions(draft.regions());
+        run.0.record_locked_regions(draft.locked_regions());
         let mut ran = |call: &Call, draft: &Draft| {
-            run.0.record_locked_regions(draft.regions());
+            run.0.record_locked_regions(draft.locked_regions());
             if let Some(line) = self.publisher.script_monitor_line(draft.db(), call) {
                 monitored.push(line);
             }
@@ -80,7 +80,7 @@ impl ScriptRunner for LuaRunner {
             }
             note(call, draft);
         };
-        let around = Around {
+        let around = ScriptRunContext {
             caller: None,
             is_full: self.credit.is_data_limit_reached(),
             overseer: run.0.clone(),
@@ -89,15 +89,17 @@ impl ScriptRunner for LuaRunner {
             publish: &mut publish,
             questions,
         };
-        if let Some(caller) = script::code_offset_and_acl_caller(call).1
+        if let Some(caller) = script::split_lua_offset_and_caller_arg(call).1
             && let Some(access) = self.access.get().and_then(Weak::upgrade)
             && let Some((session, command)) = Session::of_caller(caller, access.all_users())
         {
-            let deny = |denial: &Denial| access.deny(&session, &command, denial, CallSite::Script);
+            let deny = |denial: &Denial| {
+                access.log_and_describe_denial(&session, &command, denial, CallSite::Script)
+            };
             return script::run_eval(
                 call,
                 draft,
-                Around {
+                ScriptRunContext {
                     caller: Some(Caller {
                         session: &session,
                         deny: &deny,

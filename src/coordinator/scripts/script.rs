@@ -20,8 +20,10 @@ use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::ClusterCall;
-use crate::commands::script_host::on_draft::{self, Around, What};
-use crate::commands::scripting::{AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Notice, Script};
+use crate::commands::script_host::on_draft::{self, ScriptRunContext, What};
+use crate::commands::scripting::{
+    NO_SCRIPT, NO_SCRIPT_TO_SHOW, Notice, Script, ScriptingSubcommand,
+};
 use crate::commands::{Answer, Call};
 use crate::coordinator::Coordinator;
 use crate::lua::{self, Permissions, Program};
@@ -122,7 +124,7 @@ impl Scripts {
 }
 
 /// Builds the internal `.EVAL` command that runs a script. It is routed to the coordinator of the key given as `routing_key`.
-pub fn eval_task(
+pub fn build_eval_task(
     db: Db,
     quorum: Quorum,
     script: &ResolvedScript,
@@ -179,7 +181,7 @@ pub fn enable_read_key_reporting(task: &mut Task) {
 /// Splits argument 3 of `.EVAL` into the offset at which the Lua code starts in the script's text and, if ACL rules restrict the
 /// user, the encoded [`caller`](crate::commands::core::session::Session::caller). They share one argument so that an older node
 /// without ACL support fails to parse it instead of running the script unchecked.
-pub(in crate::coordinator) fn code_offset_and_acl_caller<'a>(
+pub(in crate::coordinator) fn split_lua_offset_and_caller_arg<'a>(
     call: &Call<'a>,
 ) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
@@ -191,10 +193,10 @@ pub(in crate::coordinator) fn code_offset_and_acl_caller<'a>(
 pub(in crate::coordinator) fn run_eval(
     call: &Call,
     draft: &mut Draft,
-    mut around: Around,
+    mut around: ScriptRunContext,
 ) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
-    let (code, caller) = code_offset_and_acl_caller(call);
+    let (code, caller) = split_lua_offset_and_caller_arg(call);
     if caller.is_some() && around.caller.is_none() {
         return Err(
             "NOPERM the user who called this script is not known on the node that runs it".into(),
@@ -228,7 +230,7 @@ pub(in crate::coordinator) fn run_eval(
         return on_draft::run(&what, draft, around);
     }
     let mut read = ReadKeys::default();
-    let listing = Around {
+    let listing = ScriptRunContext {
         caller: around.caller,
         is_full: around.is_full,
         overseer: around.overseer,
@@ -277,7 +279,9 @@ impl ScriptCatalog<'_> {
             }
             Script::Function(name) => {
                 let found = self.coordinator.libraries.find(name).ok_or(None)?;
-                self.coordinator.libraries.refresh(self.coordinator);
+                self.coordinator
+                    .libraries
+                    .spawn_reload_if_due(self.coordinator);
                 Ok(found)
             }
         }
@@ -340,11 +344,11 @@ impl ScriptCatalog<'_> {
     /// Runs a `SCRIPT` or `FUNCTION` subcommand.
     pub(in crate::coordinator) async fn run_subcommand(
         self,
-        subcommand: AboutScripts,
+        subcommand: ScriptingSubcommand,
     ) -> CommandResult {
         match subcommand {
-            AboutScripts::Load(text) => self.load_script(text).await,
-            AboutScripts::Exist(shas) => {
+            ScriptingSubcommand::Load(text) => self.load_script(text).await,
+            ScriptingSubcommand::Exist(shas) => {
                 let mut known = Vec::with_capacity(shas.len());
                 for sha in &shas {
                     let here = self.scripts.get(sha).is_some();
@@ -354,16 +358,16 @@ impl ScriptCatalog<'_> {
                 }
                 Reply::Array(known).into()
             }
-            AboutScripts::Show(sha) => match self.scripts.get(&sha) {
+            ScriptingSubcommand::Show(sha) => match self.scripts.get(&sha) {
                 Some(program) => Reply::Bulk(program.text.clone()).into(),
                 None => match self.fetch_source(&sha).await {
                     Reply::Nil => Reply::error(NO_SCRIPT_TO_SHOW).into(),
                     found => found.into(),
                 },
             },
-            AboutScripts::Flush => self.flush_scripts().await,
-            AboutScripts::Kill { function } => self.kill_script(function).await,
-            AboutScripts::Functions(subcommand) => {
+            ScriptingSubcommand::Flush => self.flush_scripts().await,
+            ScriptingSubcommand::Kill { function } => self.kill_script(function).await,
+            ScriptingSubcommand::Functions(subcommand) => {
                 self.coordinator
                     .libraries
                     .run_subcommand(self.coordinator, subcommand)
@@ -490,7 +494,7 @@ mod tests {
         let program: ResolvedScript = Arc::new(Program::new("return 1".into()).unwrap()).into();
         let keys_of_it = ["a".into(), "b".into()];
         let args = ["c".into()];
-        let task = eval_task(
+        let task = build_eval_task(
             Db(0),
             Quorum::default(),
             &program,

@@ -66,7 +66,7 @@ impl SiblingDeadlines {
 }
 
 impl ClientCacheTracker {
-    pub(super) fn read_clocks(&self) -> TimeReading {
+    pub(super) fn read_wall_time_and_uptime(&self) -> TimeReading {
         TimeReading {
             now_ms: self.env.now_ms(),
             uptime_ms: self.env.uptime_ms(),
@@ -81,7 +81,7 @@ impl ClientCacheTracker {
         cell: &Cell,
         earliest_ms: impl Fn() -> u64,
     ) {
-        if cell.values().count() < 2 {
+        if cell.value_versions().count() < 2 {
             return;
         }
         for version in cell.versions() {
@@ -120,7 +120,7 @@ impl ClientCacheTracker {
         let mut reported_until = last.now_ms;
         loop {
             sleep(TRACKING_PAUSE).await;
-            let (this, clocks) = (self.clone(), self.read_clocks());
+            let (this, clocks) = (self.clone(), self.read_wall_time_and_uptime());
             let elapsed = clocks.uptime_ms.saturating_sub(last.uptime_ms);
             let is_set_back = clocks.now_ms + MIN_CLOCK_JUMP_MS < last.now_ms + elapsed;
             let is_alone = self.state.lock().routing.peers.is_empty();

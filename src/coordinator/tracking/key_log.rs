@@ -44,7 +44,7 @@ impl ChangedKeyLog {
 
     /// Discards the log and skips a position. Every polling peer then finds that it has missed changes, and invalidates all keys
     /// that its clients cache.
-    pub(crate) fn clear_and_skip_position(&mut self) {
+    pub(crate) fn clear_and_leave_gap(&mut self) {
         (self.first, self.bytes) = (self.end_position() + 1, 0);
         self.changes.clear();
     }

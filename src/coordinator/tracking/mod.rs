@@ -116,7 +116,7 @@ impl ClientCacheTracker {
     pub(crate) fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
         let mut state = self.state.lock();
         state.table = table;
-        self.start_background_work(&mut state);
+        self.ensure_running_if_needed(&mut state);
         self.report_all_keys_changed(&mut state);
     }
 
@@ -130,7 +130,7 @@ impl ClientCacheTracker {
     }
 
     /// Returns a guard to hold during a flush, so that clients get one invalidation instead of one per region.
-    pub(super) fn begin_flush(&self) -> InvalidateAllOnDrop<'_> {
+    pub(super) fn coalesce_flush_invalidations(&self) -> InvalidateAllOnDrop<'_> {
         let until = Instant::now() + FLUSH_INVALIDATION.of(self.timeout);
         self.state.lock().flushing_until.get_or_insert(until);
         InvalidateAllOnDrop(self)
@@ -151,14 +151,14 @@ impl ClientCacheTracker {
         state.flushing_until = None;
         state.table.invalidate_all();
         if let Some(log) = &mut state.log {
-            log.clear_and_skip_position();
+            log.clear_and_leave_gap();
             self.logged.notify_waiters();
         }
     }
 
     /// Starts the background work of client-side caching: polls peers for changed keys if local clients use tracking, and watches
     /// local changes if a client or peer needs them. Returns whether any client or peer does.
-    fn start_background_work(self: &Arc<Self>, state: &mut State) -> bool {
+    fn ensure_running_if_needed(self: &Arc<Self>, state: &mut State) -> bool {
         let has_clients = state.table.has_clients();
         if has_clients {
             self.poll_new_peers(state);
@@ -167,7 +167,9 @@ impl ClientCacheTracker {
         if is_needed && !std::mem::replace(&mut state.is_active, true) {
             let observer: Weak<ClientCacheTracker> = Arc::downgrade(self);
             self.replica.set_observer(Some(observer));
-            let work = self.clone().run_background_work(self.read_clocks());
+            let work = self
+                .clone()
+                .run_background_work(self.read_wall_time_and_uptime());
             self.env.spawn(Box::pin(work));
         }
         is_needed
@@ -176,7 +178,7 @@ impl ClientCacheTracker {
     /// Runs tracking's background work until no client or peer needs it.
     async fn run_background_work(self: Arc<Self>, began: deadlines::TimeReading) {
         let upkeep = async {
-            while self.run_maintenance() {
+            while self.maintain_and_check_active() {
                 sleep(TRACKING_PAUSE).await;
             }
         };
@@ -194,12 +196,12 @@ impl ClientCacheTracker {
     }
 
     /// Runs periodic maintenance. Returns whether tracking is still active.
-    fn run_maintenance(self: &Arc<Self>) -> bool {
+    fn maintain_and_check_active(self: &Arc<Self>) -> bool {
         let mut state = self.state.lock();
         state
             .log
             .take_if(|log| log.last_read.elapsed() > KEY_LOG_KEPT.of(self.timeout));
-        if !self.start_background_work(&mut state) {
+        if !self.ensure_running_if_needed(&mut state) {
             self.replica.set_observer(None);
             (state.is_active, state.siblings) = (false, SiblingDeadlines::default());
         } else if state.flushing_until.is_some_and(|at| at <= Instant::now()) {

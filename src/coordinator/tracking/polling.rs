@@ -16,7 +16,7 @@ impl ClientCacheTracker {
     /// Waits until each live peer has been polled once for changed keys, since a peer's first poll invalidates all cached keys.
     /// Call it after registering a tracking client.
     pub async fn await_all_peers_polled(self: &Arc<Self>) {
-        self.start_background_work(&mut self.state.lock());
+        self.ensure_running_if_needed(&mut self.state.lock());
         let is_connected = || self.state.lock().polled.values().all(|ended| *ended);
         loop {
             let connected = self.connected.notified();
@@ -52,7 +52,7 @@ impl ClientCacheTracker {
             .get_or_insert_with(|| ChangedKeyLog::new(self.env.random()));
         let page = log.read_page(log_position, routing);
         if !state.is_active {
-            self.start_background_work(&mut state);
+            self.ensure_running_if_needed(&mut state);
         }
         page
     }
@@ -82,7 +82,7 @@ impl ClientCacheTracker {
                 Some(changes) => changes.iter().for_each(|it| table.invalidate(it)),
                 None => table.invalidate_all(),
             }
-            if !self.record_poll_finished(peer) {
+            if !self.finish_poll_and_check_repeat(peer) {
                 return;
             }
             if from.is_none() {
@@ -92,7 +92,7 @@ impl ClientCacheTracker {
     }
 
     /// Records that a poll for changed keys has ended. Returns whether to poll the peer again.
-    fn record_poll_finished(&self, peer: NodeId) -> bool {
+    fn finish_poll_and_check_repeat(&self, peer: NodeId) -> bool {
         let mut state = self.state.lock();
         let goes_on = state.table.has_clients() && state.routing.peers.contains(&peer);
         let had_ended = if goes_on {

@@ -77,7 +77,7 @@ struct TrackingClient {
 
 impl TrackingClient {
     /// Sends or queues an invalidation. Returns false instead if the client made the write itself and uses `NOLOOP`.
-    fn send(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
+    fn send_unless_noloop(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
         let is_own = writer == Some(self.options.writer());
         check!(
             self.hold_back != InvalidationDelay::Nothing || self.held.is_empty(),
@@ -201,7 +201,7 @@ impl TrackingTable {
 
     pub(crate) fn invalidate_all_for(&self, client: u64) {
         if let Some(reader) = self.0.lock().clients.get_mut(&client) {
-            reader.send(Invalidation::All, None);
+            reader.send_unless_noloop(Invalidation::All, None);
         }
     }
 
@@ -229,7 +229,7 @@ impl TrackingTable {
         let mut readers = table.clients.values_mut();
         if let Some(reader) = readers.find(|it| it.options.writer() == writer) {
             reader.options.renew_writer();
-            reader.send(Invalidation::All, None);
+            reader.send_unless_noloop(Invalidation::All, None);
         }
     }
 
@@ -253,7 +253,7 @@ impl TrackingTable {
             let fitting: Vec<Bytes> = fitting.map(|key| Bytes::copy_from_slice(key)).collect();
             for client in clients.iter().take_while(|_| !fitting.is_empty()) {
                 if let Some(reader) = table.clients.get_mut(client) {
-                    reader.send(Invalidation::Keys(fitting.clone()), *writer);
+                    reader.send_unless_noloop(Invalidation::Keys(fitting.clone()), *writer);
                 }
             }
         }
@@ -264,7 +264,7 @@ impl TrackingTable {
         table.time += 1;
         (table.all_changed_at, table.items, table.bytes) = (table.time, 0, 0);
         for reader in table.clients.values_mut() {
-            reader.send(Invalidation::All, None);
+            reader.send_unless_noloop(Invalidation::All, None);
         }
         table.keys.clear();
     }
@@ -343,7 +343,7 @@ impl Table {
             only_client.is_some_and(|only| only != *id)
                 || self.clients.get_mut(id).is_some_and(|reader| {
                     (only_client.is_some() || reader.options.mode != TrackingMode::Broadcast)
-                        && !reader.send(Invalidation::Keys(vec![key.clone()]), writer)
+                        && !reader.send_unless_noloop(Invalidation::Keys(vec![key.clone()]), writer)
                 })
         });
         self.items += clients.len();

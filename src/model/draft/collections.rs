@@ -1,6 +1,6 @@
 //! Collection writes in a draft: setting, incrementing and removing elements, and deleting whole collections.
 //!
-//! A command that adds elements first calls [`Draft::prepare_write`], which rejects a key of another type and deletes expired data. A
+//! A command that adds elements first calls [`Draft::open_key_for_write`], which rejects a key of another type and deletes expired data. A
 //! command that removes elements needs no cleanup, because an empty collection counts as absent.
 //!
 //! A large collection is deleted by a `RangeTombstone` in its head row. That is an ordinary version, so replication, hints and
@@ -35,7 +35,7 @@ impl Draft<'_> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] if the key holds another type.
-    pub fn prepare_write(
+    pub fn open_key_for_write(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -187,7 +187,7 @@ impl Draft<'_> {
     }
 
     /// Sets or removes an element's own deadline, and returns whether the element exists.
-    pub(crate) fn expire_element(
+    pub(crate) fn set_element_deadline(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -198,7 +198,7 @@ impl Draft<'_> {
         self.editor().change_element(key, kind.tag(), name, |edit| {
             let there = edit.visible().is_some();
             if there {
-                edit.expire(deadline, None, shared);
+                edit.set_deadline(deadline, None, shared);
             }
             there
         })
@@ -223,7 +223,7 @@ impl Draft<'_> {
         })?;
         let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
         while let Some(first) = from {
-            let (elements, next) = self.exported_elements(key, &first)?;
+            let (elements, next) = self.export_element_page(key, &first)?;
             self.in_database(db, |draft| {
                 draft.editor().put_exported_elements(new_key, elements)
             })?;
@@ -252,7 +252,7 @@ impl Draft<'_> {
         let parts = self.editor().kind_summaries(key)?;
         let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
         let shared = self.row_source.shared_features();
-        self.edit(key)?
+        self.edit_head_row(key)?
             .write_expiry(deadline, generations, latest, shared);
         Ok(())
     }
@@ -277,7 +277,11 @@ impl Draft<'_> {
 
     /// Deletes all collections under `key` before it is overwritten, and returns the TTL for the new value. This is `ttl`, except
     /// that `Ttl::Keep` becomes the collections' expiry time if the key held only collections.
-    pub(super) fn clear_for_overwrite(&mut self, key: &[u8], ttl: Ttl) -> Result<Ttl, Fault> {
+    pub(super) fn delete_collections_carrying_ttl(
+        &mut self,
+        key: &[u8],
+        ttl: Ttl,
+    ) -> Result<Ttl, Fault> {
         let mut carried = ttl;
         if ttl == Ttl::Keep {
             let holds = self.contents(key)?;
@@ -300,7 +304,7 @@ impl Draft<'_> {
     }
 
     /// Sets the expiry time of a key that holds collections. Returns whether the key exists.
-    pub(super) fn expire_collection_key(
+    pub(super) fn set_collection_key_deadline(
         &mut self,
         key: &[u8],
         deadline: Deadline,
@@ -314,7 +318,8 @@ impl Draft<'_> {
             return Ok(false);
         }
         let shared = self.row_source.shared_features();
-        self.edit(key)?.expire(deadline, latest, shared);
+        self.edit_head_row(key)?
+            .set_deadline(deadline, latest, shared);
         Ok(true)
     }
 
@@ -361,12 +366,12 @@ impl Draft<'_> {
             self.clear_deadline_if_empty(key, collection.kind)?;
             return Ok(ended.len());
         };
-        let (head, now) = (self.head_row(key), self.now());
+        let (head, now) = (self.head_row_key(key), self.now());
         let mut from = RowKey::element(&head, tag, b"");
         let end = RowKey::tag_upper_bound(&head, tag);
         let mut reaped = 0;
         while reaped < PAGE_ROWS {
-            let (rows, next) = self.rows(&from, &end, PAGE_ROWS)?;
+            let (rows, next) = self.read_row_page(&from, &end, PAGE_ROWS)?;
             for (row, cell) in rows {
                 let left = cell.versions().iter().filter(|it| it.stamp.ms() > until);
                 let left: Cell = left.cloned().collect();
@@ -401,15 +406,15 @@ impl Draft<'_> {
             // Keep the expiry versions, because they may also apply to the key's collections.
             let mut named = context.clone();
             let ends = |version: &&Version| matches!(version.payload, Payload::Expiry(_));
-            for end in self.row(key)?.versions().filter(ends) {
+            for end in self.load_head_row(key)?.versions().filter(ends) {
                 named.dots.retain(|dot| *dot != end.dot);
             }
-            self.edit(key)?.remove_with_context(&named);
+            self.edit_head_row(key)?.remove_with_context(&named);
             return Ok(self.contents(key)?.text);
         }
         if let Some(clear) = &context.clear {
             self.editor()
-                .remove_versions_in_clock(key, Some(kind), clear)?;
+                .remove_versions_covered_by(key, Some(kind), clear)?;
             self.clear_deadline_if_empty(key, kind)?;
         }
         Ok(self.contents(key)?.collection(kind).is_some())
@@ -417,9 +422,11 @@ impl Draft<'_> {
 
     /// Removes a key's deadline if the key has become empty.
     fn clear_deadline_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
-        let touched = self.rows.collections_of(&self.head_row(key));
+        let touched = self.rows.collections_of(&self.head_row_key(key));
         let there = touched.is_some_and(|Collections { parts, .. }| {
-            parts.iter().any(|part| part.kind == kind && part.exists())
+            parts
+                .iter()
+                .any(|part| part.kind == kind && part.collection_exists())
         });
         if !there && self.kind(key)?.is_none() {
             self.editor().clear_head_row(key)?;

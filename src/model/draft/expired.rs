@@ -9,7 +9,10 @@ use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {
     /// Returns the head row keys of the accessed keys that hold expired data.
-    pub(crate) fn expired_keys(&self, includes_region: impl Fn(Region) -> bool) -> Vec<Bytes> {
+    pub(crate) fn head_keys_with_expired_data(
+        &self,
+        includes_region: impl Fn(Region) -> bool,
+    ) -> Vec<Bytes> {
         let expired = self.rows.iter().filter(|row| {
             may_have_expired_data(&row.before, self.now())
                 && RowKey::is_head(&row.key)
@@ -21,11 +24,11 @@ impl Draft<'_> {
     }
 
     /// Deletes all expired data of the key whose head row is `head`.
-    pub(crate) fn delete_all_expired(&mut self, head: Bytes) -> Result<(), Fault> {
+    pub(crate) fn delete_expired_data_of_key(&mut self, head: Bytes) -> Result<(), Fault> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
         self.in_database(db, |draft| {
-            if draft.row(&key)?.more {
+            if draft.load_head_row(&key)?.more {
                 draft.delete_expired_collections(&key, &|_| true, u64::MAX)
             } else {
                 draft.delete_expired(&key, |_| true)
@@ -35,7 +38,7 @@ impl Draft<'_> {
     }
 
     /// Counts the written keys that had expired but were not deleted yet.
-    pub(crate) fn count_written_expired_keys(&self) -> usize {
+    pub(crate) fn count_overwritten_expired_keys(&self) -> usize {
         let changed = self.rows.iter().filter(|row| row.is_changed());
         changed
             .filter(|row| is_expired_key(&row.before, self.now()) && RowKey::is_head(&row.key))

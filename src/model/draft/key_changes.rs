@@ -64,7 +64,7 @@ impl RowRange {
         }
     }
 
-    fn read(&self, source: &mut dyn RowSource, limit: usize) -> Result<RowPage, Fault> {
+    fn read_page(&self, source: &mut dyn RowSource, limit: usize) -> Result<RowPage, Fault> {
         if self.is_empty() {
             Ok(RowPage::default())
         } else if self.descends {
@@ -184,7 +184,7 @@ impl KeyChanges {
         }
     }
 
-    /// Merges the draft's uncommitted rows into a [batch of stored rows](KeyChanges::stored_page). Returns the first `limit`
+    /// Merges the draft's uncommitted rows into a [batch of stored rows](KeyChanges::read_unreplaced_stored_rows). Returns the first `limit`
     /// rows, and the position at which the scan continues.
     pub(crate) fn merge_into_page(
         &self,
@@ -205,7 +205,7 @@ impl KeyChanges {
     }
 
     /// Reads stored rows in `range` that the draft has not replaced, until it has at least `limit` or the range ends.
-    pub(crate) fn stored_page(
+    pub(crate) fn read_unreplaced_stored_rows(
         &mut self,
         source: &mut dyn RowSource,
         range: &RowRange,
@@ -213,7 +213,7 @@ impl KeyChanges {
     ) -> Result<RowPage, Fault> {
         let (mut rows, mut rest, mut size) = (Vec::new(), range.clone(), limit);
         loop {
-            let (mut page, next) = self.skip_overridden_range(&rest).read(source, size)?;
+            let (mut page, next) = self.skip_overridden_range(&rest).read_page(source, size)?;
             page.retain(|(row, _)| !self.replaced.contains_key(row));
             // Remember ranges in which the draft has replaced every stored row, so that later scans skip them. With few replaced
             // rows, rereading them is cheaper, because the ends of a collection are cached.

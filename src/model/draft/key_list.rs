@@ -14,7 +14,7 @@ struct ChangedKey {
 }
 
 impl Draft<'_> {
-    pub(super) fn list_keys_with_changes(
+    pub(super) fn list_keys_including_draft(
         &mut self,
         request: &PageRequest,
         now: u64,
@@ -45,7 +45,7 @@ impl Draft<'_> {
         Ok(Some((keys, next)))
     }
 
-    pub(super) fn count_keys_with_changes(&mut self, db: Db) -> Result<Option<u64>, Fault> {
+    pub(super) fn count_keys_including_draft(&mut self, db: Db) -> Result<Option<u64>, Fault> {
         let stored = if self.rows.has_flushed(db) {
             Some(0)
         } else {

@@ -24,11 +24,11 @@ impl Draft<'_> {
         let (mut rows, next) = if !self.rows.elements_unchanged(from) {
             let (range, limit) = (RowRange::new(from, to, is_descending), limit.max(1));
             let is_cleared = self.rows.is_range_deleted(from);
-            let changes = self.rows.changes_of(from);
+            let changes = self.rows.key_changes_for_row(from);
             let stored = if is_cleared {
                 RowPage::default()
             } else {
-                changes.stored_page(self.row_source, &range, limit)?
+                changes.read_unreplaced_stored_rows(self.row_source, &range, limit)?
             };
             changes.merge_into_page(stored, &range, limit)
         } else if is_descending {
@@ -36,7 +36,7 @@ impl Draft<'_> {
         } else {
             self.row_source.range(from, to, limit)?
         };
-        self.load_elements(&mut rows)?;
+        self.load_values_of_elements(&mut rows)?;
         Ok((rows, next))
     }
 
@@ -54,14 +54,17 @@ impl Draft<'_> {
         if self.rows.elements_unchanged(from) {
             return Ok(stored);
         }
-        let mut own = self.rows.changes_of(from).draft_rows(range, usize::MAX);
-        self.load_elements(&mut own)?;
-        let changes = self.rows.changes_of(from);
+        let mut own = self
+            .rows
+            .key_changes_for_row(from)
+            .draft_rows(range, usize::MAX);
+        self.load_values_of_elements(&mut own)?;
+        let changes = self.rows.key_changes_for_row(from);
         Ok(changes.merge_into_iter(stored, own, *descends))
     }
 
     /// Runs `read` on a read-only view that includes the draft's changes.
-    pub fn read<T>(&mut self, read: impl FnOnce(&mut View) -> T) -> T {
+    pub fn with_read_view<T>(&mut self, read: impl FnOnce(&mut View) -> T) -> T {
         self.has_read = true;
         let (sealer, db) = (self.sealer, self.scope.context().region.db);
         let moment: Moment = self.scope.context().moment;
@@ -78,32 +81,37 @@ impl KeyReader for Draft<'_> {
         RowSource::next_random(self)
     }
 
-    fn compact_limits(&mut self) -> CompactLimits {
-        self.row_source.compact_limits()
+    fn compact_encoding_limits(&mut self) -> CompactLimits {
+        self.row_source.compact_encoding_limits()
     }
 
-    fn head_row(&self, key: &[u8]) -> Bytes {
-        self.rows.head_row(self.db(), key)
+    fn head_row_key(&self, key: &[u8]) -> Bytes {
+        self.rows.head_row_key(self.db(), key)
     }
 
-    fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    fn read_cell(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.has_read = true;
         let cell = match self.rows.position_of(row) {
             Some(at) => self.rows.row_at(at).cell.clone(),
-            None => self.editor().load(row)?,
+            None => self.editor().read_from_source(row)?,
         };
-        self.load_element(row, cell)
+        self.load_values_if_element(row, cell)
     }
 
-    fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+    fn read_row_page(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         self.page_of_range((from, to), false, limit)
     }
 
-    fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+    fn read_row_page_rev(
+        &mut self,
+        from: &Bytes,
+        to: &Bytes,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
         self.page_of_range((from, to), true, limit)
     }
 
-    fn cached_end_row(
+    fn first_or_last_row_if_cached(
         &mut self,
         row_prefix: &Bytes,
         from_back: bool,
@@ -112,8 +120,10 @@ impl KeyReader for Draft<'_> {
         if !self.rows.elements_unchanged(row_prefix) {
             return Ok(None);
         }
-        let mut found = self.row_source.cached_end_row(row_prefix, from_back)?;
-        self.load_elements(found.as_mut_slice())?;
+        let mut found = self
+            .row_source
+            .first_or_last_row_if_cached(row_prefix, from_back)?;
+        self.load_values_of_elements(found.as_mut_slice())?;
         Ok(found)
     }
 
@@ -123,19 +133,27 @@ impl KeyReader for Draft<'_> {
             return self.row_source.rank(row);
         }
         if self.rows.is_range_deleted(row) {
-            return Ok(self.rows.changes_of(row).rank_changes(row).added.rank(row));
+            return Ok(self
+                .rows
+                .key_changes_for_row(row)
+                .rank_changes(row)
+                .added
+                .rank(row));
         }
-        let changes = self.rows.changes_of(row);
+        let changes = self.rows.key_changes_for_row(row);
         changes.rank_changes(row).rank(self.row_source, row)
     }
 
-    fn row_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+    fn row_key_at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         self.has_read = true;
         if self.rows.elements_unchanged(row_prefix) {
             return self.row_source.at_rank(row_prefix, rank);
         }
         let is_cleared = self.rows.is_range_deleted(row_prefix);
-        let changes = self.rows.changes_of(row_prefix).rank_changes(row_prefix);
+        let changes = self
+            .rows
+            .key_changes_for_row(row_prefix)
+            .rank_changes(row_prefix);
         if is_cleared {
             return Ok(changes.added.at_rank(rank).cloned());
         }
@@ -144,7 +162,7 @@ impl KeyReader for Draft<'_> {
 
     fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault> {
         self.has_read = true;
-        self.editor().head_facts(key)
+        self.editor().head_with_summaries(key)
     }
 }
 
@@ -156,11 +174,11 @@ impl RowSource for Draft<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        KeyReader::rows(self, from, to, limit)
+        KeyReader::read_row_page(self, from, to, limit)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        KeyReader::rows_back(self, from, to, limit)
+        KeyReader::read_row_page_rev(self, from, to, limit)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
@@ -168,27 +186,27 @@ impl RowSource for Draft<'_> {
     }
 
     fn at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        KeyReader::row_at_rank(self, row_prefix, rank)
+        KeyReader::row_key_at_rank(self, row_prefix, rank)
     }
 
     fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         self.row_source.read_pages(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
-        self.row_source.open_pages(paged)
+    fn open_pages_snapshot(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
+        self.row_source.open_pages_snapshot(paged)
     }
 
     fn size_thresholds(&self) -> SizeThresholds {
         self.row_source.size_thresholds()
     }
 
-    fn budget(&self) -> Option<Arc<Budget>> {
-        self.row_source.budget()
+    fn memory_budget(&self) -> Option<Arc<Budget>> {
+        self.row_source.memory_budget()
     }
 
-    fn clock(&self, head: &[u8]) -> Clock {
-        self.row_source.clock(head)
+    fn region_clock(&self, head: &[u8]) -> Clock {
+        self.row_source.region_clock(head)
     }
 
     fn iter_rows(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
@@ -200,11 +218,11 @@ impl RowSource for Draft<'_> {
     }
 
     fn list_keys(&mut self, request: &PageRequest, now: u64) -> Result<Option<KeyPage>, Fault> {
-        self.list_keys_with_changes(request, now)
+        self.list_keys_including_draft(request, now)
     }
 
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
-        self.count_keys_with_changes(db)
+        self.count_keys_including_draft(db)
     }
 
     fn shared_features(&self) -> ClusterWideFeatures {
@@ -215,12 +233,12 @@ impl RowSource for Draft<'_> {
         self.row_source.type_settings()
     }
 
-    fn compact_limits(&self) -> CompactLimits {
-        self.row_source.compact_limits()
+    fn compact_encoding_limits(&self) -> CompactLimits {
+        self.row_source.compact_encoding_limits()
     }
 
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.row_source.usage(db, key, now)
+    fn key_access_stats(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+        self.row_source.key_access_stats(db, key, now)
     }
 
     fn next_random(&mut self) -> u64 {

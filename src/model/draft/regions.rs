@@ -70,13 +70,13 @@ impl DraftScope {
     }
 
     /// Returns how many databases the draft may select besides its own; `None` if it is confined to one region.
-    pub(crate) fn selectable_databases(&self) -> Option<u16> {
+    pub(crate) fn selectable_database_count(&self) -> Option<u16> {
         self.any_region.as_ref().map(|any| any.databases)
     }
 
     /// Returns whether the draft may select `db`.
     pub(crate) fn can_select(&self, db: Db) -> bool {
-        let databases = self.selectable_databases().unwrap_or(0);
+        let databases = self.selectable_database_count().unwrap_or(0);
         db == self.context.region.db || u16::from(db.0) < databases
     }
 
@@ -124,7 +124,7 @@ impl Draft<'_> {
     }
 
     /// Switches to the database `db`, as `SELECT` does. Returns false if the draft may not access that database.
-    pub fn select(&mut self, db: Db) -> bool {
+    pub fn try_select_db(&mut self, db: Db) -> bool {
         let reaches = self.scope.can_select(db);
         if reaches {
             self.scope.context.region.db = db;
@@ -145,7 +145,7 @@ impl Draft<'_> {
     }
 
     /// Returns the regions locked for this draft, in locking order.
-    pub fn regions(&self) -> &[Region] {
+    pub fn locked_regions(&self) -> &[Region] {
         if self.scope.covers_all_keys() {
             self.row_source.accessed_regions()
         } else {
@@ -159,11 +159,11 @@ impl Draft<'_> {
         for row in self.rows.drain() {
             let context = self.scope.context_for(&row.key);
             if invariant::is_checking() {
-                row.assert_delta_matches(context);
+                row.assert_delta_reproduces_change(context);
             }
             if row.is_changed() {
                 let (changed, counter) = regions.entry(context.region).or_default();
-                changed.push(row.finish());
+                changed.push(row.into_changed_row());
                 *counter = context.counter;
             }
         }

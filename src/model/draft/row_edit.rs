@@ -68,7 +68,7 @@ impl RowEdit<'_> {
 
     /// Sets the deadline of the visible values. `last_element_write_ms` is the last write time of the key's collections, if it
     /// has any.
-    pub(super) fn expire(
+    pub(super) fn set_deadline(
         &mut self,
         deadline: Deadline,
         last_element_write_ms: Option<u64>,
@@ -212,12 +212,17 @@ impl RowEdit<'_> {
         let mut torn = cancelled.clone();
         let known = cancelled_by_versions(versions.iter());
         torn.retain(|share| {
-            let removed = cancelled.get(share).map_or(0, |(counter, _)| counter);
+            let removed = cancelled
+                .dot_counter_and_sum(share)
+                .map_or(0, |(counter, _)| counter);
             let went_on = versions.iter().any(|version| {
                 version.dot.counter > removed
                     && counter_share_of(version).is_some_and(|(name, _)| name == share)
             });
-            went_on && known.get(share).is_none_or(|(at, _)| at < removed)
+            went_on
+                && known
+                    .dot_counter_and_sum(share)
+                    .is_none_or(|(at, _)| at < removed)
         });
         self.leave_counter_tombstone(torn);
     }

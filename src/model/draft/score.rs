@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::causality::score::{ScoreAfterIncrement, hash_dots_except};
-use crate::model::score::{normalize_zero, to_value};
+use crate::model::score::{normalize_zero, to_stored_bytes};
 
 impl Draft<'_> {
     /// Passes a member's score to `new_score_from` and writes the result, if any. Returns the previous score.
@@ -16,7 +16,7 @@ impl Draft<'_> {
             .change_element(key, Kind::Zset.tag(), name, |edit| {
                 let now = edit.visible().map(|visible| visible.score());
                 if let Some(score) = new_score_from(now) {
-                    edit.set(to_value(score).into(), Ttl::Set(Deadline::Never));
+                    edit.set(to_stored_bytes(score).into(), Ttl::Set(Deadline::Never));
                 }
                 now
             })
@@ -31,7 +31,7 @@ impl Draft<'_> {
         by: f64,
     ) -> Result<Option<f64>, Fault> {
         let tag = Kind::Zset.tag();
-        let is_long = long_member::member_if_long(&self.head_row(key), tag, name).is_some();
+        let is_long = long_member::member_if_long(&self.head_row_key(key), tag, name).is_some();
         self.editor()
             .change_element(key, tag, name, |edit| edit.increment_score(by, is_long))
     }
@@ -46,7 +46,7 @@ impl RowEdit<'_> {
         }
         // A counter share has no room for a long member, so its sum is written as a value.
         if is_long_member {
-            self.set(to_value(sum).into(), Ttl::Set(Deadline::Never));
+            self.set(to_stored_bytes(sum).into(), Ttl::Set(Deadline::Never));
             return Some(sum);
         }
         if score.is_none() {

@@ -17,17 +17,17 @@ impl Draft<'_> {
     pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
         self.has_read = true;
         let now = self.now();
-        if self.row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
+        if self.load_head_row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
-        let row = self.row(key)?;
+        let row = self.load_head_row(key)?;
         Ok(VisibleRow::of(&row.cell, now).map(|visible| visible.resolved_value()))
     }
 
     /// Like [`Draft::string`], but loads all bytes.
     pub fn string_bytes(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let text = self.string(key)?;
-        text.map(|text| self.load_text(&text)).transpose()
+        text.map(|text| self.load_whole_string(&text)).transpose()
     }
 
     /// Applies `(offset, bytes)` writes to the string at `key` in order, padding with zeros, and returns the new length. Behaves
@@ -42,7 +42,7 @@ impl Draft<'_> {
         let len = ends.fold(old.len(), usize::max);
         let text = if len <= self.row_source.size_thresholds().edited {
             let mut text = Vec::with_capacity(len);
-            text.extend_from_slice(&self.load_text(&old)?);
+            text.extend_from_slice(&self.load_whole_string(&old)?);
             text.resize(len, 0);
             for (offset, bytes) in writes {
                 copy_overlap(&mut text, 0, (*offset, bytes));
@@ -60,11 +60,11 @@ impl Draft<'_> {
 
     /// Starts or continues a partial edit of `old`, the current string at `key`.
     fn begin_partial_edit(&mut self, key: &[u8], old: &StringData) -> Result<EditedString, Fault> {
-        if let Some(LargeString::Edited(edited)) = old.large() {
+        if let Some(LargeString::Edited(edited)) = old.as_large() {
             return Ok(edited.clone());
         }
         let now = self.now();
-        let row = self.row(key)?;
+        let row = self.load_head_row(key)?;
         let winner = VisibleRow::of(&row.cell, now).and_then(|visible| visible.winning_sibling());
         // Replicate the edit as a patch only if `old` is a committed version, which other replicas also store. An uncommitted
         // value or a counter's computed total must be written in full.
@@ -75,7 +75,7 @@ impl Draft<'_> {
             return Ok(EditedString::from_base(Some((dot, old.clone()))));
         }
         let mut edited = EditedString::from_base(None);
-        edited.write(0, self.load_text(old)?);
+        edited.write(0, self.load_whole_string(old)?);
         Ok(edited)
     }
 }
@@ -85,7 +85,7 @@ impl Draft<'_> {
 pub(super) fn edits_to_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
     if cell.has_large_value() {
         for text in Arc::make_mut(&mut cell).value_data_mut() {
-            if let Some(LargeString::Edited(edited)) = text.large() {
+            if let Some(LargeString::Edited(edited)) = text.as_large() {
                 *text = LargeString::Patch(edited.to_patch()).into();
             }
         }

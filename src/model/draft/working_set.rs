@@ -66,7 +66,7 @@ impl WorkingSet {
         self.rows.drain(..)
     }
 
-    pub(super) fn head_row(&self, db: Db, key: &[u8]) -> Bytes {
+    pub(super) fn head_row_key(&self, db: Db, key: &[u8]) -> Bytes {
         // Reuse the first loaded row's key if it matches, to avoid encoding it again. Most commands have one key, and load its
         // head row first.
         let is_head =
@@ -80,7 +80,7 @@ impl WorkingSet {
         row_index: usize,
         scope: &'d mut DraftScope,
     ) -> RowEdit<'d> {
-        self.save_row(row_index);
+        self.record_row_in_savepoint(row_index);
         let row = &mut self.rows[row_index];
         RowEdit {
             context: scope.context_for(&row.key),
@@ -129,14 +129,14 @@ impl WorkingSet {
 
     /// Returns whether the draft has changed no element of the key that `row` belongs to.
     pub(super) fn elements_unchanged(&self, row: &[u8]) -> bool {
-        !self.withdrew && !self.is_flushed(row) && self.collections_of(row).is_none()
+        !self.withdrew && !self.is_in_flushed_db(row) && self.collections_of(row).is_none()
     }
 
     /// Returns the draft's changes to the key that `row` belongs to, sorted for scanning.
-    pub(super) fn changes_of(&mut self, row: &[u8]) -> &mut KeyChanges {
+    pub(super) fn key_changes_for_row(&mut self, row: &[u8]) -> &mut KeyChanges {
         let head = RowKey::head_of(row).unwrap_or_default();
         let is_new = !self.key_changes.contains_key(&head);
-        let all = is_new.then(|| self.key_row_positions(&head));
+        let all = is_new.then(|| self.element_row_positions(&head));
         let changes = self.key_changes.entry(head.clone()).or_default();
         changes.stale.extend(all.into_iter().flatten());
         changes.update_from_draft_rows(&head, &self.rows);
@@ -159,7 +159,7 @@ impl WorkingSet {
     }
 
     /// Returns the indexes of a key's rows in the draft, except the head row.
-    fn key_row_positions(&self, head: &Bytes) -> Vec<usize> {
+    fn element_row_positions(&self, head: &Bytes) -> Vec<usize> {
         let is_meant = |at: &usize| {
             let row = &self.rows[*at].key;
             row != head && RowKey::belongs_to_key(row, head)
@@ -174,11 +174,11 @@ impl WorkingSet {
     }
 
     /// Returns the indexes of a key's rows in the draft, except the head row. Empty rows may be omitted.
-    fn live_key_row_positions(&mut self, head: &Bytes) -> Vec<usize> {
+    fn live_element_row_positions(&mut self, head: &Bytes) -> Vec<usize> {
         if self.places.is_empty() {
-            return self.key_row_positions(head);
+            return self.element_row_positions(head);
         }
-        let live: Vec<Bytes> = self.changes_of(head).row_keys().cloned().collect();
+        let live: Vec<Bytes> = self.key_changes_for_row(head).row_keys().cloned().collect();
         live.iter()
             .filter_map(|row| self.position_of(row))
             .collect()
@@ -186,8 +186,8 @@ impl WorkingSet {
 
     /// Returns the mutable collection state of the key whose head row is at `head_index`.
     pub(super) fn collections_mut(&mut self, head_index: usize) -> &mut Collections {
-        self.save_row(head_index);
-        let cleared = self.is_flushed(&self.rows[head_index].key);
+        self.record_row_in_savepoint(head_index);
+        let cleared = self.is_in_flushed_db(&self.rows[head_index].key);
         let head = &mut self.rows[head_index];
         head.collections.get_or_insert_with(|| {
             let stored = head.before.summary().map(|summary| summary.parts.clone());
@@ -211,7 +211,7 @@ impl WorkingSet {
     }
 
     /// Returns the head row keys of the collections that the draft has changed.
-    pub(crate) fn changed_collections(&self) -> impl Iterator<Item = &Bytes> {
+    pub(crate) fn changed_collection_head_keys(&self) -> impl Iterator<Item = &Bytes> {
         let heads = self.rows.iter().filter(|row| row.collections.is_some());
         heads.map(|head| &head.key)
     }
@@ -220,7 +220,7 @@ impl WorkingSet {
     #[inline]
     pub(super) fn is_range_deleted(&self, row: &[u8]) -> bool {
         self.has_cleared && self.collections_of(row).is_some_and(|it| it.cleared)
-            || self.is_flushed(row)
+            || self.is_in_flushed_db(row)
     }
 
     pub(super) fn has_flushed(&self, db: Db) -> bool {
@@ -228,7 +228,7 @@ impl WorkingSet {
     }
 
     #[inline]
-    fn is_flushed(&self, row: &[u8]) -> bool {
+    fn is_in_flushed_db(&self, row: &[u8]) -> bool {
         self.flushed.iter().any(|db| row.first() == Some(&db.0))
     }
 }
@@ -269,14 +269,14 @@ impl RowEditor<'_> {
 
     /// Returns the index of the key's head row in `rows`, loading the row if necessary.
     pub(super) fn find_or_load_head(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        self.find_or_load_row(self.set.head_row(self.scope.context().region.db, key))
+        self.find_or_load_row(self.set.head_row_key(self.scope.context().region.db, key))
     }
 
     pub(super) fn find_or_load_row(&mut self, key: Bytes) -> Result<usize, Fault> {
         if let Some(at) = self.set.position_of(&key) {
             return Ok(at);
         }
-        let cell = self.load(&key)?;
+        let cell = self.read_from_source(&key)?;
         Ok(self.set.push_row(key, cell))
     }
 
@@ -286,7 +286,7 @@ impl RowEditor<'_> {
         if let Some(at) = self.set.position_of(key) {
             return Ok(!self.set.rows[at].cell.is_empty());
         }
-        let cell = self.load(key)?;
+        let cell = self.read_from_source(key)?;
         let exists = !cell.is_empty();
         if exists {
             self.set.push_row(key.clone(), cell);
@@ -295,7 +295,7 @@ impl RowEditor<'_> {
     }
 
     /// Reads a row that is not in the draft yet.
-    pub(super) fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
+    pub(super) fn read_from_source(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
         // The rows that the draft has deleted with a range tombstone read as empty. A head row is still read, which locks its key.
         let is_cleared = self.set.is_range_deleted(key);
         if is_cleared && !RowKey::is_head(key) {
@@ -310,7 +310,7 @@ impl RowEditor<'_> {
         if !self.scope.covers_all_keys() {
             return Ok(*self.scope.context());
         }
-        let head = self.set.head_row(self.scope.context().region.db, key);
+        let head = self.set.head_row_key(self.scope.context().region.db, key);
         self.scope.lock_region_of(self.row_source, &head)?;
         Ok(*self.scope.context_for(&head))
     }

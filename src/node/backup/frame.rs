@@ -44,7 +44,7 @@ const PART: u8 = 3;
 const USERS: u8 = 4;
 
 /// Reads about [`PAGE_BYTES`] of rows. The result is empty at the end.
-fn read_page(
+fn read_row_batch(
     rows: &mut (dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send),
 ) -> Result<LeafRows, Fault> {
     let mut page = LeafRows::new();
@@ -54,7 +54,7 @@ fn read_page(
     {
         let (row, cell) = read?;
         let versions = cell.versions().iter();
-        let sizes = versions.map(|it| 32 + it.payload.text().map_or(0, StringData::len));
+        let sizes = versions.map(|it| 32 + it.payload.value_data().map_or(0, StringData::len));
         bytes += row.len() + sizes.sum::<usize>();
         page.push((row, cell));
     }
@@ -64,12 +64,12 @@ fn read_page(
 /// Converts a region's rows into frames lazily.
 pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Frame, Fault>> + Send {
     let pages = std::iter::from_fn(move || {
-        Some(read_page(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
+        Some(read_row_batch(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
     });
     pages.flat_map(|mut page| {
         let rows = page.iter_mut().flatten();
         let texts = rows.flat_map(|(_, cell)| cell.value_data_mut());
-        let large = texts.filter(|text| text.large().is_some()).map(|text| {
+        let large = texts.filter(|text| text.as_large().is_some()).map(|text| {
             let len = text.len();
             let loan = Loan { number: 0, len };
             std::mem::replace(text, LargeString::Lent(loan).into())
@@ -97,7 +97,7 @@ impl LargeValueBuffer {
             Frame::Rows(rows) => {
                 let mut parts = Reader::new(std::mem::take(&mut self.0).into());
                 let texts = rows.iter_mut().flat_map(|(_, cell)| cell.value_data_mut());
-                for text in texts.filter(|text| text.large().is_some()) {
+                for text in texts.filter(|text| text.as_large().is_some()) {
                     *text = parts.take(text.len())?.into();
                 }
                 parts.finish()?;

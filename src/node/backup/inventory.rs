@@ -113,7 +113,7 @@ impl Backups {
             manifests.dedup_by_key(|manifest| manifest.node);
         }
         found.leading = found.choose_manifest().cloned();
-        found.coverage = self.coverage(&found, site.shared);
+        found.coverage = self.assess_backup_coverage(&found, site.shared);
         // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
         let leading = found.leading.as_ref();
         let whole = leading.filter(|it| found.covers_cluster_snapshot(it, &[]));
@@ -138,7 +138,11 @@ impl Backups {
             .await
     }
 
-    fn coverage(&self, inventory: &BackupInventory, is_shared_location: bool) -> BackupCoverage {
+    fn assess_backup_coverage(
+        &self,
+        inventory: &BackupInventory,
+        is_shared_location: bool,
+    ) -> BackupCoverage {
         let mut coverage = BackupCoverage::default();
         let entry = &inventory.entry;
         let Some(newest) = &inventory.leading else {
@@ -193,13 +197,13 @@ impl Backups {
 
     async fn catalog_of_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
         let request = FetchRequest::BackupCatalog(name.to_owned());
-        match self.fetch_from_peer(peer, request).await? {
+        match self.fetch_chunk_from_live_peer(peer, request).await? {
             Response::BackupCatalog(entry) => Some(*entry),
             _ => None,
         }
     }
 
-    pub(super) async fn fetch_from_peer(
+    pub(super) async fn fetch_chunk_from_live_peer(
         &self,
         peer: NodeId,
         request: FetchRequest,

@@ -177,7 +177,7 @@ impl Backups {
         // A peer that refuses or does not answer shows later, as a missing file.
         let peers = taken.nodes.iter().filter(|node| **node != self.core.me);
         let asked: Vec<_> = peers
-            .map(|peer| self.fetch_from_peer(*peer, request.clone()))
+            .map(|peer| self.fetch_chunk_from_live_peer(*peer, request.clone()))
             .collect();
         join_all(asked).await;
         let cut = BackupCut {
@@ -217,7 +217,8 @@ impl Backups {
         for peer in nodes.into_iter().filter(|node| *node != self.core.me) {
             let request = FetchRequest::IsWritingBackup(name.to_owned());
             while self.check_not_aborted().is_ok()
-                && let Some(Response::Number(1)) = self.fetch_from_peer(peer, request.clone()).await
+                && let Some(Response::Number(1)) =
+                    self.fetch_chunk_from_live_peer(peer, request.clone()).await
             {
                 sleep(PEER_POLL_INTERVAL).await;
             }

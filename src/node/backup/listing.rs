@@ -30,7 +30,7 @@ impl Backups {
         let this = self.clone();
         self.core.spawn(async move {
             let mut listing = Listing::default();
-            match this.inventories(&config).await {
+            match this.collect_all_inventories(&config).await {
                 Ok(entries) => listing.entries = entries,
                 Err(error) => listing.error = Some(error.to_string()),
             }
@@ -38,7 +38,10 @@ impl Backups {
         });
     }
 
-    async fn inventories(&self, config: &BackupConfig) -> BackupResult<Vec<BackupInventory>> {
+    async fn collect_all_inventories(
+        &self,
+        config: &BackupConfig,
+    ) -> BackupResult<Vec<BackupInventory>> {
         let root = self.open_site("", config, 0).await?;
         let mut names = self.with_location(&root, |it, _| it.backups()).await?;
         names.retain(|name| names_backup(name.as_bytes()));

@@ -144,7 +144,7 @@ impl Backups {
             let users = users.ok_or(BackupError::NoUsers)?;
             return self.restore_users(&users, true).await;
         }
-        let libraries = self.restore_merged_keys(restore, files).await?;
+        let libraries = self.restore_keys_and_get_libraries(restore, files).await?;
         if restore.pattern.is_some() {
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl Backups {
     ///
     /// Keys are written while the backup is still being read. After a failure no new key is started, but those in progress are
     /// finished: a repeated restore would skip a half-written collection as already present.
-    async fn restore_merged_keys(
+    async fn restore_keys_and_get_libraries(
         self: &Arc<Self>,
         restore: &Restore,
         files: MergedFiles,
@@ -174,7 +174,7 @@ impl Backups {
         let first_failure = OnceLock::new();
         let failure = &first_failure;
         let keys = stream::unfold(files, |mut files| async move {
-            match files.next_key(self, name).await {
+            match files.read_rows_of_next_key(self, name).await {
                 Ok(rows) => (!rows.is_empty() && failure.get().is_none()).then_some((rows, files)),
                 Err(error) => {
                     failure.get_or_init(|| error);
@@ -346,7 +346,11 @@ impl MergedFiles {
     }
 
     /// Returns all rows of the next key in the backup, or no rows after the last key.
-    async fn next_key(&mut self, backups: &Backups, name: &str) -> BackupResult<LeafRows> {
+    async fn read_rows_of_next_key(
+        &mut self,
+        backups: &Backups,
+        name: &str,
+    ) -> BackupResult<LeafRows> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
         while let Some((row, cell)) = self.next_row(backups, name).await? {
             if let Some((first, _)) = rows.first()

@@ -8,7 +8,7 @@ use crate::storage::backup::catalog;
 impl Backups {
     /// Returns how many scheduled backups to keep; 0 for all. If `backup-keep` is unset, this is at least the number recorded in
     /// the previous backup, so that one node started without the setting does not delete the backups of all nodes.
-    pub(super) async fn retention_count(
+    pub(super) async fn scheduled_backups_keep_count(
         &self,
         site: &BackupSite,
         config: &BackupConfig,
@@ -16,7 +16,7 @@ impl Backups {
         if config.keep_is_set {
             return Ok(config.keep);
         }
-        for name in self.list_scheduled(site).await? {
+        for name in self.list_scheduled_backup_names(site).await? {
             // `backup-keep` is not set on this node, so use the value that other nodes recorded in their manifests. Skip the
             // backup in progress, whose manifests may not all be written yet.
             if name == site.name {
@@ -42,12 +42,12 @@ impl Backups {
     }
 
     /// Removes the scheduled backups that are older than the newest `keep_count` complete ones; none if `keep_count` is 0.
-    pub(super) async fn remove_expired(
+    pub(super) async fn prune_scheduled_backups(
         &self,
         site: &BackupSite,
         keep_count: usize,
     ) -> BackupResult<()> {
-        let mut names = self.list_scheduled(site).await?;
+        let mut names = self.list_scheduled_backup_names(site).await?;
         if keep_count == 0 {
             names.truncate(2);
         }
@@ -85,7 +85,7 @@ impl Backups {
         Ok(())
     }
 
-    async fn list_scheduled(&self, site: &BackupSite) -> BackupResult<Vec<String>> {
+    async fn list_scheduled_backup_names(&self, site: &BackupSite) -> BackupResult<Vec<String>> {
         let cluster = self.members.membership().cluster;
         self.with_location(site, move |it, _| catalog::list_scheduled(it, cluster))
             .await

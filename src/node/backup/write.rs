@@ -42,7 +42,7 @@ impl Backups {
         let mut manifest = self.build_manifest(file.clone(), began_ms);
         (manifest.cut, manifest.settings) = (snapshot.cut, settings);
         if catalog::is_scheduled(cluster, &site.name) {
-            manifest.keep = Some(self.retention_count(site, &config).await?);
+            manifest.keep = Some(self.scheduled_backups_keep_count(site, &config).await?);
         } else {
             manifest.name_reused = earlier.has_file_from(me);
         }
@@ -122,7 +122,7 @@ impl Backups {
         self.last_backup_mutex().lock().incomplete = incomplete;
         self.backup.lock().coverage = coverage;
         let expired = match manifest.keep {
-            Some(keep) => self.remove_expired(site, keep).await,
+            Some(keep) => self.prune_scheduled_backups(site, keep).await,
             None => Ok(()),
         };
         self.with_location(site, move |location, name| {

@@ -100,7 +100,7 @@ impl DiskDataLimit {
 
     /// Returns whether to flush the memtable, so that compaction can free the space of evicted keys. True at most once each time
     /// the data limit is lowered.
-    pub(crate) fn take_flush_request(&mut self, now_ms: u64) -> bool {
+    pub(crate) fn take_memtable_flush_request(&mut self, now_ms: u64) -> bool {
         now_ms >= self.idle_since_ms + GRACE_MS / 10
             && !std::mem::replace(&mut self.has_flushed, true)
     }

@@ -148,8 +148,8 @@ impl Evictor {
             .filter(|(region, _)| view.coordinator(region.partition) == Some(recipient));
         let EvictorState { rules, disk, .. } = *state;
         DataUsageReport {
-            data: bytes_of(sizes),
-            yours: bytes_of(theirs),
+            data: total_region_bytes(sizes),
+            yours: total_region_bytes(theirs),
             max_data: disk.and_then(|disk| rules.max_data?.on_disk(disk.size)),
             disk_bound: state.disk_bound.map(|bound| bound.bytes),
             disk_space: rules.policy.and(disk).and_then(|it| it.writable_bytes()),
@@ -158,6 +158,6 @@ impl Evictor {
     }
 }
 
-fn bytes_of<'a>(sizes: impl IntoIterator<Item = &'a (Region, RegionSize)>) -> u64 {
+fn total_region_bytes<'a>(sizes: impl IntoIterator<Item = &'a (Region, RegionSize)>) -> u64 {
     sizes.into_iter().map(|(_, size)| size.bytes()).sum()
 }

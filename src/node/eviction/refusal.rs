@@ -23,7 +23,7 @@ impl Evictor {
             return false;
         }
         let (sizes, ()) = join(
-            self.fetch_data_sizes(),
+            self.fetch_data_bytes_by_node(),
             turns::refresh_peer_data_usage(self),
         )
         .await;
@@ -58,7 +58,7 @@ impl Evictor {
     }
 
     /// Returns the data size of each node according to the coordinators, or `None` if one of them does not tell.
-    async fn fetch_data_sizes(&self) -> Option<BTreeMap<NodeId, u64>> {
+    async fn fetch_data_bytes_by_node(&self) -> Option<BTreeMap<NodeId, u64>> {
         let view = self.core.coordinator.view().load_full();
         let coordinators = view.coordinating_nodes().into_iter();
         let asked = coordinators.map(|node| self.fetch_coordinated_bytes(node));

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::disk_bound::DiskDataLimit;
-use super::{Evictor, bytes_of};
+use super::{Evictor, total_region_bytes};
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
@@ -53,7 +53,7 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
         before: BTreeMap::new(),
     };
     let mut failures = 0u32;
-    while let Some(rules) = current_rules_or_stop(&evictor) {
+    while let Some(rules) = current_rules_or_mark_stopped(&evictor) {
         refresh_peer_data_usage(&evictor).await;
         let plan = move || (turns.plan_evictions(&rules), turns);
         let Some((victims, same)) = blocking(env, plan).await else {
@@ -63,7 +63,10 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
         if !victims.is_empty() && evictor.state.lock().rules == rules {
             let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
             let insists = failures >= MAX_EMPTY_ITERATIONS;
-            if coordinator.evict_keys(&victims, is_volatile, insists).await {
+            if coordinator
+                .try_evict_keys(&victims, is_volatile, insists)
+                .await
+            {
                 failures = 0;
                 continue;
             }
@@ -78,7 +81,7 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
     }
 }
 
-fn current_rules_or_stop(evictor: &Evictor) -> Option<EvictionRules> {
+fn current_rules_or_mark_stopped(evictor: &Evictor) -> Option<EvictionRules> {
     let mut state = evictor.state.lock();
     state.is_running = state.rules.is_on() && !evictor.core.is_stopping();
     if !state.is_running {
@@ -98,7 +101,7 @@ pub(super) async fn refresh_peer_data_usage(evictor: &Arc<Evictor>) {
     let mut answers = Vec::new();
     for &node in view.nodes.keys() {
         if node != view.me && view.is_live(node) {
-            let call = timeout(coordinator.timeout(), env.call(node, &request));
+            let call = timeout(coordinator.peer_timeout(), env.call(node, &request));
             let (evictor, (done, answered)) = (evictor.clone(), oneshot::channel());
             env.spawn(Box::pin(async move {
                 match call.await {
@@ -119,7 +122,7 @@ impl EvictionLoop {
         let core = self.evictor.core.clone();
         let (view, now) = (core.coordinator.view().load_full(), core.env.now_ms());
         let mut sizes = self.evictor.owned_region_sizes();
-        self.update_disk_data_limit(bytes_of(&sizes));
+        self.update_disk_data_limit(total_region_bytes(&sizes));
         let own = self.evictor.build_data_usage_report(&sizes, view.me);
         sizes.retain(|(region, _)| view.coordinator(region.partition) == Some(view.me));
         let mut fills = self.data_usage_by_node(&view, own, &sizes);
@@ -160,7 +163,7 @@ impl EvictionLoop {
             );
         }
         if let Some(bound) = &mut state.disk_bound
-            && bound.take_flush_request(now)
+            && bound.take_memtable_flush_request(now)
         {
             drop(state);
             self.evictor.core.replica().store().begin_flush();
@@ -180,7 +183,10 @@ impl EvictionLoop {
         let fill = |(node, mut report): (NodeId, DataUsageReport)| {
             let mut regions = sizes.to_vec();
             regions.retain(|(region, _)| view.ring.owners_of(*region).contains(&node));
-            let (others, mine) = (report.data.saturating_sub(report.yours), bytes_of(&regions));
+            let (others, mine) = (
+                report.data.saturating_sub(report.yours),
+                total_region_bytes(&regions),
+            );
             // A node's data size is the sum of the regions that this node coordinates (`mine`) and the rest (`others`). Cap that
             // sum, because a region is counted in both while the two nodes disagree about its coordinator.
             report.data = others.saturating_add(mine).min(report.data.max(mine));

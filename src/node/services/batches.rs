@@ -102,7 +102,7 @@ fn apply_region_changes(
         let Some(((number, waits), rest)) = rest.split_first() else {
             return;
         };
-        let delayed = defer_response(node, node.answer(from, Request::clone(waits)));
+        let delayed = defer_response(node, node.answer_peer_request(from, Request::clone(waits)));
         outcome.exceptions.push((*number, delayed));
         changes = rest;
     }
@@ -125,7 +125,7 @@ fn apply_under_one_lock(
         }) => Some((delta, *conditional)),
         _ => None,
     });
-    let applied = node.replica().apply_all(region, deltas, now_ms);
+    let applied = node.replica().apply_deltas(region, deltas, now_ms);
     for ((number, change), applied) in changes.iter().zip(applied) {
         let exception = match applied.and_then(|applied| prepare_delta_ack(node, change, applied)) {
             Ok(applied) if applied.can_acknowledge_on_commit() => {
@@ -165,7 +165,7 @@ fn defer_response(node: &Node, answer: PendingResponse) -> AckException {
 
 /// Returns the result of the delayed change `response_id`. A change that has to wait is not acknowledged with the rest of its
 /// batch, so its sender requests the result separately.
-pub(super) fn deferred_response(node: &Node, response_id: u64) -> PendingResponse {
+pub(super) fn look_up_deferred_response(node: &Node, response_id: u64) -> PendingResponse {
     match node.delayed.0.lock().get(&response_id) {
         Some(answer) => answer.clone().boxed(),
         None => refuse(PeerRefusal::AnswerForgotten),

@@ -11,7 +11,11 @@ use crate::node::Node;
 use crate::peer::response::{refuse, respond_now};
 use crate::peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> PendingResponse {
+pub(super) fn answer_client_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: ClientRequest,
+) -> PendingResponse {
     let (publisher, tracking) = (node.coordinator.publisher(), node.coordinator.tracking());
     match request {
         ClientRequest::Publish(news) => {
@@ -28,12 +32,12 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> 
             let finished = node.coordinator.script_catalog().handle_notice(&notice);
             respond_now(finished.into_response())
         }
-        ClientRequest::Users { records, digest } => exchange_users(node, &records, digest),
+        ClientRequest::Users { records, digest } => exchange_acl_users(node, &records, digest),
     }
 }
 
 /// Merges a peer's ACL users. The response includes all local users if their digest still differs from `peer_digest`.
-fn exchange_users(
+fn exchange_acl_users(
     node: &Arc<Node>,
     records: &[UserRecord],
     peer_digest: Option<u128>,

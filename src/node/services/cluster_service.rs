@@ -8,7 +8,11 @@ use crate::node::Node;
 use crate::peer::response::respond_now;
 use crate::peer::{ClusterRequest, GrantedLeases, PendingResponse, Response};
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) -> PendingResponse {
+pub(super) fn answer_cluster_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: ClusterRequest,
+) -> PendingResponse {
     match request {
         ClusterRequest::Ping {
             digest,
@@ -32,14 +36,18 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
             }
             node.members.refresh_view(false);
             let leased = grant_read_leases(node, from, &digest, &leases.unwrap_or_default());
-            respond_now(pong(node, leased, node.leadership.assessment_to_send(from)))
+            respond_now(build_pong(
+                node,
+                leased,
+                node.leadership.assessment_to_send(from),
+            ))
         }
         ClusterRequest::Members(theirs) => {
             node.members.merge_membership(&theirs);
             let mut members = node.members.membership();
             // Until a cluster holds data, its layout simply follows the member list. Once it does, send a fixed layout: the peer
             // may be about to admit a new node, which must own no partitions until it has pulled them.
-            node.layout.freeze_initial_layout(&mut members);
+            node.layout.freeze_initial_layout_if_due(&mut members);
             respond_now(Response::Members(members))
         }
         ClusterRequest::Probe {
@@ -59,7 +67,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) ->
 }
 
 /// Builds the response to a ping.
-pub(super) fn pong(
+pub(super) fn build_pong(
     node: &Node,
     leased: Option<GrantedLeases>,
     assessment: Option<HealthAssessment>,
@@ -68,7 +76,7 @@ pub(super) fn pong(
         digest: node.members.digest(),
         health: node.health(),
         now_ms: node.env.now_ms(),
-        outlook: node.gossip.ping_report(),
+        outlook: node.gossip.build_ping_report(),
         leased: leased.or_else(|| assessment.as_ref().map(|_| GrantedLeases::default())),
         assessment,
     }

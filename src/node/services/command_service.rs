@@ -15,10 +15,14 @@ use crate::node::Node;
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
 use crate::replication::shared::task::StepState;
-use crate::replication::shared::trace::{Trace, attach_events, finish_with_trace};
+use crate::replication::shared::trace::{Trace, attach_events, await_result_and_trace_events};
 use crate::replication::{CommandResult, StartedCommand, Task};
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
+pub(super) fn answer_command_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: CommandRequest,
+) -> PendingResponse {
     match request {
         CommandRequest::Execute { until_ms, .. } | CommandRequest::Clear { until_ms, .. }
             if is_past_deadline(node, until_ms) =>
@@ -113,9 +117,10 @@ fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingRespo
     let coordinator = node.coordinator.clone();
     if task.quorum.trace {
         let trace = Trace::begin();
-        let (started, ()) = trace.start_traced(|| (coordinator.start(task), ()));
+        let (started, ()) = trace.start_command_in_trace(|| (coordinator.start(task), ()));
         return async move {
-            let (finished, steps) = finish_with_trace(&coordinator, &trace, started).await;
+            let (finished, steps) =
+                await_result_and_trace_events(&coordinator, &trace, started).await;
             let reply = attach_events(finished.reply, steps);
             CommandResult { reply, ..finished }.into_response()
         }

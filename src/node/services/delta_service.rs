@@ -15,13 +15,17 @@ use crate::replica::Applied;
 use crate::replication::routing::inbound_deltas;
 use crate::storage::CommitTicket;
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> PendingResponse {
+pub(super) fn answer_delta_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: DeltaRequest,
+) -> PendingResponse {
     match request {
         DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. } => {
             inbound_deltas::receive_delta(node, from, Request::Delta(request))
         }
         DeltaRequest::Changes(batch) => batches::receive_batch(node, from, &batch),
-        DeltaRequest::Delayed(number) => batches::deferred_response(node, number),
+        DeltaRequest::Delayed(number) => batches::look_up_deferred_response(node, number),
         DeltaRequest::Has {
             region,
             dot,
@@ -29,7 +33,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
         } => {
             let coordinator = node.coordinator.clone();
             async move {
-                let limit = Instant::now() + coordinator.timeout();
+                let limit = Instant::now() + coordinator.peer_timeout();
                 let replica = coordinator.replica();
                 let committer = replica.committer();
                 let has = replica.has_seen_dot(region, dot)
@@ -117,7 +121,7 @@ pub(super) fn prepare_delta_ack(
         region,
         missing: node
             .missed_updates
-            .note_missed_rows(delta, applied.missed_updates),
+            .note_and_list_rows_to_fetch(delta, applied.missed_updates),
         forbidden: term.filter(|_| later.is_none()).filter(is_leased),
     })
 }
@@ -148,7 +152,7 @@ pub(super) fn acknowledge(
     async move {
         let region = applied.region;
         let is_whole = node
-            .fetch_missed_updates(from, region, applied.missing)
+            .try_fetch_missed_updates(from, region, applied.missing)
             .await;
         if let Some(term) = applied.forbidden {
             let leases = node.coordinator.given_leases();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::FutureExt;
 
-use super::respond_blocking;
+use super::respond_after_blocking_work;
 use crate::base::id::NodeId;
 use crate::commands::dynamo::operate::names_backup;
 use crate::coordinator::export;
@@ -16,7 +16,11 @@ use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
 use crate::storage::backup::catalog::BackupCut;
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> PendingResponse {
+pub(super) fn answer_fetch_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: FetchRequest,
+) -> PendingResponse {
     match request {
         FetchRequest::Part(number) => {
             let coordinator = node.coordinator.clone();
@@ -84,5 +88,5 @@ fn respond_from_backup(
         return refuse(PeerRefusal::BadBackupName);
     }
     let root = node.options.backups.clone();
-    respond_blocking(node, move || read(&root, &name))
+    respond_after_blocking_work(node, move || read(&root, &name))
 }

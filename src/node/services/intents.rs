@@ -30,7 +30,11 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(in crate::node) struct ResolvingIntents(Mutex<BTreeSet<IntentPart>>);
 
 /// Handles [`Request::Step`].
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> PendingResponse {
+pub(super) fn answer_step_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: StepRequest,
+) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
         let transfers = node.coordinator.transfers().clone();
         let send = move |response: StepResponse| {
@@ -73,7 +77,7 @@ fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: IntentPart, committed
 }
 
 /// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.
-pub(in crate::node) async fn resolve_loop(node: Arc<Node>) {
+pub(in crate::node) async fn resolve_intents_loop(node: Arc<Node>) {
     let mut since = BTreeMap::<IntentPart, Instant>::new();
     let asking = Arc::new(ResolvingIntents::default());
     while !node.is_stopping() {
@@ -137,13 +141,13 @@ async fn finish_intent(
     let is_done = match intent.pieces.last() {
         _ if !committed => true,
         _ if !intent.id.needs_majority() => {
-            Box::pin(sloppy::redeliver_committed_intent(
+            Box::pin(sloppy::try_redeliver_committed_intent(
                 coordinator.step_engine(),
                 &intent,
             ))
             .await
         }
-        Some(body) if body.large().is_some() && HEADROOM.is_limited() => {
+        Some(body) if body.as_large().is_some() && HEADROOM.is_limited() => {
             let turnstile = coordinator.transfers().incoming_memory_limiter();
             Box::pin(turnstile.pass_bytes(body.len(), applying)).await
         }
@@ -155,7 +159,7 @@ async fn finish_intent(
     } else {
         // No retry mends damage, and peers remove their copies of a committed intent. Only a refill brings its writes.
         for blob in node.replica().large_values().damaged_intent_blobs(&intent) {
-            node.replica().damage().extend_to_store(&blob);
+            node.replica().known_damage().extend_to_store(&blob);
         }
     }
     node.concluding.0.lock().remove(&intent.id);
@@ -183,7 +187,7 @@ async fn apply_intent_deltas(
             conditional: false,
         });
         if !can_apply_without_waiting(node, &request) {
-            later.push(node.answer(source, request));
+            later.push(node.answer_peer_request(source, request));
             continue;
         }
         match apply_delta(node, &request, now_ms) {

@@ -8,7 +8,11 @@ use crate::peer::response::respond_now;
 use crate::peer::{LargeRequest, PendingResponse, Response};
 use crate::replication::routing::inbound;
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> PendingResponse {
+pub(super) fn answer_large_value_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: LargeRequest,
+) -> PendingResponse {
     match request {
         LargeRequest::Lent { loan, region, keys } => {
             inbound::fetch_large_request_and_answer(node, from, loan, region, keys)
@@ -19,7 +23,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> P
                 .filter(|it| node.replica().is_valid_region(*it));
             node.coordinator
                 .progress_tracker()
-                .note_remote_progress(known);
+                .record_remote_progress(known);
             respond_now(Response::Done)
         }
     }

@@ -43,7 +43,11 @@ use crate::storage::CommitTicket;
 
 impl Node {
     /// Handles a request of the peer `from`.
-    pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
+    pub fn answer_peer_request(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: Request,
+    ) -> PendingResponse {
         inbound::answer_peer_request(self, from, request)
     }
 
@@ -89,23 +93,33 @@ impl RequestHandler for Node {
             return respond_now(answer);
         }
         match request {
-            Request::Cluster(request) => cluster_service::answer(self, from, request),
-            Request::Command(request) => command_service::answer(self, from, request),
-            Request::Delta(request) => delta_service::answer(self, from, request),
-            Request::Term(request) => term_service::answer(self, from, request),
-            Request::Sync(request) => sync_service::answer(self, from, request),
-            Request::Fetch(request) => fetch_service::answer(self, from, request),
-            Request::Large(request) => large_service::answer(self, from, request),
-            Request::Client(request) => client_service::answer(self, from, request),
-            Request::Step(request) => intents::answer(self, from, *request),
+            Request::Cluster(request) => {
+                cluster_service::answer_cluster_request(self, from, request)
+            }
+            Request::Command(request) => {
+                command_service::answer_command_request(self, from, request)
+            }
+            Request::Delta(request) => delta_service::answer_delta_request(self, from, request),
+            Request::Term(request) => term_service::answer_term_request(self, from, request),
+            Request::Sync(request) => sync_service::answer_sync_request(self, from, request),
+            Request::Fetch(request) => fetch_service::answer_fetch_request(self, from, request),
+            Request::Large(request) => {
+                large_service::answer_large_value_request(self, from, request)
+            }
+            Request::Client(request) => client_service::answer_client_request(self, from, request),
+            Request::Step(request) => intents::answer_step_request(self, from, *request),
             Request::Server(request) => match self.coordinator.access_control() {
-                Some(server) => server.answer_peer(from, request),
+                Some(server) => server.answer_server_request(from, request),
                 None => refuse(PeerRefusal::NoUsers),
             },
         }
     }
 
-    fn apply(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<PendingResponse, Fault> {
+    fn apply_delta_and_ack(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: &Request,
+    ) -> Result<PendingResponse, Fault> {
         let began = Instant::now();
         let applied = delta_service::apply_delta(self, request, self.env.now_ms())?;
         let note = move |_: &Response| metrics::REPLICA_DURATION.note(0, began.elapsed());
@@ -120,7 +134,7 @@ impl RequestHandler for Node {
 fn answer_removed_node(node: &Node, request: &Request) -> Option<Response> {
     match request {
         Request::Cluster(ClusterRequest::Ping { .. }) => {
-            Some(cluster_service::pong(node, None, None))
+            Some(cluster_service::build_pong(node, None, None))
         }
         Request::Cluster(ClusterRequest::Members(_)) => {
             Some(Response::Members(node.members.membership()))
@@ -155,7 +169,7 @@ fn respond_after_commit(node: &Node, ticket: CommitTicket, response: Response) -
 }
 
 /// Responds with the result of `work`, which may block on the disk.
-fn respond_blocking<E: Display>(
+fn respond_after_blocking_work<E: Display>(
     node: &Arc<Node>,
     work: impl FnOnce() -> Result<Response, E> + Send + 'static,
 ) -> PendingResponse {

@@ -58,8 +58,8 @@ pub(super) fn answer_quorum_read_batch(node: &Node, questions: &[RowQuestion]) -
     let answer = |question: &RowQuestion| {
         let answer = try_diff_row_for_quorum_read(node, question)?;
         let payloads = answer.change.new.iter().map(|version| &version.payload);
-        let mut texts = payloads.clone().filter_map(|it| it.text());
-        if texts.any(|text| text.large().is_some()) {
+        let mut texts = payloads.clone().filter_map(|it| it.value_data());
+        if texts.any(|text| text.as_large().is_some()) {
             return None;
         }
         capacity = capacity.checked_sub(payloads.map(|it| it.data_len()).sum())?;

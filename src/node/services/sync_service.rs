@@ -4,15 +4,19 @@ use std::sync::Arc;
 
 use futures_util::future::FutureExt;
 
-use super::{respond_blocking, rows};
+use super::{respond_after_blocking_work, rows};
 use crate::base::id::{NodeId, Region};
 use crate::node::Node;
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
-use crate::replica::{DescribedRange, Replica, described_row_count};
+use crate::replica::{RangeHashes, Replica, total_rows_in_ranges};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
+pub(super) fn answer_sync_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: SyncRequest,
+) -> PendingResponse {
     let anti_entropy = || node.replica().anti_entropy();
     match request {
         SyncRequest::Row { region, .. }
@@ -56,10 +60,10 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
             due,
         } => {
             let replica = node.replica().clone();
-            respond_blocking(node, move || {
+            respond_after_blocking_work(node, move || {
                 replica
                     .anti_entropy()
-                    .list_stored_versions(region, &leaves, &from, &due)
+                    .list_versions_with_dots(region, &leaves, &from, &due)
                     .map(Response::Held)
             })
         }
@@ -93,13 +97,13 @@ fn answer_snapshot(node: &Node, region: Region) -> PendingResponse {
 fn answer_compare_ranges(
     node: &Arc<Node>,
     (from, region): (NodeId, Region),
-    key_ranges: Vec<DescribedRange>,
+    key_ranges: Vec<RangeHashes>,
     priority: WorkPriority,
 ) -> PendingResponse {
     let node = node.clone();
     async move {
-        let throttle = node.coordinator.throttle();
-        let read = read_cost_bytes(described_row_count(&key_ranges));
+        let throttle = node.coordinator.background_throttle();
+        let read = read_cost_bytes(total_rows_in_ranges(&key_ranges));
         let permit = throttle.acquire_permit(priority).await;
         let page = throttle.max_bytes_per_message(priority);
         let compare =

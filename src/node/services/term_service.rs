@@ -10,7 +10,11 @@ use crate::node::Node;
 use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, TermRequest};
 
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: TermRequest) -> PendingResponse {
+pub(super) fn answer_term_request(
+    node: &Arc<Node>,
+    from: NodeId,
+    request: TermRequest,
+) -> PendingResponse {
     match request {
         TermRequest::Claim(claims) => grant_terms(node, &claims),
         TermRequest::PreVote(partitions) => respond_now(Response::Terms(

@@ -9,7 +9,7 @@ use crate::causality::{Clock, Dot};
 use crate::peer::RowQuestion;
 use crate::peer::codec::{codec, messages};
 use crate::peer::key_ranges::{put_key_ranges, read_key_ranges};
-use crate::replica::DescribedRange;
+use crate::replica::RangeHashes;
 
 messages! {
     #[derive(Debug, Clone)]
@@ -38,7 +38,7 @@ messages! {
         40 => Compare {
             region: Region,
             /// The key ranges in ascending order, each with a digest or with hashes of the sender's rows.
-            key_ranges: Vec<DescribedRange> as SharedPrefixes,
+            key_ranges: Vec<RangeHashes> as SharedPrefixes,
             /// Whether the sync is a catch-up that client commands wait for, rather than background repair.
             catch_up: bool as CompareFlags,
         },
@@ -68,4 +68,4 @@ codec!(
     |catch_up, out| out.put_u8(if *catch_up { CATCH_UP } else { 0 } | NAME_THE_END),
     |reader| reader.u8()? & CATCH_UP != 0
 );
-codec!(SharedPrefixes for Vec<DescribedRange>, |it, out| put_key_ranges(out, it), |reader| read_key_ranges(reader)?);
+codec!(SharedPrefixes for Vec<RangeHashes>, |it, out| put_key_ranges(out, it), |reader| read_key_ranges(reader)?);

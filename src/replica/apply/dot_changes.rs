@@ -99,7 +99,7 @@ pub(super) fn apply_row_change(
         if !known.tombstone_covers(version.dot) {
             after
                 .get_or_insert_with(|| before.clone())
-                .insert(version.copy_out_of_buffer());
+                .insert(version.detached_from_receive_buffer());
         }
         gained.push(version.dot);
     }

@@ -18,7 +18,7 @@ use crate::causality::counter::{cancelled_by_replacing, cancelled_by_versions};
 use crate::causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
 use crate::model::draft::EAGER_COUNTER_DELETE_MAX_ROWS;
 use crate::model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
-use crate::replica::cache::row_cache::decode;
+use crate::replica::cache::row_cache::copy_and_decode_cell;
 use crate::replica::region::RegionState;
 use crate::replica::{AcceptedWrites, Commit, Replica};
 use crate::storage::Space;
@@ -53,7 +53,7 @@ impl Replica {
         let mut seen = Vec::with_capacity(page.rows.len());
         let mut taken = Vec::with_capacity(page.rows.len());
         for (row, raw) in &page.rows {
-            let cell = decode(raw)?;
+            let cell = copy_and_decode_cell(raw)?;
             let element = parse_counter_totals_row_key(head, row).ok_or_else(|| {
                 Fault::Store("the row key of a counter does not identify an element".into())
             })?;
@@ -68,12 +68,17 @@ impl Replica {
         for (row, cell) in taken {
             // Delete the row of saved counter totals only if it is unchanged. Another deletion of the key may have saved new
             // totals, which the next pass must process.
-            if *self.reader().rows(&state).read_including_tombstoned(row)? == cell {
+            if *self
+                .reader()
+                .locked_region_rows(&state)
+                .read_including_tombstoned(row)?
+                == cell
+            {
                 self.row_writer()
                     .store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
-        let mut cell = Cell::clone(&*self.reader().rows(&state).read_row(head)?);
+        let mut cell = Cell::clone(&*self.reader().locked_region_rows(&state).read_row(head)?);
         let ended_again = cell.unpurged_deleted_dots().is_some();
         let more = page.stopped_at.is_some() && !ended_again;
         if !more && !ended_again {
@@ -91,7 +96,7 @@ impl RowWriter<'_> {
     /// Returns unreplicated rows that save other actors' counter totals from the `touched` elements that a range tombstone
     /// deleted. The totals later distinguish deleted increments from concurrent ones. `before` and `after` are the key's head row
     /// before and after the change.
-    pub(in crate::replica) fn save_deleted_counter_totals(
+    pub(in crate::replica) fn build_deleted_counter_total_rows(
         &self,
         state: &RegionState,
         head: &Bytes,
@@ -117,7 +122,10 @@ impl RowWriter<'_> {
         };
         let mut rows = Rows::new();
         for TouchedRow { tag, row, .. } in touched {
-            let stored = self.reader.rows(state).read_including_tombstoned(row)?;
+            let stored = self
+                .reader
+                .locked_region_rows(state)
+                .read_including_tombstoned(row)?;
             let hides = stored
                 .versions()
                 .iter()
@@ -126,7 +134,10 @@ impl RowWriter<'_> {
             seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = counter_totals_row_key(head, *tag, row);
-                let saved = self.reader.rows(state).read_including_tombstoned(&place)?;
+                let saved = self
+                    .reader
+                    .locked_region_rows(state)
+                    .read_including_tombstoned(&place)?;
                 seen.merge(&cancelled_by_versions(saved.versions().iter()));
                 let version = Version {
                     dot: *dot,

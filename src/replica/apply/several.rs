@@ -20,7 +20,7 @@ pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, Regi
 
 impl RowWriter<'_> {
     /// Empties the regions of `flushed_dbs`, and commits the changes of all regions, atomically. On error, nothing changes.
-    pub(in crate::replica) fn commit_regions(
+    pub(in crate::replica) fn flush_dbs_and_commit_drafts(
         &self,
         mut drafts: Vec<RegionDraft>,
         flushed_dbs: &[Db],
@@ -65,15 +65,15 @@ impl RowWriter<'_> {
                 (&mut **state, *region, std::mem::take(draft));
             if counter > state.counter {
                 self.identity
-                    .check_may_issue_dots(state.dot(counter).actor, counter)?;
+                    .check_may_issue_dots(state.own_actor_dot(counter).actor, counter)?;
             }
             let (_, updates, gained) =
                 self.draft_to_delta_and_updates(state, region, changed, counter, None)?;
             let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
-            changes.extend(ready.take_store_changes().0);
+            changes.extend(ready.take_store_changes_and_count().0);
             regions.push((state, region, gained, ready, counter));
         }
-        changes.extend(pages.changes());
+        changes.extend(pages.to_store_changes());
 
         let count = changes.len();
         let is_large = count >= STAGED_MIN_ROWS * regions.len().min(MAX_STAGING_FACTOR)
@@ -98,7 +98,7 @@ impl RowWriter<'_> {
             self.committer.commit_pending();
         }
 
-        self.pages.record_submitted(pages, ticket);
+        self.pages.record_submitted_changes(pages, ticket);
         for (state, _, gained, ready, counter) in regions {
             self.update_memory_state(state, ready, gained, ticket);
             state.counter = counter;

@@ -47,7 +47,10 @@ impl RowWriter<'_> {
         }
         let stored = match old_cell {
             Some(old_cell) => old_cell,
-            None => &*self.reader.rows(state).read_including_tombstoned(row)?,
+            None => &*self
+                .reader
+                .locked_region_rows(state)
+                .read_including_tombstoned(row)?,
         };
         if !is_large && !stored.has_large_value() {
             return Ok(());
@@ -59,13 +62,13 @@ impl RowWriter<'_> {
         self.pages
             .move_large_values_to_pages(pages, (row, stored), cell)?;
         RowKey::token_of(row).map_or(Ok(()), |token| {
-            self.log_region_has_large_values(state, row, token, cell)
+            self.persist_large_value_markers(state, row, token, cell)
         })
     }
 
     /// Records in the clock log that the region has values in pages, or that a Merkle leaf has blobs, so that startup need not
     /// scan for them. The note is written before the row that holds the value, and does no harm if a crash loses that row.
-    fn log_region_has_large_values(
+    fn persist_large_value_markers(
         &self,
         state: &mut RegionState,
         row: &[u8],
@@ -114,10 +117,10 @@ impl RowWriter<'_> {
         let mut pages = PageChanges::default();
         self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
         let row = encode_row_change(row, &cell);
-        let changes = pages.changes().chain([row.clone()]);
+        let changes = pages.to_store_changes().chain([row.clone()]);
         let ticket = self.intake.submit(changes, clock_log_entry)?;
         state.last = ticket;
-        self.pages.record_submitted(pages, ticket);
+        self.pages.record_submitted_changes(pages, ticket);
         self.cache_row(state, row, cell, ticket);
         Ok(())
     }
@@ -189,8 +192,8 @@ impl RowWriter<'_> {
             std::mem::take(&mut encoded_rows.notes),
             encoded_rows.derived_at,
         );
-        let (rows, count) = encoded_rows.take_store_changes();
-        let changes = rows.chain(pages.changes());
+        let (rows, count) = encoded_rows.take_store_changes_and_count();
+        let changes = rows.chain(pages.to_store_changes());
         let ticket = if count < COMMIT_BEFORE_CACHING_MIN_ROWS && pages.is_empty() {
             self.hints.submit_with_hint(changes, &notes, hint)?
         } else {
@@ -211,7 +214,7 @@ impl RowWriter<'_> {
         if count >= COMMIT_BEFORE_CACHING_MIN_ROWS {
             self.committer.commit_pending();
         }
-        self.pages.record_submitted(pages, ticket);
+        self.pages.record_submitted_changes(pages, ticket);
         Ok(ticket)
     }
 
@@ -259,7 +262,7 @@ impl RowWriter<'_> {
             "the state of {region} was saved while a large write had reserved it"
         );
         check!(
-            state.clock.highest_counter(state.dot(0).actor) <= state.counter,
+            state.clock.highest_counter(state.own_actor_dot(0).actor) <= state.counter,
             "the clock of {region} has local versions that this node never issued"
         );
         let ticket = self.intake.submit([state.to_store_change(region)], &[])?;
@@ -282,7 +285,7 @@ pub(super) fn encode_cell_for_storage(cell: &Cell) -> Option<Bytes> {
     // them. See rule 13 (patches).
     enforce!(
         cell.value_data()
-            .all(|text| text.large().is_none() || text.paged().is_some()),
+            .all(|text| text.as_large().is_none() || text.as_paged().is_some()),
         "a row is stored without the bytes of its value"
     );
     let size = |version: &Version| version.payload.data_len() + 64;

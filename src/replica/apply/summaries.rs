@@ -13,7 +13,7 @@ use crate::metrics;
 use crate::model::rank::holds_element;
 use crate::model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
 use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
-use crate::replica::cache::ranks::{RankUpdates, rank_updates};
+use crate::replica::cache::ranks::{RankUpdates, rank_updates_for_moved_row};
 use crate::replica::cache::row_cache::without_tombstoned_versions;
 use crate::replica::data_size::DataSize;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
@@ -40,7 +40,7 @@ impl RowWriter<'_> {
                     let Some(row) = RowKey::head_of(&update.row) else {
                         continue;
                     };
-                    let head = self.reader.rows(state).read_row(&row)?;
+                    let head = self.reader.locked_region_rows(state).read_row(&row)?;
                     keys.add(KeyUpdate {
                         row,
                         token: update.token,
@@ -83,7 +83,7 @@ impl RowWriter<'_> {
             let mut summary = match summary {
                 Some(summary) => summary,
                 None => {
-                    let mut heads = self.reader.rows(state);
+                    let mut heads = self.reader.locked_region_rows(state);
                     let index =
                         reindex::index_updates_for_key(&mut heads, &row, clear.as_ref(), &touched)?;
                     others.extend(index);
@@ -94,7 +94,7 @@ impl RowWriter<'_> {
                 state.ranks.borrow_mut().remove_counts_of_key(&row);
             }
             let cells = (&*before, &*after);
-            others.extend(self.save_deleted_counter_totals(
+            others.extend(self.build_deleted_counter_total_rows(
                 state,
                 &row,
                 cells,
@@ -114,10 +114,13 @@ impl RowWriter<'_> {
                     metrics::siblings_made(kind);
                 }
                 if may_hide {
-                    let stored = self.reader.rows(state).read_including_tombstoned(&other)?;
-                    size_change.count_element_change(&other, &stored, &after);
+                    let stored = self
+                        .reader
+                        .locked_region_rows(state)
+                        .read_including_tombstoned(&other)?;
+                    size_change.account_for_element_change(&other, &stored, &after);
                 } else {
-                    size_change.count_element_change(&other, &before, &after);
+                    size_change.account_for_element_change(&other, &before, &after);
                 }
                 let shown = without_tombstoned_versions(after.clone(), clear.as_ref());
                 let index = (
@@ -126,10 +129,10 @@ impl RowWriter<'_> {
                 );
                 if ranked {
                     let place = |cell: &Cell| holds_element(cell).then(|| other.clone());
-                    moved.extend(rank_updates(place(&before), place(&after)));
+                    moved.extend(rank_updates_for_moved_row(place(&before), place(&after)));
                     let place =
                         |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
-                    moved.extend(rank_updates(place(&index.0), place(&index.1)));
+                    moved.extend(rank_updates_for_moved_row(place(&index.0), place(&index.1)));
                 }
                 if index.0 != index.1 {
                     others.extend(index.0.map(|(row, _)| (row, Arc::default())));

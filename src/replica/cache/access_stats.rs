@@ -83,7 +83,7 @@ impl AccessStats {
     }
 
     /// Prefetches a key's last access time into the CPU cache.
-    pub(crate) fn prefetch(&self, db: Db, key: &[u8]) -> u64 {
+    pub(crate) fn prefetch_last_access_slot(&self, db: Db, key: &[u8]) -> u64 {
         self.last_access_slot(hash(db, key)).load(Relaxed)
     }
 

@@ -48,7 +48,7 @@ impl PendingRows {
     /// Removes and returns the rows of the given keys.
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> PendingRows {
         let all = std::mem::take(self).submitted.into_iter();
-        let (submitted, others) = all.partition(|(_, row, _)| keys.has_row(row));
+        let (submitted, others) = all.partition(|(_, row, _)| keys.contains_key_of_row(row));
         self.submitted = others;
         PendingRows {
             submitted,

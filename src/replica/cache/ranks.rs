@@ -50,7 +50,7 @@ impl RankIndex {
 
     /// Sets whether a collection's rank counts are built in batches, between which the region's lock can be released, or all at
     /// once. Returns whether the last batch ended before its collection was fully counted, and resets that flag.
-    pub(crate) fn set_build_in_batches(&mut self, is_batched: bool) -> bool {
+    pub(crate) fn set_batched_and_take_unfinished(&mut self, is_batched: bool) -> bool {
         self.in_turns = is_batched;
         std::mem::take(&mut self.stopped)
     }
@@ -61,7 +61,7 @@ impl RankIndex {
             return Ok(0);
         };
         let chunks = self.get_or_build_chunk_counts(source, first, &end)?;
-        let (mut rank, chunk) = chunks.chunk_start_of_row(row);
+        let (mut rank, chunk) = chunks.chunk_start_rank_and_key(row);
         scan_elements(source, &chunk, row, |_| {
             rank += 1;
             ControlFlow::Continue(())
@@ -80,7 +80,7 @@ impl RankIndex {
             return Ok(None);
         };
         let chunks = self.get_or_build_chunk_counts(source, first, &end)?;
-        let Some((chunk, left)) = chunks.chunk_at_rank(rank) else {
+        let Some((chunk, left)) = chunks.chunk_start_and_offset_at_rank(rank) else {
             return Ok(None);
         };
         nth_row(source, &chunk, &end, left)
@@ -109,7 +109,7 @@ impl RankIndex {
         } else {
             u64::MAX
         };
-        chunks.count_more_rows(source, end, most)?;
+        chunks.build_next_batch_of_chunks(source, end, most)?;
         self.stopped = chunks.rest.is_some();
         if self.stopped {
             Err(Fault::Uncounted)
@@ -121,7 +121,7 @@ impl RankIndex {
     /// Removes and returns the rank counts of the collections at `keys`.
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> RankIndex {
         let all = std::mem::take(&mut self.known).into_iter();
-        let (known, others) = all.partition(|(first, _)| keys.has_row(first));
+        let (known, others) = all.partition(|(first, _)| keys.contains_key_of_row(first));
         self.known = others;
         RankIndex { known, ..*self }
     }
@@ -146,7 +146,7 @@ impl RankIndex {
     pub(crate) fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
         let grown: BTreeSet<Bytes> = updates
             .into_iter()
-            .filter(|(row, came)| self.count_row_change(row, *came))
+            .filter(|(row, came)| self.adjust_count_and_check_oversized(row, *came))
             .map(|(row, _)| row)
             .collect();
         for row in grown {
@@ -169,10 +169,10 @@ impl RankIndex {
 
     /// Updates a collection's rank counts for a row that was added (`was_added`) or removed. Returns whether the row's chunk is now
     /// too large and must be split.
-    fn count_row_change(&mut self, row: &Bytes, was_added: bool) -> bool {
+    fn adjust_count_and_check_oversized(&mut self, row: &Bytes, was_added: bool) -> bool {
         let chunks =
             RowKey::collection_bounds(row).and_then(|(first, _)| self.known.get_mut(&first));
-        chunks.is_some_and(|chunks| chunks.count_row_change(row, was_added))
+        chunks.is_some_and(|chunks| chunks.adjust_count_and_check_oversized(row, was_added))
     }
 
     /// Splits the chunk that contains `row` if it is too large.
@@ -194,7 +194,7 @@ impl RankIndex {
 pub(crate) type RankUpdates = Vec<(Bytes, bool)>;
 
 /// Returns the rank count updates for a changed row key: the removal of `before` and the addition of `after`.
-pub(crate) fn rank_updates(
+pub(crate) fn rank_updates_for_moved_row(
     before: Option<Bytes>,
     after: Option<Bytes>,
 ) -> impl Iterator<Item = (Bytes, bool)> {
@@ -252,7 +252,7 @@ impl ChunkGroup {
 
 impl ChunkRowCounts {
     /// Counts up to `max_rows` more rows. `end` is the collection's upper bound.
-    fn count_more_rows(
+    fn build_next_batch_of_chunks(
         &mut self,
         source: &mut impl RowSource,
         end: &Bytes,
@@ -283,7 +283,7 @@ impl ChunkRowCounts {
     }
 
     /// Returns the number of rows before the chunk that contains `row`, and that chunk's lower bound.
-    fn chunk_start_of_row(&self, row: &[u8]) -> (u64, Bytes) {
+    fn chunk_start_rank_and_key(&self, row: &[u8]) -> (u64, Bytes) {
         let (group, at) = self.locate_chunk(row);
         let before: u64 = self.groups.iter().take(group).map(|group| group.rows).sum();
         let chunks = self.chunks_of(group);
@@ -294,7 +294,7 @@ impl ChunkRowCounts {
 
     /// Returns the lower bound of the chunk that holds the row at `rank`, and the row's rank within it; `None` if there are too
     /// few rows.
-    fn chunk_at_rank(&self, rank: u64) -> Option<(Bytes, u64)> {
+    fn chunk_start_and_offset_at_rank(&self, rank: u64) -> Option<(Bytes, u64)> {
         let mut left = rank;
         let mut contains = |rows| contains_rank_or_skip(&mut left, rows);
         let group = self.groups.iter().find(|it| contains(it.rows))?;
@@ -304,7 +304,7 @@ impl ChunkRowCounts {
 
     /// Counts an added (`was_added`) or removed row, and merges chunks that have become small. Returns whether the row's chunk must be
     /// split.
-    fn count_row_change(&mut self, row: &[u8], was_added: bool) -> bool {
+    fn adjust_count_and_check_oversized(&mut self, row: &[u8], was_added: bool) -> bool {
         if self.rest.as_ref().is_some_and(|rest| row >= &rest[..]) {
             return false;
         }

@@ -11,7 +11,9 @@ use bytes::Bytes;
 
 use self::ranges::RangeScan;
 use super::ranks::MAX_SCANNED_ROWS;
-use super::row_cache::{RowCache, decode_into_scratch, read_stored, without_tombstoned_versions};
+use super::row_cache::{
+    RowCache, decode_into_scratch, read_encoded_cell_or_empty, without_tombstoned_versions,
+};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::type_settings::TypeSettings;
@@ -80,7 +82,7 @@ impl<'a> RegionRows<'a> {
                 head.tombstoned_dots().as_deref(),
             ))
         };
-        let cached = self.cache.read_rows(kin, |head, rows| {
+        let cached = self.cache.with_cached_head_and_elements(kin, |head, rows| {
             Some(shown(head, rows.get(&row[kin.len() - 1..])?))
         });
         if let Some(cell) = cached {
@@ -100,7 +102,7 @@ impl<'a> RegionRows<'a> {
     fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
         let latest = self.cache.latest_readable_ticket();
         let pending = self.state.pending.borrow_mut().get(row, latest);
-        pending.map_or_else(|| read_stored(self.store, row), Ok)
+        pending.map_or_else(|| read_encoded_cell_or_empty(self.store, row), Ok)
     }
 
     #[inline]
@@ -147,7 +149,7 @@ impl RowSource for RegionRows<'_> {
         self.meter_page_read(self.scan_visible_rows(RangeScan::new(from, to, true), limit)?)
     }
 
-    fn cached_end_row(
+    fn first_or_last_row_if_cached(
         &mut self,
         row_prefix: &[u8],
         from_end: bool,
@@ -187,7 +189,7 @@ impl RowSource for RegionRows<'_> {
         self.pages.read(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
+    fn open_pages_snapshot(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
         self.pages.snapshot_value(paged)
     }
 
@@ -195,11 +197,11 @@ impl RowSource for RegionRows<'_> {
         self.pages.size_thresholds()
     }
 
-    fn budget(&self) -> Option<Arc<Budget>> {
+    fn memory_budget(&self) -> Option<Arc<Budget>> {
         Some(self.pages.memory_budget().clone())
     }
 
-    fn clock(&self, _: &[u8]) -> Clock {
+    fn region_clock(&self, _: &[u8]) -> Clock {
         self.state.clock.clone()
     }
 
@@ -207,11 +209,11 @@ impl RowSource for RegionRows<'_> {
         self.cache.next_random()
     }
 
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+    fn key_access_stats(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
         self.cache.access_stats().usage_of(db, key, now)
     }
 
-    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
+    fn set_key_access_stats(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
         self.cache.access_stats().set_usage(db, key, now, usage);
     }
 
@@ -223,8 +225,8 @@ impl RowSource for RegionRows<'_> {
         self.cache.type_settings()
     }
 
-    fn compact_limits(&self) -> CompactLimits {
-        self.cache.compact_limits()
+    fn compact_encoding_limits(&self) -> CompactLimits {
+        self.cache.compact_encoding_limits()
     }
 }
 

@@ -15,7 +15,7 @@
 //! the cost of a write. The chance that any of a trillion keys collides with one of a billion entries is below 2⁻³², and
 //! searching for a collision requires the cluster's secret.
 //!
-//! A command that needs several keys prefetches them ([`RowCache::prefetch`]): a lookup takes two or more dependent memory loads, and
+//! A command that needs several keys prefetches them ([`RowCache::prefetch_heads_into_cpu_cache`]): a lookup takes two or more dependent memory loads, and
 //! taking a lock keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
 
 use std::collections::VecDeque;
@@ -168,7 +168,7 @@ impl RowCache {
     }
 
     /// Sets the size limits up to which collections count as compactly encoded.
-    pub(crate) fn set_compact_limits(&self, limits: CompactLimits) {
+    pub(crate) fn set_compact_encoding_limits(&self, limits: CompactLimits) {
         *self.compact_limits.write() = limits;
     }
 
@@ -176,7 +176,7 @@ impl RowCache {
         *self.type_settings.read()
     }
 
-    pub(crate) fn compact_limits(&self) -> CompactLimits {
+    pub(crate) fn compact_encoding_limits(&self) -> CompactLimits {
         *self.compact_limits.read()
     }
 
@@ -190,7 +190,7 @@ impl RowCache {
     /// key.
     pub(in crate::replica) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
-        if !self.shard(hash).rows.read().has_evicted() {
+        if !self.shard(hash).rows.read().has_ever_evicted_stored_key() {
             self.put_head(
                 HeadRowToCache::new(hash, cell.clone(), stored),
                 CommitTicket(0),
@@ -205,7 +205,7 @@ impl RowCache {
         let is_packed = cell.summary().is_none() && stored.len() <= MAX_PACKED_HEAD_BYTES;
         let starts_empty = head.starts_empty || cell.summary().is_none();
         let is_small =
-            |it: &StringData| it.large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES;
+            |it: &StringData| it.as_large().is_none() && it.approx_bytes() <= MAX_PACKED_HEAD_BYTES;
         if !is_packed && cell.value_data().any(is_small) {
             // Copy the cell: it may point into a scratch buffer, and would keep that whole buffer alive.
             cell = decode_zero_copy(Bytes::copy_from_slice(stored)).unwrap_or(cell);
@@ -222,7 +222,9 @@ impl RowCache {
                 former = std::mem::replace(key, CachedKey::Decoded(decoded));
             }
         };
-        self.modify_shard(self.shard(hash), |table| table.put(hash, ticket, put));
+        self.modify_shard(self.shard(hash), |table| {
+            table.upsert_with(hash, ticket, put)
+        });
         if let CachedKey::Decoded(decoded) = former
             && decoded.1.memory_bytes() > MAX_INLINE_FREE_BYTES
         {
@@ -253,7 +255,7 @@ impl RowCache {
 
     /// Calls `read` with a key's cached head row and elements. Returns `None` after a failed commit, because the cache may then
     /// hold rows that the store lacks.
-    pub(super) fn read_rows<T>(
+    pub(super) fn with_cached_head_and_elements<T>(
         &self,
         row_prefix: &[u8],
         read: impl FnOnce(&Cell, &CachedRows) -> Option<T>,
@@ -321,7 +323,7 @@ impl RowCache {
             let turn = hand.steps / EVICTION_STEPS_PER_SHARD;
             self.modify_shard(&self.shards[turn % self.shards.len()], |table| {
                 let (uncommitted, weight) = (self.uncommitted_tickets(), table.memory_bytes());
-                round = round.max(table.eviction_cycle_steps() * self.shards.len());
+                round = round.max(table.slot_count() * self.shards.len());
                 while hand.steps / EVICTION_STEPS_PER_SHARD == turn
                     && table.memory_bytes() >= weight
                     && table.try_evict_next_slot(uncommitted)
@@ -347,7 +349,7 @@ impl RowCache {
 
     /// Prefetches head rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
-    pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u128>) {
+    pub(crate) fn prefetch_heads_into_cpu_cache(&self, hashes: impl Iterator<Item = u128>) {
         let mut shards = SmallVec::<[_; PREFETCH_BATCH_ROWS]>::new();
         for hash in hashes {
             if let Some(shard) = self.shard(hash).rows.try_read() {
@@ -356,7 +358,9 @@ impl RowCache {
         }
         // Read each entry to bring it into the CPU cache. Combine the values with XOR instead of branching on them, since a
         // mispredicted branch would cancel the following memory loads.
-        let places = shards.iter().map(|(hash, shard)| shard.prefetch(*hash));
+        let places = shards
+            .iter()
+            .map(|(hash, shard)| shard.prefetch_slot_into_cpu_cache(*hash));
         black_box(places.fold(0, |seen, place| seen ^ place));
         let rows = shards
             .iter()
@@ -462,7 +466,9 @@ impl RowCache {
             }
             Some(CachedKey::Packed(stored)) => Some(decode_into_scratch(stored)?),
             Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
-            None => (!table.has_evicted() && !self.is_warming_up()).then(Arc::default),
+            None => {
+                (!table.has_ever_evicted_stored_key() && !self.is_warming_up()).then(Arc::default)
+            }
         };
         drop(table);
         let Some(cell) = cell else {
@@ -479,7 +485,8 @@ impl RowCache {
         hash: u128,
     ) -> Result<Arc<Cell>, Fault> {
         self.count_miss();
-        let stored = read_stored(store, &RowKey::head_of(row_prefix).unwrap_or_default())?;
+        let stored =
+            read_encoded_cell_or_empty(store, &RowKey::head_of(row_prefix).unwrap_or_default())?;
         let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
         if !self.has_commit_failed() {
             self.put_head(
@@ -502,7 +509,7 @@ impl RowCache {
 }
 
 /// Reads an encoded row from the store. The result is empty if the row is absent.
-pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault> {
+pub(super) fn read_encoded_cell_or_empty(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault> {
     Ok(store.get(Space::Data, row)?.unwrap_or_default())
 }
 
@@ -527,7 +534,7 @@ pub(super) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
 }
 
 /// Decodes a copy of a stored cell, because a slice would keep the store's block alive.
-pub fn decode(raw: &[u8]) -> Result<Cell, Fault> {
+pub fn copy_and_decode_cell(raw: &[u8]) -> Result<Cell, Fault> {
     decode_stored_cell(Bytes::copy_from_slice(raw))
 }
 
@@ -562,11 +569,14 @@ mod tests {
     }
 
     fn is_complete(cache: &RowCache) -> bool {
-        !cache.shards.iter().any(|it| it.rows.read().has_evicted())
+        !cache
+            .shards
+            .iter()
+            .any(|it| it.rows.read().has_ever_evicted_stored_key())
     }
 
     fn cell(counter: u64) -> Arc<Cell> {
-        let payload = Payload::Value(Value::plain("v".into()));
+        let payload = Payload::Value(Value::without_expiry("v".into()));
         Arc::new(Cell::from_versions([Version {
             dot: Dot::new(ActorId(1), counter),
             stamp: Stamp::default(),
@@ -636,7 +646,7 @@ mod tests {
         let cache = cache(1 << 20);
         (0..20_000).for_each(|n| put(&cache, n, cell(n), submit(&cache)));
         let store = MemoryStore::new();
-        cache.prefetch((0..20_010).map(|n| cache.hash(&row(n))));
+        cache.prefetch_heads_into_cpu_cache((0..20_010).map(|n| cache.hash(&row(n))));
         for n in 0..20_000 {
             assert_eq!(cache.get_or_load_head_row(&store, &row(n)), Ok(cell(n)));
         }

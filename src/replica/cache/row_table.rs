@@ -114,18 +114,18 @@ impl RowTable {
     }
 
     /// Returns the number of steps in a full cycle of the eviction hand.
-    pub(crate) fn eviction_cycle_steps(&self) -> usize {
+    pub(crate) fn slot_count(&self) -> usize {
         self.places.len()
     }
 
     /// Returns whether a key that exists in the store was ever evicted from this table. If so, a cache miss does not prove that a
     /// key is absent.
-    pub(crate) fn has_evicted(&self) -> bool {
+    pub(crate) fn has_ever_evicted_stored_key(&self) -> bool {
         self.has_lost
     }
 
     /// Prefetches the slot for a hash.
-    pub(crate) fn prefetch(&self, hash: u128) -> u64 {
+    pub(crate) fn prefetch_slot_into_cpu_cache(&self, hash: u128) -> u64 {
         self.places[self.home_slot(hash as u64)].low
     }
 
@@ -152,7 +152,7 @@ impl RowTable {
     /// Modifies a key's entry, first inserting an empty one if necessary. The entry cannot be evicted until `ticket` is
     /// committed.
     #[inline]
-    pub(crate) fn put(
+    pub(crate) fn upsert_with(
         &mut self,
         hash: u128,
         ticket: CommitTicket,
@@ -308,7 +308,7 @@ mod tests {
     fn a_growing_table_stays_at_least_half_full() {
         let (mut rng, mut table) = (Rng::new(1), RowTable::new());
         for len in 1..10_000 {
-            table.put(rng.next_u64().into(), CommitTicket(0), |_| {});
+            table.upsert_with(rng.next_u64().into(), CommitTicket(0), |_| {});
             assert!(table.places.len() <= MIN_SLOTS.max(2 * len), "{len}");
         }
     }
@@ -335,7 +335,7 @@ mod tests {
                         let row: Box<[u8]> =
                             vec![turn as u8; if kind > 4 { turn % 300 } else { 0 }].into();
                         queue.last.0 += 1;
-                        table.put(hash, queue.last, |key| {
+                        table.upsert_with(hash, queue.last, |key| {
                             *key = CachedKey::Packed(row.clone())
                         });
                         model.insert(hash, (row, queue.last));

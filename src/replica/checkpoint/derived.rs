@@ -37,7 +37,7 @@ impl DerivedStateWriter<'_> {
             .enumerate()
             .for_each(|(leaf, hash)| self.put_leaf_hash(leaf, hash));
         self.put_counts_if_nonzero(COUNTS, state.key_counts().to_array().map(u64::cast_signed));
-        self.put_size(&state.size);
+        self.put_data_size_change(&state.size);
         let sum = state.expiry_index.deadline_sum();
         self.put_deadline_sum(sum.keys.cast_signed(), sum.ms.cast_signed());
         let leaf_of = |token| merkle_leaf_of(partitions, token);
@@ -68,7 +68,7 @@ impl DerivedStateWriter<'_> {
     }
 
     #[inline]
-    pub(crate) fn put_size(&mut self, change: &DataSize) {
+    pub(crate) fn put_data_size_change(&mut self, change: &DataSize) {
         self.put_counts_if_nonzero(SIZE, change.to_array());
     }
 

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::derived::{DerivedState, DerivedStateWriter};
-use super::cache::row_cache::decode;
+use super::cache::row_cache::copy_and_decode_cell;
 use super::expiry_index::head_deadline;
 use super::read::row_bounds;
 use super::region::{RegionState, tokens_of_leaf};
@@ -99,7 +99,7 @@ impl Checkpoints<'_> {
             .check_accepts(AcceptedWrites::Removals)?;
         let (before, mut written) = (committer.current_batch(), 0);
         for region in regions.all().collect::<Vec<_>>() {
-            written += usize::from(self.write_region(&mut regions.lock(region), region)?);
+            written += usize::from(self.write_region_if_needed(&mut regions.lock(region), region)?);
             if written == REGIONS_PER_COMMIT {
                 committer.commit_pending();
                 written = 0;
@@ -116,7 +116,11 @@ impl Checkpoints<'_> {
     }
 
     /// Stores a region's checkpoint and clock where necessary. Returns whether anything was written.
-    fn write_region(&self, state: &mut RegionState, region: Region) -> Result<bool, Fault> {
+    fn write_region_if_needed(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+    ) -> Result<bool, Fault> {
         let replica = self.replica;
         let needs_checkpoint = match state.checkpoint {
             // Write no first checkpoint while oversized rows of storage format 2 await migration. They are found by the startup
@@ -124,7 +128,7 @@ impl Checkpoints<'_> {
             CheckpointState::Absent => {
                 state.clear.is_none()
                     && !state.is_miscounted
-                    && state.key_counts().keys + state.size.stored_elements()
+                    && state.key_counts().keys + state.size.stored_element_count()
                         >= self.min_rows_for_checkpoint()
                     && replica.overgrown.is_empty()
             }
@@ -154,7 +158,7 @@ impl Checkpoints<'_> {
     }
 
     /// Restores the regions that have a checkpoint, and returns their row ranges in ascending order.
-    pub(super) fn restore(
+    pub(super) fn restore_checkpointed_ranges(
         &self,
         mut logged_changes: BTreeMap<Region, DerivedState>,
     ) -> Result<Vec<[Bytes; 2]>, ReplicaOpenError> {
@@ -184,7 +188,7 @@ impl Checkpoints<'_> {
             let mut state = replica.regions.lock(region);
             let latest = derived.restore_into(&mut state, checkpoint);
             replica.stamps.resume_after(latest);
-            self.count_blob_references(&mut state, region)?;
+            self.restore_blob_refcounts(&mut state, region)?;
             let bounds = row_bounds(replica.partitions, region);
             self.progress.cold.lock().push((region, bounds[0].clone()));
             restored.push(bounds);
@@ -195,7 +199,7 @@ impl Checkpoints<'_> {
     }
 
     /// Counts the blob references of a region restored from a checkpoint, because startup deletes unreferenced blobs.
-    fn count_blob_references(
+    fn restore_blob_refcounts(
         &self,
         state: &mut RegionState,
         region: Region,
@@ -205,9 +209,9 @@ impl Checkpoints<'_> {
             for row in self.iter_stored_rows(
                 [first, end].map(|token| RowKey::token_lower_bound(region.db, token)),
             ) {
-                let cell = decode(&row?.1)?;
+                let cell = copy_and_decode_cell(&row?.1)?;
                 if has_blob(&cell) {
-                    self.replica.pages.count_blob_references(&cell);
+                    self.replica.pages.add_blob_references(&cell);
                     state.blob_leaves.insert(leaf);
                 }
             }
@@ -267,7 +271,7 @@ impl Checkpoints<'_> {
         }
         let mut deadlines = BTreeMap::new();
         for [row, raw] in heads {
-            let cell = Arc::new(decode(&raw)?);
+            let cell = Arc::new(copy_and_decode_cell(&raw)?);
             replica.row_cache.preload_head(&row, &cell, &raw);
             state.update_tombstone_cleanup_list(&row, &cell);
             if let Some(entry) = head_deadline(&cell).zip(RowKey::token_of(&row)) {
@@ -281,7 +285,7 @@ impl Checkpoints<'_> {
     }
 
     /// Checks a region's Merkle tree and counts against its rows, and rebuilds them if wrong. Returns the bytes read. Blocks.
-    pub fn verify(&self, region: Region) -> Result<usize, Fault> {
+    pub fn verify_and_repair_region(&self, region: Region) -> Result<usize, Fault> {
         let (replica, reader) = (self.replica, self.replica.reader());
         let lock = || {
             let state = reader.lock_region_and_commit_pending(region)?;
@@ -323,7 +327,7 @@ impl Checkpoints<'_> {
         let apply_path = self.replica.row_writer();
         for row in rows {
             let (row, raw) = row?;
-            apply_path.add_row_to_derived_state(&mut state, &row, &decode(&raw)?);
+            apply_path.add_row_to_derived_state(&mut state, &row, &copy_and_decode_cell(&raw)?);
             bytes += row.len() + raw.len();
         }
         Ok((state, bytes))
@@ -342,7 +346,7 @@ pub(super) fn checkpoint_deletion(region: Region) -> Change {
 pub(super) fn has_blob(stored: &Cell) -> bool {
     stored
         .value_data()
-        .any(|text| text.paged().is_some_and(|it| !it.extents.is_empty()))
+        .any(|text| text.as_paged().is_some_and(|it| !it.extents.is_empty()))
 }
 
 fn checkpoint_key(region: Region) -> Vec<u8> {

@@ -47,7 +47,7 @@ fn set(replica: &Replica, key: u64, len: usize, deadline: Deadline) {
 
 fn length_of(replica: &Replica, key: u64) -> Option<usize> {
     replica
-        .view(REGION, 0, |view| view.string_bytes(&key.to_be_bytes()))
+        .with_region_view(REGION, 0, |view| view.string_bytes(&key.to_be_bytes()))
         .unwrap()
         .map(|it| it.len())
 }
@@ -111,7 +111,7 @@ fn random_writes_survive_kills_between_checkpoints() {
                     replica = open(&store, turn);
                     assert_eq!(totals(&replica), before, "seed {seed}");
                     restored += usize::from(replica.row_cache.is_warming_up());
-                    while replica.pages.reclaim().unwrap() {}
+                    while replica.pages.delete_next_garbage_batch().unwrap() {}
                 }
             }
             assert_eq!(
@@ -134,7 +134,10 @@ fn startup_trusts_the_checkpoint_and_the_scrub_corrects_a_wrong_key_count() {
     let keys = |replica: &Replica| replica.regions.lock(REGION).key_counts().keys;
     let replica = open(&store, 2);
     assert_eq!(keys(&replica), 10);
-    replica.checkpoints().verify(REGION).unwrap();
+    replica
+        .checkpoints()
+        .verify_and_repair_region(REGION)
+        .unwrap();
     replica.committer.commit_pending();
     assert_eq!((keys(&replica), keys(&open(&store, 3))), (9, 9));
 }

@@ -106,7 +106,7 @@ impl LongWorkRegistry {
 
     /// Returns whether an operation on this many rows counts as long-running.
     #[inline]
-    pub(crate) fn is_long_running(&self, rows: usize) -> bool {
+    pub(crate) fn reaches_long_work_threshold(&self, rows: usize) -> bool {
         rows >= self.rows
     }
 
@@ -259,7 +259,7 @@ impl WorkMeter {
     ) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
         self.claim_memory(Growth::measure)?;
-        if registry.is_long_running(self.rows.get()) {
+        if registry.reaches_long_work_threshold(self.rows.get()) {
             return self.become_long_running(registry);
         }
         Ok(())

@@ -83,7 +83,7 @@ impl RegionAccess<'_> {
     ) -> Result<RegionAccess<'_>, Fault> {
         let keys = Arc::new(keys);
         let mut whole = regions.lock_unless_script_busy(region)?;
-        let mut state = whole.split_off(&keys);
+        let mut state = whole.split_off_for_reservation(&keys);
         state.fence = Some(ReservedKeys::Within(keys.clone()));
         whole.fence = Some(ReservedKeys::Around(keys.clone()));
         let mut held = regions

@@ -54,7 +54,7 @@ impl BlobStore {
 impl Blob {
     /// Returns the blob that backs `text`, if it belongs to `store`.
     pub(crate) fn backing_blob_of(text: &StringData, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
-        let LargeString::Open(source) = text.large()? else {
+        let LargeString::Open(source) = text.as_large()? else {
             return None;
         };
         let source: Arc<dyn Any + Send + Sync> = source.clone();
@@ -98,7 +98,7 @@ impl BlobTable {
 
     /// Increments the reference count of each blob that a stored cell refers to.
     pub(crate) fn add_references(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
-        let texts = stored.value_data().filter_map(StringData::paged);
+        let texts = stored.value_data().filter_map(StringData::as_paged);
         for extent in texts.flat_map(|paged| &paged.extents) {
             self.add_stored_blob_reference(extent.blob, extent.len, store);
         }
@@ -152,11 +152,12 @@ impl NewBlob {
     }
 
     /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
-    pub(crate) fn finish(self) -> Result<StringData, Fault> {
-        self.finish_blob().map(|blob| StringData::from_source(blob))
+    pub(crate) fn finish_as_value(self) -> Result<StringData, Fault> {
+        self.finish_as_blob()
+            .map(|blob| StringData::from_source(blob))
     }
 
-    pub(super) fn finish_blob(self) -> Result<Arc<Blob>, Fault> {
+    pub(super) fn finish_as_blob(self) -> Result<Arc<Blob>, Fault> {
         if self.written != self.blob.len {
             return Err(Fault::Store(
                 "a large value has an unexpected length".into(),

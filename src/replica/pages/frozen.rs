@@ -43,7 +43,7 @@ impl PagesSnapshot {
         min_streamed_bytes: usize,
     ) -> Result<(), Fault> {
         for text in cell.value_data_mut() {
-            if let Some(open) = text.paged().map(|paged| self.open_paged_value(paged)) {
+            if let Some(open) = text.as_paged().map(|paged| self.open_paged_value(paged)) {
                 *text = if open.len() < min_streamed_bytes {
                     load_without_memory_budget(&open)?.into()
                 } else {
@@ -87,11 +87,11 @@ impl PageSource for PagesSnapshot {
         Ok(layout::merge_pending(stored, pending))
     }
 
-    fn damage(&self) -> &Damage {
+    fn known_damage(&self) -> &Damage {
         &self.damage
     }
 
-    fn blobs(&self) -> BlobTable {
+    fn blob_table(&self) -> BlobTable {
         self.blobs.clone()
     }
 }

@@ -37,9 +37,9 @@ pub(super) trait PageSource {
     /// Returns the rows of `[from, to)` in ascending order.
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault>;
 
-    fn blobs(&self) -> BlobTable;
+    fn blob_table(&self) -> BlobTable;
 
-    fn damage(&self) -> &Damage;
+    fn known_damage(&self) -> &Damage;
 }
 
 /// Returns the row key of the page that contains `offset`.
@@ -84,7 +84,7 @@ fn page_or_sector_key(id: u64, offset: usize, position_in_page: u8) -> Bytes {
 }
 
 /// Returns the offset of a page or sector within its value.
-fn offset_of(key: &[u8]) -> Option<usize> {
+fn parse_offset_in_value(key: &[u8]) -> Option<usize> {
     let [page @ .., within] = *key.last_chunk::<5>()?;
     let sector = usize::from(within.saturating_sub(1));
     Some(u32::from_be_bytes(page) as usize * PAGE_BYTES + sector * SECTOR_BYTES)
@@ -96,7 +96,7 @@ pub(super) fn read(
     paged: &PagedString,
     range: Range<usize>,
 ) -> Result<Bytes, Fault> {
-    let rows = overlapping_rows(source, paged, &range)?;
+    let rows = read_pages_and_sectors_in(source, paged, &range)?;
     let covers = |(offset, bytes): &(usize, Bytes)| {
         *offset <= range.start && range.end <= offset + bytes.len()
     };
@@ -106,7 +106,7 @@ pub(super) fn read(
             let from = range.start.max(extent.offset);
             let to = range.end.min(extent.offset + extent.len);
             if from < to {
-                let blob = source.blobs().get(extent.blob)?;
+                let blob = source.blob_table().get(extent.blob)?;
                 let bytes = blob.read(from - extent.offset..to - extent.offset);
                 layers.push((from, bytes?));
             }
@@ -122,7 +122,7 @@ pub(super) fn read(
             paged.id
         );
         let part = DamagedPart::Value(paged.id);
-        return Err(source.damage().record_failed_read(part, what).into());
+        return Err(source.known_damage().record_failed_read(part, what).into());
     }
     let mut out = vec![0; range.len()];
     for (offset, bytes) in layers {
@@ -145,7 +145,7 @@ fn first_uncovered_offset(byte_ranges: &[(usize, Bytes)], start: usize) -> usize
 
 /// Returns the pages and sectors that may overlap `range`, with their offsets; later ones override earlier ones. Uses point
 /// lookups when there are few keys, because they are much cheaper than a range scan.
-fn overlapping_rows(
+fn read_pages_and_sectors_in(
     source: &impl PageSource,
     paged: &PagedString,
     range: &Range<usize>,
@@ -155,7 +155,7 @@ fn overlapping_rows(
     if paged.has_sectors && range.end > sector + SECTOR_BYTES {
         let to = next_row_key(&sector_key(id, range.end - 1));
         let rows = source.range(&page_key(id, range.start), &to)?;
-        let placed = |(key, bytes): (Bytes, Bytes)| Some((offset_of(&key)?, bytes));
+        let placed = |(key, bytes): (Bytes, Bytes)| Some((parse_offset_in_value(&key)?, bytes));
         return Ok(rows.into_iter().filter_map(placed).collect());
     }
     let top = paged

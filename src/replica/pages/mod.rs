@@ -106,13 +106,13 @@ impl LargeValueStore {
         &self.budget
     }
 
-    pub(super) fn damage(&self) -> &Damage {
+    pub(super) fn known_damage(&self) -> &Damage {
         &self.damage
     }
 
     /// Returns the parts of a stored value that are known to be damaged.
     pub(super) fn damaged_parts(&self, text: &StringData) -> Vec<DamagedPart> {
-        let Some(paged) = text.paged() else {
+        let Some(paged) = text.as_paged() else {
             return Vec::new();
         };
         let ids = paged.extents.iter().map(|it| it.blob).chain([paged.id]);
@@ -137,7 +137,10 @@ impl LargeValueStore {
     }
 
     /// Writes the blob for bytes that a command is about to store. Blocks.
-    pub(crate) fn prepare_blob(self: &Arc<Self>, bytes: Bytes) -> Result<PreparedBlob, Fault> {
+    pub(crate) fn write_blob_in_advance(
+        self: &Arc<Self>,
+        bytes: Bytes,
+    ) -> Result<PreparedBlob, Fault> {
         let blob = self.get_or_write_blob(&bytes.clone().into())?;
         self.prepared
             .lock()
@@ -148,11 +151,11 @@ impl LargeValueStore {
 
     /// Converts part of a new value for sending in a delta: into a blob, which peers fetch from disk, if it is large enough, and
     /// otherwise into bytes in memory. Returns `None` if no conversion is needed.
-    pub(super) fn prepare_value_for_peers(
+    pub(super) fn to_blob_or_inline_if_needed(
         &self,
         piece: &StringData,
     ) -> Result<Option<StringData>, Fault> {
-        match piece.large() {
+        match piece.as_large() {
             _ if piece.len() >= self.sizes.blob => Ok(Some(StringData::from_source(
                 self.get_or_write_blob(piece)?,
             ))),
@@ -169,7 +172,7 @@ impl LargeValueStore {
     /// Returns a snapshot handle for one value, which keeps only that value's blobs alive. The caller must hold the region's
     /// lock.
     pub(super) fn snapshot_value(&self, paged: &PagedString) -> Result<StringData, Fault> {
-        let (all, mut blobs) = (self.blobs(), BlobTable::default());
+        let (all, mut blobs) = (self.blob_table(), BlobTable::default());
         for extent in &paged.extents {
             blobs.add(all.get(extent.blob)?);
         }
@@ -191,14 +194,14 @@ impl LargeValueStore {
         Ok(Arc::new(PagesSnapshot {
             stored: Some(self.store.snapshot_keyspace(Space::Pages)?),
             pending,
-            blobs: self.blobs(),
+            blobs: self.blob_table(),
             damage: self.damage.clone(),
         }))
     }
 
     /// Updates the in-memory state for page changes that were submitted with `ticket`.
     #[inline]
-    pub(super) fn record_submitted(&self, changes: PageChanges, ticket: CommitTicket) {
+    pub(super) fn record_submitted_changes(&self, changes: PageChanges, ticket: CommitTicket) {
         if changes.is_empty() {
             return;
         }
@@ -243,7 +246,7 @@ impl LargeValueStore {
         for part in split_range(0..text.len(), self.sizes.part) {
             blob.write(&text.read(part)?)?;
         }
-        blob.finish_blob()
+        blob.finish_as_blob()
     }
 
     /// Returns the possibly uncommitted pages of a range. Call it before reading the store, so that a page committed in between
@@ -282,11 +285,11 @@ impl PageSource for LargeValueStore {
         Ok(layout::merge_pending(stored?, pending.iter()))
     }
 
-    fn damage(&self) -> &Damage {
+    fn known_damage(&self) -> &Damage {
         &self.damage
     }
 
-    fn blobs(&self) -> BlobTable {
+    fn blob_table(&self) -> BlobTable {
         self.blobs.lock().clone()
     }
 }

@@ -20,7 +20,7 @@ use crate::storage::{Change, Damage, Space};
 /// are removed later, in the background.
 const MAX_PAGES_REMOVED_INLINE: usize = 128;
 
-/// The page and blob changes of one batch. They take effect in [`LargeValueStore::record_submitted`].
+/// The page and blob changes of one batch. They take effect in [`LargeValueStore::record_submitted_changes`].
 #[derive(Default)]
 pub(in crate::replica) struct PageChanges {
     pub(super) rows: PageRows,
@@ -35,7 +35,7 @@ impl PageChanges {
         self.rows.is_empty() && self.adopted.is_empty() && self.released.is_empty()
     }
 
-    pub(crate) fn changes(&self) -> impl Iterator<Item = Change> {
+    pub(crate) fn to_store_changes(&self) -> impl Iterator<Item = Change> {
         self.rows.iter().map(|(key, value)| Change {
             space: Space::Pages,
             key: key.clone(),
@@ -45,7 +45,7 @@ impl PageChanges {
 
     /// Frees the pages and blobs of all values in a stored cell.
     pub(crate) fn free_pages_of_cell(&mut self, stored: &Cell) {
-        let all = stored.value_data().filter_map(StringData::paged);
+        let all = stored.value_data().filter_map(StringData::as_paged);
         all.for_each(|paged| self.free(paged));
     }
 
@@ -75,7 +75,8 @@ impl LargeValueStore {
     /// Returns whether a cell has a large value, which [`LargeValueStore::move_large_values_to_pages`] must process.
     #[inline]
     pub(in crate::replica) fn needs_paging(&self, cell: &Cell) -> bool {
-        let is_large = |text: &StringData| text.large().is_some() || text.len() > self.sizes.paged;
+        let is_large =
+            |text: &StringData| text.as_large().is_some() || text.len() > self.sizes.paged;
         cell.value_data().any(is_large)
     }
 
@@ -96,9 +97,9 @@ impl LargeValueStore {
         for (dot, text) in Arc::make_mut(cell).dots_and_value_data_mut() {
             if let Some(kept) = stored
                 .value_data_of(dot)
-                .filter(|kept| kept.paged().is_some())
+                .filter(|kept| kept.as_paged().is_some())
             {
-                if !text.is_inline_or_snapshot() || self.damaged_parts(kept).is_empty() {
+                if !text.is_directly_readable() || self.damaged_parts(kept).is_empty() {
                     *text = kept.clone();
                     continue;
                 }
@@ -106,7 +107,7 @@ impl LargeValueStore {
                 going.push(dot);
             }
             let mut paged = PagedString::new(self.new_id());
-            match (text.large(), may_be_paged(row)) {
+            match (text.as_large(), may_be_paged(row)) {
                 (None, false) => continue,
                 (None, true) if text.len() <= self.sizes.paged => continue,
                 (None | Some(LargeString::Open(_)), true) => writer.write(&mut paged, 0, text)?,
@@ -129,7 +130,7 @@ impl LargeValueStore {
         let gone = going
             .into_iter()
             .filter_map(|dot| stored.value_data_of(dot));
-        gone.filter_map(StringData::paged)
+        gone.filter_map(StringData::as_paged)
             .for_each(|paged| changes.free(paged));
         Ok(())
     }
@@ -142,7 +143,7 @@ impl PageWriter<'_> {
         base: Option<&StringData>,
         patch: &Patch,
     ) -> Result<(), Fault> {
-        match base.map(|base| (base, base.paged())) {
+        match base.map(|base| (base, base.as_paged())) {
             Some((_, Some(base))) => *paged = base.clone(),
             Some((whole, None)) => self.write(paged, 0, whole)?,
             None => {}
@@ -249,12 +250,12 @@ impl PageSource for PageWriter<'_> {
         Ok(layout::merge_pending(self.pages.range(from, to)?, own))
     }
 
-    fn damage(&self) -> &Damage {
-        self.pages.damage()
+    fn known_damage(&self) -> &Damage {
+        self.pages.known_damage()
     }
 
-    fn blobs(&self) -> BlobTable {
-        let mut blobs = self.pages.blobs();
+    fn blob_table(&self) -> BlobTable {
+        let mut blobs = self.pages.blob_table();
         let adopted = self.changes.adopted.iter().cloned();
         adopted.for_each(|blob| blobs.add(blob));
         blobs

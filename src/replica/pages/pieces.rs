@@ -17,9 +17,9 @@ impl LargeValueStore {
     ) -> Result<Vec<StringData>, Fault> {
         for delta in &mut *deltas {
             replace_value_data(delta, |row, piece| {
-                let is_large = piece.large().is_some() || piece.len() > self.sizes.paged;
+                let is_large = piece.as_large().is_some() || piece.len() > self.sizes.paged;
                 if is_large && may_be_paged(row) {
-                    self.prepare_value_for_peers(piece)
+                    self.to_blob_or_inline_if_needed(piece)
                 } else {
                     Ok(None)
                 }
@@ -36,7 +36,7 @@ impl LargeValueStore {
     }
 
     /// Takes a reference to each blob in an intent's payload, and returns the payload with blobs replaced by ids, for storing.
-    pub(in crate::replica) fn retain_intent_blobs(
+    pub(in crate::replica) fn pin_blobs_and_replace_with_ids(
         &self,
         pieces: &[StringData],
     ) -> Result<Vec<StringData>, Fault> {
@@ -45,7 +45,7 @@ impl LargeValueStore {
                 self.blobs.lock().add(blob.clone());
                 Ok(value_placeholder(blob.id, blob.len))
             }
-            None if piece.large().is_none() => Ok(piece.clone()),
+            None if piece.as_large().is_none() => Ok(piece.clone()),
             None => Err(Fault::Store(
                 "the data of a pending transaction (intent) is missing".into(),
             )),
@@ -58,7 +58,7 @@ impl LargeValueStore {
     pub(in crate::replica) fn open_intent_blobs(&self, pieces: &mut [StringData]) {
         let mut blobs = self.blobs.lock();
         for piece in pieces {
-            if let Some(LargeString::Lent(named)) = piece.large() {
+            if let Some(LargeString::Lent(named)) = piece.as_large() {
                 let blob =
                     blobs.add_stored_blob_reference(named.number, named.len, &self.blob_store);
                 *piece = StringData::from_source(blob);

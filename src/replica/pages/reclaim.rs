@@ -49,7 +49,7 @@ impl DeletedLargeValues {
 
 impl LargeValueStore {
     /// Counts the blob references of a row during the startup scan.
-    pub(in crate::replica) fn count_blob_references(&self, stored: &Cell) {
+    pub(in crate::replica) fn add_blob_references(&self, stored: &Cell) {
         self.blobs.lock().add_references(stored, &self.blob_store);
     }
 
@@ -57,7 +57,7 @@ impl LargeValueStore {
     ///
     /// # Errors
     /// Fails if a row refers to a missing blob.
-    pub(in crate::replica) fn find_garbage(&self) -> Result<(), StoreError> {
+    pub(in crate::replica) fn queue_garbage_at_startup(&self) -> Result<(), StoreError> {
         let listed = self.blob_store.files.list()?;
         let mut unused: BTreeSet<u64> = listed.into_iter().collect();
         if let Some(lost) = self.blobs.lock().ids().find(|id| !unused.remove(id)) {
@@ -86,7 +86,7 @@ impl LargeValueStore {
     }
 
     /// Deletes unused blobs and one batch of the pages of deleted values. Returns whether more pages remain. Blocks.
-    pub(crate) fn reclaim(&self) -> Result<bool, Fault> {
+    pub(crate) fn delete_next_garbage_batch(&self) -> Result<bool, Fault> {
         let committed = self.committer.committed();
         self.pending.lock().drop_committed(committed);
         let is_due = |(ticket, _): &(CommitTicket, _)| *ticket <= committed;

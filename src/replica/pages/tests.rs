@@ -69,12 +69,12 @@ fn write(replica: &Replica, offset: usize, bytes: Bytes) -> Delta {
 
 fn get(replica: &Replica) -> Option<Bytes> {
     replica
-        .view(REGION, 0, |view| view.string_bytes(KEY))
+        .with_region_view(REGION, 0, |view| view.string_bytes(KEY))
         .unwrap()
 }
 
 fn opened(replica: &Replica) -> StringData {
-    let open = replica.view(REGION, 0, |view| {
+    let open = replica.with_region_view(REGION, 0, |view| {
         let text = view.string(KEY)?.unwrap_or_default();
         view.open_snapshot_of(&text)
     });
@@ -84,8 +84,9 @@ fn opened(replica: &Replica) -> StringData {
 /// Reclaims all garbage, and returns the numbers of remaining page rows and blobs.
 fn left_over(replica: &Replica) -> (usize, usize) {
     replica.committer().commit_pending();
-    while replica.reclaimer().reclaim_space().unwrap() || replica.committer().commit_pending() > 0 {
-    }
+    while replica.reclaimer().reclaim_next_space_batch().unwrap()
+        || replica.committer().commit_pending() > 0
+    {}
     let rows = replica.store().range(Space::Pages, b"", b"", usize::MAX);
     (
         rows.unwrap().len(),
@@ -158,7 +159,9 @@ fn perform(replica: &Replica, model: &mut Vec<u8>, deed: &Deed, salt: usize) -> 
         Deed::Write(ref writes) => writes
             .iter()
             .try_for_each(|(offset, len)| write_into(draft, model, *offset, *len)),
-        Deed::Expire => draft.expire(KEY, Deadline::At(u64::MAX / 2)).map(drop),
+        Deed::Expire => draft
+            .set_deadline(KEY, Deadline::At(u64::MAX / 2))
+            .map(drop),
         Deed::Delete => {
             model.clear();
             draft.remove(KEY).map(drop)
@@ -188,9 +191,9 @@ proptest! {
             }
             for replica in [&replica, &peer] {
                 prop_assert!(get(replica).unwrap_or_default() == model, "after {deed:?}");
-                let part = replica.view(REGION, 0, |view| {
+                let part = replica.with_region_view(REGION, 0, |view| {
                     let text = view.string(KEY)?.unwrap_or_default();
-                    view.read_text(&text, from..from + len)
+                    view.read_string_range(&text, from..from + len)
                 });
                 prop_assert!(part.unwrap() == model[from.min(model.len())..(from + len).min(model.len())]);
             }
@@ -249,7 +252,7 @@ fn concurrent_patches_become_siblings_with_complete_values() {
         .apply(&Delta::of_row(REGION, row, answer.change), 0, false)
         .unwrap();
     let image = other
-        .view(REGION, 0, |view| view.visible_values(KEY))
+        .with_region_view(REGION, 0, |view| view.visible_values(KEY))
         .unwrap()
         .unwrap();
     let mut found = [image.winner.0, image.siblings[0].0.clone()];
@@ -298,7 +301,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
     let fill = |replica: &Replica| {
         set(replica, noise(BLOB, 0));
         run(replica, |draft| {
-            draft.prepare_write(b"h", Kind::Hash)?;
+            draft.open_key_for_write(b"h", Kind::Hash)?;
             (0..9u8).try_for_each(|field| {
                 draft
                     .put_element(b"h", Kind::Hash, &[field], noise(2_000, 0), FOR_EVER)
@@ -306,7 +309,7 @@ fn flush_delete_and_region_drop_free_pages_and_blobs() {
             })
         });
         assert_eq!(left_over(replica), (9, 1));
-        let field = replica.view(REGION, 0, |view| {
+        let field = replica.with_region_view(REGION, 0, |view| {
             let held = view.open_collection(b"h", Kind::Hash)?.unwrap();
             view.element(b"h", held, &[3])
         });

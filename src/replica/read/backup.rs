@@ -39,7 +39,7 @@ impl RowReader<'_> {
         let seen = self.regions.read(region, |state| {
             backup_cell.dots().all(|dot| state.clock.contains(dot))
         });
-        Ok(seen && self.cell(region, row)?.versions().is_empty())
+        Ok(seen && self.read_cell(region, row)?.versions().is_empty())
     }
 
     /// Returns a point-in-time copy of a region, or `None` if the region has no history. Blocks to commit pending writes. The
@@ -54,7 +54,7 @@ impl RowReader<'_> {
             clear: state.clear.clone(),
             branches: Vec::new(),
         };
-        let rows = self.copy_rows(region, &state, self.pages.size_thresholds().blob)?;
+        let rows = self.snapshot_visible_rows(region, &state, self.pages.size_thresholds().blob)?;
         Ok(Some(RegionCopy { known, rows }))
     }
 
@@ -73,7 +73,7 @@ impl RowReader<'_> {
             // `take_dirty_keys` returns the same error.
             let _ = tracker.take_dirty_keys(region);
         }
-        let copy = || self.copy_rows(region, &state, usize::MAX);
+        let copy = || self.snapshot_visible_rows(region, &state, usize::MAX);
         Ok(Some([copy()?, copy()?]))
     }
 
@@ -98,7 +98,7 @@ impl RowReader<'_> {
         Ok(Some(state))
     }
 
-    fn copy_rows(
+    fn snapshot_visible_rows(
         &self,
         region: Region,
         state: &RegionState,

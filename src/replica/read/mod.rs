@@ -53,7 +53,7 @@ impl Replica {
 impl<'a> RowReader<'a> {
     /// Returns the rows of a region whose lock the caller holds.
     #[inline]
-    pub(super) fn rows(&self, state: &'a RegionState) -> RegionRows<'a> {
+    pub(super) fn locked_region_rows(&self, state: &'a RegionState) -> RegionRows<'a> {
         let sources = (self.row_cache, self.store, &**self.pages);
         RegionRows::new(sources, state, self.long_work)
     }
@@ -66,7 +66,10 @@ impl<'a> RowReader<'a> {
     ) -> Result<Option<Clock>, Fault> {
         if !RowKey::is_head(row)
             && let Some(head) = RowKey::head_of(row)
-            && let Some(hides) = self.rows(state).read_row(&head)?.tombstoned_dots()
+            && let Some(hides) = self
+                .locked_region_rows(state)
+                .read_row(&head)?
+                .tombstoned_dots()
         {
             let mut hides = hides.into_owned();
             state.clear.iter().for_each(|clear| hides.join(clear));
@@ -76,13 +79,13 @@ impl<'a> RowReader<'a> {
     }
 
     /// Returns the local versions of a row.
-    pub fn cell(&self, region: Region, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+    pub fn read_cell(&self, region: Region, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let keys = || KeySet::of_row(row);
         let Some(state) = self.regions.lock_existing_for_keys(region, &keys)? else {
             return Ok(Arc::default());
         };
-        self.intake.check_tombstone_stored(&state)?;
-        self.rows(&state).read_row(row)
+        self.intake.check_range_tombstone_not_lost(&state)?;
+        self.locked_region_rows(&state).read_row(row)
     }
 }
 

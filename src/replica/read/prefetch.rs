@@ -21,7 +21,11 @@ use crate::ring::slot::Token;
 
 impl RowReader<'_> {
     /// Prefetches the cached rows and Merkle leaves of keys that a command is about to use.
-    pub(crate) fn prefetch<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub(crate) fn prefetch_keys_for_write<'k>(
+        &self,
+        db: Db,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) {
         let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
             let some: SmallVec<[_; PREFETCH_BATCH_ROWS]> =
@@ -29,23 +33,31 @@ impl RowReader<'_> {
             if some.is_empty() {
                 return;
             }
-            self.prefetch_keys(db, &some, true);
+            self.prefetch_keys_with_tokens(db, &some, true);
         }
     }
 
-    /// Like [`RowReader::prefetch`], for keys whose tokens are known. If `is_write` is set, also prefetches the Merkle leaves that
+    /// Like [`RowReader::prefetch_keys_for_write`], for keys whose tokens are known. If `is_write` is set, also prefetches the Merkle leaves that
     /// writing the keys will update.
-    pub(crate) fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], is_write: bool) {
+    pub(crate) fn prefetch_keys_with_tokens(
+        &self,
+        db: Db,
+        keys: &[(Token, &[u8])],
+        is_write: bool,
+    ) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(PREFETCH_BATCH_ROWS) {
             let stats = self.row_cache.access_stats();
-            let entries = some.iter().map(|(_, key)| stats.prefetch(db, key));
+            let entries = some
+                .iter()
+                .map(|(_, key)| stats.prefetch_last_access_slot(db, key));
             black_box(entries.fold(0, |seen, entry| seen ^ entry));
-            self.row_cache.prefetch(some.iter().map(|(token, key)| {
-                row.clear();
-                RowKey::put_head_with_token(db, *token, key, &mut row);
-                self.row_cache.hash(&row)
-            }));
+            self.row_cache
+                .prefetch_heads_into_cpu_cache(some.iter().map(|(token, key)| {
+                    row.clear();
+                    RowKey::put_head_with_token(db, *token, key, &mut row);
+                    self.row_cache.hash(&row)
+                }));
             if is_write {
                 self.prefetch_merkle_leaves(some.iter().map(|(token, _)| (db, *token)));
             }
@@ -58,7 +70,7 @@ impl RowReader<'_> {
         let hashes = rows
             .clone()
             .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::collection_prefix(row)?)));
-        self.row_cache.prefetch(hashes);
+        self.row_cache.prefetch_heads_into_cpu_cache(hashes);
         self.prefetch_merkle_leaves(
             rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))),
         );

@@ -14,19 +14,19 @@ use crate::replica::region::RegionState;
 impl RowReader<'_> {
     /// Prepares `versions` for sending to a peer, by replacing each reference to locally stored pages with the value's bytes or a
     /// read handle. The caller must hold the region's lock.
-    pub(in crate::replica) fn prepare_versions_for_peer(
+    pub(in crate::replica) fn resolve_page_refs_in_versions(
         &self,
         state: &RegionState,
         versions: &mut [Version],
     ) -> Result<(), Fault> {
         let mut texts = value_data_by_dot(versions).map(|(_, text)| text);
-        texts.try_for_each(|text| self.prepare_value_for_peer(state, text))
+        texts.try_for_each(|text| self.resolve_page_ref_in_value(state, text))
     }
 
     /// Prepares rows for sending to a peer, by replacing references to locally stored pages with the bytes or a read handle. Such
     /// rows are read again, because they were read without the region's lock and their pages may have changed. This is safe,
     /// since anti-entropy may send a row that is newer than its clock snapshot. Blocks the thread.
-    pub(in crate::replica) fn prepare_rows_for_peer(
+    pub(in crate::replica) fn resolve_page_refs_in_rows(
         &self,
         region: Region,
         rows: &mut LeafRows,
@@ -41,20 +41,24 @@ impl RowReader<'_> {
         let Some(state) = self.lock_region_and_commit_pending(region)? else {
             return Ok(Cell::default());
         };
-        let mut versions = self.rows(&state).read_row(row)?.versions().to_vec();
-        self.prepare_versions_for_peer(&state, &mut versions)?;
+        let mut versions = self
+            .locked_region_rows(&state)
+            .read_row(row)?
+            .versions()
+            .to_vec();
+        self.resolve_page_refs_in_versions(&state, &mut versions)?;
         Ok(Cell::from_versions(versions))
     }
 
-    fn prepare_value_for_peer(
+    fn resolve_page_ref_in_value(
         &self,
         state: &RegionState,
         text: &mut StringData,
     ) -> Result<(), Fault> {
-        if text.paged().is_some() {
-            let mut rows = self.rows(state);
+        if text.as_paged().is_some() {
+            let mut rows = self.locked_region_rows(state);
             *text = if text.len() < self.pages.size_thresholds().blob {
-                rows.load_text(text)?.into()
+                rows.load_whole_string(text)?.into()
             } else {
                 rows.open_snapshot_of(text)?
             };

@@ -10,7 +10,7 @@ use crate::base::id::Region;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
 use crate::model::{Fault, RowKey};
-use crate::replica::cache::row_cache::decode;
+use crate::replica::cache::row_cache::copy_and_decode_cell;
 use crate::storage::Space;
 
 impl RowReader<'_> {
@@ -97,7 +97,7 @@ impl TombstoneFilter {
         raw: &[u8],
         range_tombstone: Option<&Clock>,
     ) -> Result<Option<Cell>, Fault> {
-        let mut cell = decode(raw)?;
+        let mut cell = copy_and_decode_cell(raw)?;
         cell.retain(|version| !range_tombstone.is_some_and(|it| it.contains(version.dot)));
         Ok((!cell.has_nothing_to_store() && self.retain_visible(row, &mut cell)).then_some(cell))
     }

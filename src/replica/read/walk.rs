@@ -11,7 +11,7 @@ use crate::base::kind::Kind;
 use crate::causality::{Cell, Clock};
 use crate::model::key_reader::kind_of_head;
 use crate::model::{Fault, RowKey, RowSource};
-use crate::replica::cache::row_cache::{decode, without_tombstoned_versions};
+use crate::replica::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
 use crate::replica::expiry_index::head_deadline;
 use crate::replica::region::{RegionState, token_span, tokens_of_leaf};
 use crate::ring::slot::Token;
@@ -156,13 +156,19 @@ impl RowReader<'_> {
         let mut from = Some(bound(tokens.start.max(start)));
         let end = bound(tokens.end.min(start + width));
         while let Some(first) = from.take() {
-            from = self.walk_until_large_key(region, locked_state, &first, &end, &mut each)?;
+            from = self.walk_heads_until_big_collection(
+                region,
+                locked_state,
+                &first,
+                &end,
+                &mut each,
+            )?;
         }
         Ok(())
     }
 
     /// Walks head rows until it meets a key with many rows; returns the row key to resume at.
-    fn walk_until_large_key(
+    fn walk_heads_until_big_collection(
         &self,
         region: Region,
         locked_state: Option<&RegionState>,
@@ -176,7 +182,7 @@ impl RowReader<'_> {
                 let Some(state) = self.regions.lock_existing(region) else {
                     return Ok(None);
                 };
-                self.intake.check_tombstone_stored(&state)?;
+                self.intake.check_range_tombstone_not_lost(&state)?;
                 state.clear.clone()
             }
         };
@@ -215,13 +221,13 @@ impl RowReader<'_> {
         let row = Bytes::copy_from_slice(row);
         let parts = RowKey::decode(row.clone())
             .map_err(|error| Fault::Store(format!("invalid row key: {error}")))?;
-        let cell = Arc::new(decode(raw)?);
+        let cell = Arc::new(copy_and_decode_cell(raw)?);
         match (range_tombstone, cell.summary()) {
             // The stored key summary may still count elements that the range tombstone hides, so use the normal read path
             // instead.
             (Some(_), Some(_)) => match locked_state {
-                Some(state) => Ok((parts, self.rows(state).read_row(&row)?)),
-                None => Ok((parts, self.cell(region, &row)?)),
+                Some(state) => Ok((parts, self.locked_region_rows(state).read_row(&row)?)),
+                None => Ok((parts, self.read_cell(region, &row)?)),
             },
             (range_tombstone, _) => Ok((parts, without_tombstoned_versions(cell, range_tombstone))),
         }

@@ -95,7 +95,12 @@ impl Reclaimer<'_> {
         let rows = self.reader.stored_row_keys(region)?;
         let mut pages = PageChanges::default();
         for row in rows.iter().filter(|it| state.has_pages && may_be_paged(it)) {
-            pages.free_pages_of_cell(&*self.reader.rows(&state).read_including_tombstoned(row)?);
+            pages.free_pages_of_cell(
+                &*self
+                    .reader
+                    .locked_region_rows(&state)
+                    .read_including_tombstoned(row)?,
+            );
         }
         let after = state.state_after_drop();
         enforce!(
@@ -103,19 +108,19 @@ impl Reclaimer<'_> {
             "{region} dropped its rows but kept its clock"
         );
         enforce!(
-            after.dot(after.counter) == state.dot(state.counter),
+            after.own_actor_dot(after.counter) == state.own_actor_dot(state.counter),
             "{region} lost its write counter when its rows were dropped, and could reuse version numbers"
         );
         let record = after.to_store_change(region);
         let removed = rows
             .iter()
             .map(|row| Change::remove(Space::Data, row.clone()))
-            .chain(pages.changes());
+            .chain(pages.to_store_changes());
         let ticket = self.intake.submit(
             removed.chain([record, checkpoint::checkpoint_deletion(region)]),
             &discard_dots_log_entry(region),
         )?;
-        self.pages.record_submitted(pages, ticket);
+        self.pages.record_submitted_changes(pages, ticket);
         *state = after;
         state.last = ticket;
         // Cache the rows as blank instead of evicting them: a miss would find them in the store

@@ -67,7 +67,11 @@ impl Reclaimer<'_> {
             if is_enough(&due, visited) {
                 break;
             }
-            let from = self.regions.lock(region).expiry_index.begin_leaf_scan(leaf);
+            let from = self
+                .regions
+                .lock(region)
+                .expiry_index
+                .begin_or_resume_leaf_scan(leaf);
             // Commit pending writes first. The scan reads only the store, so it would miss an uncommitted key whose entry was
             // dropped from the expiry index.
             self.committer.commit_pending();

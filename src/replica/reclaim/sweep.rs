@@ -13,7 +13,7 @@ use crate::causality::{Cell, Clock, Dot, KindSummary};
 use crate::model::key_reader::{PAGE_ROWS, kind_of_head};
 use crate::model::row::next_row_key;
 use crate::model::{Fault, KeyReader, RowKey, RowSource};
-use crate::replica::cache::row_cache::decode;
+use crate::replica::cache::row_cache::copy_and_decode_cell;
 use crate::replica::read::row_bounds;
 use crate::replica::region::RegionState;
 use crate::replica::{AcceptedWrites, view_of};
@@ -66,8 +66,8 @@ impl Reclaimer<'_> {
             }
             if self.has_expired_fields(region, &key, now)? {
                 let state = self.regions.lock_unless_script_busy(region)?;
-                self.intake.check_tombstone_stored(&state)?;
-                let mut rows = self.reader.rows(&state);
+                self.intake.check_range_tombstone_not_lost(&state)?;
+                let mut rows = self.reader.locked_region_rows(&state);
                 let mut view = view_of(&mut rows, self.sealer, region.db, now);
                 let fields = view.expired_fields(&key, Kind::Hash, PAGE_ROWS as u64)?;
                 field_count += fields.len();
@@ -84,7 +84,7 @@ impl Reclaimer<'_> {
             return Ok(false);
         };
         let head = RowKey::head(region.db, key);
-        let mut rows = self.reader.rows(&state);
+        let mut rows = self.reader.locked_region_rows(&state);
         let before = rows.read_row(&head)?;
         let from = RowKey::element(&head, RowTag::HASH_ENDS, b"");
         let to = RowKey::tag_upper_bound(&head, RowTag::HASH_ENDS);
@@ -140,7 +140,7 @@ impl Reclaimer<'_> {
             return Ok(None);
         };
         for (row, raw) in &page.rows {
-            let cell = decode(raw)?;
+            let cell = copy_and_decode_cell(raw)?;
             let doubtful = cell.summary().is_some_and(|it| it.under != state.under);
             if doubtful || cell.dots().any(|dot| clear.contains(dot)) {
                 self.purge_row(&mut state, region, row, &clear)?;
@@ -174,7 +174,7 @@ impl Reclaimer<'_> {
         };
         // Keys deleted by the region's range tombstone need no further cleanup.
         let left = |head: &&Bytes| {
-            let cell = self.reader.rows(&state).read_row(head);
+            let cell = self.reader.locked_region_rows(&state).read_row(head);
             cell.map_or(true, |cell| cell.needs_collection_cleanup())
         };
         let ended: BTreeSet<Bytes> = state.ended.iter().filter(left).cloned().collect();
@@ -202,13 +202,17 @@ impl Reclaimer<'_> {
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(None);
         };
-        let cell = self.reader.rows(&state).read_row(head)?;
+        let cell = self.reader.locked_region_rows(&state).read_row(head)?;
         let Some(hidden) = cell.unpurged_deleted_dots().cloned() else {
             return Ok(None);
         };
         for (row, raw) in &page.rows {
             let is_kept = RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag == RowTag::SEEN);
-            if !is_kept && decode(raw)?.dots().any(|dot| hidden.contains(dot)) {
+            if !is_kept
+                && copy_and_decode_cell(raw)?
+                    .dots()
+                    .any(|dot| hidden.contains(dot))
+            {
                 self.purge_row(&mut state, region, row, &hidden)?;
             }
         }
@@ -223,7 +227,7 @@ impl Reclaimer<'_> {
     ) -> Result<Option<Clock>, Fault> {
         Ok(self
             .reader
-            .cell(region, head)?
+            .read_cell(region, head)?
             .unpurged_deleted_dots()
             .cloned())
     }
@@ -240,7 +244,7 @@ impl Reclaimer<'_> {
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
         };
-        let before = self.reader.rows(&state).read_row(head)?;
+        let before = self.reader.locked_region_rows(&state).read_row(head)?;
         let summary = before
             .summary()
             .filter(|it| it.hidden.as_ref() == Some(tombstoned_dots));
@@ -259,7 +263,7 @@ impl Reclaimer<'_> {
         region: Region,
         head: &Bytes,
     ) -> Result<Vec<(Dot, Clock)>, Fault> {
-        let cell = self.reader.cell(region, head)?;
+        let cell = self.reader.read_cell(region, head)?;
         let is_purged = cell.unpurged_deleted_dots().is_none();
         let removable = cell.range_tombstones().filter(|_| is_purged);
         Ok(removable.map(|(dot, clock)| (dot, clock.clone())).collect())
@@ -282,9 +286,9 @@ impl Reclaimer<'_> {
         if RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
             return self.purge_index_row(state, row, tombstoned_dots);
         }
-        let cell = self.reader.rows(state).read_row(row)?;
+        let cell = self.reader.locked_region_rows(state).read_row(row)?;
         self.apply_path
-            .rewrite_row(state, region, row.clone(), (cell.clone(), cell))
+            .rewrite_row_locally(state, region, row.clone(), (cell.clone(), cell))
     }
 
     /// Stores an index row without the versions in `tombstoned_dots`. Index rows are local to this replica.
@@ -294,7 +298,7 @@ impl Reclaimer<'_> {
         row: &Bytes,
         tombstoned_dots: &Clock,
     ) -> Result<(), Fault> {
-        let mut cell = Cell::clone(&*self.reader.rows(state).read_row(row)?);
+        let mut cell = Cell::clone(&*self.reader.locked_region_rows(state).read_row(row)?);
         cell.retain(|version| !tombstoned_dots.contains(version.dot));
         self.apply_path
             .store_rows(state, [(row.clone(), Arc::new(cell))])
@@ -309,7 +313,7 @@ impl Reclaimer<'_> {
         region: Region,
         head: &Bytes,
     ) -> Result<bool, Fault> {
-        let cell = self.reader.cell(region, head)?;
+        let cell = self.reader.read_cell(region, head)?;
         Ok(matches!(cell.summary(), Some(it) if it.remembers && it.hidden.is_none()))
     }
 }

@@ -30,9 +30,9 @@ impl Reclaimer<'_> {
     }
 
     /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.
-    pub(crate) fn reclaim_space(&self) -> Result<bool, Fault> {
+    pub(crate) fn reclaim_next_space_batch(&self) -> Result<bool, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
-        if self.pages.reclaim()? {
+        if self.pages.delete_next_garbage_batch()? {
             return Ok(true);
         }
         // Move values into pages only while the disk is healthy and not full, because a move temporarily doubles the value's disk
@@ -43,10 +43,10 @@ impl Reclaimer<'_> {
             return Ok(false);
         };
         let mut state = self.regions.lock(region);
-        let cell = self.reader.rows(&state).read_row(&row)?;
+        let cell = self.reader.locked_region_rows(&state).read_row(&row)?;
         if self.pages.needs_paging(&cell) {
             self.apply_path
-                .rewrite_row(&mut state, region, row, (cell.clone(), cell))?;
+                .rewrite_row_locally(&mut state, region, row, (cell.clone(), cell))?;
         }
         Ok(true)
     }

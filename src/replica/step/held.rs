@@ -84,7 +84,9 @@ impl<'a> HeldRegions<'a> {
             self.contended.get_or_insert(region);
             return Err(Fault::Stopped);
         };
-        self.evaluator.intake.check_tombstone_stored(&state)?;
+        self.evaluator
+            .intake
+            .check_range_tombstone_not_lost(&state)?;
         self.states.insert(region, state);
         self.entered.push(region);
         Ok(())
@@ -100,7 +102,7 @@ impl<'a> HeldRegions<'a> {
             // restarts, and gets the same error then.
             return in_order.then(|| regions.acquire_access(region, self.demand).ok())?;
         }
-        let mut state = regions.try_lock_additional(region, keys, in_order)?;
+        let mut state = regions.try_lock_while_holding_others(region, keys, in_order)?;
         let when_long = length == ExpectedDuration::Unknown;
         state.effort.allow_interrupts(when_long, false);
         Some(RegionAccess::Locked(state))
@@ -133,7 +135,7 @@ impl<'a> HeldRegions<'a> {
         self.effort.add_processed_rows(rows, long_work)?;
         let share =
             self.effort.processed_rows() / self.entered.len().clamp(1, MAX_RESERVED_REGIONS);
-        while long_work.is_long_running(share)
+        while long_work.reaches_long_work_threshold(share)
             && let Some(region) = self.entered.get(self.noted)
             && let Some(state) = self.states.get(region)
         {
@@ -147,7 +149,7 @@ impl<'a> HeldRegions<'a> {
 
     /// Locks all regions of a database. Returns false in a cluster: there a step unlocks its regions before it commits, so other
     /// commands could add keys.
-    fn hold_database(&mut self, db: Db) -> Result<bool, Fault> {
+    fn try_lock_whole_database(&mut self, db: Db) -> Result<bool, Fault> {
         if self.used.is_some() {
             return Ok(false);
         }
@@ -192,7 +194,7 @@ impl<'a> HeldRegions<'a> {
         self.states.get(&region).ok_or(Fault::Stopped)
     }
 
-    fn region_rows_for(&mut self, row: &[u8]) -> Result<RegionRows<'_>, Fault> {
+    fn rows_of_region_containing(&mut self, row: &[u8]) -> Result<RegionRows<'_>, Fault> {
         let evaluator = self.evaluator;
         let region = RowKey::region_of(row, evaluator.partitions)
             .filter(|it| evaluator.regions.is_valid_region(*it));
@@ -204,49 +206,57 @@ impl<'a> HeldRegions<'a> {
         {
             used.push(key);
         }
-        Ok(evaluator.reader.rows(self.region_access(region)?))
+        Ok(evaluator
+            .reader
+            .locked_region_rows(self.region_access(region)?))
     }
 }
 
 impl RowSource for HeldRegions<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.add_processed_rows(1)?;
-        self.region_rows_for(row)?.read_row(row)
+        self.rows_of_region_containing(row)?.read_row(row)
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.region_rows_for(from)?.range(from, to, limit)?;
+        let page = self
+            .rows_of_region_containing(from)?
+            .range(from, to, limit)?;
         self.add_processed_rows(page.0.len()).map(|()| page)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.region_rows_for(from)?.range_back(from, to, limit)?;
+        let page = self
+            .rows_of_region_containing(from)?
+            .range_back(from, to, limit)?;
         self.add_processed_rows(page.0.len()).map(|()| page)
     }
 
-    fn cached_end_row(
+    fn first_or_last_row_if_cached(
         &mut self,
         row_prefix: &[u8],
         from_end: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.region_rows_for(row_prefix)?
-            .cached_end_row(row_prefix, from_end)
+        self.rows_of_region_containing(row_prefix)?
+            .first_or_last_row_if_cached(row_prefix, from_end)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        self.region_rows_for(row)?.rank(row)
+        self.rows_of_region_containing(row)?.rank(row)
     }
 
     fn at_rank(&mut self, row_prefix: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.region_rows_for(row_prefix)?.at_rank(row_prefix, rank)
+        self.rows_of_region_containing(row_prefix)?
+            .at_rank(row_prefix, rank)
     }
 
     fn iter_rows(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
-        self.region_rows_for(from)?.iter_rows(from, to)
+        self.rows_of_region_containing(from)?.iter_rows(from, to)
     }
 
     fn iter_rows_back(&mut self, from: &Bytes, to: &Bytes) -> Result<KeyedCellIter, Fault> {
-        self.region_rows_for(from)?.iter_rows_back(from, to)
+        self.rows_of_region_containing(from)?
+            .iter_rows_back(from, to)
     }
 
     fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
@@ -254,7 +264,7 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.pages.read(paged, range)
     }
 
-    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
+    fn open_pages_snapshot(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
         self.evaluator.pages.snapshot_value(paged)
     }
 
@@ -262,11 +272,11 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.pages.size_thresholds()
     }
 
-    fn budget(&self) -> Option<Arc<Budget>> {
+    fn memory_budget(&self) -> Option<Arc<Budget>> {
         Some(self.evaluator.pages.memory_budget().clone())
     }
 
-    fn clock(&self, head: &[u8]) -> Clock {
+    fn region_clock(&self, head: &[u8]) -> Clock {
         let region = RowKey::region_of(head, self.evaluator.partitions);
         let state = region.and_then(|region| self.states.get(&region));
         state.map(|state| state.clock.clone()).unwrap_or_default()
@@ -281,7 +291,7 @@ impl RowSource for HeldRegions<'_> {
 
     fn list_keys(&mut self, request: &PageRequest, now: u64) -> Result<Option<KeyPage>, Fault> {
         let (evaluator, filter) = (self.evaluator, &request.filter);
-        if !self.hold_database(filter.db)? {
+        if !self.try_lock_whole_database(filter.db)? {
             return Ok(None);
         }
         // The scan reads the store directly, and would miss queued writes.
@@ -310,7 +320,7 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn count_keys(&mut self, db: Db) -> Result<Option<u64>, Fault> {
-        let is_held = self.hold_database(db)?;
+        let is_held = self.try_lock_whole_database(db)?;
         let states = self.states.iter().filter(|(region, _)| region.db == db);
         Ok(is_held.then(|| states.map(|(_, state)| state.key_counts().keys).sum()))
     }
@@ -339,16 +349,16 @@ impl RowSource for HeldRegions<'_> {
         self.evaluator.row_cache.type_settings()
     }
 
-    fn compact_limits(&self) -> CompactLimits {
-        self.evaluator.row_cache.compact_limits()
+    fn compact_encoding_limits(&self) -> CompactLimits {
+        self.evaluator.row_cache.compact_encoding_limits()
     }
 
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+    fn key_access_stats(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
         let stats = self.evaluator.row_cache.access_stats();
         stats.usage_of(db, key, now)
     }
 
-    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
+    fn set_key_access_stats(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
         let stats = self.evaluator.row_cache.access_stats();
         stats.set_usage(db, key, now, usage);
     }

@@ -33,7 +33,7 @@ impl StepEvaluator<'_> {
                 for (region, state) in &held.states {
                     let unchanged = || (Default::default(), state.counter);
                     let changed = changes.entry(*region).or_insert_with(unchanged);
-                    ensure_changes_have_dot(state.dot(0).actor, changed);
+                    ensure_changes_have_dot(state.own_actor_dot(0).actor, changed);
                 }
                 if !held.try_claim_dots(&changes) {
                     continue;
@@ -42,7 +42,11 @@ impl StepEvaluator<'_> {
                 for ((region, state), (changed, counter)) in
                     held.states.iter_mut().zip(changes.values())
                 {
-                    let delta = build_region_delta(*region, state.dot(state.counter + 1), changed);
+                    let delta = build_region_delta(
+                        *region,
+                        state.own_actor_dot(state.counter + 1),
+                        changed,
+                    );
                     deltas.push((self.issue_dots_up_to(state, *counter)?, delta));
                 }
                 return Ok((answer, deltas));
@@ -51,7 +55,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Calls `read` with this replica's rows while `key` is locked. Serves a step that another node evaluates.
-    pub(crate) fn read_rows<T>(
+    pub(crate) fn read_rows_with_key_locked<T>(
         &self,
         key: KeyId,
         read: impl FnOnce(&mut RegionRows) -> Result<T, Fault>,
@@ -60,13 +64,13 @@ impl StepEvaluator<'_> {
         let state = self
             .regions
             .lock_for_keys(key.region(self.partitions), &|| KeySet::from_iter([key.1]))?;
-        read(&mut self.reader.rows(&state))
+        read(&mut self.reader.locked_region_rows(&state))
     }
 
     /// Issues `count` dots of a region to a draft on another node.
     pub(crate) fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
         let mut state = self.regions.lock_for_keys(region, &KeySet::default)?;
-        let last = state.dot(state.counter);
+        let last = state.own_actor_dot(state.counter);
         if count > 0 {
             self.issue_dots_up_to(&mut state, last.counter.saturating_add(count))?;
         }
@@ -92,7 +96,7 @@ impl StepEvaluator<'_> {
 
     fn issue_dots_up_to(&self, state: &mut RegionState, counter: u64) -> Result<Dot, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
-        let last = state.dot(counter);
+        let last = state.own_actor_dot(counter);
         self.identity.check_may_issue_dots(last.actor, counter)?;
         // Mark the region as changed, so that the next checkpoint stores its dot counter. These dots must not be reused even if
         // the step aborts, in which case the clock does not record them.

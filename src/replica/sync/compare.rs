@@ -91,8 +91,9 @@ impl AntiEntropy<'_> {
         let mut changed = 0;
         for (row, theirs) in rows {
             let mut state = self.regions.lock(region);
-            self.identity
-                .reject_unissued_dot(&state, || peer_has_unissued_dot(&state, theirs, peer))?;
+            self.identity.fail_and_suspend_on_unissued_dot(&state, || {
+                peer_has_unissued_dot(&state, theirs, peer)
+            })?;
             let path = &self.apply_path;
             let merged = path.merge_peer_row_locked(&mut state, region, row, theirs, peer)?;
             changed += u64::from(merged.is_some());
@@ -141,8 +142,9 @@ impl AntiEntropy<'_> {
     ) -> Result<Option<CommitTicket>, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut state = self.regions.lock(region);
-        self.identity
-            .reject_unissued_dot(&state, || clock_has_unissued_dot(&state, peer.known_dots()))?;
+        self.identity.fail_and_suspend_on_unissued_dot(&state, || {
+            clock_has_unissued_dot(&state, peer.known_dots())
+        })?;
         if state.incarnation != local_incarnation
             || peer.incarnation != peer_incarnation
             || state.syncs_in_flight.has_rows_to_recheck(peer)
@@ -185,20 +187,20 @@ impl AntiEntropy<'_> {
         self.intake.check_operational()?;
         let keys = || KeySet::of_row(row);
         let state = self.regions.lock_for_keys(region, &keys)?;
-        self.identity.reject_unissued_dot(&state, || {
+        self.identity.fail_and_suspend_on_unissued_dot(&state, || {
             peer_dots.iter().any(|dot| state.is_unissued(*dot))
         })?;
-        let cell = self.reader.rows(&state).read_row(row)?;
+        let cell = self.reader.locked_region_rows(&state).read_row(row)?;
         let hides = self.reader.tombstoned_dots(&state, row)?;
         let known = state.known_dots(hides.as_ref());
         let mut answer = cell.compare_dots(known, peer_dots);
         self.reader
-            .prepare_versions_for_peer(&state, &mut answer.change.new)?;
+            .resolve_page_refs_in_versions(&state, &mut answer.change.new)?;
         Ok(answer)
     }
 
     /// Returns the changes that a peer lacks for a row, given its `answer`, which must already be applied.
-    pub fn change_for_peer(
+    pub fn row_change_missing_at_peer(
         &self,
         region: Region,
         row: &Bytes,
@@ -206,12 +208,12 @@ impl AntiEntropy<'_> {
     ) -> Result<RowChange, Fault> {
         let keys = || KeySet::of_row(row);
         let state = self.regions.lock_for_keys(region, &keys)?;
-        let cell = self.reader.rows(&state).read_row(row)?;
+        let cell = self.reader.locked_region_rows(&state).read_row(row)?;
         let hides = self.reader.tombstoned_dots(&state, row)?;
         let known = state.known_dots(hides.as_ref());
         let mut change = cell.change_for_peer(known, answer);
         self.reader
-            .prepare_versions_for_peer(&state, &mut change.new)?;
+            .resolve_page_refs_in_versions(&state, &mut change.new)?;
         Ok(change)
     }
 

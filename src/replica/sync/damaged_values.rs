@@ -10,7 +10,7 @@ use crate::base::id::Region;
 use crate::causality::{Cell, StringData, Version};
 use crate::model::{Fault, ReadText, RowSource};
 use crate::replica::AcceptedWrites;
-use crate::replica::cache::row_cache::decode;
+use crate::replica::cache::row_cache::copy_and_decode_cell;
 use crate::replica::pages::may_be_paged;
 use crate::replica::read::row_bounds;
 use crate::storage::{DamagedPart, Space};
@@ -47,7 +47,7 @@ impl AntiEntropy<'_> {
                 return ControlFlow::Break(());
             }
             found.bytes += row.len() + raw.len();
-            match may_be_paged(row).then(|| decode(raw)) {
+            match may_be_paged(row).then(|| copy_and_decode_cell(raw)) {
                 Some(Ok(cell)) if cell.has_large_value() => {
                     let parts = cell
                         .value_data()
@@ -71,14 +71,14 @@ impl AntiEntropy<'_> {
         row: &Bytes,
     ) -> Result<Vec<StringData>, Fault> {
         let state = self.regions.lock(region);
-        let mut rows = self.reader.rows(&state);
+        let mut rows = self.reader.locked_region_rows(&state);
         let cell = rows.read_row(row)?;
-        let large = cell.value_data().filter(|text| text.paged().is_some());
+        let large = cell.value_data().filter(|text| text.as_paged().is_some());
         large.map(|text| rows.open_snapshot_of(text)).collect()
     }
 
     /// Replaces the bytes of a row's damaged versions with a peer's `copies`. Returns whether all were repaired. Blocks.
-    pub(crate) fn repair_values(
+    pub(crate) fn try_repair_damaged_values(
         &self,
         region: Region,
         row: Bytes,
@@ -86,7 +86,7 @@ impl AntiEntropy<'_> {
     ) -> Result<bool, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut state = self.regions.lock(region);
-        let before = self.reader.rows(&state).read_row(&row)?;
+        let before = self.reader.locked_region_rows(&state).read_row(&row)?;
         let mut after = Cell::clone(&before);
         let (mut damaged, mut replaced) = (0, 0);
         for (dot, text) in after.dots_and_value_data_mut() {
@@ -95,8 +95,8 @@ impl AntiEntropy<'_> {
             }
             damaged += 1;
             let copy = copies.iter().find(|copy| copy.dot == dot);
-            if let Some(copy) = copy.and_then(|copy| copy.payload.text())
-                && copy.is_inline_or_snapshot()
+            if let Some(copy) = copy.and_then(|copy| copy.payload.value_data())
+                && copy.is_directly_readable()
                 && copy.len() == text.len()
             {
                 *text = copy.clone();
@@ -104,8 +104,12 @@ impl AntiEntropy<'_> {
             }
         }
         if replaced > 0 {
-            self.apply_path
-                .rewrite_row(&mut state, region, row, (before, Arc::new(after)))?;
+            self.apply_path.rewrite_row_locally(
+                &mut state,
+                region,
+                row,
+                (before, Arc::new(after)),
+            )?;
             crate::metrics::VALUES_REPAIRED.add(replaced);
         }
         Ok(replaced == damaged)

@@ -112,12 +112,12 @@ impl ActiveAntiEntropyPulls {
 
     /// Returns an empty record for each sync in progress. A reservation notes the versions that it removes there, since it works
     /// without the region's lock. No sync begins or ends until [`ActiveAntiEntropyPulls::merge_back`] merges the records back.
-    pub(crate) fn split_off(&self) -> ActiveAntiEntropyPulls {
+    pub(crate) fn empty_copy_for_reservation(&self) -> ActiveAntiEntropyPulls {
         let blank = |pull: &AntiEntropyPull| AntiEntropyPull::new(pull.peer.clone(), Clock::new());
         ActiveAntiEntropyPulls(self.0.iter().map(blank).collect())
     }
 
-    /// Merges `split_part`, from [`ActiveAntiEntropyPulls::split_off`], back in when a reservation ends, so that the syncs in progress know
+    /// Merges `split_part`, from [`ActiveAntiEntropyPulls::empty_copy_for_reservation`], back in when a reservation ends, so that the syncs in progress know
     /// which versions the reservation removed.
     pub(crate) fn merge_back(&mut self, split_part: &mut ActiveAntiEntropyPulls) {
         for (pull, part) in self.0.iter_mut().zip(&mut split_part.0) {

@@ -42,7 +42,7 @@ pub(in crate::replica) struct MissedRows(AtomicU64);
 
 impl AntiEntropy<'_> {
     /// Lists the local versions whose dots are in `expected_dots`, within the given Merkle leaves and starting at row `from`.
-    pub fn list_stored_versions(
+    pub fn list_versions_with_dots(
         &self,
         region: Region,
         leaves: &BTreeSet<u16>,

@@ -103,7 +103,11 @@ impl AntiEntropyPullGuard {
         dots: impl Iterator<Item = Dot>,
     ) -> Result<Vec<Dot>, Fault> {
         let state = self.replica.regions.lock(self.region);
-        let cell = self.replica.reader().rows(&state).read_row(row)?;
+        let cell = self
+            .replica
+            .reader()
+            .locked_region_rows(&state)
+            .read_row(row)?;
         let hides = self.replica.reader().tombstoned_dots(&state, row)?;
         let Some(pull) = state.syncs_in_flight.find_pull(&self.peer) else {
             return Ok(Vec::new());

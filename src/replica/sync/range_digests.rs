@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::AntiEntropy;
 use super::compare::LeafRows;
-use super::weight::{row_and_byte_counts, row_cost_bytes};
+use super::weight::{row_and_byte_counts, row_bytes_in_response};
 use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
@@ -50,14 +50,14 @@ pub enum RangeContents {
 
 /// A key range, and a description of the requesting node's rows in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DescribedRange {
+pub struct RangeHashes {
     pub(crate) key_range: KeyRange,
     pub said: RangeContents,
 }
 
 /// Returns the total number of rows that the range descriptions cover.
-pub fn described_row_count(key_ranges: &[DescribedRange]) -> usize {
-    let rows = |described: &DescribedRange| match &described.said {
+pub fn total_rows_in_ranges(key_ranges: &[RangeHashes]) -> usize {
+    let rows = |described: &RangeHashes| match &described.said {
         RangeContents::Rows(hashes) => hashes.len(),
         RangeContents::Digest(rows, _) => *rows as usize,
     };
@@ -101,8 +101,8 @@ impl RangeDifferences {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ComparisonAction {
-    /// Send these ascending key ranges to the peer, and pass its response to [`RangeComparison::handle_peer_differences`].
-    Ask(Vec<DescribedRange>),
+    /// Send these ascending key ranges to the peer, and pass its response to [`RangeComparison::advance_and_get_rows_to_merge`].
+    Ask(Vec<RangeHashes>),
     /// Merge these empty cells, one for each local row that the peer has deleted. The merge removes the local versions that the
     /// peer has seen.
     Merge(LeafRows),
@@ -154,7 +154,7 @@ impl DigestedRange {
     }
 
     /// Trims the range to start at `row`. Returns whether it is still non-empty.
-    fn trim_start(&mut self, row: &Bytes) -> bool {
+    fn trim_start_and_check_nonempty(&mut self, row: &Bytes) -> bool {
         if self.key_range.from < *row {
             self.key_range.from = row.clone();
             self.named
@@ -178,12 +178,12 @@ impl DigestedRange {
         self.key_range.to.len() + size_of::<u128>() + names.sum::<usize>()
     }
 
-    fn describe(&self) -> DescribedRange {
+    fn to_range_hashes(&self) -> RangeHashes {
         let said = match &self.named {
             Some(named) => RangeContents::Rows(named.iter().map(|(_, hash)| *hash).collect()),
             None => RangeContents::Digest(self.rows, self.digest),
         };
-        DescribedRange {
+        RangeHashes {
             key_range: self.key_range.clone(),
             said,
         }
@@ -246,7 +246,10 @@ impl RangeComparison {
             }
         }
         Ok(ComparisonAction::Ask(
-            self.asked.iter().map(DigestedRange::describe).collect(),
+            self.asked
+                .iter()
+                .map(DigestedRange::to_range_hashes)
+                .collect(),
         ))
     }
 
@@ -274,7 +277,10 @@ impl RangeComparison {
 
     /// Processes the peer's answer and returns the rows to merge, ascending. `None` if the answer
     /// does not match the request or makes no progress.
-    pub fn handle_peer_differences(&mut self, differences: RangeDifferences) -> Option<LeafRows> {
+    pub fn advance_and_get_rows_to_merge(
+        &mut self,
+        differences: RangeDifferences,
+    ) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match differences.reached {
             Some(reached) => Some(reached.validate(&asked)?),
@@ -309,7 +315,7 @@ impl RangeComparison {
             let left = match &end {
                 Some(end) if at > end.key_range as usize => Some(PendingRange::Unsaid(piece)),
                 Some(end) if at == end.key_range as usize => piece
-                    .trim_start(&end.row)
+                    .trim_start_and_check_nonempty(&end.row)
                     .then_some(PendingRange::Unsaid(piece)),
                 _ if piece.named.is_some() => None,
                 _ if empty.contains(&(at as u32)) => Some(PendingRange::Gone(piece.key_range)),
@@ -374,13 +380,13 @@ impl AntiEntropy<'_> {
     pub fn compare_ranges(
         &self,
         region: Region,
-        requested_ranges: &[DescribedRange],
+        requested_ranges: &[RangeHashes],
         max_response_bytes: usize,
     ) -> Result<RangeDifferences, Fault> {
         let mut found = RangeDifferences::default();
         let mut size = 0usize;
         let mut named = 0u32;
-        for (at, DescribedRange { key_range, said }) in (0..).zip(requested_ranges) {
+        for (at, RangeHashes { key_range, said }) in (0..).zip(requested_ranges) {
             let range = (&key_range.from[..], &key_range.to[..]);
             match said {
                 RangeContents::Digest(rows, digest) => {
@@ -405,7 +411,7 @@ impl AntiEntropy<'_> {
                                 if size >= max_response_bytes {
                                     return ControlFlow::Break(());
                                 }
-                                size += row_cost_bytes(row, &cell);
+                                size += row_bytes_in_response(row, &cell);
                                 found.rows.push((Bytes::copy_from_slice(row), cell));
                                 ControlFlow::Continue(())
                             })?;
@@ -417,7 +423,8 @@ impl AntiEntropy<'_> {
                 break;
             }
         }
-        self.reader.prepare_rows_for_peer(region, &mut found.rows)?;
+        self.reader
+            .resolve_page_refs_in_rows(region, &mut found.rows)?;
         // Read the region's incarnation after its rows. The read waits for a concurrent drop of the region to finish, so a drop
         // during the scan shows as a changed incarnation.
         found.incarnation = self.region_incarnation(region);

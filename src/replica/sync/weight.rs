@@ -7,8 +7,8 @@ use crate::causality::{Cell, StringData};
 pub(crate) const ROW_COST_BYTES: usize = 256;
 
 /// Returns the bytes that a row counts towards a response's size limit.
-pub(super) fn row_cost_bytes(row: &[u8], cell: &Cell) -> usize {
-    let large = cell.value_data().filter(|text| text.large().is_some());
+pub(super) fn row_bytes_in_response(row: &[u8], cell: &Cell) -> usize {
+    let large = cell.value_data().filter(|text| text.as_large().is_some());
     ROW_COST_BYTES + row.len() + cell_bytes(cell) + large.map(StringData::len).sum::<usize>()
 }
 

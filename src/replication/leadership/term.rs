@@ -10,7 +10,7 @@
 //! [lease](super::lease) or a quorum.
 //!
 //! Only a node that considers itself the coordinator may claim a term, because every claim deposes the current holder. Where
-//! it can, it first asks in a [`pre_vote`] whether the owners agree. Other owners catch up without a claim.
+//! it can, it first asks in a [`partitions_passing_pre_vote`] whether the owners agree. Other owners catch up without a claim.
 //!
 //! Owners and the coordinator check a delta's term after applying the delta. If they checked first, a new coordinator could
 //! obtain a later term and read between the check and the write, and would miss a write that is then acknowledged.
@@ -125,14 +125,14 @@ impl HeldTerms {
     }
 
     /// Returns whether this node may evaluate commands in a region without first reading from peers.
-    pub(crate) fn is_authoritative_in(&self, region: Region) -> bool {
-        self.authoritative_term_in(&self.core.view.load(), region)
+    pub(crate) fn is_authoritative_in_region(&self, region: Region) -> bool {
+        self.authoritative_term_in_region(&self.core.view.load(), region)
             .is_some()
     }
 
     /// Returns the term under which this node is authoritative for a region. Always `None` for a region that it does not own: it
     /// coordinates that only until an owner is ready, and may drop the rows at any time.
-    pub(in crate::replication) fn authoritative_term_in(
+    pub(in crate::replication) fn authoritative_term_in_region(
         &self,
         view: &ClusterView,
         region: Region,
@@ -154,16 +154,16 @@ impl HeldTerms {
     /// term. The node gains no authority if a later term has become known, or if too few pending owners have granted the term.
     pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
         if self.intersects_pending_owner_quorums(partition, &granted_term.granted) {
-            self.take_authority(partition, granted_term.term);
+            self.set_authoritative_under_term(partition, granted_term.term);
         }
     }
 
     /// Marks this node as authoritative for `partition` without claiming a term. Only for a node that has no peers.
     pub(crate) fn set_authoritative_as_sole_node(&self, partition: Partition) {
-        self.take_authority(partition, self.core.replica.terms().latest(partition));
+        self.set_authoritative_under_term(partition, self.core.replica.terms().latest(partition));
     }
 
-    fn take_authority(&self, partition: Partition, term: Term) {
+    fn set_authoritative_under_term(&self, partition: Partition, term: Term) {
         check!(
             term <= self.core.replica.terms().latest(partition),
             "this node became coordinator under term {term}, which it has not stored"
@@ -257,7 +257,7 @@ impl HeldTerms {
     /// Claims terms for partitions that this node is about to coordinate, and returns the terms held. Before
     /// [`HeldTerms::set_authoritative`], the caller must pull from [enough](HeldTerms::intersects_all_write_quorums) of the owners in
     /// [`GrantedTerm::granted`].
-    pub async fn claim(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
+    pub async fn claim_terms(&self, partitions: &[Partition]) -> BTreeMap<Partition, GrantedTerm> {
         let wanting = |at: &Partition| {
             self.held_term(*at).is_none_or(|held| {
                 !self.intersects_all_write_quorums(*at, &self.live_grantors(*at, &held))
@@ -285,7 +285,7 @@ impl HeldTerms {
         };
         let wanting = terms_to_exceed.iter().filter(|it| usable(it).is_none());
         let wanting: Vec<Partition> = wanting.map(|it| it.0).collect();
-        let wanting = self.pre_vote(&wanting, is_quorum).await;
+        let wanting = self.partitions_passing_pre_vote(&wanting, is_quorum).await;
         for &(partition, spent) in terms_to_exceed.iter().filter(|it| wanting.contains(&it.0)) {
             self.adopt_term_if_later(partition, spent);
             self.with_partition(partition, |place| place.claimed.take_if(|it| *it <= spent));
@@ -393,7 +393,7 @@ impl HeldTerms {
             if !self.claim_and_detect_later_term(&[partition], enough).await {
                 return self.held_term(partition);
             }
-            self.back_off(tried).await;
+            self.back_off_before_next_claim(tried).await;
         }
         None
     }
@@ -416,7 +416,7 @@ impl HeldTerms {
     }
 
     /// Backs off briefly, so that another node's claim can finish.
-    pub(in crate::replication) async fn back_off(&self, retries: u32) {
+    pub(in crate::replication) async fn back_off_before_next_claim(&self, retries: u32) {
         let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << retries.min(6));
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
@@ -501,7 +501,7 @@ impl HeldTerms {
         partitions: &[Partition],
         is_quorum: impl Fn(Partition, &Nodes) -> bool,
     ) -> bool {
-        self.await_former_coordinators(partitions).await;
+        self.await_former_coordinator_writes(partitions).await;
         let claims = Vec::from_iter(partitions.iter().map(|at| (*at, self.term_to_claim(*at))));
         if claims.is_empty() {
             return false;

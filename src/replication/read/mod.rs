@@ -68,7 +68,7 @@ type AnswerWithDigest = (DotComparison, u128);
 struct AnsweredRows<'a>(&'a [Bytes], &'a mut [AnswerWithDigest]);
 
 impl VersionedValues for AnsweredRows<'_> {
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
+    fn versioned_values_mut(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
         let rows = self.0.iter().zip(&mut *self.1);
         rows.flat_map(|(row, (answer, _))| {
             value_data_by_dot(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
@@ -77,7 +77,13 @@ impl VersionedValues for AnsweredRows<'_> {
 }
 
 fn has_large_value((answer, _): &AnswerWithDigest) -> bool {
-    let is_large = |version: &Version| version.payload.text().and_then(StringData::large).is_some();
+    let is_large = |version: &Version| {
+        version
+            .payload
+            .value_data()
+            .and_then(StringData::as_large)
+            .is_some()
+    };
     answer.change.new.iter().any(is_large)
 }
 
@@ -345,7 +351,7 @@ impl QuorumReader {
         accept_result: impl FnOnce(bool) -> bool,
     ) -> Option<CommandResult> {
         let mut misses = Vec::new();
-        let call = task.call();
+        let call = task.as_call();
         let demand = AccessRequest {
             keys: &|| task.key_set(),
             length: task.expected_duration(&self.core.replica),
@@ -353,23 +359,25 @@ impl QuorumReader {
         };
         let now = self.core.env.now_ms();
         let (answer, has_met_expired) =
-            self.core.replica.view_keys((region, demand), now, |view| {
-                trace::record_event(TraceEvent::Locked);
-                if !self.have_peers_checked_versions(checked, task, |key| view.cell(key)) {
-                    None
-                } else if transaction::is_watch_fingerprint_command(call.spec) {
-                    Some((
-                        self.watched.watch_key(&call, view),
-                        view.has_read_expired_key(),
-                    ))
-                } else {
-                    misses = self.publisher.key_miss_events(task, view);
-                    Some((command(&call, view), view.has_read_expired_key()))
-                }
-            })?;
+            self.core
+                .replica
+                .with_view_of_keys((region, demand), now, |view| {
+                    trace::record_event(TraceEvent::Locked);
+                    if !self.have_peers_checked_versions(checked, task, |key| view.cell(key)) {
+                        None
+                    } else if transaction::is_watch_fingerprint_command(call.spec) {
+                        Some((
+                            self.watched.watch_key(&call, view),
+                            view.has_read_expired_key(),
+                        ))
+                    } else {
+                        misses = self.publisher.key_miss_events(task, view);
+                        Some((command(&call, view), view.has_read_expired_key()))
+                    }
+                })?;
         trace::record_event(TraceEvent::Evaluated);
         accept_result(has_met_expired).then(|| {
-            self.publisher.notify(misses);
+            self.publisher.publish_keyspace_events(misses);
             answer.into()
         })
     }
@@ -389,7 +397,7 @@ impl QuorumReader {
                 .next()
                 .is_none()
                 && task
-                    .call()
+                    .as_call()
                     .keys()
                     .filter_map(|key| read_cell(key).ok())
                     .all(|cell| checked.unchecked_peers(&cell).next().is_none())
@@ -408,7 +416,7 @@ impl QuorumReader {
         }
         let mut question = self.start_query(region, rows, plan)?;
         let pending = question.pending.iter();
-        let delays = pending.map(|(peer, _)| self.peer_latencies.hedge_after(*peer));
+        let delays = pending.map(|(peer, _)| self.peer_latencies.hedge_delay(*peer));
         let late = delays.max().unwrap_or_default();
         let now = Instant::now();
         let mut deadline = now + plan.timeout;
@@ -416,7 +424,7 @@ impl QuorumReader {
         while question.responders.len() < plan.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
-                    self.handle_answers(&mut question, peer, answers, deadline)
+                    self.merge_answers_toward_quorum(&mut question, peer, answers, deadline)
                         .await?;
                     self.requery_unchecked_peers(&mut question)?;
                 }
@@ -449,7 +457,7 @@ impl QuorumReader {
             .peers_with_stale_answers(self.core.replica.remote_write_counts())
             .collect();
         for row in query.rows {
-            let cell = self.core.replica.reader().cell(query.region, row)?;
+            let cell = self.core.replica.reader().read_cell(query.region, row)?;
             unsure.extend(vetted.unchecked_peers(&cell));
         }
         for peer in unsure {
@@ -464,7 +472,7 @@ impl QuorumReader {
 
     /// Merges the rows in a peer's response into this replica, and counts the peer toward the read quorum. If data that the
     /// read needs cannot be fetched from the peer, the next peer is queried instead.
-    async fn handle_answers<'a>(
+    async fn merge_answers_toward_quorum<'a>(
         &'a self,
         query: &mut QuorumQuery<'a>,
         peer: NodeId,
@@ -616,7 +624,7 @@ impl QuorumReader {
         let takes_batches = self.core.sends_batches_to(&self.core.view.load(), peer);
         let reader = self.core.replica.reader();
         let ask = |row: &Bytes| {
-            let cell = reader.cell(region, row).unwrap_or_default();
+            let cell = reader.read_cell(region, row).unwrap_or_default();
             let dots = cell.dots().collect();
             sent_dots.extend(cell.dots());
             let row = row.clone();
@@ -666,10 +674,10 @@ impl QuorumReader {
             replica.apply(&delta, self.core.env.now_ms(), false)?;
             let change = replica
                 .anti_entropy()
-                .change_for_peer(region, row, answer)?;
+                .row_change_missing_at_peer(region, row, answer)?;
             // If the row was written since the query, the change would remove a version and lack its successor. See rule 13
             // (patches).
-            let cell = replica.reader().cell(region, row)?;
+            let cell = replica.reader().read_cell(region, row)?;
             if !change.is_empty() && query.vetted.were_versions_compared_with(peer, &cell) {
                 repair.rows.push((row.clone(), change));
             }
@@ -683,10 +691,11 @@ impl QuorumReader {
         });
         if is_sent {
             // Do not wait for the read repair. If it fails, anti-entropy repairs the peer.
-            drop(self.transfers.call(peer, &request));
+            drop(self.transfers.call_peer_chunked_if_large(peer, &request));
         }
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
-            let (digest, size) = element_digest_and_count(&*replica.reader().cell(region, row)?);
+            let (digest, size) =
+                element_digest_and_count(&*replica.reader().read_cell(region, row)?);
             // Ignore a digest mismatch caused only by this node's own writes since the query. Do not ignore it if versions
             // arrived from other nodes meanwhile, since those may be stale.
             let differs = answer.digest != digest
@@ -731,7 +740,11 @@ fn element_digest_and_count(head: &Cell) -> (u128, u64) {
 
 /// Returns the head rows of a command's keys, deduplicated because a delta must not contain a row twice.
 pub(in crate::replication) fn head_rows_of(region: Region, task: &Task) -> Vec<Bytes> {
-    let mut rows = Vec::from_iter(task.call().keys().map(|key| RowKey::head(region.db, key)));
+    let mut rows = Vec::from_iter(
+        task.as_call()
+            .keys()
+            .map(|key| RowKey::head(region.db, key)),
+    );
     if rows.len() > 1 {
         rows.sort_unstable();
         rows.dedup();

@@ -54,7 +54,7 @@ impl<'a> TombstoneCleaner<'a> {
     ) -> Result<(), Fault> {
         let me = self.core.view.load().me;
         if self.core.view.load().coordinator(region.partition) != Some(me)
-            || !self.terms.is_authoritative_in(region)
+            || !self.terms.is_authoritative_in_region(region)
         {
             return Ok(());
         }

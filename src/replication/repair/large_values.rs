@@ -52,7 +52,7 @@ impl<'a> ValueScrubber<'a> {
         self,
         scope: ValueScrubScope,
     ) -> Result<BTreeSet<DamagedPart>, Fault> {
-        let damage = self.core.replica.damage();
+        let damage = self.core.replica.known_damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
         met.retain(|part| matches!(part, DamagedPart::Value(_)));
         // Read the intents before the rows, to which their blobs pass.
@@ -65,7 +65,7 @@ impl<'a> ValueScrubber<'a> {
                         it.anti_entropy().find_rows_with_large_values(region, from)
                     })
                     .await?;
-                self.count_bytes_and_throttle(found.bytes).await;
+                self.record_bytes_and_throttle(found.bytes).await;
                 for (row, parts) in found.rows {
                     let is_due = scope == ValueScrubScope::All || !parts.is_empty();
                     if is_due
@@ -85,7 +85,7 @@ impl<'a> ValueScrubber<'a> {
     }
 
     /// Adds `bytes` to the metric of scrubbed bytes, and waits until the background throttle allows more reading.
-    pub(crate) async fn count_bytes_and_throttle(self, bytes: usize) {
+    pub(crate) async fn record_bytes_and_throttle(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
             self.core
@@ -96,7 +96,7 @@ impl<'a> ValueScrubber<'a> {
     }
 
     async fn is_intact(self, region: Region, row: &Bytes) -> Result<bool, Fault> {
-        let (row, damage) = (row.clone(), self.core.replica.damage());
+        let (row, damage) = (row.clone(), self.core.replica.known_damage());
         let mut is_intact = true;
         for text in self
             .run_blocking(move |it| it.anti_entropy().open_large_values(region, &row))
@@ -108,7 +108,7 @@ impl<'a> ValueScrubber<'a> {
             ) {
                 let (text, failed_reads) = (text.clone(), damage.failed_reads());
                 match self.run_blocking(move |_| Ok(text.read(part)?)).await {
-                    Ok(bytes) => self.count_bytes_and_throttle(bytes.len()).await,
+                    Ok(bytes) => self.record_bytes_and_throttle(bytes.len()).await,
                     Err(fault) if damage.failed_reads() == failed_reads => return Err(fault),
                     Err(_) => {
                         is_intact = false;
@@ -152,7 +152,10 @@ impl<'a> ValueScrubber<'a> {
         let copies: Vec<_> = changes.flat_map(|(_, change)| change.new).collect();
         let row = row.clone();
         Ok(self
-            .run_blocking(move |it| it.anti_entropy().repair_values(region, row, &copies))
+            .run_blocking(move |it| {
+                it.anti_entropy()
+                    .try_repair_damaged_values(region, row, &copies)
+            })
             .await?)
     }
 

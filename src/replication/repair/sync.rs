@@ -146,22 +146,28 @@ impl AntiEntropyPuller {
     /// Pulls any acknowledged writes that this node may lack, before a command reads whole regions. Skips regions in which it is
     /// confirmed as authoritative. With sloppy quorums, the reachable replicas suffice.
     pub(crate) async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
-        self.catch_up_with_owners(regions).await.map(drop)
+        self.catch_up_and_list_unconfirmed(regions).await.map(drop)
     }
 
     /// Pulls missing writes before a scan ([`AntiEntropyPuller::catch_up`]). For a region in which too few owners respond, pulls from a
     /// sloppy quorum of R replicas instead, and fails if that is unavailable too.
     pub(crate) async fn catch_up_for_scan(&self, regions: &[Region]) -> Result<(), CatchUpError> {
-        let unanswered = self.catch_up_with_owners(regions).await?;
+        let unanswered = self.catch_up_and_list_unconfirmed(regions).await?;
         for some in unanswered.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
-            let asked = Vec::from_iter(some.iter().map(|region| self.pull_read_quorum(*region)));
+            let asked = Vec::from_iter(
+                some.iter()
+                    .map(|region| self.pull_from_read_quorum(*region)),
+            );
             try_join_all(asked).await?;
         }
         Ok(())
     }
 
     /// Pulls missing writes from the owners. Returns the regions with sloppy quorums for which too few owners responded.
-    async fn catch_up_with_owners(&self, regions: &[Region]) -> Result<Vec<Region>, CatchUpError> {
+    async fn catch_up_and_list_unconfirmed(
+        &self,
+        regions: &[Region],
+    ) -> Result<Vec<Region>, CatchUpError> {
         let (whole, mut lacking) = self.split_by_authority(regions);
         let unconfirmed = self
             .leases
@@ -181,7 +187,7 @@ impl AntiEntropyPuller {
         Ok(unanswered)
     }
 
-    async fn pull_read_quorum(&self, region: Region) -> Result<(), CatchUpError> {
+    async fn pull_from_read_quorum(&self, region: Region) -> Result<(), CatchUpError> {
         let view = self.core.view.load_full();
         let need = usize::from(self.core.quorums.configured_r(region.db))
             .min(view.ring.owner_count(region));
@@ -189,7 +195,7 @@ impl AntiEntropyPuller {
         for slot in view.replica_slots(region).to_vec() {
             match (slot.counts_in_quorum(0, false), slot.node == view.me) {
                 (true, true) => responders += 1,
-                (true, false) => asked.push(self.pull_region_if_behind(slot.node, region)),
+                (true, false) => asked.push(self.try_catch_up_with_peer(slot.node, region)),
                 (false, _) => {}
             }
         }
@@ -201,7 +207,7 @@ impl AntiEntropyPuller {
 
     /// Syncs a region from a peer if needed, and returns whether this node then has all the peer's writes. The need is decided by
     /// comparing clocks, because a stand-in's Merkle digest always differs from an owner's.
-    async fn pull_region_if_behind(&self, peer: NodeId, region: Region) -> bool {
+    async fn try_catch_up_with_peer(&self, peer: NodeId, region: Region) -> bool {
         let reading = async {
             let request = Request::Sync(SyncRequest::Snapshot(region));
             let Ok(Response::Snapshot(theirs)) = self.core.env.call(peer, &request).await else {
@@ -229,7 +235,8 @@ impl AntiEntropyPuller {
         regions: &[Region],
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
         let (mut whole, lacking) = self.split_by_authority(regions);
-        let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
+        let claim =
+            |partitions: Vec<Partition>| async move { self.terms.claim_terms(&partitions).await };
         let pulled = self.claim_terms_then_pull(claim, &lacking, regions).await?;
         let holds = pulled.unwrap_or_default();
         let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
@@ -245,7 +252,7 @@ impl AntiEntropyPuller {
         let view = self.core.view.load();
         let (mut whole, mut lacking) = (Vec::new(), Vec::new());
         for region in regions {
-            match self.terms.authoritative_term_in(&view, *region) {
+            match self.terms.authoritative_term_in_region(&view, *region) {
                 Some(term) => whole.push((*region, term)),
                 None => lacking.push(*region),
             }
@@ -385,7 +392,8 @@ impl AntiEntropyPuller {
         pulled: &mut PullResult,
     ) -> Result<(), SyncError> {
         let request = SyncRequest::Roots(partitions.to_vec());
-        let Response::Roots { regions, votes } = self.ask(peer, request).await? else {
+        let Response::Roots { regions, votes } = self.call_peer_with_retry(peer, request).await?
+        else {
             return Err(SyncError::Away);
         };
         pulled.votes &= votes;
@@ -444,21 +452,21 @@ impl AntiEntropyPuller {
         let (changed, differed) = self
             .merge_differing_leaves(peer, region, &theirs, priority)
             .await?;
-        self.verify_pull((peer, region), &theirs, &pulling, &differed)
+        self.verify_pull_missed_no_rows((peer, region), &theirs, &pulling, &differed)
             .await?;
         pulling.mark_verified();
         // The peer has seen the rows of the writes that will arrive here only as dots. See rule 24 (watches).
         let watches = self.core.replica.watches();
         if watches.any_in(region) {
             for theirs in Box::pin(fetch_watches(&self.core, peer, &[region])).await {
-                watches.merge_checked_writes(&theirs);
+                watches.merge_writes_checked_by_peer(&theirs);
             }
         }
         let ticket = loop {
             let doubtful = pulling.take_rows_to_recheck().ok_or(SyncError::Changed)?;
             try_join_all(doubtful.iter().map(|row| self.sync_row(peer, region, row))).await?;
             let request = SyncRequest::Incarnation(region);
-            let Response::Number(now) = self.ask(peer, request).await? else {
+            let Response::Number(now) = self.call_peer_with_retry(peer, request).await? else {
                 return Err(SyncError::Away);
             };
             match local.merge_peer_clock(region, &theirs, incarnation, now)? {
@@ -477,7 +485,7 @@ impl AntiEntropyPuller {
     /// Verifies that a pull missed nothing: asks the peer which of the expected versions it holds, and fetches any that are
     /// missing here. Otherwise they would count as deleted once the clocks are joined. `differing_leaves` holds the Merkle leaves
     /// that differed when the pull began, with the peer's hashes.
-    async fn verify_pull(
+    async fn verify_pull_missed_no_rows(
         &self,
         (peer, region): (NodeId, Region),
         peer_snapshot: &RegionSyncSnapshot,
@@ -499,7 +507,7 @@ impl AntiEntropyPuller {
                 from: from.clone(),
                 due: due.clone(),
             };
-            let Response::Held(held) = self.ask(peer, request).await? else {
+            let Response::Held(held) = self.call_peer_with_retry(peer, request).await? else {
                 return Err(SyncError::Away);
             };
             if held.incarnation != peer_snapshot.incarnation {
@@ -539,7 +547,7 @@ impl AntiEntropyPuller {
         row: &Bytes,
     ) -> Result<(), SyncError> {
         let replica = &self.core.replica;
-        let dots = replica.reader().cell(region, row)?.dots().collect();
+        let dots = replica.reader().read_cell(region, row)?.dots().collect();
         let mut delta = self.fetch_row_delta(peer, region, row, dots).await?;
         let _turn = self
             .transfers
@@ -563,7 +571,7 @@ impl AntiEntropyPuller {
             row: row.clone(),
             dots: local_dots,
         };
-        match self.ask(peer, request).await? {
+        match self.call_peer_with_retry(peer, request).await? {
             Response::Row(answer) => Ok(Delta::of_row(region, row.clone(), answer.change)),
             _ => Err(SyncError::Away),
         }
@@ -590,7 +598,7 @@ impl AntiEntropyPuller {
             region,
             branches: branches.clone(),
         };
-        let Response::Leaves(hashes) = self.ask(peer, request).await? else {
+        let Response::Leaves(hashes) = self.call_peer_with_retry(peer, request).await? else {
             return Err(SyncError::Away);
         };
         // Local rows are listed from the store, so pending commits must reach it first.
@@ -693,14 +701,21 @@ impl AntiEntropyPuller {
         peer: NodeId,
         region: Region,
     ) -> Result<Arc<RegionSyncSnapshot>, SyncError> {
-        match self.ask(peer, SyncRequest::Snapshot(region)).await? {
+        match self
+            .call_peer_with_retry(peer, SyncRequest::Snapshot(region))
+            .await?
+        {
             Response::Snapshot(snapshot) => Ok(Arc::new(snapshot)),
             _ => Err(SyncError::Away),
         }
     }
 
     /// Sends an idempotent request, and retries once if the link broke.
-    async fn ask(&self, peer: NodeId, request: SyncRequest) -> Result<Response, SyncError> {
+    async fn call_peer_with_retry(
+        &self,
+        peer: NodeId,
+        request: SyncRequest,
+    ) -> Result<Response, SyncError> {
         let request = &Request::Sync(request);
         let asking = async {
             match self.core.env.call(peer, request).await {

@@ -65,7 +65,7 @@ pub(super) fn read_and_confirm_term(
 /// Returns whether a read must run as a step in order to delete expired data in its keys.
 fn must_delete_expired(router: &Router, region: Region, task: &Task) -> bool {
     let has_expired = |row: &Bytes| {
-        let cell = router.replica.reader().cell(region, row);
+        let cell = router.replica.reader().read_cell(region, row);
         cell.is_ok_and(|cell| may_have_expired_data(&cell, router.env.now_ms()))
     };
     head_rows_of(region, task).iter().any(has_expired)
@@ -155,7 +155,7 @@ fn may_read_locally(router: &Router, region: Region, task: &Task) -> bool {
         && router
             .replica
             .intents()
-            .snapshot_regions(|it| it == region)
+            .snapshot_fences_and_intents(|it| it == region)
             .1
             .is_empty()
 }
@@ -171,7 +171,7 @@ pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> S
             if reroutes > MAX_REROUTES || is_overdue(&router.core, deadline) {
                 return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
-            router.terms.back_off(tried).await;
+            router.terms.back_off_before_next_claim(tried).await;
         }
         if !task.allows_retry(false) {
             return CommandResult::client_disconnected();
@@ -238,7 +238,8 @@ pub(super) fn start_unfenced_task(
     }
     let (router, deadline) = (router.clone(), task.deadline(router, Instant::now()));
     StartedCommand::Later(Box::pin(async move {
-        let Some(guard) = entry::lock(&router.steps, keys, mode, deadline).await else {
+        let Some(guard) = entry::lock_keys_with_deadline(&router.steps, keys, mode, deadline).await
+        else {
             return timeout_error(&task, KEYS_LOCKED_ERROR);
         };
         let started = start(&router, &router.view.load(), task);
@@ -262,7 +263,9 @@ pub(super) fn start_without_key_locks(
         }
         Handler::Write(_) => {}
         _ => {
-            return StartedCommand::Done(CommandResult::too_few_replicas("this command has no key"));
+            return StartedCommand::Done(CommandResult::too_few_replicas(
+                "this command has no key",
+            ));
         }
     }
     // A script may write undeclared keys, so its arguments do not determine which blocked clients to wake.
@@ -288,7 +291,7 @@ pub(super) fn start_without_key_locks(
     router
         .waiters
         .clone()
-        .serve_blocked_before_reply(fed, is_blocking, started)
+        .delay_reply_for_blocked_clients(fed, is_blocking, started)
 }
 
 fn write_unfenced(

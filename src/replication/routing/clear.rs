@@ -92,7 +92,7 @@ impl DatabaseFlusher<'_> {
         let answers = join_all(asked).await;
         let done: Result<Vec<_>, _> = answers.into_iter().chain([Ok(fenced)]).collect();
         done.map_or_else(CommandResult::unknown_outcome, |dots| {
-            CommandResult::done(Reply::ok(), dots.concat())
+            CommandResult::completed(Reply::ok(), dots.concat())
         })
     }
 
@@ -106,7 +106,7 @@ impl DatabaseFlusher<'_> {
         let time = CLEAR_START.of(self.core.timeout);
         let until_ms = self
             .router
-            .start_deadline_in_peer_clock(node, time, until_ms);
+            .latest_start_in_peer_uptime_ms(node, time, until_ms);
         let request = Request::Command(CommandRequest::Clear { regions, until_ms });
         let call = self.core.env.call(node, &request);
         let this = self.router.clone();
@@ -160,13 +160,13 @@ impl DatabaseFlusher<'_> {
             let whole = match self.router.syncs.claim_terms_and_catch_up(&left).await {
                 // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
                 Err(_) if Instant::now() < deadline => {
-                    self.router.terms.back_off(tried).await;
+                    self.router.terms.back_off_before_next_claim(tried).await;
                     continue;
                 }
                 caught_up => caught_up?,
             };
             left = self
-                .try_clear_regions(&left, &whole, deadline, &mut dots)
+                .clear_and_list_deposed_regions(&left, &whole, deadline, &mut dots)
                 .await?;
             if left.is_empty() {
                 break;
@@ -175,7 +175,7 @@ impl DatabaseFlusher<'_> {
             if Instant::now() >= deadline {
                 return Err(KeyspaceCommandError::Rival);
             }
-            self.router.terms.back_off(tried).await;
+            self.router.terms.back_off_before_next_claim(tried).await;
         }
         // Wake the clients that are blocked on a deleted consumer group.
         self.router.waiters.clone().recheck_blocked_keys().await;
@@ -211,7 +211,7 @@ impl DatabaseFlusher<'_> {
     /// Makes one attempt to flush the regions. `held_terms` gives, for each region, the term under which this node collected all
     /// its writes. Returns the regions whose term this node has since lost. They must be retried, because a flush deletes only
     /// the writes that this node knows.
-    async fn try_clear_regions(
+    async fn clear_and_list_deposed_regions(
         self,
         regions: &[Region],
         held_terms: &BTreeMap<Region, Term>,
@@ -234,7 +234,7 @@ impl DatabaseFlusher<'_> {
                 deposed.push(*region);
                 continue;
             }
-            let under = SendOptions::no_stand_in_conflict_check(term);
+            let under = SendOptions::without_stand_in_conflict_check(term);
             let replicate = |delta| self.replicator.start_fan_out(&slots, delta, under, false);
             let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
             let replica = &self.core.replica;
@@ -263,7 +263,10 @@ impl DatabaseFlusher<'_> {
         // Confirm this node's term for the regions that are empty here. If it was deposed, the new coordinator may have written
         // keys that must be deleted too.
         deposed.extend(self.router.leases.possibly_stale_regions(&empty).await);
-        deposed.extend(self.await_quorum_for_clears(clearing, deadline).await?);
+        deposed.extend(
+            self.await_quorums_and_list_deposed(clearing, deadline)
+                .await?,
+        );
         Ok(deposed)
     }
 
@@ -271,7 +274,7 @@ impl DatabaseFlusher<'_> {
     ///
     /// An overloaded peer may lose its connection before it responds, so the tombstones are resent for up to one peer timeout
     /// after the first failure. Resending is safe, because a tombstone does not delete later writes.
-    async fn await_quorum_for_clears(
+    async fn await_quorums_and_list_deposed(
         self,
         mut pending: Vec<PendingClear>,
         deadline: Instant,

@@ -28,7 +28,7 @@ impl Router {
         task: Task,
         start: impl FnOnce(Task) -> StartedCommand,
     ) -> StartedCommand {
-        let failed_reads = self.replica.damage().failed_reads();
+        let failed_reads = self.replica.known_damage().failed_reads();
         let detour = DamagedReadRetry {
             region,
             task: task.clone(),
@@ -36,7 +36,7 @@ impl Router {
         };
         let here = match start(task) {
             StartedCommand::Done(finished) if !self.has_read_damaged_data(&detour, &finished) => {
-                return StartedCommand::Done(self.let_reply_resume_from_peer(detour, finished));
+                return StartedCommand::Done(self.add_failover_to_streamed_reply(detour, finished));
             }
             StartedCommand::Done(failed) => Box::pin(std::future::ready(failed)),
             StartedCommand::Later(later) => later,
@@ -50,18 +50,18 @@ impl Router {
                     .await
                     .unwrap_or(finished)
             } else {
-                this.let_reply_resume_from_peer(detour, finished)
+                this.add_failover_to_streamed_reply(detour, finished)
             }
         }))
     }
 
     fn has_read_damaged_data(&self, retry: &DamagedReadRetry, finished: &CommandResult) -> bool {
         failed_as_unavailable(finished)
-            && self.replica.damage().failed_reads() != retry.failed_reads
+            && self.replica.known_damage().failed_reads() != retry.failed_reads
     }
 
     /// Lets a streamed reply resume from another owner. Its rows are read while it is sent, so damage may show only then.
-    fn let_reply_resume_from_peer(
+    fn add_failover_to_streamed_reply(
         self: &Arc<Self>,
         mut detour: DamagedReadRetry,
         finished: CommandResult,

@@ -57,7 +57,7 @@ impl Router {
         };
         let writes = task.spec.flags.has(Flags::WRITE);
         // Allow the coordinator time to claim a term, read from its peers and reach a quorum.
-        let time_limit = self.timeout + self.timeout_for(&task.args);
+        let time_limit = self.timeout + self.peer_timeout_for_args(&task.args);
         let resent = !writes || task.step_options().attempt.is_some();
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
@@ -86,7 +86,7 @@ impl Router {
                 db: task.db,
                 quorum,
                 args: task.args.to_vec(),
-                until_ms: self.start_deadline_in_peer_clock(node, time_limit, task.until_ms),
+                until_ms: self.latest_start_in_peer_uptime_ms(node, time_limit, task.until_ms),
                 step: task.step_options(),
             });
             let sent = Instant::now();
@@ -101,7 +101,7 @@ impl Router {
                 ) => {
                     let unfold = |reply| {
                         if quorum.trace {
-                            trace::merge_peer_events(reply)
+                            trace::move_peer_events_into_trace(reply)
                         } else {
                             reply
                         }
@@ -228,14 +228,14 @@ impl Router {
 
     /// Returns the latest time, on the clock of `node`, at which it may start a request: the earlier of `timeout` from now and
     /// the local uptime `until_ms`. Returns `None` if the peer has not reported its clock yet.
-    pub(super) fn start_deadline_in_peer_clock(
+    pub(super) fn latest_start_in_peer_uptime_ms(
         &self,
         node: NodeId,
         timeout: Duration,
         until_ms: Option<u64>,
     ) -> Option<u64> {
         let latest = self.env.uptime_ms() + timeout.as_millis() as u64;
-        self.uptimes.min_peer_uptime_ms(
+        self.uptimes.peer_uptime_lower_bound_ms(
             node,
             until_ms.map_or(latest, |until_ms| until_ms.min(latest)),
         )

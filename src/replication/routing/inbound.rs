@@ -30,7 +30,11 @@ pub(crate) trait RequestHandler: Send + Sync + 'static {
     fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse;
 
     /// Applies the delta of a request, and returns its acknowledgement.
-    fn apply(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<PendingResponse, Fault>;
+    fn apply_delta_and_ack(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: &Request,
+    ) -> Result<PendingResponse, Fault>;
 }
 
 /// Dispatches a peer's request, queueing it first if it is long or its keys are busy.
@@ -132,7 +136,7 @@ async fn answer_in_order(
     // The task that reads the peer's connection polls this future once before spawning it. Yield, so that the work below does not
     // delay that task.
     yield_now().await;
-    queue_position.wait().await;
+    queue_position.wait_for_turn().await;
     let router = handler.router();
     let keys = || request.keys().unwrap_or_else(KeySet::all);
     router.transfers.await_keys_released(region, keys).await;

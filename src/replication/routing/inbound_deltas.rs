@@ -51,12 +51,12 @@ pub(crate) fn receive_delta(
     if !router.replica.is_valid_region(region) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
-    let is_lent = |piece: &StringData| matches!(piece.large(), Some(LargeString::Lent(_)));
-    let has_loan = |(.., text): (_, _, &StringData)| text.patch_writes_or_self().any(is_lent);
+    let is_lent = |piece: &StringData| matches!(piece.as_large(), Some(LargeString::Lent(_)));
+    let has_loan = |(.., text): (_, _, &StringData)| text.data_pieces().any(is_lent);
     let rows = delta.rows.iter().take(MAX_QUEUED_ROWS).map(|(row, _)| row);
     let rows = rows.chain(delta.large_values().map(|(row, ..)| row));
     if !delta.large_values().any(has_loan) && !lines.is_any_row_queued(region, rows.clone()) {
-        match handler.apply(from, &request) {
+        match handler.apply_delta_and_ack(from, &request) {
             Err(Fault::NoBase(_)) => {}
             taken => return taken.unwrap_or_else(|fault| respond_now(failure_response(fault))),
         }
@@ -67,7 +67,7 @@ pub(crate) fn receive_delta(
     let mut place = lines.enqueue_for_rows(region, rows.cloned());
     let handler = handler.clone();
     async move {
-        place.wait().await;
+        place.wait_for_turn().await;
         let taken = fetch_values_and_apply(&handler, from, &mut request).await;
         drop(place);
         match taken {
@@ -96,7 +96,7 @@ async fn fetch_values_and_apply(
     loop {
         let keys = || request.keys().unwrap_or_else(KeySet::all);
         transfers.await_keys_released(region, keys).await;
-        let row = match handler.apply(from, request) {
+        let row = match handler.apply_delta_and_ack(from, request) {
             Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
             taken => return Ok(taken?),
         };
@@ -118,7 +118,12 @@ async fn fetch_row_lacking_patch_base(
 ) -> Result<(), SyncError> {
     let env = &router.env;
     let syncs = &router.syncs;
-    let own = router.replica.reader().cell(region, row)?.dots().collect();
+    let own = router
+        .replica
+        .reader()
+        .read_cell(region, row)?
+        .dots()
+        .collect();
     let mut delta = syncs.fetch_row_delta(from, region, row, own).await?;
     let transfers = &router.transfers;
     transfers
@@ -141,8 +146,8 @@ async fn fetch_row_lacking_patch_base(
         .all(|it| is_seen(&it.dot))
     {
         // Unless the fetched row is past a patch, its result is the base of the next one. See rule 13 (patches).
-        let cell = router.replica.reader().cell(region, row)?;
-        let values = || cell.values().map(|it| it.dot);
+        let cell = router.replica.reader().read_cell(region, row)?;
+        let values = || cell.value_versions().map(|it| it.dot);
         let is_past =
             |patch: Dot| values().any(|it| it.actor == patch.actor && it.counter > patch.counter);
         gone.superseded.retain(|patch| is_past(*patch));

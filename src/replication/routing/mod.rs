@@ -249,7 +249,7 @@ impl Router {
         &self.syncs
     }
 
-    pub fn writer(&self) -> &Arc<UnfencedWriter> {
+    pub fn unfenced_writer(&self) -> &Arc<UnfencedWriter> {
         &self.writer
     }
 }

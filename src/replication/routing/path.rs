@@ -106,7 +106,7 @@ impl Router {
                 Ok(_) => {}
             }
         }
-        match self.next_hop_in(view, first_key_region, task) {
+        match self.next_hop_in_view(view, first_key_region, task) {
             NextHop::Here => {}
             NextHop::Elsewhere => return ExecutionPath::Forward,
             NextHop::Nowhere(why) => return refuse(CommandResult::too_few_replicas(why)),
@@ -167,7 +167,7 @@ impl Router {
                 return ExecutionPath::Coordinate(LocalExecutionPath::QuorumRead(term));
             }
             let has_one_key =
-                task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
+                task.spec.keys.single(&task.args).is_some() || task.as_call().keys().count() == 1;
             if has_one_key && !locks.must_read_wait(keys) {
                 return ExecutionPath::Coordinate(LocalExecutionPath::LeasedRead(term, read));
             }
@@ -272,7 +272,8 @@ fn must_run_here(view: &ClusterView, task: &Task) -> bool {
         || task
             .calls()
             .any(|(_, call)| call.spec.has(Mark::AskedWithinStep))
-        || task.uses_all_keys() && (task.step_options().one_database || !view.all_support(LISTINGS))
+        || task.operates_on_whole_database()
+            && (task.step_options().one_database || !view.all_support(LISTINGS))
 }
 
 /// Returns whether a majority of the current owners can confirm this node's term. A read needs no pending owners.

@@ -57,7 +57,7 @@ type Results = Vec<(usize, CommandResult)>;
 
 impl Pipeline {
     /// Returns whether a command can wait in a pipeline: it reads or writes the keys that it names, and does not block.
-    pub fn accepts(call: &Call) -> bool {
+    pub fn can_queue(call: &Call) -> bool {
         let Call { spec, args } = *call;
         matches!(spec.run, Handler::Read(_) | Handler::Write(_))
             && spec.allows(args.len())
@@ -75,14 +75,14 @@ impl Pipeline {
         self.has_writes
     }
 
-    /// Adds a command that the pipeline [takes](Pipeline::accepts). If no command precedes it and it finishes at once, as a read
+    /// Adds a command that the pipeline [takes](Pipeline::can_queue). If no command precedes it and it finishes at once, as a read
     /// under a lease does, returns its result instead.
     #[inline]
-    pub fn add(&mut self, router: &Arc<Router>, task: Task) -> Option<CommandResult> {
+    pub fn queue_or_run_now(&mut self, router: &Arc<Router>, task: Task) -> Option<CommandResult> {
         let region_of = |key: &Bytes| router.region_of(task.db, key);
         let regions: SmallVec<_> = match task.spec.keys.single(&task.args) {
             Some(key) => SmallVec::from_slice(&[region_of(key)]),
-            None => task.call().keys().map(region_of).collect(),
+            None => task.as_call().keys().map(region_of).collect(),
         };
         let is_local = || {
             let view = router.view.load();
@@ -134,11 +134,11 @@ impl Pipeline {
 }
 
 impl Command {
-    fn writes(&self) -> bool {
+    fn is_write(&self) -> bool {
         matches!(self.task.spec.run, Handler::Write(_))
     }
 
-    fn bytes(&self) -> usize {
+    fn args_size_bytes(&self) -> usize {
         let args = self.task.args.iter();
         args.map(|arg| ARGUMENT_BYTES + arg.len()).sum()
     }
@@ -151,19 +151,20 @@ impl Command {
             && spec.group != Group::Dynamo
             && !(spec.has(Mark::UsesAccessTime) || spec.flags.has(Flags::NO_MULTI))
             && (task.args.iter().all(|arg| arg.len() <= MAX_KEY_BYTES)
-                || task.call().keys().all(|key| key.len() <= MAX_KEY_BYTES));
+                || task.as_call().keys().all(|key| key.len() <= MAX_KEY_BYTES));
         let suits = |region: &Region| {
             let owners = view.ring.owner_count(*region);
             // A small quorum is chosen so as not to wait for other nodes. At its coordinator, such a command needs no batch.
-            let is_weak =
-                || entry::lacks_quorum_overlap(router, view, *region, task.quorum, !self.writes());
+            let is_weak = || {
+                entry::lacks_quorum_overlap(router, view, *region, task.quorum, !self.is_write())
+            };
             view.has_live_majority(*region)
                 && router.quorums.for_read_task(task, owners).replicas <= owners / 2 + 1
                 && !(node == Some(view.me) && is_weak())
         };
         // No single node could tell whether clients are blocked on the keys of a write across coordinators.
         (is_plain && !view.is_sole_member_and_owner() && !task.quorum.report)
-            && (node.is_some() || !self.writes())
+            && (node.is_some() || !self.is_write())
             && self.regions.iter().all(suits)
     }
 }
@@ -224,7 +225,7 @@ async fn run_commands_in_order(router: &Arc<Router>, mut lane: &[&Command]) -> R
 fn batch_length(router: &Router, lane: &[&Command], max_commands: usize) -> usize {
     let (view, mut bytes) = (router.view.load(), 0);
     let joins = |command: &&&Command| {
-        bytes += command.bytes();
+        bytes += command.args_size_bytes();
         bytes <= BATCH_BYTES
             && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
             && command.can_run_in_batch(router, &view)
@@ -237,7 +238,7 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<CommandRe
     let (first, began) = (commands[0], Instant::now());
     let mut batch = transaction::build_pipeline_batch_task(
         &first.task,
-        commands.iter().any(|it| it.writes()),
+        commands.iter().any(|it| it.is_write()),
         commands.iter().map(|it| &it.task.args),
     );
     batch.step_state_mut().options.any_keys = true;
@@ -264,10 +265,10 @@ async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<CommandRe
         metrics::FORWARDED_BATCHES.increment();
     }
     let result_of = |(command, reply): (&&Command, Reply)| {
-        if reply.is_error() || !command.writes() {
+        if reply.is_error() || !command.is_write() {
             return reply.into();
         }
-        CommandResult::done(reply, finished.wrote.in_regions(&command.regions))
+        CommandResult::completed(reply, finished.wrote.in_regions(&command.regions))
     };
     commands.iter().zip(replies).map(result_of).collect()
 }

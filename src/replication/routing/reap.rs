@@ -70,7 +70,7 @@ impl ExpiredKeyReaper<'_> {
 
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
     /// rows of them as stand-ins.
-    async fn confirm_handoff_complete(self, view: &ClusterView) {
+    async fn refresh_hinted_handoff_status(self, view: &ClusterView) {
         let partitions = view.ring.partitions().iter();
         let regions: Vec<Region> = partitions
             .filter(|it| view.coordinator(*it) == Some(view.me))
@@ -98,7 +98,7 @@ impl ExpiredKeyReaper<'_> {
 
     /// Deletes expired keys by running the cheap read `TYPE` on each: a step deletes any expired key that it reads. Returns
     /// whether all succeeded.
-    async fn delete_expired_keys_in_steps(self, db: Db, expired: &[ExpiredKey]) -> bool {
+    async fn try_expire_keys_by_reading(self, db: Db, expired: &[ExpiredKey]) -> bool {
         let reads = expired.iter().map(|ExpiredKey { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
             let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
@@ -110,12 +110,12 @@ impl ExpiredKeyReaper<'_> {
 
     /// Deletes a batch of expired keys in each region that this node coordinates. `max_clock_skew` is the largest clock
     /// difference to other nodes. Returns whether more may be left.
-    pub(crate) async fn delete_expired_key_batch(self, max_clock_skew: Duration) -> bool {
+    pub(crate) async fn reap_batch_and_check_for_more(self, max_clock_skew: Duration) -> bool {
         let view = self.core.view.load_full();
         if !view.is_sole_member_and_owner()
             && self.lost_copies.hinted_handoff_status() == HintedHandoffStatus::Likely
         {
-            self.confirm_handoff_complete(&view).await;
+            self.refresh_hinted_handoff_status(&view).await;
         }
         // Delay the deletion by the clock skew plus the peer timeout. A node whose clock is behind may still have extended the
         // key's TTL, and that write needs time to arrive.
@@ -132,7 +132,7 @@ impl ExpiredKeyReaper<'_> {
         };
         let due = self.core.replica.regions().filter(is_due);
         let due: Vec<Region> = due
-            .filter(|region| self.router.terms.is_authoritative_in(*region))
+            .filter(|region| self.router.terms.is_authoritative_in_region(*region))
             .filter(|region| self.live_nodes_hold_all_writes(&view, *region))
             .collect();
         if due.is_empty() {
@@ -149,7 +149,9 @@ impl ExpiredKeyReaper<'_> {
             let view = &view;
             let strays = &strays;
             async move {
-                let reaped = self.reap_region(view, region, now, strays).await;
+                let reaped = self
+                    .reap_region_and_check_for_more(view, region, now, strays)
+                    .await;
                 reaped.inspect_err(
                     |fault| tracing::debug!(%region, %fault, "could not delete expired data"),
                 ) == Ok(true)
@@ -162,7 +164,7 @@ impl ExpiredKeyReaper<'_> {
             .contains(&true)
     }
 
-    async fn reap_region(
+    async fn reap_region_and_check_for_more(
         self,
         view: &ClusterView,
         region: Region,
@@ -190,11 +192,11 @@ impl ExpiredKeyReaper<'_> {
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
         if !self
-            .sync_expired_keys(view, region, &expired, stand_in_regions)
+            .try_sync_expired_keys(view, region, &expired, stand_in_regions)
             .await?
             || !takeover::confirm_terms_are_current(&self.router.steps, fence.as_slice()).await
             || self.lost_copies.may_delete_expired(self.router, region)
-                && !self.delete_expired_keys_in_steps(region.db, &expired).await
+                && !self.try_expire_keys_by_reading(region.db, &expired).await
         {
             return Ok(false);
         }
@@ -211,7 +213,7 @@ impl ExpiredKeyReaper<'_> {
 
     /// Merges the peers' versions of keys that have expired here. Returns whether this node now
     /// knows all acknowledged writes to them.
-    async fn sync_expired_keys(
+    async fn try_sync_expired_keys(
         self,
         view: &ClusterView,
         region: Region,
@@ -341,7 +343,7 @@ impl ExpiredKeyReaper<'_> {
                 draft.editor().set_savepoint();
             }
             reap(draft)?;
-            noted.expired = draft.count_written_expired_keys();
+            noted.expired = draft.count_overwritten_expired_keys();
             noted.events = events::of_reaping(draft);
             Ok::<(), Fault>(())
         };

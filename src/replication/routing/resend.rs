@@ -112,7 +112,7 @@ pub(crate) async fn forward_with_retries(
                     {
                         // The connection's later commands are as late as a resent one would be.
                         task.allows_retry(true);
-                        return CommandResult::done(reply, dots);
+                        return CommandResult::completed(reply, dots);
                     }
                     Some(None) => {
                         metrics::RESENT_COMMANDS.increment();
@@ -139,7 +139,7 @@ pub(crate) async fn forward_with_retries(
             if !deadline.count_failure_and_may_retry(&router.core) {
                 break;
             }
-            Box::pin(router.terms.back_off(tried)).await;
+            Box::pin(router.terms.back_off_before_next_claim(tried)).await;
         }
     }
     CommandResult::too_few_replicas(
@@ -221,5 +221,6 @@ fn is_commit_enough_to_ack(
 
 /// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
 async fn await_forwarded_write_expiry(router: &Router, task: &Task, sent_at: Instant) {
-    sleep_until(sent_at + router.timeout + router.timeout_for(&task.args) + STEP_POLL).await;
+    sleep_until(sent_at + router.timeout + router.peer_timeout_for_args(&task.args) + STEP_POLL)
+        .await;
 }

@@ -34,9 +34,9 @@ pub(super) fn start_task(
             router.record_key_access(db, &call, now);
         }
     }
-    if task.is_command() {
+    if task.is_plain_command() {
         let reader = router.replica.reader();
-        reader.prefetch(task.db, task.call().keys().take(MAX_PREFETCHED_KEYS));
+        reader.prefetch_keys_for_write(task.db, task.as_call().keys().take(MAX_PREFETCHED_KEYS));
     }
     let had_failed = router.replica.committer().has_failed();
     let ran = {
@@ -82,9 +82,9 @@ fn run_atomic_step(
                 .evaluator()
                 .run_read_only_step(scope, |view| {
                     misses = publisher.key_miss_events(task, view);
-                    read(&task.call(), view)
+                    read(&task.as_call(), view)
                 })?;
-            publisher.notify(misses);
+            publisher.publish_keyspace_events(misses);
             trace::record_event(TraceEvent::Evaluated);
             // Check that the reply fits under `maxmemory`. So far it shares its values with the cache, but encoding it will
             // copy them.
@@ -113,12 +113,13 @@ fn run_atomic_write_step(
             drop(turn.take());
             let reply = router.evaluator.run_write(task, draft, &mut noted);
             // Abort if an export is taking its snapshot: it may have copied some regions already, and would get half the step.
-            if router.gate().is_closed() {
+            if router.write_gate().is_closed() {
                 return Err(Fault::Stopped.into());
             }
             reply.map(|reply| {
                 turn = router.evaluator.lock_publish_order(&noted);
-                let changed = Vec::from_iter(draft.working_set().changed_collections().cloned());
+                let changed =
+                    Vec::from_iter(draft.working_set().changed_collection_head_keys().cloned());
                 (reply, changed)
             })
         });
@@ -128,17 +129,19 @@ fn run_atomic_write_step(
     router.publisher.publish_effects(noted);
     drop(turn);
     let Some(commit) = commit else {
-        return Ok(StartedCommand::Done(CommandResult::done(reply, None)));
+        return Ok(StartedCommand::Done(CommandResult::completed(reply, None)));
     };
     trace::record_event(TraceEvent::Replicates(0));
-    let started =
-        StartedCommand::Committed(CommandResult::done(reply, Some(commit.last)), commit.ticket);
+    let started = StartedCommand::Committed(
+        CommandResult::completed(reply, Some(commit.last)),
+        commit.ticket,
+    );
     if !router.waiters.has_blocked_clients() {
         return Ok(started);
     }
     let fed = ReadyKeys::Heads(task.rows_that_may_unblock_clients(changed));
     let waiters = router.waiters.clone();
-    let started = waiters.serve_blocked_before_reply(fed, task.spec.waits.is_some(), started);
+    let started = waiters.delay_reply_for_blocked_clients(fed, task.spec.waits.is_some(), started);
     if !commit.has_flushed {
         return Ok(started);
     }

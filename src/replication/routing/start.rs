@@ -40,13 +40,13 @@ impl Router {
         }
         match self.single_region_of_keys(&task) {
             Ok(Some(region)) => self.start_in_region(region, task),
-            Ok(None) => self.start_atomic_task_on_any_keys(task, ClientMode::Standalone),
+            Ok(None) => self.start_atomic_cross_slot_task(task, ClientMode::Standalone),
             Err(error) => StartedCommand::Done(error.into()),
         }
     }
 
     /// Starts a task as one step that may use any keys and, for a client in standalone mode, any databases.
-    pub fn start_atomic_task_on_any_keys(
+    pub fn start_atomic_cross_slot_task(
         self: &Arc<Self>,
         mut task: Task,
         mode: ClientMode,
@@ -79,7 +79,7 @@ impl Router {
             let started = if key_by_key::may_succeed_key_by_key(&task, finished.outcome) {
                 this.start_key_by_key(task)
             } else if finished.needs_other_regions()
-                && (task.is_command() || this.view.load().is_sole_member_and_owner())
+                && (task.is_plain_command() || this.view.load().is_sole_member_and_owner())
             {
                 // The coordinator runs an older version, or the cluster has shrunk meanwhile.
                 task.step_state_mut().runs_here = true;
@@ -217,7 +217,7 @@ impl Router {
         StartedCommand::Later(Box::pin(async move {
             match delay {
                 TaskWaitReason::Leftovers
-                    if !leftovers::await_unfinished_steps(&this.steps, &task).await =>
+                    if !leftovers::try_await_unfinished_steps(&this.steps, &task).await =>
                 {
                     return entry::timeout_error(&task, entry::KEYS_LOCKED_ERROR);
                 }
@@ -233,8 +233,10 @@ impl Router {
                     let keys = task.key_set();
                     while this.is_blocked_by_long_command(&regions, || keys.clone()) {
                         for region in &regions {
-                            if let Err(busy) =
-                                this.running_scripts.await_release_or_busy(*region).await
+                            if let Err(busy) = this
+                                .running_scripts
+                                .await_slow_script_or_busy_error(*region)
+                                .await
                             {
                                 return busy.into();
                             }
@@ -264,7 +266,7 @@ impl Router {
         let prepare = move || {
             large
                 .into_iter()
-                .map(|arg| pages.prepare_blob(arg))
+                .map(|arg| pages.write_blob_in_advance(arg))
                 .collect()
         };
         let prepared: Vec<PreparedBlob> = match blocking(&*self.env, prepare).await {
@@ -282,7 +284,7 @@ impl Router {
     #[inline]
     fn single_region_of_keys(&self, task: &Task) -> Result<Option<Region>, CommandError> {
         let region_of = |key: &Bytes| check_key_length(key).map(|()| self.region_of(task.db, key));
-        let call = task.call();
+        let call = task.as_call();
         if call.reads_undeclared_keys() {
             return Ok(None);
         }

@@ -124,7 +124,12 @@ impl WriteReplicaCounter<'_> {
         };
         // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.
         if owners.len() == 1 {
-            writes.record_replica_count(origin, span.last, fsynced_only, DotSpan::NO_CHECK_NEEDED);
+            writes.cache_acked_replica_count(
+                origin,
+                span.last,
+                fsynced_only,
+                DotSpan::NO_CHECK_NEEDED,
+            );
             return 1;
         }
         let known = span.copies[usize::from(fsynced_only)];
@@ -172,7 +177,7 @@ impl WriteReplicaCounter<'_> {
         } else {
             copies
         };
-        writes.record_replica_count(origin, span.last, fsynced_only, confirmed);
+        writes.cache_acked_replica_count(origin, span.last, fsynced_only, confirmed);
         copies
     }
 

@@ -25,7 +25,7 @@ impl Router {
         keys: &[Bytes],
     ) -> Result<Vec<WatchedKey>, CommandResult> {
         let ids = keys.iter().map(|key| KeyId(db, Token::of(key))).collect();
-        let in_use = &self.steps.key_watcher().in_use.add(ids);
+        let in_use = &self.steps.key_watcher().in_use.register_until_dropped(ids);
         let reads = keys.iter().map(|key| async move {
             let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
             let quorum = Quorum {

@@ -164,12 +164,17 @@ impl ChangeStreams {
         };
         // Commit locally while the batch is in flight. Each write checks the commit's result itself.
         let commit = self.committer.wait(self.committer.last_submitted());
-        let _ = join(self.await_answer(peer, batch, call), commit).await;
+        let _ = join(self.await_and_record_batch_ack(peer, batch, call), commit).await;
     }
 
-    async fn await_answer(&self, peer: NodeId, batch: &Arc<BatchInFlight>, call: PeerCallFuture) {
+    async fn await_and_record_batch_ack(
+        &self,
+        peer: NodeId,
+        batch: &Arc<BatchInFlight>,
+        call: PeerCallFuture,
+    ) {
         let (began, mut call) = (Instant::now(), pin!(call));
-        let mut answer = timeout(self.latencies.give_up_after(peer), &mut call).await;
+        let mut answer = timeout(self.latencies.stand_in_fallback_delay(peer), &mut call).await;
         if answer.is_err() {
             batch.update(|flight| flight.is_late = true);
         }

@@ -137,11 +137,11 @@ impl CoordinatorCore {
         self.databases
     }
 
-    pub fn timeout(&self) -> Duration {
+    pub fn peer_timeout(&self) -> Duration {
         self.timeout
     }
 
-    pub fn throttle(&self) -> &Throttle {
+    pub fn background_throttle(&self) -> &Throttle {
         &self.throttle
     }
 
@@ -153,7 +153,7 @@ impl CoordinatorCore {
         &self.running_scripts
     }
 
-    pub(crate) fn gate(&self) -> &Arc<WriteGate> {
+    pub(crate) fn write_gate(&self) -> &Arc<WriteGate> {
         &self.gate
     }
 
@@ -212,7 +212,7 @@ impl CoordinatorCore {
     }
 
     /// Returns the peer timeout for a command, extended by the time to transfer and store its arguments.
-    pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
+    pub(crate) fn peer_timeout_for_args(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
         self.timeout + Duration::from_micros(bytes as u64 / MIN_BYTES_PER_MICROSECOND)
     }
@@ -374,10 +374,10 @@ impl CoordinatorCore {
 
     /// Decides whether a command runs locally or is forwarded.
     pub(in crate::replication) fn next_hop(&self, region: Region, task: &Task) -> NextHop {
-        self.next_hop_in(&self.view.load(), region, task)
+        self.next_hop_in_view(&self.view.load(), region, task)
     }
 
-    pub(in crate::replication) fn next_hop_in(
+    pub(in crate::replication) fn next_hop_in_view(
         &self,
         view: &ClusterView,
         region: Region,

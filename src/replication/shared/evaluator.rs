@@ -101,9 +101,9 @@ impl Evaluator {
         effects: &mut PendingEffects,
     ) -> Answer {
         let answer = self.run_write_with_watch_offsets(task, draft, effects, &|head| {
-            self.watched.key_digest_correction(head)
+            self.watched.watch_digest_offset(head)
         });
-        effects.expired = draft.count_written_expired_keys();
+        effects.expired = draft.count_overwritten_expired_keys();
         answer
     }
 
@@ -121,13 +121,14 @@ impl Evaluator {
         self.discard_effects(effects);
         let questions = task.server_command_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
-        let mut change =
-            |call: &Call, draft: &mut Draft| self.run_call(call, draft, questions, effects);
+        let mut change = |call: &Call, draft: &mut Draft| {
+            self.run_call_and_collect_effects(call, draft, questions, effects)
+        };
         let answer = match task.queued_commands() {
             Some(queue) => {
                 transaction::execute_transaction(task, queue, draft, digest_offset, &mut change)
             }
-            None => change(&task.call(), draft),
+            None => change(&task.as_call(), draft),
         }?;
         if questions.is_some_and(Questions::has_guessed) {
             return Err(Obstacle::OtherRegion.into());
@@ -155,7 +156,7 @@ impl Evaluator {
     }
 
     /// Runs a single command or script on a draft, and collects its keyspace events, published messages and `MONITOR` lines.
-    fn run_call(
+    fn run_call_and_collect_effects(
         &self,
         call: &Call,
         draft: &mut Draft,
@@ -176,7 +177,7 @@ impl Evaluator {
                 events.extend(events::of(call, draft));
             }
             if classes.has_misses() && matches!(call.spec.run, Handler::Read(_)) {
-                events.extend(draft.read(|view| events::of_misses(call, view)));
+                events.extend(draft.with_read_view(|view| events::of_misses(call, view)));
             }
             if self.watched.may_be_no_op_on_watched_key(call, draft) {
                 self.watched
@@ -194,7 +195,7 @@ impl Evaluator {
         }
         let command = |call: &Call, draft: &mut Draft| match call.spec.in_step() {
             Handler::Write(write) => write(call, draft),
-            Handler::Read(read) => draft.read(|view| read(call, view)),
+            Handler::Read(read) => draft.with_read_view(|view| read(call, view)),
             _ => questions.ok_or(Obstacle::OtherRegion)?.answer(call, draft),
         };
         if !has_events && !self.watched.may_be_no_op_on_watched_key(call, draft) {
@@ -215,10 +216,10 @@ impl Evaluator {
         task: &Task,
         evaluate: impl FnOnce() -> Answer,
     ) -> Answer {
-        if task.is_command() {
+        if task.is_plain_command() {
             return evaluate();
         }
-        let failed_reads = self.core.replica.damage().failed_reads();
+        let failed_reads = self.core.replica.known_damage().failed_reads();
         let is_long = |reply: &Reply| matches!(reply, Reply::Long(_)) || reply.has_long();
         let answer = evaluate().map(|reply| match reply {
             Reply::Array(replies) if replies.iter().any(is_long) => {
@@ -227,7 +228,7 @@ impl Evaluator {
             }
             reply => reply,
         });
-        if self.core.replica.damage().failed_reads() != failed_reads {
+        if self.core.replica.known_damage().failed_reads() != failed_reads {
             let why = "damaged data was read; redynamo doctor names the file";
             return Err(Fault::Store(why.into()).into());
         }

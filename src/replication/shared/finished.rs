@@ -23,12 +23,12 @@ impl CommandResult {
     fn without_writes(outcome: CommandOutcome, reply: Reply) -> CommandResult {
         CommandResult {
             outcome,
-            ..CommandResult::done(reply, None)
+            ..CommandResult::completed(reply, None)
         }
     }
 
     /// Returns the result of a command that ran to completion, even if its reply is an error.
-    pub fn done(reply: Reply, wrote: impl Into<CommandWrites>) -> CommandResult {
+    pub fn completed(reply: Reply, wrote: impl Into<CommandWrites>) -> CommandResult {
         CommandResult {
             reply,
             wrote: wrote.into(),
@@ -128,7 +128,7 @@ impl CommandResult {
                 let StepResponse::Wrote { reply, dots } = *step else {
                     return None;
                 };
-                return Some(CommandResult::done(map_reply(reply), dots));
+                return Some(CommandResult::completed(map_reply(reply), dots));
             }
             _ => return None,
         };

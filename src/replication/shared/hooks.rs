@@ -46,7 +46,7 @@ pub(crate) trait Subscribers: StepPubSub + Send + Sync {
     /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
     fn publish_effects(&self, effects: PendingEffects);
 
-    fn notify(&self, events: Vec<Event>);
+    fn publish_keyspace_events(&self, events: Vec<Event>);
 
     /// Returns how many subscribers of all nodes a message would reach.
     fn subscriber_count(&self, message: &News) -> usize;
@@ -81,14 +81,14 @@ impl dyn Subscribers {
         effects: &mut PendingEffects,
         region_filter: impl Fn(Region) -> bool,
     ) -> Result<(), Fault> {
-        for head in draft.expired_keys(region_filter) {
+        for head in draft.head_keys_with_expired_data(region_filter) {
             draft.editor().set_savepoint();
-            draft.delete_all_expired(head)?;
+            draft.delete_expired_data_of_key(head)?;
             if self.enabled_event_classes().any() {
                 effects.events.extend(events::of_reaping(draft));
             }
         }
-        effects.expired = draft.count_written_expired_keys();
+        effects.expired = draft.count_overwritten_expired_keys();
         Ok(())
     }
 
@@ -106,7 +106,7 @@ impl dyn Subscribers {
     pub(crate) fn publish_generic_keyspace_event(&self, db: Db, name: &'static str, key: &Bytes) {
         if self.enabled_event_classes().any() {
             let name = Bytes::from_static(name.as_bytes());
-            self.notify(vec![Event::new(Classes::GENERIC, name, db, key)]);
+            self.publish_keyspace_events(vec![Event::new(Classes::GENERIC, name, db, key)]);
         }
     }
 }
@@ -122,7 +122,7 @@ pub(crate) trait BlockedClients: Send + Sync {
     fn any_blocked_on_keys_of(&self, db: Db, call: &Call) -> bool;
 
     /// Delays a write's reply until the clients that are blocked on `ready_keys` are served.
-    fn serve_blocked_before_reply(
+    fn delay_reply_for_blocked_clients(
         self: Arc<Self>,
         ready_keys: ReadyKeys,
         is_blocking: bool,

@@ -107,13 +107,13 @@ impl PeerLatencies {
     }
 
     /// Returns how long to wait for `peer` before sending the request to another peer too: about its p99 latency.
-    pub(crate) fn hedge_after(&self, peer: NodeId) -> Duration {
+    pub(crate) fn hedge_delay(&self, peer: NodeId) -> Duration {
         let p99 = self.p99(peer).unwrap_or(self.most / 4);
         p99.max(LEAST_HEDGE).min(self.most / 2)
     }
 
     /// Returns how long to wait for `peer` before sending the write to a stand-in: a multiple of its p99 latency.
-    pub(crate) fn give_up_after(&self, peer: NodeId) -> Duration {
+    pub(crate) fn stand_in_fallback_delay(&self, peer: NodeId) -> Duration {
         let far = self
             .p99(peer)
             .map_or(self.most, |p99| p99 * GIVE_UP_P99_FACTOR);
@@ -166,8 +166,8 @@ mod tests {
         let peer_latencies = after([MS; 3]);
         assert_eq!(
             (
-                peer_latencies.hedge_after(PEER),
-                peer_latencies.give_up_after(PEER)
+                peer_latencies.hedge_delay(PEER),
+                peer_latencies.stand_in_fallback_delay(PEER)
             ),
             (MOST / 4, MOST / GIVE_UP_TIMEOUT_DIVISOR)
         );
@@ -181,28 +181,31 @@ mod tests {
     fn the_hedge_delay_is_the_peers_p99_latency_and_the_give_up_delay_is_much_longer() {
         let mixed = (0..1000).map(|at| if at % 50 == 0 { 20 * MS } else { 2 * MS });
         let peer_latencies = after(mixed);
-        let hedge = peer_latencies.hedge_after(PEER);
+        let hedge = peer_latencies.hedge_delay(PEER);
         assert!(hedge >= 20 * MS && hedge <= 23 * MS, "{hedge:?}");
-        assert!(peer_latencies.give_up_after(PEER) >= 150 * MS);
+        assert!(peer_latencies.stand_in_fallback_delay(PEER) >= 150 * MS);
         let mean = peer_latencies.for_peer(PEER).mean().unwrap();
         assert!(mean > MS && mean < 6 * MS, "{mean:?}");
-        assert_eq!(after([MS / 10; 100]).hedge_after(PEER), LEAST_HEDGE);
-        assert_eq!(after([MS / 10; 100]).give_up_after(PEER), MIN_GIVE_UP_DELAY);
+        assert_eq!(after([MS / 10; 100]).hedge_delay(PEER), LEAST_HEDGE);
+        assert_eq!(
+            after([MS / 10; 100]).stand_in_fallback_delay(PEER),
+            MIN_GIVE_UP_DELAY
+        );
     }
 
     #[test]
     fn the_hedge_delay_rises_and_falls_with_peer_latency() {
         let peer_latencies = after([2 * MS; 2000]);
-        assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
+        assert!(peer_latencies.hedge_delay(PEER) < 3 * MS);
         (0..50).for_each(|_| peer_latencies.record(PEER, 200 * MS));
-        assert!(peer_latencies.hedge_after(PEER) >= 200 * MS);
+        assert!(peer_latencies.hedge_delay(PEER) >= 200 * MS);
         assert_eq!(
-            peer_latencies.give_up_after(PEER),
+            peer_latencies.stand_in_fallback_delay(PEER),
             MOST / GIVE_UP_TIMEOUT_DIVISOR,
             "there is time left for another"
         );
         (0..4000).for_each(|_| peer_latencies.record(PEER, 2 * MS));
-        assert!(peer_latencies.hedge_after(PEER) < 3 * MS);
+        assert!(peer_latencies.hedge_delay(PEER) < 3 * MS);
     }
 
     #[test]
@@ -220,8 +223,8 @@ mod tests {
             #[test]
             fn hedge_and_give_up_delays_stay_within_bounds_for_any_latencies(times in proptest::collection::vec(0u64..100_000_000, 0..300)) {
                 let peer_latencies = after(times.into_iter().map(Duration::from_micros));
-    let hedge = peer_latencies.hedge_after(PEER);
-    let replica_slot = peer_latencies.give_up_after(PEER);
+    let hedge = peer_latencies.hedge_delay(PEER);
+    let replica_slot = peer_latencies.stand_in_fallback_delay(PEER);
                 prop_assert!((LEAST_HEDGE..=MOST / 2).contains(&hedge));
                 prop_assert!((MIN_GIVE_UP_DELAY..=MOST / GIVE_UP_TIMEOUT_DIVISOR).contains(&replica_slot));
             }

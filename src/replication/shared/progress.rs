@@ -55,7 +55,7 @@ impl LongOperationTracker {
 
     /// Marks a large operation as in progress in `region`, which extends timeouts until the guard is dropped.
     pub fn begin(self: &Arc<Self>, region: Region) -> ProgressGuard {
-        self.note_local_progress(region, 1);
+        self.record_progress_and_op_count(region, 1);
         let progress = self.clone();
         ProgressGuard { progress, region }
     }
@@ -66,14 +66,14 @@ impl LongOperationTracker {
     }
 
     /// Records that this node has made progress transferring or storing large data in a region, which extends the timeouts there.
-    pub fn record_progress(&self, region: Region) {
-        self.note_local_progress(region, 0);
+    pub fn record_local_progress(&self, region: Region) {
+        self.record_progress_and_op_count(region, 0);
     }
 
     /// Records a peer's report of progress in these regions.
-    pub(crate) fn note_remote_progress(&self, regions: impl Iterator<Item = Region>) {
+    pub(crate) fn record_remote_progress(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
-        regions.for_each(|region| _ = touch_region(&mut all, region));
+        regions.for_each(|region| _ = set_last_progress_to_now(&mut all, region));
     }
 
     /// Returns the time of the last progress in the region's partition, or anywhere for `None`. The whole partition counts
@@ -129,9 +129,9 @@ impl LongOperationTracker {
         }
     }
 
-    fn note_local_progress(&self, region: Region, operation_count_change: isize) {
+    fn record_progress_and_op_count(&self, region: Region, operation_count_change: isize) {
         let mut all = self.regions.lock();
-        let signs = touch_region(&mut all, region);
+        let signs = set_last_progress_to_now(&mut all, region);
         signs.own = Some(signs.any);
         signs.in_progress = signs
             .in_progress
@@ -140,7 +140,7 @@ impl LongOperationTracker {
     }
 }
 
-fn touch_region(
+fn set_last_progress_to_now(
     progress_by_region: &mut BTreeMap<Region, RegionProgress>,
     region: Region,
 ) -> &mut RegionProgress {
@@ -171,7 +171,7 @@ impl RegionProgress {
 
 impl Drop for ProgressGuard {
     fn drop(&mut self) {
-        self.progress.note_local_progress(self.region, -1);
+        self.progress.record_progress_and_op_count(self.region, -1);
     }
 }
 
@@ -220,7 +220,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn progress_report_omits_regions_whose_progress_was_only_reported_by_peers() {
         let progress = LongOperationTracker::new(TIMEOUT);
-        progress.note_remote_progress([region(2)].into_iter());
+        progress.record_remote_progress([region(2)].into_iter());
         let _work = progress.begin(region(1));
         assert_eq!(progress.await_regions_to_report().await, [region(1)]);
     }

@@ -45,7 +45,7 @@ impl RequiredQuorum {
         owner_counts: [usize; 2],
         slots: &[ReplicaSlot],
     ) -> bool {
-        self.is_met(owner_counts, |side| {
+        self.is_met_by_ack_counts(owner_counts, |side| {
             nodes_counted_in_quorum(slots, side, self.strict).count()
         })
     }
@@ -76,7 +76,7 @@ impl RequiredQuorum {
 
     /// Returns whether the quorum is met among the current owners (side 0) and, during a layout change, the pending owners (side
     /// 1). `owner_counts` and `acks_in_owner_set` give each side's size and acknowledgements.
-    pub(crate) fn is_met(
+    pub(crate) fn is_met_by_ack_counts(
         &self,
         owner_counts: [usize; 2],
         acks_in_owner_set: impl Fn(usize) -> usize,
@@ -192,7 +192,7 @@ impl Quorums {
 
     /// Returns `own`, with each demand raised to that of `other` if it is lower in `db`.
     pub(crate) fn stricter_of(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
-        fn raise_to_other<T: Ord + Copy>(
+        fn stricter_override<T: Ord + Copy>(
             own: Option<T>,
             default: T,
             other: Option<T>,
@@ -202,10 +202,10 @@ impl Quorums {
                 .or(own)
         }
         Quorum {
-            read: raise_to_other(own.read, self.configured_r(db), other.read),
-            write: raise_to_other(own.write, self.configured_w(db), other.write),
-            zones: raise_to_other(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
-            strict: raise_to_other(own.strict, self.is_strict(db), other.strict),
+            read: stricter_override(own.read, self.configured_r(db), other.read),
+            write: stricter_override(own.write, self.configured_w(db), other.write),
+            zones: stricter_override(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
+            strict: stricter_override(own.strict, self.is_strict(db), other.strict),
             ..own
         }
     }
@@ -280,7 +280,7 @@ pub(in crate::replication) fn check_slots_can_meet_quorum(
     {
         return Err(WriteError::NoOwner);
     }
-    if need.is_met(slots.owners, live) {
+    if need.is_met_by_ack_counts(slots.owners, live) {
         if need.zones > 1
             && let Some(zones) =
                 need.zone_shortfall(view, region, &view.write_candidates(region, slots))

@@ -131,7 +131,7 @@ impl RunningScript {
         }
     }
 
-    fn is_busy(&self) -> bool {
+    fn is_past_busy_threshold(&self) -> bool {
         self.time_until_busy().is_zero()
     }
 
@@ -184,7 +184,7 @@ impl RunningScripts {
         self.0.progress.get_or_init(|| progress);
     }
 
-    pub(crate) fn begin(
+    pub(crate) fn register_script_run(
         &self,
         env: &Arc<dyn Env>,
         name: Bytes,
@@ -235,12 +235,14 @@ impl RunningScripts {
     }
 
     /// Returns a callback that yields the `BUSY` error if a script has held a region for too long. It is for commands already
-    /// blocked on the region's lock, which passed [`RunningScripts::await_release_or_busy`] before the script became slow.
+    /// blocked on the region's lock, which passed [`RunningScripts::await_slow_script_or_busy_error`] before the script became slow.
     pub(crate) fn busy_error_callback(&self) -> BusyScriptCheck {
         let all = RunningScripts(self.0.clone());
         Box::new(move |region| {
             let script = all.slow_script_holding(region)?;
-            script.is_busy().then(|| script.busy_message())
+            script
+                .is_past_busy_threshold()
+                .then(|| script.busy_message())
         })
     }
 
@@ -252,18 +254,23 @@ impl RunningScripts {
     ) -> Option<CommandError> {
         let holding = self
             .slow_script_holding_any(region_filter)
-            .filter(|it| it.is_busy())?;
+            .filter(|it| it.is_past_busy_threshold())?;
         Some(Fault::Busy(holding.busy_message()).into())
     }
 
     /// Waits until no slow script holds `region`. Fails with `BUSY` once such a script has run longer than
     /// `busy-reply-threshold`.
-    pub(crate) async fn await_release_or_busy(&self, region: Region) -> Result<(), CommandError> {
+    pub(crate) async fn await_slow_script_or_busy_error(
+        &self,
+        region: Region,
+    ) -> Result<(), CommandError> {
         loop {
             let changed = self.0.changed.notified();
             let left = match self.slow_script_holding(region) {
                 None => return Ok(()),
-                Some(it) if it.is_busy() => return Err(Fault::Busy(it.busy_message()).into()),
+                Some(it) if it.is_past_busy_threshold() => {
+                    return Err(Fault::Busy(it.busy_message()).into());
+                }
                 Some(it) => it.time_until_busy(),
             };
             let _ = timeout(left, changed).await;
@@ -271,7 +278,7 @@ impl RunningScripts {
     }
 
     /// Waits without a limit until no slow script holds a region.
-    pub(crate) async fn await_release(&self, region: Region) {
+    pub(crate) async fn await_no_slow_script_in(&self, region: Region) {
         loop {
             let changed = self.0.changed.notified();
             if self.slow_script_holding(region).is_none() {
@@ -290,7 +297,12 @@ impl RunningScripts {
     /// Kills the script or function that has exceeded the busy threshold, unless it has written.
     pub(crate) fn kill(&self, is_function_kill: bool) -> Answer {
         let running = self.0.running.lock();
-        let busy = Vec::from_iter(running.iter().filter(|one| one.is_busy()).cloned());
+        let busy = Vec::from_iter(
+            running
+                .iter()
+                .filter(|one| one.is_past_busy_threshold())
+                .cloned(),
+        );
         drop(running);
         let of_same_kind = busy.iter().find(|one| one.is_function == is_function_kill);
         let Some(one) = of_same_kind.or(busy.first()) else {

@@ -96,7 +96,7 @@ impl Task {
         }
     }
 
-    pub fn call(&self) -> Call<'_> {
+    pub fn as_call(&self) -> Call<'_> {
         Call {
             spec: self.spec,
             args: &self.args,
@@ -115,7 +115,7 @@ impl Task {
         let single = self
             .queued_commands()
             .is_none()
-            .then(|| (self.db, self.call()));
+            .then(|| (self.db, self.as_call()));
         let queued = self
             .queued_commands()
             .into_iter()
@@ -151,7 +151,7 @@ impl Task {
         keys
     }
 
-    pub(crate) fn is_command(&self) -> bool {
+    pub(crate) fn is_plain_command(&self) -> bool {
         matches!(self.kind, TaskKind::Command)
     }
 
@@ -173,7 +173,7 @@ impl Task {
     }
 
     /// Returns whether one of the task's commands operates on all keys of a database.
-    pub(crate) fn uses_all_keys(&self) -> bool {
+    pub(crate) fn operates_on_whole_database(&self) -> bool {
         self.calls()
             .any(|(_, call)| call.spec.has(Mark::UsesAllKeys))
     }
@@ -183,7 +183,7 @@ impl Task {
         let awaited = self
             .spec
             .waits
-            .map(|waits| (waits.keys)(&self.call()))
+            .map(|waits| (waits.keys)(&self.as_call()))
             .unwrap_or_default();
         let fed = self
             .spec
@@ -220,7 +220,7 @@ impl Task {
     pub(in crate::replication) fn key_set(&self) -> KeySet {
         let keys: KeySet = match self.queued_commands() {
             Some(_) => self.named_keys().iter().map(|it| Token::of(it.1)).collect(),
-            None => self.call().keys().map(|key| Token::of(key)).collect(),
+            None => self.as_call().keys().map(|key| Token::of(key)).collect(),
         };
         if keys == KeySet::default() {
             KeySet::all()
@@ -238,7 +238,7 @@ impl Task {
             ExpectedDuration::Any
         } else if replica
             .long_work_registry()
-            .is_long_running(self.args.len() + bytes / ROW_BYTES)
+            .reaches_long_work_threshold(self.args.len() + bytes / ROW_BYTES)
         {
             ExpectedDuration::Long
         } else {

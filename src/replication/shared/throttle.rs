@@ -359,7 +359,7 @@ impl RateController {
             }
             return ThrottleReason::Idle;
         }
-        if self.pause_for_baseline_if_due() {
+        if self.decide_if_paused_for_baseline() {
             return ThrottleReason::Listening;
         }
         self.worked += 1;
@@ -367,7 +367,7 @@ impl RateController {
     }
 
     /// Decides whether work pauses in the next interval to measure the baseline.
-    fn pause_for_baseline_if_due(&mut self) -> bool {
+    fn decide_if_paused_for_baseline(&mut self) -> bool {
         let known = self.lately.weight() >= MIN_SAMPLES;
         if self.listen > 0 {
             self.listen -= 1;
@@ -536,7 +536,7 @@ impl Throttle {
         self.wanted.store(true, Ordering::Relaxed);
         let began = Instant::now();
         let _turn = self.turns[priority as usize].lock().await;
-        while let Some(pause) = self.acquire_or_delay(priority, bytes) {
+        while let Some(pause) = self.acquire_or_get_retry_delay(priority, bytes) {
             sleep(pause).await;
             self.wanted.store(true, Ordering::Relaxed);
         }
@@ -585,7 +585,7 @@ impl Throttle {
 
     /// Admits `bytes` of background work and returns `None` if the rate limit allows it. Otherwise returns how long to wait
     /// before asking again.
-    fn acquire_or_delay(&self, priority: WorkPriority, bytes: u64) -> Option<Duration> {
+    fn acquire_or_get_retry_delay(&self, priority: WorkPriority, bytes: u64) -> Option<Duration> {
         let mut state = self.state.lock();
         let slice = state.controller.current_rate();
         state.refill(slice.bytes_per_s);

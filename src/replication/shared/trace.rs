@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::base::id::{NodeId, Partition, Region};
 use crate::cluster::ClusterView;
-use crate::commands::core::facts::TracedStep;
+use crate::commands::core::facts::FormattedTraceEvent;
 use crate::replication::{CommandResult, CoordinatorCore, StartedCommand};
 use crate::resp::Reply;
 
@@ -45,7 +45,7 @@ pub(in crate::replication) enum TraceEvent {
     /// The command is forwarded to its coordinator.
     SendsOn(NodeId),
     /// An event at the remote coordinator, with its time converted to this node's clock.
-    Elsewhere(TracedStep),
+    Elsewhere(FormattedTraceEvent),
     /// An owner is down and is skipped.
     Away(NodeId),
     /// The command has acquired its locks.
@@ -130,7 +130,7 @@ impl Trace {
     }
 
     /// Starts a command under this trace, which also covers its asynchronous part.
-    pub fn start_traced<T>(
+    pub fn start_command_in_trace<T>(
         &self,
         start: impl FnOnce() -> (StartedCommand, T),
     ) -> (StartedCommand, T) {
@@ -169,20 +169,24 @@ impl Trace {
 }
 
 /// Packs a reply and its trace events for the forwarding node.
-pub(crate) fn attach_events(reply: Reply, events: Vec<TracedStep>) -> Reply {
+pub(crate) fn attach_events(reply: Reply, events: Vec<FormattedTraceEvent>) -> Reply {
     Reply::array([reply, events_to_reply(events)])
 }
 
 /// Formats trace events for clients: microseconds since the command arrived, node, and description.
-pub(crate) fn events_to_reply(events: Vec<TracedStep>) -> Reply {
-    Reply::array(events.into_iter().map(|TracedStep { at_us, node, what }| {
-        let at_us = Reply::Int(at_us.cast_signed());
-        Reply::array([at_us, Reply::bulk(node), Reply::bulk(what)])
-    }))
+pub(crate) fn events_to_reply(events: Vec<FormattedTraceEvent>) -> Reply {
+    Reply::array(
+        events
+            .into_iter()
+            .map(|FormattedTraceEvent { at_us, node, what }| {
+                let at_us = Reply::Int(at_us.cast_signed());
+                Reply::array([at_us, Reply::bulk(node), Reply::bulk(what)])
+            }),
+    )
 }
 
 /// Splits a peer's [traced reply](attach_events) into the reply and its events. An untraced reply is returned unchanged.
-fn detach_events(traced_reply: Reply) -> (Reply, Vec<TracedStep>) {
+fn detach_events(traced_reply: Reply) -> (Reply, Vec<FormattedTraceEvent>) {
     let Reply::Array(parts) = traced_reply else {
         return (traced_reply, Vec::new());
     };
@@ -195,7 +199,7 @@ fn detach_events(traced_reply: Reply) -> (Reply, Vec<TracedStep>) {
     }
 }
 
-fn parse_event(encoded: Reply) -> Option<TracedStep> {
+fn parse_event(encoded: Reply) -> Option<FormattedTraceEvent> {
     let Reply::Array(parts) = encoded else {
         return None;
     };
@@ -203,7 +207,7 @@ fn parse_event(encoded: Reply) -> Option<TracedStep> {
         return None;
     };
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Some(TracedStep {
+    Some(FormattedTraceEvent {
         at_us: u64::try_from(*at).ok()?,
         node: text(node),
         what: text(what),
@@ -220,7 +224,7 @@ pub(in crate::replication) fn record_down_owners(view: &ClusterView, region: Reg
 }
 
 /// Moves a peer's trace events from its reply into the current trace, converting their times to the local clock.
-pub(in crate::replication) fn merge_peer_events(reply: Reply) -> Reply {
+pub(in crate::replication) fn move_peer_events_into_trace(reply: Reply) -> Reply {
     let (reply, steps) = detach_events(reply);
     let _ = TRACE.try_with(|trace| {
         // Estimate when the peer began, assuming equal network delay in both directions.
@@ -233,7 +237,7 @@ pub(in crate::replication) fn merge_peer_events(reply: Reply) -> Reply {
             sent + now.saturating_sub(sent).saturating_sub(last) / 2
         });
         for step in steps {
-            trace.add(TraceEvent::Elsewhere(TracedStep {
+            trace.add(TraceEvent::Elsewhere(FormattedTraceEvent {
                 at_us: began + step.at_us,
                 ..step
             }));
@@ -243,37 +247,40 @@ pub(in crate::replication) fn merge_peer_events(reply: Reply) -> Reply {
 }
 
 /// Waits for a started command, and returns its result with its trace events.
-pub async fn finish_with_trace(
+pub async fn await_result_and_trace_events(
     core: &CoordinatorCore,
     trace: &Trace,
     started: StartedCommand,
-) -> (CommandResult, Vec<TracedStep>) {
+) -> (CommandResult, Vec<FormattedTraceEvent>) {
     let is_commit = matches!(started, StartedCommand::Committed(..));
     let finished = core.await_finished(started).await;
     if is_commit {
         trace.add(TraceEvent::Stored);
     }
-    (finished, trace_events(core, trace))
+    (finished, sorted_formatted_events(core, trace))
 }
 
 /// Returns the events so far, in time order and in readable form.
-pub(crate) fn trace_events(core: &CoordinatorCore, trace: &Trace) -> Vec<TracedStep> {
+pub(crate) fn sorted_formatted_events(
+    core: &CoordinatorCore,
+    trace: &Trace,
+) -> Vec<FormattedTraceEvent> {
     let steps = trace.0.steps.lock().clone();
     let me = core.name_of(core.view.load().me);
     let traced = |(at, step): (Duration, TraceEvent)| match step {
         TraceEvent::Elsewhere(traced) => traced,
-        step => TracedStep {
+        step => FormattedTraceEvent {
             at_us: at.as_micros() as u64,
             node: me.clone(),
-            what: describe(core, &step),
+            what: format_event(core, &step),
         },
     };
-    let mut all: Vec<TracedStep> = steps.into_iter().map(traced).collect();
+    let mut all: Vec<FormattedTraceEvent> = steps.into_iter().map(traced).collect();
     all.sort_by_key(|step| step.at_us);
     all
 }
 
-fn describe(core: &CoordinatorCore, event: &TraceEvent) -> String {
+fn format_event(core: &CoordinatorCore, event: &TraceEvent) -> String {
     let name = |node: &NodeId| core.name_of(*node);
     match event {
         TraceEvent::Begins => "has waited in the queue".to_owned(),
@@ -325,7 +332,7 @@ mod tests {
 
     #[test]
     fn trace_events_attached_to_a_reply_can_be_separated_from_it_unchanged() {
-        let steps = vec![TracedStep {
+        let steps = vec![FormattedTraceEvent {
             at_us: 12,
             node: "n".into(),
             what: "has evaluated the command".into(),
@@ -347,7 +354,7 @@ mod tests {
     async fn trace_events_are_recorded_only_inside_a_traced_command() {
         let trace = Trace::begin();
         record_event(TraceEvent::Locked);
-        let started = trace.start_traced(|| {
+        let started = trace.start_command_in_trace(|| {
             record_event(TraceEvent::Locked);
             let later = async {
                 record_event(TraceEvent::Evaluated);

@@ -34,10 +34,11 @@ use crate::resp::{Arguments, Reply};
 /// The handler of an internal command that the [evaluator](super::evaluator) runs itself, unless its arguments are malformed.
 pub(super) const EVALUATOR_HANDLER: Handler = Handler::Write(|_, _| Err(SYNTAX.into()));
 
-pub(crate) static EXEC: Spec = multi_command_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
+pub(crate) static EXEC: Spec =
+    transaction_or_batch_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
 pub(crate) static BATCH: Spec =
-    multi_command_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
-pub(crate) static READS: Spec = multi_command_spec(".READS", Handler::Read(run_read_batch));
+    transaction_or_batch_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
+pub(crate) static READS: Spec = transaction_or_batch_spec(".READS", Handler::Read(run_read_batch));
 pub(crate) static FINGERPRINT: Spec = Spec::new(
     ".SEEN",
     "key",
@@ -47,7 +48,7 @@ pub(crate) static FINGERPRINT: Spec = Spec::new(
 .arity(2)
 .keys(Keys::FIRST);
 
-const fn multi_command_spec(name: &'static str, run: Handler) -> Spec {
+const fn transaction_or_batch_spec(name: &'static str, run: Handler) -> Spec {
     Spec::new(
         name,
         "watched [key seen ...] [count arg ...]",
@@ -105,13 +106,13 @@ pub fn build_exec_task<'c>(
 ) -> Task {
     Task::new(
         &EXEC,
-        encode_as_arguments(&EXEC, db, watched, commands),
+        encode_watches_and_commands(&EXEC, db, watched, commands),
         db,
         quorum,
     )
 }
 
-fn encode_as_arguments<'c>(
+fn encode_watches_and_commands<'c>(
     spec: &Spec,
     db: Db,
     watched: &[WatchedKey],
@@ -144,7 +145,7 @@ pub(in crate::replication) fn build_pipeline_batch_task<'c>(
     commands: impl Iterator<Item = &'c Arguments>,
 ) -> Task {
     let spec = if has_writes { &BATCH } else { &READS };
-    let args = encode_as_arguments(spec, first.db, &[], commands.map(|it| (first.db, it)));
+    let args = encode_watches_and_commands(spec, first.db, &[], commands.map(|it| (first.db, it)));
     let mut batch = Task::new(spec, args, first.db, first.quorum);
     batch.requester.clone_from(&first.requester);
     batch
@@ -252,12 +253,16 @@ pub(in crate::replication) fn execute_transaction(
     digest_offset: &dyn Fn(&Bytes) -> u128,
     run_command: &mut dyn FnMut(&Call, &mut Draft) -> Answer,
 ) -> Answer {
-    let select =
-        |draft: &mut Draft, db| draft.select(db).then_some(()).ok_or(Obstacle::OtherRegion);
+    let select = |draft: &mut Draft, db| {
+        draft
+            .try_select_db(db)
+            .then_some(())
+            .ok_or(Obstacle::OtherRegion)
+    };
     for (db, key, seen) in queue.watched_keys_and_fingerprints(&task.args) {
         select(draft, db)?;
         let offset = digest_offset(&RowKey::head(db, key));
-        if fingerprint(&*draft.cell(key)?, draft.now(), offset) != *seen {
+        if fingerprint(&*draft.head_cell(key)?, draft.now(), offset) != *seen {
             return Ok(Reply::NilArray);
         }
     }
@@ -267,7 +272,7 @@ pub(in crate::replication) fn execute_transaction(
         select(draft, db)?;
         draft.editor().set_savepoint();
         replies.push(match run_command(&call, draft) {
-            Ok(reply) if task.is_batch() => charge_to_batch_limit(reply, &mut reply_bytes)?,
+            Ok(reply) if task.is_batch() => deduct_reply_size_or_abort(reply, &mut reply_bytes)?,
             Ok(reply) => reply,
             Err(
                 ended @ (CommandError::Fault(_) | CommandError::Hindered(Obstacle::OtherRegion, _)),
@@ -296,7 +301,7 @@ fn run_read_batch(call: &Call, view: &mut View) -> Answer {
             return Err(SYNTAX.into());
         };
         replies.push(match read(&call, view) {
-            Ok(reply) => charge_to_batch_limit(reply, &mut reply_bytes)?,
+            Ok(reply) => deduct_reply_size_or_abort(reply, &mut reply_bytes)?,
             Err(ended @ (CommandError::Fault(_) | CommandError::Hindered(..))) => {
                 return Err(ended);
             }
@@ -308,7 +313,7 @@ fn run_read_batch(call: &Call, view: &mut View) -> Answer {
 
 /// Subtracts a reply's size from `bytes_left`. Aborts the batch if its replies are too large; the sender then tries a shorter
 /// one.
-fn charge_to_batch_limit(reply: Reply, bytes_left: &mut usize) -> Answer {
+fn deduct_reply_size_or_abort(reply: Reply, bytes_left: &mut usize) -> Answer {
     let is_long = matches!(reply, Reply::Long(_)) || reply.has_long();
     let rest = bytes_left.checked_sub(reply.weight()).filter(|_| !is_long);
     *bytes_left = rest.ok_or(Obstacle::OtherRegion)?;

@@ -38,7 +38,10 @@ pub(in crate::replication) struct WatchesInUse(Mutex<Vec<Weak<Vec<KeyId>>>>);
 
 impl WatchesInUse {
     /// Counts `keys` as watched until the result is dropped.
-    pub(in crate::replication) fn add(&self, keys: Vec<KeyId>) -> Arc<Vec<KeyId>> {
+    pub(in crate::replication) fn register_until_dropped(
+        &self,
+        keys: Vec<KeyId>,
+    ) -> Arc<Vec<KeyId>> {
         let (keys, mut lists) = (Arc::new(keys), self.0.lock());
         if lists.len() == lists.capacity() {
             lists.retain(|list| list.strong_count() > 0);
@@ -64,7 +67,7 @@ impl KeyWatcher {
     }
 
     /// Returns the offset of the key with this head row; 0 if it is not watched.
-    pub(crate) fn key_digest_correction(&self, head_row: &Bytes) -> u128 {
+    pub(crate) fn watch_digest_offset(&self, head_row: &Bytes) -> u128 {
         let watches = self.core.replica.watches();
         let key = KeyId::of_row(head_row).filter(|_| watches.any_active());
         key.and_then(|key| watches.digest_offset(key)).unwrap_or(0)
@@ -85,7 +88,11 @@ impl KeyWatcher {
             0
         };
         let id = KeyId(db, Token::of(key));
-        let offset = self.core.replica.watches().watch_key(id, &cell, now, fresh);
+        let offset = self
+            .core
+            .replica
+            .watches()
+            .watch_and_get_digest_offset(id, &cell, now, fresh);
         if fresh != 0 && !members.is_sole_member() {
             // In a task of its own, because the caller holds the region's lock.
             self.core
@@ -99,7 +106,7 @@ impl KeyWatcher {
     /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
     /// the end of each transaction.
     pub(in crate::replication) fn remove_unused_watches_if_due(&self) {
-        if !self.core.replica.watches().begin_sweep() {
+        if !self.core.replica.watches().begin_sweep_if_due() {
             return;
         }
         let (core, own) = (self.core.clone(), self.in_use.clone());

@@ -152,7 +152,7 @@ impl ConnectionWrites {
 
     /// Caches how many replicas have the connection's writes up to dot counter `last_dot_counter`, so that the next `WAIT` need
     /// not ask again.
-    pub(in crate::replication) fn record_replica_count(
+    pub(in crate::replication) fn cache_acked_replica_count(
         &self,
         origin: RegionAndActor,
         last_dot_counter: u64,

@@ -37,7 +37,7 @@ pub(crate) fn handle_request(
         return ready_response(StepResponse::Declined);
     }
     let mut pieces = intents.iter().flat_map(|it| &it.pieces);
-    let is_whole = pieces.all(|piece| piece.is_inline_or_snapshot());
+    let is_whole = pieces.all(|piece| piece.is_directly_readable());
     let waiting = match request {
         StepRequest::AcceptNumbered { number, .. } => {
             gaps::delay_intent_after_sequence_gap(steps, from, number, !is_whole)
@@ -50,7 +50,9 @@ pub(crate) fn handle_request(
     let steps = steps.clone();
     Box::pin(async move {
         let turn = OptionFuture::from(waiting).await.filter(|_| is_whole);
-        if !is_whole && !calls::fetch_large_data(&steps, from, request.intents_mut()).await {
+        if !is_whole
+            && !calls::try_fetch_large_intent_data(&steps, from, request.intents_mut()).await
+        {
             return StepResponse::Declined;
         }
         let answer = dispatch_request(&steps, from, request);
@@ -89,11 +91,11 @@ fn dispatch_request(
             if fences.iter().all(|it| replica.is_valid_region(it.0)) =>
         {
             let terms = Vec::from_iter(fences.iter().map(|(at, fence)| (at.partition, fence.term)));
-            let accepted = replica.intents().accept_fences(fences, intents);
+            let accepted = replica.intents().accept_fences_and_intents(fences, intents);
             ack_intent_or_fence(steps, accepted, terms.into_iter(), true)
         }
         StepRequest::Gather { db, claims } => Box::pin(async move {
-            answer_takeover(&this, from, db, claims)
+            grant_terms_and_report_intents(&this, from, db, claims)
                 .await
                 .unwrap_or(StepResponse::Declined)
         }),
@@ -107,7 +109,7 @@ fn dispatch_request(
         }
         StepRequest::Supersede { region, term } if replica.is_valid_region(region) => {
             Box::pin(async move {
-                done_or_declined(takeover::fence_with_later_term(&this, region, term).await)
+                done_or_declined(takeover::try_fence_with_later_term(&this, region, term).await)
             })
         }
         StepRequest::Sync { delay_ms } => {
@@ -116,7 +118,7 @@ fn dispatch_request(
                 if delay_ms > 0 {
                     sleep(Duration::from_millis(delay_ms).min(this.core.timeout)).await;
                 }
-                done_or_declined(calls::await_disk_sync(&this, ticket).await)
+                done_or_declined(calls::try_sync_commit_to_disk(&this, ticket).await)
             })
         }
         StepRequest::Recall { attempt } => {
@@ -141,7 +143,7 @@ fn dispatch_request(
             !id.needs_majority() && replica.intents().remove(&id).is_ok(),
         )),
         StepRequest::Watch { watches } => {
-            let is_valid = replica.adopt_watches(&watches);
+            let is_valid = replica.try_adopt_peer_watches(&watches);
             steps.watched.remove_unused_watches_if_due();
             ready_response(done_or_declined(is_valid))
         }
@@ -197,7 +199,7 @@ fn ack_intent_or_fence(
 
 /// Answers a new coordinator: grants its terms, then reads the local intents, then the row digests. This order misses no write,
 /// since an intent is removed only after it is applied.
-async fn answer_takeover(
+async fn grant_terms_and_report_intents(
     steps: &StepEngine,
     from: NodeId,
     db: Option<Db>,
@@ -213,8 +215,8 @@ async fn answer_takeover(
         db.is_none_or(|db| db == region.db) && partitions.contains(&region.partition)
     };
     let votes = !replica.identity().is_amnesiac();
-    let (fences, mut intents) = replica.intents().snapshot_regions(is_wanted);
-    calls::offer_large_data_for_fetch(steps, from, &mut intents).ok()?;
+    let (fences, mut intents) = replica.intents().snapshot_fences_and_intents(is_wanted);
+    calls::offer_large_intent_data(steps, from, &mut intents).ok()?;
     let mut digests = Vec::new();
     let needs_digest = |region: &Region| db.is_some() && is_wanted(*region);
     for region in Vec::from_iter(replica.regions().filter(needs_digest)) {
@@ -251,10 +253,10 @@ async fn relay_request(
             .intents_mut()
             .iter()
             .all(|it| has_valid_regions(steps, it));
-    if !may_pass || !calls::fetch_large_data(steps, from, request.intents_mut()).await {
+    if !may_pass || !calls::try_fetch_large_intent_data(steps, from, request.intents_mut()).await {
         return None;
     }
-    Some(calls::call(steps, to, request).await)
+    Some(calls::send_step_request(steps, to, request).await)
 }
 
 /// Applies committed deltas at their coordinator.
@@ -273,7 +275,11 @@ pub(super) async fn apply_committed_deltas(
         .chunks(16)
         .for_each(|some| steps.replica.reader().prefetch_deltas(some.iter()));
     for delta in deltas {
-        steps.core.running_scripts.await_release(delta.region).await;
+        steps
+            .core
+            .running_scripts
+            .await_no_slow_script_in(delta.region)
+            .await;
         steps
             .transfers
             .await_keys_released(delta.region, || delta.keys())
@@ -289,10 +295,14 @@ pub(super) async fn apply_committed_deltas(
 pub(crate) fn drop_patches_with_stale_base(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
     let overtaken = delta.large_values().filter_map(|(row, dot, text)| {
-        let base = text.patch()?.base?;
+        let base = text.as_patch()?.base?;
         let is_gone = !replica.has_seen_dot(region, dot)
             && replica.has_seen_dot(region, base)
-            && !replica.reader().cell(region, row).ok()?.contains_dot(base);
+            && !replica
+                .reader()
+                .read_cell(region, row)
+                .ok()?
+                .contains_dot(base);
         is_gone.then(|| row.clone())
     });
     let overtaken: BTreeSet<_> = overtaken.collect();

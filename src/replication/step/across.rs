@@ -61,7 +61,7 @@ impl CrossNodeScriptCounts {
             return;
         }
         let (name, mut counts) = (
-            script_call::function_name_or_sha(&task.call()),
+            script_call::function_name_or_sha(&task.as_call()),
             self.0.lock(),
         );
         if let Some(count) = counts.get_mut(&name) {
@@ -154,7 +154,7 @@ async fn run_step_with_retries(
         waits: false,
         deadline,
     };
-    let _member = steps.prevent_leaving_cluster();
+    let _member = steps.cluster_membership_guard();
     let mut aborts = 0;
     loop {
         let run = CrossNodeStep {
@@ -180,13 +180,13 @@ async fn run_step_with_retries(
             Err(CrossNodeStepError::With(finished)) => return *finished,
             // The lock on all keys does not wait for an intent in doubt, and each try at it stops all other steps.
             Err(CrossNodeStepError::Contended) if plan.waits && !plan.databases.is_empty() => {
-                steps.terms.back_off(4).await;
+                steps.terms.back_off_before_next_claim(4).await;
                 KEYS_LOCKED_ERROR
             }
             Err(CrossNodeStepError::Contended) => KEYS_LOCKED_ERROR,
             Err(CrossNodeStepError::Aborted) => {
                 aborts += 1;
-                steps.terms.back_off(aborts.min(4)).await;
+                steps.terms.back_off_before_next_claim(aborts.min(4)).await;
                 if !task.allows_retry(false) {
                     return CommandResult::client_disconnected();
                 }
@@ -211,7 +211,7 @@ impl CrossNodeStep<'_> {
             .map(|row| Query::Row { row: row.clone() })
             .collect();
         let is_whole =
-            !self.plan.databases.is_empty() && Box::pin(self.lock_whole_databases()).await?;
+            !self.plan.databases.is_empty() && Box::pin(self.try_lock_whole_databases()).await?;
         self.lock_and_fetch_rows(named, self.plan.waits && !is_whole)
             .await?;
         // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
@@ -243,7 +243,7 @@ impl CrossNodeStep<'_> {
         let (mut reserved, mut locked) = (BTreeMap::new(), Instant::now());
         while locked.elapsed() < REMOTE_READS.of(steps.core.timeout) {
             if steps.core.progress.needs_progress_report(locked.elapsed()) {
-                steps.core.progress.record_progress(self.home);
+                steps.core.progress.record_local_progress(self.home);
             }
             let Some(evaluated) = self.run_task_on_fetched_rows(moment)? else {
                 let (missing, keys) = (
@@ -289,7 +289,7 @@ impl CrossNodeStep<'_> {
             {
                 return Err(CrossNodeStepError::Contended);
             }
-            let counts = self.dots_used_by_region(&evaluated);
+            let counts = self.used_dot_counts_by_region(&evaluated);
             let grows = |region: &Region| {
                 let mut rows = evaluated
                     .changes
@@ -298,7 +298,12 @@ impl CrossNodeStep<'_> {
                     .flat_map(|it| &it.0);
                 rows.any(|row| VisibleRow::from_versions(row.after.versions(), 0).is_some())
             };
-            if counts == reserved || self.runner.reserve_dots(&counts, grows).await? {
+            if counts == reserved
+                || self
+                    .runner
+                    .reserve_dots_and_check_unchanged(&counts, grows)
+                    .await?
+            {
                 return match self.commit(evaluated).await {
                     Err(CrossNodeStepError::With(it))
                         if matches!(it.outcome, CommandOutcome::Unknown(_))
@@ -318,7 +323,7 @@ impl CrossNodeStep<'_> {
 
     /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
     /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
-    async fn lock_whole_databases(&mut self) -> Result<bool, CrossNodeStepError> {
+    async fn try_lock_whole_databases(&mut self) -> Result<bool, CrossNodeStepError> {
         let (steps, task) = (self.steps, self.task);
         let scope = if !task.step_options().one_database {
             ScanScope::Everywhere
@@ -344,7 +349,7 @@ impl CrossNodeStep<'_> {
                 return Err(Obstacle::OtherRegion.into());
             }
             regions.iter().all(|it| {
-                view.reaches_majority(*it)
+                view.has_live_or_relayed_majority(*it)
                     || !entry::may_run_without_majority(steps, *it, task.quorum, false)
             })
         };
@@ -392,7 +397,7 @@ impl CrossNodeStep<'_> {
             Vec::new(),
         );
         for (node, queries) in by_node {
-            let action = if self.runner.add_participant(node) {
+            let action = if self.runner.add_participant_if_new(node) {
                 Action::Lock {
                     waits: wait_for_locks,
                     shared,
@@ -423,7 +428,7 @@ impl CrossNodeStep<'_> {
             return Ok(*node);
         }
         let view = steps.core.view.load();
-        let may_serve = view.reaches_majority(region)
+        let may_serve = view.has_live_or_relayed_majority(region)
             || entry::may_run_without_majority(
                 steps,
                 region,
@@ -440,12 +445,12 @@ impl CrossNodeStep<'_> {
         }
     }
 
-    fn report_progress_if_long(&self) -> Option<ProgressGuard> {
+    fn extend_timeouts_if_large(&self) -> Option<ProgressGuard> {
         let rows = self.task.args.len() + self.runner.rows.bytes / ROW_BYTES.min(128);
         self.steps
             .replica
             .long_work_registry()
-            .is_long_running(rows)
+            .reaches_long_work_threshold(rows)
             .then(|| self.steps.core.begin_large_operation(self.home))
     }
 
@@ -454,7 +459,7 @@ impl CrossNodeStep<'_> {
         &mut self,
         moment: Moment,
     ) -> Result<Option<StepEvaluation>, Fault> {
-        let (steps, task, _in_progress) = (self.steps, self.task, self.report_progress_if_long());
+        let (steps, task, _in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
         steps.evaluator.discard_effects(&mut self.noted);
         self.runner
             .rows
@@ -484,7 +489,11 @@ impl CrossNodeStep<'_> {
                     Ok(answer)
                 },
             );
-        let heads = draft.working_set().changed_collections().cloned().collect();
+        let heads = draft
+            .working_set()
+            .changed_collection_head_keys()
+            .cloned()
+            .collect();
         let mut changes = if performed.is_ok() {
             draft.into_changes_by_region()
         } else {
@@ -529,7 +538,7 @@ impl CrossNodeStep<'_> {
     }
 
     /// How many dots an evaluation has used in each region.
-    fn dots_used_by_region(&self, evaluated: &StepEvaluation) -> BTreeMap<Region, u64> {
+    fn used_dot_counts_by_region(&self, evaluated: &StepEvaluation) -> BTreeMap<Region, u64> {
         let regions = self.runner.rows.regions.iter();
         regions
             .filter_map(|(region, (_, dots))| {
@@ -549,7 +558,7 @@ impl CrossNodeStep<'_> {
             heads,
         }: StepEvaluation,
     ) -> Result<CommandResult, CrossNodeStepError> {
-        let (steps, task, in_progress) = (self.steps, self.task, self.report_progress_if_long());
+        let (steps, task, in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
         let (mut deltas, mut replies) = (Vec::new(), BytesMut::new());
         for (region, (changed, counter)) in changes {
             let (term, dots) = self

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::{Duration, Instant};
 
-use super::calls::{self, call};
+use super::calls::{self, send_step_request};
 use super::{StepEngine, acceptor, gaps, remove_intent, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::invariant::{check, enforce};
@@ -37,10 +37,10 @@ use crate::replication::{CommandResult, RequiredQuorum};
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]
-pub(super) struct OpenBallots(Mutex<BTreeMap<IntentPart, (Vec<IntentPart>, bool)>>);
+pub(super) struct OpenStepProposals(Mutex<BTreeMap<IntentPart, (Vec<IntentPart>, bool)>>);
 
-impl OpenBallots {
-    fn register(&self, parts: Vec<IntentPart>) -> Option<IntentPart> {
+impl OpenStepProposals {
+    fn register_under_first_part(&self, parts: Vec<IntentPart>) -> Option<IntentPart> {
         let first = *parts.first()?;
         check!(
             parts.is_sorted() && parts.iter().all(IntentPart::needs_majority),
@@ -82,7 +82,7 @@ pub(super) enum StepCommitError {
 
 /// Tracks whether the owners accept the parts of a step that this node coordinates. If it is dropped before the outcome is known,
 /// the next takeover decides whether those parts are accepted.
-pub(super) struct Ballot {
+pub(super) struct StepProposal {
     steps: Arc<StepEngine>,
     first: Option<IntentPart>,
     proposals: Vec<IntentProposal>,
@@ -165,11 +165,11 @@ pub(super) async fn replicate_and_apply_step(
     deltas: Vec<(IntentPart, Delta)>,
     (replies, messages): (Bytes, PubSubBatch),
     contents: StepCommandInfo,
-) -> Result<Ballot, StepCommitError> {
+) -> Result<StepProposal, StepCommitError> {
     let parts: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
     let intents = group_deltas_into_intents(steps, deltas, &parts, &replies)
         .map_err(StepCommitError::Fault)?;
-    let mut ballot = Ballot::for_parts(steps, parts);
+    let mut ballot = StepProposal::for_parts(steps, parts);
     ballot.contents = contents;
     let committed = match ballot.propose(intents).await {
         Err(StepCommitError::Unknown(why)) => Box::pin(ballot.await_commit_decision())
@@ -193,12 +193,12 @@ fn is_intent_applied(steps: &StepEngine, intent: &Intent) -> bool {
     })
 }
 
-impl Ballot {
+impl StepProposal {
     /// Registers sorted parts as pending. Must be called before any other node learns of them.
-    pub(crate) fn for_parts(steps: &Arc<StepEngine>, parts: Vec<IntentPart>) -> Ballot {
-        Ballot {
+    pub(crate) fn for_parts(steps: &Arc<StepEngine>, parts: Vec<IntentPart>) -> StepProposal {
+        StepProposal {
             steps: steps.clone(),
-            first: steps.ballots.register(parts),
+            first: steps.ballots.register_under_first_part(parts),
             proposals: Vec::new(),
             is_undecided: false,
             began: Instant::now(),
@@ -237,8 +237,11 @@ impl Ballot {
         self.is_undecided = true;
         let deadline = steps.core.call_deadline();
         for proposal in &mut self.proposals {
-            let is_chosen =
-                proposal.collect_acks_until(&steps, deadline, IntentProposal::has_majority_of_acks);
+            let is_chosen = proposal.try_collect_enough_acks(
+                &steps,
+                deadline,
+                IntentProposal::has_majority_of_acks,
+            );
             if !is_chosen.await {
                 let need = proposal.view.ring.owner_count(proposal.intent.id.region) / 2 + 1;
                 let have = proposal.stored.len();
@@ -341,7 +344,7 @@ impl Ballot {
     }
 }
 
-impl Drop for Ballot {
+impl Drop for StepProposal {
     fn drop(&mut self) {
         // If the step is undecided, give up the term before unregistering the step. While this node holds the term, it reports
         // unregistered steps as rejected, although this one may still commit.
@@ -407,7 +410,7 @@ impl IntentProposal {
             } else {
                 StepRequest::Accept { intent }
             };
-            let answer = call(steps, peer, request);
+            let answer = send_step_request(steps, peer, request);
             answers.push(answer.map(move |answer| (peer, answer)).boxed());
             asked.push(peer);
         }
@@ -437,7 +440,7 @@ impl IntentProposal {
 
     /// Collects the owners' responses until `has_enough_acks` returns true. Returns false on timeout, if this coordinator is
     /// deposed, or if too few owners accept.
-    async fn collect_acks_until(
+    async fn try_collect_enough_acks(
         &mut self,
         steps: &StepEngine,
         deadline: Instant,
@@ -461,7 +464,7 @@ impl IntentProposal {
                     continue;
                 }
                 trace::record_event(TraceEvent::Refused(node));
-                if calls::record_terms_if_deposed(steps, &answer) {
+                if calls::check_deposed_and_record_terms(steps, &answer) {
                     return None;
                 }
             }
@@ -477,7 +480,7 @@ impl IntentProposal {
         for peer in &self.asked {
             if !self.intent.is_large() || self.answered.contains(peer) {
                 let request = StepRequest::Conclude { id, committed };
-                drop(call(steps, *peer, request));
+                drop(send_step_request(steps, *peer, request));
             }
         }
     }
@@ -510,10 +513,10 @@ impl IntentProposal {
             })
         };
         let deadline = Instant::now() + STAND_IN_AFTER.of(steps.core.timeout);
-        if self.collect_acks_until(steps, deadline, is_met).await {
+        if self.try_collect_enough_acks(steps, deadline, is_met).await {
             return Ok(None);
         }
-        gaps::request_disk_syncs(steps, &self.stored, Duration::ZERO).await;
+        gaps::try_sync_disks_on_nodes(steps, &self.stored, Duration::ZERO).await;
         let copy = |delta: &Delta| steps.replicator.copy_to_quorum(delta.clone(), need);
         let mut copies = join_all(self.deltas.iter().map(copy)).await.into_iter();
         copies.try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
@@ -562,7 +565,7 @@ impl IntentProposal {
         }
         let steps = steps.clone();
         steps.core.env.clone().spawn(Box::pin(async move {
-            self.collect_acks_until(&steps, steps.core.call_deadline(), |_| false)
+            self.try_collect_enough_acks(&steps, steps.core.call_deadline(), |_| false)
                 .await;
             if self.intent.is_large() {
                 self.announce_outcome(&steps, true);
@@ -592,13 +595,16 @@ impl IntentProposal {
             }
         }
         if hints.is_empty()
-            || !gaps::request_disk_syncs(steps, &self.stored, SYNC_BEFORE_HINTS).await
+            || !gaps::try_sync_disks_on_nodes(steps, &self.stored, SYNC_BEFORE_HINTS).await
         {
             return;
         }
         metrics::HINTS_SENT.add(hints.len() as u64);
-        let send =
-            |(stand_in, request): (NodeId, Request)| steps.transfers.call(stand_in, &request);
+        let send = |(stand_in, request): (NodeId, Request)| {
+            steps
+                .transfers
+                .call_peer_chunked_if_large(stand_in, &request)
+        };
         let kept = Vec::from_iter(hints.into_iter().map(send));
         let _ = steps
             .core

@@ -21,7 +21,7 @@ use crate::storage::{CommitTicket, SyncPolicy};
 pub type StepResponseFuture = BoxFuture<'static, StepResponse>;
 
 /// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
-pub(crate) fn call(
+pub(crate) fn send_step_request(
     steps: &Arc<StepEngine>,
     node: NodeId,
     mut request: StepRequest,
@@ -32,7 +32,7 @@ pub(crate) fn call(
     }
     let next = view.next_hop(node);
     if !view.nodes.contains_key(&next)
-        || offer_large_data_for_fetch(steps, next, request.intents_mut()).is_err()
+        || offer_large_intent_data(steps, next, request.intents_mut()).is_err()
     {
         return ready(StepResponse::Declined).boxed();
     }
@@ -57,27 +57,29 @@ pub(crate) fn call(
     })
 }
 
-/// Like [`call`], but waits only until `deadline`, and while the node is reachable.
-pub async fn call_with_deadline(
+/// Like [`send_step_request`], but waits only until `deadline`, and while the node is reachable.
+pub async fn send_step_request_with_deadline(
     steps: &Arc<StepEngine>,
     node: NodeId,
     request: StepRequest,
     deadline: Instant,
 ) -> StepResponse {
-    let mut answer = call(steps, node, request);
+    let mut answer = send_step_request(steps, node, request);
     loop {
         tokio::select! {
             biased;
             response = &mut answer => return response,
             () = sleep((STEP_POLL * 2).min(LIVENESS_CHECK.of(steps.core.timeout))) => {}
         }
-        if is_overdue(&steps.core, deadline) || !steps.core.view.load().reaches(node) {
+        if is_overdue(&steps.core, deadline)
+            || !steps.core.view.load().reaches_directly_or_by_relay(node)
+        {
             return StepResponse::Declined;
         }
     }
 }
 
-/// Waits for the commit of `ticket`, and returns `Done`. With `sync_to_disk`, also waits until it is [on disk](await_disk_sync).
+/// Waits for the commit of `ticket`, and returns `Done`. With `sync_to_disk`, also waits until it is [on disk](try_sync_commit_to_disk).
 /// Returns `Declined` on failure, or if this node is amnesiac and so must not count towards a quorum.
 pub(crate) fn ack_when_stored(
     steps: &StepEngine,
@@ -88,7 +90,7 @@ pub(crate) fn ack_when_stored(
         steps.replica.committer().clone(),
         !steps.replica.identity().is_amnesiac(),
     );
-    let syncing = sync_to_disk.then(|| Box::pin(await_disk_sync(steps, ticket)));
+    let syncing = sync_to_disk.then(|| Box::pin(try_sync_commit_to_disk(steps, ticket)));
     async move {
         let is_stored = match syncing {
             Some(syncing) => syncing.await,
@@ -100,7 +102,7 @@ pub(crate) fn ack_when_stored(
 
 /// Waits for the commit of `ticket`, and syncs it now instead of within the next second. Does not sync under `appendfsync no`.
 /// Returns false on failure. See rule 23 (power cuts).
-pub(super) fn await_disk_sync(
+pub(super) fn try_sync_commit_to_disk(
     steps: &StepEngine,
     ticket: CommitTicket,
 ) -> impl Future<Output = bool> + use<> {
@@ -132,7 +134,7 @@ pub(super) fn await_disk_sync(
 }
 
 /// Returns whether `response` says that this coordinator was deposed. If so, records the later terms that the response reports.
-pub(crate) fn record_terms_if_deposed(steps: &StepEngine, response: &StepResponse) -> bool {
+pub(crate) fn check_deposed_and_record_terms(steps: &StepEngine, response: &StepResponse) -> bool {
     let StepResponse::Deposed { terms } = response else {
         return false;
     };
@@ -143,7 +145,7 @@ pub(crate) fn record_terms_if_deposed(steps: &StepEngine, response: &StepRespons
 }
 
 /// Replaces the large data in `intents` with references (loans), by which `peer` fetches it separately.
-pub(crate) fn offer_large_data_for_fetch(
+pub(crate) fn offer_large_intent_data(
     steps: &StepEngine,
     peer: NodeId,
     intents: &mut [Intent],
@@ -158,7 +160,7 @@ pub(crate) fn offer_large_data_for_fetch(
 
 /// Fetches from `peer` the large values and encoded deltas that `intents` hold only by reference. Returns whether all were
 /// received.
-pub(crate) async fn fetch_large_data(
+pub(crate) async fn try_fetch_large_intent_data(
     steps: &StepEngine,
     peer: NodeId,
     intents: &mut [Intent],

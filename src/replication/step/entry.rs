@@ -119,7 +119,7 @@ pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
 }
 
 /// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.
-pub(crate) async fn lock(
+pub(crate) async fn lock_keys_with_deadline(
     steps: &Arc<StepEngine>,
     keys: KeyIds,
     mode: KeyLockMode,

@@ -26,7 +26,7 @@ pub(crate) async fn flush_regions_atomically(
     regions: &mut Vec<Region>,
     client_task: Option<&Task>,
 ) -> Result<Vec<(Region, Dot)>, Box<CommandResult>> {
-    let _member = steps.prevent_leaving_cluster();
+    let _member = steps.cluster_membership_guard();
     let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(steps.core.timeout), false);
     // An overloaded owner may briefly be marked as down. If that aborts the first attempt to flush, later attempts wait until
     // this time for it to return.
@@ -59,7 +59,7 @@ pub(crate) async fn flush_regions_atomically(
         if !deadline.count_failure_and_may_retry(&steps.core) {
             return Err(Box::new(CommandResult::too_few_replicas(why)));
         }
-        steps.terms.back_off(4).await;
+        steps.terms.back_off_before_next_claim(4).await;
     }
 }
 
@@ -70,7 +70,7 @@ fn can_flush_atomically(steps: &StepEngine, view: &ClusterView, region: Region) 
     !view.is_sole_member_and_owner()
         && view.is_member(view.me)
         && need.replicas > owners / 2
-        && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))
+        && (need.strict || !view.has_stand_ins(region) || view.has_live_or_relayed_majority(region))
 }
 
 /// Locks all keys at the coordinators of these regions, and records in `runner` which regions have ever been written.
@@ -85,7 +85,7 @@ pub(super) async fn lock_all_keys_in_regions(
     for region in regions {
         let view = steps.core.view.load();
         let node = match view.coordinator(region.partition) {
-            Some(node) if view.reaches_majority(region) => node,
+            Some(node) if view.has_live_or_relayed_majority(region) => node,
             _ if steps.core.has_view_changed_recently()
                 || Some(Instant::now()) < await_owners_until =>
             {
@@ -96,7 +96,7 @@ pub(super) async fn lock_all_keys_in_regions(
                 return Err(CrossNodeStepError::from_result(refused));
             }
         };
-        runner.add_participant(node);
+        runner.add_participant_if_new(node);
         runner.coordinators.insert(region, node);
         by_node.entry(node).or_default().push(region);
     }
@@ -122,7 +122,9 @@ async fn try_flush_regions(
     let mut runner = TwoPhaseCommit::new(steps, Quorum::PLAIN);
     lock_all_keys_in_regions(steps, &mut runner, regions, deadline, await_owners_until).await?;
     let counts = runner.rows.regions.keys().map(|at| (*at, 1)).collect();
-    runner.reserve_dots(&counts, |_| false).await?;
+    runner
+        .reserve_dots_and_check_unchanged(&counts, |_| false)
+        .await?;
     let mut deltas = Vec::new();
     for (region, (term, dots)) in std::mem::take(&mut runner.rows.regions) {
         let dot = Dot::new(dots.last.actor, dots.last.counter + 1);

@@ -62,7 +62,8 @@ pub(super) fn delay_intent_after_sequence_gap(
     }
     let queue = received.queue.clone();
     drop(all);
-    let syncing = has_gap.then(|| calls::call(steps, from, StepRequest::Sync { delay_ms: 0 }));
+    let syncing =
+        has_gap.then(|| calls::send_step_request(steps, from, StepRequest::Sync { delay_ms: 0 }));
     let deadline = Instant::now() + SYNC_AFTER_GAP.of(steps.core.timeout);
     let waiting = async move {
         let turn = queue.lock_owned().await;
@@ -76,7 +77,7 @@ pub(super) fn delay_intent_after_sequence_gap(
 
 /// Has `nodes` sync what they have stored so far, and returns whether all did. They may `delay` that, to share one sync among many
 /// steps. Nodes of 0.3.0 are not asked.
-pub(super) async fn request_disk_syncs(
+pub(super) async fn try_sync_disks_on_nodes(
     steps: &Arc<StepEngine>,
     nodes: &[NodeId],
     delay: Duration,
@@ -85,7 +86,12 @@ pub(super) async fn request_disk_syncs(
     let delay_ms = delay.as_millis() as u64;
     let able = nodes.iter().filter(|it| view.supports(**it, SYNCED_STEPS));
     let asked = able.map(|node| {
-        calls::call_with_deadline(steps, *node, StepRequest::Sync { delay_ms }, deadline)
+        calls::send_step_request_with_deadline(
+            steps,
+            *node,
+            StepRequest::Sync { delay_ms },
+            deadline,
+        )
     });
     let answers = join_all(asked.collect::<Vec<_>>()).await;
     answers.iter().all(|it| matches!(it, StepResponse::Done))
@@ -109,7 +115,7 @@ impl StepEngine {
         let last = self.replica.committer().last_submitted();
         let is_due = !self.core.view.load().is_sole_member_and_owner()
             && self.replica.committer().synced() < last;
-        let syncing = is_due.then(|| calls::await_disk_sync(self, last));
+        let syncing = is_due.then(|| calls::try_sync_commit_to_disk(self, last));
         OptionFuture::from(syncing).map(drop)
     }
 }

@@ -42,16 +42,19 @@ pub(crate) fn has_unfinished_step_in(
 }
 
 /// Waits until a task is no longer [held up](must_wait). Returns false if its time is up first.
-pub(crate) async fn await_unfinished_steps(steps: &StepEngine, task: &Task) -> bool {
+pub(crate) async fn try_await_unfinished_steps(steps: &StepEngine, task: &Task) -> bool {
     let deadline = task.deadline(&steps.core, Instant::now());
     let is_blocked = || must_await_unfinished_steps(steps, &steps.core.view.load(), task);
     let is_late = || is_overdue(&steps.core, deadline);
-    steps.locks.wait_while(is_blocked, is_late).await
+    steps
+        .locks
+        .try_wait_until_unblocked(is_blocked, is_late)
+        .await
 }
 
 fn unfinished_steps_block_task(steps: &StepEngine, task: &Task) -> bool {
     let (locks, partitions) = (&steps.locks, steps.replica.partitions());
-    if task.has_script() || task.uses_all_keys() {
+    if task.has_script() || task.operates_on_whole_database() {
         return unfinished_steps_block_regions(steps, |_| true) || locks.has_locks_or_waiters();
     }
     let keys: KeyIds = entry::key_ids(task);

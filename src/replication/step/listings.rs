@@ -76,7 +76,7 @@ impl KeyListingCache {
         FlushMethod::AtCommit
     }
 
-    fn region_nodes_of(&self, db: Db) -> &RegionNodes {
+    fn source_node_per_region(&self, db: Db) -> &RegionNodes {
         self.sources.get(&db).map_or(&[], Vec::as_slice)
     }
 
@@ -105,7 +105,7 @@ impl KeyListingCache {
                 MissingListing::Count(db) => {
                     let tally = steps
                         .scanner()
-                        .fetch_key_counts(self.region_nodes_of(db))
+                        .fetch_key_counts(self.source_node_per_region(db))
                         .await
                         .map_err(to_step_error)?;
                     self.counts.insert(db, tally.keys);
@@ -126,7 +126,7 @@ impl KeyListingCache {
         }: &PageRequest,
     ) -> Result<KeyPage, CrossNodeStepError> {
         let (sources, wanted) = (
-            self.region_nodes_of(filter.db),
+            self.source_node_per_region(filter.db),
             ((*count).min(MAX_KEYS_PER_REQUEST) as u32, filter.kind),
         );
         let (mut found, mut growth, mut next) = (Vec::new(), HEADROOM.growth(), Some(*from));
@@ -143,7 +143,7 @@ impl KeyListingCache {
             }
             next = rest;
             if steps.core.progress.needs_progress_report(began.elapsed()) {
-                steps.core.progress.record_progress(home);
+                steps.core.progress.record_local_progress(home);
             }
         }
         Ok((found, next))

@@ -133,7 +133,10 @@ impl KeyLocks {
     pub(crate) fn must_read_wait(&self, keys: impl FnOnce() -> KeyIds) -> bool {
         self.is_in_use.load(Ordering::SeqCst) && {
             let keys = keys();
-            !self.table.lock().is_free(&keys, KeyLockMode::Shared)
+            !self
+                .table
+                .lock()
+                .can_lock_without_queueing(&keys, KeyLockMode::Shared)
         }
     }
 
@@ -154,7 +157,7 @@ impl KeyLocks {
         mode: KeyLockMode,
     ) -> Option<KeyLockGuard> {
         self.with_table(|table| {
-            table.is_free(keys, mode).then(|| {
+            table.can_lock_without_queueing(keys, mode).then(|| {
                 let mut guard = table.new_guard(self, mode);
                 table.grant(&mut guard, keys);
                 guard
@@ -164,7 +167,11 @@ impl KeyLocks {
 
     /// Queues a lock request, at the front if `at_front` is set. Returns whether the caller must start the task that grants
     /// locks.
-    pub(super) fn enqueue(&self, waiter: LockWaiter, at_front: bool) -> bool {
+    pub(super) fn enqueue_and_try_claim_dispatcher(
+        &self,
+        waiter: LockWaiter,
+        at_front: bool,
+    ) -> bool {
         let has_dispatcher = self.with_table(|table| {
             let (keys, mode) = waiter.requested_locks();
             keys.iter()
@@ -317,7 +324,7 @@ impl KeyLocks {
 
     /// Waits while `is_blocked` is true; returns false once `should_give_up` is true. Checks both whenever an undecided intent is
     /// resolved, and otherwise polls, because a notification at the end of each step would slow down every write.
-    pub(super) async fn wait_while(
+    pub(super) async fn try_wait_until_unblocked(
         &self,
         is_blocked: impl Fn() -> bool,
         should_give_up: impl Fn() -> bool,
@@ -395,7 +402,7 @@ impl KeyLockTable {
             })
     }
 
-    fn is_free(&self, keys: &[KeyId], mode: KeyLockMode) -> bool {
+    fn can_lock_without_queueing(&self, keys: &[KeyId], mode: KeyLockMode) -> bool {
         self.everything.0 == 0
             && self.can_lock(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
     }

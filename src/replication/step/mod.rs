@@ -93,12 +93,12 @@ pub struct StepEngine {
     publisher: Arc<dyn Subscribers>,
     locks: Arc<locks::KeyLocks>,
     fences: takeover::Fences,
-    ballots: ballot::OpenBallots,
+    ballots: ballot::OpenStepProposals,
     intent_numbers: gaps::IntentSequenceNumbers,
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::RunningSteps,
-    /// Cloned by [`StepEngine::prevent_leaving_cluster`].
+    /// Cloned by [`StepEngine::cluster_membership_guard`].
     membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
@@ -180,7 +180,7 @@ impl StepEngine {
 
     /// Keeps this node from leaving the cluster until the result is dropped. A runner holds it across all its tries, because peers
     /// accept neither a retry nor a question about the outcome from a node that has left.
-    fn prevent_leaving_cluster(&self) -> Arc<()> {
+    fn cluster_membership_guard(&self) -> Arc<()> {
         self.membership_holds.clone()
     }
 
@@ -224,7 +224,7 @@ impl StepEngine {
     /// Waits until a takeover by this node finds intents that an earlier coordinator left unresolved. Used to wake the task that
     /// resolves them.
     pub(crate) async fn await_takeover_found_intents(&self) {
-        self.fences.await_takeover_found_intents().await;
+        self.fences.wait_until_takeover_finds_intents().await;
     }
 }
 

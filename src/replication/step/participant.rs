@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::acceptor::{done_or_declined, ready_response};
-use super::ballot::{self, Ballot, StepCommitError};
-use super::calls::{StepResponseFuture, call_with_deadline};
+use super::ballot::{self, StepCommitError, StepProposal};
+use super::calls::{StepResponseFuture, send_step_request_with_deadline};
 use super::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use super::takeover::{self, TakeoverError};
 use super::verdict::RegionsWithStuckLocks;
@@ -48,7 +48,7 @@ struct Participant {
     steps: Arc<StepEngine>,
     /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
     /// node must give up its terms before other commands can lock the keys.
-    ballot: Option<Ballot>,
+    ballot: Option<StepProposal>,
     guard: Option<KeyLockGuard>,
     /// The pending lock request. It is kept so that the step does not lose its queue position when it asks again.
     place: Option<oneshot::Receiver<KeyLockGuard>>,
@@ -181,7 +181,7 @@ impl Participant {
 
     /// Records this node's term for each region, taking the region over if needed. Returns false if that fails, or if a term has
     /// changed during the step.
-    async fn acquire_terms(
+    async fn try_acquire_coordinator_terms(
         &mut self,
         regions: &BTreeSet<Region>,
         deadline: Instant,
@@ -195,7 +195,7 @@ impl Participant {
             .for_each(|region| _ = takeover::term_or_start_takeover(steps, *region));
         let scripts = &steps.core.running_scripts;
         for &region in regions {
-            scripts.await_release_or_busy(region).await?;
+            scripts.await_slow_script_or_busy_error(region).await?;
             let term = match takeover::await_takeover_if_coordinator(steps, region, deadline).await
             {
                 Ok(term) => term,
@@ -217,7 +217,7 @@ impl Participant {
     }
 
     /// Locks keys, or returns the refusal. Only the step's first lock request may wait, and only if `wait_until` is set.
-    async fn lock_keys_or_refuse(
+    async fn lock_keys_or_return_refusal(
         &mut self,
         keys: &KeyIds,
         wait_until: Option<Instant>,
@@ -277,7 +277,9 @@ impl Participant {
     ) -> Result<StepResponse, CommandError> {
         let regions = BTreeSet::from_iter(regions);
         let deadline = self.steps.core.call_deadline();
-        let has_all = self.acquire_terms(&regions, deadline).await?;
+        let has_all = self
+            .try_acquire_coordinator_terms(&regions, deadline)
+            .await?;
         // Discard the terms that `acquire_terms` recorded, since they may already be outdated: taking over one region can start a new
         // term for all databases of its partition. The step would otherwise fail when it notices that the term has changed.
         self.terms.clear();
@@ -287,11 +289,14 @@ impl Participant {
     async fn lock_all_keys(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
         let mut regions = BTreeSet::from_iter(regions);
         let deadline = self.steps.core.call_deadline();
-        if !self.acquire_terms(&regions, deadline).await? {
+        if !self
+            .try_acquire_coordinator_terms(&regions, deadline)
+            .await?
+        {
             return Ok(StepResponse::Declined);
         }
         if let Some(refusal) = self
-            .lock_keys_or_refuse(&KeyIds::new(), Some(deadline))
+            .lock_keys_or_return_refusal(&KeyIds::new(), Some(deadline))
             .await
         {
             return Ok(refusal);
@@ -316,11 +321,14 @@ impl Participant {
             return Ok(StepResponse::Declined);
         };
         let regions = BTreeSet::from_iter(keys.iter().map(|key| key.region(replica.partitions())));
-        if !self.acquire_terms(&regions, deadline).await? {
+        if !self
+            .try_acquire_coordinator_terms(&regions, deadline)
+            .await?
+        {
             return Ok(StepResponse::Declined);
         }
         if let Some(refusal) = self
-            .lock_keys_or_refuse(&keys, wait_for_locks.then_some(deadline))
+            .lock_keys_or_return_refusal(&keys, wait_for_locks.then_some(deadline))
             .await
         {
             return Ok(refusal);
@@ -330,7 +338,7 @@ impl Participant {
                 entry::KEYS_LOCKED_ERROR,
             )));
         }
-        let vetted = match self.merge_from_sloppy_quorum(queries).await {
+        let vetted = match self.read_and_merge_sloppy_quorum(queries).await {
             Ok(vetted) => vetted,
             Err(_) if steps.core.has_view_changed_recently() => return Ok(StepResponse::Declined),
             Err(why) => return Ok(failure_response(CommandResult::too_few_replicas(why))),
@@ -347,7 +355,7 @@ impl Participant {
             let head = RowKey::head_of(query.row()).unwrap_or_default();
             let key_set = || KeySet::from_iter([key.1]);
             steps.transfers.await_keys_released(region, key_set).await;
-            let cell = replica.evaluator().read_rows(key, |rows| {
+            let cell = replica.evaluator().read_rows_with_key_locked(key, |rows| {
                 remote_rows::answer_query(rows, query, &mut found)?;
                 rows.read_row(&head)
             })?;
@@ -364,7 +372,7 @@ impl Participant {
                 return Ok(StepResponse::Declined);
             }
             if matches!(query, Query::Row { row } if *row == head) {
-                let offset = steps.watched.key_digest_correction(&head);
+                let offset = steps.watched.watch_digest_offset(&head);
                 found.extend((offset != 0).then(|| Found::DigestOffset {
                     head: head.clone(),
                     offset,
@@ -384,7 +392,7 @@ impl Participant {
 
     /// Reads the queried keys from a sloppy quorum, and merges their versions into this replica. This applies only to regions in
     /// which the step has no term, because no majority of owners is reachable.
-    fn merge_from_sloppy_quorum(
+    fn read_and_merge_sloppy_quorum(
         &self,
         queries: &[Query],
     ) -> impl Future<Output = Result<BTreeMap<Region, PeerCheckedVersions>, WriteError>> {
@@ -400,7 +408,8 @@ impl Participant {
         }
         let reading = heads.into_iter().map(move |(region, heads)| async move {
             let heads = Vec::from_iter(heads);
-            let merged = sloppy::merge_from_sloppy_quorum(steps, (region, &heads), quorum, writes);
+            let merged =
+                sloppy::read_and_merge_sloppy_quorum(steps, (region, &heads), quorum, writes);
             Ok((region, merged.await?))
         });
         try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
@@ -457,7 +466,7 @@ impl Participant {
             }
         }
         (parts, self.sloppy) = parts.into_iter().partition(IntentPart::needs_majority);
-        self.ballot = Some(Ballot::for_parts(steps, parts));
+        self.ballot = Some(StepProposal::for_parts(steps, parts));
         Ok(StepResponse::Read {
             regions,
             found: Vec::new(),
@@ -495,7 +504,7 @@ impl Participant {
             self.steps.waiters.clone(),
             StartedCommand::Done(Reply::Nil.into()),
         );
-        let serving = waiters.serve_blocked_before_reply(
+        let serving = waiters.delay_reply_for_blocked_clients(
             ReadyKeys::Heads(ready_keys),
             is_blocking_command,
             done,
@@ -535,7 +544,8 @@ async fn next_request(
             return request;
         }
         let question = StepRequest::IsRunning { step };
-        let asking = call_with_deadline(steps, runner, question, steps.core.call_deadline());
+        let asking =
+            send_step_request_with_deadline(steps, runner, question, steps.core.call_deadline());
         tokio::select! {
             biased;
             request = requests.recv() => return request,

@@ -126,7 +126,7 @@ impl RemoteRows {
                         let size = summary.parts.iter().map(|part| part.rows as usize).sum();
                         self.sizes.insert(row.clone(), size);
                     }
-                    for paged in cell.value_data().filter_map(StringData::paged) {
+                    for paged in cell.value_data().filter_map(StringData::as_paged) {
                         self.pages
                             .entry(paged.id)
                             .or_insert_with(|| (row.clone(), Vec::new()));
@@ -171,7 +171,7 @@ impl RemoteRows {
 
     /// Requests all rows of the collection that contains the missing `row`, to avoid evaluating the step again for each one.
     /// After many evaluations, also requests the step's other collections. The total number of rows is limited to `self.cost`.
-    fn request_whole_collection(&mut self, row: &Bytes) -> Option<()> {
+    fn queue_whole_collection_fetch(&mut self, row: &Bytes) -> Option<()> {
         let (tag, _) = RowKey::tag_and_element(row).filter(|_| !RowKey::is_head(row))?;
         let mut budget = self.cost;
         let prefetches = self.evaluations > PREFETCH_AFTER_EVALUATIONS;
@@ -207,7 +207,7 @@ impl RemoteRows {
     }
 
     fn record_miss_and_abort<T>(&mut self, query: Query) -> Result<T, Fault> {
-        self.request_whole_collection(query.row());
+        self.queue_whole_collection_fetch(query.row());
         self.missing.insert(query);
         Err(Fault::Stopped)
     }
@@ -280,7 +280,7 @@ impl RowSource for RemoteRows {
         self.charge_read_to_budget()?;
         if self.fetched_range_end(row).is_none() {
             if self.missing.is_empty() && self.evaluations > PREFETCH_AFTER_EVALUATIONS {
-                self.request_whole_collection(row);
+                self.queue_whole_collection_fetch(row);
             }
             self.missing.insert(Query::Row { row: row.clone() });
         }
@@ -342,7 +342,7 @@ impl RowSource for RemoteRows {
         })
     }
 
-    fn open_pages(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
+    fn open_pages_snapshot(&mut self, paged: &PagedString) -> Result<StringData, Fault> {
         self.read_pages(paged, 0..paged.len).map(StringData::from)
     }
 
@@ -350,7 +350,7 @@ impl RowSource for RemoteRows {
         self.replica.large_values().size_thresholds()
     }
 
-    fn clock(&self, head: &[u8]) -> Clock {
+    fn region_clock(&self, head: &[u8]) -> Clock {
         let region =
             RowKey::region_of(head, self.replica.partitions()).and_then(|it| self.regions.get(&it));
         region.map_or_else(Clock::default, |(_, dots)| dots.clock.clone())
@@ -400,11 +400,11 @@ impl RowSource for RemoteRows {
         self.replica.row_cache().type_settings()
     }
 
-    fn compact_limits(&self) -> CompactLimits {
-        self.replica.row_cache().compact_limits()
+    fn compact_encoding_limits(&self) -> CompactLimits {
+        self.replica.row_cache().compact_encoding_limits()
     }
 
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+    fn key_access_stats(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
         self.replica.access_stats().usage_of(db, key, now)
     }
 }
@@ -434,7 +434,7 @@ pub(super) fn answer_query(
             } else {
                 next_row_key(&row)
             };
-            let cell = source.load_element(&row, cell)?;
+            let cell = source.load_values_if_element(&row, cell)?;
             Found::Rows {
                 from: row.clone(),
                 to,
@@ -461,12 +461,12 @@ pub(super) fn answer_query(
         Query::Pages { id, start, end, .. } => {
             let cell = source.read_row(&row)?;
             let text = cell.value_data().find(|text| {
-                text.paged()
+                text.as_paged()
                     .is_some_and(|it| it.id == id && start <= end && end <= it.len)
             });
             let text =
                 text.ok_or_else(|| Fault::Store("a value changed while it was locked".into()))?;
-            let bytes = source.read_text(text, start..end)?;
+            let bytes = source.read_string_range(text, start..end)?;
             Found::Pages { id, start, bytes }
         }
     };
@@ -500,7 +500,7 @@ fn read_range(
         }
         if cell.has_large_value() {
             loaded += cell.value_data().map(StringData::len).sum::<usize>();
-            *cell = source.load_element(row, cell.clone())?;
+            *cell = source.load_values_if_element(row, cell.clone())?;
         }
     }
     let (from, to) = if descends {

@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::calls::call_with_deadline;
+use super::calls::send_step_request_with_deadline;
 use super::{StepEngine, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
@@ -75,7 +75,7 @@ impl RecentReplies {
 
     /// Looks up the dots and saved reply of a committed attempt. Also returns the length, in milliseconds, of the most recent
     /// period for which all replies are still saved.
-    fn find_reply_to_attempt(&self, attempt: u64) -> (Option<(StepDots, Bytes)>, u64) {
+    fn find_reply_and_history_ms(&self, attempt: u64) -> (Option<(StepDots, Bytes)>, u64) {
         let kept = self.state.lock();
         let mut steps = kept.steps.iter().rev();
         let found = steps.find_map(|(_, dots, replies)| {
@@ -85,7 +85,7 @@ impl RecentReplies {
     }
 
     pub(crate) fn store_replies_of(&self, intent: &Intent) {
-        let (_, replies) = intent.messages_and_replies();
+        let (_, replies) = intent.pubsub_messages_and_replies();
         if replies.is_empty() {
             return;
         }
@@ -94,7 +94,7 @@ impl RecentReplies {
         let now = Instant::now();
         let dots = dots_of(intent.parts().chain(&intent.elsewhere));
         check!(
-            !kept.has_attempt_in_other_step(&dots, &replies),
+            !kept.other_step_answered_attempt(&dots, &replies),
             "an attempt has committed in two steps"
         );
         kept.bytes += STEP_BYTES + size_of_val(&dots[..]) + replies.len();
@@ -113,7 +113,7 @@ impl RecentReplies {
 
 impl StoredReplies {
     /// Returns whether one of the last few steps, other than the one with `dots`, has answered an attempt in `replies`.
-    fn has_attempt_in_other_step(&self, dots: &StepDots, replies: &Bytes) -> bool {
+    fn other_step_answered_attempt(&self, dots: &StepDots, replies: &Bytes) -> bool {
         let attempts = BTreeSet::from_iter(replies_by_attempt(replies).map(|it| it.0));
         let last = self.steps.iter().rev().take(CHECKED_STEPS);
         last.filter(|(_, known, _)| !dots.iter().any(|dot| known.contains(dot)))
@@ -182,7 +182,7 @@ pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepRes
                 .map(|reply| (it.parts_needing_majority(), reply))
         })
         .collect();
-    let (committed, complete_ms) = steps.replies.find_reply_to_attempt(attempt);
+    let (committed, complete_ms) = steps.replies.find_reply_and_history_ms(attempt);
     StepResponse::Recalled {
         committed,
         open,
@@ -204,18 +204,19 @@ pub(in crate::replication) async fn negotiate_term_for_retry(
             term
         }
         _ => {
-            request_later_term(steps, region, attempt.term).await;
+            try_advance_coordinator_term(steps, region, attempt.term).await;
             attempt.term
         }
     }
 }
 
-async fn request_later_term(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
+async fn try_advance_coordinator_term(steps: &Arc<StepEngine>, region: Region, term: Term) -> bool {
     let Some(node) = steps.core.view.load().coordinator(region.partition) else {
         return false;
     };
     let request = StepRequest::Supersede { region, term };
-    let response = call_with_deadline(steps, node, request, steps.core.call_deadline()).await;
+    let response =
+        send_step_request_with_deadline(steps, node, request, steps.core.call_deadline()).await;
     matches!(response, StepResponse::Done)
 }
 
@@ -232,7 +233,7 @@ pub(in crate::replication) async fn recover_forwarded_write_outcome(
 ) -> RecoveredOutcome {
     let (deadline, mut is_closed) = (Instant::now() + OUTCOME.of(steps.core.timeout), false);
     loop {
-        is_closed = is_closed || request_later_term(steps, region, attempt.term).await;
+        is_closed = is_closed || try_advance_coordinator_term(steps, region, attempt.term).await;
         if is_closed
             && let Some(recalled) =
                 ask_owners_for_outcome(steps, view_when_sent, region, attempt, sent_at).await
@@ -241,7 +242,7 @@ pub(in crate::replication) async fn recover_forwarded_write_outcome(
         }
         // Give up if no majority is reachable, but only once the forwarded write is too old to start. Otherwise it could start
         // after its client has received `UNKNOWN`.
-        let is_cut_off = !steps.core.view.load().reaches_majority(region)
+        let is_cut_off = !steps.core.view.load().has_live_or_relayed_majority(region)
             && sent_at.elapsed() > NESTED_CALL.of(steps.core.timeout) + STEP_POLL;
         if is_cut_off || is_overdue(&steps.core, deadline) {
             return None;
@@ -264,7 +265,7 @@ async fn ask_owners_for_outcome(
     let attempt = attempt.number;
     let asking = |node| async move {
         let request = StepRequest::Recall { attempt };
-        let response = call_with_deadline(steps, node, request, deadline).await;
+        let response = send_step_request_with_deadline(steps, node, request, deadline).await;
         (node, response)
     };
     let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
@@ -346,7 +347,7 @@ mod tests {
         (2..200).for_each(|attempt| replies.store_replies_of(&committed(attempt, &long)));
         let kept = |attempt| {
             replies
-                .find_reply_to_attempt(attempt)
+                .find_reply_and_history_ms(attempt)
                 .0
                 .map(|(_, reply)| reply.len())
         };
@@ -355,7 +356,7 @@ mod tests {
             [Some(5), Some(0), Some(long.len()), None]
         );
         assert_eq!(
-            replies.find_reply_to_attempt(200).1,
+            replies.find_reply_and_history_ms(200).1,
             1_000,
             "an absent attempt did not commit"
         );

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use super::ballot::{self, Ballot, StepCommandInfo, StepCommitError};
+use super::ballot::{self, StepCommandInfo, StepCommitError, StepProposal};
 use super::entry::{self, KEYS_LOCKED_ERROR};
 use super::locks::{KeyIds, KeyLockGuard, LockWaiter};
 use super::verdict::RegionsWithStuckLocks;
@@ -120,7 +120,7 @@ pub(in crate::replication) fn queue_task_for_round(
 ) -> oneshot::Receiver<QueuedTaskOutcome> {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
-    let is_internal = task.spec.name.starts_with('.') && task.is_command();
+    let is_internal = task.spec.name.starts_with('.') && task.is_plain_command();
     let class = (
         task.db,
         view.first_partition_with_same_owners(home.partition),
@@ -152,7 +152,10 @@ pub(in crate::replication) fn queue_task_for_round(
 
 /// Queues a lock request, at the front if `at_front` is set.
 pub(super) fn enqueue_lock_waiter(steps: &Arc<StepEngine>, waiter: LockWaiter, at_front: bool) {
-    if steps.locks.enqueue(waiter, at_front) {
+    if steps
+        .locks
+        .enqueue_and_try_claim_dispatcher(waiter, at_front)
+    {
         steps
             .core
             .env
@@ -206,7 +209,7 @@ async fn grant_locks_and_start_rounds(steps: Arc<StepEngine>) {
                 || entry::timeout_error(&job.task, KEYS_LOCKED_ERROR),
                 CommandResult::from,
             );
-            job.send_result(StartedCommand::Done(refusal));
+            job.notify_caller_task_ran(StartedCommand::Done(refusal));
         }
         let mut rounds = pass.rounds.into_iter().map(|round| {
             let trace = round.jobs.first().and_then(|job| job.trace.clone());
@@ -234,7 +237,7 @@ pub(in crate::replication) fn try_read_without_locks(
     read: fn(&Call, &mut View) -> Answer,
 ) -> Option<CommandResult> {
     let is_busy = || steps.locks.must_read_wait(|| keys.clone());
-    if task.call().reads_undeclared_keys()
+    if task.as_call().reads_undeclared_keys()
         || transaction::is_watch_fingerprint_command(task.spec)
         || is_busy()
     {
@@ -266,7 +269,7 @@ pub(in crate::replication) fn try_read_without_locks(
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| {
                 misses = steps.publisher.key_miss_events(task, rows);
-                read(&task.call(), rows)
+                read(&task.as_call(), rows)
             })
             .filter(|_| !rows.has_read_expired_key())
             .transpose()
@@ -274,7 +277,7 @@ pub(in crate::replication) fn try_read_without_locks(
     let answer = answer.transpose()?;
     // A batch that fails is run again in parts.
     if answer.is_ok() {
-        steps.publisher.notify(misses);
+        steps.publisher.publish_keyspace_events(misses);
     }
     metrics::LEASED_READS.increment();
     trace::record_event(TraceEvent::Leased);
@@ -290,13 +293,13 @@ pub(super) fn execute_on_draft(
     effects: &mut PendingEffects,
     digest_offset: &dyn Fn(&Bytes) -> u128,
 ) -> Result<Answer, CommandError> {
-    let call = task.call();
+    let call = task.as_call();
     draft.editor().set_savepoint();
     let answer = match task.spec.in_step() {
         Handler::Read(_) if transaction::is_watch_fingerprint_command(task.spec) => {
-            draft.read(|view| steps.watched.watch_key(&call, view))
+            draft.with_read_view(|view| steps.watched.watch_key(&call, view))
         }
-        Handler::Read(read) => draft.read(|view| {
+        Handler::Read(read) => draft.with_read_view(|view| {
             effects
                 .events
                 .extend(steps.publisher.key_miss_events(task, view));
@@ -312,7 +315,9 @@ pub(super) fn execute_on_draft(
         _ => Err(Obstacle::OtherRegion.into()),
     };
     match answer {
-        Err(error) if !task.is_command() || matches!(error, CommandError::Fault(_)) => Err(error),
+        Err(error) if !task.is_plain_command() || matches!(error, CommandError::Fault(_)) => {
+            Err(error)
+        }
         answer => Ok(answer.inspect_err(|_| draft.editor().roll_back())),
     }
 }
@@ -325,13 +330,13 @@ pub(super) fn answer_to_result(task: &Task, answer: Answer) -> CommandResult {
         (Ok(reply), Handler::Read(_)) if HEADROOM.is_limited() => HEADROOM
             .check(reply.memory())
             .map_or_else(CommandResult::from, |()| reply.into()),
-        (Ok(reply), _) => CommandResult::done(reply, None),
+        (Ok(reply), _) => CommandResult::completed(reply, None),
         (Err(error), _) => error.into(),
     }
 }
 
 impl QueuedTask {
-    fn send_result(self, started: StartedCommand) {
+    fn notify_caller_task_ran(self, started: StartedCommand) {
         drop(self.done.send(QueuedTaskOutcome::Ran(started)));
     }
 
@@ -374,7 +379,7 @@ impl QueuedTask {
         }
         let began = self.has_script.then(Instant::now);
         let answer = execute_on_draft(steps, &self.task, draft, effects, &|head| {
-            steps.watched.key_digest_correction(head)
+            steps.watched.watch_digest_offset(head)
         })?;
         if let Some(began) = began {
             steps
@@ -456,7 +461,7 @@ impl Round {
                 DraftDropReason::InDoubt(at) => {
                     let refusal =
                         StartedCommand::Done(CommandResult::too_few_replicas(KEYS_LOCKED_ERROR));
-                    self.jobs.remove(at).send_result(refusal);
+                    self.jobs.remove(at).notify_caller_task_ran(refusal);
                     continue;
                 }
             };
@@ -469,7 +474,7 @@ impl Round {
                 job.task.step_state_mut().spans = true;
                 job.return_for_rerouting();
             } else {
-                job.send_result(StartedCommand::Done(error.into()));
+                job.notify_caller_task_ran(StartedCommand::Done(error.into()));
             }
         }
     }
@@ -532,7 +537,9 @@ impl Round {
             .iter()
             .filter(|_| !alone)
             .filter_map(|job| job.task.spec.keys.single(&job.task.args));
-        replica.reader().prefetch(first.db, prefetched);
+        replica
+            .reader()
+            .prefetch_keys_for_write(first.db, prefetched);
         effects.resize_with(jobs.len(), PendingEffects::default);
         let used = RefCell::default();
         let (evaluated, deltas) =
@@ -552,7 +559,7 @@ impl Round {
                     // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
                     // term, so in the other order this round could see the new term but miss those locks.
                     let terms = draft
-                        .regions()
+                        .locked_regions()
                         .iter()
                         .map(|region| Some((*region, steps.fences.term(*region)?)));
                     let terms: BTreeMap<Region, Term> = terms
@@ -582,7 +589,11 @@ impl Round {
                     Ok(RoundEvaluation {
                         answers,
                         terms,
-                        heads: draft.working_set().changed_collections().cloned().collect(),
+                        heads: draft
+                            .working_set()
+                            .changed_collection_head_keys()
+                            .cloned()
+                            .collect(),
                     })
                 })?;
         trace::record_event(TraceEvent::Evaluated);
@@ -665,12 +676,12 @@ impl Round {
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
                 (StepCommitError::Aborted, _) | (_, Handler::Read(_)) => job.return_for_rerouting(),
-                (StepCommitError::Fault(fault), _) => job.send_result(StartedCommand::Done(
-                    CommandError::from(fault.clone()).into(),
-                )),
-                (StepCommitError::Unknown(why), _) => {
-                    job.send_result(StartedCommand::Done(ballot::unknown_outcome_error(why)))
-                }
+                (StepCommitError::Fault(fault), _) => job.notify_caller_task_ran(
+                    StartedCommand::Done(CommandError::from(fault.clone()).into()),
+                ),
+                (StepCommitError::Unknown(why), _) => job.notify_caller_task_ran(
+                    StartedCommand::Done(ballot::unknown_outcome_error(why)),
+                ),
             }
         }
     }
@@ -689,7 +700,7 @@ impl Round {
         steps: &Arc<StepEngine>,
         evaluated: RoundEvaluation,
         parts: &[IntentPart],
-        ballot: Option<Ballot>,
+        ballot: Option<StepProposal>,
     ) {
         let Round { guard, jobs, .. } = self;
         drop(guard);
@@ -703,7 +714,7 @@ impl Round {
             let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
             let mut finished = answer_to_result(&job.task, answer);
             if !writes {
-                job.send_result(StartedCommand::Done(finished));
+                job.notify_caller_task_ran(StartedCommand::Done(finished));
                 continue;
             }
             let part_of = |key: &KeyId| {
@@ -753,13 +764,13 @@ impl Round {
                     ReadyKeys::Heads(job.task.rows_that_may_unblock_clients(heads)),
                     job.task.spec.waits.is_some(),
                 );
-                started =
-                    steps
-                        .waiters
-                        .clone()
-                        .serve_blocked_before_reply(fed, is_blocking, started);
+                started = steps.waiters.clone().delay_reply_for_blocked_clients(
+                    fed,
+                    is_blocking,
+                    started,
+                );
             }
-            job.send_result(started);
+            job.notify_caller_task_ran(started);
         }
     }
 }

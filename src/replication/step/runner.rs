@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::calls::{call, call_with_deadline};
+use super::calls::{send_step_request, send_step_request_with_deadline};
 use super::remote_rows::RemoteRows;
 use super::sloppy::SloppyQuorumIntent;
 use super::{StepEngine, ballot, is_overdue, verdict};
@@ -142,7 +142,7 @@ impl<'a> TwoPhaseCommit<'a> {
     }
 
     /// Makes a node a participant. Returns whether it is a new one.
-    pub(crate) fn add_participant(&mut self, node: NodeId) -> bool {
+    pub(crate) fn add_participant_if_new(&mut self, node: NodeId) -> bool {
         let is_new = self.participants.insert(node);
         if is_new {
             trace::record_event(TraceEvent::Participant(node));
@@ -204,7 +204,7 @@ impl<'a> TwoPhaseCommit<'a> {
 
     /// Asks each region's coordinator to reserve `counts` dots. Returns false if the reserved dots differ from those with which
     /// the draft numbered its writes.
-    pub(crate) async fn reserve_dots(
+    pub(crate) async fn reserve_dots_and_check_unchanged(
         &mut self,
         counts: &BTreeMap<Region, u64>,
         adds_data: impl Fn(&Region) -> bool,
@@ -325,7 +325,7 @@ impl<'a> TwoPhaseCommit<'a> {
         if let Some(sloppy) = &packed.sloppy {
             let participant = |region| self.coordinators.get(&region).copied();
             is_delivered =
-                Box::pin(sloppy.deliver_to_coordinators(steps, participant, quorum)).await;
+                Box::pin(sloppy.try_deliver_to_coordinators(steps, participant, quorum)).await;
         }
         let participants = std::mem::take(&mut self.participants);
         let action = |node: &NodeId| {
@@ -374,7 +374,7 @@ impl<'a> TwoPhaseCommit<'a> {
         action: Action,
         deadline: Option<Instant>,
     ) -> impl Future<Output = StepResponse> + use<'a> {
-        call_with_deadline(
+        send_step_request_with_deadline(
             self.steps,
             node,
             self.build_request(action),
@@ -430,7 +430,11 @@ impl<'a> TwoPhaseCommit<'a> {
     fn release_participants(&mut self) {
         self.steps.running.end(self.number);
         for node in std::mem::take(&mut self.participants) {
-            drop(call(self.steps, node, self.build_request(Action::Leave)));
+            drop(send_step_request(
+                self.steps,
+                node,
+                self.build_request(Action::Leave),
+            ));
         }
     }
 }

@@ -138,22 +138,21 @@ impl KeyScanner<'_> {
         operation: impl Fn() -> F,
     ) -> Result<T, KeyspaceCommandError> {
         let deadline = Instant::now() + STEP.of(self.core.timeout);
-        let may_recover = || {
-            let view = self.core.view.load();
-            !view.is_sole_member_and_owner()
-                && view
-                    .ring
-                    .partitions()
-                    .iter()
-                    .all(|partition| view.reaches_majority(Region { db, partition }))
-        };
+        let may_recover =
+            || {
+                let view = self.core.view.load();
+                !view.is_sole_member_and_owner()
+                    && view.ring.partitions().iter().all(|partition| {
+                        view.has_live_or_relayed_majority(Region { db, partition })
+                    })
+            };
         loop {
             match operation().await {
                 Err(error)
                     if error.may_be_failover() && Instant::now() < deadline && may_recover() => {}
                 answer => return answer,
             }
-            self.steps.terms.back_off(4).await;
+            self.steps.terms.back_off_before_next_claim(4).await;
         }
     }
 

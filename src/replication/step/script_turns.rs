@@ -39,7 +39,7 @@ impl SlowScriptLimiter {
     fn cache_slot_and_script_hash(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
         let hash = task
             .is_script()
-            .then(|| xxh3_64(&script_call::function_name_or_sha(&task.call())))?;
+            .then(|| xxh3_64(&script_call::function_name_or_sha(&task.as_call())))?;
         Some((self.quick.get(hash as usize % self.quick.len())?, hash))
     }
 
@@ -68,7 +68,7 @@ impl SlowScriptLimiter {
         loop {
             match timeout(LIVENESS_CHECK.of(core.timeout), &mut turn).await {
                 Ok(turn) => return turn.ok(),
-                Err(_) => core.progress.record_progress(home),
+                Err(_) => core.progress.record_local_progress(home),
             }
         }
     }

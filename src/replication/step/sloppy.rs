@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::calls::{self, call, call_with_deadline};
+use super::calls::{self, send_step_request, send_step_request_with_deadline};
 use super::{StepEngine, acceptor};
 use crate::base::id::{NodeId, Region};
 use crate::base::invariant::enforce;
@@ -87,7 +87,7 @@ impl SloppyQuorumIntent {
         let deadline = steps.core.call_deadline();
         let storing = self.holders.iter().map(|node| {
             let intent = self.intent.clone();
-            call_with_deadline(steps, *node, StepRequest::Accept { intent }, deadline)
+            send_step_request_with_deadline(steps, *node, StepRequest::Accept { intent }, deadline)
         });
         let (mut storing, mut have) = (storing.collect::<FuturesUnordered<_>>(), 0);
         while have < need {
@@ -102,7 +102,7 @@ impl SloppyQuorumIntent {
 
     /// Asks the node that `coordinator_of` returns for each region to apply and replicate the intent's writes to that region.
     /// Returns whether all writes have reached `quorum`.
-    pub(crate) async fn deliver_to_coordinators(
+    pub(crate) async fn try_deliver_to_coordinators(
         &self,
         steps: &Arc<StepEngine>,
         coordinator_of: impl Fn(Region) -> Option<NodeId>,
@@ -124,14 +124,18 @@ impl SloppyQuorumIntent {
                 regions,
                 quorum,
             };
-            Some(call_with_deadline(steps, node?, request, deadline).await)
+            Some(send_step_request_with_deadline(steps, node?, request, deadline).await)
         });
         let is_delivered = join_all(answers)
             .await
             .iter()
             .all(|answer| matches!(answer, Some(StepResponse::Done)));
         for node in self.holders.iter().filter(|_| is_delivered) {
-            drop(call(steps, *node, StepRequest::Delivered { id: intent.id }));
+            drop(send_step_request(
+                steps,
+                *node,
+                StepRequest::Delivered { id: intent.id },
+            ));
         }
         is_delivered
     }
@@ -152,7 +156,9 @@ pub(crate) fn unlock_keys_if_majority_lost(steps: &StepEngine, intent: &Intent) 
     };
     if steps.awaits_outcome_of(intent)
         && step.iter().all(is_sloppy)
-        && step.iter().any(|part| !view.reaches_majority(part.region))
+        && step
+            .iter()
+            .any(|part| !view.has_live_or_relayed_majority(part.region))
         && !steps.core.has_view_changed_recently()
     {
         // The step may have added to this node's shares of counters. See rule 3 (counters).
@@ -165,7 +171,10 @@ pub(crate) fn unlock_keys_if_majority_lost(steps: &StepEngine, intent: &Intent) 
 }
 
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
-pub(crate) async fn redeliver_committed_intent(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
+pub(crate) async fn try_redeliver_committed_intent(
+    steps: &Arc<StepEngine>,
+    intent: &Intent,
+) -> bool {
     let mut parts = SloppyQuorumIntent::new(steps, intent.clone());
     let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
     parts
@@ -173,7 +182,7 @@ pub(crate) async fn redeliver_committed_intent(steps: &Arc<StepEngine>, intent: 
         .await
         .is_ok()
         && parts
-            .deliver_to_coordinators(steps, receiver, Quorum::PLAIN)
+            .try_deliver_to_coordinators(steps, receiver, Quorum::PLAIN)
             .await
 }
 
@@ -195,7 +204,7 @@ pub(super) async fn apply_and_replicate(
     }
     acceptor::apply_committed_deltas(steps, &deltas, None).await?;
     // The intent is removed once all its parts are delivered, so from then on this copy must survive a power cut.
-    if !calls::await_disk_sync(steps, steps.replica.committer().last_submitted()).await {
+    if !calls::try_sync_commit_to_disk(steps, steps.replica.committer().last_submitted()).await {
         return Err(WriteError::Unconfirmed);
     }
     let mut copies = Vec::new();
@@ -212,7 +221,7 @@ pub(super) async fn apply_and_replicate(
 }
 
 /// Reads these keys from a sloppy quorum, and merges their versions locally.
-pub(super) async fn merge_from_sloppy_quorum(
+pub(super) async fn read_and_merge_sloppy_quorum(
     steps: &Arc<StepEngine>,
     (region, head_rows): (Region, &[Bytes]),
     quorum: Quorum,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::calls::{self, call_with_deadline};
+use super::calls::{self, send_step_request_with_deadline};
 use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -81,7 +81,7 @@ impl Fences {
     #[inline]
     pub(crate) fn term(&self, region: Region) -> Option<Term> {
         let term = Term {
-            number: self.term_entry(region)?.load(Ordering::SeqCst),
+            number: self.atomic_term_number(region)?.load(Ordering::SeqCst),
             node: self.me,
         };
         let replica = &self.core.replica;
@@ -94,7 +94,10 @@ impl Fences {
 
     /// Stops running steps in `region` under this term. The next step needs a new term and fence.
     pub(crate) fn resign(&self, region: Region, term: Term) {
-        if let Some(place) = self.term_entry(region).filter(|_| term.node == self.me) {
+        if let Some(place) = self
+            .atomic_term_number(region)
+            .filter(|_| term.node == self.me)
+        {
             let _ = place.compare_exchange(term.number, 0, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
@@ -106,7 +109,7 @@ impl Fences {
                 && new.coordinator(partition) != Some(self.me);
             for db in self.core.client_dbs().chain([Db::OWN]) {
                 let region = Region { db, partition };
-                if let Some(place) = self.term_entry(region)
+                if let Some(place) = self.atomic_term_number(region)
                     && place.load(Ordering::SeqCst) > 0
                     && (!may_serve
                         || has_moved
@@ -119,11 +122,11 @@ impl Fences {
         }
     }
 
-    pub(super) async fn await_takeover_found_intents(&self) {
+    pub(super) async fn wait_until_takeover_finds_intents(&self) {
         self.found_intents.notified().await;
     }
 
-    fn term_entry(&self, region: Region) -> Option<&AtomicU64> {
+    fn atomic_term_number(&self, region: Region) -> Option<&AtomicU64> {
         let partitions = usize::from(self.core.replica.partitions().count());
         // The internal database comes first.
         let db = if region.db == Db::OWN {
@@ -180,7 +183,7 @@ pub(in crate::replication) async fn await_takeover(
                 _ if view.all_support_demotions()
                     && view.owns_region(region)
                     && !view.has_live_majority(region)
-                    && view.reaches_majority(region) => {}
+                    && view.has_live_or_relayed_majority(region) => {}
                 _ => return Err(TakeoverError::NoMajority),
             }
         }
@@ -213,7 +216,7 @@ pub(crate) async fn await_earlier_steps_applied(
         |at: &Region| leftovers::has_unfinished_step_in(steps, &steps.core.view.load(), *at);
     let is_blocked = || regions.iter().any(has_leftovers);
     let is_late = || is_overdue(&steps.core, deadline);
-    if !locks.wait_while(is_blocked, is_late).await {
+    if !locks.try_wait_until_unblocked(is_blocked, is_late).await {
         return false;
     }
     if steps.core.view.load().is_sole_member_and_owner() {
@@ -229,7 +232,9 @@ pub(crate) async fn await_earlier_steps_applied(
             Instant::now() >= deadline
                 && !RegionsWithStuckLocks::snapshot(steps).may_extend_lock_wait([*region])
         };
-        if fenced == Err(TakeoverError::Late) || !locks.wait_while(is_blocked, is_late).await {
+        if fenced == Err(TakeoverError::Late)
+            || !locks.try_wait_until_unblocked(is_blocked, is_late).await
+        {
             return false;
         }
     }
@@ -303,7 +308,7 @@ pub(crate) async fn confirm_terms_are_current(
 }
 
 /// Fences a region with a term later than `term`, so that no further write can commit under `term`.
-pub(super) async fn fence_with_later_term(
+pub(super) async fn try_fence_with_later_term(
     steps: &Arc<StepEngine>,
     region: Region,
     term: Term,
@@ -321,7 +326,7 @@ pub(super) async fn fence_with_later_term(
 }
 
 /// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
-pub(crate) async fn copy_fences_and_intents(
+pub(crate) async fn try_copy_fences_and_intents(
     steps: &Arc<StepEngine>,
     peer: NodeId,
     partitions: &[Partition],
@@ -336,7 +341,11 @@ pub(crate) async fn copy_fences_and_intents(
 
 /// Waits asynchronously while a slow script or a long command holds a region.
 pub(super) async fn await_region_unlocked(steps: &StepEngine, region: Region) {
-    steps.core.running_scripts.await_release(region).await;
+    steps
+        .core
+        .running_scripts
+        .await_no_slow_script_in(region)
+        .await;
     steps
         .transfers
         .await_keys_released(region, KeySet::all)
@@ -368,7 +377,7 @@ fn spawn_takeover(
         {
             // Back off, so that a competing takeover can finish.
             fences.ended.notify_waiters();
-            steps.terms.back_off(4).await;
+            steps.terms.back_off_before_next_claim(4).await;
         }
         fences.in_progress.lock().remove(&group);
         fences.ended.notify_waiters();
@@ -410,7 +419,7 @@ async fn claim_term_and_fence(
     // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the
     // owners lack.
     steps.lost_copies.mark_handoff_incomplete();
-    let terms = pull_state_from_majority(steps, &view, target_region, claims).await;
+    let terms = sync_regions_from_majority(steps, &view, target_region, claims).await;
     let former_coordinators = terms
         .keys()
         .filter_map(|it| Some(log.fence(*it)?.term.node))
@@ -418,7 +427,12 @@ async fn claim_term_and_fence(
     let (decided, intents) = compute_fences(steps, terms).await;
     decided.first()?;
     store_on_majority(steps, &view, target_region, &decided, &intents).await?;
-    Box::pin(copy_watches(steps, &decided, former_coordinators)).await;
+    Box::pin(copy_watches_from_peers(
+        steps,
+        &decided,
+        former_coordinators,
+    ))
+    .await;
     for intent in &intents {
         lock_keys_of(steps, intent).await;
     }
@@ -438,7 +452,7 @@ async fn claim_term_and_fence(
             fence.term
         );
         fences
-            .term_entry(*region)?
+            .atomic_term_number(*region)?
             .store(fence.term.number, Ordering::SeqCst);
     }
     if !intents.is_empty() {
@@ -448,7 +462,7 @@ async fn claim_term_and_fence(
 }
 
 /// Pulls fences, intents and rows from the owners. Returns the regions that were pulled from a majority, with their terms.
-async fn pull_state_from_majority(
+async fn sync_regions_from_majority(
     steps: &Arc<StepEngine>,
     view: &ClusterView,
     target_region: Region,
@@ -502,7 +516,7 @@ async fn pull_state_from_majority(
 
 /// Copies the watches of a majority of the owners, and of each former coordinator that is not sick. The new `fences` keep those
 /// from beginning more. See rule 24 (watches).
-async fn copy_watches(
+async fn copy_watches_from_peers(
     steps: &StepEngine,
     fences: &[(Region, Fence)],
     mut former_coordinators: BTreeSet<NodeId>,
@@ -524,7 +538,7 @@ async fn copy_watches(
     });
     let copy_from = |peer| async move {
         for watches in fetch_watches(&steps.core, peer, regions).await {
-            steps.replica.adopt_watches(&watches);
+            steps.replica.try_adopt_peer_watches(&watches);
         }
         peer
     };
@@ -549,8 +563,9 @@ async fn claim_terms_and_pull_intents(
 ) -> Option<Gathered> {
     let replica = &steps.replica;
     let request = StepRequest::Gather { db, claims };
-    let response = call_with_deadline(steps, peer, request, steps.core.call_deadline()).await;
-    calls::record_terms_if_deposed(steps, &response);
+    let response =
+        send_step_request_with_deadline(steps, peer, request, steps.core.call_deadline()).await;
+    calls::check_deposed_and_record_terms(steps, &response);
     let StepResponse::Gathered { mut gathered } = response else {
         return None;
     };
@@ -559,7 +574,7 @@ async fn claim_terms_and_pull_intents(
         .iter()
         .all(|it| acceptor::has_valid_regions(steps, it))
         && digests.iter().all(|(at, _)| replica.is_valid_region(*at));
-    if !is_valid || !calls::fetch_large_data(steps, peer, &mut gathered.intents).await {
+    if !is_valid || !calls::try_fetch_large_intent_data(steps, peer, &mut gathered.intents).await {
         return None;
     }
     let fences = std::mem::take(&mut gathered.fences);
@@ -569,7 +584,7 @@ async fn claim_terms_and_pull_intents(
     for part in intents.iter().flat_map(Intent::parts) {
         _ = replica.has_seen_dot(part.region, part.dot);
     }
-    replica.intents().merge(fences, intents).ok()?;
+    replica.intents().merge_from_peer(fences, intents).ok()?;
     Some(gathered)
 }
 
@@ -580,7 +595,8 @@ async fn compute_fences(
 ) -> (Vec<(Region, Fence)>, Vec<Intent>) {
     // Read the intents before the clocks: an intent that is applied and removed meanwhile then shows in the clock.
     let log = steps.replica.intents();
-    let (former, mut intents) = log.snapshot_regions(|region| terms.contains_key(&region));
+    let (former, mut intents) =
+        log.snapshot_fences_and_intents(|region| terms.contains_key(&region));
     let former = BTreeMap::from_iter(former);
     terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
     let mut fences = BTreeMap::new();
@@ -626,8 +642,9 @@ async fn store_on_majority(
             fences: fences.to_vec(),
             intents: intents.to_vec(),
         };
-        let response = call_with_deadline(steps, node, request, steps.core.call_deadline()).await;
-        calls::record_terms_if_deposed(steps, &response);
+        let response =
+            send_step_request_with_deadline(steps, node, request, steps.core.call_deadline()).await;
+        calls::check_deposed_and_record_terms(steps, &response);
         matches!(response, StepResponse::Done).then_some(node)
     };
     // Store the fences locally first, so that this node never reuses their terms.

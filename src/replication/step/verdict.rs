@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::calls::call_with_deadline;
+use super::calls::send_step_request_with_deadline;
 use super::{StepEngine, is_overdue, takeover};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
@@ -30,7 +30,10 @@ pub async fn query_commit_decision(steps: &Arc<StepEngine>, parts: &[IntentPart]
     }
     let deadline = steps.core.call_deadline();
     let asking = |(judge, parts): (Option<NodeId>, _)| async move {
-        Some(call_with_deadline(steps, judge?, StepRequest::Judge { parts }, deadline).await)
+        Some(
+            send_step_request_with_deadline(steps, judge?, StepRequest::Judge { parts }, deadline)
+                .await,
+        )
     };
     let mut answers: FuturesUnordered<_> = by_judge.into_iter().map(asking).collect();
     let mut all_chosen = true;
@@ -104,7 +107,9 @@ impl RegionsWithStuckLocks<'_> {
 /// Returns whether a step includes a region in which this node cannot reach a majority of the owners.
 fn lacks_majority(core: &CoordinatorCore, parts: &[IntentPart]) -> bool {
     let view = core.view.load();
-    parts.iter().any(|part| !view.reaches_majority(part.region))
+    parts
+        .iter()
+        .any(|part| !view.has_live_or_relayed_majority(part.region))
 }
 
 /// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,

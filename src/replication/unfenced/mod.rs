@@ -174,7 +174,7 @@ impl UnfencedWriter {
             Ok(entered) => entered,
             Err(overloaded) => return UnfencedWrite::Done(overloaded),
         };
-        let deadline = Instant::now() + self.core.timeout_for(&task.args);
+        let deadline = Instant::now() + self.core.peer_timeout_for_args(&task.args);
         let writing = WriteInProgress {
             region,
             task,
@@ -188,7 +188,7 @@ impl UnfencedWriter {
         };
         let authoritative = self
             .terms
-            .authoritative_term_in(view, region)
+            .authoritative_term_in_region(view, region)
             .filter(|_| slots_filled.is_ok() && self.core.may_issue_dots());
         let Some(term) = authoritative else {
             return UnfencedWrite::Later(Box::pin(self.clone().write_after_quorum_read(writing)));
@@ -242,12 +242,13 @@ impl UnfencedWriter {
         {
             Ok((reply, None)) => {
                 self.publisher.publish_effects(noted);
-                once_stored(reported(CommandResult::done(reply, None)))
+                once_stored(reported(CommandResult::completed(reply, None)))
             }
             Ok((reply, Some(commit))) => {
                 trace::record_event(TraceEvent::Replicates(0));
                 self.publisher.publish_effects(noted);
-                let finished = reported(CommandResult::done(reply, Some((region, commit.last))));
+                let finished =
+                    reported(CommandResult::completed(reply, Some((region, commit.last))));
                 StartedCommand::Committed(finished, commit.ticket)
             }
             Err(error) => once_stored(error.into()),
@@ -280,8 +281,13 @@ impl UnfencedWriter {
             Err(_) => return Ok(quorum_failure(WriteError::SlowTakeover)),
         };
         let keys = entry::key_ids(&writing.task);
-        let Some(guard) =
-            entry::lock(&self.steps, keys, KeyLockMode::Exclusive, writing.deadline).await
+        let Some(guard) = entry::lock_keys_with_deadline(
+            &self.steps,
+            keys,
+            KeyLockMode::Exclusive,
+            writing.deadline,
+        )
+        .await
         else {
             return Ok(CommandResult::too_few_replicas(entry::KEYS_LOCKED_ERROR));
         };
@@ -365,7 +371,7 @@ impl UnfencedWriter {
         }
         while Instant::now() < latest {
             let changed = self.core.view_or_authority_changed();
-            if self.terms.is_authoritative_in(region) {
+            if self.terms.is_authoritative_in_region(region) {
                 return;
             }
             let _ = timeout_at(latest, changed).await;
@@ -395,7 +401,7 @@ impl UnfencedWriter {
                     return Err(why);
                 }
                 // Back off and retry, since a live replica may respond next time.
-                Err(_) => self.terms.back_off(tried + 2).await,
+                Err(_) => self.terms.back_off_before_next_claim(tried + 2).await,
                 term => return term,
             }
         }
@@ -454,12 +460,12 @@ impl UnfencedWriter {
                 .collect();
             candidates.extend(more);
         }
-        self.read_plan(responses_needed.min(candidates.len()), candidates)
+        self.plan_read_before_write(responses_needed.min(candidates.len()), candidates)
     }
 
     /// Returns the options of the quorum read that precedes a write, which needs responses from `responses_needed` of the
     /// `candidates`.
-    fn read_plan(&self, responses_needed: usize, candidates: Nodes) -> QuorumReadPlan {
+    fn plan_read_before_write(&self, responses_needed: usize, candidates: Nodes) -> QuorumReadPlan {
         QuorumReadPlan {
             others: responses_needed,
             candidates,
@@ -469,7 +475,7 @@ impl UnfencedWriter {
 
     /// Returns a local row, or an empty cell if it cannot be read.
     fn cell_or_empty(&self, region: Region, row: &Bytes) -> Arc<Cell> {
-        let cell = self.core.replica.reader().cell(region, row);
+        let cell = self.core.replica.reader().read_cell(region, row);
         cell.unwrap_or_default()
     }
 
@@ -493,7 +499,7 @@ impl UnfencedWriter {
         };
         let change = |draft: &mut Draft| {
             precondition(draft)?;
-            draft.set_replica_backing(self.replica_backing_for_write(writing.region, slots));
+            draft.set_replica_backing(self.classify_write_quorum(writing.region, slots));
             let answer = self
                 .evaluator
                 .run_and_fail_on_corruption(&writing.task, || {
@@ -514,11 +520,11 @@ impl UnfencedWriter {
     }
 
     /// Returns what an unfenced write to these replicas rests on.
-    fn replica_backing_for_write(&self, region: Region, slots: &ReplicaSlots) -> ReplicaBacking {
+    fn classify_write_quorum(&self, region: Region, slots: &ReplicaSlots) -> ReplicaBacking {
         let owners = slots.owners[0];
         let reached = nodes_counted_in_quorum(slots, 0, true).count();
         let write = usize::from(self.core.quorums.configured_w(region.db)).min(owners);
-        if reached + write <= owners && !self.terms.is_authoritative_in(region) {
+        if reached + write <= owners && !self.terms.is_authoritative_in_region(region) {
             ReplicaBacking::PartialCopy
         } else if reached < write {
             ReplicaBacking::StandIns
@@ -649,7 +655,7 @@ impl UnfencedWriter {
         acked_slots: impl IntoIterator<Item = ReplicaSlot>,
     ) -> CommandResult {
         let WriteInProgress { region, need, .. } = *writing;
-        let finished = CommandResult::done(reply, last_dot.map(|last_dot| (region, last_dot)));
+        let finished = CommandResult::completed(reply, last_dot.map(|last_dot| (region, last_dot)));
         if !writing.task.quorum.report {
             return finished;
         }

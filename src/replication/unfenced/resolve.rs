@@ -89,7 +89,7 @@ impl UnfencedWriter {
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
             // Back off, so that two coordinators do not depose each other in lockstep.
-            self.terms.back_off(retries).await;
+            self.terms.back_off_before_next_claim(retries).await;
         } else {
             metrics::CONFLICTS.increment();
         }
@@ -108,7 +108,7 @@ impl UnfencedWriter {
             .core
             .replica
             .outcome_of_write_attempt(region, delta, now)?;
-        let under = SendOptions::no_stand_in_conflict_check(Some(term));
+        let under = SendOptions::without_stand_in_conflict_check(Some(term));
         *attempt = match self.decide_conflict(writing, attempt, outcome) {
             ConflictDecision::Stands => self.replicate_again(&slots, attempt, under, None),
             ConflictDecision::Replies(reply) => {
@@ -144,7 +144,7 @@ impl UnfencedWriter {
         }
         let is_contested = outcome == ConflictStatus::Contested;
         let mut removals = delta.rows.iter().map(|(_, change)| is_pure_delete(change));
-        let runs_again = if !writing.task.is_command() {
+        let runs_again = if !writing.task.is_plain_command() {
             // An increment would count twice. A second run might also write other keys, and lose the values that the first replaced.
             let counts = new_versions(delta).any(|version| counter_share_of(version).is_some());
             is_contested
@@ -174,7 +174,7 @@ impl UnfencedWriter {
         let now = self.core.env.now_ms();
         let mut deleted = delta.rows.iter().filter(|(_, it)| is_pure_delete(it));
         deleted.any(|(row, change)| {
-            let cell = self.core.replica.reader().cell(delta.region, row);
+            let cell = self.core.replica.reader().read_cell(delta.region, row);
             cell.is_ok_and(|cell| delta.has_concurrent_version(change, &cell, now))
         })
     }
@@ -189,13 +189,22 @@ impl UnfencedWriter {
         let is_share = |version: &&Version| matches!(version.payload, Payload::Share(_));
         let mine = change.new.iter().find(is_share)?;
         let (name, then) = counter_share_of(mine)?;
-        let cell = self.core.replica.reader().cell(delta.region, row).ok()?;
+        let cell = self
+            .core
+            .replica
+            .reader()
+            .read_cell(delta.region, row)
+            .ok()?;
         let mut runs = cell.versions().iter().filter_map(counter_share_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
         let now_ms = self.core.env.now_ms();
         let read = |view: &mut View| view.string_bytes(&key);
-        let shown = self.core.replica.view(delta.region, now_ms, read).ok()??;
+        let shown = self
+            .core
+            .replica
+            .with_region_view(delta.region, now_ms, read)
+            .ok()??;
         let shown = i128::from(crate::base::num::parse_i64(&shown)?);
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
     }
@@ -236,7 +245,7 @@ impl UnfencedWriter {
     /// the write, and do not report them as conflicts.
     fn mark_local_siblings_as_seen(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
-            let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
+            let Ok(cell) = self.core.replica.reader().read_cell(delta.region, row) else {
                 continue;
             };
             let own = |dot: &Dot| change.new.iter().any(|version| version.dot == *dot);
@@ -257,14 +266,14 @@ impl UnfencedWriter {
         let former = attempt.fan_out.delta();
         // Discard the keyspace events of this evaluation, because the command's first evaluation has already published them.
         let change = |draft: &mut Draft| {
-            draft.set_replica_backing(self.replica_backing_for_write(former.region, slots));
+            draft.set_replica_backing(self.classify_write_quorum(former.region, slots));
             let answer =
                 self.evaluator
                     .run_write(&writing.task, draft, &mut PendingEffects::default());
             self.evaluator.issue_dot_for_removals(draft);
             answer
         };
-        let under = SendOptions::no_stand_in_conflict_check(Some(term));
+        let under = SendOptions::without_stand_in_conflict_check(Some(term));
         let (replica, replicator) = (&self.core.replica, &self.replicator);
         let replicate =
             Some(|delta, conditional| replicator.start_fan_out(slots, delta, under, conditional));

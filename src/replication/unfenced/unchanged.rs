@@ -128,7 +128,7 @@ impl UnfencedWriter {
                 if writing.repeats > MAX_RETRIES || Instant::now() >= writing.deadline {
                     return Ok(quorum_failure(WriteError::Rival));
                 }
-                self.terms.back_off(tried).await;
+                self.terms.back_off_before_next_claim(tried).await;
             }
             self.write_after_quorum_read(writing).await
         })
@@ -163,7 +163,7 @@ impl UnfencedWriter {
         } else {
             replicas.saturating_sub(have)
         };
-        let asking = self.read_plan(others, candidates);
+        let asking = self.plan_read_before_write(others, candidates);
         match self.reader.merge_from_peers(region, &rows, &asking).await {
             Ok((responders, _)) if responders.len() >= others => Ok(()),
             Ok((responders, _)) => Err(quorum_failure(format!(

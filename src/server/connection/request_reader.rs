@@ -142,6 +142,6 @@ impl RequestReader {
         }
         node.replica()
             .reader()
-            .prefetch_keys(session.db, &keys, writes);
+            .prefetch_keys_with_tokens(session.db, &keys, writes);
     }
 }

@@ -122,7 +122,7 @@ impl Connection {
             .filter_map(|id| view.nodes.get(&id))
             .find(|it| it.live && it.member.cluster_port > 0 && !it.member.host.is_empty())?;
         metrics::SLOT_REFRESHES.increment();
-        let addr = target.member.cluster_addr();
+        let addr = target.member.redis_cluster_addr();
         Some(Reply::error(format!("MOVED {} {addr}", slot.number())))
     }
 

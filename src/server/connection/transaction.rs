@@ -342,7 +342,7 @@ impl Connection {
         };
         match finished(
             node.coordinator
-                .start_atomic_task_on_any_keys(task(), session.mode),
+                .start_atomic_cross_slot_task(task(), session.mode),
         )
         .await
         {

@@ -55,7 +55,7 @@ impl Connection {
             timeout,
             held,
         } = waiting;
-        let metered = self.server.key_costs.begin([task.call()]);
+        let metered = self.server.key_costs.begin([task.as_call()]);
         let ((wake, unblocked), (_until_ended, ended)) = (oneshot::channel(), watch::channel(()));
         self.client.state.lock().unblock = Some(Unblock { wake, ended });
         self.server.clients.note_change();
@@ -66,7 +66,12 @@ impl Connection {
             let may_cache = tracking.remembers() || !tracking.options.prefixes.is_empty();
             let reads = task.spec.flags.has(Flags::READONLY);
             table.delay_invalidations(self.session.id, InvalidationDelay::OwnChanges);
-            tracked.extend(task.call().keys().filter(|_| reads && may_cache).cloned());
+            tracked.extend(
+                task.as_call()
+                    .keys()
+                    .filter(|_| reads && may_cache)
+                    .cloned(),
+            );
         }
         let forbidden = forbidden(&server, self.session.clone(), task.clone());
         let stop = Notify::new();
@@ -161,8 +166,8 @@ async fn timeout_elapsed(timeout: BlockTimeout) {
 
 /// Resolves to an error message when the ACL user loses permission for the blocked command.
 async fn forbidden(server: &Server, mut session: Session, task: Task) -> String {
-    let denial = server.revoked(&mut session, &task.call(), task.db).await;
+    let denial = server.revoked(&mut session, &task.as_call(), task.db).await;
     server.stats.rejected(task.spec);
     let command = task.spec.full_name();
-    server.deny(&session, &command, &denial, CallSite::TopLevel)
+    server.log_and_describe_denial(&session, &command, &denial, CallSite::TopLevel)
 }

@@ -174,7 +174,7 @@ impl Sender<'_> {
         };
         tokio::select! {
             sent = sending => sent,
-            error = export.keep_alive() => Err(error.into()),
+            error = export.send_keepalives_until_error() => Err(error.into()),
         }
     }
 

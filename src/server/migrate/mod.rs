@@ -165,9 +165,10 @@ impl Transfer {
         if self.migration.copy {
             return Ok(Vec::new());
         }
-        let deletions = restored
-            .iter()
-            .map(|dumped| self.coordinator.delete_dumped(&self.task, dumped));
+        let deletions = restored.iter().map(|dumped| {
+            self.coordinator
+                .delete_dumped_key_if_unchanged(&self.task, dumped)
+        });
         let mut changed = Vec::new();
         for (deleted, dumped) in try_join_all(deletions).await?.into_iter().zip(restored) {
             match deleted {

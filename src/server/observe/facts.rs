@@ -345,7 +345,7 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
         .load()
         .active_demotion_reason(node.me);
     let sickness = sickness.filter(|it| DemotionReason::RUNNING_FAULTS.contains(it));
-    let change = node.leadership.last_change();
+    let change = node.leadership.last_coordinator_change();
     let seconds_since = |ms| node.coordinator.env().now_ms().saturating_sub(ms) / 1_000;
     let eta_seconds = eta.unwrap_or_default().as_secs();
     let script = node.coordinator.step_engine().most_run_cross_node_script();
@@ -487,10 +487,10 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
 }
 
 fn background(node: &Node) -> Vec<(&'static str, String)> {
-    let slice = node.coordinator.throttle().current_rate();
+    let slice = node.coordinator.background_throttle().current_rate();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
-    let waited = node.coordinator.throttle().total_wait();
+    let waited = node.coordinator.background_throttle().total_wait();
     vec![
         ("background_bytes_per_second", slice.bytes_per_s.to_string()),
         ("background_reason", slice.reason.name().to_owned()),

@@ -230,7 +230,7 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
 }
 
 fn background(node: &Node, page: &mut MetricsPage) {
-    let throttle = node.coordinator.throttle();
+    let throttle = node.coordinator.background_throttle();
     let slice = throttle.current_rate();
 
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
@@ -248,7 +248,7 @@ fn background(node: &Node, page: &mut MetricsPage) {
 fn standing(node: &Node, page: &mut MetricsPage) {
     page.set(&m::COUNTED, node.health().votes);
     page.set(&m::AMNESIAC, node.replica().identity().is_amnesiac());
-    let damage = node.replica().damage();
+    let damage = node.replica().known_damage();
     let damaged = damage.parts().len() as u64 + u64::from(damage.is_refilling());
     page.set(&m::DAMAGED, damaged);
     page.set(&m::ALONE, node.members.has_lost_all_peers());

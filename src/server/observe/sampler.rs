@@ -201,7 +201,7 @@ impl Sampler {
         let (replica, now) = (self.current.get().replica().clone(), u128::from(now_ms()));
         let mut sums: BTreeMap<Db, (u128, u128)> = BTreeMap::new();
         for region in replica.regions() {
-            let ends = replica.expiry_sum(region);
+            let ends = replica.deadline_sum(region);
             let (keys, ms) = sums.entry(region.db).or_default();
             (*keys, *ms) = (*keys + u128::from(ends.keys), *ms + ends.ms);
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::commands::core::facts::{SlowEntry, TracedStep};
+use crate::commands::core::facts::{FormattedTraceEvent, SlowEntry};
 use crate::commands::core::handling::Secrets;
 use crate::commands::core::spec::Flags;
 use crate::commands::{Call, Prefixed, Session, Spec};
@@ -99,7 +99,7 @@ impl SlowLog {
         held: HeldArguments,
         took: Duration,
         session: &Session,
-        steps: impl FnOnce() -> Vec<TracedStep>,
+        steps: impl FnOnce() -> Vec<FormattedTraceEvent>,
     ) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if took_us >= self.threshold.load(Ordering::Relaxed) {

@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::base::timeouts::server::TRACE_EXPORT_TIMEOUT;
-use crate::commands::core::facts::TracedStep;
+use crate::commands::core::facts::FormattedTraceEvent;
 use crate::commands::node::info::OWN_VERSION;
 use crate::config::Config;
 use crate::node::CurrentNode;
@@ -53,7 +53,7 @@ pub(crate) struct Followed {
     pub(crate) took: Duration,
     /// Whether the reply was an error.
     pub(crate) failed: bool,
-    pub(crate) steps: Vec<TracedStep>,
+    pub(crate) steps: Vec<FormattedTraceEvent>,
 }
 
 impl Spans {
@@ -159,12 +159,12 @@ fn spans_of(followed: &Followed, here: &str, at: usize) -> Vec<(String, Value)> 
     let (ended, began) = (followed.ended, followed.ended.saturating_sub(followed.took));
     let nanos = |us: u64| (began + Duration::from_micros(us)).as_nanos().to_string();
     let took_us = u64::try_from(followed.took.as_micros()).unwrap_or(u64::MAX);
-    let mut steps: BTreeMap<&str, Vec<&TracedStep>> = BTreeMap::from([(here, Vec::new())]);
+    let mut steps: BTreeMap<&str, Vec<&FormattedTraceEvent>> = BTreeMap::from([(here, Vec::new())]);
     for step in &followed.steps {
         steps.entry(&step.node).or_default().push(step);
     }
     let (trace, root) = (id::<16>(ended, at), id::<8>(ended, at));
-    let span = |(node, steps): (&str, Vec<&TracedStep>)| {
+    let span = |(node, steps): (&str, Vec<&FormattedTraceEvent>)| {
         let mine = node == here;
         let last = steps.last().map_or(0, |step| step.at_us);
         let (first, last) = if mine {
@@ -216,7 +216,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     fn followed() -> Followed {
-        let step = |at_us, node: &str, what: &str| TracedStep {
+        let step = |at_us, node: &str, what: &str| FormattedTraceEvent {
             at_us,
             node: node.into(),
             what: what.into(),

@@ -186,7 +186,7 @@ impl Own {
 
 /// Reports this node's `INFO`, settings and member list to a peer. Only the settings that `doctor` compares are included.
 impl StatusSource for Server {
-    fn describe(&self) -> Reply {
+    fn build_status_report(&self) -> Reply {
         let compared = doctor::ALIKE.map(Bytes::from);
         let settings = self
             .config_get(&compared)

@@ -383,7 +383,7 @@ impl World {
                 (
                     Some(name),
                     cancelled_by_versions(cell.versions().iter())
-                        .get(name)
+                        .dot_counter_and_sum(name)
                         .map_or(0, |(_, sum)| sum),
                 )
             }
@@ -509,7 +509,7 @@ impl World {
             cell.versions()
                 .iter()
                 .filter_map(counter_share_of)
-                .any(|(run, _)| seen.get(run).is_some())
+                .any(|(run, _)| seen.dot_counter_and_sum(run).is_some())
         };
         owners
             .iter()
@@ -587,7 +587,7 @@ fn own_versions<'a>(cell: &'a Cell, replica: &Replica, forgot: u64) -> Vec<(Dot,
 fn value(base: i128, seen: CancelledIncrements) -> Payload {
     Payload::Value(Value {
         seen,
-        ..Value::plain(base.to_string().into())
+        ..Value::without_expiry(base.to_string().into())
     })
 }
 
@@ -616,7 +616,10 @@ fn base(cell: &Cell) -> i128 {
 
 /// Merges incorrectly on purpose: keeps the larger sum of a counter share instead of the later one.
 fn note_larger(seen: &mut CancelledIncrements, run: Dot, counter: u64, sum: i128) {
-    if seen.get(run).is_none_or(|(_, known)| known < sum) {
+    if seen
+        .dot_counter_and_sum(run)
+        .is_none_or(|(_, known)| known < sum)
+    {
         seen.retain(|name| name != run);
         seen.record_sum(run, counter, sum);
     }

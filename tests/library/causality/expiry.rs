@@ -211,7 +211,7 @@ fn set(
         me,
         Payload::Value(Value {
             deadline: inside,
-            ..Value::plain(data.into())
+            ..Value::without_expiry(data.into())
         }),
         all,
         stamp,
@@ -238,7 +238,7 @@ fn carry_on(
     data: impl Fn(&str) -> String,
 ) {
     let value = match old {
-        None => Value::plain(data("").into()),
+        None => Value::without_expiry(data("").into()),
         Some((version, value)) => Value {
             data: bytes::Bytes::from(data(
                 std::str::from_utf8(value.data.inline_bytes()).unwrap(),
@@ -276,7 +276,7 @@ fn expire(
                 me,
                 Payload::Value(Value {
                     deadline,
-                    ..Value::plain(data.inline_bytes().clone())
+                    ..Value::without_expiry(data.inline_bytes().clone())
                 }),
                 cell.dots().collect(),
                 stamp,
@@ -376,7 +376,7 @@ fn reap(me: &mut Replica, now: u64) -> Option<Delta> {
     let deadline = latest_deadline(cell.versions());
     let is_gone = |version: &&Version| {
         matches!(version.payload, Payload::Expiry(_))
-            || deadline.has_expired_write(version.stamp, cell.versions(), now)
+            || deadline.is_write_expired(version.stamp, cell.versions(), now)
     };
     let gone: Vec<&Version> = cell.versions().iter().filter(is_gone).collect();
     let passed = deadline.ms().is_some_and(|ms| ms < now);
@@ -398,7 +398,7 @@ fn count(me: &Replica, now: u64) -> Option<i128> {
     let shown: Cell = cell
         .versions()
         .iter()
-        .filter(|version| !deadline.has_expired_write(version.stamp, cell.versions(), now))
+        .filter(|version| !deadline.is_write_expired(version.stamp, cell.versions(), now))
         .cloned()
         .collect();
     net_total(
@@ -566,13 +566,13 @@ fn a_write_after_the_deadline_survives_deletion_of_the_expired_key() {
 fn an_elapsed_ttl_does_not_hide_later_writes_to_the_key() {
     for now in 90..110 {
         let (deadline, written) = (Deadline::At(100), Stamp::first_in_ms(now));
-        let has_passed = deadline.has_expired_write(Stamp::first_in_ms(50), &[], now);
+        let has_passed = deadline.is_write_expired(Stamp::first_in_ms(50), &[], now);
         assert_eq!(
             has_passed,
             now > 100,
             "as Redis: a key lives to the end of its millisecond"
         );
         // A write made after the deadline has passed must survive an equal deadline from another replica.
-        assert_eq!(deadline.has_expired_write(written, &[], 1000), !has_passed);
+        assert_eq!(deadline.is_write_expired(written, &[], 1000), !has_passed);
     }
 }

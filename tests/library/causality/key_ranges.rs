@@ -62,7 +62,7 @@ impl Ghost {
 }
 
 fn add(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Fault> {
-    draft.prepare_write(key, Kind::Set)?;
+    draft.open_key_for_write(key, Kind::Set)?;
     for member in members {
         draft.put_element(
             key,
@@ -199,7 +199,7 @@ fn parts(seed: u64) -> Outcome {
 
 /// Adds set members whose names sort in numeric order.
 fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<(), Fault> {
-    draft.prepare_write(key, Kind::Set)?;
+    draft.open_key_for_write(key, Kind::Set)?;
     for member in members {
         let name = member.to_be_bytes();
         draft.put_element(

@@ -91,7 +91,7 @@ fn put(me: &mut Replica, contexts: &[(Row, Context)], which: usize) -> Option<De
         row,
         Payload::Value(Value {
             seen,
-            ..Value::plain("put".into())
+            ..Value::without_expiry("put".into())
         }),
         dots,
     ))
@@ -106,7 +106,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
             let value = Value {
                 deadline: ttl.then_some(99),
                 seen,
-                ..Value::plain("set".into())
+                ..Value::without_expiry("set".into())
             };
             me.commit(row, Payload::Value(value), all)
         }
@@ -170,7 +170,7 @@ fn change(me: &mut Replica, row: Row, event: &Event) -> Option<Delta> {
             let dot = me.next_dot();
             let value = Value {
                 seen,
-                ..Value::plain("alone".into())
+                ..Value::without_expiry("alone".into())
             };
             me.commit_at(
                 row,

@@ -316,7 +316,7 @@ impl World {
                 let theirs = self.nodes[owner.0 as usize - 1].rows.clone();
                 self.nodes[at].rows.extend(theirs);
             }
-            self.nodes[at].knows.record_copied(id, &[partition]);
+            self.nodes[at].knows.add_copied_partitions(id, &[partition]);
         }
     }
 
@@ -326,7 +326,7 @@ impl World {
         let about = self.nodes[about].id;
         let knows = &mut self.nodes[at].knows;
         let mut next = knows.clone();
-        let place = match next.placement_of(about) {
+        let place = match next.latest_placement(about) {
             Some(_) if next.latest_layout().members().len() > 3 => None,
             _ => Some(Placement {
                 weight: 1,
@@ -334,7 +334,10 @@ impl World {
             }),
         };
         next.stage_placement(about, place);
-        if next.propose(&[LayoutEditTarget::Member(about)]).is_ok() {
+        if next
+            .propose_layout_change(&[LayoutEditTarget::Member(about)])
+            .is_ok()
+        {
             knows.merge(&next);
         }
     }

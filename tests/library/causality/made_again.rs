@@ -9,7 +9,7 @@ use std::ops::Range;
 use redynamo::base::kind::{Kind, RowTag};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::name::with_hash_prefix;
-use redynamo::model::score::to_value;
+use redynamo::model::score::to_stored_bytes;
 use redynamo::model::{Draft, ElementRange, Fault, KeyReader, Ttl};
 
 use super::real::{Machine, REGION};
@@ -17,10 +17,10 @@ use super::real::{Machine, REGION};
 const MEMBERS: u64 = 100_000;
 
 fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
-    draft.prepare_write(b"z", Kind::Zset)?;
+    draft.open_key_for_write(b"z", Kind::Zset)?;
     for member in members {
         let name = with_hash_prefix(format!("e{member}").as_bytes());
-        let score = to_value(member as f64);
+        let score = to_stored_bytes(member as f64);
         draft.put_element(b"z", Kind::Zset, &name, score, Ttl::Set(Deadline::Never))?;
     }
     Ok(())
@@ -28,7 +28,7 @@ fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
 
 /// How many members the key summary counts, and how many the index lists.
 fn sizes(machine: &Machine) -> (u64, u64) {
-    machine.replica.view(REGION, 0, |view| {
+    machine.replica.with_region_view(REGION, 0, |view| {
         let held = view.open_collection(b"z", Kind::Zset).unwrap().unwrap();
         let index = view.iter_elements(b"z", held, RowTag::ZSET_INDEX, ElementRange::default());
         (held.count, index.unwrap().count() as u64)

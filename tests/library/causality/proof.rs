@@ -71,7 +71,7 @@ fn pulled(seed: u64, flaw: Flaw, checks: bool) -> Outcome {
 }
 
 fn add(draft: &mut Draft, key: &[u8], from: u64, to: u64) -> Result<(), Fault> {
-    draft.prepare_write(key, Kind::Set)?;
+    draft.open_key_for_write(key, Kind::Set)?;
     (from..to).try_for_each(|member| {
         let ttl = Ttl::Set(Deadline::Never);
         draft

@@ -13,8 +13,8 @@ use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
-    AntiEntropyPullGuard, Applied, Commit, ComparisonAction, DescribedRange, LeafRows, Options,
-    RangeComparison, RangeDifferences, RegionSyncSnapshot, Replica, described_row_count,
+    AntiEntropyPullGuard, Applied, Commit, ComparisonAction, LeafRows, Options, RangeComparison,
+    RangeDifferences, RangeHashes, RegionSyncSnapshot, Replica, total_rows_in_ranges,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -137,7 +137,7 @@ impl Machine {
     pub fn dots(&self, key: u8) -> Vec<Dot> {
         self.replica
             .reader()
-            .cell(REGION, &row(key))
+            .read_cell(REGION, &row(key))
             .unwrap()
             .dots()
             .collect()
@@ -186,7 +186,7 @@ impl Machine {
             row(key),
             self.replica
                 .anti_entropy()
-                .change_for_peer(REGION, &row(key), &answer)?,
+                .row_change_missing_at_peer(REGION, &row(key), &answer)?,
         );
         peer.replica.apply(&reply, 0, false)?;
         self.commit();
@@ -372,7 +372,7 @@ impl Sync {
                     found.reached = None;
                 }
                 self.comparison
-                    .handle_peer_differences(found)
+                    .advance_and_get_rows_to_merge(found)
                     .expect("each page is about something")
             }
             ComparisonAction::Merge(rows) => rows,
@@ -449,7 +449,7 @@ impl Sync {
             let held = peer
                 .replica
                 .anti_entropy()
-                .list_stored_versions(REGION, &leaves, &from, &due)?;
+                .list_versions_with_dots(REGION, &leaves, &from, &due)?;
             missing.extend(self.pulling.missing_rows(&held.rows)?);
             next = held.next;
         }
@@ -468,10 +468,10 @@ impl Sync {
         Ok(missing.is_empty())
     }
 
-    fn count(&mut self, key_ranges: Vec<DescribedRange>, found: &RangeDifferences) {
+    fn count(&mut self, key_ranges: Vec<RangeHashes>, found: &RangeDifferences) {
         let mut asked = BytesMut::new();
         let mut answered = BytesMut::new();
-        self.traffic.read += described_row_count(&key_ranges);
+        self.traffic.read += total_rows_in_ranges(&key_ranges);
         Request::Sync(SyncRequest::Compare {
             region: REGION,
             key_ranges,

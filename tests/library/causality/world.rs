@@ -153,7 +153,11 @@ impl Replica {
 
     /// A write that supersedes exactly these dots, as a PUT with a context.
     pub fn write_over(&mut self, row: Row, observed: Vec<Dot>) -> Delta {
-        self.commit(row, Payload::Value(Value::plain("v".into())), observed)
+        self.commit(
+            row,
+            Payload::Value(Value::without_expiry("v".into())),
+            observed,
+        )
     }
 
     /// Writes `payload` as a new version with the next dot.

@@ -301,7 +301,7 @@ fn not_listed(
                     owner
                         .replica()
                         .reader()
-                        .cell(region, &row)
+                        .read_cell(region, &row)
                         .map_err(|fault| fault.to_string())?,
                 ));
             }
@@ -347,9 +347,9 @@ pub(crate) fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, St
         .find(|(at, _)| *at == region)
         .and_then(|(_, owners)| owners.first().cloned());
     let owner = found.ok_or("a region without an owner")?;
-    let loaded = owner.replica().view(region, 0, |view| {
+    let loaded = owner.replica().with_region_view(region, 0, |view| {
         let cell = view.cell(key)?;
-        view.load_cell(cell)
+        view.load_large_values(cell)
     });
     loaded.map_err(|fault| fault.to_string())
 }

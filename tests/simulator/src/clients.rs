@@ -304,7 +304,7 @@ async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> 
     let mut pipeline = Pipeline::default();
     for task in [first, second] {
         assert!(
-            pipeline.add(coordinator, task).is_none(),
+            pipeline.queue_or_run_now(coordinator, task).is_none(),
             "a write is queued"
         );
     }

@@ -286,7 +286,7 @@ pub(super) fn elements_of(
         .find(|node: &std::sync::Arc<Node>| owners.first() == Some(&node.me))
         .ok_or("no owner")?;
     let mut found = Vec::new();
-    let read = owner.replica().view(region, 0, |view| {
+    let read = owner.replica().with_region_view(region, 0, |view| {
         let Some(held) = view.contents(key)?.collection(kind) else {
             return Ok(());
         };

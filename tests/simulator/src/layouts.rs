@@ -115,7 +115,7 @@ impl World {
             node.membership()
                 .members
                 .get(&self.id(at))
-                .is_some_and(|member| !member.is_present())
+                .is_some_and(|member| !member.is_current_member())
         };
         (0..self.len())
             .filter_map(|other| self.node(other))
@@ -204,7 +204,7 @@ impl World {
             members
                 .members
                 .get(id)
-                .is_some_and(|member| member.is_present())
+                .is_some_and(|member| member.is_current_member())
         };
         let gone = latest
             .members()
@@ -247,7 +247,7 @@ impl World {
                 node.membership()
                     .members
                     .get(&self.id(gone))
-                    .is_some_and(|member| member.is_present())
+                    .is_some_and(|member| member.is_current_member())
             };
             let nodes = (0..self.len())
                 .filter_map(|at| self.node(at))

@@ -42,7 +42,7 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     let Some(mut delta) = request.delta().cloned() else {
         return;
     };
-    let mut fetch = |piece: &StringData| match piece.large() {
+    let mut fetch = |piece: &StringData| match piece.as_large() {
         Some(LargeString::Lent(loan)) => Ok::<_, Infallible>(
             transfers
                 .read_whole_offered_value(*loan)
@@ -50,8 +50,8 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         ),
         _ => Ok(None),
     };
-    for (.., text) in delta.texts() {
-        let Ok(()) = text.replace_patch_writes_or_self(&mut fetch);
+    for (.., text) in delta.versioned_values_mut() {
+        let Ok(()) = text.replace_data_pieces(&mut fetch);
     }
     let is_repair = matches!(
         request,
@@ -63,8 +63,8 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
 
 /// Injects a deliberate bug: removes from each patch in a delta the reference to the version that it applies to.
 pub(super) fn forget_bases(delta: &mut Delta) {
-    for (.., text) in delta.texts() {
-        if let Some(patch) = text.patch().cloned() {
+    for (.., text) in delta.versioned_values_mut() {
+        if let Some(patch) = text.as_patch().cloned() {
             *text = LargeString::Patch(Patch {
                 base: None,
                 ..patch

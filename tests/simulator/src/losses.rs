@@ -134,7 +134,7 @@ impl Known {
             .ok()?;
         let cells = rows
             .into_iter()
-            .filter_map(|(row, _)| replica.reader().cell(region, &row).ok());
+            .filter_map(|(row, _)| replica.reader().read_cell(region, &row).ok());
         let live = cells
             .flat_map(|cell| cell.dots().collect::<Vec<_>>())
             .filter(|dot| !clear.contains(*dot))

@@ -447,7 +447,7 @@ impl Net {
             .plant
             .map_or(from.0, |plant| plant.asker(&node, from.0));
         let answer = planted.map_or_else(
-            || node.answer(asker, request),
+            || node.answer_peer_request(asker, request),
             |response| ready(response).boxed(),
         );
         let net = self.clone();

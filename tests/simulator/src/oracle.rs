@@ -117,8 +117,12 @@ impl Oracle {
     /// Returns the version with its patch applied; `None` if the full value cannot be reconstructed.
     fn patched(&self, region: Region, version: &Version) -> Option<Version> {
         let mut version = version.clone();
-        if let Some(text) = version.payload.text_mut().filter(|it| it.large().is_some()) {
-            let patch = text.patch()?;
+        if let Some(text) = version
+            .payload
+            .value_data_mut()
+            .filter(|it| it.as_large().is_some())
+        {
+            let patch = text.as_patch()?;
             let mut bytes = match patch.base {
                 Some(base) => self.texts.get(&(region, base))?.to_vec(),
                 None => Vec::new(),
@@ -200,7 +204,13 @@ impl Oracle {
             if let Some(Err(fault)) = store.map(|store| load_paged_values(store, &mut cell)) {
                 self.violate(format!("a value on disk cannot be read: {fault}"));
             }
-            cell.retain(|version| version.payload.text().and_then(StringData::large).is_none());
+            cell.retain(|version| {
+                version
+                    .payload
+                    .value_data()
+                    .and_then(StringData::as_large)
+                    .is_none()
+            });
             cell.versions()
                 .iter()
                 .for_each(|version| self.sees_version(region, &change.key, version));

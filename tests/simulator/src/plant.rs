@@ -17,7 +17,7 @@ use redynamo::causality::cell::{DotComparison, RowChange};
 use redynamo::causality::{Cell, Clock, CounterShare, Payload, Value, Version};
 use redynamo::cluster::{Membership, PingReport};
 use redynamo::env::CallError;
-use redynamo::model::score::to_value;
+use redynamo::model::score::to_stored_bytes;
 use redynamo::model::{Delta, RowKey};
 use redynamo::node::{Node, NodeOptions};
 use redynamo::peer::{
@@ -198,7 +198,7 @@ impl Plant {
             (Plant::HeldInWordOnly, Request::Cluster(ClusterRequest::Members(members))) => {
                 let left = members.unswitched_partitions();
                 for id in members.layout_participants().incarnations.into_keys() {
-                    members.record_copied(id, &left);
+                    members.add_copied_partitions(id, &left);
                 }
             }
             (Plant::OrderAloneUnpulled, Request::Cluster(ClusterRequest::Members(members))) => {
@@ -214,7 +214,7 @@ impl Plant {
                     .filter(same)
                     .collect();
                 for id in members.layout_participants().incarnations.into_keys() {
-                    members.record_copied(id, &left);
+                    members.add_copied_partitions(id, &left);
                 }
             }
             (Plant::LayoutNotReceived, Request::Cluster(ClusterRequest::Members(members))) => {
@@ -713,7 +713,9 @@ fn send_as_value(version: &mut Version) {
         ..
     }) = version.payload
     {
-        version.payload = Payload::Value(Value::plain(to_value(f64::from_bits(reached.score))));
+        version.payload = Payload::Value(Value::without_expiry(to_stored_bytes(f64::from_bits(
+            reached.score,
+        ))));
     }
 }
 

@@ -35,7 +35,9 @@ pub fn subscribe_everywhere(world: &World) -> Vec<Arc<Subscriber>> {
                 number: 0,
                 counts: vec![(topic(Subscription::Channel, &CHANNEL), 1)],
             };
-            subscriber.counts.apply_update(world.id(peer), update);
+            subscriber
+                .counts
+                .apply_update_if_in_sequence(world.id(peer), update);
         }
         let (node, _) = world.node(at)?;
         let publisher = node.coordinator.publisher();
@@ -71,7 +73,7 @@ impl LocalSubscribers for Subscriber {
         self.received.lock().push(None);
     }
 
-    fn count(&self, _: &News) -> usize {
+    fn count_matching_subscribers(&self, _: &News) -> usize {
         1
     }
 
@@ -79,7 +81,7 @@ impl LocalSubscribers for Subscriber {
         Reply::Array(Vec::new())
     }
 
-    fn subscribers(&self) -> &SubscriberCounts {
+    fn cluster_subscriber_counts(&self) -> &SubscriberCounts {
         &self.counts
     }
 

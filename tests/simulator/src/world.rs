@@ -273,7 +273,7 @@ impl World {
             page: self.config.page,
             ..ThrottleSettings::default()
         };
-        node.coordinator.throttle().set_settings(rules);
+        node.coordinator.background_throttle().set_settings(rules);
         if self.config.unbatched {
             node.coordinator.disable_peer_batching();
             node.coordinator.leases().set_enabled(false);
@@ -629,7 +629,7 @@ impl World {
         let member = membership
             .members
             .get_mut(&described.id)
-            .filter(|member| member.is_present())?;
+            .filter(|member| member.is_current_member())?;
         *member = Member {
             state: member.state,
             decision: member.decision,

@@ -180,13 +180,8 @@ impl Opened<'_> {
         let mut to = Some(Bytes::from(behind(&pending_rows(&group.name))));
         while let Some(end) = to {
             let span = ElementRange::new(&from, Some(&end));
-            let (page, next) = reader.read_page_with_tag_back(
-                self.key,
-                self.held,
-                RowTag::STREAM_SIDE,
-                span,
-                1,
-            )?;
+            let (page, next) =
+                reader.read_page_with_tag_rev(self.key, self.held, RowTag::STREAM_SIDE, span, 1)?;
             if let Some(last) = page.first() {
                 return Ok(Some((first, Id::of_name(&last.name))));
             }

@@ -6,7 +6,7 @@ use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
 use crate::causality::{Clock, KindSummary};
 use crate::model::draft::collections::kind_summary_mut;
 use crate::model::key_reader::{ExportedElement, HeadWithSummaries, PAGE_ROWS};
-use crate::model::summarize::summarize_row_change;
+use crate::model::summarize::apply_row_change_to_summary;
 
 /// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
 const ROW_BY_ROW_DELETE_MAX_ROWS: u64 = if cfg!(test) { 4 } else { 32 };
@@ -64,31 +64,31 @@ impl RowEditor<'_> {
         self.set.rows[head_index].more = true;
         let head = self.set.rows[head_index].cell.versions();
         let ends = expiry::key_level_deadline(head);
-        let past = ends.expired_writes_up_to_ms(head, self.scope.context().moment.now);
+        let past = ends.expiry_cutoff_ms_if_passed(head, self.scope.context().moment.now);
         let at = self.find_or_load_row(row)?;
         let before = self.set.rows[at].cell.clone();
         let mut edit = self.set.edit(at, self.scope);
         match past {
-            Some(until) => edit.remove_expired_until(until),
+            Some(until) => edit.remove_versions_written_up_to(until),
             None => edit.key_ends = ends,
         }
         let changed = change(&mut edit);
         // A version that had to be stamped after the element's own deadline expires only through an expiry with that stamp.
         if past.is_some() && edit.deadline() < Deadline::At(edit.earliest.ms()) {
-            edit.expire(edit.deadline(), None, self.row_source.shared_features());
+            edit.set_deadline(edit.deadline(), None, self.row_source.shared_features());
         }
         if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_index, at])
             && let Some(collections) = &mut head.collections
             && let Some((kind, (_, name))) = tag.kind().zip(RowKey::tag_and_element(&row.key))
         {
             let part = kind_summary_mut(&mut collections.parts, kind);
-            summarize_row_change(part, tag, name, &before, &row.cell);
+            apply_row_change_to_summary(part, tag, name, &before, &row.cell);
         }
         Ok(changed)
     }
 
     /// Deletes the element versions that the client's `context` covers.
-    pub(in crate::model::draft) fn delete_elements_in_context(
+    pub(in crate::model::draft) fn delete_elements_covered_by(
         &mut self,
         key: &[u8],
         context: &Context,
@@ -99,18 +99,18 @@ impl RowEditor<'_> {
         if parts.is_empty() {
             return Ok(());
         }
-        let head = self.set.head_row(self.scope.context().region.db, key);
-        let clock = self.row_source.clock(&head);
+        let head = self.set.head_row_key(self.scope.context().region.db, key);
+        let clock = self.row_source.region_clock(&head);
         let untouched = self.set.collections_of(&head).is_none();
         if untouched && parts.iter().all(|part| part.is_covered_by(clear, &clock)) {
             return self.delete_collections(key);
         }
         // Delete only the versions that the client had read (`clear`), so that later writes survive.
-        self.remove_versions_in_clock(key, None, clear)
+        self.remove_versions_covered_by(key, None, clear)
     }
 
     /// Removes the versions that `clock` contains from a key's rows, optionally only for one type.
-    pub(in crate::model::draft) fn remove_versions_in_clock(
+    pub(in crate::model::draft) fn remove_versions_covered_by(
         &mut self,
         key: &[u8],
         kind: Option<Kind>,
@@ -145,12 +145,12 @@ impl RowEditor<'_> {
         &mut self,
         key: &[u8],
     ) -> Result<KindSummaries, Fault> {
-        Ok(self.head_facts(key)?.kind_summaries().into())
+        Ok(self.head_with_summaries(key)?.kind_summaries().into())
     }
 
     /// Returns a key's head row and the draft's changed collection summaries. Unlike an ordinary read, this does not mark the
     /// write as conditional (dependent on data that it read).
-    pub(in crate::model::draft) fn head_facts(
+    pub(in crate::model::draft) fn head_with_summaries(
         &mut self,
         key: &[u8],
     ) -> Result<HeadWithSummaries, Fault> {
@@ -228,7 +228,7 @@ impl RowEditor<'_> {
         *self.has_read = true;
         let (head_at, known) = (self.find_or_load_head(key)?, self.set.rows.len());
         let head = self.set.rows[head_at].key.clone();
-        let own = self.set.live_key_row_positions(&head).into_iter();
+        let own = self.set.live_element_row_positions(&head).into_iter();
         let own = own.map(|at| &self.set.rows[at]);
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
@@ -270,15 +270,15 @@ impl RowEditor<'_> {
 
     fn write_range_tombstone(&mut self, head_index: usize) {
         let head = self.set.rows[head_index].key.clone();
-        let mut clear = self.row_source.clock(&head);
-        self.set.save_row(head_index);
+        let mut clear = self.row_source.region_clock(&head);
+        self.set.record_row_in_savepoint(head_index);
         self.set.rows[head_index].supersede_range_tombstones(&mut clear);
         self.set
             .edit(head_index, self.scope)
             .write(Payload::RangeTombstone(clear));
         let mut parts = KindSummaries::new();
-        for at in self.set.live_key_row_positions(&head) {
-            self.set.save_row(at);
+        for at in self.set.live_element_row_positions(&head) {
+            self.set.record_row_in_savepoint(at);
             // Only counter tombstones survive the deletion. They stay counted, because the draft may change their rows again.
             let row = &mut self.set.rows[at];
             row.supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
@@ -286,7 +286,7 @@ impl RowEditor<'_> {
                 && let Some(kind) = tag.kind().filter(|_| !row.cell.is_empty())
             {
                 let part = kind_summary_mut(&mut parts, kind);
-                summarize_row_change(part, tag, name, &Cell::default(), &row.cell);
+                apply_row_change_to_summary(part, tag, name, &Cell::default(), &row.cell);
             }
         }
         self.set.has_cleared = true;
@@ -298,7 +298,7 @@ impl RowEditor<'_> {
 
 impl RowEdit<'_> {
     /// Removes the versions written at or before `cutoff_ms`, which have expired with the key, and stamps new versions after it.
-    fn remove_expired_until(&mut self, cutoff_ms: u64) {
+    fn remove_versions_written_up_to(&mut self, cutoff_ms: u64) {
         if cutoff_ms >= self.context.moment.now {
             self.earliest = Stamp::first_in_ms(cutoff_ms.saturating_add(1));
         }

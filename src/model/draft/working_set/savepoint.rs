@@ -67,14 +67,17 @@ impl KeyTransition {
             .filter(|(_, before, after)| has_expired(before) && !has_expired(after))
             .collect();
         rows.sort_by_key(|(_, before, _)| end(before));
-        rows.iter().filter_map(|(row, ..)| field_of(row)).collect()
+        rows.iter()
+            .filter_map(|(row, ..)| hash_field_of_row(row))
+            .collect()
     }
 
     /// Returns the existing hash fields that were changed or removed, in the order of the changes.
     pub(crate) fn changed_fields(&self, now: u64) -> Vec<Bytes> {
         let shows = |cell: &Cell| VisibleRow::of(cell, now).is_some();
         let rows = self.rows.iter().filter(|(_, before, _)| shows(before));
-        rows.filter_map(|(row, ..)| field_of(row)).collect()
+        rows.filter_map(|(row, ..)| hash_field_of_row(row))
+            .collect()
     }
 
     /// Counts the rows that the command added (if `count_added` is true) or removed, among those that the filter accepts.
@@ -97,7 +100,7 @@ impl KeyTransition {
 }
 
 /// Returns the field name if `row` belongs to a hash.
-fn field_of(row: &Bytes) -> Option<Bytes> {
+fn hash_field_of_row(row: &Bytes) -> Option<Bytes> {
     let (tag, _) = RowKey::tag_and_element(row)?;
     (tag == Kind::Hash.tag()).then(|| strip_hash_prefix(&RowKey::element_of(row)))
 }
@@ -177,7 +180,7 @@ impl WorkingSet {
     }
 
     /// Saves a row in the current savepoint before the row changes.
-    pub(super) fn save_row(&mut self, row_index: usize) {
+    pub(super) fn record_row_in_savepoint(&mut self, row_index: usize) {
         self.mark_row_dirty_for_scans(row_index);
         let row = &mut self.rows[row_index];
         if let Some(saved) = &mut self.saved

@@ -90,7 +90,7 @@ impl CachedRows {
         let piece = self
             .blocks_descending_from(&LowerBound::from_name(name))
             .next()?;
-        let (at, is_there) = piece.find(name);
+        let (at, is_there) = piece.find_index_and_is_exact(name);
         let entry = piece.entry(at);
         entry.is_known.then(|| {
             piece.mark_used();
@@ -103,10 +103,10 @@ impl CachedRows {
         if value.len() > MAX_ROW_BYTES {
             *self = CachedRows::new(false);
         } else if name.len() < MAX_NAME_BYTES
-            && !self.modify_block(name, |piece| piece.put(name, value))
+            && !self.modify_block(name, |piece| piece.put_if_range_cached(name, value))
         {
             self.mark_range_cached(name, &[name, &[0]].concat());
-            self.modify_block(name, |piece| piece.put(name, value));
+            self.modify_block(name, |piece| piece.put_if_range_cached(name, value));
         }
     }
 
@@ -136,7 +136,7 @@ impl CachedRows {
         let first = self
             .blocks_descending_from(&bound)
             .take(1)
-            .map(|piece| (piece, piece.find(from).0));
+            .map(|piece| (piece, piece.find_index_and_is_exact(from).0));
         for (piece, start) in first.chain(later.map(|(_, piece)| (piece, 0))) {
             piece.mark_used();
             for entry in (start..piece.len()).map(|at| piece.entry(at)) {
@@ -165,7 +165,7 @@ impl CachedRows {
         let mut reached = to;
         for piece in self.blocks_descending_from(&LowerBound::from_name(to)) {
             piece.mark_used();
-            let (at, is_bound) = piece.find(to);
+            let (at, is_bound) = piece.find_index_and_is_exact(to);
             let end = at + usize::from(!is_bound);
             for entry in (0..end).rev().map(|at| piece.entry(at)) {
                 if !entry.is_known {

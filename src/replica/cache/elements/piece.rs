@@ -77,8 +77,11 @@ impl RowBlock {
 
     /// Returns the index of the entry whose interval contains `name`, and whether the name matches exactly. `name` must not be
     /// below the piece's lower bound.
-    pub(crate) fn find(&self, name: &[u8]) -> (usize, bool) {
-        let (common, hint) = (usize::from(self.common), search_prefix(name, self.common));
+    pub(crate) fn find_index_and_is_exact(&self, name: &[u8]) -> (usize, bool) {
+        let (common, hint) = (
+            usize::from(self.common),
+            four_bytes_after_common_prefix(name, self.common),
+        );
         // A linear scan avoids the dependent memory loads of a binary search.
         let below = self.places.iter().take_while(|it| it.hint < hint).count();
         if !name.starts_with(&self.name_of(&self.places[0])[..common]) {
@@ -101,7 +104,8 @@ impl RowBlock {
         let (first, last) = (self.entry(0).name, self.entry(self.len() - 1).name);
         self.common = first.iter().zip(last).take_while(|(a, b)| a == b).count() as u16;
         for at in 0..self.len() {
-            self.places[at].hint = search_prefix(self.name_of(&self.places[at]), self.common);
+            self.places[at].hint =
+                four_bytes_after_common_prefix(self.name_of(&self.places[at]), self.common);
         }
     }
 
@@ -120,8 +124,8 @@ impl RowBlock {
     }
 
     /// Sets a row, or removes it if `value` is empty. Does nothing and returns false if the row's interval is not cached.
-    pub(crate) fn put(&mut self, name: &[u8], value: &[u8]) -> bool {
-        let (at, is_there) = self.find(name);
+    pub(crate) fn put_if_range_cached(&mut self, name: &[u8], value: &[u8]) -> bool {
+        let (at, is_there) = self.find_index_and_is_exact(name);
         let place = self.places[at];
         if !place.is_known {
             return false;
@@ -169,7 +173,7 @@ impl RowBlock {
 
     /// Ensures that a cache entry begins at `name`, splitting the enclosing interval if necessary. Returns the entry's index.
     fn ensure_entry_at(&mut self, name: &[u8]) -> usize {
-        let (at, is_there) = self.find(name);
+        let (at, is_there) = self.find_index_and_is_exact(name);
         if is_there {
             return at;
         }
@@ -183,7 +187,7 @@ impl RowBlock {
             self.compact(len + self.live.min(MAX_BLOCK_BYTES) / 2);
         }
         let place = BlockSlot {
-            hint: search_prefix(name, self.common),
+            hint: four_bytes_after_common_prefix(name, self.common),
             start: self.bytes.len() as u32,
             value_len: value.len() as u32,
             name_len: name.len() as u16,
@@ -222,7 +226,7 @@ impl RowBlock {
     }
 }
 
-fn search_prefix(name: &[u8], common_prefix_len: u16) -> u32 {
+fn four_bytes_after_common_prefix(name: &[u8], common_prefix_len: u16) -> u32 {
     let rest = name.get(common_prefix_len.into()..).unwrap_or_default();
     let padded = || std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
     u32::from_be_bytes(rest.first_chunk().copied().unwrap_or_else(padded))

@@ -111,7 +111,8 @@ impl RegionRows<'_> {
         let Some((tag, key)) = row_prefix.split_last() else {
             return Ok(None);
         };
-        let (from, to) = concat_row(row_prefix, b"", &[key, &[tag.saturating_add(1)]]);
+        let (from, to) =
+            build_stored_row_from_parts(row_prefix, b"", &[key, &[tag.saturating_add(1)]]);
         let mut scan = RangeScan {
             from,
             to,
@@ -185,17 +186,19 @@ impl RegionRows<'_> {
         };
         let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
         let take = |name: &[u8], value: &[u8]| {
-            rows.push(concat_row(prefix, name, &[value]));
+            rows.push(build_stored_row_from_parts(prefix, name, &[value]));
             bytes += prefix.len() + name.len() + value.len();
             rows.len() < max_rows && bytes < max_bytes
         };
-        let end = self.cache.read_rows(&scan.from[..=len], |_, cached| {
-            Some(if scan.descends {
-                cached.scan_descending(from, to, take)
-            } else {
-                cached.scan_ascending(from, to, take)
-            })
-        });
+        let end = self
+            .cache
+            .with_cached_head_and_elements(&scan.from[..=len], |_, cached| {
+                Some(if scan.descends {
+                    cached.scan_descending(from, to, take)
+                } else {
+                    cached.scan_ascending(from, to, take)
+                })
+            });
         if let Some(WalkEnd::Unknown(name)) = &end {
             scan.start_at([prefix, name].concat().into());
         }
@@ -293,7 +296,7 @@ impl RegionRows<'_> {
 
 /// Builds a row whose key is `prefix + name` and whose value is the concatenation of `value_parts`. Both are copied into a shared
 /// buffer, to avoid an allocation per row.
-fn concat_row(prefix: &[u8], name: &[u8], value_parts: &[&[u8]]) -> StoredRow {
+fn build_stored_row_from_parts(prefix: &[u8], name: &[u8], value_parts: &[&[u8]]) -> StoredRow {
     let len = prefix.len() + name.len();
     let rest_len: usize = value_parts.iter().map(|part| part.len()).sum();
     let mut both = carve(len + rest_len, |out| {
@@ -324,7 +327,7 @@ fn merge_pending(
         (None, _) => pending.next().map(Ok),
         _ => stored.next().map(|found| {
             let (row, value) = found?;
-            Ok(concat_row(&row, b"", &[&value]))
+            Ok(build_stored_row_from_parts(&row, b"", &[&value]))
         }),
     };
     std::iter::from_fn(next).filter(

@@ -59,7 +59,7 @@ fn command(
 }
 
 fn add(draft: &mut Draft, key: &str, members: impl Iterator<Item = u64>) -> Result<(), Fault> {
-    draft.prepare_write(key.as_bytes(), SET)?;
+    draft.open_key_for_write(key.as_bytes(), SET)?;
     for member in members.map(|member| format!("{member:05}")) {
         let ttl = Ttl::Set(Deadline::Never);
         draft.put_element(key.as_bytes(), SET, member.as_bytes(), Bytes::new(), ttl)?;
@@ -82,7 +82,9 @@ fn members(replica: &Replica, key: &str) -> usize {
         may_refuse: true,
     };
     let read = |view: &mut View| count(view, key);
-    replica.view_keys((REGION, demand), 0, read).unwrap()
+    replica
+        .with_view_of_keys((REGION, demand), 0, read)
+        .unwrap()
 }
 
 fn is_reserved(replica: &Replica, key: &str) -> bool {
@@ -111,7 +113,7 @@ fn change(rng: &mut Rng, key: &str, most: u64) -> impl Fn(&mut Draft) -> Result<
         }
         add(draft, &key, members.clone())?;
         if kind == 3 {
-            draft.expire(key.as_bytes(), Deadline::At(deadline))?;
+            draft.set_deadline(key.as_bytes(), Deadline::At(deadline))?;
         }
         Ok(())
     }
@@ -128,7 +130,7 @@ fn assert_same(one: &Replica, other: &Replica, seed: u64) {
             keys,
             known,
             replica.key_counts(REGION),
-            replica.expiry_sum(REGION),
+            replica.deadline_sum(REGION),
         )
     };
     assert_eq!(all(one), all(other), "seed {seed}");
@@ -213,7 +215,11 @@ fn readers_of_a_reserved_key_wait_and_see_the_complete_write() {
     let (seen, all_seen) = channel();
     let readers: [fn(&Replica) -> usize; 3] = [
         |replica| members(replica, "large"),
-        |replica| replica.view(REGION, 0, |it| count(it, "large")).unwrap(),
+        |replica| {
+            replica
+                .with_region_view(REGION, 0, |it| count(it, "large"))
+                .unwrap()
+        },
         // This reader declares only the key `a`, but reads the reserved key `large`. It must wait like the others.
         |replica| {
             let demand = AccessRequest {
@@ -222,7 +228,7 @@ fn readers_of_a_reserved_key_wait_and_see_the_complete_write() {
                 may_refuse: true,
             };
             let read = |view: &mut View| count(view, "large").unwrap_or(0);
-            replica.view_keys((REGION, demand), 0, read)
+            replica.with_view_of_keys((REGION, demand), 0, read)
         },
     ];
     let start_readers = || {

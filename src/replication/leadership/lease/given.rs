@@ -59,13 +59,13 @@ impl GivenLeases {
         let ms = lease_duration_ms(self.core.timeout);
         let is_on = self.is_on.load(Ordering::Relaxed);
         let gives = |(partition, term): &&(Partition, Term)| {
-            is_on && self.grant_one(holder, *partition, *term, ms)
+            is_on && self.try_grant_lease(holder, *partition, *term, ms)
         };
         let partitions = terms.iter().filter(gives).map(|(at, _)| *at).collect();
         GrantedLeases { ms, partitions }
     }
 
-    fn grant_one(
+    fn try_grant_lease(
         &self,
         holder: NodeId,
         partition: Partition,
@@ -118,7 +118,7 @@ impl GivenLeases {
     }
 
     /// Returns whether any granted lease may still be valid.
-    pub(crate) fn has_unexpired(&self) -> bool {
+    pub(crate) fn may_have_unexpired_leases(&self) -> bool {
         let now_ms = self.core.env.uptime_ms();
         let lasts =
             |place: &Mutex<Option<GivenLease>>| place.lock().is_some_and(|it| it.until_ms > now_ms);

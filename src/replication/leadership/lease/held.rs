@@ -112,7 +112,7 @@ impl HeldLeases {
         }
         let now_ms = self.core.env.uptime_ms();
         let length_ms = lease_duration_ms(self.core.timeout);
-        let until_ms = self.valid_until_ms(view, region);
+        let until_ms = self.lease_quorum_expiry_uptime_ms(view, region);
         if self.wanted_ms.load(Ordering::Relaxed) != now_ms {
             self.wanted_ms.store(now_ms, Ordering::Relaxed);
         }
@@ -127,13 +127,16 @@ impl HeldLeases {
 
     /// Returns whether this node holds enough unexpired read leases to serve reads of a region without querying peers.
     pub fn has_lease_quorum(&self, region: Region) -> bool {
-        self.core.env.uptime_ms() < self.valid_until_ms(&self.core.view.load(), region)
+        self.core.env.uptime_ms()
+            < self.lease_quorum_expiry_uptime_ms(&self.core.view.load(), region)
     }
 
     /// Returns the owners from which this node holds a valid lease on a region.
     pub(in crate::replication) fn lessors(&self, region: Region) -> Vec<NodeId> {
         let now_ms = self.core.env.uptime_ms();
-        let leases = self.leases(&self.core.view.load(), region).into_iter();
+        let leases = self
+            .lessors_in_current_term(&self.core.view.load(), region)
+            .into_iter();
         let holding = leases.filter(|it| it.until_ms > now_ms);
         holding.map(|it| it.node).collect()
     }
@@ -141,7 +144,7 @@ impl HeldLeases {
     /// Returns the uptime in milliseconds until which this node holds enough read leases on `region`, or 0 if it has too few.
     /// There are enough if this node and the granting owners together intersect every write quorum and every quorum that grants a
     /// term.
-    fn valid_until_ms(&self, view: &ClusterView, region: Region) -> u64 {
+    fn lease_quorum_expiry_uptime_ms(&self, view: &ClusterView, region: Region) -> u64 {
         // Use no leases after a storage failure: this node may lack the rows of a committed step, so a local read could be stale.
         if self.core.replica.committer().has_failed() {
             return 0;
@@ -149,7 +152,7 @@ impl HeldLeases {
         let owners = view.ring.owner_count(region);
         let write = self.write_quorum(region).clamp(1, owners.max(1));
         let needed = owners.saturating_sub(write).max(write - 1).max(1);
-        let mut leases = self.leases(view, region);
+        let mut leases = self.lessors_in_current_term(view, region);
         // Each lease counts as one owner below, so the leases must come from distinct peers. See rule 14 (read leases).
         check!(
             (0..leases.len()).all(|at| leases[at].node != view.me
@@ -162,8 +165,8 @@ impl HeldLeases {
 
     /// Returns the read leases that the region's owners granted for this node's current term; none unless this node is
     /// authoritative.
-    fn leases(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
-        let term = self.terms.authoritative_term_in(view, region);
+    fn lessors_in_current_term(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
+        let term = self.terms.authoritative_term_in_region(view, region);
         let owners = view.ring.owners_of(region);
         let counts = |it: &&Lessor| Some(it.term) == term && owners.contains(&it.node);
         let place = self.places.get(usize::from(region.partition.0));

@@ -47,7 +47,7 @@ impl HeldTerms {
     /// Before a takeover, lets each partition's previous coordinator finish its writes. Waits only if that node is live, and the
     /// partition is changing owners or has a large operation in progress. Any other takeover suggests that the node is failing,
     /// so waiting would only delay the failover.
-    pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
+    pub(super) async fn await_former_coordinator_writes(&self, partitions: &[Partition]) {
         let view = self.core.view.load_full();
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
         let progress = &self.core.progress;
@@ -72,7 +72,7 @@ impl HeldTerms {
             && !busy.is_empty()
         {
             let busy = busy.into_iter().map(|(at, _)| any_region(at));
-            self.core.progress.note_remote_progress(busy);
+            self.core.progress.record_remote_progress(busy);
             sleep(HANDOVER_POLL).await;
         }
     }

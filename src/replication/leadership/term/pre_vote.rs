@@ -20,12 +20,12 @@ impl HeldTerms {
         let has_term = |at: &Partition| self.held_term(*at).is_some();
         let (mut held, wanting): (Vec<_>, Vec<_>) = partitions.iter().copied().partition(has_term);
         let enough = |at, by: &[NodeId]| self.intersects_all_write_quorums(at, by);
-        held.extend(self.pre_vote(&wanting, enough).await);
+        held.extend(self.partitions_passing_pre_vote(&wanting, enough).await);
         held
     }
 
     /// Asks the other owners of `partitions` for their support. Returns the partitions whose supporters satisfy `is_quorum`.
-    pub(super) async fn pre_vote(
+    pub(super) async fn partitions_passing_pre_vote(
         &self,
         partitions: &[Partition],
         is_quorum: impl Fn(Partition, &[NodeId]) -> bool,

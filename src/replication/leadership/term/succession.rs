@@ -17,7 +17,7 @@ use crate::replication::shared::quorum::min_overlapping_owners;
 impl HeldTerms {
     /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
     /// failure.
-    pub(crate) async fn fetch_terms_from(
+    pub(crate) async fn adopt_peer_terms_if_voting(
         &self,
         peer: NodeId,
         partitions: &[Partition],
@@ -39,13 +39,17 @@ impl HeldTerms {
     ///
     /// Each term that this node granted is also known to N − W of the other N − 1 owners, so any W of them include one that knows
     /// it. If W = N, no response is required: a coordinator then needs grants only to store a fence.
-    pub(crate) async fn recover_granted_terms(
+    pub(crate) async fn try_recover_granted_terms(
         &self,
         peers: &[NodeId],
         partitions: &[Partition],
     ) -> bool {
-        let ask =
-            |peer| async move { Some((peer, self.fetch_terms_from(peer, partitions).await?)) };
+        let ask = |peer| async move {
+            Some((
+                peer,
+                self.adopt_peer_terms_if_voting(peer, partitions).await?,
+            ))
+        };
         let answers = join_all(peers.iter().copied().map(ask)).await;
         let reported: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
         let view = self.core.view.load();

@@ -9,7 +9,7 @@ use super::{AntiEntropyPuller, SyncError, SyncVolume};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Response, SyncRequest};
-use crate::replica::{ComparisonAction, RangeComparison, RegionSyncSnapshot, described_row_count};
+use crate::replica::{ComparisonAction, RangeComparison, RegionSyncSnapshot, total_rows_in_ranges};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 impl AntiEntropyPuller {
@@ -44,13 +44,13 @@ impl AntiEntropyPuller {
                 }
                 ComparisonAction::Done => return Ok(changed),
             };
-            let read = read_cost_bytes(described_row_count(&key_ranges));
+            let read = read_cost_bytes(total_rows_in_ranges(&key_ranges));
             let request = SyncRequest::Compare {
                 region,
                 key_ranges,
                 catch_up: priority == WorkPriority::CatchUp,
             };
-            let Response::Compared(found) = self.ask(peer, request).await? else {
+            let Response::Compared(found) = self.call_peer_with_retry(peer, request).await? else {
                 return Err(SyncError::Away);
             };
             if found.incarnation != peer_snapshot.incarnation {
@@ -59,7 +59,7 @@ impl AntiEntropyPuller {
             let (rows, bytes) = found.row_and_byte_counts();
             throttle.acquire_rows(priority, rows, bytes + read).await;
             let rows = comparison
-                .handle_peer_differences(found)
+                .advance_and_get_rows_to_merge(found)
                 .ok_or(SyncError::Away)?;
             changed.rows += self.merge_peer_rows(source, rows, peer_snapshot).await?;
             changed.bytes += bytes as u64;

@@ -103,20 +103,20 @@ pub(crate) fn parse_key_without_elements(parts: Vec<Reply>) -> Option<KeyWithout
     };
     let mut values = Vec::new();
     while let (Some(Reply::Bulk(data)), Some(Reply::Int(deadline))) = (parts.next(), parts.next()) {
-        values.push((data, deadline_of(deadline)));
+        values.push((data, deadline_from_ms(deadline)));
     }
-    let image = group_siblings(values);
+    let image = split_winner_and_siblings(values);
     Some(KeyWithoutElements {
         context,
         image,
         more: more != 0,
-        ends: deadline_of(ends),
+        ends: deadline_from_ms(ends),
     })
 }
 
 /// `.PARCELS key from`: returns the next cursor (nil at the end), followed by a page of the key's elements.
 fn export_element_page(call: &Call, view: &mut View) -> Answer {
-    let (elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
+    let (elements, next) = view.export_element_page(call.arg(1), call.arg(2))?;
     let encoded = elements.iter().map(|it| Reply::Bulk(encode(it)));
     let parts = [Reply::bulk_or_nil(next)].into_iter().chain(encoded);
     Ok(Reply::Array(parts.collect()))
@@ -134,7 +134,7 @@ fn put_string(call: &Call, draft: &mut Draft) -> Answer {
         let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
         (pair[0].clone(), Deadline::from(deadline))
     });
-    match group_siblings(values) {
+    match split_winner_and_siblings(values) {
         Some(image) => draft.put_string_siblings(key, &image)?,
         None => drop(draft.remove(key)?),
     }
@@ -154,7 +154,7 @@ fn put_elements(call: &Call, draft: &mut Draft) -> Answer {
     if let Some(kind) = elements.first().and_then(|it| it.tag.kind())
         && draft.kind(key)?.is_none()
     {
-        draft.prepare_write(key, kind)?;
+        draft.open_key_for_write(key, kind)?;
     }
     if let Some(ms) = parse_i64(call.arg(3)).and_then(|ms| u64::try_from(ms).ok()) {
         let text = call.arg(4) == "1";
@@ -200,7 +200,7 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
         values.push((data, Deadline::from(reader.varint()?.checked_sub(1))));
     }
     reader.finish()?;
-    let image = group_siblings(values).ok_or(Unknown("parcel"))?;
+    let image = split_winner_and_siblings(values).ok_or(Unknown("parcel"))?;
     Ok(ExportedElement { tag, name, image })
 }
 
@@ -214,12 +214,14 @@ fn deadline_reply(deadline: Deadline) -> Reply {
     Reply::Int(deadline.ms().map_or(-1, clamped))
 }
 
-fn deadline_of(ms: i64) -> Deadline {
+fn deadline_from_ms(ms: i64) -> Deadline {
     Deadline::from(u64::try_from(ms).ok())
 }
 
 /// Groups a value and its siblings, given with the visible value first; `None` if there are no values.
-fn group_siblings(values: impl IntoIterator<Item = (Bytes, Deadline)>) -> Option<VisibleValues> {
+fn split_winner_and_siblings(
+    values: impl IntoIterator<Item = (Bytes, Deadline)>,
+) -> Option<VisibleValues> {
     let mut values = values.into_iter();
     let (winner, siblings) = (values.next()?, values.collect());
     Some(VisibleValues { winner, siblings })

@@ -24,7 +24,7 @@ impl KeyByKeyRunner<'_> {
         self,
         kind: Kind,
     ) -> Result<CommandResult, CommandResult> {
-        let keys: Vec<&Bytes> = self.task.call().keys().collect();
+        let keys: Vec<&Bytes> = self.task.as_call().keys().collect();
         let limit = parse_limit(&self.task.args, keys.len());
         let mut inputs = Vec::with_capacity(keys.len());
         for key in keys {

@@ -91,7 +91,7 @@ impl KeyByKeyRunner<'_> {
             .publish_generic_keyspace_event(self.task.db, "rename_from", &source);
         self.publisher
             .publish_generic_keyspace_event(self.task.db, "rename_to", &target);
-        Ok(CommandResult::done(
+        Ok(CommandResult::completed(
             if only_if_absent {
                 Reply::Int(1)
             } else {
@@ -108,7 +108,7 @@ impl KeyByKeyRunner<'_> {
             key,
             replace,
             moves,
-        } = CopyTarget::of(&self.task.call(), own)?;
+        } = CopyTarget::of(&self.task.as_call(), own)?;
         let Some(read) = self.read_key_without_elements(&source).await? else {
             return Ok(Reply::Int(0).into());
         };
@@ -302,12 +302,12 @@ impl KeyByKeyRunner<'_> {
         args: impl IntoIterator<Item = Bytes>,
     ) -> Result<CommandResult, CommandResult> {
         let args = arguments([spec.name.into()].into_iter().chain(args));
-        self.try_run(Task::new(spec, args, db, self.task.quorum))
+        self.run_and_fail_on_error_reply(Task::new(spec, args, db, self.task.quorum))
             .await
     }
 
     /// Runs a command to its end. An error reply is returned as `Err`.
-    async fn try_run(self, task: Task) -> Result<CommandResult, CommandResult> {
+    async fn run_and_fail_on_error_reply(self, task: Task) -> Result<CommandResult, CommandResult> {
         let done = Box::pin(self.router.run(task)).await;
         if done.reply.is_error() {
             Err(done)

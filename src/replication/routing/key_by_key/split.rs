@@ -34,7 +34,7 @@ impl Router {
         if is_large {
             self.env.step_aside();
         }
-        let regions = Vec::from_iter(task.call().keys().map(|key| self.region_of(db, key)));
+        let regions = Vec::from_iter(task.as_call().keys().map(|key| self.region_of(db, key)));
         let (parts, places) = split_by_region(task, &regions);
         let run = |args| async move {
             yield_now().await;
@@ -63,7 +63,7 @@ impl Router {
             return CommandResult { wrote, ..failed };
         }
         let replies = done.into_iter().map(|finished| finished.reply);
-        CommandResult::done(combine_replies(replies.collect(), combine, &places), wrote)
+        CommandResult::completed(combine_replies(replies.collect(), combine, &places), wrote)
     }
 }
 

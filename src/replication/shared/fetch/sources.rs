@@ -19,7 +19,7 @@ impl<T, const MAX: usize> Default for TransferTable<T, MAX> {
 
 impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
     /// Adds an entry under id `transfer_id`. Returns false if the table is full.
-    pub(crate) fn insert(&self, transfer_id: u64, source: T) -> bool {
+    pub(crate) fn insert_if_not_full(&self, transfer_id: u64, source: T) -> bool {
         let mut all = self.0.lock();
         let fits = all.len() < MAX;
         if fits {
@@ -67,7 +67,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn at_the_transfer_limit_a_new_transfer_is_refused_until_an_idle_one_is_dropped() {
         let sources = TransferTable::<char, 2>::default();
-        assert!(sources.insert(1, 'a') && sources.insert(2, 'b') && !sources.insert(3, 'c'));
+        assert!(
+            sources.insert_if_not_full(1, 'a')
+                && sources.insert_if_not_full(2, 'b')
+                && !sources.insert_if_not_full(3, 'c')
+        );
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(sources.get_and_touch(1), Some('a'));
         assert_eq!(sources.with_entry_mut(2, |source| *source), Some('b'));
@@ -76,6 +80,6 @@ mod tests {
             (sources.get_and_touch(1), sources.get_and_touch(2)),
             (Some('a'), None)
         );
-        assert!(sources.insert(3, 'c'));
+        assert!(sources.insert_if_not_full(3, 'c'));
     }
 }

@@ -80,7 +80,7 @@ impl ChangeQueues {
     ) -> QueuePosition {
         let place = self.enqueue_for_rows(region, [Bytes::new()].into_iter());
         if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
-            last.keys.join(keys);
+            last.keys.union_with(keys);
         }
         place
     }
@@ -118,7 +118,7 @@ impl ChangeQueues {
 
 impl QueuePosition {
     /// Waits until the preceding requests have left the queues.
-    pub(crate) async fn wait(&mut self) {
+    pub(crate) async fn wait_for_turn(&mut self) {
         while let Some(ahead) = self.ahead.last_mut() {
             // Nothing is sent on the channel; the wait ends when the predecessor is dropped.
             let _ = ahead.changed().await;
@@ -157,7 +157,7 @@ mod tests {
         let enter = |rows: &[&'static str]| {
             lines.enqueue_for_rows(region, rows.iter().map(|it| (*it).into()))
         };
-        let is_due = |place: &mut QueuePosition| place.wait().now_or_never().is_some();
+        let is_due = |place: &mut QueuePosition| place.wait_for_turn().now_or_never().is_some();
         let (mut a, mut b, mut both) = (enter(&["a"]), enter(&["b"]), enter(&["b", "a", "b"]));
         assert!(is_due(&mut a) && is_due(&mut b) && !is_due(&mut both));
         drop(b);

@@ -20,7 +20,7 @@ use crate::replication::shared::fetch::{
     ChunkFetchError, PeerChunkReader, RemoteTransfer, TransferTable,
 };
 use crate::replication::{CommandResult, CoordinatorCore};
-use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
+use crate::resp::{Long, ReadProgress, Reply, ReplyInterrupted, ReplyShape};
 
 /// The approximate size of the elements in one response.
 const PART_BYTES: usize = 256 * 1024;
@@ -60,7 +60,7 @@ impl LongReplies {
             }
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
-                number: self.store_reply(long),
+                number: self.store_reply_under_new_id(long),
             },
             Reply::Named(pairs) if has_long => {
                 let kept = pairs.into_iter().map(|(name, value)| {
@@ -71,7 +71,7 @@ impl LongReplies {
                         }
                         other => Long::new(ReplyShape::Array, 1, std::iter::once(other)),
                     };
-                    (name, long.shape(), self.store_reply(long))
+                    (name, long.shape(), self.store_reply_under_new_id(long))
                 });
                 Response::Named(kept.collect())
             }
@@ -85,9 +85,9 @@ impl LongReplies {
 
     /// Stores a long reply for a peer to fetch, and returns its id. The id is random, so that a request from before a restart
     /// cannot match another reply.
-    fn store_reply(&self, long: Long) -> u64 {
+    fn store_reply_under_new_id(&self, long: Long) -> u64 {
         let number = self.core.env.random();
-        self.kept.insert(number, long);
+        self.kept.insert_if_not_full(number, long);
         number
     }
 
@@ -109,7 +109,7 @@ impl LongReplies {
                     Response::Part { left, items },
                 )
             }
-            Err(Broken(why)) => Response::Refused(PeerRefusal::Failed(why)),
+            Err(ReplyInterrupted(why)) => Response::Refused(PeerRefusal::Failed(why)),
         }
     }
 
@@ -159,7 +159,7 @@ impl LongReplies {
             Ok((left, first)) => {
                 let more = move || {
                     let source = source.clone();
-                    let broken = |Broken(why)| vec![Reply::error(why)];
+                    let broken = |ReplyInterrupted(why)| vec![Reply::error(why)];
                     async move {
                         source
                             .fetch_next_chunk()
@@ -202,13 +202,13 @@ struct RemoteLongReply {
 }
 
 impl RemoteLongReply {
-    async fn fetch_next_chunk(&self) -> Result<(u64, Vec<Reply>), Broken> {
+    async fn fetch_next_chunk(&self) -> Result<(u64, Vec<Reply>), ReplyInterrupted> {
         let answer = self.parts.fetch_chunk(FetchRequest::Part).await;
         let answer = answer.map_err(|error| match error {
             ChunkFetchError::Silent(_) => {
-                Broken("the node that holds the reply does not answer".into())
+                ReplyInterrupted("the node that holds the reply does not answer".into())
             }
-            ChunkFetchError::Refused(why) => Broken(why.to_string()),
+            ChunkFetchError::Refused(why) => ReplyInterrupted(why.to_string()),
         })?;
         match self
             .transfers
@@ -216,13 +216,14 @@ impl RemoteLongReply {
             .await
         {
             Ok(Response::Part { left, items }) => {
-                let items = decode_replies(items).map_err(|error| Broken(error.to_string()))?;
+                let items =
+                    decode_replies(items).map_err(|error| ReplyInterrupted(error.to_string()))?;
                 Ok((left, items))
             }
-            Ok(_) => Err(Broken(
+            Ok(_) => Err(ReplyInterrupted(
                 "the node that holds the reply sent an unexpected response".into(),
             )),
-            Err(error) => Err(Broken(error.to_string())),
+            Err(error) => Err(ReplyInterrupted(error.to_string())),
         }
     }
 }
@@ -253,7 +254,7 @@ pub(crate) async fn encode_next_elements(
     mut out: BytesMut,
     target_bytes: usize,
     encode_element: impl Fn(&Reply, u64, &mut BytesMut) + Copy + Send + 'static,
-) -> Result<(BytesMut, bool), Broken> {
+) -> Result<(BytesMut, bool), ReplyInterrupted> {
     loop {
         let here = long.clone();
         let read = blocking(env, move || {
@@ -265,7 +266,7 @@ pub(crate) async fn encode_next_elements(
         });
         let (read, so_far) = read
             .await
-            .ok_or_else(|| Broken("this node is stopping".into()))?;
+            .ok_or_else(|| ReplyInterrupted("this node is stopping".into()))?;
         out = so_far;
         match read? {
             ReadProgress::Enough => return Ok((out, true)),

@@ -42,11 +42,11 @@ pub(crate) enum TransferError {
 /// Gives access to the values in a message that carries rows, so that large ones can be transferred separately.
 pub trait VersionedValues: Send {
     /// Iterates over the values of all versions, each with its row key and dot.
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)>;
+    fn versioned_values_mut(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)>;
 }
 
 impl VersionedValues for Delta {
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
+    fn versioned_values_mut(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
         self.rows.iter_mut().flat_map(|(row, change)| {
             let row = &*row;
             value_data_by_dot(&mut change.new).map(move |(dot, text)| (row, dot, text))
@@ -55,7 +55,7 @@ impl VersionedValues for Delta {
 }
 
 impl VersionedValues for LeafRows {
-    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
+    fn versioned_values_mut(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut StringData)> {
         self.iter_mut().flat_map(|(row, cell)| {
             let row = &*row;
             cell.dots_and_value_data_mut()
@@ -89,7 +89,7 @@ impl LargeTransfers {
         sleep(timeouts::node::patch_in_flight(self.core.timeout)).await;
         let lent = loans.iter().map(|(row, ..)| row.clone());
         let mut place = self.lines.enqueue_for_rows(region, lent);
-        place.wait().await;
+        place.wait_for_turn().await;
         self.fetch_remote_values_into_rows(region, rows, loans, (priority, false))
             .await?;
         Ok(Some(place))
@@ -117,7 +117,7 @@ impl LargeTransfers {
         local_copies: Option<&[StringData]>,
     ) -> Result<(), TransferError> {
         for (at, piece) in values.iter_mut().enumerate() {
-            if let Some(LargeString::Lent(loan)) = piece.large() {
+            if let Some(LargeString::Lent(loan)) = piece.as_large() {
                 let borrowed = self.open_remote_value(peer, *loan);
                 *piece = match local_copies.and_then(|copies| copies.get(at)) {
                     Some(copy) => copy.clone(),
@@ -201,9 +201,9 @@ impl LargeTransfers {
         rows: &mut impl VersionedValues,
     ) -> Vec<(Bytes, Dot, RemoteValueHandle)> {
         let mut loans = Vec::new();
-        for (row, dot, text) in rows.texts() {
-            for piece in text.patch_writes_or_self() {
-                if let Some(LargeString::Lent(loan)) = piece.large() {
+        for (row, dot, text) in rows.versioned_values_mut() {
+            for piece in text.data_pieces() {
+                if let Some(LargeString::Lent(loan)) = piece.as_large() {
                     loans.push((row.clone(), dot, self.open_remote_value(peer, *loan)));
                 }
             }
@@ -225,14 +225,14 @@ impl LargeTransfers {
                 fetched.insert(borrowed.loan.number, text);
             }
         }
-        let mut replace = |piece: &StringData| match piece.large() {
+        let mut replace = |piece: &StringData| match piece.as_large() {
             Some(LargeString::Lent(loan)) => {
                 Ok::<_, Infallible>(fetched.get(&loan.number).cloned())
             }
             _ => Ok(None),
         };
-        for (.., text) in rows.texts() {
-            let Ok(()) = text.replace_patch_writes_or_self(&mut replace);
+        for (.., text) in rows.versioned_values_mut() {
+            let Ok(()) = text.replace_data_pieces(&mut replace);
         }
         Ok(())
     }
@@ -263,7 +263,7 @@ impl LargeTransfers {
             blob = written.ok_or(TransferError::Broken)??;
         }
         let _in_progress = progress.begin(region);
-        let finished = blocking(env, move || blob.finish()).await;
+        let finished = blocking(env, move || blob.finish_as_value()).await;
         Ok(finished.ok_or(TransferError::Broken)??)
     }
 }

@@ -45,13 +45,13 @@ impl LargeTransfers {
         delta.approx_bytes() > self.max_message_bytes() || has_local_large_value(delta)
     }
 
-    /// Sends a request like [`Env::call`](crate::env::Env::call), but lets the peer fetch a large delta or value in parts.
-    pub fn call(&self, peer: NodeId, request: &Request) -> PeerCallFuture {
+    /// Sends a request like [`Env::call_peer_chunked_if_large`](crate::env::Env::call_peer_chunked_if_large), but lets the peer fetch a large delta or value in parts.
+    pub fn call_peer_chunked_if_large(&self, peer: NodeId, request: &Request) -> PeerCallFuture {
         let not_sent = || ready(Err(CallError::NotSent)).boxed();
         let Some(delta) = request.delta() else {
             return self.core.env.call(peer, request);
         };
-        let is_patch = |(.., text): (_, _, &StringData)| text.patch().is_some();
+        let is_patch = |(.., text): (_, _, &StringData)| text.as_patch().is_some();
         if delta.large_values().any(is_patch) && !self.can_peer_fetch_chunks(peer) {
             return not_sent();
         }
@@ -62,11 +62,11 @@ impl LargeTransfers {
                 self.offer_large_values_for_fetch(
                     peer,
                     Some(region),
-                    delta.texts().map(|(.., text)| text),
+                    delta.versioned_values_mut().map(|(.., text)| text),
                 )
             });
             return match lent {
-                Some(Ok(())) => self.call(peer, &request),
+                Some(Ok(())) => self.call_peer_chunked_if_large(peer, &request),
                 _ => not_sent(),
             };
         }
@@ -111,7 +111,7 @@ impl LargeTransfers {
             Response::Compared(found) => self.offer_large_values_for_fetch(
                 peer,
                 region,
-                found.rows.texts().map(|(.., text)| text),
+                found.rows.versioned_values_mut().map(|(.., text)| text),
             ),
             _ => Ok(()),
         };
@@ -137,7 +137,7 @@ impl LargeTransfers {
         let Some(LentValue { text, region }) = self.loans.get_and_touch(transfer_id) else {
             return Response::Refused(PeerRefusal::LoanEnded);
         };
-        region.inspect(|region| self.core.progress.record_progress(*region));
+        region.inspect(|region| self.core.progress.record_local_progress(*region));
         metrics::TRANSFER_BYTES.add(range.len() as u64);
         match blocking(&*self.core.env, move || text.read(range)).await {
             Some(Ok(bytes)) => Response::Bytes(bytes),
@@ -204,7 +204,7 @@ impl LargeTransfers {
         region: Option<Region>,
         mut texts: impl Iterator<Item = &'a mut StringData>,
     ) -> Result<(), Fault> {
-        let mut lend = |piece: &StringData| match piece.large() {
+        let mut lend = |piece: &StringData| match piece.as_large() {
             Some(LargeString::Open(_)) if self.can_peer_fetch_chunks(peer) => {
                 let loan = self.offer_value_for_fetch(piece.clone(), region);
                 let loan = loan.ok_or_else(|| {
@@ -218,14 +218,16 @@ impl LargeTransfers {
             }
             _ => Ok(None),
         };
-        texts.try_for_each(|text| text.replace_patch_writes_or_self(&mut lend))
+        texts.try_for_each(|text| text.replace_data_pieces(&mut lend))
     }
 
     /// Registers a value for a peer to fetch. The id is random, so that a request from before a restart cannot match another
     /// value.
     fn offer_value_for_fetch(&self, text: StringData, region: Option<Region>) -> Option<Loan> {
         let (number, len) = (self.core.env.random(), text.len());
-        let is_lent = self.loans.insert(number, LentValue { text, region });
+        let is_lent = self
+            .loans
+            .insert_if_not_full(number, LentValue { text, region });
         is_lent.then_some(Loan { number, len })
     }
 
@@ -264,6 +266,6 @@ impl Drop for LargeCommandGuard<'_> {
 fn has_local_large_value(delta: &Delta) -> bool {
     let mut pieces = delta
         .large_values()
-        .flat_map(|(.., text)| text.patch_writes_or_self());
-    pieces.any(|piece| matches!(piece.large(), Some(LargeString::Open(_))))
+        .flat_map(|(.., text)| text.data_pieces());
+    pieces.any(|piece| matches!(piece.as_large(), Some(LargeString::Open(_))))
 }

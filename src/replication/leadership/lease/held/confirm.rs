@@ -56,7 +56,7 @@ impl HeldLeases {
         region: Region,
     ) -> bool {
         let view = self.core.view.load_full();
-        let Some(term) = self.terms.authoritative_term_in(&view, region) else {
+        let Some(term) = self.terms.authoritative_term_in_region(&view, region) else {
             return false;
         };
         !view.joint_owners(region).contains(&peer)
