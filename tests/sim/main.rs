@@ -16,9 +16,6 @@
     reason = "a helper of a test that cannot go on ends the test"
 )]
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 mod addresses;
 mod anomalies;
 mod assertions;

@@ -1,8 +1,5 @@
 //! Deterministic simulation of a whole cluster in one thread, driven by a seed.
 //!
-//! The simulator is part of the library because it assembles the production modules, and because integration tests and seed
-//! replays need it. No server code refers to it.
-//!
 //! ```text
 //! run(seed) ─▶ SimConfig::draw ─▶ World: Net (messages) · SimEnv (clock, randomness, tasks) · SimDisk (unsynced writes)
 //! phases:      clients and faults run concurrently ─▶ all faults end ─▶ the history and the replicas are checked
@@ -50,3 +47,7 @@ pub use config::SimConfig;
 pub use plant::Plant;
 pub use run::{Choice, Report, run};
 pub use world::World;
+
+// Here, because the code of the tests themselves is not optimized.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
