@@ -41,7 +41,7 @@ struct LeadershipState {
     /// For each member, including this node: the members that it finds slow.
     slow: BTreeMap<NodeId, Vec<NodeId>>,
     cpu: CpuUse,
-    /// How long the last sampled write took to be stored.
+    /// How long the slower of the last two sampled writes took to be stored.
     disk_wait: Duration,
     /// The last committed ticket, while later ones wait.
     stall: ConditionTimer<CommitTicket>,
@@ -145,6 +145,7 @@ impl Leadership {
     /// Samples how long writes wait for this node's disk, so that peers can tell if it is slow.
     pub(super) async fn disk_wait_sampling_loop(self: Arc<Self>) {
         let (timeout, mut suspect_until) = (self.core.options.failure_timeout, Instant::now());
+        let mut former = Duration::ZERO;
         while !self.core.is_stopping() {
             if !self.core.view().is_sole_member() {
                 // A sample at a random moment sees only the rest of a wait, or an idle disk, and so can miss a slow one.
@@ -152,7 +153,8 @@ impl Leadership {
                     self.wait_for_next_store_write().await;
                 }
                 let waited = self.measure_disk_wait().await;
-                self.state.lock().disk_wait = waited;
+                // A write that joins a batch late hardly waits, so one short sample does not clear a disk.
+                self.state.lock().disk_wait = waited.max(std::mem::replace(&mut former, waited));
                 if waited > timeouts::node::usual_disk_wait(timeout) {
                     suspect_until = Instant::now() + timeout;
                 }

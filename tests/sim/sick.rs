@@ -330,6 +330,19 @@ fn clients_are_served_by_another_node_while_a_disk_is_slow() {
 }
 
 #[test]
+fn a_slow_disk_is_noticed_although_many_of_its_writes_are_quick() {
+    for (shape, seed) in [
+        (Shape::FiveStrict, 180_011_034),
+        (Shape::Three, 180_010_467),
+    ] {
+        assert_eq!(
+            violations(shape.config(), Sickness::SlowDisk, 0, seed),
+            [""; 0]
+        );
+    }
+}
+
+#[test]
 fn a_slow_disk_is_noticed_although_it_is_often_idle_or_the_cpu_is_busy() {
     for seed in 0..10 {
         simulate(async {
