@@ -159,7 +159,7 @@ impl CatchUp {
         if !self
             .core
             .replica()
-            .write_admission()
+            .write_acceptance()
             .accepts(AcceptedWrites::Removals)
             || self.liveness.is_discovering_peers()
         {

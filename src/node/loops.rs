@@ -58,7 +58,7 @@ impl PeriodicJobs {
             let is_behind = self
                 .core
                 .replica()
-                .write_admission()
+                .write_acceptance()
                 .accepts(AcceptedWrites::Removals)
                 && self.reaping.load(Ordering::Relaxed)
                 && coordinator
@@ -83,7 +83,7 @@ impl PeriodicJobs {
             let takes = self
                 .core
                 .replica()
-                .write_admission()
+                .write_acceptance()
                 .accepts(AcceptedWrites::Removals);
 
             let regions = self.core.replica().regions().filter(|_| takes);
@@ -267,7 +267,7 @@ impl PeriodicJobs {
             && self
                 .core
                 .replica()
-                .write_admission()
+                .write_acceptance()
                 .check_operational()
                 .is_ok()
         {
@@ -292,7 +292,7 @@ impl PeriodicJobs {
             && self
                 .core
                 .replica()
-                .write_admission()
+                .write_acceptance()
                 .check_operational()
                 .is_ok()
         {

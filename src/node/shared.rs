@@ -213,13 +213,13 @@ impl NodeCore {
         let is_damaged = replica.known_damage().affects_whole_store()
             || !replica.intents().damaged_blobs().is_empty();
         may && (!is_damaged || self.view().is_sole_member())
-            && replica.write_admission().accepts(AcceptedWrites::All)
+            && replica.write_acceptance().accepts(AcceptedWrites::All)
     }
 
     /// Returns the health state that this node reports to its peers.
     pub fn health(&self) -> Health {
         // Low disk space does not exclude a node from quorums: it still serves reads, and stores its peers' deltas while it can.
-        let intake = self.replica().write_admission();
+        let intake = self.replica().write_acceptance();
         let votes = intake.check_operational().is_ok() && !self.replica().identity().is_amnesiac();
         let room = if intake.accepts(AcceptedWrites::Leaving) {
             FreeSpaceLevel::Enough

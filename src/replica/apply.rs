@@ -47,7 +47,7 @@ use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{
     ChangeTrackers, Hints, Identity, LargeValueStore, LongWorkRegistry, RemoteWriteCounts,
-    RowReader, Watches, WriteAdmissionGate,
+    RowReader, Watches, WriteAcceptance,
 };
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
@@ -113,11 +113,11 @@ pub(super) struct RowWriter<'a> {
     row_cache: &'a RowCache,
     pages: &'a Arc<LargeValueStore>,
     identity: &'a Identity,
-    intake: &'a WriteAdmissionGate,
+    intake: &'a WriteAcceptance,
     hints: &'a Hints,
     stamps: &'a HybridTimestampSource,
     taps: &'a ChangeTrackers,
-    pub(super) watches: &'a Watches,
+    watches: &'a Watches,
     observer: &'a ObserverSlot,
     arrivals: &'a RemoteWriteCounts,
 }
@@ -147,6 +147,10 @@ impl Replica {
 }
 
 impl RowWriter<'_> {
+    pub(super) fn watches(&self) -> &Watches {
+        self.watches
+    }
+
     /// Commits a draft's changes. If the delta will be replicated, `replicate_as_conditional` is `Some`, and says whether the write depended on
     /// data that it read. With `None`, the returned delta has no rows.
     pub(super) fn commit_draft(

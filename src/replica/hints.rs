@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::intake::{AcceptedWrites, WriteAdmissionGate};
+use super::intake::{AcceptedWrites, WriteAcceptance};
 use super::read::break_if;
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition};
@@ -56,7 +56,7 @@ pub(super) struct NewHint {
 /// The hints that this node keeps for other owners.
 pub struct Hints {
     store: Arc<dyn Store>,
-    intake: Arc<WriteAdmissionGate>,
+    intake: Arc<WriteAcceptance>,
     inner: Mutex<HintIndex>,
     limit_bytes: AtomicU64,
 }
@@ -112,7 +112,7 @@ impl Hints {
     pub(super) fn open(
         store: Arc<dyn Store>,
         partitions: Partitions,
-        intake: Arc<WriteAdmissionGate>,
+        intake: Arc<WriteAcceptance>,
     ) -> Result<Hints, StoreError> {
         let mut inner = HintIndex {
             owners: BTreeMap::new(),

@@ -30,7 +30,7 @@ pub enum AcceptedWrites {
 }
 
 /// Decides whether a replica accepts a change, and passes changes on to the committer.
-pub struct WriteAdmissionGate {
+pub struct WriteAcceptance {
     committer: Committer,
     /// The node has stopped and may issue no more dots.
     retired: AtomicBool,
@@ -40,9 +40,9 @@ pub struct WriteAdmissionGate {
     was_limited: AtomicBool,
 }
 
-impl WriteAdmissionGate {
-    pub(super) fn new(committer: Committer) -> WriteAdmissionGate {
-        WriteAdmissionGate {
+impl WriteAcceptance {
+    pub(super) fn new(committer: Committer) -> WriteAcceptance {
+        WriteAcceptance {
             committer,
             retired: AtomicBool::new(false),
             limit: ArcSwapOption::empty(),

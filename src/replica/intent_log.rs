@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::{AcceptedWrites, LargeValueStore, TermTable, WriteAdmissionGate};
+use super::{AcceptedWrites, LargeValueStore, TermTable, WriteAcceptance};
 use crate::base::codec::DecodeError;
 use crate::base::id::{Partition, Region, Term};
 use crate::base::wire::Wire;
@@ -36,7 +36,7 @@ pub struct IntentLog {
     state: Mutex<State>,
     terms: Arc<TermTable>,
     pages: Arc<LargeValueStore>,
-    intake: Arc<WriteAdmissionGate>,
+    intake: Arc<WriteAcceptance>,
 }
 
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl IntentLog {
         store: &dyn Store,
         terms: Arc<TermTable>,
         pages: Arc<LargeValueStore>,
-        intake: Arc<WriteAdmissionGate>,
+        intake: Arc<WriteAcceptance>,
     ) -> Result<IntentLog, StoreError> {
         let damaged = |_: DecodeError| {
             StoreError::Damaged(

@@ -66,7 +66,7 @@ use self::hints::NewHint;
 pub(crate) use self::hints::{HintStats, Hints};
 pub(crate) use self::identity::Identity;
 pub use self::identity::SHUTDOWN_MARKER_KEY;
-pub(crate) use self::intake::{AcceptedWrites, WriteAdmissionGate};
+pub(crate) use self::intake::{AcceptedWrites, WriteAcceptance};
 pub(crate) use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 use self::long_work::RegionAccess;
 pub(crate) use self::long_work::{AccessRequest, ExpectedDuration, LongWorkRegistry, ROW_BYTES};
@@ -120,7 +120,7 @@ pub struct Replica {
     row_cache: RowCache,
     pages: Arc<LargeValueStore>,
     identity: Arc<Identity>,
-    intake: Arc<WriteAdmissionGate>,
+    intake: Arc<WriteAcceptance>,
     policy: FsyncPolicySwitch,
     stamps: HybridTimestampSource,
     terms: Arc<TermTable>,
@@ -182,7 +182,7 @@ impl Replica {
         &self.identity
     }
 
-    pub fn write_admission(&self) -> &WriteAdmissionGate {
+    pub fn write_acceptance(&self) -> &WriteAcceptance {
         &self.intake
     }
 
@@ -356,20 +356,20 @@ impl Replica {
         self.update_keys(whole, now, || Ok(()), once, replicate)
     }
 
-    /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `check_admission` runs each time the
+    /// Like [`Replica::update`], but `change` may be restarted, and only its last draft is committed. `check_write_is_accepted` runs each time the
     /// keys are acquired, and may refuse the command.
     pub(crate) fn update_keys<T, S, E: From<Fault>>(
         &self,
         (region, access_request): (Region, AccessRequest),
         now: u64,
-        check_admission: impl Fn() -> Result<(), E>,
+        check_write_is_accepted: impl Fn() -> Result<(), E>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
         mut replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         self.regions
             .with_exclusive_key_access(region, access_request, |state| {
-                check_admission()?;
+                check_write_is_accepted()?;
                 loop {
                     let mut row_source = self.reader().locked_region_rows(state);
                     let context =

@@ -13,7 +13,7 @@ use super::checkpoint::has_blob;
 use super::checkpoint::region_notes::ReplayedClockLog;
 use super::hints::Hints;
 use super::identity::{Identity, StartupConditions};
-use super::intake::WriteAdmissionGate;
+use super::intake::WriteAcceptance;
 use super::long_work::LongWorkRegistry;
 use super::pages::{LargeValueStore, may_be_paged};
 use super::policy_switch::FsyncPolicySwitch;
@@ -96,7 +96,7 @@ impl Replica {
         // later would.
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
-        let intake = Arc::new(WriteAdmissionGate::new(committer.clone()));
+        let intake = Arc::new(WriteAcceptance::new(committer.clone()));
         let long_work = LongWorkRegistry::new(sizes.long_rows);
         let incarnation = options.fresh_actor.0.to_be_bytes();
         let first_id = xxh3_64_with_seed(&incarnation, committer.current_batch());

@@ -32,7 +32,7 @@ use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region_table::RegionTable;
 use crate::replica::stamps::HybridTimestampSource;
 use crate::replica::{
-    Identity, LargeValueStore, LongWorkRegistry, RowReader, WriteAdmissionGate, view_of,
+    Identity, LargeValueStore, LongWorkRegistry, RowReader, WriteAcceptance, view_of,
 };
 use crate::ring::partition::Partitions;
 use crate::storage::{CommitTicket, Committer};
@@ -80,7 +80,7 @@ pub(crate) struct StepEvaluator<'a> {
     row_cache: &'a RowCache,
     pages: &'a Arc<LargeValueStore>,
     identity: &'a Identity,
-    intake: &'a WriteAdmissionGate,
+    intake: &'a WriteAcceptance,
     stamps: &'a HybridTimestampSource,
 }
 

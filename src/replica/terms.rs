@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, RwLock};
 
-use super::intake::{AcceptedWrites, WriteAdmissionGate};
+use super::intake::{AcceptedWrites, WriteAcceptance};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::invariant::{check, enforce};
@@ -25,7 +25,7 @@ pub struct TermTable {
     latest: RwLock<Vec<Term>>,
     /// The commit ticket of the latest term change, until [`TermTable::assert_grants_stored`] checks that the change is in the store.
     unaudited: Mutex<Option<CommitTicket>>,
-    intake: Arc<WriteAdmissionGate>,
+    intake: Arc<WriteAcceptance>,
 }
 
 impl TermTable {
@@ -33,7 +33,7 @@ impl TermTable {
     pub(super) fn open(
         store: &dyn Store,
         partitions: Partitions,
-        intake: Arc<WriteAdmissionGate>,
+        intake: Arc<WriteAcceptance>,
     ) -> Result<TermTable, StoreError> {
         Ok(TermTable {
             latest: RwLock::new(load_terms(store, partitions)?),

@@ -94,15 +94,15 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
     set(&replica, "k", "v");
     set(&replica, "other", "v");
     replica
-        .write_admission()
+        .write_acceptance()
         .set_accepted_writes(AcceptedWrites::Leaving, "little room");
     assert!(
-        no_writes(replica.write_admission().check_accepts_all_writes()),
+        no_writes(replica.write_acceptance().check_accepts_all_writes()),
         "others are to take over"
     );
     set(&replica, "k", "w");
     replica
-        .write_admission()
+        .write_acceptance()
         .set_accepted_writes(AcceptedWrites::Removals, "little room");
     assert_eq!(
         change(&replica, |draft| write(draft, "k", "x")),
@@ -124,7 +124,7 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
         (None, Some("x"))
     );
     replica
-        .write_admission()
+        .write_acceptance()
         .set_accepted_writes(AcceptedWrites::Nothing, "no room");
     assert!(no_writes(change(&replica, |draft| draft
         .remove(b"other")
@@ -134,12 +134,12 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
             && no_writes(replica.clear_region(REGION, false, drop))
     );
     assert!(
-        replica.write_admission().check_operational().is_ok()
+        replica.write_acceptance().check_operational().is_ok()
             && replica.anti_entropy().snapshot(REGION).is_ok(),
         "what is stored is sent"
     );
     replica
-        .write_admission()
+        .write_acceptance()
         .set_accepted_writes(AcceptedWrites::All, "");
     set(&replica, "k", "again");
 }

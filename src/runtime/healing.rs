@@ -145,13 +145,13 @@ fn advance_store_replacement(
     // If the replacement store runs out of disk space while it is refilled from intact owners, delete the data kept in
     // `damaged/`. Do so even if the replacement has failed, since its recovery may need the space.
     if replica.known_damage().is_refilling()
-        && !replica.write_admission().accepts(AcceptedWrites::All)
+        && !replica.write_acceptance().accepts(AcceptedWrites::All)
         && is_short_of_space(node, dir)
         && node.are_other_owners_ready()
     {
         aside::truncate_damaged_stores(dir)?;
     }
-    if replica.write_admission().check_operational().is_err() {
+    if replica.write_acceptance().check_operational().is_err() {
         return Ok(());
     }
     if replica.known_damage().is_refilling() {
@@ -170,7 +170,10 @@ fn advance_store_replacement(
 
 /// Returns whether low disk space is the reason why writes are being refused.
 fn is_short_of_space(node: &Node, dir: &Path) -> bool {
-    node.replica().write_admission().check_operational().is_ok()
+    node.replica()
+        .write_acceptance()
+        .check_operational()
+        .is_ok()
         || DiskCapacity::measure(dir).is_ok_and(|disk| disk.free < disk.size / 20)
 }
 

@@ -184,7 +184,7 @@ impl StoreMonitor {
         let why = no_memory.unwrap_or_else(|| needs.restriction_message(space.free));
         // Update even if the restriction is unchanged, since the figures in the message may differ.
         node.replica()
-            .write_admission()
+            .write_acceptance()
             .set_accepted_writes(next, why.clone());
         if next == self.intake {
             return;

@@ -117,7 +117,7 @@ fn local_only_fields(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
 
     let (replica, ring) = (node.replica(), node.coordinator.view().load().ring.clone());
     let hash = format!("{:032x}", ring.layout().hash());
-    let intake = replica.write_admission();
+    let intake = replica.write_acceptance();
     [
         ("amnesiac", own_bool(replica.identity().is_amnesiac())),
         ("sick", own_bool(intake.check_accepts_all_writes().is_err())),

@@ -206,6 +206,6 @@ fn check_probes(node: &Node) -> Result<(), Unready> {
 }
 
 fn check_store(node: &Node) -> Result<(), Unready> {
-    let checked = node.replica().write_admission().check_accepts_all_writes();
+    let checked = node.replica().write_acceptance().check_accepts_all_writes();
     checked.map_err(|fault| Unready::Store(fault.to_string()))
 }

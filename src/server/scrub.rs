@@ -179,7 +179,7 @@ impl Scrubs {
             let (step, rest) = stepped.ok_or(Fault::Stopped)?;
             check = rest;
             // Stop the scrub if the store has failed: recovery may move the files that remain to be checked.
-            node.replica().write_admission().check_operational()?;
+            node.replica().write_acceptance().check_operational()?;
             match step {
                 Some(Ok(bytes)) => {
                     node.coordinator
@@ -260,7 +260,7 @@ fn damaged_values(node: &Node) -> BTreeSet<DamagedPart> {
 async fn flush_wal(node: &Node) {
     if !node
         .replica()
-        .write_admission()
+        .write_acceptance()
         .accepts(AcceptedWrites::All)
     {
         return;

@@ -11,7 +11,7 @@ const MAX_METHODS: usize = 80;
 const COMPOSED: &[(&str, &str)] = &[
     ("replica", "Replica"),
     ("replica", "RowReader"),
-    ("replica", "ApplyPath"),
+    ("replica", "RowWriter"),
     ("replica", "StepEvaluator"),
     ("replica", "AntiEntropy"),
     ("replica", "Reclaimer"),

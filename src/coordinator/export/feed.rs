@@ -135,7 +135,7 @@ pub(crate) async fn handle_feed_request(
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
             coordinator
                 .replica()
-                .write_admission()
+                .write_acceptance()
                 .check_operational()?;
             if feed.plan()?.changes {
                 check_owner_quorums_up(coordinator, &feed.regions)?;

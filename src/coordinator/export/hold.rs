@@ -105,7 +105,7 @@ pub(super) fn check_owner_quorums_up(
     core: &CoordinatorCore,
     regions: &[Region],
 ) -> Result<(), ExportError> {
-    core.replica().write_admission().check_operational()?;
+    core.replica().write_acceptance().check_operational()?;
     let view = core.view().load();
     let speaks_for = |region: Region| {
         core.replica().is_valid_region(region)

@@ -202,7 +202,7 @@ impl Backups {
         if self.job.lock().next.is_some() {
             return Err(BackupError::Superseded);
         }
-        Ok(self.core.replica().write_admission().check_operational()?)
+        Ok(self.core.replica().write_acceptance().check_operational()?)
     }
 
     /// If a client has asked for the backup, waits until each of `nodes` has finished its file or failed.

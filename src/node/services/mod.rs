@@ -74,7 +74,7 @@ impl RequestHandler for Node {
 
     fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
         if !works_without_store(&request)
-            && let Err(fault) = self.replica().write_admission().check_operational()
+            && let Err(fault) = self.replica().write_acceptance().check_operational()
         {
             // After a store failure, the in-memory state may differ from the disk. Refuse, so that the peer asks other replicas.
             return respond_now(failure_response(fault));

@@ -18,7 +18,7 @@ use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::cache::row_cache::RowCache;
 use crate::replica::region::{RegionState, token_span};
 use crate::replica::region_table::RegionTable;
-use crate::replica::{LargeValueStore, LongWorkRegistry, Replica, WriteAdmissionGate};
+use crate::replica::{LargeValueStore, LongWorkRegistry, Replica, WriteAcceptance};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
@@ -31,7 +31,7 @@ pub struct RowReader<'a> {
     long_work: &'a Arc<LongWorkRegistry>,
     row_cache: &'a RowCache,
     pages: &'a Arc<LargeValueStore>,
-    intake: &'a WriteAdmissionGate,
+    intake: &'a WriteAcceptance,
 }
 
 impl Replica {

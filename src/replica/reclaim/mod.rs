@@ -12,7 +12,7 @@ use crate::causality::context::ContextSigner;
 use crate::replica::apply::RowWriter;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
-use crate::replica::{LargeValueStore, Replica, RowReader, WriteAdmissionGate};
+use crate::replica::{LargeValueStore, Replica, RowReader, WriteAcceptance};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
@@ -26,7 +26,7 @@ pub struct Reclaimer<'a> {
     sealer: &'a ContextSigner,
     regions: &'a RegionTable,
     pages: &'a Arc<LargeValueStore>,
-    intake: &'a WriteAdmissionGate,
+    intake: &'a WriteAcceptance,
     pins: &'a forget::Pins,
     observer: &'a ObserverSlot,
     overgrown: &'a value_space::OversizedRows,

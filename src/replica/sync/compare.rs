@@ -165,7 +165,7 @@ impl AntiEntropy<'_> {
             state.record_remote_change();
             let news = peer.clock.without(&state.clock);
             self.apply_path
-                .watches
+                .watches()
                 .record_clock_join(region, &peer.clock, &news);
             // These dots enter the clock without their versions, which are superseded. Tell the region's other running syncs,
             // because the peers that they pull from may still hold those versions.

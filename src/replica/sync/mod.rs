@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use crate::replica::apply::RowWriter;
 use crate::replica::region_table::RegionTable;
-use crate::replica::{Identity, LargeValueStore, Replica, RowReader, WriteAdmissionGate};
+use crate::replica::{Identity, LargeValueStore, Replica, RowReader, WriteAcceptance};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store};
 
@@ -28,7 +28,7 @@ pub struct AntiEntropy<'a> {
     regions: &'a RegionTable,
     pages: &'a Arc<LargeValueStore>,
     identity: &'a Identity,
-    intake: &'a WriteAdmissionGate,
+    intake: &'a WriteAcceptance,
     missed: &'a proof::MissedRows,
 }
 

@@ -199,7 +199,7 @@ impl QuorumReader {
             let was_sound = this
                 .core
                 .replica
-                .write_admission()
+                .write_acceptance()
                 .check_operational()
                 .is_ok();
             let (responders, finished) = loop {
@@ -214,7 +214,7 @@ impl QuorumReader {
                     && this
                         .core
                         .replica
-                        .write_admission()
+                        .write_acceptance()
                         .check_operational()
                         .is_err()
                 {
@@ -268,7 +268,7 @@ impl QuorumReader {
         let is_final = |has_met_expired: bool| {
             self.core
                 .replica
-                .write_admission()
+                .write_acceptance()
                 .check_operational()
                 .is_ok()
                 && self.core.may_issue_dots()

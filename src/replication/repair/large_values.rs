@@ -163,7 +163,7 @@ impl<'a> ValueScrubber<'a> {
         self,
         work: impl FnOnce(&Replica) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Fault> {
-        self.core.replica.write_admission().check_operational()?;
+        self.core.replica.write_acceptance().check_operational()?;
         let replica = self.core.replica.clone();
         let done = blocking(&*self.core.env, move || work(&replica)).await;
         done.unwrap_or(Err(Fault::Stopped))

@@ -115,7 +115,7 @@ impl ReplicaLossTracker {
             && need.replicas > owners / 2
             && core
                 .replica
-                .write_admission()
+                .write_acceptance()
                 .accepts(AcceptedWrites::Removals)
             && (need.strict
                 || !view.has_stand_ins(region)

@@ -451,7 +451,7 @@ impl Participant {
         }
         if adds_data {
             replica
-                .write_admission()
+                .write_acceptance()
                 .check_accepts(AcceptedWrites::Leaving)?;
         }
         let (mut regions, mut parts) = (Vec::new(), Vec::new());

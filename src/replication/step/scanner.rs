@@ -481,7 +481,7 @@ impl KeyScanner<'_> {
         self,
         regions: &[Region],
     ) -> Result<KeyCounts, KeyspaceCommandError> {
-        self.core.replica.write_admission().check_operational()?;
+        self.core.replica.write_acceptance().check_operational()?;
         let _pinned = self.steps.syncs.pin_unowned_regions(regions);
         if !takeover::await_earlier_steps_applied(self.steps, regions).await {
             return Err(KeyspaceCommandError::Unsettled);

@@ -88,7 +88,7 @@ impl Fences {
         (term.number > 0
             && replica.terms().latest(region.partition) == term
             && !replica.identity().is_actor_suspended()
-            && replica.write_admission().check_operational().is_ok())
+            && replica.write_acceptance().check_operational().is_ok())
         .then_some(term)
     }
 
@@ -147,7 +147,7 @@ fn can_take_over(steps: &StepEngine, view: &ClusterView, region: Region) -> bool
         && view.has_live_majority(region)
         && steps
             .replica
-            .write_admission()
+            .write_acceptance()
             .accepts(AcceptedWrites::Removals)
 }
 
@@ -255,7 +255,7 @@ pub(crate) fn terms_if_all_steps_applied(
                 || view.ring.owner_count(region) == 2 && !view.has_live_majority(region)
                 || !steps
                     .replica
-                    .write_admission()
+                    .write_acceptance()
                     .accepts(AcceptedWrites::Removals))
     };
     let mut terms = Vec::new();

@@ -183,7 +183,7 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
         last_sync_s: server.sampler.synced_s(server.sampler.samples().synced_s),
         writable: node
             .replica()
-            .write_admission()
+            .write_acceptance()
             .check_accepts_all_writes()
             .is_ok(),
         disk_bytes: usage.disk_bytes,
@@ -353,7 +353,7 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let is_ready = node.is_ready() && !server.is_starting();
     let refusal = node
         .replica()
-        .write_admission()
+        .write_acceptance()
         .check_accepts_all_writes()
         .err();
     let changed_ago = change.as_ref().map(|it| seconds_since(it.at_ms));

@@ -142,7 +142,7 @@ fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
     }
     let is_writable = node
         .replica()
-        .write_admission()
+        .write_acceptance()
         .check_accepts_all_writes()
         .is_ok();
     page.set(&m::WRITABLE, is_writable);

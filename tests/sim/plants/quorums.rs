@@ -64,7 +64,7 @@ pub fn an_owner_refuses(trial: Trial) -> Verdict {
             terms.adopt_term_if_newer(Partition(0), next).unwrap();
             while second
                 .replica()
-                .write_admission()
+                .write_acceptance()
                 .check_operational()
                 .is_ok()
             {
