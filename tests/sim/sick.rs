@@ -133,21 +133,18 @@ impl Service {
         wrong
     }
 
-    /// Returns the median time of the calls that nodes other than `sick` began within `period`, for the slowest key.
+    /// Returns the median time of the calls that nodes other than `sick` began within `period`. One key has too few of them:
+    /// half may meet the occasional delay of a healthy disk.
     fn median(&self, sick: usize, period: std::ops::Range<Duration>) -> Duration {
-        let of_key = |key| {
-            let counts =
-                |it: &&Call| it.node != sick && it.key == key && period.contains(&it.began);
-            let mut times = Vec::from_iter(
-                self.calls
-                    .iter()
-                    .filter(counts)
-                    .map(|it| it.ended - it.began),
-            );
-            times.sort();
-            times.get(times.len() / 2).copied().unwrap_or(Duration::MAX)
-        };
-        (0..KEYS).map(of_key).max().unwrap()
+        let counts = |it: &&Call| it.node != sick && period.contains(&it.began);
+        let mut times = Vec::from_iter(
+            self.calls
+                .iter()
+                .filter(counts)
+                .map(|it| it.ended - it.began),
+        );
+        times.sort();
+        times.get(times.len() / 2).copied().unwrap_or(Duration::MAX)
     }
 }
 
@@ -220,8 +217,18 @@ fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> 
         let observer = (sick + 1) % world.len();
         let fault = async {
             sleep(begins).await;
-            sickness.befall(&world, sick, time, 1).await;
-            coordinators(&world, observer).contains(&Some(world.id(sick)))
+            let has_role = || {
+                let mut healthy = (0..world.len()).filter(|at| *at != sick);
+                healthy.any(|at| coordinators(&world, at).contains(&Some(world.id(sick))))
+            };
+            let at_the_limit = async {
+                sleep(time.min(LEFT_WITHIN)).await;
+                has_role()
+            };
+            join(sickness.befall(&world, sick, time, 1), at_the_limit)
+                .await
+                .1
+                || has_role()
         };
         let serving = Service::during(&world, observer, ends + seconds(4));
         // A disk shows itself slow only while it has writes, and the sick node may own none of the counters.
