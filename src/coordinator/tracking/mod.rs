@@ -219,9 +219,10 @@ impl RowObserver for ClientCacheTracker {
                 continue;
             };
             self.record_sibling_deadlines(&key, after, || self.env.now_ms());
-            // A write also deletes the expired keys that it finds. Do not attribute such a deletion to the writing client, or
-            // `NOLOOP` would suppress an invalidation that the client needs.
-            writer.take_if(|_| may_have_expired_data(before, self.env.now_ms()));
+            // A write also deletes the expired keys that it finds, and a slow one may store a value that has expired meanwhile.
+            // Do not attribute either to the writing client, or `NOLOOP` would suppress an invalidation that the client needs.
+            let has_expired = |cell| may_have_expired_data(cell, self.env.now_ms());
+            writer.take_if(|_| has_expired(before) || has_expired(after));
             if keys.last() != Some(&key) {
                 // Copy the key, so that it does not keep a whole batch's buffer alive.
                 keys.push(Bytes::copy_from_slice(&key));
