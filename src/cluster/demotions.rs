@@ -10,8 +10,10 @@
 //! after a restart of all nodes the order starts anew.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 use crate::base::wire::wire;
 
 /// Failures count as repeated if they follow each other within this time.
@@ -155,6 +157,28 @@ impl Demotions {
         self.get(node)?.active_demotion_reason()
     }
 
+    /// Returns whether a slow node lately recovered without its role, and another became slow instead. Then the load is too much
+    /// for any node, and another change of coordinator would only add a pause.
+    pub(crate) fn slowness_follows_coordinator_role(
+        &self,
+        now_ms: u64,
+        failure_timeout: Duration,
+    ) -> bool {
+        let (in_a_row, lately) = timeouts::node::overload(failure_timeout);
+        let apart = |a: u64, b: u64| Duration::from_millis(a.abs_diff(b));
+        let slow = self.0.values().filter(|it| {
+            it.reason == DemotionReason::Slow
+                && it.phase != DemotionPhase::Lifted
+                && apart(it.at_ms, now_ms) < lately
+        });
+        // The second may not have recovered yet when the third is found slow.
+        slow.clone().any(|first| {
+            let mut later = slow.clone().filter(|it| it.number > first.number);
+            first.phase == DemotionPhase::Recovered
+                && later.any(|it| apart(it.at_ms, first.at_ms) < in_a_row)
+        })
+    }
+
     /// Keeps the later state of each demotion.
     pub(crate) fn merge(&mut self, other: &Demotions) {
         for (node, theirs) in &other.0 {
@@ -267,6 +291,22 @@ mod tests {
         assert_eq!(fail(DemotionReason::Stopping, 2, true), 1, "no fault");
         assert_eq!(fail(DemotionReason::Slow, 3, true), 2);
         assert_eq!(fail(DemotionReason::Slow, 3 + FAILURES_KEPT_MS, true), 1);
+    }
+
+    #[test]
+    fn slowness_follows_the_role_only_if_it_passed_from_one_node_to_the_next_lately() {
+        let follows = |first_phase, second_s: u64, now_s: u64| {
+            let mut demotions = Demotions::default();
+            demotions.demote(&[A], DemotionReason::Slow, 0);
+            demotions.advance_to_phase(A, first_phase);
+            demotions.demote(&[B], DemotionReason::Slow, second_s * 1_000);
+            demotions.slowness_follows_coordinator_role(now_s * 1_000, Duration::from_secs(2))
+        };
+        assert!(follows(DemotionPhase::Recovered, 10, 599));
+        assert!(!follows(DemotionPhase::Recovered, 10, 600), "long ago");
+        assert!(!follows(DemotionPhase::Recovered, 30, 40), "two faults");
+        assert!(!follows(DemotionPhase::Sick, 10, 20), "two slow machines");
+        assert!(!follows(DemotionPhase::Lifted, 10, 20), "reset");
     }
 
     fn any_demotions() -> impl Strategy<Value = Demotions> {

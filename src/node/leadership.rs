@@ -342,6 +342,9 @@ impl DemotionReview<'_> {
 
     /// Demotes each peer that a majority of the members, including this node, misses or finds slow.
     fn demote_faulty_peers(&mut self) {
+        let (now_ms, timeout) = (self.core.env.now_ms(), self.core.options.failure_timeout);
+        let demotions = &self.state.demotions;
+        let is_overloaded = demotions.slowness_follows_coordinator_role(now_ms, timeout);
         for peer in self.core.peer_ids() {
             if self.state.demotions.active_demotion_reason(peer).is_some() {
                 continue;
@@ -350,7 +353,8 @@ impl DemotionReview<'_> {
                 && self.is_majority(1 + self.count_unavailable_reports(peer))
             {
                 self.demote(peer, reason);
-            } else if self.member_reports_slow(self.core.me, peer)
+            } else if !is_overloaded
+                && self.member_reports_slow(self.core.me, peer)
                 && self.is_majority(1 + self.count_slow_reports(peer))
             {
                 self.demote(peer, DemotionReason::Slow);

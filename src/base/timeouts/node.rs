@@ -149,6 +149,12 @@ pub(crate) fn slow_ping(failure_timeout: Duration) -> Duration {
     failure_timeout / 80
 }
 
+/// If two nodes are demoted as slow within the first time, and the first recovers, none is for the second time: 30 seconds and
+/// ten minutes with the default settings.
+pub(crate) fn overload(failure_timeout: Duration) -> (Duration, Duration) {
+    (failure_timeout * 15, failure_timeout * 300)
+}
+
 /// How long a node must be well before it coordinates its usual share again. Doubles with each recent failure (`strikes`): from
 /// 30 seconds to about an hour with the default settings.
 pub(crate) fn probation(failure_timeout: Duration, strikes: u64) -> Duration {
