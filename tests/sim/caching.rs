@@ -7,7 +7,7 @@
 //! nodes' polls for changed keys fail.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +36,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::campaign::{cpu_time, watchdog};
+use super::scenarios::{config, started};
 use super::{log_if_asked, number, simulate};
 
 /// How many seeds a plain `cargo test` runs.
@@ -97,6 +98,41 @@ fn no_client_side_cache_keeps_a_stale_value() {
     assert!(failed.is_empty(), "seeds {failed:?}");
     // Require cache hits and per-key invalidations: a node that always invalidated everything would also pass.
     assert!(tally.hits.min(tally.by_key) >= 5 * count.saturating_sub(5));
+}
+
+#[test]
+fn a_noloop_client_learns_promptly_that_its_write_expired_before_it_was_stored() {
+    simulate(async {
+        let world = started(config(3, 3, 1), 1).await;
+        let coordinator = world.node(0).unwrap().0.coordinator.clone();
+        let options = Arc::new(TrackingOptions {
+            mode: TrackingMode::Broadcast,
+            prefixes: [Bytes::from("k")].into(),
+            no_loop: true,
+            writer_number: 0.into(),
+            redirect: None,
+            redirect_broken: false.into(),
+        });
+        let (table, (sender, received)) = (coordinator.tracking().table(), mpsc::channel());
+        table.enable(1, options.clone(), move |it| drop(sender.send(it)));
+        coordinator.tracking().await_all_peers_polled().await;
+        table.discard_invalidations(1);
+        table.delay_invalidations(1, InvalidationDelay::Nothing);
+        (0..3).for_each(|at| world.set_slow_disk(at, true));
+        for key in (0..30).map(|number| format!("k{number}")) {
+            let quorum = Quorum {
+                writer: Some(options.writer()),
+                ..Quorum::PLAIN
+            };
+            let task = task_of(&format!("SET {key} 1 PX 1"), quorum);
+            assert_eq!(coordinator.run(task).await.reply, Reply::ok());
+            sleep(Duration::from_millis(200)).await;
+            let names_key =
+                |it| matches!(it, Invalidation::Keys(keys) if keys.iter().any(|it| *it == key));
+            assert!(received.try_iter().any(names_key), "{key}");
+        }
+        world.end();
+    });
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join3};
+use futures_util::future::{join, join_all, join3, join4};
 use redynamo::base::id::{NodeId, Term};
 use redynamo::cluster::{DEMOTIONS, DemotionPhase, DemotionReason};
 use redynamo::config::StrictDatabases;
@@ -132,20 +132,24 @@ impl Service {
         }
         wrong
     }
+}
 
-    /// Returns the median time of the calls that nodes other than `sick` began within `period`. One key has too few of them:
-    /// half may meet the occasional delay of a healthy disk.
-    fn median(&self, sick: usize, period: std::ops::Range<Duration>) -> Duration {
-        let counts = |it: &&Call| it.node != sick && period.contains(&it.began);
-        let mut times = Vec::from_iter(
-            self.calls
-                .iter()
-                .filter(counts)
-                .map(|it| it.ended - it.began),
-        );
-        times.sort();
-        times.get(times.len() / 2).copied().unwrap_or(Duration::MAX)
+/// Returns the median time of increments of one counter until `end`, through each node but `sick` in turn. The other clients
+/// send too few: half of theirs may meet the occasional delay of a healthy disk.
+async fn median_time(world: &World, sick: usize, key: usize, end: Instant) -> Duration {
+    let healthy = (0..world.len()).filter(|at| *at != sick).cycle();
+    let mut times = Vec::new();
+    for node in healthy.take_while(|_| Instant::now() < end) {
+        let began = Instant::now();
+        let reply = send(world, node, &format!("INCR counter:{key}")).await;
+        if reply.is_error() {
+            return Duration::MAX;
+        }
+        times.push(began.elapsed());
+        sleep(Duration::from_millis(100)).await;
     }
+    times.sort();
+    times[times.len() / 2]
 }
 
 #[test]
@@ -240,7 +244,12 @@ fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> 
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        let (service, kept_its_role, ()) = join3(serving, fault, writing).await;
+        let is_slow = matches!(sickness, Sickness::Starved | Sickness::SlowDisk);
+        let timing = join_all((0..KEYS).filter(|_| is_slow).map(async |key| {
+            sleep(begins + LEFT_WITHIN).await;
+            median_time(&world, sick, key, start + ends).await
+        }));
+        let (service, kept_its_role, (), medians) = join4(serving, fault, writing, timing).await;
         let is_left = begins + PAUSES.0 + seconds(1);
         let mut found = service.outages(sick, |began| match sickness {
             Sickness::Starved | Sickness::SlowDisk | Sickness::Flapping if began < ends => PAUSES.0,
@@ -248,9 +257,8 @@ fn violations(config: SimConfig, sickness: Sickness, sick: usize, seed: u64) -> 
             _ => PAUSES.1,
         });
         found.extend(service.wrong_counts());
-        let late = service.median(sick, begins + LEFT_WITHIN..ends);
-        if matches!(sickness, Sickness::Starved | Sickness::SlowDisk) && late > PAUSES.1 / 5 {
-            found.push(format!("commands still take {late:?}"));
+        if medians.iter().any(|median| *median > PAUSES.1 / 5) {
+            found.push(format!("commands still take {medians:?}"));
         }
         if kept_its_role {
             found.push("the sick node still coordinates".to_owned());
@@ -374,6 +382,30 @@ fn clients_are_served_at_full_speed_soon_after_a_node_becomes_slow() {
     check(Sickness::Starved);
 }
 
+/// As with a low CPU limit on every node: only the one that coordinates reaches it.
+#[test]
+fn the_role_stops_moving_if_every_coordinator_is_slow() {
+    for seed in 0..5 {
+        simulate(async {
+            let (world, time) = (in_use(Shape::Three.config(), seed).await, seconds(60));
+            let starving = async {
+                let began = Instant::now();
+                while began.elapsed() < time {
+                    let coordinator = coordinators(&world, 1)[0];
+                    let at = (0..3).find(|at| Some(world.id(*at)) == coordinator);
+                    Sickness::Starved
+                        .befall(&world, at.unwrap(), Duration::from_millis(210), 1)
+                        .await;
+                }
+            };
+            let (service, ()) = join(Service::during(&world, 1, time), starving).await;
+            assert_eq!(service.changes, 2, "seed {seed}");
+            assert_eq!(service.wrong_counts(), [""; 0], "seed {seed}");
+            world.end();
+        });
+    }
+}
+
 #[test]
 fn clients_are_served_while_a_node_hangs_again_and_again() {
     check(Sickness::Flapping);
@@ -381,13 +413,19 @@ fn clients_are_served_while_a_node_hangs_again_and_again() {
 
 #[test]
 fn the_liveness_checker_finds_each_sickness_in_a_cluster_without_demotions() {
-    for sickness in Sickness::ALL {
+    for sickness in Sickness::ALL.into_iter().chain([Sickness::SlowDisk]) {
         let config = SimConfig {
             hidden_features: DEMOTIONS,
             ..Shape::Three.config()
         };
         let found = violations(config, sickness, 0, 0);
         assert!(!found.is_empty(), "{sickness:?}");
+        if sickness == Sickness::Starved {
+            assert!(
+                found.iter().any(|it| it.contains("still take")),
+                "{sickness:?}: {found:?}"
+            );
+        }
     }
 }
 
