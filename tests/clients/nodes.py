@@ -254,7 +254,7 @@ class Local:
             while time.monotonic() < deadline:
                 ask(port, "DYNAMO.FAILOVER RESET")
                 time.sleep(0.5)
-                if all(b":%d\r\n" % cluster_port in ask(other, "CLUSTER SLOTS") for other in self.cluster_ports):
+                if all(b"127.0.0.1\r\n:%d\r\n" % cluster_port in ask(other, "CLUSTER SLOTS") for other in self.cluster_ports):
                     return
 
     def join(self, _: int) -> None:
