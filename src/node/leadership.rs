@@ -45,6 +45,8 @@ struct LeadershipState {
     disk_wait: Duration,
     /// The last committed ticket, while later ones wait.
     stall: ConditionTimer<CommitTicket>,
+    /// When a healthy node would have stored the large data that this one has begun to store.
+    bulk_due: Duration,
     cut_off: ConditionTimer<()>,
     /// The number of this node's demotion, while it is well.
     recovery: ConditionTimer<u64>,
@@ -121,8 +123,8 @@ impl Leadership {
         round_trip: Option<Duration>,
     ) {
         let (now, timeout) = (self.liveness.now(), self.core.options.failure_timeout);
-        // Pings and writes may wait behind the data of a large command.
-        let (is_busy, disk_wait) = if self.is_long_operation_running() {
+        let mut state = self.state.lock();
+        let (is_busy, disk_wait) = if self.large_data_explains_delays(&mut state, now) {
             (true, Duration::ZERO)
         } else {
             (
@@ -130,7 +132,6 @@ impl Leadership {
                 Duration::from_millis(assessment.disk_wait_ms),
             )
         };
-        let mut state = self.state.lock();
         state.demotions.merge(&assessment.demotions);
         state.slow.insert(peer, assessment.slow);
         if let Some(took) = round_trip {
@@ -190,18 +191,24 @@ impl Leadership {
         }
     }
 
-    fn is_long_operation_running(&self) -> bool {
-        self.core
-            .coordinator
-            .progress_tracker()
-            .extended_deadline(None)
-            .is_some()
+    /// Pings and writes may wait behind the data of a large command, but only for as long as its size explains: a sick node never
+    /// finishes it.
+    fn large_data_explains_delays(&self, state: &mut LeadershipState, now: Duration) -> bool {
+        let bytes = self.core.replica().committer().take_bulk_bytes();
+        if bytes > 0 {
+            state.bulk_due = state
+                .bulk_due
+                .max(now + timeouts::node::slowest_transfer(bytes));
+        }
+        let progress = self.core.coordinator.progress_tracker();
+        now < state.bulk_due && progress.extended_deadline(None).is_some()
     }
 
     /// Demotes the members that have become sick, and advances this node's own demotion. Returns all demotions.
     pub(super) fn update_demotions(&self, detector: &Detector, now: Duration) -> Demotions {
         let (view, mut state) = (self.core.view(), self.state.lock());
         state.demotions.retain(|node| view.is_member(node));
+        let has_large_work = self.large_data_explains_delays(&mut state, now);
         // A member that knows no demotions would choose other coordinators.
         if !view.all_support_demotions() {
             return Demotions::default();
@@ -216,7 +223,7 @@ impl Leadership {
         };
         review.update_live_and_slow_peers();
         review.demote_faulty_peers();
-        review.update_own_demotion(self.is_long_operation_running());
+        review.update_own_demotion(has_large_work);
         state.demotions.clone()
     }
 
@@ -403,12 +410,15 @@ impl DemotionReview<'_> {
     fn reason_to_demote_self(&mut self, has_large_work: bool) -> Option<DemotionReason> {
         let (options, committer) = (&self.core.options, self.core.replica().committer());
         let committed = committer.committed();
-        let waits =
-            committer.last_submitted() > committed && !committer.has_failed() && !has_large_work;
+        let waits = committer.last_submitted() > committed && !committer.has_failed();
         let stalled = self
             .state
             .stall
             .update_time_in_state(waits.then_some(committed), self.now);
+        // Large data that arrives later does not make a stalled disk well.
+        let was_stalled = self.state.demotions.active_demotion_reason(self.core.me)
+            == Some(DemotionReason::StalledDisk);
+        let stalled = stalled.filter(|_| was_stalled || !has_large_work);
         let is_cut_off = self.is_cut_off_from_owner_majority();
         let cut_off = self
             .state

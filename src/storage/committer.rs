@@ -106,6 +106,7 @@ struct Inner {
     leads: AtomicBool,
     pending_bytes: AtomicUsize,
     limit_bytes: AtomicUsize,
+    bulk_bytes: AtomicUsize,
     failure: OnceLock<StoreError>,
     committed_batch: AtomicU64,
     totals: [AtomicU64; 3],
@@ -160,6 +161,7 @@ impl Committer {
             leads: AtomicBool::new(false),
             pending_bytes: AtomicUsize::new(0),
             limit_bytes: AtomicUsize::new(DEFAULT_LIMIT_BYTES),
+            bulk_bytes: AtomicUsize::new(0),
             failure: OnceLock::new(),
             committed_batch: AtomicU64::new(next_batch),
             totals: Default::default(),
@@ -191,7 +193,11 @@ impl Committer {
         keep_last_change_per_row(&mut batch);
         // Memtable insertion is faster in key order.
         batch.sort_by(|a, b| a.key.cmp(&b.key));
+        let bytes = batch.iter().map(Change::size_bytes).sum();
+        self.add_bulk_bytes(bytes);
         let staged = self.0.store.stage(batch)?;
+        // Staging and committing each take their time.
+        self.add_bulk_bytes(bytes);
         let one_at_a_time = self.0.writing.lock();
         self.failure().map_or(Ok(()), Err)?;
         let mut queue = self.0.queue.lock();
@@ -362,6 +368,16 @@ impl Committer {
     /// Bytes submitted and not committed yet.
     pub(crate) fn bytes_pending(&self) -> usize {
         self.0.pending_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Notes that this node begins to receive or store a large value or batch, behind which other work may wait.
+    pub(crate) fn add_bulk_bytes(&self, bytes: usize) {
+        self.0.bulk_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the size of the large values and batches begun since the last call.
+    pub(crate) fn take_bulk_bytes(&self) -> usize {
+        self.0.bulk_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Returns whether the queue is so large that callers should refuse new writes. The committer does not enforce this limit.

@@ -129,6 +129,11 @@ pub(crate) fn stalled_disk(failure_timeout: Duration) -> Duration {
     failure_timeout * 3 / 4
 }
 
+/// How long `bytes` take on the slowest supported network and disk, at 10 MB a second.
+pub(crate) fn slowest_transfer(bytes: usize) -> Duration {
+    Duration::from_micros(bytes as u64 / 10)
+}
+
 /// The least time between two pings whose round trips are used to find slow peers.
 pub(crate) fn ping_sample(failure_timeout: Duration) -> Duration {
     failure_timeout / 10

@@ -122,6 +122,7 @@ impl LargeValueStore {
 
     /// Starts writing a blob of `len` bytes. Blocks.
     pub(crate) fn new_blob(&self, len: usize) -> Result<NewBlob, Fault> {
+        self.committer.add_bulk_bytes(len);
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
 

@@ -76,6 +76,7 @@ pub(crate) fn fetch_large_request_and_answer(
     let place = keys.map(|keys| lines.enqueue_for_region(region, &keys));
     let (handler, is_delta) = (handler.clone(), place.is_some());
     let came_ms = router.env.uptime_ms();
+    router.replica.committer().add_bulk_bytes(loan.len);
     let answer = async move {
         let router = handler.router();
         let transfers = &router.transfers;

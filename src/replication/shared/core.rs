@@ -21,6 +21,7 @@ use super::quorum::Quorums;
 use super::running_scripts::RunningScripts;
 use super::throttle::{Throttle, ThrottleSettings};
 use crate::base::id::{ActorId, Db, NodeId, Region};
+use crate::base::timeouts::node::slowest_transfer;
 use crate::base::timeouts::replication::FRESH_VIEW;
 use crate::cluster::{ClusterView, Health, NEW_ROWS};
 use crate::commands::Call;
@@ -37,8 +38,6 @@ use crate::storage::{CommitTicket, StoreError};
 /// loop when two nodes consider each other the coordinator.
 pub(crate) const MAX_HOPS: u8 = 2;
 
-/// The throughput assumed of the slowest supported network and disk: 10 MB a second.
-const MIN_BYTES_PER_MICROSECOND: u64 = 10;
 /// The processing cost of one argument, expressed in bytes, since each may be a collection element.
 const ARGUMENT_BYTES: usize = 100;
 
@@ -214,7 +213,7 @@ impl CoordinatorCore {
     /// Returns the peer timeout for a command, extended by the time to transfer and store its arguments.
     pub(crate) fn peer_timeout_for_args(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
-        self.timeout + Duration::from_micros(bytes as u64 / MIN_BYTES_PER_MICROSECOND)
+        self.timeout + slowest_transfer(bytes)
     }
 
     /// Begins a long-running operation in `region`. Moves other tasks off this thread, and reports progress until the guard is
