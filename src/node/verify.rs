@@ -179,7 +179,7 @@ impl SyncSchedule {
             oldest: oldest(&mut pairs.iter()),
             oldest_live: oldest(&mut pairs.iter().filter(|pair| view.is_live(pair.peer))),
             running: state.running,
-            // Count the pending `sync_now` requests, ignoring those for a partition that this node and the peer no longer both
+            // Count the pending `schedule_syncs_now` requests, ignoring those for a partition that this node and the peer no longer both
             // own.
             wanted: pairs
                 .iter()

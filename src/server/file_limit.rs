@@ -4,7 +4,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The file descriptors requested for the store and peers, in addition to those of clients.
-const OWN: u64 = 4096;
+const NODE_DESCRIPTORS: u64 = 4096;
 /// The file descriptors kept for the store and peers when the open-file limit is too low for all clients. The store alone keeps
 /// up to 900 files open.
 const LEAST_OWN: u64 = 1536;
@@ -12,7 +12,7 @@ const LEAST_OWN: u64 = 1536;
 /// Raises the limit of open files for `clients`, as far as permitted. Returns how many clients fit.
 pub(crate) fn allow(clients: u32) -> u32 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let needed = u64::from(clients) + OWN;
+    let needed = u64::from(clients) + NODE_DESCRIPTORS;
     let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));
     let Some(before) = current.filter(|current| *current < allowed) else {
         return capacity(current, clients);

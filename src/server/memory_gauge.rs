@@ -19,7 +19,8 @@ pub(super) const GAUGE: MemoryGauge = MemoryGauge {
 /// of the free memory would take at this rate.
 const GROWTH: u64 = 4_096;
 /// The minimum and maximum time for which a measurement is cached, in microseconds. Measuring takes about 10 µs.
-const HOLDS: (u64, u64) = (500, 20_000);
+const MIN_CACHE_MICROS: u64 = 500;
+const MAX_CACHE_MICROS: u64 = 20_000;
 /// The minimum interval between returning free pages to the OS, in microseconds. Reusing such pages costs page faults.
 const PURGE_PAUSE: u64 = 20_000;
 
@@ -50,7 +51,7 @@ fn read(now: u64) {
     let resident = system::resident();
     let free = (HEADROOM.limit() as u64).saturating_sub(resident);
     RESIDENT.store(resident, Ordering::Relaxed);
-    let holds = (free / 2 / GROWTH).clamp(HOLDS.0, HOLDS.1);
+    let holds = (free / 2 / GROWTH).clamp(MIN_CACHE_MICROS, MAX_CACHE_MICROS);
     NEXT_READING.store(now + holds, Ordering::Relaxed);
 }
 

@@ -179,8 +179,7 @@ pub fn enable_read_key_reporting(task: &mut Task) {
 }
 
 /// Splits argument 3 of `.EVAL` into the offset at which the Lua code starts in the script's text and, if ACL rules restrict the
-/// user, the encoded [`caller`](crate::commands::core::session::Session::caller). They share one argument so that an older node
-/// without ACL support fails to parse it instead of running the script unchecked.
+/// user, the encoded [`caller`](crate::commands::core::session::Session::caller). They share one argument, as in 0.3.0.
 pub(in crate::coordinator) fn split_lua_offset_and_caller_arg<'a>(
     call: &Call<'a>,
 ) -> (&'a [u8], Option<&'a [u8]>) {

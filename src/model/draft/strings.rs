@@ -31,7 +31,7 @@ impl Draft<'_> {
     }
 
     /// Applies `(offset, bytes)` writes to the string at `key` in order, padding with zeros, and returns the new length. Behaves
-    /// like [`Draft::replace_winner`]. For a long string, only the writes are stored and replicated.
+    /// like [`Draft::replace_winning_value`]. For a long string, only the writes are stored and replicated.
     pub(crate) fn write_ranges(
         &mut self,
         key: &[u8],

@@ -1,4 +1,4 @@
-//! Receives batches of a coordinator's stream of changes (`replication/change_stream.rs`). Each batch is applied region by
+//! Receives batches of a coordinator's stream of changes (`replication/shared/change_stream.rs`). Each batch is applied region by
 //! region, committed together and acknowledged in one response.
 //!
 //! A change that has to wait continues in its own task, and the sender requests its result separately. It is not resent, because

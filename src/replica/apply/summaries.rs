@@ -19,7 +19,7 @@ use crate::replica::data_size::DataSize;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
 use crate::ring::slot::Token;
 
-/// The result of `add_derived_rows`: the updated head rows, the updated element and index rows, and the insertions and removals to
+/// The updated head rows, the updated element and index rows, and the insertions and removals to
 /// apply to the rank counts.
 type SummarizedUpdates = (RowUpdates, NonHeadRows, RankUpdates);
 

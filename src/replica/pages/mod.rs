@@ -126,7 +126,7 @@ impl LargeValueStore {
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
 
-    /// Returns whether `bytes` is large enough for a blob and has none yet. If so, call `prepare_blob` first, to avoid writing the
+    /// Returns whether `bytes` is large enough for a blob and has none yet. If so, write it in advance, to avoid writing the
     /// blob under the region's lock.
     #[inline]
     pub(crate) fn needs_new_blob(&self, bytes: &Bytes) -> bool {

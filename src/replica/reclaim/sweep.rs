@@ -305,7 +305,7 @@ impl Reclaimer<'_> {
     }
 
     /// Returns whether a deleted collection, whose rows are already purged, still records the totals that its counters had at
-    /// deletion. [`Replica::subtract_cancelled_sums`](crate::replica::Replica::subtract_cancelled_sums) subtracts these totals, so that only increments
+    /// deletion. `Replica::subtract_deleted_counter_totals` subtracts these totals, so that only increments
     /// concurrent with the deletion survive. It may do so once all owners have the range tombstone and this replica has all their
     /// earlier writes.
     pub(crate) fn has_deleted_counter_totals(

@@ -5,7 +5,7 @@
 //! it, an ordinary causal removal drops it. It stays for as long as any owner is away.
 //!
 //! This module also completes the deletion of counters that another node incremented concurrently, so that only the concurrent
-//! increments remain: see [`Replica::subtract_cancelled_sums`](crate::replica::Replica::subtract_cancelled_sums).
+//! increments remain: see `Replica::subtract_deleted_counter_totals`.
 
 use std::sync::Arc;
 

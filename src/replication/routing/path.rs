@@ -1,4 +1,4 @@
-//! Decides how a task runs. [`Router::choose_path`] is the only place that does.
+//! Decides how a task runs: [`Router::choose_path`]. Only a task that then lacks memory or a majority falls back to another path.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;

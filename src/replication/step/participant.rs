@@ -280,7 +280,7 @@ impl Participant {
         let has_all = self
             .try_acquire_coordinator_terms(&regions, deadline)
             .await?;
-        // Discard the terms that `acquire_terms` recorded, since they may already be outdated: taking over one region can start a new
+        // Discard the terms recorded so far, since they may already be outdated: taking over one region can start a new
         // term for all databases of its partition. The step would otherwise fail when it notices that the term has changed.
         self.terms.clear();
         Ok(done_or_declined(has_all))

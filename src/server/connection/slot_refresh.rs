@@ -24,13 +24,13 @@ use crate::resp::Reply;
 use crate::ring::Slot;
 
 /// The delay before a `MOVED` for the same slot map is repeated. It doubles each time.
-const AGAIN: Duration = Duration::from_millis(100);
+const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of `MOVED` replies sent to make one connection load a given slot map. With the doubling delay, sending them
 /// all takes almost a minute.
-const ENOUGH: u32 = 10;
+const MAX_MOVED_REPLIES: u32 = 10;
 /// After the slot map changes, a client that was recently sent a `MOVED` gets another only once the new map has been stable for
 /// this long.
-const CALM: Duration = Duration::from_millis(100);
+const MIN_SLOT_MAP_AGE: Duration = Duration::from_millis(100);
 /// A client that has not reloaded the slot map this long after a maintenance notification is assumed to ignore notifications. By
 /// then, its commands for a dead node have been rerouted.
 const HEEDED_MS: u64 = 500;
@@ -57,19 +57,20 @@ impl SlotRefresh {
         };
         let waited = now.saturating_duration_since(last);
         if sent == hash {
-            waited >= AGAIN * 2_u32.saturating_pow(times - 1)
+            waited >= FIRST_REPEAT_DELAY * 2_u32.saturating_pow(times - 1)
         } else {
-            waited >= STABLE_SLOTS_TIMEOUT || now.saturating_duration_since(since) >= CALM
+            waited >= STABLE_SLOTS_TIMEOUT
+                || now.saturating_duration_since(since) >= MIN_SLOT_MAP_AGE
         }
     }
 
-    /// Counts a `MOVED` reply sent to make the client load the slot map with this hash. Returns true once `ENOUGH` such replies
+    /// Counts a `MOVED` reply sent to make the client load the slot map with this hash. Returns true once `MAX_MOVED_REPLIES` such replies
     /// were sent for that map.
     fn note(&mut self, hash: u64, now: Instant) -> bool {
         let sent = self.sent.filter(|(sent, ..)| *sent == hash);
         let before = sent.map_or(0, |(_, times, _)| times);
         self.sent = Some((hash, before + 1, now));
-        before + 1 >= ENOUGH
+        before + 1 >= MAX_MOVED_REPLIES
     }
 }
 

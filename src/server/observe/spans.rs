@@ -28,7 +28,7 @@ use crate::node::CurrentNode;
 /// The interval between exports to the collector.
 const EVERY: Duration = Duration::from_secs(2);
 /// The maximum number of traces queued for export; further ones are dropped.
-const MOST: usize = 1_000;
+const MAX_QUEUED_TRACES: usize = 1_000;
 /// The bytes read of the collector's response. Only its status line is used.
 const ANSWER_BYTES: u64 = 1_024;
 /// The OTLP codes for a server span and for an error status.
@@ -80,7 +80,7 @@ impl Spans {
     /// Queues a traced command for the next export.
     pub(crate) fn take(&self, followed: Followed) {
         let mut waiting = self.waiting.lock();
-        if waiting.len() < MOST {
+        if waiting.len() < MAX_QUEUED_TRACES {
             waiting.push(followed);
         }
     }
@@ -283,8 +283,8 @@ mod tests {
         .unwrap();
         let spans = Spans::new(&settings.config());
         assert_eq!((0..100).filter(|_| spans.draw()).count(), 10);
-        (0..2 * MOST).for_each(|_| spans.take(followed()));
-        assert_eq!(spans.waiting.lock().len(), MOST);
+        (0..2 * MAX_QUEUED_TRACES).for_each(|_| spans.take(followed()));
+        assert_eq!(spans.waiting.lock().len(), MAX_QUEUED_TRACES);
     }
 
     #[tokio::test(start_paused = true)]

@@ -196,7 +196,7 @@ fn dropped_tables_are_deleted_only_after_snapshots_close_and_an_ingestion_runs()
     assert_eq!(files_left(), (0, false));
 }
 
-/// The estimate of a merge's temporary disk space (`space_to_merge`) relies on this fjall behaviour.
+/// The estimate of a merge's temporary disk space (`disk_bytes_for_merge`) relies on this fjall behaviour.
 #[test]
 fn level_0_is_not_merged_into_a_last_level_larger_than_eight_tables() {
     for (rows, is_merged_with) in [(100, true), (140, false)] {
@@ -217,7 +217,7 @@ fn level_0_is_not_merged_into_a_last_level_larger_than_eight_tables() {
     }
 }
 
-/// The estimate of a merge's disk space (`space_to_merge`) and the target table size (`table_size`) rely on this behaviour.
+/// The estimate of a merge's disk space (`disk_bytes_for_merge`) and the target table size rely on this behaviour.
 #[test]
 fn compaction_picks_the_fullest_level_and_skips_tables_over_50_times_target_size() {
     let tmp = quick_dir();

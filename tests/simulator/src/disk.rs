@@ -76,7 +76,7 @@ impl SimDisk {
         );
     }
 
-    /// Saves a snapshot for rollbacks. `is_marked_always_synced` is whether the node declared that it syncs every acknowledged write.
+    /// Saves a snapshot for rollbacks. `promises_synced` is whether the node declared that it syncs every acknowledged write.
     pub(crate) fn remember(&self, promises_synced: bool) {
         let mut past = self.past.lock();
         past.push_back((self.rows.snapshot(), promises_synced));
@@ -89,7 +89,7 @@ impl SimDisk {
     /// node detects data loss.
     ///
     /// A node cannot detect the rollback if `MARK` then states that all writes were synced. In that case the disk also gets a new
-    /// fingerprint, as if its files had been copied. `is_marked_always_synced` is whether the current `MARK` states this.
+    /// fingerprint, as if its files had been copied. `promises_synced` is whether the current `MARK` states this.
     pub(crate) fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {

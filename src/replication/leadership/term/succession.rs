@@ -1,8 +1,8 @@
 //! Preserves a term's grants when a granting owner loses its disk or is replaced.
 //!
-//! An owner that grants a term promises to acknowledge no write under an earlier term. [`strict`](crate::replication::unfenced::strict) relies on
-//! this promise when it removes sibling values. So a new or recovering owner first learns the terms that were granted in its
-//! place, and a term claimed during an ownership change needs grants from both old and new owners.
+//! An owner that grants a term promises to acknowledge no write under an earlier term. So a new or recovering owner first learns
+//! the terms that were granted in its place, and a term claimed during an ownership change needs grants from both old and new
+//! owners.
 
 use std::collections::BTreeMap;
 
