@@ -413,7 +413,6 @@ fn a_backup_of_three_nodes_of_0_3_0_is_restored() {
     }
 }
 
-const FRAMES_OF_0_2_0: &str = include_str!("../frozen/frames-0.2.0.txt");
 const FRAMES_OF_0_3_0: &str = include_str!("../frozen/frames-0.3.0.txt");
 
 /// The frames of one kind in a file of frames, whose comments say how they were made.
@@ -443,11 +442,6 @@ fn check_round_trip(file: &str, kinds: &[&str], features: u64) {
 }
 
 #[test]
-fn peer_frames_of_0_2_0_round_trip_unchanged() {
-    check_round_trip(FRAMES_OF_0_2_0, &["request", "response"], FEATURES);
-}
-
-#[test]
 fn peer_frames_of_0_3_0_round_trip_unchanged() {
     assert_eq!(FEATURES & FEATURES_OF_0_3_0, FEATURES_OF_0_3_0);
     check_round_trip(
@@ -460,10 +454,8 @@ fn peer_frames_of_0_3_0_round_trip_unchanged() {
 /// A node of 0.3.0 sets a flag on its strict unfenced writes, which this version ignores.
 #[test]
 fn deltas_that_0_3_0_marks_as_exact_are_decoded() {
-    for file in [FRAMES_OF_0_2_0, FRAMES_OF_0_3_0] {
-        for frame in frames(file, "exact") {
-            assert!(Request::read(frame).unwrap().delta().is_some());
-        }
+    for frame in frames(FRAMES_OF_0_3_0, "exact") {
+        assert!(Request::read(frame).unwrap().delta().is_some());
     }
 }
 

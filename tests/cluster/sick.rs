@@ -160,19 +160,37 @@ fn a_coordinator_that_gets_little_cpu_time_is_replaced() {
 #[test]
 #[ignore = "needs strace"]
 fn a_coordinator_whose_disk_hangs_is_replaced() {
-    let cluster = three(&[]);
-    let [first, _, third] = &cluster.nodes[..] else {
+    hang_disk_beside_writes_of(1);
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_coordinator_whose_disk_hangs_is_replaced_while_large_values_are_written() {
+    hang_disk_beside_writes_of(5 << 20);
+}
+
+fn hang_disk_beside_writes_of(bytes: usize) {
+    // With a second thread, the node still answers pings.
+    let cluster = three(&["--io-threads", "2"]);
+    let [first, second, third] = &cluster.nodes[..] else {
         panic!()
+    };
+    let (mut wire, value) = (second.wire(), "x".repeat(bytes));
+    let write = || {
+        assert_eq!(wire.call(&["SET", "other", &value]), "OK".into());
+        sleep(Duration::from_millis(700));
     };
     let wal = fs::read_dir(first.dir.join("journal")).unwrap();
     let wal: Vec<PathBuf> = wal.map(|entry| entry.unwrap().path()).collect();
-    while_counting(third, || {
+    let fault = || {
         let hanging = Injection::into(first.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal);
         await_coordinator(third, "node-2");
         assert_eq!(third.wire().say("SET during x"), "OK".into());
+        assert!(first.log().contains("had a stalled disk"));
         drop(hanging);
         first.wait_until_it_says("is well again");
-    });
+    };
+    while_counting(third, || beside(write, fault));
     assert_eq!(first.wire().say("GET during"), "x".into());
 }
 
@@ -450,6 +468,30 @@ mod long {
     #[ignore = "long: repeats a race"]
     fn six_new_clusters_may_each_lose_a_node_once_wait_has_returned() {
         (0..6).for_each(|_| kill_a_founder_after_wait());
+    }
+
+    #[test]
+    #[ignore = "long: writes 300,000 fields"]
+    fn a_node_that_restarts_beside_a_large_busy_hash_becomes_ready() {
+        const FIELDS: usize = 300_000;
+        let mut cluster = three(&[]);
+        let (mut wire, mut starts) = (cluster.nodes[1].wire(), (0..).step_by(100));
+        let mut write = || {
+            let start: usize = starts.next().unwrap();
+            let fields = (start..start + 100).map(|at| format!("{} {at}", at * 7_919 % FIELDS));
+            let reply = wire.say(&format!("HSET busy {}", Vec::from_iter(fields).join(" ")));
+            assert_eq!(reply, Value::Int(if start < FIELDS { 100 } else { 0 }));
+        };
+        (0..FIELDS / 100).for_each(|_| write());
+        beside(write, || {
+            for at in [2, 0] {
+                let node = &mut cluster.nodes[at];
+                node.kill();
+                sleep(Duration::from_secs(3));
+                node.serve();
+                eventually("it has caught up", || info(node, "ready") == "1");
+            }
+        });
     }
 
     /// Nodes keep only so many recent replies. Those of other clients must not displace the proof that a command did not run.

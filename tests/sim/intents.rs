@@ -535,8 +535,12 @@ fn a_step_in_doubt_releases_its_sloppy_keys_and_is_merged_whole_later() {
         let both = [format!("INCR {a}"), format!("INCR {b}")];
         assert!(timeout(MOMENT, exec(world, 0, &both)).await.is_err());
         dead.iter().for_each(|at| world.crash(*at, Crash::Kill));
-        rig.heal().await;
-        assert_eq!(rig.say(at, &format!("INCRBY {b} 10")).await, Reply::Int(10));
+        rig.network(|_, _| Transit::Delivered);
+        let (line, takeover) = (format!("INCRBY {b} 10"), Duration::from_secs(3));
+        assert_eq!(
+            timeout(takeover, rig.say(at, &line)).await,
+            Ok(Reply::Int(10))
+        );
         let strictly = Asking {
             db: Db(0),
             quorum: STRICT,

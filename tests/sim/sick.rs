@@ -382,6 +382,52 @@ fn clients_are_served_at_full_speed_soon_after_a_node_becomes_slow() {
     check(Sickness::Starved);
 }
 
+#[test]
+fn a_sick_coordinator_is_left_while_large_values_are_written() {
+    let cases = [
+        (Sickness::HungDisk, PAUSES.0),
+        (Sickness::SlowDisk, LEFT_WITHIN),
+        (Sickness::Starved, LEFT_WITHIN),
+    ];
+    for (seed, (sickness, limit)) in (0..9).zip(cases.into_iter().cycle()) {
+        simulate(async {
+            let mut config = Shape::Three.config();
+            config.text_sizes.blob = 32 << 10;
+            let (world, time) = (in_use(config, seed).await, limit + seconds(3));
+            let (start, case) = (Instant::now(), format!("{sickness:?}, seed {seed}"));
+            // Also through the sick node, whose commands may never end.
+            let writing = join_all((0..3).map(async |at| {
+                let line = format!("SET large:{at} {}", "x".repeat(40 << 10));
+                while start.elapsed() < time {
+                    let reply = send(&world, at, &line).await;
+                    assert!(at == 0 || reply == Reply::ok(), "{case}: {reply:?}");
+                    sleep(Duration::from_millis(200)).await;
+                }
+            }));
+            let fault = async {
+                sleep(seconds(1)).await;
+                sickness.befall(&world, 0, time, 1).await;
+            };
+            let at_the_limit = async {
+                sleep(seconds(1) + limit).await;
+                assert!(
+                    !coordinators(&world, 1).contains(&Some(world.id(0))),
+                    "{case}"
+                );
+            };
+            let (service, ..) = join4(
+                Service::during(&world, 1, time),
+                writing,
+                fault,
+                at_the_limit,
+            )
+            .await;
+            assert_eq!(service.outages(0, |_| PAUSES.0), [""; 0], "{case}");
+            world.end();
+        });
+    }
+}
+
 /// As with a low CPU limit on every node: only the one that coordinates reaches it.
 #[test]
 fn the_role_stops_moving_if_every_coordinator_is_slow() {
