@@ -423,6 +423,45 @@ fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
     }
 }
 
+/// As arq enqueues jobs. It takes an aborted transaction for a duplicate, and drops the job.
+#[test]
+fn a_watch_survives_a_coordinator_that_dies_at_any_moment() {
+    for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(200) {
+        simulate(async {
+            let (world, quorum) = (&one_region(seed).await, Quorum::default());
+            let death = Instant::now() + Duration::from_millis(300 + world.below(200));
+            let client = async |client: usize| {
+                let node = world.node(1 + client % 2).unwrap().0.coordinator.clone();
+                for job in (0..).take_while(|_| Instant::now() < death) {
+                    let key = [Bytes::from(format!("{seed}:{client}:{job}"))];
+                    let watching = node.fetch_watched_key_fingerprints(Db(0), quorum, &key);
+                    let watched = watching.await.unwrap();
+                    sleep(Duration::from_millis(world.below(10))).await;
+                    let args = [Bytes::from("INCR"), key[0].clone()].into_iter().collect();
+                    let commands = std::iter::once((Db(0), &args));
+                    let task = transaction::build_exec_task(Db(0), quorum, &watched, commands);
+                    assert_eq!(
+                        node.run(task).await.reply,
+                        Reply::array([Reply::Int(1)]),
+                        "{key:?}"
+                    );
+                }
+            };
+            let kill = async {
+                tokio::time::sleep_until(death).await;
+                world.crash(0, Crash::Kill);
+            };
+            join3(
+                join_all((0..10).map(client)),
+                write_other_keys(world, death),
+                kill,
+            )
+            .await;
+            world.end();
+        });
+    }
+}
+
 /// Anti-entropy runs several times between `WATCH` and the kill.
 #[test]
 fn the_death_of_a_busy_coordinator_aborts_only_the_watches_of_written_keys() {

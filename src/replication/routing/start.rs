@@ -22,6 +22,7 @@ use crate::env::blocking;
 use crate::replica::pages::PreparedBlob;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::trace::{self, TraceEvent};
+use crate::replication::shared::transaction::is_watch_fingerprint_command;
 use crate::replication::step::{across, entry, leftovers};
 use crate::replication::{CommandResult, MANY_ARGUMENTS, MAX_HOPS, StartedCommand, Task};
 use crate::resp::Reply;
@@ -166,7 +167,12 @@ impl Router {
             self.start_as_coordinator(&view, home, local, task)
         } else {
             self.start_with_retry_on_corruption(home, task, |task| {
-                self.start_as_coordinator(&view, home, local, task)
+                let start = |task| self.start_as_coordinator(&view, home, local, task);
+                if is_watch_fingerprint_command(task.spec) {
+                    self.start_replicated_watch(task, start)
+                } else {
+                    start(task)
+                }
             })
         }
     }

@@ -1,4 +1,4 @@
-//! `WATCH` at the client's node, which asks the coordinators for the fingerprints of the keys.
+//! `WATCH`: the client's node asks the coordinators for the fingerprints of the keys.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::commands::core::session::Quorum;
 use crate::commands::transactions::WatchedKey;
 use crate::model::intent::KeyId;
 use crate::replication::shared::transaction::FINGERPRINT;
-use crate::replication::{CommandResult, Task, arguments};
+use crate::replication::{CommandResult, StartedCommand, Task, arguments};
 use crate::resp::Reply;
 use crate::ring::Token;
 
@@ -47,6 +47,23 @@ impl Router {
             }
         });
         try_join_all(reads).await
+    }
+
+    /// Starts `.SEEN` at the coordinator, and holds its reply back until the watch would survive this node.
+    pub(super) fn start_replicated_watch(
+        self: &Arc<Self>,
+        task: Task,
+        start: impl FnOnce(Task) -> StartedCommand,
+    ) -> StartedCommand {
+        let key = KeyId(task.db, Token::of(task.as_call().arg(1)));
+        let (this, started) = (self.clone(), start(task));
+        StartedCommand::Later(Box::pin(async move {
+            let finished = this.await_finished(started).await;
+            if !finished.reply.is_error() {
+                this.steps.key_watcher().copy_watch_to_owners(key).await;
+            }
+            finished
+        }))
     }
 
     /// Returns whether all watched keys are unchanged.

@@ -9,7 +9,8 @@ use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
 use crate::base::id::{NodeId, Region};
@@ -25,6 +26,9 @@ use crate::replica::{RegionWatches, fingerprint};
 use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
 use crate::ring::Token;
+
+/// How often a watch is sent to an owner that declines it.
+const MAX_COPY_TRIES: usize = 8;
 
 /// Takes the fingerprints of watched keys.
 pub(in crate::replication) struct KeyWatcher {
@@ -81,8 +85,7 @@ impl KeyWatcher {
             return Ok(Reply::Bulk(fingerprint(&cell, now, 0)));
         }
         // A node of 0.3.0 that evaluates the `EXEC` would take the offset of an absent key for a change, at every try.
-        let members = self.core.view.load();
-        let fresh = if members.all_support(WATCHES) {
+        let fresh = if self.core.view.load().all_support(WATCHES) {
             1 << 64 | u128::from(self.core.env.random())
         } else {
             0
@@ -93,14 +96,35 @@ impl KeyWatcher {
             .replica
             .watches()
             .watch_and_get_digest_offset(id, &cell, now, fresh);
-        if fresh != 0 && !members.is_sole_member() {
-            // In a task of its own, because the caller holds the region's lock.
-            self.core
-                .env
-                .spawn(Box::pin(send_watch_to_owners(self.core.clone(), id)));
-        }
         self.remove_unused_watches_if_due();
         Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
+    }
+
+    /// Copies a key's watch, if it has one, to its other owners. Returns when a majority has it, or no further owner takes it.
+    pub(in crate::replication) async fn copy_watch_to_owners(&self, key: KeyId) {
+        let region = key.region(self.core.replica.partitions());
+        let (peers, mut needed) = {
+            let view = self.core.view.load();
+            if !view.all_support(WATCHES) {
+                return;
+            }
+            (
+                view.live_joint_peers(region),
+                view.ring.owner_count(region) / 2,
+            )
+        };
+        let copy_to = |peer| send_watch(self.core.clone(), peer, key);
+        let mut copies: FuturesUnordered<_> = peers.into_iter().map(copy_to).collect();
+        while needed > 0
+            && let Some(accepted) = copies.next().await
+        {
+            needed -= usize::from(accepted.is_some());
+        }
+        if !copies.is_empty() {
+            self.core.env.spawn(Box::pin(
+                async move { while copies.next().await.is_some() {} },
+            ));
+        }
     }
 
     /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
@@ -160,26 +184,20 @@ impl KeyWatcher {
     }
 }
 
-/// Copies a key's watch to its other owners.
-async fn send_watch_to_owners(core: Arc<CoordinatorCore>, key: KeyId) {
+/// Sends a key's watch to a peer. Returns `None` unless the peer then has a valid copy.
+async fn send_watch(core: Arc<CoordinatorCore>, peer: NodeId, key: KeyId) -> Option<()> {
     let region = key.region(core.replica.partitions());
-    let send_to = |peer| {
+    for _ in 0..MAX_COPY_TRIES {
         let watches = core.replica.watches_in(region, Some(key))?;
-        Some(core.call_peer(
-            peer,
-            &Request::Step(Box::new(StepRequest::Watch { watches })),
-        ))
-    };
-    let copy_to = |peer| async move {
-        // Writes have overtaken the copy if it is declined. By now this node has checked them.
-        if matches!(send_to(peer)?.await?, Response::Step(it) if matches!(*it, StepResponse::Declined))
-        {
-            send_to(peer)?.await;
+        let request = Request::Step(Box::new(StepRequest::Watch { watches }));
+        match core.call_peer(peer, &request).await? {
+            // The peer has applied writes that this node had not. Usually it has checked them by now.
+            Response::Step(it) if matches!(*it, StepResponse::Declined) => {}
+            Response::Step(_) => return Some(()),
+            _ => return None,
         }
-        Some(())
-    };
-    let peers = core.view.load().live_joint_peers(region);
-    join_all(peers.into_iter().map(copy_to)).await;
+    }
+    None
 }
 
 /// Returns a peer's watches in `regions`; none if it does not respond.
