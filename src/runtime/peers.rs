@@ -23,7 +23,7 @@ use super::meeting::{
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
 use crate::base::id::NodeId;
-use crate::base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT};
+use crate::base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT, PEER_TIME_SLICE};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
@@ -191,7 +191,7 @@ async fn serve_peer(
         }
     };
     let read = async {
-        let mut input = input;
+        let (mut input, mut worked) = (input, Duration::ZERO);
         loop {
             while let Some(frame) = take_frame(&mut input).map_err(invalid_data_error)? {
                 let request = Request::read(frame.body).map_err(invalid_data_error)?;
@@ -200,7 +200,14 @@ async fn serve_peer(
                 let node = current.get();
                 node.replica().wait_for_commit_queue().await;
                 answers.wait_for_capacity().await;
+                let began = Instant::now();
                 answer_request(&node, member.id, frame.id, request, &answers);
+                worked += began.elapsed();
+                // A backlog of requests would otherwise hold up their responses, and all other tasks of this thread.
+                if worked > PEER_TIME_SLICE {
+                    worked = Duration::ZERO;
+                    yield_now().await;
+                }
             }
             input.reserve(16 * 1024);
             let read = reading.read_buf(&mut input).await?;

@@ -80,6 +80,8 @@ pub(crate) const LINK_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const LINK_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit for the handshake of an incoming peer connection.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long one peer's requests may use a thread before other tasks run.
+pub(crate) const PEER_TIME_SLICE: Duration = Duration::from_millis(1);
 /// How long to wait for a peer's TLS handshake before falling back to plaintext, if TLS is optional. A 0.1.0 peer never answers
 /// TLS, so only the fallback reveals that it is too old.
 pub(crate) const OPTIONAL_TLS_TIMEOUT: Duration = Duration::from_secs(1);
