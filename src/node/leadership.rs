@@ -47,6 +47,7 @@ struct LeadershipState {
     stall: ConditionTimer<CommitTicket>,
     /// When a healthy node would have stored the large data that this one has begun to store.
     bulk_due: Duration,
+    bulk_checked: Duration,
     cut_off: ConditionTimer<()>,
     /// The number of this node's demotion, while it is well.
     recovery: ConditionTimer<u64>,
@@ -195,11 +196,10 @@ impl Leadership {
     /// finishes it.
     fn large_data_explains_delays(&self, state: &mut LeadershipState, now: Duration) -> bool {
         let bytes = self.core.replica().committer().take_bulk_bytes();
-        if bytes > 0 {
-            state.bulk_due = state
-                .bulk_due
-                .max(now + timeouts::node::slowest_transfer(bytes));
-        }
+        // Counted from now, a trickle of data would excuse every check.
+        let since = std::mem::replace(&mut state.bulk_checked, now);
+        let due = since + timeouts::node::slowest_transfer(bytes);
+        state.bulk_due = state.bulk_due.max(due);
         let progress = self.core.coordinator.progress_tracker();
         now < state.bulk_due && progress.extended_deadline(None).is_some()
     }

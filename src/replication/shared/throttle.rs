@@ -57,7 +57,7 @@ const MIN_SAMPLES: f32 = 10.0;
 const SAMPLE_DECAY: f32 = 0.9;
 const PERCENTILE: f32 = 0.99;
 
-/// A measurement of the baseline latency ends after `MEASURE` samples or `BASELINE_MAX_INTERVALS` intervals.
+/// A measurement of the baseline latency ends after `BASELINE_SAMPLES` samples or `BASELINE_MAX_INTERVALS` intervals.
 const BASELINE_SAMPLES: f32 = 150.0;
 const BASELINE_MAX_INTERVALS: u32 = 25;
 /// The baseline (client latency without background work) is the median of this many measurements.
@@ -91,7 +91,7 @@ const MAX_BASELINE_RISE_PAUSED: f64 = 1.02;
 /// The number of intervals without background work before latencies count toward the baseline.
 const COOLDOWN_INTERVALS: u32 = 1;
 /// Background work pauses regularly, so that client latency can be measured without it. It runs for `EARLY_WORK_INTERVALS` throttle intervals
-/// before each of the first `BEGINNER` pauses, and for `STEADY_WORK_INTERVALS` before later ones. A pause lasts `LISTEN` intervals.
+/// before each of the first `EARLY_PAUSES`, and for `STEADY_WORK_INTERVALS` before later ones.
 const EARLY_WORK_INTERVALS: u32 = 5;
 const STEADY_WORK_INTERVALS: u32 = 25;
 const BASELINE_PAUSE_INTERVALS: u32 = COOLDOWN_INTERVALS + 2;
@@ -328,7 +328,7 @@ impl RateController {
     }
 
     /// Adds `client_latencies` to the histogram of recent latencies, reducing the weight of older samples. Returns
-    /// the new samples' fraction of the total weight, but at least `1 - KEEP`.
+    /// the new samples' fraction of the total weight, but at least `1 - SAMPLE_DECAY`.
     fn add_latency_samples(&mut self, client_latencies: &BucketCounts) -> f64 {
         let new = client_latencies.total() as f32;
         let old = self.lately.weight();
