@@ -9,12 +9,15 @@ use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::base::id::{NodeId, Region};
 use crate::base::kind::Kind;
+use crate::base::timeouts::node::watch_copy;
 use crate::cluster::WATCHES;
 use crate::commands::events::{has_changed_nothing, may_change_nothing};
 use crate::commands::{Answer, Call};
@@ -100,31 +103,24 @@ impl KeyWatcher {
         Ok(Reply::Bulk(fingerprint(&cell, now, offset)))
     }
 
-    /// Copies a key's watch, if it has one, to its other owners. Returns when a majority has it, or no further owner takes it.
+    /// Copies a key's watch, if it has one, to its other owners, and waits a while for those that are well. A majority is not
+    /// enough: after a failover, nobody could vouch for a write that only an owner without the watch has seen.
     pub(in crate::replication) async fn copy_watch_to_owners(&self, key: KeyId) {
-        let region = key.region(self.core.replica.partitions());
-        let (peers, mut needed) = {
-            let view = self.core.view.load();
-            if !view.all_support(WATCHES) {
-                return;
+        let (region, mut copies) = (key.region(self.core.replica.partitions()), Vec::new());
+        let view = self.core.view.load_full();
+        if !view.all_support(WATCHES) || self.core.replica.watches().digest_offset(key).is_none() {
+            return;
+        }
+        for peer in view.live_joint_peers(region) {
+            let (copying, ended) = oneshot::channel::<()>();
+            let copy = send_watch(self.core.clone(), peer, key).map(move |_| drop(copying));
+            self.core.env.spawn(Box::pin(copy));
+            if view.active_demotion_reason(peer).is_none() {
+                copies.push(ended);
             }
-            (
-                view.live_joint_peers(region),
-                view.ring.owner_count(region) / 2,
-            )
-        };
-        let copy_to = |peer| send_watch(self.core.clone(), peer, key);
-        let mut copies: FuturesUnordered<_> = peers.into_iter().map(copy_to).collect();
-        while needed > 0
-            && let Some(accepted) = copies.next().await
-        {
-            needed -= usize::from(accepted.is_some());
         }
-        if !copies.is_empty() {
-            self.core.env.spawn(Box::pin(
-                async move { while copies.next().await.is_some() {} },
-            ));
-        }
+        drop(view);
+        let _ = timeout(watch_copy(self.core.timeout), join_all(copies)).await;
     }
 
     /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
