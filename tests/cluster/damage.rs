@@ -346,7 +346,15 @@ fn a_restarted_node_recovers_from_a_flipped_bit_in_each_kind_of_file() {
         let node = &mut cluster.nodes[0];
         scrub(node);
         stop(node);
-        let (path, len) = largest(node, kind);
+        // An outdated version file may still be there, and is never read.
+        let prefix = kind.strip_suffix("/v").map_or(kind.to_owned(), |tree| {
+            let current = fs::read(node.dir.join(tree).join("current")).unwrap();
+            format!(
+                "{kind}{}",
+                u64::from_le_bytes(*current.first_chunk().unwrap())
+            )
+        });
+        let (path, len) = largest(node, &prefix);
         flip(&path, place(len));
         let before = node.log().len();
         await_health(node.serve());
