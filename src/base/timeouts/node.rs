@@ -129,11 +129,6 @@ pub(crate) fn stalled_disk(failure_timeout: Duration) -> Duration {
     failure_timeout * 3 / 4
 }
 
-/// How long `WATCH` waits for the other owners to take a copy. The node that forwarded it waits for a whole `peer_timeout`.
-pub(crate) fn watch_copy(peer_timeout: Duration) -> Duration {
-    peer_timeout / 2
-}
-
 /// How long `bytes` take on the slowest supported network and disk, at 10 MB a second.
 pub(crate) fn slowest_transfer(bytes: usize) -> Duration {
     Duration::from_micros(bytes as u64 / 10)

@@ -36,6 +36,8 @@ pub(crate) const RETRY_MARGIN: PeerTimeouts = EIGHTH;
 /// How long a write waits for other replicas to respond when it asks for their versions of its rows, or for the terms of those
 /// versions.
 pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
+/// How long `WATCH` waits for the other owners to take a copy. The node that forwarded it waits for a whole `peer_timeout`.
+pub(crate) const WATCH_COPY: PeerTimeouts = HALF;
 /// The longest wait for an owner before a stand-in receives the delta.
 pub(crate) const STAND_IN_AFTER: PeerTimeouts = HALF;
 /// How long replication continues after the client has received `UNKNOWN`.

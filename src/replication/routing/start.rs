@@ -163,17 +163,21 @@ impl Router {
                 .calls()
                 .for_each(|(db, call)| self.record_key_access(db, &call, now)),
         }
-        if view.is_sole_replica(home) || task.hops > MAX_HOPS || task.is_batch() {
-            self.start_as_coordinator(&view, home, local, task)
+        let start = |task| self.start_as_coordinator(&view, home, local, task);
+        if view.is_sole_replica(home) || task.is_batch() {
+            return start(task);
+        }
+        let start = |task: Task| {
+            if is_watch_fingerprint_command(task.spec) {
+                self.start_replicated_watch(task, start)
+            } else {
+                start(task)
+            }
+        };
+        if task.hops > MAX_HOPS {
+            start(task)
         } else {
-            self.start_with_retry_on_corruption(home, task, |task| {
-                let start = |task| self.start_as_coordinator(&view, home, local, task);
-                if is_watch_fingerprint_command(task.spec) {
-                    self.start_replicated_watch(task, start)
-                } else {
-                    start(task)
-                }
-            })
+            self.start_with_retry_on_corruption(home, task, start)
         }
     }
 

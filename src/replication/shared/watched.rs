@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::base::id::{NodeId, Region};
 use crate::base::kind::Kind;
-use crate::base::timeouts::node::watch_copy;
+use crate::base::timeouts::replication::WATCH_COPY;
 use crate::cluster::WATCHES;
 use crate::commands::events::{has_changed_nothing, may_change_nothing};
 use crate::commands::{Answer, Call};
@@ -113,14 +113,14 @@ impl KeyWatcher {
         }
         for peer in view.live_joint_peers(region) {
             let (copying, ended) = oneshot::channel::<()>();
-            let copy = send_watch(self.core.clone(), peer, key).map(move |_| drop(copying));
+            let copy = send_watch(self.core.clone(), peer, key).map(move |()| drop(copying));
             self.core.env.spawn(Box::pin(copy));
             if view.active_demotion_reason(peer).is_none() {
                 copies.push(ended);
             }
         }
         drop(view);
-        let _ = timeout(watch_copy(self.core.timeout), join_all(copies)).await;
+        let _ = timeout(WATCH_COPY.of(self.core.timeout), join_all(copies)).await;
     }
 
     /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
@@ -180,20 +180,19 @@ impl KeyWatcher {
     }
 }
 
-/// Sends a key's watch to a peer. Returns `None` unless the peer then has a valid copy.
-async fn send_watch(core: Arc<CoordinatorCore>, peer: NodeId, key: KeyId) -> Option<()> {
+async fn send_watch(core: Arc<CoordinatorCore>, peer: NodeId, key: KeyId) {
     let region = key.region(core.replica.partitions());
     for _ in 0..MAX_COPY_TRIES {
-        let watches = core.replica.watches_in(region, Some(key))?;
+        let Some(watches) = core.replica.watches_in(region, Some(key)) else {
+            return;
+        };
         let request = Request::Step(Box::new(StepRequest::Watch { watches }));
-        match core.call_peer(peer, &request).await? {
+        match core.call_peer(peer, &request).await {
             // The peer has applied writes that this node had not. Usually it has checked them by now.
-            Response::Step(it) if matches!(*it, StepResponse::Declined) => {}
-            Response::Step(_) => return Some(()),
-            _ => return None,
+            Some(Response::Step(it)) if matches!(*it, StepResponse::Declined) => {}
+            _ => return,
         }
     }
-    None
 }
 
 /// Returns a peer's watches in `regions`; none if it does not respond.
