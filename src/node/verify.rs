@@ -17,6 +17,8 @@ use crate::replication::shared::throttle::WorkPriority;
 const CHECKS_PER_PERIOD: u32 = 8;
 /// The number of partitions compared per batch.
 const PARTITIONS_PER_BATCH: usize = 32;
+/// For how many periods comparisons with a peer are put off while either node is catching up.
+const CATCH_UP_PERIODS: u32 = 6;
 
 /// A partition, and a peer with which anti-entropy compares it.
 type SyncPair = (Partition, NodeId);
@@ -27,6 +29,8 @@ struct SyncScheduleState {
     /// The (partition, peer) pairs for which immediate anti-entropy was requested.
     wanted: BTreeSet<SyncPair>,
     running: Option<(NodeId, usize)>,
+    /// Since when comparisons with each peer have been put off.
+    postponed: BTreeMap<NodeId, Instant>,
 }
 
 /// The time since anti-entropy last compared a partition with one of its other owners.
@@ -102,10 +106,11 @@ impl SyncSchedule {
             self.core.options.sync_interval - self.core.options.sync_interval / CHECKS_PER_PERIOD;
         let wanted = self.state.lock().wanted.clone();
         let view = self.core.view();
-        let mut due = self.sync_ages();
+        let (mut due, postponed) = (self.sync_ages(), self.update_postponed_peers());
         due.retain(|pair| {
             view.is_live(pair.peer)
-                && (pair.age >= after || wanted.contains(&(pair.partition, pair.peer)))
+                && (pair.age >= after && !postponed.contains(&pair.peer)
+                    || wanted.contains(&(pair.partition, pair.peer)))
         });
         due.sort_by_key(|pair| std::cmp::Reverse(pair.age));
         let mut batches: Vec<(NodeId, Vec<Partition>)> = Vec::new();
@@ -117,6 +122,29 @@ impl SyncSchedule {
             }
         }
         batches
+    }
+
+    /// Returns the peers whose comparison can wait. A node that catches up compares all its partitions anyway. Further syncs
+    /// from or to it would move the same rows again, at the cost of its catch-up.
+    fn update_postponed_peers(&self) -> BTreeSet<NodeId> {
+        let (view, is_ready) = (self.core.view(), self.core.is_ready());
+        let mut state = self.state.lock();
+        let nodes = view.nodes.iter();
+        let waiting = nodes.filter(|(_, it)| it.live && !(is_ready && it.health.ready));
+        let since = |peer| {
+            state
+                .postponed
+                .get(peer)
+                .copied()
+                .unwrap_or_else(Instant::now)
+        };
+        state.postponed = waiting.map(|(peer, _)| (*peer, since(peer))).collect();
+        let limit = self.core.options.sync_interval * CATCH_UP_PERIODS;
+        let recent = state
+            .postponed
+            .iter()
+            .filter(|(_, since)| since.elapsed() < limit);
+        recent.map(|(peer, _)| *peer).collect()
     }
 
     async fn try_sync_with_peer(self: &Arc<Self>, peer: NodeId, partitions: &[Partition]) -> bool {

@@ -95,7 +95,7 @@ pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;
 pub use self::sync::pulling::AntiEntropyPullGuard;
 pub use self::sync::range_digests::{
-    ComparisonAction, RangeComparison, RangeDifferences, RangeHashes, total_rows_in_ranges,
+    ComparisonAction, RangeComparison, RangeDifferences, RangeHashes,
 };
 pub(crate) use self::sync::range_digests::{KeyRange, PartialResponseEnd, RangeContents};
 pub use self::sync::region_snapshot::RegionSyncSnapshot;

@@ -9,7 +9,7 @@ use crate::base::id::{NodeId, Region};
 use crate::node::Node;
 use crate::peer::response::{failure_response, refuse, respond_now};
 use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
-use crate::replica::{RangeHashes, Replica, total_rows_in_ranges};
+use crate::replica::{RangeHashes, Replica};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 pub(super) fn answer_sync_request(
@@ -103,7 +103,7 @@ fn answer_compare_ranges(
     let node = node.clone();
     async move {
         let throttle = node.coordinator.background_throttle();
-        let read = read_cost_bytes(total_rows_in_ranges(&key_ranges));
+        let row_counts = Vec::from_iter(key_ranges.iter().map(RangeHashes::row_count));
         let permit = throttle.acquire_permit(priority).await;
         let page = throttle.max_bytes_per_message(priority);
         let compare =
@@ -111,6 +111,7 @@ fn answer_compare_ranges(
         match node.run_blocking_on_replica(compare).await {
             Some(Ok(found)) => {
                 let (rows, bytes) = found.row_and_byte_counts();
+                let read = read_cost_bytes(found.rows_compared(&row_counts));
                 let bytes = bytes + read;
                 permit.record_and_release(rows, bytes);
                 // Throttle the response, but limit the delay so that the peer's request does not time out.

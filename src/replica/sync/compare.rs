@@ -27,6 +27,9 @@ use crate::storage::tree::BRANCHES;
 /// The maximum number of local rows that anti-entropy deletes in one batch, after finding that the peer has deleted them.
 const DELETE_BATCH_ROWS: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
+/// In a busy region, each lock of it waits for a whole command. With one lock for each row, a sync could not outrun the writes.
+const ROWS_MERGED_PER_LOCK: usize = 64;
+
 /// The rows of some Merkle leaves, in ascending order.
 pub type LeafRows = Vec<(Bytes, Cell)>;
 
@@ -89,14 +92,16 @@ impl AntiEntropy<'_> {
     ) -> Result<u64, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut changed = 0;
-        for (row, theirs) in rows {
+        for some in rows.chunks(ROWS_MERGED_PER_LOCK) {
             let mut state = self.regions.lock(region);
-            self.identity.fail_and_suspend_on_unissued_dot(&state, || {
-                peer_has_unissued_dot(&state, theirs, peer)
-            })?;
-            let path = &self.apply_path;
-            let merged = path.merge_peer_row_locked(&mut state, region, row, theirs, peer)?;
-            changed += u64::from(merged.is_some());
+            for (row, theirs) in some {
+                self.identity.fail_and_suspend_on_unissued_dot(&state, || {
+                    peer_has_unissued_dot(&state, theirs, peer)
+                })?;
+                let path = &self.apply_path;
+                let merged = path.merge_peer_row_locked(&mut state, region, row, theirs, peer)?;
+                changed += u64::from(merged.is_some());
+            }
         }
         Ok(changed)
     }

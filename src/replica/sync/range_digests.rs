@@ -55,13 +55,14 @@ pub struct RangeHashes {
     pub said: RangeContents,
 }
 
-/// Returns the total number of rows that the range descriptions cover.
-pub fn total_rows_in_ranges(key_ranges: &[RangeHashes]) -> usize {
-    let rows = |described: &RangeHashes| match &described.said {
-        RangeContents::Rows(hashes) => hashes.len(),
-        RangeContents::Digest(rows, _) => *rows as usize,
-    };
-    key_ranges.iter().map(rows).sum()
+impl RangeHashes {
+    /// Returns the number of rows that the description covers.
+    pub fn row_count(&self) -> usize {
+        match &self.said {
+            RangeContents::Rows(hashes) => hashes.len(),
+            RangeContents::Digest(rows, _) => *rows as usize,
+        }
+    }
 }
 
 /// The position at which a partial response ends. Earlier key ranges were fully compared, and later ones not at all.
@@ -93,6 +94,17 @@ pub struct RangeDifferences {
 }
 
 impl RangeDifferences {
+    /// Returns how many rows were compared, given the `row_counts` of the requested ranges. A full page leaves the later ranges
+    /// unread, and they may hold a thousand times as many rows.
+    pub(crate) fn rows_compared(&self, row_counts: &[usize]) -> usize {
+        let last = self.reached.as_ref().map(|end| end.key_range as usize);
+        let compared = last.and_then(|last| row_counts.get(..=last));
+        compared
+            .unwrap_or(row_counts)
+            .iter()
+            .fold(0, |sum, rows| sum.saturating_add(*rows))
+    }
+
     /// Returns the number of rows and their approximate size in bytes.
     pub fn row_and_byte_counts(&self) -> (usize, usize) {
         row_and_byte_counts(&self.rows)

@@ -14,7 +14,7 @@ use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
 use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
     AntiEntropyPullGuard, Applied, Commit, ComparisonAction, LeafRows, Options, RangeComparison,
-    RangeDifferences, RangeHashes, RegionSyncSnapshot, Replica, total_rows_in_ranges,
+    RangeDifferences, RangeHashes, RegionSyncSnapshot, Replica,
 };
 use redynamo::ring::Partitions;
 use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
@@ -471,7 +471,7 @@ impl Sync {
     fn count(&mut self, key_ranges: Vec<RangeHashes>, found: &RangeDifferences) {
         let mut asked = BytesMut::new();
         let mut answered = BytesMut::new();
-        self.traffic.read += total_rows_in_ranges(&key_ranges);
+        self.traffic.read += key_ranges.iter().map(RangeHashes::row_count).sum::<usize>();
         Request::Sync(SyncRequest::Compare {
             region: REGION,
             key_ranges,

@@ -9,7 +9,7 @@ use super::{AntiEntropyPuller, SyncError, SyncVolume};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Response, SyncRequest};
-use crate::replica::{ComparisonAction, RangeComparison, RegionSyncSnapshot, total_rows_in_ranges};
+use crate::replica::{ComparisonAction, RangeComparison, RangeHashes, RegionSyncSnapshot};
 use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 impl AntiEntropyPuller {
@@ -44,7 +44,7 @@ impl AntiEntropyPuller {
                 }
                 ComparisonAction::Done => return Ok(changed),
             };
-            let read = read_cost_bytes(total_rows_in_ranges(&key_ranges));
+            let row_counts = Vec::from_iter(key_ranges.iter().map(RangeHashes::row_count));
             let request = SyncRequest::Compare {
                 region,
                 key_ranges,
@@ -57,6 +57,7 @@ impl AntiEntropyPuller {
                 return Err(SyncError::Changed);
             }
             let (rows, bytes) = found.row_and_byte_counts();
+            let read = read_cost_bytes(found.rows_compared(&row_counts));
             throttle.acquire_rows(priority, rows, bytes + read).await;
             let rows = comparison
                 .advance_and_get_rows_to_merge(found)
