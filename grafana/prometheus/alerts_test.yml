@@ -21,6 +21,16 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS)', eval_time: 30m, exp_samples: []}
 
+  - name: max-data is reached, although expiring keys make room now and then
+    interval: 5s
+    input_series:
+      - {series: 'redynamo_data_limit_reached{job="redynamo", instance="a:1"}', values: "0x5 1 0 1 0 1 0 1 0x30"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m10s
+        exp_samples: [{labels: '{alertname="RedynamoDataLimitReached"}', value: 1}]
+      - {expr: 'count(ALERTS)', eval_time: 2m30s, exp_samples: []}
+
   - name: a slow node, and a wrong clock, which has an alert of its own
     interval: 5s
     input_series:

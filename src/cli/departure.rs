@@ -16,7 +16,7 @@ pub(super) fn nodes_to(verb: &str, changes: &Reply) -> Vec<String> {
     items(changes).iter().filter_map(node).collect()
 }
 
-/// Returns the warnings to show before the node removals in `plan` are committed.
+/// Returns the warnings to show before `plan` is committed.
 pub(super) fn warnings(plan: &Reply) -> Vec<String> {
     let removed = nodes_to("REMOVE", field(plan, "changes")).join(", ");
     let mut lines = Vec::new();
@@ -36,6 +36,10 @@ pub(super) fn warnings(plan: &Reply) -> Vec<String> {
         lines.push(format!(
             "{node} is down too, and the removal cannot finish without it. If it does not return, acknowledged writes may be lost"
         ));
+    }
+    if is_true(plan, "tolerance-falls") {
+        let then = text(field(plan, "tolerance-then"));
+        lines.push(format!("the cluster will tolerate fewer failures: {then}"));
     }
     lines
 }

@@ -76,6 +76,7 @@ pages!(
     "RedynamoClockSkew",
     "RedynamoCompactionBacklog",
     "RedynamoDataDamaged",
+    "RedynamoDataLimitReached",
     "RedynamoDiskNearlyFull",
     "RedynamoFileDescriptors",
     "RedynamoHintsPilingUp",

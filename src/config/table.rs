@@ -551,7 +551,7 @@ const CLIENTS: &[Directive] = &[
 
 const SECURITY: &[Directive] = &[
     ours("protected-mode", Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
-    ours("requirepass", Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
+    ours("requirepass", Text, "", Live).concealed().doc("Password of the user 'default', which clients give with AUTH. CONFIG SET changes it on all nodes. Empty: none."),
     ours("requirepass-file", Text, "", Live).doc("File that holds requirepass. The file is read at startup and on each CONFIG SET of this setting."),
     ours("sentinel-requirepass", Text, "", Live)
         .concealed()

@@ -403,6 +403,7 @@ families! {
     STORAGE_INDEX_LIMIT_BYTES: Gauge = "redynamo_storage_index_limit_bytes" [], "Size of table indexes at which only deletions are accepted; 0 without maxmemory.";
 
     DATA_BYTES: Gauge = "redynamo_data_bytes" [], "Bytes of the data that this node owns, before compression.";
+    DATA_LIMIT_REACHED: Gauge = "redynamo_data_limit_reached" [], "1 while commands that add data get OOM, because some node is at max-data and can evict nothing.";
     DATA_LIMIT_BYTES: Gauge = "redynamo_data_limit_bytes" [], "Limit on this node's data size: max-data, or less on a nearly full disk; 0 for none.";
     DISK_FREE_BYTES: Gauge = "redynamo_disk_free_bytes" [], "Bytes that are free on the disk of the data directory.";
     DISK_SIZE_BYTES: Gauge = "redynamo_disk_size_bytes" [], "Size in bytes of the disk that holds the data directory.";

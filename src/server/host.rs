@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::clients::Client;
 use super::observe::{facts, system};
-use super::{Server, file_limit, users};
+use super::{Server, file_limit};
 use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
@@ -153,6 +153,10 @@ impl Host for Server {
             if name.eq_ignore_ascii_case("maxclients") {
                 let config = self.settings.config();
                 *text = max_clients(config.maxmemory, config.maxclients).to_string();
+            } else if name.eq_ignore_ascii_case("requirepass")
+                && let Some(shown) = self.accounts.shown_cluster_password()
+            {
+                shown.clone_into(text);
             }
         }
         found
@@ -160,6 +164,7 @@ impl Host for Server {
 
     fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         check_files(pairs)?;
+        let pairs = &self.accounts.without_echoed_password(pairs);
         self.cluster_settings.change(pairs, || {
             let before = self.settings.config().clone();
             // As in Redis, setting a TLS option reloads the files even if its value is unchanged.
@@ -174,12 +179,7 @@ impl Host for Server {
                 }
                 Ok(())
             })?;
-            let config = self.settings.config();
-            if config.requirepass != before.requirepass {
-                self.accounts
-                    .users()
-                    .set_requirepass(users::requirepass(&config));
-            }
+            self.accounts.apply_requirepass(pairs, &before);
             Ok(changed)
         })
     }

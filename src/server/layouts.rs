@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::observe::survey::status::{count_of_copies, count_of_nodes};
 use super::operate::{find_member, int, millis, name_of, names, node_or_nil};
 use super::removal_loss::{RemovalLoss, removal_loss};
 use crate::base::id::{Db, NodeId, Partition};
@@ -12,6 +13,7 @@ use crate::cluster::{ClusterView, LayoutEditTarget, Member, Membership};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
 use crate::node::{LayoutError, LayoutRequest, Node};
+use crate::replication::routing::availability::FaultTolerance;
 use crate::resp::Reply;
 use crate::ring::Layout;
 
@@ -191,6 +193,8 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         None => [Reply::Nil, Reply::Nil, Reply::Nil],
     };
     let bytes_moved = moves.iter().map(|one| bytes.of(one.db)).sum();
+    let [now, then] = [&settled, &next].map(|it| node.coordinator.fault_tolerance_of(it));
+    let is_weaker = then.nodes < now.nodes || now.survives_zone && !then.survives_zone;
     Ok(Reply::map([
         ("version", int(next.version())),
         ("changes", staged_list(&members, &view, subjects)),
@@ -203,7 +207,23 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         ("partitions-lost", lost),
         ("also-down", down),
         ("warning", sloppy_warning(node, &settled, &next)),
+        ("tolerance", describe_tolerance(now)),
+        ("tolerance-then", describe_tolerance(then)),
+        ("tolerance-falls", Reply::Bool(is_weaker)),
     ]))
+}
+
+fn describe_tolerance(tolerance: FaultTolerance) -> Reply {
+    let (copies, nodes) = (
+        count_of_copies(tolerance.copies),
+        count_of_nodes(tolerance.nodes),
+    );
+    let zone = if tolerance.survives_zone {
+        " or a whole zone"
+    } else {
+        ""
+    };
+    Reply::bulk(format!("{copies} of each key, {nodes}{zone} may fail"))
 }
 
 /// Warns of the databases that are not strict and get their first stand-ins in the layout `next`; nil if there are none.

@@ -13,7 +13,7 @@ use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::view::MemberStatus;
 use crate::cluster::{FreeSpaceLevel, LayoutEditTarget, MemberState};
 use crate::node::Node;
-use crate::replication::routing::availability::Availability;
+use crate::replication::routing::availability::{Availability, KeyspaceCoverage};
 use crate::replication::{CommandResult, StartedCommand};
 use crate::resp::Reply;
 
@@ -83,7 +83,9 @@ impl Server {
     pub(super) async fn probed_health(&self, limit: Duration) -> Result<(), Unready> {
         let node = self.node();
         if !self.is_starting() && !node.has_resigned() {
-            node.coordinator.probe_coordinators(limit).await;
+            node.coordinator
+                .probe_coordinators(node.health(), limit)
+                .await;
         }
         self.health()
     }
@@ -179,14 +181,21 @@ impl Server {
             let weak = node.coordinator.weak_quorum_databases();
             let weak = Vec::from_iter(weak.iter().map(|db| db.0.to_string()));
             let tolerated = available.failures_tolerated;
+            let is_full = node.coordinator.write_credit().is_data_limit_reached();
+            let writable = if is_full {
+                KeyspaceCoverage::No
+            } else {
+                available.writable
+            };
             facts.extend([
+                ("data_limit_reached", flag(is_full)),
                 ("weak_databases", weak.join(" ")),
                 (
                     "caught_up",
                     flag(node.catch_up.is_caught_up_as_far_as_possible()),
                 ),
                 ("keys_readable", available.readable.name().to_owned()),
-                ("keys_writable", available.writable.name().to_owned()),
+                ("keys_writable", writable.name().to_owned()),
                 ("stand_ins_needed", flag(available.needs_stand_ins)),
                 ("failures_tolerated", tolerated.to_string()),
             ]);

@@ -50,7 +50,7 @@ const DECLARED_PASSWORD: &[u8] = b"declared-password";
 const COMPARE_EVERY: Duration = Duration::from_millis(250);
 
 /// The hash of `requirepass`.
-pub(super) fn requirepass(config: &Config) -> Option<PasswordHash> {
+fn requirepass(config: &Config) -> Option<PasswordHash> {
     let password = config.requirepass.as_ref()?;
     Some(PasswordHash::of(password.as_str().as_bytes()))
 }
@@ -116,6 +116,59 @@ impl Accounts {
 
     pub(super) fn denials(&self) -> &DenialLog {
         &self.denials
+    }
+
+    fn has_peers(&self) -> bool {
+        !self
+            .current
+            .get()
+            .coordinator
+            .view()
+            .load()
+            .is_sole_member()
+    }
+
+    /// Returns what `CONFIG GET requirepass` shows in a cluster, where another node may have set it; `None` on a single node.
+    pub(super) fn shown_cluster_password(&self) -> Option<&'static str> {
+        let (user, _) = self
+            .users
+            .get(DEFAULT_USER.as_bytes())
+            .filter(|_| self.has_peers())?;
+        Some(if user.has_no_password() { "" } else { "***" })
+    }
+
+    /// Returns whether a user stands for a cluster's `requirepass`, and not for a line in a file.
+    fn only_holds_cluster_password(&self, name: &Bytes, user: &User) -> bool {
+        name == DEFAULT_USER
+            && user.may_do_everything()
+            && user.is_enabled()
+            && self.has_peers()
+            && !self.settings.users().contains_key(name)
+    }
+
+    /// Tools write back what they have read, which must not change the password.
+    pub(super) fn without_echoed_password(&self, pairs: &[(Bytes, Bytes)]) -> Vec<(Bytes, Bytes)> {
+        let is_echo = |(name, value): &&(Bytes, Bytes)| {
+            name.eq_ignore_ascii_case(b"requirepass")
+                && self.shown_cluster_password().is_some_and(|it| value == it)
+        };
+        pairs.iter().filter(|it| !is_echo(it)).cloned().collect()
+    }
+
+    /// Applies `requirepass` after a `CONFIG SET` of `pairs`. In a cluster it then holds for all nodes.
+    pub(super) fn apply_requirepass(&self, pairs: &[(Bytes, Bytes)], before: &Config) {
+        let config = self.settings.config();
+        let is_changed = config.requirepass != before.requirepass;
+        // The cluster's password may differ from this node's setting, so an unchanged value counts too.
+        let is_named = pairs.iter().any(|(name, value)| {
+            name.eq_ignore_ascii_case(b"requirepass")
+                || name.eq_ignore_ascii_case(b"requirepass-file") && !value.is_empty()
+        });
+        if self.has_peers() && (is_changed || is_named) {
+            self.users.set_cluster_password(requirepass(&config));
+        } else if is_changed {
+            self.users.set_requirepass(requirepass(&config));
+        }
     }
 
     /// Returns a receiver that is notified of each change of users.
@@ -386,8 +439,8 @@ impl Accounts {
         declared
             .iter()
             .for_each(|(name, user)| self.users.put(name, user));
-        for (name, _) in &self.users.all() {
-            if !declared.contains_key(name) {
+        for (name, user) in &self.users.all() {
+            if !declared.contains_key(name) && !self.only_holds_cluster_password(name, user) {
                 self.users.remove(name);
             }
         }
@@ -409,9 +462,15 @@ impl Accounts {
     /// `CONFIG REWRITE`, which writes the users too unless they have a file of their own.
     pub(super) fn rewrite_with_users(&self) -> Result<(), String> {
         let has_file = self.settings.config().acl_file.is_some();
+        let as_configured =
+            User::unrestricted().with_password(requirepass(&self.settings.config()));
         let users = self
             .users_to_write()
             .filter(|(name, _)| !has_file && self.users.has_record(name))
+            // A line for `default` would override later edits of `requirepass`.
+            .filter(|(name, user)| {
+                !(self.only_holds_cluster_password(name, user) && *user == as_configured)
+            })
             .collect();
         self.settings.rewrite(&users)?;
         if !has_file {

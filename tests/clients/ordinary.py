@@ -153,8 +153,8 @@ def health_of_a_full_disk():
 
     with node() as port:
         ask(port, "CONFIG SET disk-free-min 900000gb")
-        eventually(lambda: ask(port, "SET k v").startswith(b"-") and status("/ready") == 503)
-        equal(status("/health"), 200)
+        eventually(lambda: ask(port, "SET k v").startswith(b"-"))
+        equal([status("/health"), status("/ready")], [200, 200])
         eventually(lambda: "'disk-free-min' is" in read("output"))
 
 

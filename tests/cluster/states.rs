@@ -20,6 +20,9 @@ const SMALL: [&str; 2] = ["--partitions", "8"];
 const ONE_MAY_FAIL: &str = "all keys can be read and written, 1 node may fail";
 const NONE_MAY_FAIL: &str = "all keys can be read and written, no node may fail";
 const DOWN: &str = "NO keys can be read or written";
+const READ_ONLY: &str = "all keys can be read, NO keys can be written";
+const DISK_FULL: &str = "RedynamoDiskNearlyFull";
+const AT_MAX_DATA: &str = "RedynamoDataLimitReached";
 
 fn cluster(count: usize, words: &[&str]) -> Cluster {
     let cluster = Cluster::of(count, &[&SMALL[..], words].concat());
@@ -88,7 +91,11 @@ fn untruth(node: &Node, verdict: &str, findings: &[&str]) -> Option<String> {
         PARTITIONS => "all",
         _ => "some",
     };
-    let serves = 2 * written.min(read) >= PARTITIONS;
+    // Clients must get through to a cluster that is full.
+    let is_full = findings
+        .iter()
+        .any(|it| [DISK_FULL, AT_MAX_DATA].contains(it));
+    let serves = 2 * if is_full { read } else { written.min(read) } >= PARTITIONS;
     let is_right = info.contains(&format!(
         "keys_readable:{}\r\nkeys_writable:{}",
         share(read),
@@ -168,25 +175,133 @@ fn health_reports_show_full_disks_and_refused_writes() {
     const FULL: &str = "CONFIG SET disk-free-min 900000gb";
     let nodes = &cluster(3, &[]).nodes;
     ok(&nodes[0], FULL);
-    check(
-        nodes,
-        NONE_MAY_FAIL,
-        &["RedynamoStoreFailed", "RedynamoDiskNearlyFull"],
-    );
+    check(nodes, NONE_MAY_FAIL, &["RedynamoStoreFailed", DISK_FULL]);
     let (may_go_on, said) = tool(&nodes[2], &["wait", "0"]);
     assert!(
         !may_go_on && said.contains("node-1 takes no writes"),
         "{said}"
     );
     ok(&nodes[1], FULL);
-    eventually("the third node knows", || {
-        nodes[2].page("/ready").contains("node-2 takes no writes")
-    });
+    check(
+        &nodes[2..],
+        "NO keys can be",
+        &[DISK_FULL, "node-2 takes no writes"],
+    );
     assert_eq!(successes(&nodes[2], "SET KEY v"), 0);
 
     let single = &cluster(1, &[]).nodes;
     ok(&single[0], FULL);
-    check(single, "all keys can be read, NO keys can be written", &[]);
+    check(single, READ_ONLY, &[DISK_FULL]);
+}
+
+#[test]
+fn with_all_disks_full_nodes_stay_ready_for_reads_and_deletions() {
+    let nodes = &cluster(3, &[]).nodes;
+    check(nodes, ONE_MAY_FAIL, &[]);
+    let reserve = |bytes: u64| {
+        nodes
+            .iter()
+            .for_each(|it| ok(it, &format!("CONFIG SET disk-free-min {bytes}")))
+    };
+    let free = nodes[0].figure("redynamo_disk_free_bytes");
+    reserve(free / 2 * 3);
+    check(nodes, READ_ONLY, &[DISK_FULL]);
+    for node in nodes {
+        assert_eq!(successes(node, "DEL KEY"), PARTITIONS);
+        assert!(!tool(node, &["wait", "0"]).0);
+    }
+    reserve(free * 10);
+    nodes
+        .iter()
+        .for_each(|it| it.wait_until_it_says("No writes are accepted"));
+    check(nodes, READ_ONLY, &[DISK_FULL]);
+}
+
+#[test]
+fn health_reports_show_that_max_data_is_reached_until_keys_are_deleted() {
+    let nodes = &cluster(3, &["--max-data", "1mb"]).nodes;
+    let flags = || {
+        nodes
+            .iter()
+            .map(|it| it.figure("redynamo_data_limit_reached"))
+            .sum::<u64>()
+    };
+    ok(&nodes[1], &format!("SET large {}", "v".repeat(2 << 20)));
+    check(nodes, READ_ONLY, &[AT_MAX_DATA]);
+    assert_eq!(flags(), 3);
+    assert!(
+        !tool(&nodes[0], &["doctor"])
+            .1
+            .contains("RedynamoQuorumAtRisk")
+    );
+    assert_eq!(nodes[2].wire().say("DEL large"), Value::Int(1));
+    check(nodes, ONE_MAY_FAIL, &[]);
+    eventually("the metric falls", || flags() == 0);
+}
+
+#[test]
+fn doctor_names_the_settings_that_differ_between_the_files_of_nodes() {
+    let nodes = &mut cluster(2, &[]).nodes;
+    let words = "--requirepass hush --appendfsync always --peer-timeout-ms 1234";
+    nodes[1].terminate();
+    nodes[1].words.extend(words.split(' ').map(str::to_owned));
+    nodes[1].start();
+    eventually("all three are named", || {
+        let said = tool(&nodes[0], &["doctor", "-a", "hush"]).1;
+        let findings = [
+            "'requirepass' differs: \"\" at node-1",
+            "'appendfsync' differs",
+            "'peer-timeout-ms' differs",
+        ];
+        findings.iter().all(|it| said.contains(it))
+    });
+}
+
+#[test]
+fn each_plan_says_how_many_failures_the_cluster_then_tolerates() {
+    let zoned = |node: &mut Node| node.words.extend(["--zone".into(), node.name.clone()]);
+    let nodes = &Cluster::placed(3, &SMALL, zoned).nodes;
+    check(&nodes[..1], ONE_MAY_FAIL, &[]);
+    for (change, then, warns) in [
+        (
+            "weight node-1 2",
+            "3 copies of each key, 1 node or a whole zone may fail",
+            false,
+        ),
+        (
+            "zone node-1 node-2",
+            "3 copies of each key, 1 node may fail",
+            true,
+        ),
+        (
+            "replicas 1 db 5",
+            "1 copy of each key, no node may fail",
+            true,
+        ),
+        (
+            "leave node-3",
+            "2 copies of each key, no node may fail",
+            true,
+        ),
+        (
+            "drain node-3 --yes",
+            "2 copies of each key, no node may fail",
+            true,
+        ),
+    ] {
+        let said = tool(&nodes[0], &Vec::from_iter(change.split(' '))).1;
+        assert!(
+            said.lines()
+                .any(|it| it.starts_with("tolerance-then") && it.ends_with(then)),
+            "{said}"
+        );
+        assert_eq!(
+            said.contains("Warning: the cluster will tolerate fewer"),
+            warns,
+            "{said}"
+        );
+    }
+    check(&nodes[..1], NONE_MAY_FAIL, &[]);
 }
 
 #[test]
@@ -352,7 +467,6 @@ mod long {
     #[test]
     #[ignore = "long: four clusters"]
     fn reported_fault_tolerance_is_correct_for_each_quorum_setting() {
-        let read_only = "all keys can be read, NO keys can be written";
         for (words, verdicts) in [
             (
                 "--read-quorum 1 --write-quorum 1",
@@ -360,13 +474,13 @@ mod long {
             ),
             (
                 "--read-quorum 1 --write-quorum 2",
-                [ONE_MAY_FAIL, NONE_MAY_FAIL, read_only],
+                [ONE_MAY_FAIL, NONE_MAY_FAIL, READ_ONLY],
             ),
             (
                 "--read-quorum 1 --write-quorum 3",
-                [NONE_MAY_FAIL, read_only, DOWN],
+                [NONE_MAY_FAIL, READ_ONLY, DOWN],
             ),
-            ("--write-zones 2", [NONE_MAY_FAIL, read_only, DOWN]),
+            ("--write-zones 2", [NONE_MAY_FAIL, READ_ONLY, DOWN]),
         ] {
             let nodes = &mut cluster(3, &words.split(' ').collect::<Vec<_>>()).nodes;
             order(&nodes[0], "zone node-3 b --yes");

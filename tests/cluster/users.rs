@@ -331,12 +331,53 @@ fn removing_and_restoring_requirepass_does_not_revert_an_acl_password_change() {
 }
 
 #[test]
-fn requirepass_is_per_node_and_survives_acl_changes_on_other_nodes() {
-    let cluster = Cluster::of(2, &[]);
-    ok(
-        &mut cluster.nodes[1].wire(),
-        &["CONFIG SET requirepass hush"],
+fn config_set_requirepass_holds_on_all_nodes_whichever_gets_it() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let nodes = &mut Cluster::of(3, &["--aclfile", file.path().to_str().unwrap()]).nodes;
+    let mut wires = [nodes[0].wire(), nodes[1].wire()];
+    let has_only = |node: &Node, password: &str| {
+        ["a", "b", "***"]
+            .iter()
+            .all(|it| login(node, it).is_some() == (*it == password))
+            && node.wire().say("PING").is_error()
+    };
+    ok(&mut wires[0], &["CONFIG SET requirepass a"]);
+    assert_eq!(
+        wires[1].say("CONFIG GET requirepass").items()[1].text(),
+        "***"
     );
+    for (at, given, password) in [(1, "***", "a"), (1, "b", "b"), (0, "a", "a")] {
+        ok(
+            &mut wires[at],
+            &[&format!("CONFIG SET requirepass {given}")],
+        );
+        assert!(nodes.iter().all(|it| has_only(it, password)), "{given}");
+    }
+    ok(&mut wires[1], &["ACL LOAD"]);
+    assert!(nodes.iter().all(|it| has_only(it, "a")));
+    nodes[2].kill();
+    ok(&mut wires[0], &["CONFIG SET requirepass b"]);
+    nodes[2].serve();
+    eventually("the node that was down has it", || has_only(&nodes[2], "b"));
+    login(&nodes[2], "b")
+        .unwrap()
+        .call(&["CONFIG", "SET", "requirepass", ""]);
+    eventually("all are open", || {
+        nodes.iter().all(|it| !it.wire().say("PING").is_error())
+    });
+}
+
+#[test]
+fn requirepass_from_a_file_is_per_node_and_survives_acl_changes_on_other_nodes() {
+    let mut cluster = Cluster::of(2, &[]);
+    cluster.nodes[1].terminate();
+    cluster.nodes[1]
+        .words
+        .extend(["--requirepass".into(), "hush".into()]);
+    cluster.nodes[1].serve();
+    eventually("it is back", || {
+        !cluster.nodes[0].wire().say("SET k v").is_error()
+    });
     ok(
         &mut cluster.nodes[0].wire(),
         &["SET k v", "ACL SETUSER default -flushall"],

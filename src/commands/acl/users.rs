@@ -145,6 +145,22 @@ impl Users {
         }
     }
 
+    /// Replaces the passwords in the replicated record of `default`. This node keeps no password of its own, since that would
+    /// come back into force when another node removes this one.
+    pub(crate) fn set_cluster_password(&self, password: Option<PasswordHash>) {
+        let mut table = self.table.lock();
+        table.requirepass = None;
+        table.resolve(DEFAULT);
+        let user = table
+            .accounts
+            .get(DEFAULT)
+            .map(|(user, _)| User::clone(user));
+        match user.filter(|it| password.is_some() || !it.has_no_password()) {
+            Some(user) => self.write(&mut table, DEFAULT, Some(&user.with_password(password))),
+            None => self.touch(),
+        }
+    }
+
     fn write(&self, table: &mut Table, name: &[u8], user: Option<&User>) {
         table.change(name, |record| record.write(self.actor, user));
         table.unsent.insert(Bytes::copy_from_slice(name));

@@ -11,6 +11,7 @@ use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
 use crate::commands::core::session::Quorum;
 use crate::replication::shared::quorum::RequiredQuorum;
 use crate::replication::step::entry::lacks_quorum_overlap;
+use crate::ring::Layout;
 
 /// Whether a region's reads or writes are refused, need stand-ins, or are served by its owners. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +19,25 @@ enum ServiceLevel {
     Refused,
     ByStandIns,
     ByOwners { may_fail: usize },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+    /// A write as it would fare if no disk were full.
+    WriteGivenSpace,
+}
+
+/// What a layout withstands while all its members are well.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FaultTolerance {
+    /// The fewest copies that any key has.
+    pub(crate) copies: usize,
+    /// How many nodes may fail, whichever they are.
+    pub(crate) nodes: usize,
+    /// Whether all nodes of any one zone may fail.
+    pub(crate) survives_zone: bool,
 }
 
 /// How much of the keyspace is available.
@@ -59,7 +79,8 @@ impl KeyspaceCoverage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Availability {
     /// Whether at least half the partitions of database 0 can be read and written. If all were required, a load balancer would
-    /// take every node out of service when only some keys are unavailable.
+    /// take every node out of service when only some keys are unavailable. Full disks do not count against it,
+    /// since clients must get through to read and to delete.
     pub(crate) serves: bool,
     pub(crate) readable: KeyspaceCoverage,
     pub(crate) writable: KeyspaceCoverage,
@@ -80,14 +101,15 @@ impl Router {
             for partition in view.ring.partitions().iter() {
                 let region = Region { db, partition };
                 let coordinator = view.coordinator(partition);
-                let [read, write] = [true, false].map(|is_read| {
-                    if coordinator.is_some_and(|node| failed.contains_key(&node)) {
-                        ServiceLevel::Refused
-                    } else {
-                        self.service_level(&view, own_health, region, is_read)
-                    }
-                });
-                served += usize::from(db == Db(0) && read.min(write) > ServiceLevel::Refused);
+                let [read, write, given_space] =
+                    [Access::Read, Access::Write, Access::WriteGivenSpace].map(|access| {
+                        if coordinator.is_some_and(|node| failed.contains_key(&node)) {
+                            ServiceLevel::Refused
+                        } else {
+                            self.service_level(&view, own_health, region, access)
+                        }
+                    });
+                served += usize::from(db == Db(0) && read.min(given_space) > ServiceLevel::Refused);
                 reads.push(read);
                 writes.push(write);
             }
@@ -105,7 +127,7 @@ impl Router {
         }
     }
 
-    /// Returns the coordinators whose probe failed although the view shows a write quorum for all their keys, with the errors.
+    /// Returns the coordinators whose probe failed although the view shows a read quorum for all their keys, with the errors.
     pub(crate) fn probe_errors_despite_quorum(
         &self,
         own_health: Health,
@@ -117,12 +139,48 @@ impl Router {
                 partition,
             };
             if !failed.is_empty()
-                && self.service_level(&view, own_health, region, false) == ServiceLevel::Refused
+                && self.service_level(&view, own_health, region, Access::Read)
+                    == ServiceLevel::Refused
             {
                 failed.retain(|node, _| view.coordinator(partition) != Some(*node));
             }
         }
         failed
+    }
+
+    /// Returns whether the view shows enough nodes with enough space for a write to `region`.
+    pub(super) fn has_write_quorum(&self, own_health: Health, region: Region) -> bool {
+        self.service_level(&self.view.load(), own_health, region, Access::Write)
+            != ServiceLevel::Refused
+    }
+
+    /// Returns the failures that `layout` withstands under the configured quorums, without stand-ins.
+    pub(crate) fn fault_tolerance_of(&self, layout: &Layout) -> FaultTolerance {
+        let mut least = FaultTolerance {
+            copies: usize::MAX,
+            nodes: usize::MAX,
+            survives_zone: true,
+        };
+        for db in self.client_dbs() {
+            let zones_of = |partition| {
+                let owners = layout.owners_of(Region { db, partition }).iter();
+                Vec::from_iter(owners.filter_map(|it| Some(layout.member(*it)?.zone.as_str())))
+            };
+            for zones in BTreeSet::from_iter(layout.partitions().iter().map(zones_of)) {
+                let read = self.quorums.for_read(db, Quorum::PLAIN, zones.len());
+                let mut write = self.quorums.default_write_quorum(db, zones.len());
+                let distinct = BTreeSet::from_iter(&zones).len();
+                write.zones = write.zones.min(u8::try_from(distinct).unwrap_or(u8::MAX));
+                write.replicas = write.replicas.max(read.replicas);
+                let without = |lost: Option<&str>| {
+                    tolerable_failures(zones.iter().copied().filter(|it| Some(*it) != lost), write)
+                };
+                least.copies = least.copies.min(zones.len());
+                least.nodes = least.nodes.min(without(None).unwrap_or(0));
+                least.survives_zone &= zones.iter().all(|lost| without(Some(lost)).is_some());
+            }
+        }
+        least
     }
 
     /// Returns the databases whose reads can miss acknowledged writes, because R or W is too low for their number of owners.
@@ -154,8 +212,9 @@ impl Router {
         view: &ClusterView,
         own_health: Health,
         region: Region,
-        is_read: bool,
+        access: Access,
     ) -> ServiceLevel {
+        let is_read = access == Access::Read;
         let Some(coordinator) = view.coordinator(region.partition) else {
             return ServiceLevel::Refused;
         };
@@ -172,15 +231,19 @@ impl Router {
             _ => Health::default(),
         };
         let votes = |node: NodeId| health(node).votes;
-        let stores = |node: NodeId| votes(node) && health(node).room != FreeSpaceLevel::Full;
-        let has_space = |node: NodeId| health(node).room == FreeSpaceLevel::Enough;
+        // Space would not cure a store that has failed.
+        let is_given_space =
+            |node| access == Access::WriteGivenSpace && (node != view.me || own_health.votes);
+        let has_space = |node| is_given_space(node) || health(node).room == FreeSpaceLevel::Enough;
+        let stores =
+            |node| votes(node) && (has_space(node) || health(node).room == FreeSpaceLevel::Short);
         let is_fenced = !view.is_sole_member_and_owner()
             && !lacks_quorum_overlap(self, view, region, Quorum::PLAIN, is_read);
         // While a majority of the owners is reachable, steps do not use stand-ins. They therefore fail if too many of those
-        // owners have full disks.
+        // owners have full disks. Reads then go on until the coordinator changes, which only a probe can show.
         let is_stuck =
             is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
-        if is_stuck || !is_read && !has_space(coordinator) {
+        if !is_read && (is_stuck || !has_space(coordinator)) {
             return ServiceLevel::Refused;
         }
         let helps = |node: &NodeId| stores(*node) || is_read && votes(*node);
@@ -202,7 +265,9 @@ impl Router {
                 of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
             }
             let up = || owners.iter().copied().filter(helps);
-            if let Some(mut may_fail) = tolerable_failures(view, up(), of_owners) {
+            if let Some(mut may_fail) =
+                tolerable_failures(up().map(|it| view.zone_of(it)), of_owners)
+            {
                 if !is_read {
                     may_fail =
                         may_fail.min(up().filter(|it| has_space(*it)).count().saturating_sub(1));
@@ -214,7 +279,7 @@ impl Router {
             let anyone: BTreeSet<NodeId> = nodes.copied().filter(helps).collect();
             if !need.strict
                 && view.has_stand_ins(region)
-                && tolerable_failures(view, anyone.into_iter(), need).is_some()
+                && tolerable_failures(anyone.into_iter().map(|it| view.zone_of(it)), need).is_some()
             {
                 ServiceLevel::ByStandIns
             } else {
@@ -231,17 +296,16 @@ impl Router {
     }
 }
 
-/// Returns how many of `nodes` may fail, in the worst case, while the rest form the quorum; `None` if they form none.
-fn tolerable_failures(
-    view: &ClusterView,
-    nodes: impl Iterator<Item = NodeId>,
+/// Returns how many nodes may fail, in the worst case, while the rest form the quorum; `None` if they form none.
+fn tolerable_failures<'a>(
+    zone_of_each_node: impl Iterator<Item = &'a str>,
     need: RequiredQuorum,
 ) -> Option<usize> {
     if need.zones <= 1 {
-        return nodes.count().checked_sub(need.replicas);
+        return zone_of_each_node.count().checked_sub(need.replicas);
     }
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-    nodes.for_each(|node| *zones.entry(view.zone_of(node)).or_default() += 1);
+    zone_of_each_node.for_each(|zone| *zones.entry(zone).or_default() += 1);
     let mut sizes: Vec<usize> = zones.into_values().collect();
     sizes.sort_unstable();
     let spare_zones = sizes.len().checked_sub(need.zones.into())?;

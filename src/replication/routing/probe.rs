@@ -1,9 +1,9 @@
 //! Probes: commands that test whether the coordinators really serve this node's clients, for `/ready`, `status` and `wait`.
 //!
-//! A probe is a transaction that only watches a key. It is routed, locked and confirmed like any write, and changes nothing. Probes
-//! are sent only when someone asks.
+//! A probe is a transaction that only watches a key. It is routed, locked and confirmed like any write, and changes nothing. Where
+//! writes are known to fail, as on full disks, it is a read instead. Probes are sent only when someone asks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,12 +12,15 @@ use tokio::sync::Notify;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::Router;
-use crate::base::id::{Db, NodeId};
+use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::{PROBE, PROBE_KEPT, PROBE_PAUSE};
+use crate::cluster::Health;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
+use crate::commands::find;
 use crate::commands::transactions::WatchedKey;
 use crate::replication::shared::transaction;
+use crate::replication::{Task, arguments};
 use crate::resp::Reply;
 
 /// How many random keys are tried per partition, to find one for each coordinator.
@@ -40,9 +43,22 @@ struct Probe {
 
 impl Router {
     /// Sends a probe to each coordinator that has not had one just now, and waits up to `max_wait` for all of them.
-    pub(crate) async fn probe_coordinators(self: &Arc<Self>, max_wait: Duration) {
+    pub(crate) async fn probe_coordinators(
+        self: &Arc<Self>,
+        own_health: Health,
+        max_wait: Duration,
+    ) {
+        let view = self.view.load_full();
+        let regions = view.ring.partitions().iter().map(|partition| Region {
+            db: Db(0),
+            partition,
+        });
+        let unwritable = regions.filter(|it| !self.has_write_quorum(own_health, *it));
+        let only_read =
+            BTreeSet::from_iter(unwritable.filter_map(|it| view.coordinator(it.partition)));
+        drop(view);
         for (node, key) in self.probe_key_per_node() {
-            self.start_probe(node, key);
+            self.start_probe(node, probe_task(key, only_read.contains(&node)));
         }
         let latest = &self.probes.latest;
         let all_ended = async {
@@ -98,7 +114,7 @@ impl Router {
         keys
     }
 
-    fn start_probe(self: &Arc<Self>, node: NodeId, key: Bytes) {
+    fn start_probe(self: &Arc<Self>, node: NodeId, task: Task) {
         let mut latest = self.probes.latest.lock();
         let probe = latest.entry(node).or_default();
         let since_last = probe.last.as_ref().map(|(at, _)| at.elapsed());
@@ -109,14 +125,6 @@ impl Router {
         probe.began = Some(Instant::now());
         let this = self.clone();
         self.env.spawn(Box::pin(async move {
-            let watched = WatchedKey {
-                db: Db(0),
-                key,
-                seen: Bytes::new(),
-                in_use: Arc::default(),
-            };
-            let task =
-                transaction::build_exec_task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty());
             let finished = this.await_finished(this.start(task)).await;
             let error = match (finished.outcome, finished.reply) {
                 // Neither a running script nor a shortage of memory is a reason to send clients elsewhere.
@@ -130,4 +138,22 @@ impl Router {
             this.probes.ended.notify_waiters();
         }));
     }
+}
+
+fn probe_task(key: Bytes, only_reads: bool) -> Task {
+    if only_reads && let Some(get) = find(b"GET") {
+        return Task::new(
+            get,
+            arguments([Bytes::from_static(b"GET"), key]),
+            Db(0),
+            Quorum::PLAIN,
+        );
+    }
+    let watched = WatchedKey {
+        db: Db(0),
+        key,
+        seen: Bytes::new(),
+        in_use: Arc::default(),
+    };
+    transaction::build_exec_task(Db(0), Quorum::PLAIN, &[watched], std::iter::empty())
 }

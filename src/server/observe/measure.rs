@@ -118,6 +118,8 @@ fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {
     page.set(&m::DISK_SIZE_BYTES, size);
     page.set(&m::DISK_LEAST_BYTES, least);
     let fill = node.evictor.data_usage_report();
+    let is_reached = node.coordinator.write_credit().is_data_limit_reached();
+    page.set(&m::DATA_LIMIT_REACHED, u64::from(is_reached));
     page.set(&m::DATA_BYTES, fill.data);
     page.set(&m::DATA_LIMIT_BYTES, fill.eviction_threshold().unwrap_or(0));
 }

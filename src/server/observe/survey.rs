@@ -187,7 +187,7 @@ impl Own {
 /// Reports this node's `INFO`, settings and member list to a peer. Only the settings that `doctor` compares are included.
 impl StatusSource for Server {
     fn build_status_report(&self) -> Reply {
-        let compared = doctor::ALIKE.map(Bytes::from);
+        let compared = Vec::from_iter(doctor::compared_settings().map(Bytes::from));
         let settings = self
             .config_get(&compared)
             .into_iter()

@@ -97,6 +97,15 @@ groups:
           description: The forecast is based on disk usage growth in the last hour.
           runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
 
+      - alert: RedynamoDataLimitReached
+        expr: max_over_time(redynamo_data_limit_reached{job="redynamo"}[1m]) == 1
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses new data, because max-data is reached"
+          description: Commands that add data get OOM. Reads and deletions still work.
+          runbook_url: http://localhost:9090/user/RedynamoDataLimitReached.md
+
       - alert: RedynamoNodeSick
         expr: >-
           redynamo_sick{job="redynamo", reason!="wrong-clock"} * on (job, instance) group_left (node) redynamo_node_info{job="redynamo"} == 1

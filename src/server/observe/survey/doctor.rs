@@ -5,23 +5,37 @@ use std::fmt;
 
 use super::verdict::served_keys;
 use super::{NoReport, Own, Survey, SurveyedNode};
+use crate::config::table::{self, SettingScope};
 use crate::replication::routing::availability::KeyspaceCoverage;
 use crate::storage::DAMAGE_HELP;
 
-/// Settings that have to be the same on every node.
-pub(super) const ALIKE: [&str; 11] = [
+/// Settings that each node has for itself, but on which all should agree. Of a secret, nodes show only whether it is set.
+const ALIKE: [&str; 18] = [
     "databases",
-    "read-quorum",
-    "write-quorum",
-    "write-zones",
-    "database-quorum",
-    "strict-databases",
+    "spread-coordinators",
+    "peer-timeout-ms",
+    "failure-timeout-ms",
     "max-clock-skew-ms",
-    "notify-keyspace-events",
+    "redis-version",
+    "protected-mode",
+    "requirepass",
+    "sentinel-requirepass",
+    "enable-debug-command",
     "tls-cluster",
+    "tls-auth-clients",
+    "tls-auth-clients-user",
+    "cluster-port-tls",
+    "sentinel-port-tls",
     "backup-location",
-    "backup-schedule",
+    "backup-s3-endpoint",
+    "backup-s3-region",
 ];
+
+/// Returns the names of all settings that should agree. Cluster-wide ones differ if they come from files that do.
+pub(super) fn compared_settings() -> impl Iterator<Item = &'static str> {
+    let shared = table::all().filter(|it| it.scope == SettingScope::Cluster);
+    ALIKE.into_iter().chain(shared.map(|it| it.name))
+}
 
 /// The file descriptors needed for the store and peer links, in addition to those of clients.
 const OWN_FILES: f64 = 512.0;
@@ -71,7 +85,7 @@ impl fmt::Display for Finding {
 type Check = fn(&Survey) -> Vec<Finding>;
 
 /// Every check, with the message to show when it passes.
-const CHECKS: [(Check, &str); 17] = [
+const CHECKS: [(Check, &str); 18] = [
     (answers, "all nodes answer"),
     (quorums, "all keys have their quorums"),
     (reachability, "all nodes reach each other"),
@@ -80,6 +94,7 @@ const CHECKS: [(Check, &str); 17] = [
     (copies, "there are enough nodes and zones for all copies"),
     (clocks, "the clocks agree"),
     (disks, "all nodes have enough free disk space"),
+    (data_limit, "no data is refused for reaching max-data"),
     (damage, "no stored data is known to be damaged"),
     (backups, "no backup has failed or is overdue"),
     (strain, "no node shows signs of overload"),
@@ -195,7 +210,8 @@ fn answers(survey: &Survey) -> Vec<Finding> {
 fn quorums(survey: &Survey) -> Vec<Finding> {
     let mut found = check_each(survey, |name, own| {
         let available = own.availability()?;
-        if available.readable.min(available.writable) == KeyspaceCoverage::All
+        if available.readable == KeyspaceCoverage::All
+            && (available.writable == KeyspaceCoverage::All || own.is("data_limit_reached"))
             && !available.needs_stand_ins
         {
             return None;
@@ -442,6 +458,15 @@ fn disks(survey: &Survey) -> Vec<Finding> {
     })
 }
 
+fn data_limit(survey: &Survey) -> Vec<Finding> {
+    let is_reached = survey
+        .answered()
+        .any(|(_, own)| own.is("data_limit_reached"));
+    let what = "max-data is reached and no key can be evicted, so commands that add data get OOM";
+    let advice = "delete keys, raise max-data, or set a maxmemory-policy: redynamo help RedynamoDataLimitReached";
+    Vec::from_iter(is_reached.then(|| bad(what.to_owned(), advice)))
+}
+
 fn limits(survey: &Survey) -> Vec<Finding> {
     let advice = "raise the limit (ulimit -n, LimitNOFILE= in a unit), or lower 'maxclients'";
     check_each(survey, |name, own| {
@@ -461,9 +486,15 @@ fn settings(survey: &Survey) -> Vec<Finding> {
     if !hidden.is_empty() {
         return hidden;
     }
-    let differing = ALIKE.iter().filter_map(|name| {
+    // A node of an earlier release lacks some.
+    let is_known = |name: &&str| {
+        survey
+            .answered()
+            .all(|(_, own)| own.settings.contains_key(*name))
+    };
+    let differing = compared_settings().filter(is_known).filter_map(|name| {
         let values = by_value(survey, |own| {
-            own.settings.get(*name).cloned().unwrap_or_default()
+            own.settings.get(name).cloned().unwrap_or_default()
         });
         Some(format!("'{name}' differs: {}", different(&values)?))
     });

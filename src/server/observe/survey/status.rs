@@ -59,7 +59,7 @@ fn state(own: &Own) -> &'static str {
 }
 
 /// Returns the state that a member reports, or else the queried node's view of it.
-fn state_of(node: &SurveyedNode) -> &str {
+pub(super) fn state_of(node: &SurveyedNode) -> &str {
     match &node.own {
         Ok(own) => state(own),
         Err(NoReport::Starting(_)) => "starting",
@@ -90,10 +90,7 @@ pub(crate) fn contents(survey: &Survey) -> String {
     };
     let keys = first.map_or(0, keys);
     let replicas = own("replicas").parse::<usize>().unwrap_or(0);
-    let copies = match replicas.min(survey.owners().count()) {
-        1 => "1 copy".to_owned(),
-        count => format!("{count} copies"),
-    };
+    let copies = count_of_copies(replicas.min(survey.owners().count()));
     format!(
         "layout {}, {} partitions, {copies} of each{apart}, {keys} keys, {} with siblings",
         own("layout_version"),
@@ -200,6 +197,21 @@ pub fn table(rows: &[Vec<String>]) -> String {
         out.push('\n');
     }
     out
+}
+
+pub(crate) fn count_of_nodes(count: usize) -> String {
+    match count {
+        0 => "no node".to_owned(),
+        1 => "1 node".to_owned(),
+        _ => format!("{count} nodes"),
+    }
+}
+
+pub(crate) fn count_of_copies(count: usize) -> String {
+    match count {
+        1 => "1 copy".to_owned(),
+        _ => format!("{count} copies"),
+    }
 }
 
 /// Formats a fraction as a percentage.

@@ -1,5 +1,6 @@
 //! The first line of `status` and `doctor`: whether keys can be read and written, and how many more nodes may fail.
 
+use super::status::count_of_nodes;
 use super::{Own, Survey};
 use crate::replication::routing::availability::{Availability, KeyspaceCoverage};
 
@@ -73,13 +74,5 @@ pub(super) fn served_keys(available: Availability) -> String {
             keys(read),
             keys(written)
         ),
-    }
-}
-
-fn count_of_nodes(count: usize) -> String {
-    match count {
-        0 => "no node".to_owned(),
-        1 => "1 node".to_owned(),
-        _ => format!("{count} nodes"),
     }
 }
