@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
 use crate::base::id::{NodeId, Partition};
+use crate::cluster::{FreeSpaceLevel, Health};
 use crate::replication::shared::throttle::WorkPriority;
 
 /// How many times per anti-entropy period the scheduler checks for comparisons that are due.
@@ -127,10 +128,12 @@ impl SyncSchedule {
     /// Returns the peers whose comparison can wait. A node that catches up compares all its partitions anyway. Further syncs
     /// from or to it would move the same rows again, at the cost of its catch-up.
     fn update_postponed_peers(&self) -> BTreeSet<NodeId> {
-        let (view, is_ready) = (self.core.view(), self.core.is_ready());
+        // A node with a full disk is not ready either, but does not catch up.
+        let catches_up = |it: Health| !it.ready && it.room == FreeSpaceLevel::Enough;
+        let (view, own) = (self.core.view(), self.core.health());
         let mut state = self.state.lock();
         let nodes = view.nodes.iter();
-        let waiting = nodes.filter(|(_, it)| it.live && !(is_ready && it.health.ready));
+        let waiting = nodes.filter(|(_, it)| it.live && (catches_up(own) || catches_up(it.health)));
         let since = |peer| {
             state
                 .postponed
@@ -197,7 +200,12 @@ impl SyncSchedule {
         let view = self.core.view();
         let oldest =
             |pairs: &mut dyn Iterator<Item = &SyncAge>| pairs.max_by_key(|pair| pair.age).copied();
-        let overdue = || pairs.iter().filter(|pair| pair.age > period * 2);
+        let postponed = self.update_postponed_peers();
+        let overdue = || {
+            pairs
+                .iter()
+                .filter(|pair| pair.age > period * 2 && !postponed.contains(&pair.peer))
+        };
         let state = self.state.lock();
         SyncStatus {
             period,
