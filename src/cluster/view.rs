@@ -37,6 +37,11 @@ impl MemberStatus {
         (self.live && self.health.ready || self.via.is_some())
             && !matches!(sickness, Some(CutOff | StalledDisk | WrongClock))
     }
+
+    /// Of all unfit coordinators this is the worst: the others only delay commands, and it would delete keys.
+    fn has_wrong_clock(&self) -> bool {
+        self.demotion.and_then(Demotion::active_demotion_reason) == Some(DemotionReason::WrongClock)
+    }
 }
 
 /// One of the N replica positions in a quorum, filled by an owner or a stand-in.
@@ -225,6 +230,11 @@ impl ClusterView {
             );
             // An owner that has not caught up coordinates only if no owner is fit. See rule 25 (leadership).
             first(owners, MemberStatus::can_coordinate)
+                .or_else(|| {
+                    first(owners, |it| {
+                        it.live && it.health.votes && !it.has_wrong_clock()
+                    })
+                })
                 .or_else(|| first(owners, votes))
                 .or_else(|| first(ring.stand_ins(partition), votes))
                 .or_else(|| first(owners, |it| it.live))
@@ -612,6 +622,7 @@ fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::Demotions;
     use crate::cluster::member::MemberState;
     use crate::ring::partition::Partitions;
     use crate::ring::{LayoutMember, plan};
@@ -647,8 +658,7 @@ mod tests {
         )
     }
 
-    /// Returns for how many of 16 partitions the first node is the only replica.
-    fn sole(replicas: u8, nodes: &[(NodeId, MemberStatus)]) -> usize {
+    fn view_of(replicas: u8, nodes: &[(NodeId, MemberStatus)]) -> ClusterView {
         let members: Vec<_> = nodes
             .iter()
             .map(|(id, _)| LayoutMember {
@@ -666,7 +676,26 @@ mod tests {
             },
             None,
         );
-        let view = ClusterView::new(nodes[0].0, Arc::new(epoch), nodes.iter().cloned().collect());
+        ClusterView::new(nodes[0].0, Arc::new(epoch), nodes.iter().cloned().collect())
+    }
+
+    #[test]
+    fn an_owner_that_has_not_caught_up_coordinates_rather_than_one_with_a_wrong_clock() {
+        let (mut nodes, mut demotions) = (
+            [1, 2, 3].map(|id| standing(id, id < 3, true)),
+            Demotions::default(),
+        );
+        demotions.demote(&[NodeId(1)], DemotionReason::WrongClock, 0);
+        demotions.demote(&[NodeId(2)], DemotionReason::NotReady, 0);
+        nodes
+            .iter_mut()
+            .for_each(|(id, it)| it.demotion = demotions.get(*id));
+        assert_eq!(view_of(3, &nodes).coordinating_nodes(), [NodeId(2)].into());
+    }
+
+    /// Returns for how many of 16 partitions the first node is the only replica.
+    fn sole(replicas: u8, nodes: &[(NodeId, MemberStatus)]) -> usize {
+        let view = view_of(replicas, nodes);
         view.ring
             .partitions()
             .iter()
