@@ -26,7 +26,7 @@
 //! [`tls`] encrypts connections. [`rdb`] reads and writes Redis' snapshots. [`memory`] enforces `maxmemory`.
 //!
 //! [`config`] declares every setting and [`metrics`] every metric. [`cli`] parses the command line and runs a local cluster,
-//! [`log`] writes log lines in Redis' format, and [`base`] holds the shared basics.
+//! [`log`] writes log lines in Redis' format, `history` keeps notable events, and [`base`] holds the shared basics.
 
 // Lets test harnesses that are also compiled into `tests/` refer to this crate as `redynamo`.
 // A seed fixes a simulated run only if time, chance, tasks and sockets come through `Env`. The modules that are exempt below are
@@ -45,6 +45,8 @@ pub mod commands;
 pub mod config;
 pub mod coordinator;
 pub mod env;
+#[allow(clippy::disallowed_methods)]
+pub(crate) mod history;
 #[allow(clippy::disallowed_methods)]
 pub mod log;
 pub mod lua;

@@ -20,15 +20,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, Registry, fmt as lines, reload};
 
 use crate::config::{Config, LogFormat, LogLevel};
+use crate::history::HISTORY;
 use quota::Quota;
 
 /// Changes the level of a running log.
@@ -79,7 +81,9 @@ where
     let (filter, handle) = reload::Layer::new(targets(level));
     // Write errors are not reported, since standard error may be closed too.
     let layer = lines::layer()
-        .with_writer(Quota::new(output))
+        .with_writer(Quota::new(
+            (|| RecentLines).with_filter(is_free_of_data).and(output),
+        ))
         .with_ansi(false)
         .log_internal_errors(false);
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
@@ -120,6 +124,26 @@ impl MakeWriter<'_> for Output {
             // If the file cannot be opened, the line is lost, as in Redis.
             Some(Err(_)) => Box::new(io::sink()),
         }
+    }
+}
+
+/// Scripts can log anything, and imports and the lower levels may name keys.
+fn is_free_of_data(line: &Metadata<'_>) -> bool {
+    let module = line.target().split("::").nth(1);
+    *line.level() <= Level::INFO && !matches!(module, Some("lua" | "cli"))
+}
+
+/// Keeps lines for `redynamo report`, which cannot read the standard output of a node. Each line comes in one write.
+struct RecentLines;
+
+impl Write for RecentLines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        HISTORY.record_log_line(&String::from_utf8_lossy(line));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

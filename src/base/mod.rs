@@ -15,6 +15,7 @@ pub(crate) mod murmur;
 pub(crate) mod narrow_float;
 pub mod num;
 pub mod rng;
+pub(crate) mod runbooks;
 pub(crate) mod scan_order;
 pub(crate) mod scratch;
 pub mod sha1;

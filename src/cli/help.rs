@@ -1,5 +1,4 @@
-//! The parts of `--help` that clap does not generate, and `redynamo help`. The alert runbooks are embedded, so the installed
-//! program needs no other files.
+//! The parts of `--help` that clap does not generate, and `redynamo help`.
 
 mod completions;
 mod man_pages;
@@ -7,6 +6,7 @@ mod man_pages;
 use std::fmt::Write;
 
 use super::{Invocation, Refusal, command, shown};
+use crate::base::runbooks::RUNBOOKS;
 use crate::config::{example, nearest_of, table};
 
 pub(super) const USAGE: &str = "\
@@ -14,7 +14,7 @@ redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
        redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
        redynamo import redis://HOST:PORT | FILE [--port 6379]
        redynamo export FILE.rdb [--port 6379]
-       redynamo ping | wait | status | top | doctor | transfers [--port 6379]
+       redynamo ping | wait | status | top | doctor | events | report | transfers [--port 6379]
        redynamo layout | join | leave | drain | remove | replace | weight | zone | replicas | where | sync ... [--port 6379]";
 
 const EXAMPLES: &str =
@@ -63,39 +63,6 @@ const SHOWN: [&str; 15] = [
     "loglevel",
 ];
 
-macro_rules! pages {
-    ($($name:literal),* $(,)?) => {
-        /// The runbook of each alert.
-        const PAGES: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../docs/runbooks/", $name, ".md")))),*];
-    };
-}
-pages!(
-    "RedynamoBackupFailed",
-    "RedynamoBackupTooOld",
-    "RedynamoCertificateExpiring",
-    "RedynamoClockSkew",
-    "RedynamoCompactionBacklog",
-    "RedynamoDataDamaged",
-    "RedynamoDataLimitReached",
-    "RedynamoDiskNearlyFull",
-    "RedynamoFileDescriptors",
-    "RedynamoHintsPilingUp",
-    "RedynamoIndexMemory",
-    "RedynamoLayoutDisagreement",
-    "RedynamoNetworkCut",
-    "RedynamoNodeDown",
-    "RedynamoNodeSick",
-    "RedynamoNodeSilent",
-    "RedynamoQuorumAtRisk",
-    "RedynamoSlow",
-    "RedynamoStoreFailed",
-    "RedynamoSyncMissedRows",
-    "RedynamoSyncStalled",
-    "RedynamoSyncToDiskSlow",
-    "RedynamoTooManySiblings",
-    "RedynamoWritesFailing",
-);
-
 type Render = fn() -> String;
 
 /// Help topics generated from the tables of subcommands and settings.
@@ -117,7 +84,7 @@ It also prints files to install:
 /// Returns the topics that `redynamo help` accepts besides subcommand names.
 fn topics<'a>() -> impl Iterator<Item = &'a str> + Clone {
     let generated = GENERATED.into_iter().map(|(name, _)| -> &'a str { name });
-    generated.chain(PAGES.iter().map(|(name, _)| -> &'a str { name }))
+    generated.chain(RUNBOOKS.iter().map(|(name, _)| -> &'a str { name }))
 }
 
 /// The usage of a command, without clap's heading.
@@ -133,7 +100,9 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     let Some(word) = words.first() else {
         return Err(shown("--help"));
     };
-    let runbook = PAGES.iter().find(|page| page.0.eq_ignore_ascii_case(word));
+    let runbook = RUNBOOKS
+        .iter()
+        .find(|page| page.0.eq_ignore_ascii_case(word));
     if let Some((_, page)) = runbook {
         return Ok(Invocation::Explain((*page).to_owned()));
     }
@@ -199,7 +168,7 @@ mod tests {
             for named in named.iter().flat_map(|text| text.split(part).skip(1)) {
                 let name = named.split(is_part).next().unwrap();
                 assert!(
-                    PAGES
+                    RUNBOOKS
                         .iter()
                         .any(|(known, page)| *known == name && page.starts_with('#')),
                     "{name}"
@@ -207,7 +176,7 @@ mod tests {
                 count += 1;
             }
         }
-        assert!(count > PAGES.len());
+        assert!(count > RUNBOOKS.len());
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod mistakes;
 pub(crate) mod orders;
 pub mod output;
 pub mod ping;
+mod report;
 mod scrub;
 pub mod secrets;
 pub mod survey;

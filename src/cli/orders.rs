@@ -15,7 +15,7 @@ use super::completion::{until_compared, until_known_to_all};
 use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
 use super::survey::{Entrance, connect, named};
-use super::{backup, with_raw_words};
+use super::{backup, report, with_raw_words};
 use crate::base::timeouts::cli::JOIN_TIMEOUT;
 use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
@@ -77,6 +77,16 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
         "failover",
         "from NODE | to NODE | reset",
         "Move coordination away from a node or to it, for example before maintenance",
+    ),
+    (
+        "events",
+        "[COUNT]",
+        "Show the cluster's history: failovers, joins, changed settings and backups",
+    ),
+    (
+        "report",
+        "[FILE.tar.gz]",
+        "Write the status, settings, history, logs and metrics of all nodes for a bug report",
     ),
     ("transfers", "", "Show the progress of a layout change"),
     (
@@ -208,6 +218,14 @@ impl Order {
                     sleep(CHECK_INTERVAL).await;
                 }
             }
+            ["events", ..] if !self.json => {
+                print_line(report::events_text(&ask(client, &words)?).trim_end());
+                Ok(true)
+            }
+            ["report"] | ["report", _] => report::write(entrance, client, words.get(1).copied())
+                .await
+                .map(|()| true),
+            ["report", ..] => Err(io::Error::other("Usage: redynamo report [FILE.tar.gz]")),
             ["scrub"] => {
                 let (nodes, is_intact) = super::scrub::run(entrance, client).await?;
                 self.show(&nodes);
@@ -251,7 +269,7 @@ impl Order {
                 until_compared(client).await.map(|()| true)
             }
             [
-                "layout" | "transfers" | "where" | "sync" | "backup" | "failover",
+                "layout" | "transfers" | "where" | "sync" | "backup" | "failover" | "events",
                 ..,
             ] => {
                 self.show(&ask(client, &words)?);

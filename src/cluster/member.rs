@@ -35,7 +35,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | DEMOTIONS
     | LISTINGS
     | SCANS_OF_REGIONS
-    | INTERNAL_STEPS;
+    | INTERNAL_STEPS
+    | INSPECTIONS;
 
 /// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
 pub(crate) const BACKUP_CUT: u64 = 1 << 27;
@@ -69,6 +70,9 @@ pub const SCANS_OF_REGIONS: u64 = 1 << 35;
 
 /// Feature bit: the node fences the internal database, which holds scripts and functions, like any other.
 pub(crate) const INTERNAL_STEPS: u64 = 1 << 36;
+
+/// Feature bit: the node answers [`Inspect`](crate::peer::ServerRequest::Inspect).
+pub(crate) const INSPECTIONS: u64 = 1 << 37;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;

@@ -20,8 +20,8 @@ pub use detector::{Health, PeerLiveness};
 pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalError};
 pub use member::SPREADS_COORDINATORS;
 pub(crate) use member::{
-    BACKUP_CUT, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS, NUMBERED_MESSAGES,
-    SYNCED_STEPS, has_required_features,
+    BACKUP_CUT, INSPECTIONS, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS,
+    NUMBERED_MESSAGES, SYNCED_STEPS, has_required_features,
 };
 pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,

@@ -428,7 +428,7 @@ impl TestReplica {
             ClusterCall::Scripts(asked) => self.about_scripts(asked)?,
             ClusterCall::Migrate(_) => return Err("ERR there is no network here".into()),
             ClusterCall::Save => return Err("ERR there is no disk here".into()),
-            ClusterCall::Status | ClusterCall::Ready => {
+            ClusterCall::Status | ClusterCall::Inspect(_) | ClusterCall::Ready => {
                 return Err("ERR there is no cluster here".into());
             }
             ClusterCall::Where(_) => return Err("ERR there is no ring here".into()),

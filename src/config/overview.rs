@@ -44,6 +44,9 @@ impl Config {
         }
         if let Some(url) = self.metrics_url() {
             facts.push(format!("Metrics at {url}"));
+            if self.console {
+                facts.push(format!("Console at {}", url.trim_end_matches("metrics")));
+            }
         }
         facts
     }

@@ -269,7 +269,8 @@ const NETWORK: &[Directive] = &[
     ours("peer-bind", Words(special::bind), "", Fixed)
         .doc("Addresses to listen on for other nodes. Empty: same as bind if cluster-secret is set, else loopback only."),
     ours("admin-port", SettingKind::PortOrOff, "0", Fixed)
-        .doc("HTTP port for /metrics, /health and /ready, on the addresses of bind. 0: port + 20000 if that is free. off: none."),
+        .doc("HTTP port for the console, /metrics, /health and /ready, on the addresses of bind. 0: port + 20000 if that is free. off: none."),
+    ours("console", Bool, "yes", Live).cluster_wide().doc("Serve the console at / on admin-port."),
     ours("metrics-redis-compat", Bool, "yes", Live)
         .doc("Also expose redis_exporter's metrics at /metrics, for existing Redis dashboards and alerts."),
     ours("cluster-announce-ip", Text, "", Fixed)

@@ -47,6 +47,7 @@ pub struct Config {
     pub admin_port: Option<u16>,
     /// Whether `admin-port` was set explicitly, which makes a failure to bind it fatal.
     pub(crate) needs_admin_port: bool,
+    pub(crate) console: bool,
     /// The address announced for this node; `None`: detected automatically.
     pub(crate) announce_ip: Option<String>,
     /// The port announced to cluster clients; `None`: `cluster_port`.
@@ -236,6 +237,7 @@ impl Config {
                 "off" => None,
                 _ => derived_port(values, "admin-port", base, ADMIN_PORT_OFFSET)?,
             },
+            console: values.yes("console"),
             needs_admin_port: values.named("admin-port") != "0",
             announce_ip: values.optional("cluster-announce-ip"),
             announce_port: non_zero(values.number("cluster-announce-port")?),

@@ -112,7 +112,10 @@ impl Coordinator {
                     "this command connects to another server and requires a client connection",
                 );
             }
-            ClusterCall::Status | ClusterCall::Ready | ClusterCall::Save => {
+            ClusterCall::Status
+            | ClusterCall::Inspect(_)
+            | ClusterCall::Ready
+            | ClusterCall::Save => {
                 return CommandResult::too_few_replicas(
                     "this command is available only on a client connection",
                 );

@@ -42,6 +42,7 @@ use super::shared::NodeCore;
 use crate::commands::core::operator::RestoredNames;
 use crate::config::BackupConfig;
 use crate::env::blocking;
+use crate::history::log_event;
 use crate::storage::backup::catalog::DATA_SUFFIX;
 use crate::storage::backup::{BackupReader, FramePosition};
 use crate::storage::{Change, Space};
@@ -262,6 +263,14 @@ impl Backups {
         let was_writing = status.stage.is_backing_up();
         if was_writing {
             self.note_backup_result(result.is_ok().then_some(status.began_ms));
+        }
+        let (work, name) = (
+            if was_writing { "Backup" } else { "Restore of" },
+            &status.name,
+        );
+        match &result {
+            Ok(()) => log_event!(debug, Backup, "{work} {name} is done"),
+            Err(error) => log_event!(debug, Backup, "{work} {name} failed: {error}"),
         }
         match result {
             Ok(()) if was_writing => status.stage = BackupStage::Written,

@@ -18,6 +18,7 @@ use crate::cluster::{
     ClusterView, DEMOTIONS, Demotion, DemotionPhase, DemotionReason, Demotions, Detector,
     HealthAssessment,
 };
+use crate::history::log_event;
 use crate::metrics;
 use crate::storage::CommitTicket;
 
@@ -307,7 +308,7 @@ impl Leadership {
             _ => format!("{} took its usual share", name(to)),
         };
         let text = format!("from {} to {}, because {cause}", name(from), name(to));
-        tracing::info!("Coordination moved {text}");
+        log_event!(info, Failover, "Coordination moved {text}");
         metrics::COORDINATOR_CHANGES.increment();
         let at_ms = self.core.env.now_ms();
         self.state.lock().last_change = Some(CoordinatorChange { at_ms, text });
@@ -493,7 +494,7 @@ impl DemotionReview<'_> {
         let is_settled =
             reason != DemotionReason::Slow || well_for >= Some(self.core.options.failure_timeout);
         if is_well && is_settled {
-            tracing::info!("This node is well again");
+            log_event!(info, Node, "This node is well again");
             self.state
                 .demotions
                 .advance_to_phase(me, DemotionPhase::Recovered);
@@ -529,7 +530,9 @@ impl DemotionReview<'_> {
     fn demote(&mut self, node: NodeId, reason: DemotionReason) {
         let (name, phrase) = (self.core.name_of(node), reason.description());
         if reason != DemotionReason::Stopping {
-            tracing::warn!(
+            log_event!(
+                warn,
+                Node,
                 "Node {name} ({node}) {phrase}: it coordinates only where no other node can"
             );
         }

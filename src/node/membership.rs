@@ -21,6 +21,7 @@ use crate::base::id::{NodeId, Partition};
 use crate::base::timeouts;
 use crate::cluster::view::{MemberStatus, OwnershipEpoch};
 use crate::cluster::{ClusterView, Demotions, Health, Member, Membership, MembershipDigest};
+use crate::history::log_event;
 use crate::metrics;
 use crate::peer::{ClusterRequest, HandshakeRefusal, Request, Response};
 use crate::storage::{Change, Space};
@@ -536,11 +537,36 @@ impl Members {
         for (id, standing) in &new.nodes {
             let name = &standing.member.name;
             match old.nodes.get(id).map(|before| before.live) {
-                None => tracing::info!("Node {name} ({id}) joined"),
-                Some(false) if standing.live => tracing::info!("Node {name} ({id}) is up"),
-                Some(true) if !standing.live => tracing::warn!("Node {name} ({id}) is down"),
+                None => log_event!(info, Layout, "Node {name} ({id}) joined"),
+                Some(false) if standing.live => log_event!(info, Node, "Node {name} ({id}) is up"),
+                Some(true) if !standing.live => {
+                    log_event!(warn, Node, "Node {name} ({id}) is down")
+                }
                 _ => {}
             }
+        }
+        for (id, standing) in old
+            .nodes
+            .iter()
+            .filter(|(id, _)| !new.nodes.contains_key(id))
+        {
+            log_event!(
+                info,
+                Layout,
+                "Node {} ({id}) has left the cluster",
+                standing.member.name
+            );
+        }
+        let version = new.ring.layout().version();
+        if !new.epoch.is_changing()
+            && (old.epoch.is_changing() || old.ring.layout().version() != version)
+        {
+            let owners = new.ring.layout().members().len();
+            log_event!(
+                debug,
+                Layout,
+                "Layout {version} is in force, with data on {owners} of the nodes"
+            );
         }
         self.log_isolation(old, new);
     }
@@ -555,7 +581,11 @@ impl Members {
                 tracing::info!("This node can reach other members again");
             }
         } else if live(old) > 1 && !self.lonely.swap(true, Ordering::Relaxed) {
-            tracing::warn!("This node is alone: none of {others} other members answers");
+            log_event!(
+                warn,
+                Node,
+                "This node is alone: none of {others} other members answers"
+            );
         }
     }
 

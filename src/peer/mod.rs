@@ -41,4 +41,6 @@ pub use services::{
     DeltaRequest, FetchRequest, LargeRequest, PartState, Request, StepRequest, StepResponse,
     SyncRequest, TermRequest,
 };
-pub(crate) use services::{Attempt, Found, Gathered, Query, ServerRequest, StepOptions, Topic};
+pub(crate) use services::{
+    Attempt, Found, Gathered, InspectRequest, Query, ServerRequest, StepOptions, Topic,
+};

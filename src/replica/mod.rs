@@ -79,6 +79,7 @@ use self::policy_switch::FsyncPolicySwitch;
 pub(crate) use self::read::RowReader;
 pub(crate) use self::read::backup::{CopiedRows, RegionCopy};
 pub(crate) use self::read::shown::TombstoneFilter;
+pub(crate) use self::read::siblings::{SIBLINGS_PER_PAGE, SiblingPlace};
 use self::reclaim::forget::Pins;
 pub(crate) use self::reclaim::forget::RegionPin;
 pub(crate) use self::reclaim::sweep::ExpiredKey;

@@ -22,6 +22,7 @@ use crate::base::codec::Reader;
 use crate::base::id::NodeId;
 use crate::cluster::Membership;
 use crate::config::Config;
+use crate::history::log_event;
 use crate::metrics;
 use crate::node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_not_sole_owner};
 use crate::replica::{AcceptedWrites, STEP_KEYS, TERM_KEYS};
@@ -160,7 +161,7 @@ fn advance_store_replacement(
     update_recovery_file(node, dir)?;
     if let Some(what) = reason_to_replace {
         aside::request_replacement(dir, &what)?;
-        tracing::warn!("{}", replacement_message(dir));
+        log_event!(warn, Disk, "{}", replacement_message(dir));
         replica
             .committer()
             .halt("the store is damaged, and is being replaced");
@@ -184,7 +185,11 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     if !replica.identity().is_amnesiac() && !node.coordinator.view().load().is_sole_member() {
         replica.committer().sync().map_err(io::Error::other)?;
         aside::remove_damaged_stores(dir)?;
-        tracing::info!("The store is refilled, and the damaged one is deleted");
+        log_event!(
+            info,
+            Disk,
+            "The store is refilled, and the damaged one is deleted"
+        );
     }
     // Report the node as refilling from its peers for as long as the old, damaged store remains on disk. If no intact replica is
     // left to refill from, an operator ends this state by deleting the damaged store.

@@ -32,6 +32,7 @@ use crate::base::id::ActorId;
 use crate::base::timeouts::server::{DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT};
 use crate::cluster::Membership;
 use crate::config::{Config, Settings};
+use crate::history::log_event;
 use crate::metrics;
 use crate::node::{CurrentNode, DiskMeasurement, Node};
 use crate::replica::{AcceptedWrites, Replica};
@@ -192,11 +193,17 @@ impl StoreMonitor {
         match next {
             AcceptedWrites::All => {
                 let free = format_megabytes(space.free);
-                tracing::info!("All writes are accepted again: {free} of the disk are free")
+                log_event!(
+                    info,
+                    Disk,
+                    "All writes are accepted again: {free} of the disk are free"
+                )
             }
             AcceptedWrites::Leaving => tracing::warn!("This node is excluded from quorums: {why}"),
-            AcceptedWrites::Removals => tracing::warn!("Only deletions are accepted: {why}"),
-            AcceptedWrites::Nothing => tracing::warn!("No writes are accepted: {why}"),
+            AcceptedWrites::Removals => {
+                log_event!(warn, Disk, "Only deletions are accepted: {why}")
+            }
+            AcceptedWrites::Nothing => log_event!(warn, Disk, "No writes are accepted: {why}"),
         }
         (self.intake, self.intake_since) = (next, Instant::now());
         if next == AcceptedWrites::All {
@@ -208,7 +215,9 @@ impl StoreMonitor {
     /// Opens the store again as soon as the disk takes writes.
     async fn recover(&mut self, failure: &StoreError) -> Result<(), StartError> {
         let (began, old) = (Instant::now(), self.current.get());
-        tracing::error!(
+        log_event!(
+            error,
+            Disk,
             "{failure}. Reads continue; the store is reopened when the disk accepts writes"
         );
         let again = self
@@ -240,7 +249,9 @@ impl StoreMonitor {
         self.recovered = Some(Instant::now());
         self.intake = AcceptedWrites::All;
         metrics::STORE_RECOVERIES.increment();
-        tracing::info!(
+        log_event!(
+            info,
+            Disk,
             "The store takes writes again, {:.1} s after it failed",
             began.elapsed().as_secs_f64()
         );

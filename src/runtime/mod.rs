@@ -17,6 +17,7 @@ pub(crate) mod first_load;
 mod founding;
 mod guard;
 mod healing;
+mod history_file;
 mod keeper;
 pub(crate) mod lifeline;
 mod links;
@@ -62,6 +63,7 @@ use crate::base::timeouts::server::{
 use crate::causality::context::{ContextKey, ContextSigner};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::config::{Config, Settings};
+use crate::history::log_event;
 use crate::memory::index_bytes;
 use crate::model::SizeThresholds;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
@@ -97,7 +99,9 @@ impl StartError {
 /// Runs a node until shutdown.
 pub fn run_node(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError> {
     let config = settings.config();
-    tracing::info!(
+    log_event!(
+        info,
+        Node,
         "redynamo is starting: version {}, pid {}",
         env!("CARGO_PKG_VERSION"),
         std::process::id()
@@ -258,6 +262,7 @@ async fn serve(
     tokio::spawn(searching);
     tokio::spawn(Arc::clone(&links).maintain_links(current.clone(), introduction.clone()));
     shared.take_up(&*open.store).await.map_err(unreadable)?;
+    history_file::load_and_keep_saved(&config.dir).map_err(StartError::from_error)?;
     server.open();
     server.spawn_background_tasks();
     tokio::spawn(schedule::run_backup_schedule(server.clone()));
@@ -588,7 +593,9 @@ async fn establish_membership(
             ..
         }) = discovery::join(config, seeds, listeners, introduction, &me).await
     {
-        tracing::info!(
+        log_event!(
+            info,
+            Layout,
             "Joined cluster {} with {} members",
             membership.cluster,
             membership.members.len()
@@ -617,7 +624,12 @@ async fn establish_membership(
     key.chunks_exact_mut(8)
         .for_each(|chunk| chunk.copy_from_slice(&random().to_be_bytes()));
     let cluster = ClusterId(random());
-    tracing::info!("Founded cluster {cluster} '{}'", config.cluster_name);
+    log_event!(
+        info,
+        Layout,
+        "Founded cluster {cluster} '{}'",
+        config.cluster_name
+    );
     let id = me.id;
     let membership = Membership {
         cluster,

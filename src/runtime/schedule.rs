@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::cluster::BACKUP_CUT;
+use crate::history::log_event;
 use crate::node::{BackupStage, BackupTrigger, Node};
 use crate::server::Server;
 use crate::server::observe::system::now_ms;
@@ -45,7 +46,11 @@ pub(super) async fn run_backup_schedule(server: Arc<Server>) {
             if !is_made
                 && let Err(error) = node.backups.begin_backup(&name, BackupTrigger::Schedule)
             {
-                tracing::warn!("The scheduled backup {name} did not begin: {error}");
+                log_event!(
+                    warn,
+                    Backup,
+                    "The scheduled backup {name} did not begin: {error}"
+                );
                 node.backups.note_backup_result(None);
             }
         }

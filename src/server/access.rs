@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::Server;
+use super::{Server, inspect};
 use crate::base::id::{Db, NodeId};
 use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use crate::commands::{Call, CommandError, Session};
@@ -83,7 +83,12 @@ impl AccessControl for Server {
         from: NodeId,
         request: ServerRequest,
     ) -> BoxFuture<'static, Response> {
-        self.shared.clone().answer(from, request)
+        match request {
+            ServerRequest::Inspect { request } => {
+                Box::pin(async move { inspect::answer(&self, request).await.into() })
+            }
+            request => self.shared.clone().answer(from, request),
+        }
     }
 
     fn log_and_describe_denial(

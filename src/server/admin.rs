@@ -1,14 +1,16 @@
-//! The read-only HTTP admin port: /metrics for Prometheus, /health for supervisors, and /ready for load balancers. It supports
-//! GET and HEAD, with one request per connection.
+//! The HTTP admin port: /metrics for Prometheus, /health for supervisors, /ready for load balancers, and the console for
+//! people. It serves one request per connection.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Server;
+use super::console::{self, HttpClient};
 use super::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
 use super::readiness::Unready;
 use crate::base::timeouts::replication::READY_TIMEOUT;
@@ -26,16 +28,11 @@ pub(crate) async fn serve(listener: TcpListener, server: Arc<Server>) {
     let places = Arc::new(Semaphore::new(AT_ONCE));
     while let Ok(place) = places.clone().acquire_owned().await {
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok((stream, address)) => {
                 let server = server.clone();
                 tokio::spawn(async move {
                     // A client that is too slow, or whose socket fails, is dropped.
-                    let _ = timeout(ADMIN_REQUEST_TIMEOUT, async {
-                        let tls = server.settings.config().tls.admin_port;
-                        let stream = server.accept_or_log(stream, Party::Admin, tls).await?;
-                        exchange(stream, &server).await.ok()
-                    })
-                    .await;
+                    serve_client(stream, address, &server).await;
                     drop(place);
                 });
             }
@@ -47,35 +44,69 @@ pub(crate) async fn serve(listener: TcpListener, server: Arc<Server>) {
     }
 }
 
-/// Reads one request and writes its response.
+async fn serve_client(socket: TcpStream, address: SocketAddr, server: &Arc<Server>) -> Option<()> {
+    let (local_address, tls) = (
+        socket.local_addr().ok()?,
+        server.settings.config().tls.admin_port,
+    );
+    let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
+    let stream = timeout_at(deadline, server.accept_or_log(socket, Party::Admin, tls))
+        .await
+        .ok()??;
+    let client = HttpClient {
+        address,
+        local_address,
+        is_tls: stream.is_tls(),
+    };
+    exchange(stream, client, deadline, server).await.ok()
+}
+
+/// Reads one request and writes its response. Only the console's commands may go on past `deadline`.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    client: HttpClient,
+    mut deadline: Instant,
     server: &Arc<Server>,
 ) -> std::io::Result<()> {
     let mut input = Vec::with_capacity(1024);
     let answer = loop {
         match parse(&input) {
-            Parsed::Whole(request) => break server.answer(request).await,
+            Parsed::Whole(request) => {
+                let body = input
+                    .get(request.head_bytes..)
+                    .unwrap_or_default()
+                    .chain(&mut stream);
+                let began = Instant::now();
+                let answer = console::answer(server, client, &request, body).await;
+                deadline += began.elapsed();
+                break match answer {
+                    Some(answer) => answer,
+                    None => timeout_at(deadline, server.answer(request)).await?,
+                };
+            }
             Parsed::Refused(status) => {
                 break response(status, "unsupported request\n", false);
             }
-            Parsed::Partial => {
-                let capacity = (MAX_HEAD + 4).saturating_sub(input.len()) as u64;
-                if (&mut stream).take(capacity).read_buf(&mut input).await? == 0 {
-                    return Ok(());
-                }
-            }
+            Parsed::Partial => {}
+        }
+        let capacity = (MAX_HEAD + 4).saturating_sub(input.len()) as u64;
+        if timeout_at(deadline, (&mut stream).take(capacity).read_buf(&mut input)).await?? == 0 {
+            return Ok(());
         }
     };
-    stream.write_all(&answer).await?;
-    stream.shutdown().await?;
-    tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink())
-        .await
-        .map(drop)
+    let respond = async {
+        stream.write_all(&answer).await?;
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink()).await
+    };
+    timeout_at(deadline, respond).await?.map(drop)
 }
 
 impl Server {
-    async fn answer(self: &Arc<Self>, HttpRequest { method, path }: HttpRequest<'_>) -> Vec<u8> {
+    async fn answer(
+        self: &Arc<Self>,
+        HttpRequest { method, path, .. }: HttpRequest<'_>,
+    ) -> Vec<u8> {
         let head_only = method == "HEAD";
         if !head_only && method != "GET" {
             let body = "only GET and HEAD are supported\n";
@@ -120,7 +151,6 @@ mod tests {
     use super::*;
     use crate::server::testing::{server, server_among, server_and_store};
     use tokio::io::duplex;
-    use tokio::net::TcpStream;
 
     /// Sends `parts` in order, and returns the response.
     async fn ask(server: &Arc<Server>, parts: &[&str]) -> String {
@@ -134,10 +164,17 @@ mod tests {
             let _ = writer.shutdown().await;
         };
         let mut answer = String::new();
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let client = HttpClient {
+            address,
+            local_address: address,
+            is_tls: false,
+        };
+        let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT * 10;
         let (_, read, _) = tokio::join!(
             send,
             reader.read_to_string(&mut answer),
-            exchange(theirs, server)
+            exchange(theirs, client, deadline, server)
         );
         read.unwrap();
         answer
@@ -167,7 +204,7 @@ mod tests {
         let server = server();
         let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(9000));
         let cases = [
-            ("GET / HTTP/1.1\r\n\r\n", "404"),
+            ("GET /console/../x HTTP/1.1\r\n\r\n", "404"),
             ("GET /metrics/ HTTP/1.1\r\n\r\n", "404"),
             ("POST /metrics HTTP/1.1\r\n\r\n", "405"),
             ("*1\r\n$4\r\nPING\r\n", "400"),

@@ -22,7 +22,9 @@ use crate::base::timeouts::server::SETTINGS_SYNC_TIMEOUT;
 use crate::base::wire::Wire;
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::events::Classes;
+use crate::config::table::Directive;
 use crate::config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
+use crate::history::log_event;
 use crate::node::{CurrentNode, Node};
 use crate::peer::{Response, ServerRequest};
 use crate::replication::shared::throttle::ThrottleSettings;
@@ -74,7 +76,7 @@ impl ClusterSettings {
     ) -> Result<(), String> {
         let mut values = self.values.lock();
         for directive in set()?.into_iter().filter_map(crate::config::find) {
-            self.apply(directive.reload, &self.settings.config());
+            self.apply_change(directive);
         }
         self.record_settings(&mut values, pairs);
         Ok(())
@@ -154,6 +156,13 @@ impl ClusterSettings {
         ]
         .into_iter()
         .for_each(|reload| self.apply(reload, &config));
+    }
+
+    fn apply_change(&self, directive: &Directive) {
+        self.apply(directive.reload, &self.settings.config());
+        for (name, shown) in self.settings.get(&[directive.name]) {
+            log_event!(debug, Setting, "{name} was set to '{shown}'");
+        }
     }
 
     /// Applies a changed setting to the running components.
@@ -320,7 +329,7 @@ impl ClusterSettings {
 
     fn adopt_settings(&self, settings: &[SettingText]) {
         for directive in self.settings.adopt(settings) {
-            self.apply(directive.reload, &self.settings.config());
+            self.apply_change(directive);
         }
     }
 }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 use super::Server;
+use super::inspect::start_inspection;
 use super::shared_state::SharedChange;
 use crate::base::num::parse_u64;
 use crate::base::timeouts::server::UNBLOCK;
@@ -146,6 +147,7 @@ impl Server {
                     .map_or_else(|error| done(error.into_reply()), StartedCommand::Later),
                 Ok(ClusterCall::Ready) => self.start_ready(),
                 Ok(ClusterCall::Status) => self.start_status(node),
+                Ok(ClusterCall::Inspect(asked)) => start_inspection(self, session, asked),
                 Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
                     &node.coordinator,
                     Task::new(spec, args, session.db, quorum),

@@ -1,21 +1,35 @@
 //! Minimal HTTP/1 for the admin port: parses request headers and encodes responses, without I/O.
 //!
-//! Request bodies, keep-alive and compression are not supported, since the admin port needs none.
+//! Chunked bodies, keep-alive and compression are not supported, since the admin port needs none.
 
 use httparse::Status::{Complete, Partial};
 
 /// The maximum size of the request line and headers, in bytes.
 pub(crate) const MAX_HEAD: usize = 8 * 1024;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpRequest<'a> {
     pub method: &'a str,
     /// The path without the query string.
     pub path: &'a str,
+    headers: Vec<httparse::Header<'a>>,
+    /// The length of the request line and headers, after which the body begins.
+    pub(super) head_bytes: usize,
+}
+
+impl<'a> HttpRequest<'a> {
+    /// Returns the first header of that name. One that is not text reads as empty.
+    pub(super) fn header(&self, name: &str) -> Option<&'a str> {
+        let found = self
+            .headers
+            .iter()
+            .find(|it| it.name.eq_ignore_ascii_case(name))?;
+        Some(str::from_utf8(found.value).unwrap_or_default())
+    }
 }
 
 /// The result of parsing the bytes received so far.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Parsed<'a> {
     /// The request line and headers are complete.
     Whole(HttpRequest<'a>),
@@ -29,8 +43,11 @@ pub enum Parsed<'a> {
 pub enum Status {
     Ok,
     BadRequest,
+    Unauthorized,
+    Forbidden,
     NotFound,
     NotAllowed,
+    BodyTooLarge,
     TooLarge,
     Unavailable,
 }
@@ -40,8 +57,11 @@ impl Status {
         match self {
             Status::Ok => "200 OK",
             Status::BadRequest => "400 Bad Request",
+            Status::Unauthorized => "401 Unauthorized",
+            Status::Forbidden => "403 Forbidden",
             Status::NotFound => "404 Not Found",
             Status::NotAllowed => "405 Method Not Allowed",
+            Status::BodyTooLarge => "413 Content Too Large",
             Status::TooLarge => "431 Request Header Fields Too Large",
             Status::Unavailable => "503 Service Unavailable",
         }
@@ -54,40 +74,51 @@ pub fn parse(bytes: &[u8]) -> Parsed<'_> {
     let head = bytes.get(..MAX_HEAD + 4).unwrap_or(bytes);
     let mut fields = vec![httparse::EMPTY_HEADER; memchr::memchr_iter(b'\n', head).count()];
     let mut request = httparse::Request::new(&mut fields);
-    // No header is used, so tolerate malformed headers rather than fail a health check.
+    // Skip malformed headers rather than fail a health check.
     let parsed = httparse::ParserConfig::default()
         .ignore_invalid_headers_in_requests(true)
         .parse_request(&mut request, head);
     match (parsed, request.method, request.path) {
         (Ok(Partial), ..) if bytes.len() < MAX_HEAD => Parsed::Partial,
         (Ok(Partial), ..) => Parsed::Refused(Status::TooLarge),
-        (Ok(Complete(_)), Some(method), Some(target))
+        (Ok(Complete(head_bytes)), Some(method), Some(target))
             if target.starts_with('/') && method.bytes().all(|byte| byte.is_ascii_uppercase()) =>
         {
             let path = target.split_once('?').map_or(target, |(path, _)| path);
-            Parsed::Whole(HttpRequest { method, path })
+            Parsed::Whole(HttpRequest {
+                method,
+                path,
+                headers: request.headers.to_vec(),
+                head_bytes,
+            })
         }
         _ => Parsed::Refused(Status::BadRequest),
     }
 }
 
-/// Encodes a response. `head_only` omits the body.
+/// Encodes a response in plain text. `head_only` omits the body.
 pub(crate) fn response(status: Status, body: &str, head_only: bool) -> Vec<u8> {
-    let allow = if status == Status::NotAllowed {
-        "Allow: GET, HEAD\r\n"
-    } else {
-        ""
+    let headers = "Content-Type: text/plain; version=0.0.4; charset=utf-8\r\n";
+    response_with_headers(status, headers, body.as_bytes(), head_only)
+}
+
+/// Encodes a response. Each of the `headers` ends with CR LF.
+pub(super) fn response_with_headers(
+    status: Status,
+    headers: &str,
+    body: &[u8],
+    head_only: bool,
+) -> Vec<u8> {
+    let required = match status {
+        Status::NotAllowed => "Allow: GET, HEAD\r\n",
+        Status::Unauthorized => "WWW-Authenticate: Bearer\r\n",
+        _ => "",
     };
-    let mut out = format!(
-        "HTTP/1.1 {}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
-         Cache-Control: no-store\r\n{allow}Connection: close\r\n\r\n",
-        status.line(),
-        body.len()
+    let (line, length) = (status.line(), body.len());
+    let head = format!(
+        "HTTP/1.1 {line}\r\n{headers}Content-Length: {length}\r\nCache-Control: no-store\r\n{required}Connection: close\r\n\r\n"
     );
-    if !head_only {
-        out.push_str(body);
-    }
-    out.into_bytes()
+    [head.as_bytes(), if head_only { &[] } else { body }].concat()
 }
 
 #[cfg(test)]
@@ -102,17 +133,26 @@ mod tests {
         for end in 0..SCRAPE.len() {
             assert_eq!(parse(&SCRAPE.as_bytes()[..end]), Parsed::Partial, "{end}");
         }
-        let whole = Parsed::Whole(HttpRequest {
-            method: "GET",
-            path: "/metrics",
-        });
-        assert_eq!(parse(SCRAPE.as_bytes()), whole);
+        let whole = parse(SCRAPE.as_bytes());
+        let Parsed::Whole(request) = &whole else {
+            panic!()
+        };
+        assert_eq!(
+            (request.method, request.path, request.head_bytes),
+            ("GET", "/metrics", SCRAPE.len())
+        );
+        assert_eq!(
+            (request.header("HOST"), request.header("origin")),
+            (Some("a:26379"), None)
+        );
         assert_eq!(parse(format!("{SCRAPE}and more").as_bytes()), whole);
         assert_eq!(
             parse(b"HEAD / HTTP/1.0\n\n"),
             Parsed::Whole(HttpRequest {
                 method: "HEAD",
-                path: "/"
+                path: "/",
+                headers: Vec::new(),
+                head_bytes: 17
             })
         );
     }

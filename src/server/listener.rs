@@ -123,7 +123,7 @@ impl Server {
 
     /// In a cluster, a client's id begins with 20 bits of its node's. Behind a load balancer, an id that is passed to `CLIENT KILL`,
     /// `UNBLOCK` or `TRACKING REDIRECT` may reach another node, where it must not name an unrelated client.
-    fn next_client_id(&self) -> u64 {
+    pub(super) fn next_client_id(&self) -> u64 {
         let view = self.node().coordinator.view().load_full();
         let node = if view.is_sole_member() {
             0
@@ -133,7 +133,7 @@ impl Server {
         (node << 32) + self.clients.next_id()
     }
 
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.clients.len() >= self.clients.limit(&self.settings.config())
     }
 

@@ -4,7 +4,7 @@
 //! translates command names. [`pubsub`] holds subscriptions, and [`host`] gives commands access to the server. [`starting`]
 //! answers clients during startup, [`handover`] moves them away before shutdown, and [`slots`] notifies them of nodes that have
 //! left. [`observe`] has statistics, `MONITOR`, the slow log, latency spikes, hot keys, traces and cluster surveys. [`admin`]
-//! serves /metrics and /health over [`http`].
+//! serves /metrics, /health and the `console` over [`http`], and `inspect` gathers what the console shows.
 //!
 //! [`users`] stores the ACL users, `logins` authenticates clients, and `access` enforces their permissions. `shared_state`
 //! replicates users, settings and subscriber counts to all nodes. [`follow`] and `migrate` send data to Redis servers, and `saves`
@@ -20,12 +20,14 @@ mod backup;
 pub mod clients;
 pub(crate) mod cluster_settings;
 pub mod connection;
+mod console;
 pub(crate) mod dispatch;
 pub(crate) mod file_limit;
 pub(crate) mod follow;
 pub(crate) mod handover;
 pub mod host;
 pub(crate) mod http;
+mod inspect;
 mod layouts;
 pub(crate) mod listener;
 mod logins;
@@ -110,6 +112,7 @@ pub struct Server {
     clients: Arc<Clients>,
     accounts: Arc<Accounts>,
     logins: Arc<Logins>,
+    console_logins: console::ConsoleLogins,
     pause: Arc<PauseGate>,
     /// The connections to target servers that `MIGRATE` keeps open for reuse.
     migrate_links: migrate::LinkPool,
@@ -169,6 +172,7 @@ impl Server {
         let server = Arc::new(Server {
             shared: Arc::new(shared),
             logins: Arc::new(Logins::new(&settings, &clients, &accounts)),
+            console_logins: console::ConsoleLogins::default(),
             sampler: Sampler::new(&current),
             saves: Saves::new(),
             scrubs: Arc::new(Scrubs::new(&current, &settings)),
@@ -228,6 +232,7 @@ impl Server {
     /// Starts the tasks that run from [`Server::open`] until the process ends.
     pub(crate) fn spawn_background_tasks(self: &Arc<Self>) {
         tokio::spawn(self.shared.clone().keep_equal());
+        tokio::spawn(inspect::announce_writers(self.clone()));
         tokio::spawn(self.clone().sample_loop());
         tokio::spawn(self.clone().watch_memory());
         tokio::spawn(self.slots.clone().watch_slots());

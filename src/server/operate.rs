@@ -264,7 +264,7 @@ fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
 }
 
 /// Returns the slow log entries with their traces, newest first.
-fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
+pub(super) fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
     Reply::array(slow.latest(count).into_iter().map(|entry| {
         let args = entry.args.into_iter().map(Reply::Bulk);
         Reply::map([
@@ -280,7 +280,7 @@ fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
 }
 
 /// Returns keys with their commands per second, the hottest first.
-fn hot_keys(hot: &HotKeys) -> Reply {
+pub(super) fn hot_keys(hot: &HotKeys) -> Reply {
     let hottest = hot.hottest(std::time::Instant::now());
     let reply =
         |(key, rate): (_, f64)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())]);

@@ -156,6 +156,8 @@ impl SharedState {
                 },
             })),
             ServerRequest::Unpause => self.pause.set(None),
+            // The server answers this one itself.
+            ServerRequest::Inspect { .. } => {}
         }
         ready(Response::Done).boxed()
     }

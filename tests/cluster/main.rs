@@ -17,6 +17,7 @@ mod clients;
 mod closing;
 mod cluster_mode;
 mod collections;
+mod console;
 mod crowd;
 mod cursors;
 mod damage;

@@ -20,7 +20,7 @@ from PIL import Image
 
 BOARDS = pathlib.Path(__file__).resolve().parents[2] / "grafana" / "dashboards"
 # Of these boards, these rows.
-SHOWN = {"overview": ["Is data safe?", "Client requests", "Node health"], "internals": ["Siblings", "Hints", "Repair"]}
+SHOWN = {"internals": ["Siblings", "Hints", "Repair"]}
 INK, FAINT, GRID, PAPER = "#24292f", "#6e7781", "#e4e7eb", "#ffffff"
 LINES = ["#1f77b4", "#e07b00", "#2e9e5b", "#c23b3b", "#8c62b8", "#8a6d3b", "#d667a8", "#5f6b7a", "#b5a400", "#17a2b8"]
 COLOURS = {"green": "#2e9e5b", "orange": "#d97706", "red": "#c23b3b", "text": INK}

@@ -17,6 +17,7 @@ const ROOMS: &[&str] = &[
     "model",
     "commands",
     "metrics",
+    "history",
     "config",
     "tls",
     "storage",

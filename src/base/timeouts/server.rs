@@ -46,8 +46,16 @@ pub(crate) const REDIRECT_GRACE: Duration = Duration::from_millis(500);
 pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long `MIGRATE` keeps an unused connection.
 pub(crate) const MIGRATE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit for one request on the admin port.
+/// How long a client of the admin port may take to send its request, and to take the response.
 pub(crate) const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the console's commands may take, which is enough for a failover.
+pub(crate) const CONSOLE_CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a login to the console lasts.
+pub(crate) const CONSOLE_LOGIN: Duration = Duration::from_secs(12 * 3_600);
+/// After this long, `DYNAMO.SIBLINGS` returns what it has found.
+pub(crate) const SIBLINGS_CALL_SLICE: Duration = Duration::from_millis(200);
+/// How long a peer may take for a page of `DYNAMO.SIBLINGS`, which may include a whole collection.
+pub(crate) const SIBLINGS_PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit for one export to the trace collector.
 pub(crate) const TRACE_EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -48,6 +48,20 @@ pub enum OperatorRequest {
     Failover(FailoverRequest),
 }
 
+/// A request about the whole cluster, or one that takes a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Inspection {
+    Overview,
+    /// Report this many of the latest events.
+    Events(usize),
+    Activity,
+    Report,
+    Siblings {
+        cursor: u64,
+        in_collections: bool,
+    },
+}
+
 /// Where coordination is to move. Nodes are given by name or id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverRequest {

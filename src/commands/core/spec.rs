@@ -242,6 +242,7 @@ pub enum ClusterCall {
     Ready,
     /// The status of all nodes.
     Status,
+    Inspect(super::operator::Inspection),
     /// Reports a key's preference list, and each replica's data for the key.
     Where(Bytes),
     /// Turns background deletion of expired keys on or off on this node.

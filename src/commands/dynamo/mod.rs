@@ -4,6 +4,7 @@
 //! Each command has a subcommand form (`DYNAMO GET key`) and a dotted form (`DYNAMO.GET key`), for client libraries that require
 //! one-word names.
 
+pub(super) mod inspect;
 pub(crate) mod layout;
 pub mod operate;
 

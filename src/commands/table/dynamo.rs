@@ -2,6 +2,7 @@
 
 use super::prefix::{TRACE, WITH};
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
+use crate::commands::dynamo::inspect::{ACTIVITY, EVENTS, OVERVIEW, REPORT, SIBLINGS};
 use crate::commands::dynamo::layout::{
     DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
 };
@@ -21,7 +22,7 @@ pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Con
 const SUBCOMMANDS: &[Spec] = &[
     GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, READY, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
     LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, FAILOVER,
-    BACKUP, BACKUPS, RESTORE, SCRUB, HELP,
+    BACKUP, BACKUPS, RESTORE, SCRUB, OVERVIEW, EVENTS, ACTIVITY, REPORT, SIBLINGS, HELP,
 ];
 
 /// The dotted aliases of the `DYNAMO` subcommands, such as `DYNAMO.GET`.
@@ -56,6 +57,11 @@ pub(crate) const DOTTED: &[Spec] = &[
     dotted(ZONE, "DYNAMO.ZONE"),
     dotted(REPLICAS, "DYNAMO.REPLICAS"),
     dotted(FAILOVER, "DYNAMO.FAILOVER"),
+    dotted(OVERVIEW, "DYNAMO.OVERVIEW"),
+    dotted(EVENTS, "DYNAMO.EVENTS"),
+    dotted(ACTIVITY, "DYNAMO.ACTIVITY"),
+    dotted(REPORT, "DYNAMO.REPORT"),
+    dotted(SIBLINGS, "DYNAMO.SIBLINGS"),
 ];
 
 const fn dotted(mut spec: Spec, name: &'static str) -> Spec {

@@ -9,6 +9,7 @@ use super::frame::{Frame, frames_of};
 use super::job::SnapshotToWrite;
 use super::{BackupError, BackupResult, BackupSite, Backups};
 use crate::base::id::{Db, NodeId, Region};
+use crate::history::log_event;
 use crate::replica::RegionCopy;
 use crate::storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
@@ -113,7 +114,9 @@ impl Backups {
             && (manifest.absent.len() as u64 >= manifest.write_quorum
                 || cut.is_some_and(|it| !it.is_covered_by(|_| true)));
         if incomplete {
-            tracing::warn!(
+            log_event!(
+                warn,
+                Backup,
                 "The backup {} is incomplete: {}",
                 site.name,
                 coverage.describe_missing()

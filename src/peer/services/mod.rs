@@ -32,7 +32,7 @@ pub use self::delta_messages::DeltaRequest;
 pub use self::fetch_messages::FetchRequest;
 pub use self::large_messages::LargeRequest;
 pub use self::server_messages::CountUpdate;
-pub(crate) use self::server_messages::{ServerRequest, Topic};
+pub(crate) use self::server_messages::{InspectRequest, ServerRequest, Topic};
 pub use self::step_messages::{Action, PartState, StepRequest, StepResponse};
 pub(crate) use self::step_messages::{Attempt, Found, Gathered, Query, StepOptions};
 pub use self::sync_messages::SyncRequest;

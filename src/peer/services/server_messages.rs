@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::base::id::Region;
 use crate::base::wire::wire;
 use crate::config::SettingRecord;
 use crate::peer::codec::messages;
@@ -34,6 +35,33 @@ messages! {
         },
         /// Applies `CLIENT UNPAUSE` on the receiver.
         6 => Unpause,
+        7 => Inspect {
+            request: InspectRequest,
+        },
+    }
+}
+
+messages! {
+    /// A request for the operator's view of the whole cluster. The response is a reply.
+    #[derive(Debug, Clone)]
+    pub enum InspectRequest: Wire {
+        /// Requests the latest events that the receiver has seen.
+        1 => Events {
+            count: usize,
+        },
+        /// Requests the receiver's slow log and hot keys.
+        2 => Activity,
+        /// Requests a page of the keys and elements that have siblings.
+        3 => Siblings {
+            region: Region,
+            /// The token at which the page starts.
+            from: u64,
+            in_collections: bool,
+        },
+        /// Sends actor ids, each with the name of its node.
+        4 => Writers {
+            names: Vec<(u64, Bytes)>,
+        },
     }
 }
 

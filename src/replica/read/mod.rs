@@ -4,6 +4,7 @@ pub(super) mod backup;
 mod prefetch;
 mod sendable;
 pub(super) mod shown;
+pub(super) mod siblings;
 pub(super) mod walk;
 
 use std::ops::ControlFlow;

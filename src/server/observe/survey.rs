@@ -2,6 +2,7 @@
 //! every node as a client; a node queries the others as a peer.
 
 pub(crate) mod doctor;
+pub(in crate::server) mod overview;
 pub(crate) mod status;
 mod verdict;
 
@@ -192,7 +193,8 @@ impl StatusSource for Server {
             .config_get(&compared)
             .into_iter()
             .map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)));
-        let info = render(&self.facts(), &["everything".to_owned()]);
+        let info = render(&self.facts(), &["everything".to_owned()])
+            + &overview::traffic_lines(&self.stats);
         Reply::Array(vec![
             Reply::bulk(info),
             Reply::Map(settings.collect()),

@@ -1,0 +1,58 @@
+//! Keeps the node's [history](crate::history) across restarts.
+//!
+//! The file lies beside the store, so that it outlasts a store that fails or is replaced. A thread of its own writes it, so that
+//! nothing waits for that.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use crate::history::HISTORY;
+
+const FILE_NAME: &str = "history.jsonl";
+/// Events come in bursts, which then share a write.
+const PAUSE: Duration = Duration::from_millis(200);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+/// Loads the history from the data directory, and saves it there after each change.
+pub(super) fn load_and_keep_saved(dir: &Path) -> io::Result<()> {
+    let path = dir.join(FILE_NAME);
+    match fs::read(&path) {
+        Ok(bytes) => HISTORY.load(&String::from_utf8_lossy(&bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => tracing::warn!(
+            "{} cannot be read, so the history begins anew: {error}",
+            path.display()
+        ),
+    }
+    let keep_saved = move || {
+        loop {
+            HISTORY.wait_for_change();
+            while let Err(error) = save(&path) {
+                tracing::debug!(%error, "the history could not be saved");
+                thread::sleep(PAUSE_AFTER_FAILURE);
+            }
+            thread::sleep(PAUSE);
+        }
+    };
+    thread::Builder::new()
+        .name("redynamo-events".into())
+        .spawn(keep_saved)
+        .map(drop)
+}
+
+fn save(path: &Path) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&new)?;
+    file.write_all(HISTORY.encode().as_bytes())?;
+    file.sync_data()?;
+    fs::rename(new, path)
+}
