@@ -8,7 +8,8 @@ use super::clients::Client;
 use super::observe::{facts, system};
 use super::{Server, file_limit};
 use crate::commands::core::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
+    SlowEntry,
 };
 use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use crate::commands::core::operator::HotkeysRequest;
@@ -197,6 +198,10 @@ impl Host for Server {
 
     fn cluster(&self) -> ClusterFacts {
         facts::cluster(&self.node())
+    }
+
+    fn role(&self, session: &Session) -> ReportedRole {
+        self.sentinel.role(session)
     }
 
     fn sentinel(&self, session: &Session) -> SentinelFacts {

@@ -176,7 +176,7 @@ impl Server {
             sampler: Sampler::new(&current),
             saves: Saves::new(),
             scrubs: Arc::new(Scrubs::new(&current, &settings)),
-            sentinel: Arc::new(Sentinel::new(&current, &settings, &pubsub)),
+            sentinel: Arc::new(Sentinel::new(&current, &settings, &clients, &pubsub)),
             slots: Arc::new(Slots::new(&current, &clients)),
             handover: Handover::new(&current, &settings, &clients),
             current,
@@ -236,7 +236,7 @@ impl Server {
         tokio::spawn(self.clone().sample_loop());
         tokio::spawn(self.clone().watch_memory());
         tokio::spawn(self.slots.clone().watch_slots());
-        tokio::spawn(self.sentinel.clone().watch_master());
+        tokio::spawn(self.sentinel.clone().watch_topology());
         if let Some(collector) = self.settings.config().trace_collector.clone() {
             tokio::spawn(self.spans.clone().export(self.current.clone(), collector));
         }

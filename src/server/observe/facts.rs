@@ -7,8 +7,8 @@ use crate::cluster::DemotionReason;
 use crate::cluster::view::MemberStatus;
 use crate::commands::core::facts::{
     ClientFacts, ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts,
-    Histogram, KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts,
-    StatsFacts,
+    Histogram, KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ReportedRole,
+    ServerFacts, StatsFacts,
 };
 use crate::commands::core::host::Host;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
@@ -61,6 +61,7 @@ fn followers(server: &Server) -> ReplicationFacts {
         Some(state.progress.as_ref()?.facts(&state.session))
     });
     ReplicationFacts {
+        role: ReportedRole::Master,
         followers: followers.collect(),
         migrate_sockets: server.migrate_links.count(),
     }
