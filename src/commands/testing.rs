@@ -10,7 +10,8 @@ use bytes::{Bytes, BytesMut};
 use redynamo::base::glob;
 use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
 use redynamo::commands::core::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
+    SlowEntry,
 };
 use redynamo::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use redynamo::commands::core::operator::HotkeysRequest;
@@ -188,6 +189,10 @@ impl Host for FakeHost {
     fn cluster(&self) -> ClusterFacts {
         self.cluster.clone()
     }
+    fn role(&self, _: &Session) -> ReportedRole {
+        ReportedRole::Master
+    }
+
     fn sentinel(&self, _: &Session) -> SentinelFacts {
         SentinelFacts::default()
     }

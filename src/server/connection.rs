@@ -10,6 +10,7 @@
 mod closing;
 mod credit;
 mod exchange;
+mod handshake;
 mod invalidations;
 mod moving;
 mod pushes;
@@ -338,6 +339,10 @@ impl Connection {
                     if request.args.len() >= MANY_ARGUMENTS {
                         node.coordinator.env().step_aside();
                     }
+                    if matches!(request.called, Ok(spec) if spec.has(Mark::ReportsRole)) {
+                        Box::pin(self.detect_discovery(&request.args, stream)).await;
+                        began = Instant::now();
+                    }
                     match (self.serve_one(node, request, &mut began), &requester) {
                         (Some(rest), Some(it)) => Box::pin(closing::watch(stream, it, rest)).await,
                         (Some(rest), None) => rest.await,
@@ -657,6 +662,7 @@ impl Connection {
         let changed = (seen.db, seen.protocol, seen.multi) != (own.db, own.protocol, own.multi)
             || (seen.authenticated, seen.subscribed) != (own.authenticated, own.subscribed)
             || (seen.no_evict, seen.no_touch) != (own.no_evict, own.no_touch)
+            || seen.discovery != own.discovery
             || (seen.monitors, seen.notices, seen.login.removals)
                 != (own.monitors, own.notices, own.login.removals)
             || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)

@@ -159,8 +159,9 @@ impl Server {
             return self.reject(stream, tls, TOO_MANY);
         }
         let is_early = self.is_starting();
-        if is_sentinel && is_early {
-            return self.reject(stream, tls, LOADING);
+        if is_sentinel && (is_early || !self.sentinel.has_quorum()) {
+            // Close without an error, which Predis would pass to the application instead of asking the next Sentinel.
+            return;
         }
         if peer.is_some_and(|peer| self.is_protected_from(peer)) {
             // During startup, reply `LOADING` instead of the protected mode error: the node may still learn a password from its

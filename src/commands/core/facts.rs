@@ -55,6 +55,7 @@ impl EvictionFacts {
 /// Statistics of the Redis replicas and `MIGRATE` targets that receive data from this node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReplicationFacts {
+    pub(crate) role: ReportedRole,
     /// The connected Redis replicas, including tools that use the replication protocol.
     pub(crate) followers: Vec<FollowerFacts>,
     /// The number of idle connections that `MIGRATE` has cached for reuse.
@@ -144,6 +145,19 @@ pub struct ClusterNode {
     pub(crate) myself: bool,
 }
 
+/// The role in Redis' replication that a node reports to a client. The node serves all commands in either role.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum ReportedRole {
+    #[default]
+    Master,
+    /// A replica of the master at `host` and `port`.
+    Replica {
+        host: String,
+        port: u16,
+        is_linked: bool,
+    },
+}
+
 /// The cluster as one Sentinel client sees it.
 #[derive(Debug, Clone, Default)]
 pub struct SentinelFacts {
@@ -169,6 +183,8 @@ pub struct SentinelNode {
     /// The node's `sentinel-port` if the client is connected to a Sentinel port, and otherwise the node's data port.
     pub(crate) sentinel_port: Option<u16>,
     pub(crate) is_up: bool,
+    /// For how long the node has been down.
+    pub(crate) down_ms: u64,
     /// Whether the node is announced as the master.
     pub(crate) is_master: bool,
     /// Whether this is the local node.

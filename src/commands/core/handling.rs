@@ -49,6 +49,8 @@ pub enum Mark {
     Pauses,
     /// Resets the connection, which ends `MONITOR`.
     Resets,
+    /// Tells a client in its handshake whether the node is a master or a replica.
+    ReportsRole,
     /// The first argument selects the connection's database.
     SelectsDb,
     /// The command shuts down the node (`SHUTDOWN`). It signals success by closing the connection.

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
+    SlowEntry,
 };
 use super::handling::Mark;
 use super::operator::{HotkeysRequest, OperatorRequest};
@@ -115,6 +116,9 @@ pub trait Host: Send + Sync {
 
     /// Returns the current topology for a Sentinel client.
     fn sentinel(&self, session: &Session) -> SentinelFacts;
+
+    /// Returns the role that `ROLE`, `INFO` and `HELLO` report to this client.
+    fn role(&self, session: &Session) -> ReportedRole;
 
     /// Returns a snapshot of the node's state and statistics.
     fn facts(&self) -> Facts;

@@ -161,6 +161,16 @@ impl Subscribed {
     }
 }
 
+/// How a client found this node. It is known only for StackExchange.Redis, whose handshake shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Discovery {
+    #[default]
+    Unknown,
+    /// The client is configured with the address of this node, or of a load balancer.
+    Address,
+    Sentinel,
+}
+
 /// A connection's state.
 #[derive(Debug, Clone, Default)]
 pub struct Session {
@@ -194,6 +204,7 @@ pub struct Session {
     pub is_unix: bool,
     /// Whether the client connected to `sentinel-port`.
     pub is_sentinel: bool,
+    pub discovery: Discovery,
     /// Whether `EXEC` is running its commands.
     pub executes: bool,
     /// Set by `CLIENT SETNAME`.

@@ -113,6 +113,8 @@ fn overlapping<'a>(all: &'a BTreeSet<Bytes>, prefix: &Bytes) -> Option<&'a Bytes
 pub(super) fn tracking(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let asked = Asked::parse(call, host)?;
     session.tracking = match &call.arg(2).to_ascii_lowercase()[..] {
+        // Libraries enable tracking on all their connections, but invalidations would reveal key names on `sentinel-port`.
+        b"on" if session.is_sentinel => None,
         b"on" => Some(turned_on(&asked, session.tracking.as_ref(), host)?),
         b"off" => None,
         _ => return Err(SYNTAX.into()),

@@ -9,6 +9,7 @@ use crate::base::num::parse_i64;
 use crate::base::version::redis_version;
 use crate::commands::core::call::{Call, Cursor, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::facts::ReportedRole;
 use crate::commands::core::handling::{InMulti, InScript, Mark, Secrets};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, DEFAULT_USER, Protocol, Session};
@@ -42,6 +43,7 @@ pub static TABLE: &[Spec] = &[
         "[protover [AUTH username password] [SETNAME clientname]]",
         Handler::Session(hello),
     )
+    .mark(Mark::ReportsRole)
     .doc(
         "Chooses the protocol, authenticates and names the connection in one go.",
         "6.0.0",
@@ -132,7 +134,7 @@ fn hello(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         session.name = name.clone();
     }
     session.protocol = protocol.unwrap_or(session.protocol);
-    Ok(greeting(session))
+    Ok(greeting(session, host))
 }
 
 fn protocol(version: &[u8]) -> Result<Protocol, CommandError> {
@@ -176,12 +178,16 @@ impl<'a> Greeting<'a> {
 }
 
 /// Builds the `HELLO` reply. It reports Redis, because client libraries select features by server name and version.
-fn greeting(session: &Session) -> Reply {
+fn greeting(session: &Session, host: &dyn Host) -> Reply {
     let is_resp3 = session.protocol == Protocol::Resp3;
     let mode = match session.mode {
         ClientMode::Cluster => "cluster",
         _ if session.is_sentinel => "sentinel",
         _ => "standalone",
+    };
+    let role = match host.role(session) {
+        ReportedRole::Master => "master",
+        ReportedRole::Replica { .. } => "replica",
     };
     Reply::map([
         ("server", Reply::bulk_static("redis")),
@@ -189,7 +195,7 @@ fn greeting(session: &Session) -> Reply {
         ("proto", Reply::Int(if is_resp3 { 3 } else { 2 })),
         ("id", int_reply(session.id)),
         ("mode", Reply::bulk_static(mode)),
-        ("role", Reply::bulk_static("master")),
+        ("role", Reply::bulk_static(role)),
         ("modules", Reply::Array(Vec::new())),
     ])
 }

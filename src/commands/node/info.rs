@@ -8,7 +8,7 @@ use std::fmt::{Display, Write};
 use crate::base::version::redis_version;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
-use crate::commands::core::facts::{CommandFacts, Facts, FollowerFacts};
+use crate::commands::core::facts::{CommandFacts, Facts, FollowerFacts, ReportedRole};
 use crate::commands::core::host::Host;
 use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ClientMode, Session};
@@ -29,6 +29,7 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
         .collect();
     let mut facts = host.facts();
     facts.server.cluster_mode = session.mode == ClientMode::Cluster;
+    facts.replication.role = host.role(session);
     Ok(Reply::text(render(&facts, &asked)))
 }
 
@@ -358,9 +359,37 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     }
 }
 
-/// Reports the attached Redis replicas. Replication between nodes is in the `Redynamo` section.
+fn role(facts: &Facts, lines: &mut Lines) {
+    let ReportedRole::Replica {
+        host,
+        port,
+        is_linked,
+    } = &facts.replication.role
+    else {
+        return lines.add("role", "master");
+    };
+    lines.add("role", "slave");
+    lines.add("master_host", host);
+    lines.add("master_port", port);
+    lines.add("master_link_status", if *is_linked { "up" } else { "down" });
+    lines.add(
+        "master_last_io_seconds_ago",
+        if *is_linked { 0 } else { -1 },
+    );
+    lines.zeros(&[
+        "master_sync_in_progress",
+        "slave_read_repl_offset",
+        "slave_repl_offset",
+    ]);
+    lines.add("slave_priority", 100);
+    lines.add("slave_read_only", 0);
+    lines.add("replica_announced", 1);
+}
+
+/// Reports the role and the attached Redis replicas. Other nodes are not listed, because a client may pass their number to `WAIT`,
+/// and only some of them own a key. Replication between nodes is in the `Redynamo` section.
 fn replication(facts: &Facts, lines: &mut Lines) {
-    lines.add("role", "master");
+    role(facts, lines);
     lines.add("connected_slaves", facts.replication.followers.len());
     for (at, follower) in facts.replication.followers.iter().enumerate() {
         let FollowerFacts {

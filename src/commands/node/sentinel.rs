@@ -63,7 +63,8 @@ pub static TABLE: &[Spec] = &[
     ),
 ];
 
-/// `LOADING` makes redis-py ask the next Sentinel; it would pass any other error on to the application.
+/// `LOADING` makes redis-py ask the next Sentinel; it would pass any other error on to the application. Other
+/// libraries move on only if the connection fails, so `sentinel-port` closes its connections instead.
 const NO_MASTER: &str =
     "LOADING this node reaches too few others to name a master: ask another node";
 
@@ -156,6 +157,7 @@ fn replicas(_: &Call, session: &Session, host: &dyn Host) -> Answer {
             ("master-host", master.host.clone()),
             ("master-port", master.port.to_string()),
             ("slave-priority", "100".into()),
+            ("slave-repl-offset", "0".into()),
         ];
         let name = format!("{}:{}", node.host, node.port);
         describe(node, name.into(), node.port, "slave", more)
@@ -183,14 +185,18 @@ fn describe(
     } else {
         format!("s_down,{role},disconnected")
     };
+    // Predis reads these fields by position.
     let common = [
         ("ip", node.host.clone()),
         ("port", port.to_string()),
         ("runid", node.id.clone()),
         ("flags", flags),
     ];
+    // rueidis recognizes a failed replica by this field, not by its flags.
+    let down = (!node.is_up).then(|| ("s-down-time", node.down_ms.to_string()));
     let fields = common
         .into_iter()
+        .chain(down)
         .chain(more)
         .map(|(field, value)| (field, Reply::bulk(value)));
     Reply::map([("name", Reply::Bulk(name))].into_iter().chain(fields))

@@ -10,6 +10,7 @@ use super::{acl, command, config, debug, follow, hotkeys, latency, memory, senti
 use crate::base::version::redis_version;
 use crate::commands::core::call::{Call, int_reply, is_one_of};
 use crate::commands::core::errors::{Answer, SYNTAX};
+use crate::commands::core::facts::ReportedRole;
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::modules::{MODULE_VERSION, MODULES};
@@ -46,6 +47,7 @@ pub static TABLE: &[Spec] = &[
         .flags(ANYTIME)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .categories(&["dangerous"])
+        .mark(Mark::ReportsRole)
         .mark(Mark::WhileStarting),
     node("LASTSAVE", "", last_save)
         .doc("Returns when the RDB file was last written, or else when the node started.", "1.0.0", "O(1)")
@@ -76,7 +78,7 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE)),
     node("ROLE", "", role)
         .doc(
-            "Returns the node's role in Redis' replication: a master, with the servers that follow it.",
+            "Returns the node's role in Redis' replication: a master with its followers, or a replica as Sentinel lists it.",
             "2.8.12",
             "O(1)",
         )
@@ -175,6 +177,25 @@ fn monitor(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     if session.is_sentinel {
         return Ok(sentinel::role(host.sentinel(session)));
+    }
+    if let ReportedRole::Replica {
+        host,
+        port,
+        is_linked,
+    } = host.role(session)
+    {
+        let (state, offset) = if is_linked {
+            ("connected", 0)
+        } else {
+            ("connect", -1)
+        };
+        return Ok(Reply::array([
+            Reply::bulk_static("slave"),
+            Reply::bulk(host),
+            Reply::Int(port.into()),
+            Reply::bulk_static(state),
+            Reply::Int(offset),
+        ]));
     }
     let facts = host.facts().replication;
     let followers = facts.followers.iter().map(|follower| {
