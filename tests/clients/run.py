@@ -33,7 +33,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
 # They start nodes of their own.
-BY_THEMSELVES = ["contention", "haproxy", "ordinary", "readme", "restarts", "sentinel", "sentinel-queues", "tls"]
+BY_THEMSELVES = ["contention", "haproxy", "ordinary", "readme", "restarts", "sentinel", "sentinel-hangs", "sentinel-queues", "tls"]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
 # They run against redis-server too, which shows that their checks are right.
@@ -95,6 +95,7 @@ def all_suites():
         "readme": [sys.executable, "readme.py"],
         "restarts": [python, "restarts.py"],
         "sentinel": [python, "sentinel.py", node, "libraries"],
+        "sentinel-hangs": [python, "sentinel.py", node, "hangs"],
         "sentinel-queues": [python, "sentinel.py", node, "queues"],
         "tls": [python, "tls.py", node],
     }
@@ -103,7 +104,7 @@ def all_suites():
 
 def install(suites):
     """Installs the libraries that are not there yet, in the versions that this directory names."""
-    suites = [name.removesuffix("-queues") for name in suites]
+    suites = [name.removesuffix("-queues").removesuffix("-hangs") for name in suites]
     if any("py" in name.split("-") or name in ("applications", "contention", "restarts", "sentinel", "tls") for name in suites):
         install_python()
     need_node = {"ioredis", "iovalkey", "node-redis", "node-redis-4", "bullmq", "contention", "sentinel", "tls"}

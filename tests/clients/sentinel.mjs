@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises'
 import { library, until } from './checks.mjs'
 
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]()
-const { DATA_PASSWORD: password, SENTINEL_PASSWORD: sentinelPassword, AUTHORITY, SENTINELS } = process.env
+const { DATA_PASSWORD: password, SENTINEL_PASSWORD: sentinelPassword, AUTHORITY, HANGS, SENTINELS } = process.env
 const [name, tls] = ['mymaster', AUTHORITY && { ca: readFileSync(AUTHORITY) }]
 const sentinels = SENTINELS.split(' ').map((port) => ({ host: '127.0.0.1', port: Number(port) }))
 const options = { name, sentinels, password, sentinelPassword, tls, sentinelTLS: tls, enableTLSForSentinelMode: !!tls }
@@ -15,7 +15,8 @@ const quiet = (thing) => thing.on('error', () => {})
 /** Each gives a client, and the work to do with it. */
 const applications = {
   async ioredis() {
-    const client = quiet(new (library('ioredis').Redis)(options))
+    const timeouts = HANGS && { socketTimeout: 1000, sentinelCommandTimeout: 1000 }
+    const client = quiet(new (library('ioredis').Redis)({ ...options, ...timeouts }))
     return [client, (line) => client.set('ioredis', line)]
   },
   async 'node-redis'() {
@@ -24,7 +25,7 @@ const applications = {
       name,
       sentinelRootNodes: sentinels,
       nodeClientOptions: { password, socket },
-      sentinelClientOptions: { password: sentinelPassword, socket },
+      sentinelClientOptions: { password: sentinelPassword, socket, ...(HANGS && { pingInterval: 500, socket: { socketTimeout: 2000 } }) },
     }))
     await client.connect()
     return [client, (line) => client.set('node-redis', line)]

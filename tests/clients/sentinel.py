@@ -1,4 +1,4 @@
-"""Sentinel clients follow while the node that they use is killed: `sentinel.py NODE libraries|queues BINARY`.
+"""Sentinel clients follow while the node that they use is killed or hangs: `sentinel.py NODE libraries|queues|hangs BINARY`.
 
 Job queues are slow to start, so `libraries` runs them only in the usual set-up, and `queues` in the other two.
 Each application runs in a process of its own, and finds ports and passwords in its environment. For a line on its standard input
@@ -10,6 +10,7 @@ import contextlib
 import os
 import pathlib
 import select
+import signal
 import subprocess
 import sys
 import tempfile
@@ -35,6 +36,8 @@ QUEUES = {
     "bullmq": [NODE, "sentinel.mjs", "bullmq"],
     "sidekiq": ["sidekiq", "--require", "./sentinel_sidekiq.rb", "--concurrency", "2", "--environment", "production"],
 }
+# Predis 1 needs `sentinel-port`, and sends no password to it.
+PREDIS = {"predis": ["php", "sentinel.php"]}
 GROUPS = {"libraries": LIBRARIES, "queues": QUEUES}
 PRINTING = threading.Lock()
 
@@ -106,16 +109,25 @@ def fail_over(title: str, base: int, variables: dict[str, str], commands: dict[s
         for victim, node in cluster.items():
             for port in cluster:
                 subprocess.run([BINARY, "wait", "--port", str(port), "--requirepass", password], check=True, capture_output=True)
-            node.kill()
+            if GROUP == "hangs":
+                node.process.send_signal(signal.SIGSTOP)
+            else:
+                node.kill()
             all_work(f"without node {victim - base}", cluster.keys() - {victim})
-            node.start()
+            if GROUP == "hangs":
+                node.process.send_signal(signal.SIGCONT)
+            else:
+                node.start()
 
 
 # Side by side, since most of the time goes into the libraries' pauses between attempts.
 with tempfile.TemporaryDirectory() as keys, concurrent.futures.ThreadPoolExecutor() as pool:
     authority, first = certificates.issue(pathlib.Path(keys, "tls"), "IP:127.0.0.1") / "ca.crt", nodes.free_base(21)
     tls = {"DATA_PASSWORD": "data", "SENTINEL_PASSWORD": "own", "AUTHORITY": str(authority), "SSL_CERT_FILE": str(authority)}
-    runs = [("plain port", first, {}, GROUPS[GROUP]), ("TLS", first + 12, tls, GROUPS[GROUP])]
+    if GROUP == "hangs":
+        runs = [("sentinel-port", first, {"DATA_PASSWORD": "data", "HANGS": "yes"}, LIBRARIES | PREDIS)]
+    else:
+        runs = [("plain port", first, {}, GROUPS[GROUP]), ("TLS", first + 12, tls, GROUPS[GROUP])]
     if GROUP == "libraries":
-        runs.append(("sentinel-port", first + 6, {"DATA_PASSWORD": "data"}, LIBRARIES | QUEUES))
+        runs.append(("sentinel-port", first + 6, {"DATA_PASSWORD": "data"}, LIBRARIES | PREDIS | QUEUES))
     list(pool.map(lambda run: fail_over(*run), runs))

@@ -14,6 +14,6 @@ rescue Redis::BaseError
 end
 
 if $PROGRAM_NAME == __FILE__
-  client = Redis.new(OPTIONS)
+  client = Redis.new(ENV["HANGS"] ? { timeout: 1, **OPTIONS } : OPTIONS)
   $stdin.each_line { |line| puts(retrying { client.set("redis-rb", line) && client.info("server")["tcp_port"] }) }
 end

@@ -13,8 +13,9 @@ import redis
 PORTS, PASSWORD = os.environ["SENTINELS"].split(), os.environ.get("DATA_PASSWORD")
 TRUST = {"ssl_ca_certs": os.environ["AUTHORITY"], "ssl_cert_reqs": ssl.CERT_REQUIRED} if "AUTHORITY" in os.environ else {}
 TLS = {"ssl": True, **TRUST} if TRUST else {}
+TIMEOUT = {"socket_timeout": 1} if "HANGS" in os.environ else {}
 # By default redis-py tries a dead Sentinel for seconds before it asks the next. That works too, but Celery asks many times.
-SENTINEL = {"retry": None, "password": os.environ.get("SENTINEL_PASSWORD"), **TLS}
+SENTINEL = {"retry": None, "password": os.environ.get("SENTINEL_PASSWORD"), **TLS, **TIMEOUT}
 
 
 def serve(work: Callable[[str], int], *passing: type[Exception]) -> None:
@@ -29,7 +30,7 @@ def serve(work: Callable[[str], int], *passing: type[Exception]) -> None:
 
 def redis_py() -> None:
     sentinel = redis.Sentinel([("127.0.0.1", int(port)) for port in PORTS], sentinel_kwargs=SENTINEL)
-    client = sentinel.master_for("mymaster", password=PASSWORD, **TLS)
+    client = sentinel.master_for("mymaster", password=PASSWORD, **TLS, **TIMEOUT)
     serve(lambda line: client.set("redis-py", line) and client.info("server")["tcp_port"])
 
 
