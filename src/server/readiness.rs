@@ -11,7 +11,7 @@ use super::observe::facts::{flag, or_empty};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::PROBE_WAIT;
 use crate::cluster::view::MemberStatus;
-use crate::cluster::{FreeSpaceLevel, LayoutEditTarget, MemberState};
+use crate::cluster::{FreeSpaceLevel, Health, LayoutEditTarget, MemberState};
 use crate::node::Node;
 use crate::replication::routing::availability::{Availability, KeyspaceCoverage};
 use crate::replication::{CommandResult, StartedCommand};
@@ -126,6 +126,7 @@ impl Server {
         if !node.catch_up.is_caught_up_as_far_as_possible() {
             return Err(Unready::CatchingUp);
         }
+        check_no_peer_is_arriving(node)?;
         if available.failures_tolerated > 0 {
             return Ok(());
         }
@@ -201,6 +202,29 @@ impl Server {
             ]);
         }
         facts
+    }
+}
+
+/// A peer that is new may take over as coordinator once it has caught up. One that returns is demoted, and does not.
+fn check_no_peer_is_arriving(node: &Node) -> Result<(), Unready> {
+    let view = node.coordinator.view().load();
+    let is_arriving = |it: &&MemberStatus| {
+        it.member.id != view.me
+            && it.demotion.is_none()
+            && it.health
+                == Health {
+                    ready: false,
+                    ..Health::HEALTHY
+                }
+    };
+    // While a member is down, a node may never become ready.
+    let can_arrive = view.all_support_demotions() && view.nodes.values().all(|it| it.live);
+    match view.nodes.values().find(is_arriving).filter(|_| can_arrive) {
+        Some(it) => Err(Unready::OtherNodes(format!(
+            "{} is catching up",
+            one_line(&it.member.name)
+        ))),
+        None => Ok(()),
     }
 }
 
