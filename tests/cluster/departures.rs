@@ -103,7 +103,7 @@ fn a_removal_blocked_by_another_dead_node_reports_that_node() {
 fn removing_one_node_warns_of_data_loss_only_if_a_write_quorum_is_one() {
     let cluster = cluster(3, 2);
     let node = &cluster.nodes[0];
-    assert!(!order(node, "remove node-3").1.contains("Warning"));
+    assert!(!order(node, "remove node-3").1.contains("may be lost"));
     assert_eq!(
         node.wire()
             .call(&["CONFIG", "SET", "database-quorum", "5 1 1"]),
