@@ -1,7 +1,7 @@
 # Three nodes with a password. Put PASSWORD and CLUSTER_SECRET into .env beside this file, then: docker compose up --detach
 #
 # This machine reaches them at ports 6379, 6380 and 6381. Services added to this file use node-1, node-2 and node-3 at 6379,
-# also as Sentinels.
+# or as Sentinels at 26380.
 name: redynamo-cluster
 
 x-node: &node
@@ -20,6 +20,7 @@ x-node: &node
     REDYNAMO_JOIN: node-1,node-2,node-3
     REDYNAMO_FOUND_BY_MAJORITY: "yes"
     REDYNAMO_SENTINEL_MASTER_NAME: mymaster
+    REDYNAMO_SENTINEL_PORT: "26380"
 
 services:
   node-1:
