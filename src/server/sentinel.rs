@@ -133,9 +133,11 @@ impl Sentinel {
 
     /// Returns whether a Sentinel may have sent the client here. To all others, every node is a master.
     pub(super) fn reports_roles_to(&self, session: &Session) -> bool {
-        // Valkey GLIDE has no Sentinel mode, and does not start unless it finds a master.
-        let has_address =
-            session.discovery == Discovery::Address || session.lib_name.starts_with(b"Glide");
+        // Valkey GLIDE has no Sentinel mode, and does not start unless it finds a master. Lettuce asks for the role only
+        // without Sentinel, and would then go round a load balancer to the master.
+        let has_address = session.discovery == Discovery::Address
+            || session.lib_name.starts_with(b"Glide")
+            || session.lib_name.starts_with(b"Lettuce");
         self.settings.config().sentinel_port.is_some()
             && session.mode == ClientMode::Standalone
             && !(session.is_sentinel || session.is_unix || has_address)

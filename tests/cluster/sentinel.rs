@@ -178,9 +178,12 @@ fn clients_without_sentinel_see_a_master_on_a_replica() {
         .unwrap();
     let mut glide = replica.wire();
     glide.say("CLIENT SETINFO LIB-NAME GlidePy");
+    let mut lettuce = replica.wire();
+    lettuce.say("CLIENT SETINFO LIB-NAME Lettuce");
     let in_cluster_mode = Wire::to(replica.words[1].parse().unwrap());
     for mut wire in [
         glide,
+        lettuce,
         in_cluster_mode,
         connect_as_stack_exchange(replica, false).0,
     ] {
