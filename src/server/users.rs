@@ -137,12 +137,11 @@ impl Accounts {
         Some(if user.has_no_password() { "" } else { "***" })
     }
 
-    /// Returns whether a user stands for a cluster's `requirepass`, and not for a line in a file.
-    fn only_holds_cluster_password(&self, name: &Bytes, user: &User) -> bool {
+    /// Returns whether a user's passwords come from `CONFIG SET requirepass` in a cluster, and not from a line in a file.
+    fn holds_cluster_password(&self, name: &Bytes) -> bool {
         name == DEFAULT_USER
-            && user.may_do_everything()
-            && user.is_enabled()
             && self.has_peers()
+            && self.users.has_record(name)
             && !self.settings.users().contains_key(name)
     }
 
@@ -150,6 +149,7 @@ impl Accounts {
     pub(super) fn without_echoed_password(&self, pairs: &[(Bytes, Bytes)]) -> Vec<(Bytes, Bytes)> {
         let is_echo = |(name, value): &&(Bytes, Bytes)| {
             name.eq_ignore_ascii_case(b"requirepass")
+                && !value.is_empty()
                 && self.shown_cluster_password().is_some_and(|it| value == it)
         };
         pairs.iter().filter(|it| !is_echo(it)).cloned().collect()
@@ -440,7 +440,12 @@ impl Accounts {
             .iter()
             .for_each(|(name, user)| self.users.put(name, user));
         for (name, user) in &self.users.all() {
-            if !declared.contains_key(name) && !self.only_holds_cluster_password(name, user) {
+            if declared.contains_key(name) {
+                continue;
+            }
+            if self.holds_cluster_password(name) {
+                self.users.put(name, &user.without_restrictions());
+            } else {
                 self.users.remove(name);
             }
         }
@@ -468,9 +473,7 @@ impl Accounts {
             .users_to_write()
             .filter(|(name, _)| !has_file && self.users.has_record(name))
             // A line for `default` would override later edits of `requirepass`.
-            .filter(|(name, user)| {
-                !(self.only_holds_cluster_password(name, user) && *user == as_configured)
-            })
+            .filter(|(name, user)| !(self.holds_cluster_password(name) && *user == as_configured))
             .collect();
         self.settings.rewrite(&users)?;
         if !has_file {

@@ -353,7 +353,10 @@ fn config_set_requirepass_holds_on_all_nodes_whichever_gets_it() {
         );
         assert!(nodes.iter().all(|it| has_only(it, password)), "{given}");
     }
-    ok(&mut wires[1], &["ACL LOAD"]);
+    ok(
+        &mut wires[1],
+        &["ACL SETUSER default -flushall", "ACL LOAD"],
+    );
     assert!(nodes.iter().all(|it| has_only(it, "a")));
     nodes[2].kill();
     ok(&mut wires[0], &["CONFIG SET requirepass b"]);

@@ -63,6 +63,14 @@ impl User {
         }
     }
 
+    /// Returns an unrestricted user with this one's passwords.
+    pub(crate) fn without_restrictions(&self) -> User {
+        User {
+            passwords: self.passwords.clone(),
+            ..User::unrestricted()
+        }
+    }
+
     fn apply(&mut self, rule: &[u8], all_channels: bool) -> Result<(), RuleError> {
         match (&rule.to_ascii_lowercase()[..], rule) {
             (b"", _) => {}

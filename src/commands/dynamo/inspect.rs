@@ -51,7 +51,7 @@ pub(in crate::commands) const REPORT: Spec = sub(
 .flags(Flags::ADMIN);
 pub(in crate::commands) const SIBLINGS: Spec = sub("SIBLINGS", "cursor [COLLECTIONS]", Handler::Cluster(siblings))
     .doc(
-        "Iterates over the strings that have siblings, as arguments for DYNAMO GET; COLLECTIONS adds fields, scores and keys of several types.",
+        "Iterates over the strings that have siblings; COLLECTIONS adds fields, scores and keys of several types.",
         SINCE,
         "O(N) for a whole iteration, N the number of keys, with COLLECTIONS of elements",
     )
