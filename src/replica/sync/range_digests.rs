@@ -214,6 +214,20 @@ impl RangeComparison {
         }
     }
 
+    /// Moves half of the remaining ranges to a comparison of their own, if the next range lies within one collection.
+    pub(crate) fn split_within_collection(&mut self) -> Option<RangeComparison> {
+        let KeyRange { from, to } = match self.left.last()? {
+            PendingRange::Unread(range) | PendingRange::Gone(range) => range,
+            PendingRange::Unsaid(piece) => &piece.key_range,
+        };
+        let half = self.left.len() / 2;
+        let splits = half > 0 && RowKey::token_of(from)? == RowKey::token_of(to)?;
+        splits.then(|| RangeComparison {
+            left: self.left.drain(..half).collect(),
+            asked: Vec::new(),
+        })
+    }
+
     /// Advances the comparison by reading local rows as needed, and returns what the caller must do next. Pending writes must be
     /// committed before the first call.
     pub fn next_action(

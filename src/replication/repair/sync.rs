@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use tokio::sync::Semaphore;
 
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::PULL;
@@ -115,6 +116,7 @@ pub struct AntiEntropyPuller {
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     transfers: Arc<LargeTransfers>,
+    extra_comparisons: Semaphore,
 }
 
 impl AntiEntropyPuller {
@@ -129,6 +131,7 @@ impl AntiEntropyPuller {
             terms: terms.clone(),
             leases: leases.clone(),
             transfers: transfers.clone(),
+            extra_comparisons: Semaphore::new(range_sync::MAX_EXTRA_COMPARISONS),
         }
     }
 
