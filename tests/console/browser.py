@@ -140,7 +140,7 @@ def history_and_activity_cover_other_nodes(it):
     expect(it.page.get_by_role("listitem")).to_have_count(1)
     with traffic(it.nodes[1].port):
         it.follow("Activity")
-        expect(it.card("Slow commands")).to_contain_text(f"ECHO {MARKUP}node-1")
+        expect(it.card("Slow commands").get_by_role("row", name=f"ECHO {MARKUP}")).to_contain_text("node-1")
         expect(it.card("Hot keys")).to_contain_text(MARKUP)
     it.look("activity")
 
