@@ -136,7 +136,7 @@ def history_and_activity_cover_other_nodes(it):
     for text in ("moved from node-0 to node-1, because node-0 was unreachable", "node-0 cannot be reached", MARKUP):
         it.sees(text)
     it.look("history")
-    it.page.get_by_label("Filter").fill("FROM NODE-0 to node-1")
+    it.page.get_by_label("Filter").fill("BECAUSE node-0 was unreachable")
     expect(it.page.get_by_role("listitem")).to_have_count(1)
     with traffic(it.nodes[1].port):
         it.follow("Activity")
