@@ -42,6 +42,16 @@ def install_python():
     ])
 
 
+def install_search() -> pathlib.Path:
+    """The libraries that use search, which are large and so have their own environment; returns its Python."""
+    environment = INSTALLED / "python-search"
+    install_once("python-search", HERE / "requirements-search.txt", [
+        [sys.executable, "-m", "venv", "--clear", environment],
+        [environment / "bin" / "pip", "install", *PIP, "--requirement", HERE / "requirements-search.txt"],
+    ])
+    return environment / "bin" / "python"
+
+
 def npm():
     """The beginning of a command line."""
     return ["env", f"PATH={node_programs()}:{os.environ['PATH']}", node_programs() / "npm"]

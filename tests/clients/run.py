@@ -27,13 +27,15 @@ import time
 
 import nodes
 import servers
-from libraries import INSTALLED, install_node, install_python, node_programs
+from libraries import INSTALLED, install_node, install_python, install_search, node_programs
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
 # They start nodes of their own.
-BY_THEMSELVES = ["contention", "haproxy", "ordinary", "readme", "restarts", "sentinel", "sentinel-hangs", "sentinel-queues", "tls"]
+BY_THEMSELVES = [
+    "contention", "haproxy", "ordinary", "readme", "restarts", "search", "sentinel", "sentinel-hangs", "sentinel-queues", "tls",
+]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
 # They run against redis-server too, which shows that their checks are right.
@@ -94,6 +96,7 @@ def all_suites():
         "ordinary": [sys.executable, "ordinary.py"],
         "readme": [sys.executable, "readme.py"],
         "restarts": [python, "restarts.py"],
+        "search": [str(INSTALLED / "python-search" / "bin" / "python"), "search.py"],
         "sentinel": [python, "sentinel.py", node, "libraries"],
         "sentinel-hangs": [python, "sentinel.py", node, "hangs"],
         "sentinel-queues": [python, "sentinel.py", node, "queues"],
@@ -107,6 +110,8 @@ def install(suites):
     suites = [name.removesuffix("-queues").removesuffix("-hangs") for name in suites]
     if any("py" in name.split("-") or name in ("applications", "contention", "restarts", "sentinel", "tls") for name in suites):
         install_python()
+    if "search" in suites:
+        install_search()
     need_node = {"ioredis", "iovalkey", "node-redis", "node-redis-4", "bullmq", "contention", "sentinel", "tls"}
     if need_node & {name.removesuffix("-cluster") for name in suites}:
         install_node("node", HERE / "package.json")
