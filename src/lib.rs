@@ -23,7 +23,8 @@
 //! peers only through [`env`](mod@env), which has two implementations: [`runtime`] uses sockets, threads and signals, and `sim`
 //! runs whole clusters on one thread with faults chosen by a seed.
 //!
-//! [`tls`] encrypts connections. [`rdb`] reads and writes Redis' snapshots. [`memory`] enforces `maxmemory`.
+//! [`tls`] encrypts connections. [`rdb`] reads and writes Redis' snapshots. [`memory`] enforces `maxmemory`. `search` keeps
+//! the indexes of the `FT.*` commands.
 //!
 //! [`config`] declares every setting and [`metrics`] every metric. [`cli`] parses the command line and runs a local cluster,
 //! [`log`] writes log lines in Redis' format, `history` keeps notable events, and [`base`] holds the shared basics.
@@ -62,6 +63,7 @@ pub mod resp;
 pub mod ring;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod runtime;
+pub(crate) mod search;
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub(crate) mod server;
 #[allow(clippy::disallowed_methods)]

@@ -229,14 +229,22 @@ fn place_point(digits: &[u8], scale: i32, text: &mut FloatText) {
 
 /// A double in 17 significant digits, as C's `%.17g` prints it.
 pub(crate) fn format_17(value: f64) -> String {
+    format_significant(value, 17)
+}
+
+/// A double in this many significant digits, as C's `%g` prints it.
+pub(crate) fn format_significant(value: f64, precision: u8) -> String {
     if !value.is_finite() || value == 0.0 {
         return String::from_utf8_lossy(format_f64(value).as_bytes()).into_owned();
     }
-    let printed = format!("{value:.16e}");
+    let printed = format!("{value:.*e}", usize::from(precision - 1));
     let (digits, power) = printed.split_once('e').unwrap_or((&printed, "0"));
     let power: i32 = power.parse().unwrap_or(0);
-    if (-4..17).contains(&power) {
-        let text = format!("{value:.*}", usize::try_from(16 - power).unwrap_or(0));
+    if (-4..precision.into()).contains(&power) {
+        let text = format!(
+            "{value:.*}",
+            usize::try_from(i32::from(precision) - 1 - power).unwrap_or(0)
+        );
         return trimmed(&text).to_owned();
     }
     let sign = if power < 0 { '-' } else { '+' };

@@ -233,6 +233,7 @@ pub(super) async fn restore(
         for (what, mode) in [
             ("users", "users"),
             ("libraries", "replace"),
+            ("indexes", "replace"),
             ("settings", "settings"),
         ] {
             let names = restored.list(&format!("{what}-skipped")).join(", ");

@@ -36,7 +36,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | LISTINGS
     | SCANS_OF_REGIONS
     | INTERNAL_STEPS
-    | INSPECTIONS;
+    | INSPECTIONS
+    | SEARCH;
 
 /// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
 pub(crate) const BACKUP_CUT: u64 = 1 << 27;
@@ -73,6 +74,9 @@ pub(crate) const INTERNAL_STEPS: u64 = 1 << 36;
 
 /// Feature bit: the node answers [`Inspect`](crate::peer::ServerRequest::Inspect).
 pub(crate) const INSPECTIONS: u64 = 1 << 37;
+
+/// Feature bit: the node keeps search indexes, and answers [`Search`](crate::peer::CommandRequest::Search).
+pub(crate) const SEARCH: u64 = 1 << 38;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;

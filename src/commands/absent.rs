@@ -64,7 +64,7 @@ const DRAIN: &str = "DYNAMO DRAIN moves a node's data to other nodes and keeps i
 const NO_ELECTIONS: &str =
     "nodes watch each other, and any live one can be the master: there is nothing to manage";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
-const NO_MODULES: &str = "JSON and Bloom filters are built in; no others can be loaded";
+const NO_MODULES: &str = "JSON, Bloom filters and search are built in; no others can be loaded";
 const NO_REPLICATION: &str = "nodes replicate and fail over by themselves; --join makes a cluster, and `redynamo import` follows a Redis";
 
 const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its share, DYNAMO WEIGHT changes it";

@@ -336,7 +336,7 @@ fn class_of(spec: &Spec) -> Classes {
         Group::List => Classes::LIST,
         Group::SortedSet | Group::Geo => Classes::SORTED_SET,
         Group::Stream => Classes::STREAM,
-        Group::Json | Group::Bloom => Classes::MODULE,
+        Group::Json | Group::Bloom | Group::Search => Classes::MODULE,
         Group::Generic
         | Group::Connection
         | Group::PubSub

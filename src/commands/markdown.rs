@@ -28,7 +28,7 @@ pub fn commands_markdown() -> String {
     out
 }
 
-const GROUPS: [Group; 19] = [
+const GROUPS: [Group; 20] = [
     Group::String,
     Group::Hash,
     Group::Set,
@@ -40,6 +40,7 @@ const GROUPS: [Group; 19] = [
     Group::Hyperloglog,
     Group::Json,
     Group::Bloom,
+    Group::Search,
     Group::Generic,
     Group::Connection,
     Group::PubSub,

@@ -35,6 +35,7 @@ pub mod node;
 mod patch;
 pub mod script_host;
 pub mod scripting;
+mod search;
 pub mod set;
 pub mod stream;
 pub mod string;

@@ -9,21 +9,17 @@ use std::path::Path;
 const BUILT_IN: &[&str] = &[
     "libjson",
     "librejson",
+    "libsearch",
     "libvalkey_bloom",
     "rediscompat",
+    "redisearch",
     "rejson",
 ];
 
 /// Modules that redynamo lacks.
-const ABSENT: &[&str] = &[
-    "libsearch",
-    "redisearch",
-    "redisgears",
-    "redisgraph",
-    "redistimeseries",
-];
+const ABSENT: &[&str] = &["redisgears", "redisgraph", "redistimeseries"];
 
-/// The prefixes of the settings of those modules, and of RedisBloom's cuckoo filters.
+/// The prefixes of the settings of those modules, of search, and of RedisBloom's cuckoo filters.
 const SETTINGS: &[&str] = &["cf-", "redisgears_2.", "search-", "search.", "ts-"];
 
 /// What a `loadmodule` line means here.

@@ -129,6 +129,9 @@ impl Coordinator {
             ClusterCall::Scripts(asked) => {
                 return self.script_catalog().run_subcommand(asked).await;
             }
+            ClusterCall::Search(command) => {
+                return Box::pin(self.searcher().run(command, &task, None)).await;
+            }
             ClusterCall::CountInSlot(slot) => scanner
                 .keys_in_slot(db, slot, usize::MAX)
                 .await

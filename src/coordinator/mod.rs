@@ -1,5 +1,5 @@
 //! The features of Redis that are built on [replication](crate::replication): scripts, blocking commands, pub/sub, client-side
-//! caching, eviction and export. Replication reaches them only through its [`Hooks`].
+//! caching, eviction, search and export. Replication reaches them only through its [`Hooks`].
 
 pub(crate) mod access;
 pub mod blocking;
@@ -10,6 +10,7 @@ pub(crate) mod migrate;
 pub mod pubsub;
 mod restore_keys;
 pub mod scripts;
+pub(crate) mod search;
 pub mod tracking;
 pub(crate) mod write_credit;
 
@@ -41,6 +42,7 @@ pub struct Coordinator {
     router: Arc<Router>,
     scripts: Arc<Scripts>,
     libraries: Libraries,
+    search: search::SearchState,
     /// The clients that wait for keys that this node coordinates.
     waiters: Arc<Waiters>,
     publisher: Arc<Publisher>,
@@ -85,6 +87,7 @@ impl Coordinator {
         };
         Coordinator {
             scripts: Arc::new(Scripts::new(core.running_scripts())),
+            search: search::SearchState::new(core.replica()),
             router: Arc::new(Router::new(core, streams, peer_latencies, hooks)),
             libraries: Libraries::default(),
             feeds: export::ExportFeeds::default(),

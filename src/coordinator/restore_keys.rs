@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::Coordinator;
 use super::scripts::functions::LIBRARIES_KEY;
+use super::search::index_catalog::{CATALOG_KEY, Catalog};
 use crate::base::id::Db;
 use crate::causality::{Cell, Clock, Moment, Stamp};
 use crate::commands::core::operator::RestoredNames;
@@ -80,18 +81,35 @@ impl Coordinator {
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<RestoredNames, CommandResult> {
+        let codes = self.values_of_internal_hash(LIBRARIES_KEY, rows)?;
+        self.libraries.restore_backup(self, &codes, replace).await
+    }
+
+    /// Restores the definitions of search indexes from the backed-up rows of [`CATALOG_KEY`].
+    pub(crate) async fn restore_indexes(
+        self: &Arc<Self>,
+        rows: Vec<(Bytes, Cell)>,
+        replace: bool,
+    ) -> Result<RestoredNames, CommandResult> {
+        let catalog = Catalog::decode(self.values_of_internal_hash(CATALOG_KEY, rows)?);
+        self.searcher().restore_catalog(&catalog, replace).await
+    }
+
+    fn values_of_internal_hash(
+        &self,
+        key: &[u8],
+        rows: Vec<(Bytes, Cell)>,
+    ) -> Result<Vec<Bytes>, CommandResult> {
         let mut rows = BackedUpKey::from_rows(rows);
-        let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
+        let (mut values, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(first) = from {
             let (page, next) = rows
-                .with_view(self, Db::OWN, |view| {
-                    view.export_element_page(LIBRARIES_KEY, &first)
-                })
+                .with_view(self, Db::OWN, |view| view.export_element_page(key, &first))
                 .map_err(unreadable_backup_error)?;
-            codes.extend(page.into_iter().map(|field| field.image.winner.0));
+            values.extend(page.into_iter().map(|field| field.image.winner.0));
             from = next;
         }
-        self.libraries.restore_backup(self, &codes, replace).await
+        Ok(values)
     }
 }
 

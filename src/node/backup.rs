@@ -104,6 +104,7 @@ pub struct BackupStatus {
     pub(crate) users: RestoredNames,
     /// The result of restoring function libraries as new writes.
     pub(crate) libraries: RestoredNames,
+    pub(crate) indexes: RestoredNames,
     /// The result of restoring cluster-wide settings.
     pub(crate) settings: RestoredNames,
     pub error: Option<String>,

@@ -243,6 +243,13 @@ impl Node {
         self.spawn(self.chores.clone().report_long_work_progress_loop());
         self.spawn(self.chores.clone().repair_blocked_client_queues_loop());
         self.spawn(intents::resolve_intents_loop(self.clone()));
+        let core = self.core.clone();
+        self.spawn(async move {
+            core.coordinator
+                .searcher()
+                .upkeep_loop(&|| core.is_stopping())
+                .await
+        });
     }
 
     /// Returns this node's own member record.

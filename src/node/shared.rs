@@ -90,6 +90,7 @@ impl NodeCore {
         self.stopping.store(true, Ordering::Relaxed);
         self.catch_up_due.notify_one();
         self.handed_off.notify_waiters();
+        self.coordinator.searcher().wake_upkeep();
     }
 
     pub(super) fn is_stopping(&self) -> bool {

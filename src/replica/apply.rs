@@ -43,6 +43,7 @@ use crate::model::intent::KeyId;
 use crate::model::summarize::added_tombstone_union;
 use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
 use crate::replica::cache::row_cache::RowCache;
+use crate::replica::change_log::ChangeLog;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{
@@ -119,6 +120,7 @@ pub(super) struct RowWriter<'a> {
     taps: &'a ChangeTrackers,
     watches: &'a Watches,
     observer: &'a ObserverSlot,
+    change_log: &'a ChangeLog,
     arrivals: &'a RemoteWriteCounts,
 }
 
@@ -141,6 +143,7 @@ impl Replica {
             taps: &self.taps,
             watches: &self.watches,
             observer: &self.observer,
+            change_log: &self.change_log,
             arrivals: &self.arrivals,
         }
     }
@@ -489,6 +492,7 @@ impl RowWriter<'_> {
         region: Region,
         range_tombstone: &Clock,
     ) -> Result<(), Fault> {
+        self.change_log.before_region_cleared(region)?;
         self.observer.notify_region_cleared(region);
         self.taps
             .mark_all_keys_dirty(region, || self.reader.stored_row_keys(region));
@@ -603,6 +607,7 @@ impl RowWriter<'_> {
             } else {
                 self.add_summaries_and_index_rows(state, updates, &mut growth)?
             };
+        self.change_log.before_heads_change(region, &heads)?;
         let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             if self.watches.any_active() {

@@ -19,6 +19,7 @@ mod apply;
 mod arrivals;
 mod audit;
 mod cache;
+mod change_log;
 mod checkpoint;
 mod data_size;
 mod doubt;
@@ -60,6 +61,8 @@ use crate::storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncPol
 pub(crate) use self::arrivals::RemoteWriteCounts;
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;
+use self::change_log::ChangeLog;
+pub(crate) use self::change_log::{INDEXED_DB, LoggedChange};
 use self::doubt::delta_has_unissued_dot;
 pub(crate) use self::expiry_index::ExpirySum;
 use self::hints::NewHint;
@@ -131,6 +134,7 @@ pub struct Replica {
     taps: ChangeTrackers,
     watches: Watches,
     observer: observer::ObserverSlot,
+    change_log: ChangeLog,
     missed: MissedRows,
     arrivals: RemoteWriteCounts,
     overgrown: OversizedRows,

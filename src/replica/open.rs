@@ -126,6 +126,7 @@ impl Replica {
             taps: Default::default(),
             watches: super::Watches::new(partitions),
             observer: Default::default(),
+            change_log: super::ChangeLog::open(&*store, intake.clone())?,
             missed: Default::default(),
             overgrown: Default::default(),
             checkpoint_progress: Default::default(),

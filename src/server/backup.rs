@@ -119,6 +119,8 @@ pub(super) fn backups(node: &Node, config: &Config) -> Reply {
         ("libraries-skipped", texts(status.libraries.skipped)),
         ("settings-written", int(status.settings.written)),
         ("settings-skipped", texts(status.settings.skipped)),
+        ("indexes-written", int(status.indexes.written)),
+        ("indexes-skipped", texts(status.indexes.skipped)),
     ])
 }
 

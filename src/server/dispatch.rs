@@ -15,6 +15,7 @@ use crate::base::timeouts::server::UNBLOCK;
 use crate::commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
 use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::{Host, Pause, PauseScope};
+use crate::commands::core::requests::SearchCommand;
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
@@ -23,6 +24,7 @@ use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find}
 use crate::coordinator::Coordinator;
 use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
+use crate::replica::INDEXED_DB;
 use crate::replication::routing::pipeline::Pipeline;
 use crate::replication::shared::trace::{Trace, await_result_and_trace_events, events_to_reply};
 use crate::replication::{CommandResult, ConnectionWrites, StartedCommand, Task};
@@ -153,10 +155,24 @@ impl Server {
                     Task::new(spec, args, session.db, quorum),
                     *migration,
                 ),
+                Ok(ClusterCall::Search(command)) => {
+                    start_search(node, session, command, task_of(session, spec, args, quorum))
+                }
                 Ok(asked) => {
+                    let drops_indexes =
+                        matches!(asked, ClusterCall::Flush(None | Some(INDEXED_DB)));
                     let task = task_of(session, spec, args, quorum);
-                    node.coordinator
-                        .start_cluster_call(session.mode, asked, task, wrote.clone())
+                    let started = node.coordinator.start_cluster_call(
+                        session.mode,
+                        asked,
+                        task,
+                        wrote.clone(),
+                    );
+                    if drops_indexes {
+                        then_drop_indexes(node, started)
+                    } else {
+                        started
+                    }
                 }
                 Err(error) => done(error.into_reply()),
             },
@@ -303,6 +319,42 @@ async fn explain(
         ("steps", events_to_reply(steps)),
     ]);
     CommandResult { reply, ..finished }
+}
+
+fn start_search(
+    node: &Node,
+    session: &Session,
+    command: SearchCommand,
+    task: Task,
+) -> StartedCommand {
+    let (coordinator, session) = (
+        node.coordinator.clone(),
+        session.restricted().map(|_| session.clone()),
+    );
+    StartedCommand::Later(node.coordinator.spawn_detached(async move {
+        coordinator
+            .searcher()
+            .run(
+                command,
+                &task,
+                session.as_ref().and_then(Session::restricted),
+            )
+            .await
+    }))
+}
+
+/// Lets a flush drop the search indexes too.
+fn then_drop_indexes(node: &Node, flush: StartedCommand) -> StartedCommand {
+    let coordinator = node.coordinator.clone();
+    StartedCommand::Later(node.coordinator.spawn_detached(async move {
+        let flushed = coordinator.await_finished(flush).await;
+        if !flushed.reply.is_error() && coordinator.searcher().drop_all_indexes().await.is_err() {
+            return CommandResult::unknown_outcome(
+                "the keys are deleted, but perhaps not the search indexes",
+            );
+        }
+        flushed
+    }))
 }
 
 /// `WATCH`: reads the state of the keys, and stores it in the session.

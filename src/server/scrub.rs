@@ -18,6 +18,7 @@ use crate::metrics;
 use crate::model::Fault;
 use crate::node::{CurrentNode, Node, ReplacementRefusal};
 use crate::replica::AcceptedWrites;
+use crate::replication::CommandResult;
 use crate::replication::repair::large_values::ValueScrubScope;
 use crate::resp::Reply;
 use crate::storage::{Change, DamagedPart, Space, StoreFileVerifier};
@@ -163,7 +164,8 @@ impl Scrubs {
         // Forget which repairs have failed, so that the repair loop rechecks all damaged values soon and clears the damage
         // records of those that were replaced.
         self.state.lock().unrepaired.clear();
-        Ok(())
+        let checked = node.coordinator.searcher().scrub_indexes().await;
+        checked.map_err(|cause| Fault::Store(CommandResult::from(cause).error_text()))
     }
 
     async fn check_files(&self, node: &Node) -> Result<(), Fault> {

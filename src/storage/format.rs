@@ -228,9 +228,11 @@ impl DataDir {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))
     }
 
-    /// Returns whether the keyspace must already exist, given the directory's format.
+    /// Returns whether the keyspace must already exist, given the directory's format. Search indexes can be built again.
     pub(crate) fn has_keyspace(&self, space: Space) -> bool {
-        !self.fresh && (space != Space::Pages || self.version >= PAGES_FORMAT)
+        !self.fresh
+            && space != Space::Search
+            && (space != Space::Pages || self.version >= PAGES_FORMAT)
     }
 
     /// Creates the blob directory if necessary and returns its path. Copy tools may omit an empty directory.

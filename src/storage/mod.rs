@@ -80,16 +80,19 @@ pub enum Space {
     Node = 3,
     /// The bytes of large values.
     Pages = 4,
+    /// The search indexes, which are derived from the data.
+    Search = 5,
 }
 
 impl Space {
     /// All keyspaces in numeric order.
-    pub const ALL: [Space; 5] = [
+    pub const ALL: [Space; 6] = [
         Space::Data,
         Space::Clocks,
         Space::Hints,
         Space::Node,
         Space::Pages,
+        Space::Search,
     ];
 
     /// Returns the keyspace's name on disk.
@@ -100,6 +103,7 @@ impl Space {
             Space::Hints => "hints",
             Space::Node => "node",
             Space::Pages => "pages",
+            Space::Search => "search",
         }
     }
 }
@@ -360,7 +364,11 @@ pub trait KeyspaceSnapshot: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Returns the rows of `[from, to)` in key order.
-    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult;
+    fn iter_range(&self, from: &[u8], to: &[u8]) -> RowIterator;
+
+    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult {
+        self.iter_range(from, to).collect()
+    }
 }
 
 impl KeyspaceSnapshot for BTreeMap<Bytes, Bytes> {
@@ -368,10 +376,10 @@ impl KeyspaceSnapshot for BTreeMap<Bytes, Bytes> {
         Ok(BTreeMap::get(self, key).cloned())
     }
 
-    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult {
+    fn iter_range(&self, from: &[u8], to: &[u8]) -> RowIterator {
         let rows = BTreeMap::range(self, Bytes::copy_from_slice(from)..);
         let rows = rows.take_while(|(key, _)| key[..] < *to);
-        Ok(rows.map(|(key, raw)| (key.clone(), raw.clone())).collect())
+        Box::new(Vec::from_iter(rows.map(|(key, raw)| Ok((key.clone(), raw.clone())))).into_iter())
     }
 }
 

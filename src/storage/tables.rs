@@ -220,7 +220,13 @@ impl Tables {
     pub(crate) fn ingest(&self, memtable: &Memtable, marker: FlushPosition) -> Result<(), String> {
         let _alone = self.writing.lock();
         self.run_update(|| {
-            for space in [Space::Pages, Space::Data, Space::Hints, Space::Node] {
+            for space in [
+                Space::Pages,
+                Space::Data,
+                Space::Hints,
+                Space::Node,
+                Space::Search,
+            ] {
                 if memtable.row_count(space) > 0 {
                     self.ingest_and_count_stale(space, memtable, || {
                         self.ingest_space(space, memtable, None)
@@ -399,6 +405,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         open(Space::Hints)?,
         open(Space::Node)?,
         open(Space::Pages)?,
+        open(Space::Search)?,
     ];
     let tables = Tables {
         db,

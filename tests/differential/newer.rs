@@ -133,7 +133,10 @@ fn the_reported_redis_version_is_consistent_and_can_be_set_to_7_2() {
 #[test]
 fn errors_for_unsupported_commands_name_the_missing_feature() {
     for (line, ending) in [
-        ("ft.search index *", "not support search"),
+        (
+            "ft.spellcheck index word",
+            "not support this part of search",
+        ),
         ("TS.ADD k * 1", "not support time series"),
         ("VADD k", "not support vector sets"),
         ("ARNEXT k", "not support arrays"),

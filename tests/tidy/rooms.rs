@@ -22,6 +22,7 @@ const ROOMS: &[&str] = &[
     "tls",
     "storage",
     "replica",
+    "search",
     "cluster",
     "peer",
     "env",

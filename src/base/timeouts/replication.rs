@@ -79,6 +79,12 @@ pub(crate) const OUTCOME: PeerTimeouts = times(4);
 pub(crate) const STEP: PeerTimeouts = times(5);
 /// The pause before an undecided step is checked again.
 pub(crate) const STEP_POLL: Duration = Duration::from_millis(20);
+/// How often a search checks whether the steps that were being committed when it began are applied.
+pub(crate) const COMMIT_POLL: Duration = Duration::from_millis(1);
+/// The longest time for which a node computes the answer to one search.
+pub(crate) const SEARCH_QUERY: Duration = Duration::from_secs(60);
+/// How often a search checks whether a partition has another coordinator.
+pub(crate) const SEARCH_RETRY: Duration = Duration::from_millis(50);
 /// A forwarded command times out this much earlier on its coordinator than on the forwarding node, to leave time for the reply.
 pub(crate) const REPLY_MARGIN: PeerTimeouts = HALF;
 /// How long a peer's request waits for this node to finish taking over as coordinator.

@@ -3,7 +3,7 @@
 use crate::commands::core::spec::{Flags, Group, Spec};
 
 /// All categories, in Redis' order.
-pub(crate) const CATEGORIES: [&str; 24] = [
+pub(crate) const CATEGORIES: [&str; 25] = [
     "keyspace",
     "read",
     "write",
@@ -27,6 +27,7 @@ pub(crate) const CATEGORIES: [&str; 24] = [
     "scripting",
     "json",
     "bloom",
+    "search",
     "dynamo",
 ];
 
@@ -42,6 +43,7 @@ pub(crate) fn categories(spec: &Spec) -> Vec<&'static str> {
         Group::Geo => &["geo"],
         Group::Json => &["json"],
         Group::Bloom => &["bloom"],
+        Group::Search => &["search"],
         Group::Stream => &["stream"],
         Group::Bitmap => &["bitmap"],
         Group::Hyperloglog => &["hyperloglog"],

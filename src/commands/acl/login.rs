@@ -115,6 +115,10 @@ fn restrictions(user: Arc<User>) -> Option<Arc<dyn Rights>> {
 }
 
 impl Rights for User {
+    fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
+        User::has_keys_under(self, db, prefix, rights)
+    }
+
     fn check(&self, call: &Call, db: Db) -> Result<(), Denial> {
         User::check(self, call, db)
     }

@@ -11,7 +11,7 @@
 mod categories;
 mod denial_log;
 mod login;
-mod needs;
+pub(crate) mod needs;
 mod permitted;
 mod record;
 mod rule;

@@ -202,6 +202,22 @@ impl Selector {
         }
     }
 
+    /// Returns whether the selector grants `rights` to every key that starts with `prefix`.
+    pub(crate) fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
+        // Only a final star that is neither escaped nor in a class matches whatever follows.
+        let covers = |it: &Pattern| {
+            let is_open =
+                it.text.ends_with(b"*") && !it.text.ends_with(b"\\*") && !it.text.contains(&b'[');
+            it.rights & rights == rights
+                && is_open
+                && (it.text == b"*" || glob::matches(&it.text, prefix))
+        };
+        self.databases
+            .as_ref()
+            .is_none_or(|it| it.contains(&db.0.into()))
+            && self.keys.as_ref().is_none_or(|it| it.iter().any(covers))
+    }
+
     pub(crate) fn key_words(&self) -> Vec<Vec<u8>> {
         let Some(patterns) = &self.keys else {
             return vec![b"~*".to_vec()];

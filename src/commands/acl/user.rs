@@ -154,6 +154,11 @@ impl User {
             .any(|selector| selector.has_channel(name, is_pattern))
     }
 
+    pub(crate) fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
+        self.all()
+            .any(|selector| selector.has_keys_under(db, prefix, rights))
+    }
+
     /// Checks that the user may run `call` in `db`.
     pub fn check(&self, call: &Call, db: Db) -> Result<(), Denial> {
         if Needs::of(call.spec).is_some_and(|needs| self.root.clearly_permits(call, needs, db)) {

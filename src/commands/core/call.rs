@@ -114,6 +114,10 @@ pub(crate) struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
+    pub(crate) fn over(rest: &'a [Bytes]) -> Self {
+        Cursor { rest }
+    }
+
     pub(crate) fn next_arg(&mut self) -> Option<&'a Bytes> {
         self.rest.split_off_first()
     }

@@ -62,4 +62,9 @@ pub(crate) trait Rights: fmt::Debug + Send + Sync {
 
     /// Whether the user may be subscribed to a channel, or to a pattern.
     fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool;
+
+    /// Whether the user has these rights to every key that starts with `prefix`.
+    fn has_keys_under(&self, _db: Db, _prefix: &[u8], _rights: u8) -> bool {
+        false
+    }
 }

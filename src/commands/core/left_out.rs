@@ -7,7 +7,7 @@ const ARRAYS: &str = "ARCOUNT ARDEL ARDELRANGE ARGET ARGETRANGE ARGREP ARINFO AR
 
 /// Each unsupported family, with its command names or their common prefix.
 const FAMILIES: [(&str, &str); 8] = [
-    ("search", "FT."),
+    ("this part of search", "FT."),
     ("time series", "TS."),
     ("vector sets", VECTOR_SETS),
     ("arrays", ARRAYS),

@@ -3,7 +3,11 @@
 use super::spec::Group;
 
 /// The name of each module, and its commands.
-pub(crate) const MODULES: [(&str, Group); 2] = [("ReJSON", Group::Json), ("bf", Group::Bloom)];
+pub(crate) const MODULES: [(&str, Group); 3] = [
+    ("ReJSON", Group::Json),
+    ("bf", Group::Bloom),
+    ("search", Group::Search),
+];
 
-/// The version of Redis' JSON and Bloom modules whose replies are reproduced.
+/// The version of Redis' modules whose replies are reproduced.
 pub(crate) const MODULE_VERSION: i64 = 80800;

@@ -170,3 +170,21 @@ pub enum Policy {
     /// Replaces libraries of the same name.
     Replace,
 }
+
+/// Which of the `FT.*` commands was called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SearchCommand {
+    Create,
+    Alter,
+    Drop,
+    DropWithDocuments,
+    AddAlias,
+    UpdateAlias,
+    DeleteAlias,
+    List,
+    Info,
+    Search,
+    Aggregate,
+    Cursor,
+    TagValues,
+}

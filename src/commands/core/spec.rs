@@ -114,6 +114,7 @@ pub enum Group {
     Hyperloglog,
     Json,
     Bloom,
+    Search,
     Generic,
     Connection,
     PubSub,
@@ -140,6 +141,7 @@ impl Group {
             Group::Hyperloglog => "hyperloglog",
             Group::Json => "json",
             Group::Bloom => "bf",
+            Group::Search => "search",
             Group::Generic => "generic",
             Group::Connection => "connection",
             Group::PubSub => "pubsub",
@@ -236,6 +238,7 @@ pub enum ClusterCall {
     Listening(Listening),
     /// A `SCRIPT` or `FUNCTION` subcommand.
     Scripts(ScriptingSubcommand),
+    Search(super::requests::SearchCommand),
     /// Writes the RDB file (`SAVE`).
     Save,
     /// Whether commands succeed through this node.

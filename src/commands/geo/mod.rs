@@ -6,7 +6,7 @@ mod search;
 
 use bytes::Bytes;
 
-use self::hash::Point;
+pub(crate) use self::hash::Point;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
@@ -109,8 +109,16 @@ fn point(rest: &mut Cursor) -> Result<Point, CommandError> {
     })
 }
 
+/// Returns ranges of scores that include every point within `metres` of `centre`.
+pub(crate) fn score_ranges_around(centre: Point, metres: f64) -> impl Iterator<Item = (f64, f64)> {
+    hash::SearchShape::Circle(metres)
+        .tiles(centre)
+        .into_iter()
+        .map(hash::Tile::scores)
+}
+
 /// Parses a distance unit and returns its length in metres.
-fn unit(arg: &Bytes) -> Result<f64, CommandError> {
+pub(crate) fn unit(arg: &Bytes) -> Result<f64, CommandError> {
     match arg.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
         b"km" => Ok(1000.0),

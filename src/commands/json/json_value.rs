@@ -13,7 +13,7 @@ use crate::memory::{Growth, HEADROOM};
 pub(super) const TOO_LARGE: &str = "ERR the JSON value is too large for one command";
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Json {
+pub(crate) enum Json {
     Null,
     Bool(bool),
     Int(i64),
@@ -53,7 +53,7 @@ pub(super) struct Spacing<'a> {
 
 impl Json {
     /// Parses JSON text. If `floats` is set, the numbers at the start of each array are rounded to that floating-point precision.
-    pub(crate) fn parse(text: &str, floats: Option<Narrowing>) -> Result<Json, ParseError> {
+    pub(super) fn parse(text: &str, floats: Option<Narrowing>) -> Result<Json, ParseError> {
         let mut builder = Builder {
             floats,
             unread: text,
@@ -116,7 +116,7 @@ impl Json {
     /// Formats the value with the whitespace in `spacing`. Fails beforehand if the whitespace alone would exceed the string size
     /// limit or the free memory: it is repeated for each element and nesting level, so even short strings can produce huge
     /// output.
-    pub(crate) fn spaced(&self, spacing: &Spacing) -> Result<Vec<u8>, CommandError> {
+    pub(super) fn spaced(&self, spacing: &Spacing) -> Result<Vec<u8>, CommandError> {
         let white = self.white_space(spacing, 0);
         if white > MAX_STRING_BYTES {
             return Err(TOO_LONG.into());

@@ -8,7 +8,7 @@ use regex::Regex;
 use super::document::{Document, Node, Result};
 use super::json_value::Json;
 use super::jsonpath::{Comparison, Condition, Operand, Path, Selector};
-use crate::model::KeyReader;
+use crate::model::{CollectionInfo, KeyReader, View};
 
 /// Limits the regex cache: a compiled pattern can take megabytes, and a document can supply any number of patterns.
 const CACHED_PATTERNS: usize = 16;
@@ -34,6 +34,26 @@ impl<L: KeyReader> Document<'_, L> {
             patterns: BTreeMap::new(),
         }
         .follow(root, selectors)
+    }
+}
+
+/// A path that is parsed once for many documents.
+pub(crate) struct JsonPath(Vec<Selector>);
+
+impl JsonPath {
+    pub(crate) fn parse(text: &str) -> Option<JsonPath> {
+        Path(text).parse().ok().map(JsonPath)
+    }
+
+    pub(crate) fn select(
+        &self,
+        view: &mut View,
+        key: &[u8],
+        collection: CollectionInfo,
+    ) -> Result<Vec<Json>> {
+        let mut document = Document::new(view, key, collection);
+        let nodes = document.follow(&self.0)?;
+        document.values(&nodes)
     }
 }
 

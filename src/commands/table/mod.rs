@@ -12,8 +12,8 @@ pub(crate) use self::prefix::inner_at;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
 use super::core::spec::{Handler, Spec};
 use super::{
-    bitmap, bloom, generic, geo, hash, hyperloglog, json, list, node, scripting, set, stream,
-    string, transactions, zset,
+    bitmap, bloom, generic, geo, hash, hyperloglog, json, list, node, scripting, search, set,
+    stream, string, transactions, zset,
 };
 
 /// All commands, by family. This must be a `static`: statistics identify a declaration by its address, and a `const` may have a
@@ -32,6 +32,7 @@ pub static FAMILIES: &[&[Spec]] = &[
     hyperloglog::TABLE,
     json::TABLE,
     bloom::TABLE,
+    search::TABLE,
     generic::TABLE,
     node::connection::TABLE,
     node::pubsub::TABLE,

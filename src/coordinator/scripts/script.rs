@@ -41,7 +41,7 @@ const SHA_DIGITS: usize = 40;
 const MAX_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The quorum of the cluster's internal database.
-pub(super) const INTERNAL_DB_QUORUM: Quorum = Quorum {
+pub(in crate::coordinator) const INTERNAL_DB_QUORUM: Quorum = Quorum {
     read: Some(2),
     write: Some(2),
     ..Quorum::PLAIN

@@ -76,6 +76,10 @@ pub enum BackupError {
         "the backup's keys are restored, but not its functions: {0}; check FUNCTION LIST, and restore it again"
     )]
     LibrariesNotWritten(String),
+    #[error(
+        "the backup's keys are restored, but not its search indexes and functions: {0}; restore it again"
+    )]
+    IndexesNotWritten(String),
     #[error("a partition was dropped from this node during the backup or restore: try again")]
     RegionDropped,
 

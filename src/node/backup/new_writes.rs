@@ -20,6 +20,7 @@ use crate::causality::Cell;
 use crate::commands::acl::UserRecord;
 use crate::commands::core::operator::{Restore, Return};
 use crate::coordinator::scripts::functions::LIBRARIES_KEY;
+use crate::coordinator::search::index_catalog::CATALOG_KEY;
 use crate::env::CallError;
 use crate::model::RowKey;
 use crate::peer::{FetchRequest, Response};
@@ -70,6 +71,13 @@ enum Source {
     Shared(BackupSite, BackupReader),
     /// The file has been read to its end.
     Ended,
+}
+
+/// The keys of the internal database that are restored after all others.
+#[derive(Default)]
+struct DefinitionRows {
+    libraries: OnceLock<LeafRows>,
+    indexes: OnceLock<LeafRows>,
 }
 
 impl Backups {
@@ -144,14 +152,21 @@ impl Backups {
             let users = users.ok_or(BackupError::NoUsers)?;
             return self.restore_users(&users, true).await;
         }
-        let libraries = self.restore_keys_and_get_libraries(restore, files).await?;
+        let DefinitionRows { libraries, indexes } = self
+            .restore_keys_and_get_definitions(restore, files)
+            .await?;
         if restore.pattern.is_some() {
             return Ok(());
         }
         self.restore_users(&users.unwrap_or_default(), false)
             .await?;
-        if let Some(rows) = libraries {
-            let replace = restore.how == Return::Replace;
+        let replace = restore.how == Return::Replace;
+        if let Some(rows) = indexes.into_inner() {
+            let written = self.core.coordinator.restore_indexes(rows, replace).await;
+            self.backup.lock().indexes =
+                written.map_err(|failed| BackupError::IndexesNotWritten(failed.error_text()))?;
+        }
+        if let Some(rows) = libraries.into_inner() {
             let written = self.core.coordinator.restore_libraries(rows, replace).await;
             self.backup.lock().libraries =
                 written.map_err(|failed| BackupError::LibrariesNotWritten(failed.error_text()))?;
@@ -159,18 +174,18 @@ impl Backups {
         Ok(())
     }
 
-    /// Writes the keys, and returns the rows of the function libraries.
+    /// Writes the keys, and returns the rows of the function libraries and search indexes.
     ///
     /// Keys are written while the backup is still being read. After a failure no new key is started, but those in progress are
     /// finished: a repeated restore would skip a half-written collection as already present.
-    async fn restore_keys_and_get_libraries(
+    async fn restore_keys_and_get_definitions(
         self: &Arc<Self>,
         restore: &Restore,
         files: MergedFiles,
-    ) -> BackupResult<Option<LeafRows>> {
+    ) -> BackupResult<DefinitionRows> {
         let name = &restore.name;
-        let found_libraries = OnceLock::new();
-        let libraries = &found_libraries;
+        let found = DefinitionRows::default();
+        let definitions = &found;
         let first_failure = OnceLock::new();
         let failure = &first_failure;
         let keys = stream::unfold(files, |mut files| async move {
@@ -184,30 +199,30 @@ impl Backups {
         });
         let write = |rows| async move {
             if let Err(error) = self
-                .restore_key_as_new_write(restore, rows, libraries)
+                .restore_key_as_new_write(restore, rows, definitions)
                 .await
             {
                 failure.get_or_init(|| error);
             }
         };
         keys.for_each_concurrent(MAX_CONCURRENT_KEYS, write).await;
-        first_failure
-            .into_inner()
-            .map_or(Ok(found_libraries.into_inner()), Err)
+        first_failure.into_inner().map_or(Ok(found), Err)
     }
 
     async fn restore_key_as_new_write(
         self: &Arc<Self>,
         restore: &Restore,
         rows: LeafRows,
-        libraries: &OnceLock<LeafRows>,
+        definitions: &DefinitionRows,
     ) -> BackupResult<()> {
         let (row, _) = rows.first().ok_or(BackupError::NoKey)?;
         let RowKey { db, key, .. } = RowKey::decode(row.clone())?;
         if db == Db::OWN {
             // The other keys of the internal database are cached scripts, which are not restored.
             if key == LIBRARIES_KEY {
-                libraries.get_or_init(|| rows);
+                definitions.libraries.get_or_init(|| rows);
+            } else if key == CATALOG_KEY {
+                definitions.indexes.get_or_init(|| rows);
             }
             return Ok(());
         }

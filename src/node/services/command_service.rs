@@ -83,6 +83,21 @@ pub(super) fn answer_command_request(
             }
             .boxed()
         }
+        CommandRequest::Search(to, query) => {
+            let coordinator = node.coordinator.clone();
+            async move { coordinator.searcher().answer_peer(from, to, query).await }.boxed()
+        }
+        CommandRequest::ReadIndexes => {
+            let coordinator = node.coordinator.clone();
+            async move {
+                coordinator
+                    .searcher()
+                    .follow_catalog()
+                    .await
+                    .map_or_else(CommandResult::into_response, |()| Response::Done)
+            }
+            .boxed()
+        }
         CommandRequest::Await(awaited) => {
             let queues = node.coordinator.waiters().queues();
             let turn = queues.enqueue_waiter((from, awaited.waiter), awaited);

@@ -59,6 +59,7 @@ impl Node {
             Request::Command(
                 CommandRequest::Execute { .. }
                     | CommandRequest::Tally(_)
+                    | CommandRequest::Search(..)
                     | CommandRequest::Clear { .. }
             ) | Request::Sync(SyncRequest::Roots(_))
                 | Request::Cluster(ClusterRequest::Describe)
@@ -144,6 +145,7 @@ fn answer_removed_node(node: &Node, request: &Request) -> Option<Response> {
             | CommandRequest::Scan { .. }
             | CommandRequest::ScanRegions { .. }
             | CommandRequest::Tally(_)
+            | CommandRequest::Search(..)
             | CommandRequest::Clear { .. },
         ) => None,
         // Allow fetches from a removed node: it may still be reading the large reply to a command that it forwarded.

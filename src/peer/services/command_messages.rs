@@ -3,10 +3,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{Db, Region};
+use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
+use crate::base::wire::wire;
 use crate::commands::core::session::Quorum;
-use crate::peer::codec::{Codec, codec, messages, put_all, read_if};
+use crate::peer::codec::{Codec, Compact, codec, messages, put_all, read_if};
 use crate::peer::parts::read_kind;
 use crate::peer::{AwaitedKeys, StepOptions};
 
@@ -37,6 +38,10 @@ messages! {
         34 => Await(awaited: AwaitedKeys),
         /// Unregisters the blocked client with this id.
         35 => Leave(waiter: u64),
+        /// Queries a search index at `coordinator`, to which the receiver passes it on if need be.
+        96 => Search(coordinator: NodeId as Compact, query: ShardQuery as Compact),
+        /// Asks the receiver to read the definitions of the search indexes.
+        97 => ReadIndexes,
     }
     irregular(put_with_deadline, read_with_deadline) {
         /// Forwards a client's command to its coordinator.
@@ -60,6 +65,29 @@ messages! {
             /// The deadline for starting the deletion, in milliseconds of the receiver's uptime.
             until_ms: Option<u64>,
         },
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct ShardQuery {
+    /// A receiver that lacks the index builds it.
+    pub(crate) definition: Bytes,
+    /// In ascending order.
+    pub(crate) partitions: Vec<Partition>,
+    pub(crate) work: ShardTask,
+}
+
+wire!(struct ShardQuery { definition, partitions, work });
+
+messages! {
+    #[derive(Debug, Clone)]
+    pub(crate) enum ShardTask: Wire {
+        1 => Search { args: Vec<Bytes> },
+        2 => Aggregate { args: Vec<Bytes> },
+        3 => Statistics,
+        4 => Tags { field: Bytes },
+        /// Lists the keys of all documents.
+        5 => Keys,
     }
 }
 

@@ -27,6 +27,7 @@ pub use self::client_messages::{BatchPosition, ClientRequest};
 pub use self::cluster_messages::ClusterRequest;
 pub use self::command_messages::CommandRequest;
 pub(super) use self::command_messages::put_execute;
+pub(crate) use self::command_messages::{ShardQuery, ShardTask};
 pub(super) use self::delta_messages::APPLY;
 pub use self::delta_messages::DeltaRequest;
 pub use self::fetch_messages::FetchRequest;

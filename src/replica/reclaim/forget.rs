@@ -91,6 +91,7 @@ impl Reclaimer<'_> {
         {
             return Ok(None);
         }
+        self.change_log.before_region_cleared(region)?;
         self.observer.notify_region_cleared(region);
         let rows = self.reader.stored_row_keys(region)?;
         let mut pages = PageChanges::default();

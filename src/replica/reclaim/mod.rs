@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use crate::causality::context::ContextSigner;
 use crate::replica::apply::RowWriter;
+use crate::replica::change_log::ChangeLog;
 use crate::replica::observer::ObserverSlot;
 use crate::replica::region_table::RegionTable;
 use crate::replica::{LargeValueStore, Replica, RowReader, WriteAcceptance};
@@ -29,6 +30,7 @@ pub struct Reclaimer<'a> {
     intake: &'a WriteAcceptance,
     pins: &'a forget::Pins,
     observer: &'a ObserverSlot,
+    change_log: &'a ChangeLog,
     overgrown: &'a value_space::OversizedRows,
 }
 
@@ -46,6 +48,7 @@ impl Replica {
             intake: &self.intake,
             pins: &self.pins,
             observer: &self.observer,
+            change_log: &self.change_log,
             overgrown: &self.overgrown,
         }
     }

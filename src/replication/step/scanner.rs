@@ -16,13 +16,14 @@ use super::{StepEngine, takeover};
 use crate::base::glob;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
-use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
+use crate::base::timeouts::replication::{COMMIT_POLL, SCAN_PAGE, STEP};
 use crate::cluster::{ClusterView, SCANS_OF_REGIONS};
 use crate::env::blocking;
 use crate::memory::HEADROOM;
+use crate::model::intent::IntentPart;
 use crate::model::key_list::KeyPage;
 use crate::peer::{CommandRequest, Request, Response};
-use crate::replica::KeyCounts;
+use crate::replica::{AcceptedWrites, KeyCounts, RegionPin};
 use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
 use crate::ring::{Slot, Token};
@@ -359,6 +360,55 @@ impl KeyScanner<'_> {
         blocking(&*self.core.env, scan)
             .await
             .ok_or(KeyspaceCommandError::Stopping)?
+    }
+
+    /// Waits until this node, as their coordinator, has applied every acknowledged write of `regions`.
+    pub(crate) async fn await_acknowledged_writes(
+        self,
+        regions: &[Region],
+    ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
+        let (replica, pinned) = (
+            &self.core.replica,
+            self.steps.syncs.pin_unowned_regions(regions),
+        );
+        let deadline = Instant::now() + STEP.of(self.core.timeout);
+        // A runner acknowledges a prepared step even if its order to apply it does not arrive here.
+        let is_unapplied = |part: &IntentPart| {
+            regions.binary_search(&part.region).is_ok()
+                && self.steps.own_coordinator_term(part.region) == Some(part.term)
+                && !replica.has_seen_dot(part.region, part.dot)
+        };
+        for intent in replica.intents().all() {
+            while intent.parts().any(is_unapplied)
+                && replica.intents().get(&intent.id).is_some()
+                && !self.steps.locks.is_intent_undecided(&intent.id)
+            {
+                if Instant::now() >= deadline {
+                    return Err(KeyspaceCommandError::Unsettled);
+                }
+                tokio::time::sleep(COMMIT_POLL).await;
+            }
+        }
+        for region in regions {
+            self.steps
+                .leases
+                .allow_local_read(&self.core.view.load(), *region, 2);
+        }
+        if !takeover::await_earlier_steps_applied(self.steps, regions).await {
+            return Err(KeyspaceCommandError::Unsettled);
+        }
+        self.steps.syncs.catch_up_for_scan(regions).await?;
+        // Where steps can commit, only their coordinator is sure to have applied them. It may have been deposed meanwhile.
+        let view = self.core.view.load();
+        let may_lack_steps = |it: &Region| {
+            self.steps.own_coordinator_term(*it).is_none()
+                && view.has_live_majority(*it)
+                && replica.write_acceptance().accepts(AcceptedWrites::Removals)
+        };
+        if !view.is_sole_member_and_owner() && regions.iter().any(may_lack_steps) {
+            return Err(KeyspaceCommandError::Rival);
+        }
+        Ok(pinned)
     }
 
     /// Returns at most `count` keys of a hash slot.

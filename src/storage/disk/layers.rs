@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::storage::memtable::{Memtable, RowCursor, Rows};
 use crate::storage::tables::FrozenTables;
 use crate::storage::wal::SealedSegment;
-use crate::storage::{KeyspaceSnapshot, RangeResult, RowResult, Space, StoreError};
+use crate::storage::{KeyspaceSnapshot, RowIterator, RowResult, Space, StoreError};
 
 /// The active and sealed memtables.
 pub(super) struct Layers {
@@ -47,10 +47,13 @@ impl KeyspaceSnapshot for FrozenLayers {
         }
     }
 
-    fn range(&self, from: &[u8], to: &[u8]) -> RangeResult {
+    fn iter_range(&self, from: &[u8], to: &[u8]) -> RowIterator {
         let memtables = self.memtables.iter();
         let layers = memtables.map(|rows| rows.range(self.space, from, to));
-        MergeIterator::new(layers.collect(), self.tables.rows(from, to)).collect()
+        Box::new(MergeIterator::new(
+            layers.collect(),
+            self.tables.rows(from, to),
+        ))
     }
 }
 

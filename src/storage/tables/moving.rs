@@ -58,7 +58,10 @@ type TreeRange<'a> = (usize, &'a [u8], &'a [u8]);
 
 /// Returns whether a keyspace uses copying compaction. Small keyspaces have only one tree.
 pub(super) fn uses_copying_compaction(space: Space) -> bool {
-    matches!(space, Space::Data | Space::Hints | Space::Pages)
+    matches!(
+        space,
+        Space::Data | Space::Hints | Space::Pages | Space::Search
+    )
 }
 
 /// Returns the name in fjall of an LSM tree other than a keyspace's first.
@@ -113,7 +116,9 @@ impl TreeSplits {
 
     fn encoded(&self) -> Vec<u8> {
         let mut out = vec![2];
-        for cut in &self.0 {
+        // 0.3.0 refuses an entry for search, so it is left out until it says something.
+        let is_unused = self.0[Space::Search as usize] == TreeSplit::default();
+        for cut in &self.0[..self.0.len() - usize::from(is_unused)] {
             out.extend([cut.from as u8, cut.into as u8]);
             put_bytes(&mut out, &cut.until);
         }
@@ -131,7 +136,7 @@ impl TreeSplits {
         let version = reader.u8().ok()?;
         let mut cuts = TreeSplits::default();
         for cut in &mut cuts.0 {
-            // Format 3 has no entry for the `pages` keyspace.
+            // The entries of the newer keyspaces may be missing.
             if reader.remaining() == 0 {
                 break;
             }
@@ -588,7 +593,7 @@ mod tests {
         let trees = |space| [b"a", b"z"].map(|key| cuts.tree_of(space, key));
         assert_eq!(
             Space::ALL.map(trees),
-            [[1, 0], [0, 0], [0, 1], [0, 0], [1, 1]]
+            [[1, 0], [0, 0], [0, 1], [0, 0], [1, 1], [0, 0]]
         );
         let names = [Space::Data, Space::Hints, Space::Pages].map(|space| tree_name(space, 1));
         assert_eq!(names, ["data-2", "hints-2", "pages-2"]);
@@ -599,7 +604,7 @@ mod tests {
         fn compaction_progress_encoding_round_trips(from in 0..TREES, step in 1..TREES, until: Vec<u8>) {
             let into = if until.is_empty() { 0 } else { (from + step) % TREES };
             let mut cuts = TreeSplits::default();
-            cuts.0[Space::Hints as usize] = TreeSplit { from, into, until: until.into() };
+            cuts.0[(from + step) % Space::ALL.len()] = TreeSplit { from, into, until: until.into() };
             prop_assert_eq!(TreeSplits::decode(cuts.encoded().into()), Some(cuts));
         }
 

@@ -252,7 +252,8 @@ fn a_node_starts_with_the_configuration_and_files_of_redis_stack() {
         "BF.INSERT same ERROR 0.0001 CAPACITY 5000 EXPANSION 3 ITEMS a",
     );
     assert!(wire.say("DUMP seen") == wire.say("DUMP same"));
-    let ignored = "ignored: redisearch, redistimeseries, redisgears, search-timeout, ts-encoding, cf-bucket-size\n";
+    let ignored =
+        "ignored: redistimeseries, redisgears, search-timeout, ts-encoding, cf-bucket-size\n";
     assert!(node.log().contains(ignored), "{}", node.log());
 
     for (line, error) in [

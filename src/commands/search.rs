@@ -1,0 +1,54 @@
+//! The declarations of the `FT.*` commands. Their arguments can be understood only with the index, so `crate::search` parses them.
+
+use super::core::requests::SearchCommand;
+use super::core::spec::{ClusterCall, Flags, Group, Handler, Spec};
+
+const CHANGES: Flags = Flags::WRITE.and(Flags::NOSCRIPT);
+const BY_MATCHES: &str =
+    "O(N), N the number of documents that match the most selective clause, or of vectors";
+
+macro_rules! declare {
+    ($name:literal, $syntax:literal, $command:ident, $flags:expr) => {
+        Spec::new(
+            $name,
+            $syntax,
+            Group::Search,
+            Handler::Cluster(|_, _| Ok(ClusterCall::Search(SearchCommand::$command))),
+        )
+        .flags($flags)
+    };
+}
+
+#[rustfmt::skip]
+pub static TABLE: &[Spec] = &[
+    declare!("FT._LIST", "", List, Flags::READONLY)
+        .doc("Returns the names of all search indexes.", "8.0.0", "O(N), N the number of indexes")
+        .categories(&["search", "admin"]),
+    declare!("FT.AGGREGATE", "index query [option [option ...]]", Aggregate, Flags::READONLY)
+        .doc("Groups, transforms and sorts the documents that match a query.", "8.0.0", BY_MATCHES),
+    declare!("FT.ALIASADD", "alias index", AddAlias, CHANGES)
+        .doc("Gives a search index another name.", "8.0.0", "O(1)"),
+    declare!("FT.ALIASDEL", "alias", DeleteAlias, CHANGES)
+        .doc("Removes an alias of a search index.", "8.0.0", "O(1)"),
+    declare!("FT.ALIASUPDATE", "alias index", UpdateAlias, CHANGES)
+        .doc("Creates an alias, or moves it to another search index.", "8.0.0", "O(1)"),
+    declare!("FT.ALTER", "index SCHEMA ADD field option [option ...]", Alter, CHANGES)
+        .doc("Adds fields to a search index, and builds it again.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
+    declare!("FT.CREATE", "index option [option ...]", Create, CHANGES)
+        .doc("Creates a search index on hashes or JSON documents.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
+    declare!("FT.CURSOR", "<READ | DEL> index cursor [COUNT count]", Cursor, Flags::READONLY)
+        .doc("Returns or discards further rows of an aggregation.", "8.0.0", "O(N), N the number of rows"),
+    declare!("FT.DROP", "index [KEEPDOCS]", DropWithDocuments, CHANGES)
+        .doc("Deletes a search index and its documents.", "8.0.0", "O(N), N the number of documents")
+        .categories(&["search", "dangerous"]),
+    declare!("FT.DROPINDEX", "index [DD]", Drop, CHANGES)
+        .doc("Deletes a search index, and optionally its documents.", "8.0.0", "O(1), or O(N) with N documents")
+        .categories(&["search", "dangerous"]),
+    declare!("FT.INFO", "index", Info, Flags::READONLY)
+        .doc("Returns the definition, size and progress of a search index.", "8.0.0", "O(1)"),
+    declare!("FT.SEARCH", "index query [option [option ...]]", Search, Flags::READONLY)
+        .doc("Returns the documents that match a query.", "8.0.0", BY_MATCHES),
+    declare!("FT.TAGVALS", "index field", TagValues, Flags::READONLY)
+        .doc("Returns the different tags of a field.", "8.0.0", "O(N), N the number of tags")
+        .categories(&["search", "dangerous"]),
+];

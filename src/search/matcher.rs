@@ -1,0 +1,354 @@
+//! Decides whether a document matches a query, and gives it Redis' score.
+
+use std::cell::{Cell, OnceCell};
+
+use super::indexed::{Record, Word};
+use super::query::{Clause, Probe, Proximity, Scope, Terms, Weighted};
+use crate::commands::geo::Point;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Scorer {
+    Bm25,
+    /// Divided by the best score, which is known only once the shards are merged.
+    Bm25Normalized,
+    Bm25Tanh,
+    /// What Redis calls `BM25`: it ignores the length of the document.
+    LegacyBm25,
+    TfIdf,
+    TfIdfByLength,
+    DisMax,
+    DocumentScore,
+}
+
+pub(super) const SCORERS: [(&str, Scorer); 8] = [
+    ("BM25STD", Scorer::Bm25),
+    ("BM25STD.NORM", Scorer::Bm25Normalized),
+    ("BM25STD.TANH", Scorer::Bm25Tanh),
+    ("BM25", Scorer::LegacyBm25),
+    ("TFIDF", Scorer::TfIdf),
+    ("TFIDF.DOCNORM", Scorer::TfIdfByLength),
+    ("DISMAX", Scorer::DisMax),
+    ("DOCSCORE", Scorer::DocumentScore),
+];
+
+/// Redis computes with these in single precision, which shows in the last digits of a score.
+const K1: f32 = 1.2;
+const B: f64 = 0.75;
+
+/// What scores depend on besides the document. The numbers cover all documents of this node.
+pub(super) struct Scoring {
+    pub(super) scorer: Scorer,
+    pub(super) tanh_factor: f64,
+    pub(super) documents: f64,
+    pub(super) average_length: f64,
+}
+
+/// Returns whether the document is in a vector range, whose ids are given too.
+type RangeTest<'a> = &'a dyn Fn(&Probe, &[u64]) -> bool;
+
+pub(super) struct Matcher<'a> {
+    scoring: &'a Scoring,
+    record: &'a Record,
+    is_within: RangeTest<'a>,
+    words: OnceCell<Vec<Word<'a>>>,
+    /// The number of clauses and positions that were looked at.
+    pub(super) work: Cell<usize>,
+}
+
+#[derive(Default)]
+struct Matched {
+    score: f64,
+    /// Collected only where a clause above needs them.
+    positions: Vec<u64>,
+}
+
+impl<'a> Matcher<'a> {
+    pub(super) fn new(scoring: &'a Scoring, record: &'a Record, is_within: RangeTest<'a>) -> Self {
+        Matcher {
+            scoring,
+            record,
+            is_within,
+            words: OnceCell::new(),
+            work: Cell::new(0),
+        }
+    }
+
+    /// Returns the score, if the document matches.
+    pub(super) fn score(&self, query: &Weighted) -> Option<f64> {
+        let sum = self
+            .matches(query, false)
+            .filter(|_| self.record.failure.is_none())?
+            .score;
+        let scaled = sum * self.record.score;
+        let divided = |by: u64| {
+            if by == 0 {
+                0.0
+            } else {
+                scaled / by as f64 / self.spread(query)
+            }
+        };
+        Some(match self.scoring.scorer {
+            Scorer::Bm25 | Scorer::Bm25Normalized => scaled,
+            Scorer::Bm25Tanh => (scaled / self.scoring.tanh_factor).tanh(),
+            Scorer::LegacyBm25 => divided(1),
+            Scorer::TfIdf => divided(
+                self.words()
+                    .iter()
+                    .map(|it| it.frequency)
+                    .max()
+                    .unwrap_or(0),
+            ),
+            Scorer::TfIdfByLength => divided(self.record.length),
+            Scorer::DisMax => sum,
+            Scorer::DocumentScore => self.record.score,
+        })
+    }
+
+    fn words(&self) -> &[Word<'a>] {
+        self.words.get_or_init(|| self.record.words().collect())
+    }
+
+    fn is_bm25(&self) -> bool {
+        matches!(
+            self.scoring.scorer,
+            Scorer::Bm25 | Scorer::Bm25Normalized | Scorer::Bm25Tanh
+        )
+    }
+
+    /// Scores one term, which `documents` have. Without that number, its rarity counts as 1.
+    fn term_score(&self, frequency: u64, documents: Option<u64>) -> f64 {
+        let Scoring {
+            scorer,
+            documents: all,
+            average_length,
+            ..
+        } = *self.scoring;
+        let (frequency, k1) = (frequency as f64, f64::from(K1));
+        let rarity = documents.map(|it| it as f64).map_or(1.0, |with| {
+            if self.is_bm25() {
+                (1.0 + (all.max(with) - with + 0.5) / (with + 0.5)).ln()
+            } else {
+                (1.0 + (all + 1.0) / with.max(1.0)).log2().floor()
+            }
+        });
+        match scorer {
+            Scorer::DisMax | Scorer::DocumentScore => frequency,
+            Scorer::TfIdf | Scorer::TfIdfByLength => frequency * rarity,
+            Scorer::LegacyBm25 => {
+                rarity * frequency / (frequency + k1 * (0.5 + 0.5 * average_length))
+            }
+            _ if average_length == 0.0 => 0.0,
+            _ => {
+                rarity * frequency * f64::from(K1 + 1.0)
+                    / (frequency + k1 * (1.0 - B + B * self.record.length as f64 / average_length))
+            }
+        }
+    }
+
+    fn add_alternative(&self, sum: &mut Option<Matched>, part: Matched) {
+        let sum = sum.get_or_insert_default();
+        sum.score = if self.scoring.scorer == Scorer::DisMax {
+            sum.score.max(part.score)
+        } else {
+            sum.score + part.score
+        };
+        sum.positions.extend(part.positions);
+    }
+
+    fn matches(&self, query: &Weighted, needs_positions: bool) -> Option<Matched> {
+        self.work.update(|it| it + 1);
+        let scored = |score| Matched {
+            score,
+            positions: Vec::new(),
+        };
+        let has_number = |field: &usize, test: &dyn Fn(f64) -> bool| {
+            let score = if self.is_bm25() {
+                0.0
+            } else {
+                self.term_score(1, None)
+            };
+            self.record
+                .field(*field)?
+                .numbers
+                .iter()
+                .copied()
+                .any(test)
+                .then(|| scored(score))
+        };
+        let mut matched = match &query.clause {
+            Clause::Everything => Some(scored(self.term_score(1, None))),
+            Clause::Terms(terms) => self.matches_terms(terms, needs_positions),
+            Clause::Between { field, low, high } => {
+                has_number(field, &|it| *low <= it && it <= *high)
+            }
+            Clause::Near {
+                field,
+                centre,
+                metres,
+            } => has_number(field, &|it| {
+                Point::of_score(it).distance(*centre) <= *metres
+            }),
+            Clause::Missing(field) => self.record.field(*field).is_none().then(Matched::default),
+            Clause::Within(probe, ids) => (self.is_within)(probe, ids).then(Matched::default),
+            Clause::Not(inner) => self.matches(inner, false).is_none().then(Matched::default),
+            Clause::Optional(inner) => {
+                Some(self.matches(inner, needs_positions).unwrap_or_default())
+            }
+            Clause::All(parts, proximity) => self.matches_all(parts, *proximity, needs_positions),
+            Clause::Any(parts) => {
+                let mut sum = None;
+                parts
+                    .iter()
+                    .filter_map(|it| self.matches(it, needs_positions))
+                    .for_each(|it| self.add_alternative(&mut sum, it));
+                sum
+            }
+        }?;
+        matched.score *= query.weight;
+        matched.positions.sort_unstable();
+        matched.positions.dedup();
+        self.work.update(|it| it + matched.positions.len());
+        Some(matched)
+    }
+
+    fn matches_terms(
+        &self,
+        Terms {
+            scope,
+            counts,
+            patterns,
+        }: &Terms,
+        needs_positions: bool,
+    ) -> Option<Matched> {
+        let mut sum = None;
+        let count_of = |term: &[u8]| counts.get(term).copied();
+        let mut add = |count, frequency, positions| {
+            // Of the terms that match a pattern, only one counts.
+            let score = if sum.is_none() || patterns.is_empty() {
+                self.term_score(frequency, Some(count))
+            } else {
+                0.0
+            };
+            self.add_alternative(&mut sum, Matched { score, positions });
+        };
+        match *scope {
+            Scope::Tag(field) => {
+                self.record
+                    .field(field)?
+                    .tags
+                    .iter()
+                    .filter_map(|it| count_of(it))
+                    .for_each(|count| add(count, 1, Vec::new()));
+            }
+            Scope::Text(fields) => {
+                let add_word = |(word, count): (&Word, u64)| {
+                    if word.fields & fields != 0 {
+                        add(
+                            count,
+                            word.frequency,
+                            word.positions().take_while(|_| needs_positions).collect(),
+                        );
+                    }
+                };
+                let words = self.words();
+                if patterns.is_empty() {
+                    let find = |term: &[u8]| {
+                        words.get(words.binary_search_by_key(&term, |it| it.text).ok()?)
+                    };
+                    counts
+                        .iter()
+                        .filter_map(|(term, count)| Some((find(term)?, *count)))
+                        .for_each(add_word);
+                } else {
+                    words
+                        .iter()
+                        .filter_map(|word| Some((word, count_of(word.text)?)))
+                        .for_each(add_word);
+                }
+            }
+        }
+        sum
+    }
+
+    fn matches_all(
+        &self,
+        parts: &[Weighted],
+        proximity: Proximity,
+        needs_positions: bool,
+    ) -> Option<Matched> {
+        let is_bounded = proximity.slop.is_some() || proximity.in_order;
+        let (mut score, mut lists) = (0.0, Vec::new());
+        for part in parts {
+            let matched = self.matches(part, needs_positions || is_bounded)?;
+            score += matched.score;
+            lists.extend(Some(matched.positions).filter(|it| !it.is_empty()));
+        }
+        (!is_bounded || are_close(&lists, proximity)).then(|| Matched {
+            score,
+            positions: lists.concat(),
+        })
+    }
+
+    /// Returns how far the matches of the query's parts lie apart, by which the older scorers divide.
+    fn spread(&self, query: &Weighted) -> f64 {
+        let (Clause::All(parts, _) | Clause::Any(parts)) = &query.clause else {
+            return 1.0;
+        };
+        let mut lists = Vec::from_iter(
+            parts
+                .iter()
+                .filter_map(|it| Some(self.matches(it, true)?.positions)),
+        );
+        let gaps = lists.len().max(2) - 1;
+        lists.retain(|it| !it.is_empty());
+        let nearest = |pair: &[Vec<u64>]| {
+            let around = |position: &u64| {
+                pair[1][pair[1]
+                    .partition_point(|it| it < position)
+                    .saturating_sub(1)..]
+                    .iter()
+                    .take(2)
+            };
+            pair[0]
+                .iter()
+                .flat_map(|one| around(one).map(|other| one.abs_diff(*other)))
+                .min()
+        };
+        let squares: f64 = lists
+            .windows(2)
+            .filter_map(nearest)
+            .map(|it| (it as f64).powi(2))
+            .sum();
+        if squares == 0.0 {
+            gaps as f64
+        } else {
+            squares.sqrt().floor()
+        }
+    }
+}
+
+/// Returns whether one position can be chosen from each list, so that at most `slop` other words stand between them.
+fn are_close(lists: &[Vec<u64>], Proximity { slop, in_order }: Proximity) -> bool {
+    let [first, _, ..] = lists else {
+        return true;
+    };
+    let width = slop.map_or(u64::MAX, |it| {
+        (it as u64).saturating_add(lists.len() as u64 - 1)
+    });
+    let first_from =
+        |list: &Vec<u64>, least: u64| list.get(list.partition_point(|it| *it < least)).copied();
+    if in_order {
+        let end_of = |start: u64| {
+            lists[1..].iter().try_fold(start, |last, list| {
+                first_from(list, last + 1).filter(|it| it - start <= width)
+            })
+        };
+        return first.iter().any(|start| end_of(*start).is_some());
+    }
+    let mut starts = lists.iter().flatten();
+    starts.any(|start| {
+        lists
+            .iter()
+            .all(|list| first_from(list, *start).is_some_and(|it| it - start <= width))
+    })
+}

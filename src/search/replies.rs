@@ -1,0 +1,123 @@
+//! Merges the answers of the shards, and gives them the shapes of RESP2 and RESP3.
+
+use super::datum::{Datum, ResultRow, set_column};
+use super::matcher::Scorer;
+use super::search_request::{SCORE_COLUMN, SearchRequest};
+use super::shard::{SearchHit, ShardAnswer};
+use super::{Allowance, SearchResult};
+use crate::base::num::format_17;
+use crate::commands::core::call::int_reply;
+use crate::resp::Reply;
+
+/// Returns the number of matches, and the page of them that was asked for.
+fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec<SearchHit>) {
+    let ShardAnswer {
+        mut hits,
+        mut total,
+        best_score,
+        ..
+    } = answer;
+    if let Some((count, _)) = request.query.nearest {
+        hits.sort_by(|one, other| {
+            one.distance
+                .total_cmp(&other.distance)
+                .then_with(|| one.compare(other, request))
+        });
+        hits.truncate(count);
+        total = hits.len() as u64;
+    }
+    hits.sort_by(|one, other| one.compare(other, request));
+    hits.truncate(request.page.end);
+    hits.drain(..request.page.start.min(hits.len()));
+    if request.options.scorer == Scorer::Bm25Normalized && best_score > 0.0 {
+        for hit in &mut hits {
+            hit.score /= best_score;
+            if request.options.has("ADDSCORES") {
+                set_column(&mut hit.row, &SCORE_COLUMN.into(), Datum::Number(hit.score));
+            }
+        }
+    }
+    (total as usize, hits)
+}
+
+pub(super) fn status_map(pairs: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+    Reply::Map(
+        pairs
+            .into_iter()
+            .map(|(name, value)| (Reply::status(name), value))
+            .collect(),
+    )
+}
+
+type ResultParts = Vec<(&'static str, Reply)>;
+
+fn row_part(row: &ResultRow) -> (&'static str, Reply) {
+    (
+        "extra_attributes",
+        Reply::Map(
+            row.iter()
+                .map(|(name, value)| (Reply::Bulk(name.clone()), value.to_reply()))
+                .collect(),
+        ),
+    )
+}
+
+fn results_reply(total: usize, results: Vec<ResultParts>) -> Reply {
+    let flat = [int_reply(total)]
+        .into_iter()
+        .chain(results.iter().flatten().map(|it| it.1.clone()));
+    let (flat, nothing) = (Reply::array(flat), || Reply::Array(Vec::new()));
+    let results = results
+        .into_iter()
+        .map(|parts| status_map(parts.into_iter().chain([("values", nothing())])));
+    let nested = status_map([
+        ("attributes", nothing()),
+        ("format", Reply::status("STRING")),
+        ("results", Reply::array(results)),
+        ("total_results", int_reply(total)),
+        ("warning", nothing()),
+    ]);
+    Reply::by_protocol(flat, nested)
+}
+
+pub(crate) fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Reply {
+    let ((total, hits), options) = (merge(request, answer), &request.options);
+    let parts = |hit: SearchHit| {
+        let sort_key = || match &hit.sort_key {
+            Some(Datum::Number(number)) => Reply::bulk(format!("#{}", format_17(*number))),
+            Some(Datum::Text(text)) => Reply::bulk([b"$", &text[..]].concat()),
+            _ => Reply::Nil,
+        };
+        let parts = [
+            Some(("id", Reply::Bulk(hit.key.clone()))),
+            options
+                .has("WITHSCORES")
+                .then_some(("score", Reply::Double(hit.score))),
+            options
+                .has("WITHPAYLOADS")
+                .then_some(("payload", Reply::Nil)),
+            options.has("WITHSORTKEYS").then(|| ("sortkey", sort_key())),
+            (!options.has("NOCONTENT")).then(|| row_part(&hit.row)),
+        ];
+        parts.into_iter().flatten().collect()
+    };
+    results_reply(total, hits.into_iter().map(parts).collect())
+}
+
+/// Runs the stages of an aggregation. Returns its rows, and their number before any `LIMIT`.
+pub(crate) fn aggregate_rows(
+    request: &SearchRequest,
+    answer: ShardAnswer,
+    allowance: &mut Allowance,
+) -> SearchResult<(usize, Vec<ResultRow>)> {
+    let (mut total, hits) = merge(request, answer);
+    let mut rows = Vec::from_iter(hits.into_iter().map(|it| it.row));
+    for stage in &request.stages {
+        rows = stage.run(rows, &mut total, allowance)?;
+    }
+    Ok((total, rows))
+}
+
+pub(crate) fn aggregate_reply(total: usize, rows: &[ResultRow]) -> Reply {
+    results_reply(total, rows.iter().map(|row| vec![row_part(row)]).collect())
+}

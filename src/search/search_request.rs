@@ -1,0 +1,477 @@
+//! The arguments of `FT.SEARCH` and `FT.AGGREGATE`. The client's node and each shard parse them alike.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::SearchResult;
+use super::aggregate::{Stage, read_stage};
+use super::content::Attribute;
+use super::definition::{FieldType, IndexDefinition};
+use super::matcher::{SCORERS, Scorer};
+use super::query::{ParsedQuery, Proximity, QueryOptions, parse_query};
+use super::refusals::{
+    OptionValues, keyword_of, over_limit, quoted, unknown_argument, unsupported,
+};
+use super::words::Language;
+use crate::base::kind::Kind;
+use crate::commands::core::call::{Cursor, int_as, keyword};
+
+const MAX_RESULTS: usize = 1_000_000;
+/// The most values in a result, and the most stages of an aggregation.
+pub(super) const MAX_COLUMNS: usize = 1_024;
+const MAX_IDLE_MS: usize = 300_000;
+pub(super) const SCORE_COLUMN: &str = "__score";
+
+/// A value of each result.
+#[derive(Clone)]
+pub(super) struct Column {
+    pub(super) name: Bytes,
+    pub(super) origin: Origin,
+}
+
+#[derive(Clone)]
+pub(super) enum Origin {
+    Key,
+    Score,
+    /// A place among the query's named distances.
+    Distance(usize),
+    /// The sort key of a field, which the record usually has.
+    Field(usize),
+    Stored {
+        attribute: Attribute,
+        is_number: bool,
+    },
+    /// All fields of a hash, under their own names.
+    HashFields,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct CursorOptions {
+    pub(crate) count: usize,
+    pub(crate) idle_ms: usize,
+}
+
+pub(crate) struct SearchRequest {
+    pub(super) query: ParsedQuery,
+    pub(super) options: RequestOptions,
+    pub(super) columns: Vec<Column>,
+    /// What the results are ordered by, and whether they descend. `None` for the score.
+    pub(super) order: Option<(Origin, bool)>,
+    /// The places in that order that are needed.
+    pub(super) page: Range<usize>,
+    pub(super) stages: Vec<Stage>,
+}
+
+pub(super) struct RequestOptions {
+    pub(super) query: QueryOptions,
+    pub(super) scorer: Scorer,
+    pub(super) tanh_factor: f64,
+    pub(super) only_keys: Option<Vec<Bytes>>,
+    /// Which of the options without a value were given.
+    flags: Vec<String>,
+    cursor: Option<CursorOptions>,
+}
+
+impl RequestOptions {
+    fn new(index: &IndexDefinition) -> RequestOptions {
+        let query = QueryOptions {
+            dialect: 1,
+            parameters: BTreeMap::new(),
+            language: index.language,
+            is_verbatim: false,
+            keeps_stop_words: false,
+            text_fields: u64::MAX,
+            proximity: Proximity::default(),
+        };
+        RequestOptions {
+            query,
+            scorer: Scorer::Bm25,
+            tanh_factor: 4.0,
+            only_keys: None,
+            flags: Vec::new(),
+            cursor: None,
+        }
+    }
+
+    pub(super) fn has(&self, flag: &str) -> bool {
+        self.flags.iter().any(|it| it == flag)
+    }
+
+    /// Reads an option that both commands have.
+    fn read(
+        &mut self,
+        index: &IndexDefinition,
+        argument: &[u8],
+        rest: &mut Cursor,
+    ) -> SearchResult<()> {
+        let (option, query) = (&keyword_of(argument)[..], &mut self.query);
+        match option {
+            "DIALECT" => {
+                let dialect = int_as(rest.value(option)?).filter(|it| (1..=4).contains(it));
+                query.dialect = dialect.ok_or(
+                    "SEARCH_PARSE_ARGS DIALECT requires a non negative integer >=1 and <= 4",
+                )?;
+            }
+            "PARAMS" => {
+                let (pairs, []) = rest.list(option)?.as_chunks() else {
+                    return Err(
+                        "SEARCH_ADD_ARGS Parameters must be specified in PARAM VALUE pairs".into(),
+                    );
+                };
+                for [name, value] in pairs {
+                    if query
+                        .parameters
+                        .insert(name.clone(), value.clone())
+                        .is_some()
+                    {
+                        return Err(format!(
+                            "SEARCH_ADD_ARGS Duplicate parameter `{}`",
+                            quoted(name)
+                        )
+                        .into());
+                    }
+                }
+            }
+            "VERBATIM" => query.is_verbatim = true,
+            "NOSTOPWORDS" => query.keeps_stop_words = true,
+            "INORDER" => query.proximity.in_order = true,
+            "SLOP" => query.proximity.slop = (rest.number(option)? as i64).try_into().ok(),
+            "LANGUAGE" => query.language = Language::named(rest.value(option)?)?,
+            "INFIELDS" => {
+                let named = rest
+                    .list(option)?
+                    .iter()
+                    .filter_map(|it| index.field_number(it));
+                query.text_fields = named.fold(0, |bits, it| bits | index.fields[it].text_bit());
+            }
+            "INKEYS" => self.only_keys = Some(rest.list(option)?.to_vec()),
+            "SCORER" => {
+                let name = rest.value(option)?;
+                self.scorer = keyword(name, &SCORERS)
+                    .ok_or_else(|| unsupported(format_args!("The scorer '{}'", quoted(name))))?;
+            }
+            "BM25STD_TANH_FACTOR" => self.tanh_factor = rest.count(option)?.max(1) as f64,
+            // Redis would return a part of the results after that time. All of them are a valid answer too.
+            "TIMEOUT" => _ = rest.count(option)?,
+            "FORMAT" if rest.take("STRING") => {}
+            "NOCONTENT" | "WITHSCORES" | "WITHPAYLOADS" | "WITHSORTKEYS" | "ADDSCORES"
+            | "WITHCOUNT" | "WITHOUTCOUNT" => {
+                self.flags
+                    .extend((!self.has(option)).then(|| option.to_owned()));
+            }
+            "HIGHLIGHT" | "SUMMARIZE" | "EXPLAINSCORE" | "EXPANDER" | "PAYLOAD" | "FORMAT" => {
+                return Err(unsupported(option));
+            }
+            _ => return Err(unknown_argument(argument)),
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn read_page(rest: &mut Cursor) -> SearchResult<Range<usize>> {
+    let numbers = rest
+        .next_args(2)
+        .ok_or("SEARCH_PARSE_ARGS LIMIT requires two arguments")?;
+    let [Some(offset), Some(count)] = [0, 1].map(|at| int_as::<usize>(&numbers[at])) else {
+        return Err("SEARCH_PARSE_ARGS LIMIT needs two numeric arguments".into());
+    };
+    Ok(offset..offset.saturating_add(count))
+}
+
+/// Returns a property's name without its `@`.
+pub(super) fn property(name: &Bytes) -> Bytes {
+    name.slice(usize::from(name.starts_with(b"@"))..)
+}
+
+/// Reads the list of `RETURN` or `LOAD`, as pairs of what is read and what it is called.
+fn read_names(
+    option: &str,
+    rest: &mut Cursor,
+    names: &mut Vec<(Bytes, Bytes)>,
+) -> SearchResult<()> {
+    let mut list = Cursor::over(rest.list(option)?);
+    while let Some(path) = list.next_arg().map(|it| {
+        if option == "LOAD" {
+            property(it)
+        } else {
+            it.clone()
+        }
+    }) {
+        let name = if list.take("AS") {
+            list.value("AS")?
+        } else {
+            &path
+        };
+        names.push((path.clone(), name.clone()));
+        if names.len() > MAX_COLUMNS {
+            return Err(over_limit(option, MAX_COLUMNS));
+        }
+    }
+    Ok(())
+}
+
+impl SearchRequest {
+    fn new(
+        index: &IndexDefinition,
+        query: &[u8],
+        options: RequestOptions,
+    ) -> SearchResult<SearchRequest> {
+        let query = parse_query(index, query, &options.query)?;
+        let distances = query.named_distances.iter().enumerate();
+        let columns = distances
+            .map(|(at, (name, _))| Column {
+                name: name.clone(),
+                origin: Origin::Distance(at),
+            })
+            .collect();
+        Ok(SearchRequest {
+            query,
+            options,
+            columns,
+            order: None,
+            page: 0..usize::MAX,
+            stages: Vec::new(),
+        })
+    }
+
+    pub(crate) fn cursor(&self) -> Option<CursorOptions> {
+        self.options.cursor
+    }
+
+    /// Parses a whole `FT.SEARCH` command.
+    pub(crate) fn of_search(
+        index: &IndexDefinition,
+        args: &[Bytes],
+    ) -> SearchResult<SearchRequest> {
+        let (mut options, mut rest) = (
+            RequestOptions::new(index),
+            Cursor::over(args.get(2..).unwrap_or_default()),
+        );
+        let (query, mut filters) = (rest.value("FT.SEARCH")?, Vec::new());
+        let (mut page, mut sorted_by, mut returned) = (0..10, None, None);
+        while let Some(argument) = rest.next_arg() {
+            match &keyword_of(argument)[..] {
+                "LIMIT" => page = read_page(&mut rest)?,
+                "RETURN" => read_names("RETURN", &mut rest, returned.get_or_insert_default())?,
+                "SORTBY" => {
+                    sorted_by = Some((
+                        property(rest.value("SORTBY")?),
+                        rest.take_any(&["ASC", "DESC"]) == Some("DESC"),
+                    ))
+                }
+                option @ ("FILTER" | "GEOFILTER") => {
+                    let (field, count) =
+                        (rest.value(option)?, if option == "FILTER" { 2 } else { 4 });
+                    filters.push((
+                        field,
+                        (0..count)
+                            .map(|_| rest.value(option).cloned())
+                            .collect::<SearchResult<Vec<_>>>()?,
+                    ));
+                }
+                _ => options.read(index, argument, &mut rest)?,
+            }
+        }
+        if page.start.max(page.len()) > MAX_RESULTS {
+            return Err(over_limit(
+                if page.start > MAX_RESULTS {
+                    "OFFSET"
+                } else {
+                    "LIMIT"
+                },
+                MAX_RESULTS,
+            ));
+        }
+        options.flags.extend(
+            returned
+                .as_ref()
+                .is_some_and(Vec::is_empty)
+                .then(|| "NOCONTENT".to_owned()),
+        );
+        let mut request = SearchRequest {
+            page,
+            ..SearchRequest::new(index, query, options)?
+        };
+        request
+            .query
+            .add_filters(index, &filters, &request.options.query)?;
+        if let Some((name, descends)) = sorted_by {
+            let unknown = || {
+                format!(
+                    "SEARCH_PROP_NOT_FOUND Property `{}` not loaded nor in schema",
+                    quoted(&name)
+                )
+            };
+            let origin = request
+                .origin_of(&name)
+                .or_else(|| index.field_number(&name).map(Origin::Field));
+            request.order = Some((origin.ok_or_else(unknown)?, descends));
+            request.load(index, &name, &name);
+        }
+        match returned {
+            _ if request.options.has("NOCONTENT") => request.columns.clear(),
+            None => request.load_everything(index),
+            Some(names) => {
+                names
+                    .iter()
+                    .for_each(|(path, name)| request.load(index, path, name));
+                request
+                    .columns
+                    .retain(|column| names.iter().any(|it| it.1 == column.name));
+            }
+        }
+        Ok(request)
+    }
+
+    /// Parses a whole `FT.AGGREGATE` command.
+    pub(crate) fn of_aggregate(
+        index: &IndexDefinition,
+        args: &[Bytes],
+    ) -> SearchResult<SearchRequest> {
+        let (mut options, mut rest) = (
+            RequestOptions::new(index),
+            Cursor::over(args.get(2..).unwrap_or_default()),
+        );
+        let query = rest.value("FT.AGGREGATE")?;
+        let (mut loaded, mut loads_everything, mut stages) = (Vec::new(), false, Vec::new());
+        while let Some(argument) = rest.next_arg() {
+            match (&keyword_of(argument)[..], &mut options.cursor) {
+                ("LOAD", _) if stages.iter().any(|it| matches!(it, Stage::Group { .. })) => {
+                    return Err(
+                        "SEARCH_QUERY_BAD LOAD cannot be applied after projectors or reducers"
+                            .into(),
+                    );
+                }
+                ("LOAD", _) if rest.take("*") => loads_everything = true,
+                ("LOAD", _) => read_names("LOAD", &mut rest, &mut loaded)?,
+                ("WITHCURSOR", cursor) => {
+                    *cursor = Some(CursorOptions {
+                        count: 1_000,
+                        idle_ms: MAX_IDLE_MS,
+                    })
+                }
+                ("COUNT", Some(cursor)) => cursor.count = rest.count("COUNT")?.max(1),
+                ("MAXIDLE", Some(cursor)) => {
+                    cursor.idle_ms = rest.count("MAXIDLE")?.min(MAX_IDLE_MS)
+                }
+                (option @ ("APPLY" | "FILTER" | "GROUPBY" | "SORTBY" | "LIMIT"), _) => {
+                    read_stage(option, &mut rest, &mut stages)?
+                }
+                _ => options.read(index, argument, &mut rest)?,
+            }
+        }
+        let mut request = SearchRequest::new(index, query, options)?;
+        if request.options.has("ADDSCORES") {
+            request.columns.push(Column {
+                name: SCORE_COLUMN.into(),
+                origin: Origin::Score,
+            });
+        }
+        loaded
+            .iter()
+            .for_each(|(path, name)| request.load(index, path, name));
+        request.load_inputs(index, &stages, loads_everything)?;
+        if loads_everything {
+            request.load_everything(index);
+        }
+        let nearest = request
+            .query
+            .nearest
+            .as_ref()
+            .map(|_| Origin::Distance(request.query.named_distances.len() - 1));
+        request.order = nearest.map(|it| (it, false));
+        // Let the shards leave out what the first stage would drop.
+        if let Some(Stage::Arrange { keys, page }) = stages.first() {
+            let origin = keys
+                .first()
+                .and_then(|(name, descends)| Some((request.origin_of(name)?, *descends)));
+            if keys.len() == origin.iter().len() {
+                (request.order, request.page) = (origin.or(request.order), 0..page.end);
+            }
+        }
+        Ok(SearchRequest { stages, ..request })
+    }
+
+    /// Adds the fields that the stages read, and refuses names that stand for nothing.
+    fn load_inputs(
+        &mut self,
+        index: &IndexDefinition,
+        stages: &[Stage],
+        loads_everything: bool,
+    ) -> SearchResult<()> {
+        let (mut known, mut is_grouped) = (
+            Vec::from_iter(self.columns.iter().map(|it| it.name.clone())),
+            false,
+        );
+        for stage in stages {
+            for name in stage.inputs() {
+                match index.field_number(name).filter(|_| !is_grouped) {
+                    _ if known.contains(name) => continue,
+                    None if loads_everything && !is_grouped && index.kind == Kind::Hash => continue,
+                    Some(_) if loads_everything => self.load(index, name, name),
+                    Some(field) => self.columns.push(Column {
+                        name: name.clone(),
+                        origin: Origin::Field(field),
+                    }),
+                    None => {
+                        return Err(format!(
+                            "SEARCH_PROP_NOT_FOUND Property `{}` not loaded nor in schema",
+                            quoted(name)
+                        )
+                        .into());
+                    }
+                }
+                known.push(name.clone());
+            }
+            is_grouped |= matches!(stage, Stage::Group { .. });
+            stage.rename_columns(&mut known);
+        }
+        Ok(())
+    }
+
+    fn origin_of(&self, name: &[u8]) -> Option<Origin> {
+        self.columns
+            .iter()
+            .find(|it| it.name == name)
+            .map(|it| it.origin.clone())
+    }
+
+    /// Adds a column for a field of the schema or of the document. A path that cannot exist is left out, like a missing value.
+    fn load(&mut self, index: &IndexDefinition, path: &Bytes, name: &Bytes) {
+        let origin = match index.field_number(path).map(|it| &index.fields[it]) {
+            _ if path == "__key" => Some(Origin::Key),
+            Some(field) => Some(Origin::Stored {
+                attribute: field.attribute.clone(),
+                is_number: matches!(field.kind, FieldType::Numeric),
+            }),
+            None if matches!(self.origin_of(path), Some(Origin::Distance(_))) => {
+                self.origin_of(path)
+            }
+            None if index.kind == Kind::Json && !path.starts_with(b"$") => None,
+            None => Attribute::new(index.kind, path)
+                .ok()
+                .map(|attribute| Origin::Stored {
+                    attribute,
+                    is_number: false,
+                }),
+        };
+        if self.origin_of(name).is_none() {
+            self.columns.extend(origin.map(|origin| Column {
+                name: name.clone(),
+                origin,
+            }));
+        }
+    }
+
+    fn load_everything(&mut self, index: &IndexDefinition) {
+        match index.kind {
+            Kind::Json => self.load(index, &"$".into(), &"$".into()),
+            _ => self.columns.push(Column {
+                name: Bytes::new(),
+                origin: Origin::HashFields,
+            }),
+        }
+    }
+}
