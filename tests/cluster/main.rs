@@ -59,6 +59,7 @@ mod restart;
 mod rollback;
 mod save;
 mod scripts;
+mod search;
 mod secrets;
 mod see;
 mod sentinel;

@@ -13,13 +13,13 @@ use super::wire::{Value, Wire, request};
 
 const PIPELINE: usize = 500;
 
-fn sizes() -> (u64, usize) {
+pub fn sizes() -> (u64, usize) {
     let text = std::env::var("REDYNAMO_MEMORY").unwrap_or("128 400000".into());
     let (megabytes, keys) = text.split_once(' ').unwrap();
     (megabytes.parse().unwrap(), keys.parse().unwrap())
 }
 
-fn limited(nodes: usize) -> Cluster {
+pub fn limited(nodes: usize) -> Cluster {
     Cluster::of(
         nodes,
         &[
@@ -31,7 +31,7 @@ fn limited(nodes: usize) -> Cluster {
 }
 
 /// Asserts that a node's peak resident memory exceeds `maxmemory` by at most 10 %.
-fn check_peak(node: &Node) {
+pub fn check_peak(node: &Node) {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:"));
     let kilobytes = line.and_then(|line| line.split_whitespace().nth(1));

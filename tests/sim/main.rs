@@ -49,6 +49,7 @@ mod removals;
 mod returning;
 mod scans;
 mod scenarios;
+mod search;
 mod serializable;
 mod shortage;
 mod sick;

@@ -54,7 +54,7 @@ const SEEDS: u64 = 20;
 /// How long a client waits for an answer.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long nodes may take to recover after the faults end.
-const HEALING: Duration = Duration::from_secs(60);
+pub const HEALING: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
@@ -115,7 +115,7 @@ pub fn is_calm(seed: u64) -> bool {
     seed.is_multiple_of(5)
 }
 
-fn has_step_faults(seed: u64) -> bool {
+pub fn has_step_faults(seed: u64) -> bool {
     seed % 5 >= 3
 }
 
@@ -207,7 +207,7 @@ impl Case {
     }
 
     /// Generates random settings and faults, restricted to clusters that guarantee serializability.
-    fn draw(&self, rng: &mut Rng) -> SimConfig {
+    pub fn draw(&self, rng: &mut Rng) -> SimConfig {
         let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
         let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
         config.options.databases = 3;

@@ -1,0 +1,310 @@
+//! Search indexes on real nodes: access rights, restarts, backups, the scrub, and definitions that all nodes share.
+
+use std::ops::Range;
+
+use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
+
+use super::backup::{copy, wait_for_backup};
+use super::process::{Cluster, SPREAD, eventually};
+use super::wire::{Value, Wire, request};
+
+const WORDS: &[&str] = &["--partitions", "8", SPREAD[0], SPREAD[1]];
+const CREATE: &str = "FT.CREATE docs PREFIX 1 doc: SCHEMA tag TAG";
+/// Those of the documents 0 to 29 that have the tag `t7`.
+const SEVENS: [&str; 3] = ["doc:17", "doc:27", "doc:7"];
+
+#[track_caller]
+fn ok(wire: &mut Wire, line: &str) {
+    assert_eq!(wire.say(line), Value::from("OK"), "{line}");
+}
+
+#[track_caller]
+fn refused(wire: &mut Wire, line: &str, code: &str) {
+    let reply = wire.say(line);
+    assert!(
+        reply.is_error() && reply.error().starts_with(code),
+        "{line}: {reply:?}"
+    );
+}
+
+/// Writes hashes `doc:<n>` with the number `n`, and a tag of `letter` and the last digit of `n`.
+fn fill(wire: &mut Wire, numbers: Range<usize>, letter: char) {
+    let write = |n: usize| {
+        request(&[
+            "HSET",
+            &format!("doc:{n}"),
+            "tag",
+            &format!("{letter}{}", n % 10),
+            "n",
+            &n.to_string(),
+        ])
+    };
+    for requests in Vec::from_iter(numbers.map(write)).chunks(500) {
+        assert_eq!(
+            wire.pipeline(requests).into_iter().find(Value::is_error),
+            None
+        );
+    }
+}
+
+/// Returns the keys that match, sorted.
+fn found(wire: &mut Wire, index: &str, query: &str) -> Vec<String> {
+    let reply = wire.call(&[
+        "FT.SEARCH",
+        index,
+        query,
+        "NOCONTENT",
+        "LIMIT",
+        "0",
+        "10000",
+        "DIALECT",
+        "2",
+    ]);
+    let mut keys = Vec::from_iter(reply.items()[1..].iter().map(Value::text));
+    assert_eq!(reply.items()[0].int(), keys.len() as i64);
+    keys.sort();
+    keys
+}
+
+/// Starts a cluster with the index `docs` of 30 documents, and its alias `current`.
+fn indexed(nodes: usize) -> (Cluster, Wire) {
+    let cluster = Cluster::of(nodes, WORDS);
+    let mut wire = cluster.nodes[0].wire();
+    ok(&mut wire, CREATE);
+    ok(&mut wire, "FT.ALIASADD current docs");
+    fill(&mut wire, 0..30, 't');
+    assert_eq!(found(&mut wire, "docs", "@tag:{t7}"), SEVENS);
+    (cluster, wire)
+}
+
+#[test]
+fn a_user_needs_the_category_and_access_to_all_keys_of_the_prefix() {
+    let (cluster, mut admin) = indexed(1);
+    let mut user = |name: &str, rules: &str| {
+        ok(
+            &mut admin,
+            &format!("ACL SETUSER {name} on >secret {rules}"),
+        );
+        let mut wire = cluster.nodes[0].wire();
+        ok(&mut wire, &format!("AUTH {name} secret"));
+        wire
+    };
+    for (name, rules) in [
+        ("no-category", "~* +@all -@search"),
+        ("elsewhere", "~other:* +@search"),
+        ("some-keys", "~doc:1* +@search"),
+        ("short-keys", "~doc: ~doc:? +@search"),
+        ("write-only", "%W~doc:* +@search"),
+    ] {
+        let mut wire = user(name, rules);
+        for line in [
+            "FT.SEARCH docs *",
+            "FT.SEARCH current *",
+            "FT.AGGREGATE docs * LOAD *",
+            "FT.TAGVALS docs tag",
+            "FT.DROPINDEX docs DD",
+        ] {
+            refused(&mut wire, line, "NOPERM");
+        }
+    }
+    let mut reader = user("reader", "%R~doc:* +@search");
+    refused(&mut reader, "FT.DROPINDEX docs DD", "NOPERM");
+    refused(&mut reader, "FT.DROP docs", "NOPERM");
+    assert_eq!(found(&mut reader, "docs", "@tag:{t7}"), SEVENS);
+
+    let mut owner = user("owner", "~doc:* +@search");
+    assert_eq!(admin.say("HSET other:1 tag t7"), Value::Int(1));
+    ok(
+        &mut admin,
+        "FT.CREATE both PREFIX 2 doc: other: SCHEMA tag TAG",
+    );
+    ok(&mut admin, "FT.CREATE all SCHEMA tag TAG");
+    refused(&mut owner, "FT.SEARCH both *", "NOPERM");
+    refused(&mut owner, "FT.SEARCH all *", "NOPERM");
+    ok(&mut owner, "FT.DROPINDEX docs DD");
+    assert_eq!(admin.say("KEYS *").items(), [Value::from("other:1")]);
+}
+
+#[test]
+fn a_killed_node_finishes_its_build_and_indexes_its_last_writes() {
+    let mut cluster = Cluster::of(1, WORDS);
+    let node = &mut cluster.nodes[0];
+    let mut wire = node.wire();
+    fill(&mut wire, 0..10_000, 't');
+    ok(&mut wire, CREATE);
+    node.kill();
+    let mut wire = node.serve().wire();
+    // Unlike a search, `FT.INFO` does not help with the build.
+    eventually("the index is built", || {
+        let info = wire.say("FT.INFO docs");
+        !info.is_error() && info.field("indexing").int() == 0
+    });
+    assert_eq!(wire.say("FT.INFO docs").field("num_docs").int(), 10_000);
+    assert_eq!(found(&mut wire, "docs", "@tag:{t7}").len(), 1_000);
+
+    fill(&mut wire, 0..30, 'u');
+    assert_eq!(wire.say("DEL doc:37"), Value::Int(1));
+    node.kill();
+    let mut wire = node.serve().wire();
+    assert_eq!(found(&mut wire, "docs", "@tag:{u7}"), SEVENS);
+    assert_eq!(found(&mut wire, "docs", "@tag:{t7}").len(), 996);
+}
+
+#[test]
+fn both_kinds_of_restore_bring_definitions_and_aliases() {
+    let finish = |wire: &mut Wire, line: &str, stage: &str| {
+        ok(wire, line);
+        let status = wait_for_backup(wire);
+        assert_eq!(status.field("stage").text(), stage, "{status:?}");
+    };
+    let (old, mut wire) = indexed(1);
+    finish(&mut wire, "DYNAMO.BACKUP nightly", "written");
+    ok(&mut wire, "FT.DROPINDEX docs DD");
+    refused(&mut wire, "FT.SEARCH current *", "SEARCH_INDEX_NOT_FOUND");
+    finish(&mut wire, "DYNAMO.RESTORE nightly MISSING", "restored");
+
+    let new = Cluster::of(3, WORDS);
+    copy(
+        &old.nodes[0].dir.join("backups/nightly"),
+        &new.nodes[0].dir.join("backups/nightly"),
+    );
+    finish(
+        &mut new.nodes[0].wire(),
+        "DYNAMO.RESTORE nightly",
+        "restored",
+    );
+    for node in old.nodes.iter().chain(&new.nodes) {
+        let mut wire = node.wire();
+        assert_eq!(wire.say("FT._LIST").items(), [Value::from("docs")]);
+        assert_eq!(found(&mut wire, "current", "@tag:{t7}"), SEVENS);
+    }
+}
+
+#[test]
+fn the_scrub_rebuilds_an_index_that_lacks_a_posting() {
+    let (mut cluster, _) = indexed(1);
+    let node = &mut cluster.nodes[0];
+    assert!(node.terminate().success());
+    let store = DiskStore::open(&node.dir, DiskOptions::default()).unwrap();
+    let rows = store.range(Space::Search, b"x", b"y", 10_000).unwrap();
+    // After the number of the index: `p`, the number of the field, and the tag.
+    let (posting, _) = rows
+        .into_iter()
+        .find(|(row, _)| row[9..].starts_with(b"p\0\0t7\0"))
+        .unwrap();
+    store
+        .write(
+            vec![Change::remove(Space::Search, posting)],
+            Durability::Synced,
+        )
+        .unwrap();
+    drop(store);
+    let mut wire = node.serve().wire();
+    assert_eq!(found(&mut wire, "docs", "@tag:{t7}").len(), 2);
+    // The second scrub finds nothing more.
+    for _ in 0..2 {
+        ok(&mut wire, "DYNAMO.SCRUB NOW");
+        eventually("the scrub has ended", || {
+            wire.say("INFO everything").text().contains("scrubbing:0")
+        });
+        assert_eq!(node.figure("redynamo_damage_found_total"), 1);
+        assert_eq!(found(&mut wire, "docs", "@tag:{t7}"), SEVENS);
+    }
+    node.wait_until_it_says("The search index 'docs' differs from its keys");
+}
+
+#[test]
+fn a_change_of_a_definition_holds_at_once_on_all_nodes() {
+    let (cluster, mut first) = indexed(3);
+    let [mut second, mut third] = [1, 2].map(|at: usize| cluster.nodes[at].wire());
+    refused(&mut second, CREATE, "SEARCH_INDEX_EXISTS");
+    ok(&mut second, "FT.ALTER docs SCHEMA ADD n NUMERIC");
+    assert_eq!(
+        found(&mut third, "current", "@tag:{t7} @n:[10 20]"),
+        ["doc:17"]
+    );
+    ok(&mut third, "FT.CREATE twos PREFIX 1 doc:2 SCHEMA tag TAG");
+    ok(&mut first, "FT.ALIASUPDATE current twos");
+    assert_eq!(found(&mut second, "current", "@tag:{t7}"), ["doc:27"]);
+    ok(&mut second, "FT.ALIASDEL current");
+    refused(&mut third, "FT.SEARCH current *", "SEARCH_INDEX_NOT_FOUND");
+    ok(&mut third, "FT.DROPINDEX twos");
+    refused(&mut first, "FT.SEARCH twos *", "SEARCH_INDEX_NOT_FOUND");
+    assert_eq!(found(&mut first, "docs", "@tag:{t7}"), SEVENS);
+}
+
+#[test]
+fn only_a_flush_of_their_database_drops_indexes_and_aliases() {
+    let (cluster, mut wire) = indexed(3);
+    let mut other = cluster.nodes[1].wire();
+    for line in ["SELECT 1", "FLUSHDB", "SELECT 0"] {
+        ok(&mut other, line);
+    }
+    assert_eq!(found(&mut wire, "current", "@tag:{t7}"), SEVENS);
+    for flush in ["FLUSHDB", "FLUSHALL"] {
+        ok(&mut other, flush);
+        assert!(wire.say("FT._LIST").items().is_empty());
+        ok(&mut wire, CREATE);
+        refused(&mut wire, "FT.SEARCH current *", "SEARCH_INDEX_NOT_FOUND");
+        fill(&mut wire, 7..8, 't');
+        assert_eq!(found(&mut other, "docs", "*"), ["doc:7"]);
+    }
+}
+
+mod long {
+    use super::*;
+    use crate::memory::{check_peak, limited, sizes};
+
+    /// The vectors lie on a line, so the neighbours of a document are those with the next numbers.
+    #[test]
+    #[ignore = "long: indexes twice as many bytes of vectors as fit in memory"]
+    fn an_index_larger_than_memory_is_searched_within_maxmemory() {
+        let vector = |place: f32| place.to_le_bytes().repeat(2_048);
+        let (cluster, count) = (limited(1), sizes().0 as usize * 256);
+        let mut wire = cluster.nodes[0].wire();
+        ok(
+            &mut wire,
+            "FT.CREATE docs SCHEMA tag TAG v VECTOR FLAT 6 TYPE FLOAT32 DIM 2048 DISTANCE_METRIC L2",
+        );
+        for first in (0..count).step_by(64) {
+            let write = |n: usize| {
+                let (key, tag) = (format!("doc:{n}"), format!("t{}", n / 2));
+                request::<&[u8]>(&[
+                    b"HSET",
+                    key.as_bytes(),
+                    b"tag",
+                    tag.as_bytes(),
+                    b"v",
+                    &vector(n as f32),
+                ])
+            };
+            let requests = Vec::from_iter((first..first + 64).map(write));
+            assert_eq!(wire.pipeline(&requests), vec![Value::Int(2); 64]);
+        }
+        assert_eq!(
+            found(&mut wire, "docs", "@tag:{t50}"),
+            ["doc:100", "doc:101"]
+        );
+        for n in [1, count / 2, count - 2] {
+            let probe = vector(n as f32 + 0.25);
+            let words = [
+                "FT.SEARCH",
+                "docs",
+                "*=>[KNN 3 @v $p AS d]",
+                "NOCONTENT",
+                "SORTBY",
+                "d",
+                "DIALECT",
+                "2",
+                "PARAMS",
+                "2",
+                "p",
+            ];
+            let mut words = words.map(str::as_bytes).to_vec();
+            words.push(&probe);
+            let keys = Vec::from_iter(wire.call(&words).items()[1..].iter().map(Value::text));
+            assert_eq!(keys, [n, n + 1, n - 1].map(|it| format!("doc:{it}")));
+        }
+        check_peak(&cluster.nodes[0]);
+    }
+}
