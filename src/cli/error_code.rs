@@ -3,7 +3,7 @@
 /// The error codes from redynamo or Redis that the subcommands handle specially.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorCode {
-    /// Plain `ERR`.
+    /// Plain `ERR`, or one of search's codes.
     Generic,
     WrongType,
     NoGroup,
@@ -38,6 +38,7 @@ impl ErrorCode {
             b"LOADING" => ErrorCode::Loading,
             b"NOAUTH" => ErrorCode::NoAuth,
             b"WRONGPASS" => ErrorCode::WrongPassword,
+            word if word.starts_with(b"SEARCH_") => ErrorCode::Generic,
             word if word.iter().any(u8::is_ascii_lowercase) => ErrorCode::Absent,
             _ => ErrorCode::Other,
         }

@@ -3,18 +3,7 @@
 use std::io::Read;
 
 use super::input::Input;
-use super::module::split_id;
 use super::{RdbError, Result};
-
-/// Skips a record that a module keeps outside the keys, and returns the name of the module's type if the record holds data.
-///
-/// The modules of Redis Stack write such records into every snapshot. Unused, they write no field, or 0 as their count of
-/// indexes, dictionaries or libraries.
-pub(super) fn skip_module_record(input: &mut Input<impl Read>) -> Result<Option<String>> {
-    let (name, _) = split_id(input.length()?);
-    let _before_or_after_keys = input.integer_field()?;
-    Ok(input.skip_fields()?.then_some(name))
-}
 
 /// Skips the module metadata attached to the next key.
 pub(super) fn skip_key_metadata(input: &mut Input<impl Read>) -> Result<()> {

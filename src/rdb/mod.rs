@@ -16,6 +16,7 @@ mod module;
 mod packed;
 mod payload;
 mod reader;
+pub(crate) mod saved_indexes;
 mod stream;
 mod value;
 pub(crate) mod write;
@@ -26,6 +27,7 @@ use std::io;
 use bytes::Bytes;
 
 pub(crate) use input::read_string;
+pub(crate) use module::ModuleField;
 pub(crate) use payload::DumpPayload;
 pub use reader::SnapshotReader;
 pub(crate) use reader::{SnapshotKey, SnapshotRecord, is_snapshot};

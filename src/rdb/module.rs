@@ -32,7 +32,30 @@ pub(super) fn id_of(name: &str, version: u64) -> u64 {
     (letters.fold(0, |id, letter| (id << 6) | letter as u64) << 10) | version
 }
 
+#[derive(PartialEq)]
+pub(crate) enum ModuleField {
+    Integer(u64),
+    Double(f64),
+    Text(Bytes),
+}
+
 impl<R: Read> Input<R> {
+    /// Reads to the end of the value.
+    pub(super) fn all_fields(&mut self) -> Result<Vec<ModuleField>> {
+        let mut fields = Vec::new();
+        loop {
+            let field = match self.byte()? {
+                END => return Ok(fields),
+                SIGNED | UNSIGNED => ModuleField::Integer(self.length()?),
+                FLOAT => ModuleField::Double(f32::from_le_bytes(self.array()?).into()),
+                DOUBLE => ModuleField::Double(f64::from_le_bytes(self.array()?)),
+                STRING => ModuleField::Text(self.string()?),
+                _ => return Err(DAMAGED),
+            };
+            fields.push(field);
+        }
+    }
+
     /// Reads an integer field. Accepts both opcodes, because servers have written signed numbers with either.
     pub(super) fn integer_field(&mut self) -> Result<u64> {
         match self.byte()? {

@@ -5,6 +5,8 @@ use std::io::Read;
 use bytes::Bytes;
 
 use super::input::Input;
+use super::module::split_id;
+use super::saved_indexes::{SEARCH_MODULE, SavedIndex, read_indexes};
 use super::value::Value;
 use super::{Dialect, Item, RdbError, Result, Type, foreign};
 
@@ -13,7 +15,7 @@ pub(super) const KEY_METADATA: u8 = 243;
 const SLOT_IMPORT: u8 = 243;
 const SLOT_INFO: u8 = 244;
 pub(super) const FUNCTION: u8 = 245;
-const MODULE_AUX: u8 = 247;
+pub(super) const MODULE_AUX: u8 = 247;
 const IDLE: u8 = 248;
 const FREQUENCY: u8 = 249;
 pub(super) const AUX: u8 = 250;
@@ -47,10 +49,28 @@ pub enum SnapshotRecord {
     Key(SnapshotKey),
     /// The code of a function library.
     Library(Bytes),
+    /// Search indexes, and a description of those that cannot be read.
+    Indexes(Vec<SavedIndex>, Option<String>),
     /// The name and value of an auxiliary field, such as `redis-ver`.
     Aux(Bytes, Bytes),
     /// Describes an unsupported record that was skipped.
     Omitted(String),
+}
+
+/// Reads a record that a module keeps outside the keys. Returns `None` if it holds no data.
+///
+/// The modules of Redis Stack write such records into every snapshot. Unused, they write no field, or 0 as their count of
+/// indexes, dictionaries or libraries.
+fn module_record(input: &mut Input<impl Read>) -> Result<Option<SnapshotRecord>> {
+    let (name, version) = split_id(input.length()?);
+    let _before_or_after_keys = input.integer_field()?;
+    if name == SEARCH_MODULE {
+        let (indexes, unread) = read_indexes(&input.all_fields()?, version);
+        let has_data = !indexes.is_empty() || unread.is_some();
+        return Ok(has_data.then_some(SnapshotRecord::Indexes(indexes, unread)));
+    }
+    let omitted = SnapshotRecord::Omitted(format!("data of the module {name}"));
+    Ok(input.skip_fields()?.then_some(omitted))
 }
 
 /// A streaming snapshot reader. It never reads past the end of the snapshot. The input should be buffered.
@@ -116,8 +136,8 @@ impl<R: Read> SnapshotReader<R> {
                 SLOT_INFO => input.skip_lengths(3)?,
                 FUNCTION => break SnapshotRecord::Library(input.string()?),
                 MODULE_AUX => {
-                    if let Some(name) = foreign::skip_module_record(input)? {
-                        break SnapshotRecord::Omitted(format!("data of the module {name}"));
+                    if let Some(record) = module_record(input)? {
+                        break record;
                     }
                 }
                 IDLE => input.skip_lengths(1)?,

@@ -9,6 +9,7 @@ mod stream;
 
 use bytes::{BufMut, Bytes};
 
+pub(crate) use self::module_values::put_module_record;
 pub(crate) use self::stream::{
     ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter,
 };

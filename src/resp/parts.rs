@@ -19,7 +19,7 @@ pub fn field<'a>(map: &'a Reply, name: &str) -> &'a Reply {
     let Reply::Map(pairs) = map else { return NIL };
     let found = pairs
         .iter()
-        .find(|(key, _)| matches!(key, Reply::Bulk(key) if key == name));
+        .find(|(key, _)| matches!(key, Reply::Simple(key) | Reply::Bulk(key) if key == name));
     found.map_or(NIL, |(_, value)| value)
 }
 

@@ -22,6 +22,7 @@ pub(crate) mod cluster_settings;
 pub mod connection;
 mod console;
 pub(crate) mod dispatch;
+mod exported_indexes;
 pub(crate) mod file_limit;
 pub(crate) mod follow;
 pub(crate) mod handover;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::exported_indexes::ExportedIndexes;
 use crate::base::crc64;
 use crate::base::version::redis_version;
 use crate::commands::node::follow::Follower;
@@ -18,6 +19,7 @@ pub(super) struct RdbFile<'a> {
     pub(super) summary: ExportSummary,
     /// The code of the function libraries when the file was begun.
     pub(super) libraries: Vec<Bytes>,
+    pub(super) indexes: ExportedIndexes,
     preamble: Option<Bytes>,
     /// `None` once the file has ended.
     records: Option<ExportReadPass<'a>>,
@@ -33,6 +35,8 @@ impl<'a> RdbFile<'a> {
     ) -> Result<RdbFile<'a>, ExportError> {
         let libraries = coordinator.libraries().library_codes(coordinator).await;
         let libraries = libraries.ok_or(ExportError::NoFunctions)?;
+        let indexes = ExportedIndexes::read(coordinator).await;
+        let indexes = indexes.ok_or(ExportError::NoIndexes)?;
         let mut summary = export.total_snapshot_summary().await?;
         let wanted = if wants.without_functions {
             &[]
@@ -43,7 +47,10 @@ impl<'a> RdbFile<'a> {
             summary.version = summary.version.max(RdbVersion::Redis7);
         }
         summary.version = wants.version.unwrap_or(summary.version);
-        let preamble = preamble(&mut summary, wanted, coordinator.env().now_ms());
+        let mut preamble = preamble(&mut summary, wanted, coordinator.env().now_ms());
+        if !wants.without_keys {
+            indexes.put_record(&mut preamble);
+        }
         summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
         summary
             .warnings()
@@ -51,6 +58,7 @@ impl<'a> RdbFile<'a> {
         Ok(RdbFile {
             summary,
             libraries,
+            indexes,
             preamble: Some(preamble.into()),
             records: Some(export.next_read_pass()),
             checksum: 0,

@@ -10,3 +10,4 @@ mod live;
 mod modules;
 mod newer;
 mod rig;
+mod search_indexes;

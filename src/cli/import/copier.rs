@@ -30,7 +30,7 @@ pub(crate) struct Copier<'a> {
     pub(crate) policy: Policy,
     /// Whether the target may have keys from before the import. If not, the conflict lookup for each key is skipped.
     pub(crate) has_existing: bool,
-    /// Whether to copy function libraries. All primaries of a cluster have the same ones, so only one copier does.
+    /// Whether to copy function libraries and search indexes. All primaries of a cluster have the same, so only one copier does.
     pub(crate) copies_libraries: bool,
     /// Whether expiry times are postponed, so that no key expires during an AOF replay.
     pub(crate) postpones: bool,

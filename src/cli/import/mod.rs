@@ -20,6 +20,7 @@ mod expiry;
 mod file;
 mod follow;
 mod footprint;
+mod index_definitions;
 mod input;
 mod job;
 mod libraries;

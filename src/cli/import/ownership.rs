@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use super::copier::{BATCH_OPS, Copier};
 use super::error::{ImportError, Result};
+use super::index_definitions::INDEX_MARK;
 use super::libraries::{LIBRARIES, library};
 use super::options::Policy;
 use super::state::{Checkpoint, NEVER, Name, Note, Phase, Table};
@@ -130,7 +131,9 @@ impl Copier<'_> {
     }
 
     fn show(&self, name: &Name) -> String {
-        if name.db == LIBRARIES {
+        if name.db == LIBRARIES && name.key.starts_with(INDEX_MARK) {
+            format!("the {}", name.key.escape_ascii())
+        } else if name.db == LIBRARIES {
             format!("the library {}", name.key.escape_ascii())
         } else {
             show(self.filter().source_db(name.db.into()), &name.key)
@@ -187,6 +190,7 @@ impl Copier<'_> {
         self.save()?;
         self.delete_imported(None, NEVER)?;
         self.delete_libraries()?;
+        self.delete_indexes()?;
         [Table::Stale, Table::Inexact, Table::Omitted, Table::Doubted]
             .into_iter()
             .try_for_each(|table| Ok(self.state.clear(table)?))

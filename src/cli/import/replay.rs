@@ -14,6 +14,7 @@ use super::copier::{BATCH_BYTES, BATCH_OPS, Copier};
 use super::error::{RESHARDED, Result};
 use super::expiry::Effect;
 use super::footprint::Footprint;
+use super::index_definitions::search_verb;
 use super::job::now;
 use super::logged_modules::{DoubtWhen, ReplayDoubt, follow_writer};
 use super::logged_streams::as_client_commands;
@@ -107,14 +108,25 @@ impl Replay<'_, '_, '_> {
                 copier.at.db = parse_u64(db).unwrap_or(u64::MAX);
                 return Ok(());
             }
-            (b"FLUSHALL", _) => copier.delete_imported(None, self.offset)?,
+            (b"FLUSHALL", _) => {
+                copier.delete_indexes()?;
+                copier.delete_imported(None, self.offset)?;
+            }
             (b"FLUSHDB", _) => {
+                // Redis drops its indexes whichever database is flushed.
+                copier.delete_indexes()?;
                 if let Some(db) = copier.place_db(copier.at.db) {
                     copier.delete_imported(Some(db), self.offset)?;
                 }
             }
             (b"SWAPDB", _) if self.primary.is_some() => copier.at.phase = Phase::Outdated,
             (b"FUNCTION", [subcommand, rest @ ..]) => copier.change_libraries(subcommand, rest)?,
+            // Suggestion dictionaries are keys.
+            (word, [name, rest @ ..])
+                if search_verb(word).is_some_and(|it| !it.starts_with(b"SUG")) =>
+            {
+                copier.change_indexes(word, name, rest)?
+            }
             (b"SCRIPT", [subcommand, ..]) => {
                 if subcommand.eq_ignore_ascii_case(b"LOAD") {
                     copier.run_keyless(command)?;

@@ -57,6 +57,9 @@ impl Copier<'_> {
                 }
                 // Valkey descends from Redis 7.2.
                 SnapshotRecord::Aux(name, _) if name == "valkey-ver" => self.writer = Some((7, 2)),
+                SnapshotRecord::Indexes(indexes, _) if self.policy == Policy::Fail => {
+                    self.check_index_conflicts(indexes)?
+                }
                 _ => {}
             }
             if !pending.is_empty() {
@@ -104,6 +107,7 @@ impl Copier<'_> {
                     }
                 }
                 SnapshotRecord::Library(code) => self.load_library(code)?,
+                SnapshotRecord::Indexes(indexes, unread) => self.load_indexes(&indexes, unread)?,
                 // If the source is a replica, its stream does not begin with SELECT; this field names the current database.
                 SnapshotRecord::Aux(name, db) if name == "repl-stream-db" => {
                     self.at.db = parse_u64(&db).unwrap_or(0)

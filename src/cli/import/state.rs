@@ -46,6 +46,8 @@ pub enum Table {
     Checkpoint = 10,
     /// The items that were imported but may differ from the source, grouped by reason.
     Doubted = 11,
+    /// The [`Name`]s of the search indexes that the import has created.
+    Indexes = 12,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

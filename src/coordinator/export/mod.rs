@@ -70,6 +70,8 @@ pub enum ExportError {
     /// The libraries of functions cannot be read.
     #[error("too few nodes responded to read the function libraries")]
     NoFunctions,
+    #[error("the definitions of the search indexes could not be read")]
+    NoIndexes,
     /// The named node refused a request.
     #[error("{0}: {1}")]
     Refused(String, PeerRefusal),

@@ -1,13 +1,37 @@
-//! JSON documents and Bloom filters, as the values of Redis' modules.
+//! JSON documents and Bloom filters, as the values of Redis' modules, and the modules' other records.
 
 use bytes::BufMut;
 
 use super::{EncodedValue, RdbVersion, put_length, put_string};
 use crate::base::kind::Kind;
 use crate::rdb::bloom::BloomHeader;
-use crate::rdb::module::{DOUBLE, END, STRING, UNSIGNED, id_of};
+use crate::rdb::module::{DOUBLE, END, ModuleField, STRING, UNSIGNED, id_of};
+use crate::rdb::reader::MODULE_AUX;
 
 const MODULE: u8 = 7;
+const BEFORE_KEYS: u64 = 1;
+
+/// Appends a record that a module loads before the keys.
+pub(crate) fn put_module_record(
+    out: &mut Vec<u8>,
+    module: &str,
+    version: u64,
+    record: &[ModuleField],
+) {
+    let mut fields = Fields::default();
+    fields.integer(BEFORE_KEYS);
+    for field in record {
+        match field {
+            ModuleField::Integer(value) => fields.integer(*value),
+            ModuleField::Double(value) => fields.double(*value),
+            ModuleField::Text(value) => fields.string(value),
+        }
+    }
+    out.push(MODULE_AUX);
+    put_length(out, id_of(module, version));
+    out.extend(fields.0);
+    out.push(END);
+}
 
 impl EncodedValue {
     /// Encodes a JSON document as text, which RedisJSON 2.0 and later can load.

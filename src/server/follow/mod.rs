@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::lag::FollowerProgress;
 use super::clients::Client;
+use super::exported_indexes::ExportedIndexes;
 use super::rdb_file::RdbFile;
 use super::{Server, run_id};
 use crate::base::num::parse_u64;
@@ -31,7 +32,7 @@ use crate::tls::Stream;
 
 /// The interval between batches of changes sent to a Redis replica. Writes to one row within an interval are coalesced.
 const ROUND_EVERY: Duration = Duration::from_millis(20);
-/// The interval of keepalives to a follower, and of checks for changed function libraries.
+/// The interval of keepalives to a follower, and of checks for changed function libraries and search indexes.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Why a follower was disconnected.
@@ -61,6 +62,8 @@ struct Sender<'a> {
     has_begun: bool,
     /// The code of the function libraries last sent to the follower.
     libraries: Vec<Bytes>,
+    /// The search indexes last sent to the follower.
+    indexes: ExportedIndexes,
 }
 
 impl Server {
@@ -92,6 +95,7 @@ impl Server {
             has_sent: &has_sent,
             has_begun: false,
             libraries: Vec::new(),
+            indexes: ExportedIndexes::default(),
         };
         let ended = tokio::select! {
             ended = sender.run(scope) => ended,
@@ -198,6 +202,7 @@ impl Sender<'_> {
             .while_waiting(RdbFile::of(&coordinator, export, wants))
             .await?;
         self.libraries = std::mem::take(&mut file.libraries);
+        self.indexes = std::mem::take(&mut file.indexes);
         self.has_begun = true;
         note(self.client, |progress| progress.state = "send_bulk");
         if self.wants.command == Some("PSYNC") {
@@ -250,10 +255,10 @@ impl Sender<'_> {
         }
     }
 
-    /// Sends the function libraries if they have changed, and a `PING`. Returns the number of bytes sent.
+    /// Sends the function libraries and search indexes if they have changed, and a `PING`. Returns the number of bytes sent.
     async fn send_tick(&mut self) -> Result<usize, FollowError> {
         let mut commands = BytesMut::new();
-        // If the libraries cannot be read, the next tick retries.
+        // If they cannot be read, the next tick retries.
         let coordinator = &self.coordinator;
         if let Some(libraries) = coordinator.libraries().library_codes(coordinator).await
             && libraries != self.libraries
@@ -261,6 +266,12 @@ impl Sender<'_> {
             let dump = functions_payload(&libraries);
             encode_command(&[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"], &mut commands);
             self.libraries = libraries;
+        }
+        if let Some(indexes) = ExportedIndexes::read(coordinator).await
+            && indexes != self.indexes
+        {
+            indexes.put_changes(&self.indexes, &mut commands);
+            self.indexes = indexes;
         }
         encode_command(&[b"PING"], &mut commands);
         self.send(&commands).await?;
