@@ -45,6 +45,17 @@ impl ErrorCode {
     }
 }
 
+/// Returns whether an error says that there is no such search index. A node of 0.3.0 does not know the command.
+pub(super) fn is_missing_index(text: &[u8]) -> bool {
+    text.starts_with(b"SEARCH_INDEX_NOT_FOUND") || text.starts_with(b"ERR unknown command")
+}
+
+/// Returns whether an error says that a search index, or one of its fields, exists already.
+pub(super) fn is_defined_already(text: &[u8]) -> bool {
+    text.starts_with(b"SEARCH_INDEX_EXISTS")
+        || text.starts_with(b"SEARCH_QUERY_BAD Duplicate field")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

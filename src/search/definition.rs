@@ -191,14 +191,16 @@ impl IndexDefinition {
         let mut kind = self.read_field_type(name, rest)?;
         let mut flags = Vec::new();
         loop {
+            // After these, a word such as `weight` names the next field.
+            let takes_options = !flags.contains(&"SORTABLE") && !flags.contains(&"NOINDEX");
             match &mut kind {
-                FieldType::Text { weight, .. } if rest.take("WEIGHT") => {
+                FieldType::Text { weight, .. } if takes_options && rest.take("WEIGHT") => {
                     *weight = rest.number("WEIGHT")?
                 }
-                FieldType::Text { .. } if rest.take("PHONETIC") => {
+                FieldType::Text { .. } if takes_options && rest.take("PHONETIC") => {
                     return Err(unsupported("PHONETIC"));
                 }
-                FieldType::Tag { separator } if rest.take("SEPARATOR") => {
+                FieldType::Tag { separator } if takes_options && rest.take("SEPARATOR") => {
                     match rest.value("SEPARATOR")?[..] {
                         [byte] => *separator = Some(byte.into()),
                         _ => {

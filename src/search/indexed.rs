@@ -96,6 +96,10 @@ impl Record {
         })
     }
 
+    pub(super) fn may_have_expired(&self, now: u64) -> bool {
+        self.deadline.is_some_and(|it| it <= now)
+    }
+
     pub(super) fn field(&self, number: usize) -> Option<&FieldValues> {
         self.fields.get(number)?.as_ref()
     }

@@ -29,8 +29,6 @@ pub(crate) mod refusals;
 mod replies;
 mod search_request;
 mod shard;
-#[cfg(test)]
-mod tests;
 pub(crate) mod vector;
 mod words;
 

@@ -177,6 +177,9 @@ pub(super) fn read_page(rest: &mut Cursor) -> SearchResult<Range<usize>> {
     let [Some(offset), Some(count)] = [0, 1].map(|at| int_as::<usize>(&numbers[at])) else {
         return Err("SEARCH_PARSE_ARGS LIMIT needs two numeric arguments".into());
     };
+    if offset > 0 && count == 0 {
+        return Err("SEARCH_LIMIT_OVER The `offset` of the LIMIT must be 0 when `num` is 0".into());
+    }
     Ok(offset..offset.saturating_add(count))
 }
 

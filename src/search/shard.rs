@@ -9,6 +9,7 @@ use super::candidates::Planner;
 use super::content::{Attribute, OpenDocument, read_document};
 use super::datum::{Datum, ResultRow, compare_sort_keys};
 use super::index::IndexSnapshot;
+use super::index::row_names::last_number;
 use super::indexed::{Indexed, Record, Source};
 use super::matcher::{Matcher, Scoring};
 use super::query::{Probe, Scope, Weighted};
@@ -148,10 +149,10 @@ impl Shard<'_> {
             ShardAnswer::default(),
         );
         for row in self.index.rows(&all, &all) {
-            answer.hits.push(named_hit(
-                row?.0.get(all.len()..).unwrap_or_default(),
-                allowance,
-            )?);
+            let tag = row?.0.split_off(all.len());
+            if self.has_tag(field, &tag, allowance)? {
+                answer.hits.push(named_hit(&tag, allowance)?);
+            }
         }
         Ok(answer)
     }
@@ -221,6 +222,32 @@ impl Shard<'_> {
             }
         }
         run.load_results(allowance)
+    }
+
+    /// The index also has the tags of expired keys, and of copies that may lag behind their coordinator.
+    fn has_tag(&self, field: usize, tag: &Bytes, allowance: &mut Allowance) -> SearchResult<bool> {
+        let (index, postings) = (
+            &self.index,
+            self.index.names.postings(Scope::Tag(field), tag),
+        );
+        for posting in index.rows(&postings, &postings) {
+            allowance.spend(1)?;
+            let mut record = index
+                .record(last_number(&posting?.0))?
+                .filter(|it| self.has(index.replica.partitions().of_key(&it.key)));
+            if let Some(stored) = record.as_ref().filter(|it| it.may_have_expired(self.now)) {
+                record = Indexed::read(index.replica, &index.definition, &stored.key, self.now)?
+                    .map(|it| it.record);
+            }
+            if record
+                .as_ref()
+                .and_then(|it| it.field(field))
+                .is_some_and(|it| it.tags.contains(tag))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn has(&self, partition: Partition) -> bool {
@@ -295,10 +322,6 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn has_expiring_values(&self, record: &Record) -> bool {
-        record.deadline.is_some_and(|it| it <= self.shard.now)
-    }
-
     /// Scores a document as it was just read, instead of as the index has it.
     fn score_anew(&self, document: &Indexed) -> Option<f64> {
         let is_within = |probe: &Probe, _: &[u64]| {
@@ -332,7 +355,7 @@ impl Run<'_> {
             .has(index.replica.partitions().of_key(&record.key))
         {
             None
-        } else if self.has_expiring_values(&record) {
+        } else if record.may_have_expired(self.shard.now) {
             Indexed::read(
                 index.replica,
                 &index.definition,
@@ -500,7 +523,7 @@ impl Run<'_> {
             &self.shard.index.definition,
             self.shard.index.record(id)?.unwrap_or_default(),
         );
-        if self.has_expiring_values(&record) {
+        if record.may_have_expired(self.shard.now) {
             record
                 .fields
                 .iter_mut()

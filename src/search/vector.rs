@@ -44,7 +44,7 @@ pub(crate) struct VectorSpace {
 
 impl VectorSpace {
     /// Returns the size of a vector as a client sends it.
-    pub(super) fn blob_bytes(self) -> usize {
+    pub(crate) fn blob_bytes(self) -> usize {
         self.dimensions
             * match self.component {
                 ComponentType::Float(FloatFormat::F64) => 8,

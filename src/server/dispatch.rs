@@ -348,12 +348,7 @@ fn then_drop_indexes(node: &Node, flush: StartedCommand) -> StartedCommand {
     let coordinator = node.coordinator.clone();
     StartedCommand::Later(node.coordinator.spawn_detached(async move {
         let flushed = coordinator.await_finished(flush).await;
-        if !flushed.reply.is_error() && coordinator.searcher().drop_all_indexes().await.is_err() {
-            return CommandResult::unknown_outcome(
-                "the keys are deleted, but perhaps not the search indexes",
-            );
-        }
-        flushed
+        coordinator.searcher().drop_indexes_after(flushed).await
     }))
 }
 

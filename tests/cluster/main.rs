@@ -60,6 +60,7 @@ mod rollback;
 mod save;
 mod scripts;
 mod search;
+mod search_queries;
 mod secrets;
 mod see;
 mod sentinel;

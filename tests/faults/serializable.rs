@@ -44,6 +44,7 @@ const CALM: Duration = Duration::from_secs(2);
 const AFTERMATH: Duration = Duration::from_secs(3);
 /// The minimum number of successful requests of each kind per round of faults.
 const LEAST_DONE: usize = 3;
+const ROUNDS_TO_MAKE_UP: usize = 3;
 
 const COMMON_FAULTS: &[Fault] = &[Fault::Kill, Fault::Partition, Fault::Pause];
 const SHORT: Duration = Duration::from_secs(10);
@@ -170,8 +171,11 @@ impl Run {
             self.note(healed.err());
             sleep(AFTERMATH);
             self.end_round(&workload, "after all was healed");
-            if Instant::now() >= end || !self.book.violations().is_empty() {
-                self.note(too_few(&tally, round * LEAST_DONE));
+            // Overlapping faults can leave no majority for a whole round. Further rounds must then make up for it.
+            let shortfall = too_few(&tally, round * LEAST_DONE);
+            let may_end = shortfall.is_none() || round >= ROUNDS_TO_MAKE_UP;
+            if Instant::now() >= end && may_end || !self.book.violations().is_empty() {
+                self.note(shortfall);
                 break;
             }
         }

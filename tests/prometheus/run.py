@@ -191,8 +191,12 @@ def refused(run):
 def backups(run):
     """One node makes a backup and another cannot, because a file is in the way: two panels show that."""
     (run.two.home / "data" / "backups").touch()
-    for node in (run.one, run.two):
-        node.wire().ask("DYNAMO.BACKUP", "nightly")
+    run.one.wire().ask("DYNAMO.BACKUP", "nightly")
+    # A second backup, or the next fault, could make this one fail.
+    deadline = time.monotonic() + PATIENCE
+    while not run.prometheus.now("redynamo_backup_last_success_time_seconds > 0") and time.monotonic() < deadline:
+        time.sleep(0.5)
+    run.two.wire().ask("DYNAMO.BACKUP", "nightly")
 
 
 def dead(run):

@@ -79,7 +79,7 @@ pub(crate) const OUTCOME: PeerTimeouts = times(4);
 pub(crate) const STEP: PeerTimeouts = times(5);
 /// The pause before an undecided step is checked again.
 pub(crate) const STEP_POLL: Duration = Duration::from_millis(20);
-/// How often a search checks whether the steps that were being committed when it began are applied.
+/// How often a scan or search checks whether the steps that were being committed when it began are applied.
 pub(crate) const COMMIT_POLL: Duration = Duration::from_millis(1);
 /// The longest time for which a node computes the answer to one search.
 pub(crate) const SEARCH_QUERY: Duration = Duration::from_secs(60);

@@ -9,6 +9,7 @@ use super::ownership::KeyClaim;
 use super::state::{Name, Table};
 use super::wire::{Args, args, bulk, one_line};
 use crate::cli::client::field;
+use crate::cli::error_code::{is_defined_already, is_missing_index};
 use crate::rdb::saved_indexes::SavedIndex;
 use crate::replication::CommandResult;
 use crate::resp::Reply;
@@ -41,11 +42,9 @@ impl Copier<'_> {
         let info = self
             .target()?
             .ask_all(0, &[args!["FT.INFO", name.clone()]])?;
-        let is_absent = |why: &[u8]| {
-            why.starts_with(b"SEARCH_INDEX_NOT_FOUND") || why.starts_with(b"ERR unknown command")
-        };
+
         match info.first() {
-            Some(Reply::Error(why)) if !is_absent(&why[..]) => {
+            Some(Reply::Error(why)) if !is_missing_index(why) => {
                 Err(ImportError::TargetRefuses(one_line(why)))
             }
             info => Ok(info.and_then(|it| bulk(field(it, "index_name")))),
@@ -135,12 +134,7 @@ impl Copier<'_> {
     fn define(&mut self, name: &Bytes, command: Args) -> Result<()> {
         match self.run_keyless(command)? {
             // An earlier attempt has succeeded.
-            Some(Reply::Error(why))
-                if why.starts_with(b"SEARCH_INDEX_EXISTS")
-                    || one_line(&why).contains("Duplicate field") =>
-            {
-                Ok(())
-            }
+            Some(Reply::Error(why)) if is_defined_already(&why) => Ok(()),
             reply => self.report_refusal(name, reply),
         }
     }

@@ -25,11 +25,13 @@ pub(in crate::commands) const LAYOUT: Spec = sub(
     "O(N), N the number of partitions",
 )
 .flags(Flags::ADMIN);
-pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers)).doc(
-    "Reports the progress of a layout change and the nodes that it is waiting for.",
-    SINCE,
-    "O(N), N the number of partitions",
-);
+pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
+    .doc(
+        "Reports the progress of a layout change and the nodes that it is waiting for.",
+        SINCE,
+        "O(N), N the number of partitions",
+    )
+    .flags(Flags::SKIP_SLOWLOG);
 
 const fn change(name: &'static str, syntax: &'static str, doc: &'static str) -> Spec {
     sub(name, syntax, Handler::Node(at_once))

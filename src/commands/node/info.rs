@@ -37,9 +37,9 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 type Section = (&'static str, fn(&Facts, &mut Lines));
 
 /// The sections that `INFO` omits by default.
-const ON_REQUEST: [&str; 2] = ["Commandstats", "Latencystats"];
+const ON_REQUEST: [&str; 3] = ["Commandstats", "Latencystats", "Search"];
 
-const SECTIONS: [Section; 14] = [
+const SECTIONS: [Section; 15] = [
     ("Server", server),
     ("Clients", clients),
     ("Memory", memory),
@@ -54,6 +54,17 @@ const SECTIONS: [Section; 14] = [
     ("Cluster", cluster),
     ("Keyspace", keyspace),
     ("Redynamo", own),
+    ("Search", |_, lines| {
+        lines.add(
+            "search_version",
+            format_args!(
+                "{}.{}.{}",
+                MODULE_VERSION / 10_000,
+                MODULE_VERSION / 100 % 100,
+                MODULE_VERSION % 100
+            ),
+        )
+    }),
 ];
 
 /// Returns whether the lower-case names in `asked` select a section. An empty list means `default`.
@@ -63,7 +74,8 @@ fn is_selected(title: &str, asked: &[String]) -> bool {
     (asked.is_empty() && by_default)
         || asked.iter().any(|word| match word.as_str() {
             "default" => by_default,
-            "all" | "everything" => true,
+            "all" => title != "Search",
+            "everything" => true,
             "module_list" => name == "modules",
             word => word == name,
         })

@@ -230,29 +230,33 @@ impl Searcher<'_> {
                 Reply::NilArray => {}
                 Reply::Array(replies) => {
                     self.announce_catalog().await;
-                    return Ok(replies
+                    return replies
                         .into_iter()
                         .find(Reply::is_error)
-                        .unwrap_or(Reply::ok()));
+                        .map_or(Ok(Reply::ok()), |it| Err(it.into()));
                 }
                 _ => return Err(done),
             }
         }
     }
 
-    /// Drops all indexes, as a flush of their database does in Redis.
-    pub(crate) async fn drop_all_indexes(self) -> Result<(), CommandResult> {
+    /// Drops all indexes after a flush of their database, as Redis does. Returns the result of both.
+    pub(crate) async fn drop_indexes_after(self, flush: CommandResult) -> CommandResult {
         // A flush may need fewer nodes than the catalog does. That must not fail it where search is not in use.
-        let is_used = self.0.replica().change_log().is_active()
-            || self.read_catalog().await.is_ok_and(|it| !it.0.is_empty());
-        if is_used {
-            let clear = |catalog: &mut Catalog| {
-                catalog.0.clear();
-                Ok(())
-            };
-            self.change_catalog(&clear).await?;
+        let is_used = async {
+            self.0.replica().change_log().is_active()
+                || self.read_catalog().await.is_ok_and(|it| !it.0.is_empty())
+        };
+        let clear = |catalog: &mut Catalog| {
+            catalog.0.clear();
+            Ok(())
+        };
+        if !flush.reply.is_error() && is_used.await && self.change_catalog(&clear).await.is_err() {
+            return CommandResult::unknown_outcome(
+                "the keys are deleted, but perhaps not the search indexes",
+            );
         }
-        Ok(())
+        flush
     }
 
     pub(crate) async fn restore_catalog(

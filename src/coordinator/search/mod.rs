@@ -22,6 +22,7 @@ use crate::commands::core::credential::Rights;
 use crate::commands::core::requests::SearchCommand;
 use crate::commands::{CommandError, resolve};
 use crate::env::blocking;
+use crate::model::Fault;
 use crate::peer::ShardTask;
 use crate::replica::{INDEXED_DB, Replica};
 use crate::replication::{CommandResult, Task, arguments};
@@ -271,13 +272,13 @@ impl Searcher<'_> {
         Ok(())
     }
 
-    /// Runs `work` beside the threads that serve clients.
+    /// Runs a query beside the threads that serve clients, within its limits.
     async fn on_search_thread<T: Send + 'static>(
         self,
         work: impl FnOnce(&Coordinator, &mut Allowance) -> SearchResult<T> + Send + 'static,
     ) -> SearchResult<T> {
-        let (_turn, this) = (self.0.search.threads.acquire().await, self.0.clone());
-        let run = move || {
+        let _turn = self.0.search.threads.acquire().await;
+        let run = move |this: &Coordinator| {
             let deadline_ms = this.env().uptime_ms() + SEARCH_QUERY.as_millis() as u64;
             let must_end = || {
                 this.env().uptime_ms() > deadline_ms
@@ -287,13 +288,19 @@ impl Searcher<'_> {
                         .check_operational()
                         .is_err()
             };
-            work(&this, &mut Allowance::new(&must_end))
+            work(this, &mut Allowance::new(&must_end))
         };
-        let stopped = || {
-            CommandError::from(crate::model::Fault::NoWrites(
-                "this node is stopping".into(),
-            ))
-        };
-        blocking(&**self.0.env(), run).await.ok_or_else(stopped)?
+        self.on_thread(run).await
+    }
+
+    async fn on_thread<T: Send + 'static>(
+        self,
+        work: impl FnOnce(&Coordinator) -> SearchResult<T> + Send + 'static,
+    ) -> SearchResult<T> {
+        let this = self.0.clone();
+        let stopped = || CommandError::from(Fault::NoWrites("this node is stopping".into()));
+        blocking(&**self.0.env(), move || work(&this))
+            .await
+            .ok_or_else(stopped)?
     }
 }

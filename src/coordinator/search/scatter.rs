@@ -16,6 +16,7 @@ use crate::peer::{CommandRequest, Request, Response, ShardQuery, ShardTask};
 use crate::replica::INDEXED_DB;
 use crate::replication::{CommandResult, Task};
 use crate::resp::Reply;
+use crate::search::refusals::no_such_index;
 use crate::search::{Allowance, IndexDefinition, SearchRequest, SearchResult, Shard, ShardAnswer};
 
 /// How often a shard is searched while its results change under the search.
@@ -35,6 +36,7 @@ impl Searcher<'_> {
     ) -> Result<ShardAnswer, CommandResult> {
         let (mut merged, mut left, mut failing_since) =
             (ShardAnswer::default(), partitions.to_vec(), None);
+        let mut definition = index.encoded.clone();
         while !left.is_empty() {
             // Holding the view keeps its owners from giving their partitions away.
             let (view, mut shares) = (self.0.view().load_full(), BTreeMap::<_, Vec<_>>::new());
@@ -45,7 +47,7 @@ impl Searcher<'_> {
                 self.ask_shard(
                     *node,
                     ShardQuery {
-                        definition: index.encoded.clone(),
+                        definition: definition.clone(),
                         partitions: partitions.clone(),
                         work: work.clone(),
                     },
@@ -72,7 +74,12 @@ impl Searcher<'_> {
                     return Err(failed);
                 }
                 Some(_) => sleep(SEARCH_RETRY).await,
-                None => {}
+                None if left.is_empty() => {}
+                // An index that was altered or dropped meanwhile would never be complete.
+                None => match self.find_index(&index.name).await? {
+                    current if current.prefixes == index.prefixes => definition = current.encoded,
+                    _ => return Err(no_such_index(&index.name).into()),
+                },
             }
             if !left.is_empty() && !task.allows_retry(false) {
                 return Err(CommandResult::client_disconnected());

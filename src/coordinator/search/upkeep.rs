@@ -30,7 +30,7 @@ impl Searcher<'_> {
         let indexing = async {
             while !is_stopping() {
                 let reached = self
-                    .on_search_thread(|this, _| this.search.indexes.index_changes())
+                    .on_thread(|this| this.search.indexes.index_changes())
                     .await;
                 if reached.inspect_err(|cause| {
                     tracing::debug!(?cause, "could not update the search indexes")
@@ -44,7 +44,7 @@ impl Searcher<'_> {
         let building = async {
             while !is_stopping() {
                 match self
-                    .on_search_thread(|this, _| this.search.indexes.build_or_purge())
+                    .on_thread(|this| this.search.indexes.build_or_purge())
                     .await
                 {
                     Ok(bytes @ 1..) => {
@@ -101,20 +101,20 @@ impl Searcher<'_> {
     pub(crate) async fn follow_catalog(self) -> Result<(), CommandResult> {
         // An index that a search creates after this line may be newer than the catalog that is read.
         let mut unwanted = self
-            .on_search_thread(|this, _| this.search.indexes.definitions())
+            .on_thread(|this| this.search.indexes.definitions())
             .await?;
         let wanted = self.read_catalog().await?.definitions();
         unwanted.retain(|it| !wanted.contains(it));
         self.wake_upkeep();
         Ok(self
-            .on_search_thread(move |this, _| this.search.indexes.change(&unwanted, &wanted))
+            .on_thread(move |this| this.search.indexes.change(&unwanted, &wanted))
             .await?)
     }
 
     /// Compares every index with the keys, and builds it again if they differ.
     pub(crate) async fn scrub_indexes(self) -> SearchResult<()> {
         for definition in self
-            .on_search_thread(|this, _| this.search.indexes.definitions())
+            .on_thread(|this| this.search.indexes.definitions())
             .await?
         {
             for partition in self.0.replica().partitions().iter() {
@@ -122,7 +122,7 @@ impl Searcher<'_> {
                 while let Some(from) = next.take() {
                     let definition = definition.clone();
                     match self
-                        .on_search_thread(move |this, _| {
+                        .on_thread(move |this| {
                             this.search.indexes.verify(&definition, partition, from)
                         })
                         .await?
@@ -131,7 +131,7 @@ impl Searcher<'_> {
                             next = rest;
                             self.0
                                 .value_scrubber()
-                                .record_bytes_and_throttle(bytes as _)
+                                .record_bytes_and_throttle(bytes)
                                 .await;
                         }
                         Verification::Differs(index) => {

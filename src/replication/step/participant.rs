@@ -66,6 +66,10 @@ struct Participant {
 }
 
 impl Participants {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     /// Passes a two-phase commit request to the task that serves step `id` on this node. The task's channel needs no size limit,
     /// because the runner awaits each response before it sends another request.
     pub(super) fn dispatch_action(

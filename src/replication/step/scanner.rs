@@ -362,24 +362,18 @@ impl KeyScanner<'_> {
             .ok_or(KeyspaceCommandError::Stopping)?
     }
 
-    /// Waits until this node, as their coordinator, has applied every acknowledged write of `regions`.
-    pub(crate) async fn await_acknowledged_writes(
-        self,
-        regions: &[Region],
-    ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
-        let (replica, pinned) = (
-            &self.core.replica,
-            self.steps.syncs.pin_unowned_regions(regions),
-        );
+    /// Waits for the steps that this node has prepared. Their runner acknowledges them even if its order to apply them is lost.
+    async fn await_prepared_steps(self, regions: &[Region]) -> Result<(), KeyspaceCommandError> {
+        let replica = &self.core.replica;
         let deadline = Instant::now() + STEP.of(self.core.timeout);
-        // A runner acknowledges a prepared step even if its order to apply it does not arrive here.
         let is_unapplied = |part: &IntentPart| {
-            regions.binary_search(&part.region).is_ok()
+            regions.contains(&part.region)
                 && self.steps.own_coordinator_term(part.region) == Some(part.term)
                 && !replica.has_seen_dot(part.region, part.dot)
         };
         for intent in replica.intents().all() {
-            while intent.parts().any(is_unapplied)
+            while !self.steps.participants.is_empty()
+                && intent.parts().any(is_unapplied)
                 && replica.intents().get(&intent.id).is_some()
                 && !self.steps.locks.is_intent_undecided(&intent.id)
             {
@@ -389,6 +383,19 @@ impl KeyScanner<'_> {
                 tokio::time::sleep(COMMIT_POLL).await;
             }
         }
+        Ok(())
+    }
+
+    /// Waits until this node, as their coordinator, has applied every acknowledged write of `regions`.
+    pub(crate) async fn await_acknowledged_writes(
+        self,
+        regions: &[Region],
+    ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
+        let (replica, pinned) = (
+            &self.core.replica,
+            self.steps.syncs.pin_unowned_regions(regions),
+        );
+        self.await_prepared_steps(regions).await?;
         for region in regions {
             self.steps
                 .leases
@@ -402,6 +409,7 @@ impl KeyScanner<'_> {
         let view = self.core.view.load();
         let may_lack_steps = |it: &Region| {
             self.steps.own_coordinator_term(*it).is_none()
+                && view.owns_region(*it)
                 && view.has_live_majority(*it)
                 && replica.write_acceptance().accepts(AcceptedWrites::Removals)
         };

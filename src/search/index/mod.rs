@@ -23,7 +23,7 @@ use super::indexed::Indexed;
 use super::{IndexDefinition, SearchResult};
 use crate::base::id::{Partition, Region};
 use crate::model::Fault;
-use crate::replica::{INDEXED_DB, LoggedChange, Replica};
+use crate::replica::{AcceptedWrites, INDEXED_DB, LoggedChange, Replica};
 use crate::storage::Space;
 
 const KEYS_PER_PAGE: usize = 256;
@@ -203,7 +203,8 @@ impl LocalIndexes {
     /// Does one batch of a sweep, or of deleting a dropped index. Returns the work in bytes, which is 0 if there is none.
     pub(crate) fn build_or_purge(&self) -> SearchResult<usize> {
         let mut indexes = self.lock()?;
-        for index in indexes.iter_mut() {
+        let has_space = self.replica.write_acceptance().accepts(AcceptedWrites::All);
+        for index in indexes.iter_mut().filter(|_| has_space) {
             if let work @ 1.. = self.sweep(index, &|_| true)? {
                 return Ok(work);
             }
@@ -313,7 +314,7 @@ impl LocalIndexes {
         let next = visit_keys(&mut batch, &index, (partition, from), &mut |batch, key| {
             let due = Indexed::read(&self.replica, &index.definition, key, 0)?;
             if !is_wrong
-                && !batch.holds(index.names, key, due.as_ref())?
+                && batch.holds(index.names, key, due.as_ref()) != Ok(true)
                 && batch.get(&index.names.sweep(partition))?.is_none()
             {
                 // The indexer stands still meanwhile, so any change that explains the difference is still in the log.

@@ -15,7 +15,7 @@ use crate::commands::core::errors::{check_key_length, miscounted};
 use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
-use crate::commands::core::spec::{Flags, Group, Handler};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler};
 use crate::commands::node::debug;
 use crate::commands::node::pubsub::News;
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
@@ -23,6 +23,7 @@ use crate::commands::{Call, CommandError, Prefixed, Session, Spec};
 use crate::coordinator::scripts::read_keys;
 use crate::memory::HEADROOM;
 use crate::node::Node;
+use crate::replica::INDEXED_DB;
 use crate::replication::shared::transaction;
 use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::{Arguments, Reply};
@@ -85,6 +86,13 @@ impl Queued {
     fn changes_rights(&self) -> bool {
         let says_auth = || self.args.iter().any(|it| it.eq_ignore_ascii_case(b"AUTH"));
         self.spec.has(Mark::ChangesUsers) || self.spec.flags.has(Flags::NO_AUTH) && says_auth()
+    }
+
+    fn flushes_indexes(&self, session: &Session) -> bool {
+        let Handler::Cluster(parse) = self.spec.run else {
+            return false;
+        };
+        matches!(parse(&self.call(), session), Ok(ClusterCall::Flush(only)) if only.is_none() || self.db == INDEXED_DB)
     }
 
     /// Whether the command is a subcommand of `SCRIPT` or `FUNCTION`.
@@ -408,6 +416,11 @@ impl Connection {
         for queued in queue {
             all.push(if queued.in_step().is_some() {
                 let mut reply = replies.next().unwrap_or(Reply::Nil);
+                if queued.flushes_indexes(&self.session) {
+                    reply = Box::pin(node.coordinator.searcher().drop_indexes_after(reply.into()))
+                        .await
+                        .reply;
+                }
                 let tracking = &self.server.tracking;
                 if queued.lists_reads {
                     reply = read_keys::track_and_strip_read_keys(reply, tracking, self.session.id);
