@@ -42,7 +42,11 @@ type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 
 /// The steps in which this node takes part.
 #[derive(Default)]
-pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<ActionRequest>>>);
+pub(super) struct Participants {
+    listening: Mutex<BTreeMap<StepId, mpsc::UnboundedSender<ActionRequest>>>,
+    /// Cloned by each participant, which may outlast its runner to learn the outcome.
+    presence: Arc<()>,
+}
 
 struct Participant {
     steps: Arc<StepEngine>,
@@ -63,11 +67,12 @@ struct Participant {
     sloppy: Vec<IntentPart>,
     /// Prevents handoff from dropping the regions that this node serves as a stand-in.
     pinned: Vec<RegionPin>,
+    _presence: Arc<()>,
 }
 
 impl Participants {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
+        Arc::strong_count(&self.presence) == 1
     }
 
     /// Passes a two-phase commit request to the task that serves step `id` on this node. The task's channel needs no size limit,
@@ -78,7 +83,7 @@ impl Participants {
         id: StepId,
         action: Action,
     ) -> StepResponseFuture {
-        let mut all = self.0.lock();
+        let mut all = self.listening.lock();
         if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
         {
             let (sender, requests) = mpsc::unbounded_channel();
@@ -94,6 +99,7 @@ impl Participants {
                 digests: BTreeMap::new(),
                 sloppy: Vec::new(),
                 pinned: Vec::new(),
+                _presence: self.presence.clone(),
             };
             let serving = participant.serve_actions(id, requests);
             steps.core.env.spawn(Box::pin(serving));
@@ -108,7 +114,7 @@ impl Participants {
     }
 
     fn remove(&self, id: StepId) {
-        self.0.lock().remove(&id);
+        self.listening.lock().remove(&id);
     }
 }
 

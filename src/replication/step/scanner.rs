@@ -317,6 +317,7 @@ impl KeyScanner<'_> {
         );
         let end = rest.first().map(|region| self.first_token_of(*region));
         let _pinned = self.steps.syncs.pin_unowned_regions(regions);
+        self.await_prepared_steps(regions).await?;
         // Request leases, so that later pages need not confirm the term with peers.
         for region in regions {
             self.steps
