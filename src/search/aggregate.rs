@@ -225,9 +225,11 @@ fn group(
                 .flat_map(|start| items.iter().map(|it| [&start[..], &[it]].concat()))
                 .collect();
         }
+        let known = groups.len();
         combinations
             .into_iter()
             .for_each(|values| groups.entry(values).or_default().push(row));
+        allowance.keep((groups.len() - known) * (1 + keys.len()) * size_of::<(Bytes, Datum)>())?;
     }
     let mut reduced = Vec::new();
     for (values, rows) in groups {

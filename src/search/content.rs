@@ -10,6 +10,7 @@ use super::refusals::{quoted, text_of};
 use crate::base::id::Region;
 use crate::base::kind::Kind;
 use crate::commands::json::{Json, JsonPath};
+use crate::memory::HEADROOM;
 use crate::model::key_reader::earliest_deadline;
 use crate::model::name::{strip_hash_prefix, with_hash_prefix};
 use crate::model::order::sort_by_insertion;
@@ -46,7 +47,26 @@ pub(super) enum Content {
     Json(Vec<Json>),
 }
 
+fn size_of_json(value: &Json) -> usize {
+    8 + match value {
+        Json::String(text) => text.len(),
+        Json::Array(items) => items.iter().map(size_of_json).sum(),
+        Json::Object(members) => members
+            .iter()
+            .map(|(name, it)| name.len() + size_of_json(it))
+            .sum(),
+        _ => 0,
+    }
+}
+
 impl Content {
+    pub(super) fn size_bytes(&self) -> usize {
+        match self {
+            Content::Field(value) => value.len(),
+            Content::Json(values) => values.iter().map(size_of_json).sum(),
+        }
+    }
+
     /// Returns the value as dialects 1 and 2 show it.
     pub(super) fn first(&self) -> Datum {
         match self {
@@ -88,7 +108,7 @@ pub(super) fn read_document<T>(
     replica: &Replica,
     (key, kind): (&[u8], Kind),
     now: u64,
-    read: impl Fn(&mut OpenDocument) -> SearchResult<T>,
+    mut read: impl FnMut(&mut OpenDocument) -> SearchResult<T>,
 ) -> SearchResult<Option<T>> {
     let token = Token::of(key);
     let region = Region {
@@ -137,7 +157,7 @@ impl OpenDocument<'_, '_> {
 
     pub(super) fn hash_fields(&mut self) -> SearchResult<ResultRow> {
         let (mut fields, now) = (Vec::new(), self.view.now());
-        let mut growth = crate::memory::HEADROOM.growth();
+        let mut growth = HEADROOM.growth();
         self.view
             .for_each_element(self.key, self.collection, |field| {
                 fields.push(field);

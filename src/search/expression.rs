@@ -1,6 +1,7 @@
 //! The expressions of `APPLY` and `FILTER`.
 
 use std::cmp::Ordering;
+use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -14,7 +15,6 @@ use super::{Allowance, SearchResult};
 use crate::commands::CommandError;
 use crate::commands::geo::Point;
 
-const MAX_BYTES: usize = 64 << 10;
 const MAX_DEPTH: usize = 32;
 
 /// The operators, from the most loosely binding ones on.
@@ -165,12 +165,6 @@ impl Parser<'_> {
 
 impl Expression {
     pub(super) fn parse(text: &[u8]) -> SearchResult<Expression> {
-        if text.len() > MAX_BYTES {
-            return Err(over_limit(
-                "The length of the expression in bytes",
-                MAX_BYTES,
-            ));
-        }
         let text = text_of(text);
         let mut parser = Parser {
             rest: text.trim_start(),
@@ -220,6 +214,7 @@ impl Expression {
                 ("case", [test, yes, no]) => if test.evaluate(row, allowance)?.is_true() { yes } else { no }.evaluate(row, allowance),
                 _ => {
                     let args = args.iter().map(|it| it.evaluate(row, allowance)).collect::<SearchResult<Vec<_>>>()?;
+                    allowance.spend(args.iter().map(|it| it.memory_bytes() / 256).sum())?;
                     call(name, &args).ok_or_else(|| format!("SEARCH_EXPR Invalid type of an argument of function '{name}'").into())
                 }
             },
@@ -304,9 +299,11 @@ fn call(name: &str, args: &[Datum]) -> Option<Datum> {
                 text(2).unwrap_or(" ".into()),
             ];
             let [whole, separators, blanks] = texts.each_ref().map(|it| text_of(it));
+            let [separators, blanks] =
+                [separators, blanks].map(|it| HashSet::<char>::from_iter(it.chars()));
             let pieces = whole
-                .split(|it| separators.contains(it))
-                .map(|piece| piece.trim_matches(|it| blanks.contains(it)));
+                .split(|it| separators.contains(&it))
+                .map(|piece| piece.trim_matches(|it| blanks.contains(&it)));
             Datum::List(
                 pieces
                     .filter(|it| !it.is_empty())

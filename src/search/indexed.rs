@@ -19,8 +19,9 @@ use crate::commands::geo::Point;
 use crate::commands::json::Json;
 use crate::replica::Replica;
 
-/// The most text and tags in the indexed fields of one document. Its rows are written in one batch.
-const MAX_TEXT_BYTES: usize = 8 << 20;
+/// The limits for the indexed fields of one document, whose rows are held in memory and written in one batch.
+const MAX_BYTES: usize = 8 << 20;
+const MAX_TERMS: usize = 100_000;
 /// A longer value is read from the document for sorting, unless its field is `SORTABLE`.
 const MAX_SORT_KEY_BYTES: usize = 128;
 /// The positions between two values of one field, so that no phrase spans them.
@@ -150,15 +151,26 @@ impl Source {
             deadline: document.deadline,
             ..Record::default()
         };
-        let mut get = |attribute: Option<&Attribute>| match attribute
-            .map_or(Ok(None), |it| document.get(it))
-        {
-            // A path that is too costly for this document would be so at every try.
-            Err(CommandError::Refused(text)) => {
-                record.failure = Some(text.into_owned().into());
-                Ok(None)
-            }
-            other => other,
+        let mut bytes = 0;
+        let mut get = |attribute: Option<&Attribute>| {
+            let Some(attribute) = attribute.filter(|_| record.failure.is_none()) else {
+                return Ok(None);
+            };
+            let read = document.get(attribute);
+            bytes += read
+                .iter()
+                .flatten()
+                .map(Content::size_bytes)
+                .sum::<usize>();
+            record.failure = Some(match read {
+                // A path that is too costly for this document would be so at every try.
+                Err(CommandError::Refused(text)) => text.into_owned().into(),
+                _ if bytes > MAX_BYTES => {
+                    format!("SEARCH_LIMIT_OVER The indexed fields exceed {MAX_BYTES} bytes").into()
+                }
+                read => return read,
+            });
+            Ok(None)
         };
         let language = get(index.language_field.as_ref())?
             .and_then(|it| Language::named(&it.first().text()?).ok());
@@ -188,7 +200,7 @@ impl Source {
             words: BTreeMap::new(),
             position: 0,
             length: 0,
-            text_bytes: 0,
+            other_terms: 0,
             vectors: Vec::new(),
         };
         let mut analyze = |(number, content): (usize, Option<Content>)| {
@@ -234,7 +246,8 @@ struct Analyzer<'a> {
     words: BTreeMap<Bytes, Occurrences>,
     position: u64,
     length: u64,
-    text_bytes: usize,
+    /// The number of tags and numbers.
+    other_terms: usize,
     vectors: Vec<(usize, Bytes)>,
 }
 
@@ -258,12 +271,6 @@ impl Analyzer<'_> {
                 values.numbers.extend(scalar.number());
                 continue;
             };
-            self.text_bytes += bytes.len();
-            if self.text_bytes > MAX_TEXT_BYTES {
-                return Err(format!(
-                    "SEARCH_LIMIT_OVER The indexed fields exceed {MAX_TEXT_BYTES} bytes"
-                ));
-            }
             let text = text_of(bytes);
             match field.kind {
                 FieldType::Text { weight, .. } => {
@@ -275,6 +282,7 @@ impl Analyzer<'_> {
                 } => {
                     values.tags.extend(
                         text.split(separator)
+                            .take((MAX_TERMS + 1).saturating_sub(values.tags.len()))
                             .map(|it| field.tag_term(it.trim_ascii())),
                     );
                 }
@@ -285,6 +293,12 @@ impl Analyzer<'_> {
                         .score(),
                 ),
             }
+        }
+        self.other_terms += values.tags.len() + values.numbers.len();
+        if self.other_terms + self.words.len() > MAX_TERMS {
+            return Err(format!(
+                "SEARCH_LIMIT_OVER The indexed fields exceed {MAX_TERMS} words, tags and numbers"
+            ));
         }
         values
             .tags
@@ -301,6 +315,9 @@ impl Analyzer<'_> {
         }
         let (index, stems) = (self.index, !field.has("NOSTEM"));
         for word in split_words(text).filter(|it| !index.is_stop_word(it)) {
+            if self.words.len() > MAX_TERMS {
+                return;
+            }
             self.position += 1;
             self.length += count(weight);
             self.add_word(field, &word, count(weight));

@@ -4,6 +4,8 @@ use std::cell::{Cell, OnceCell};
 
 use super::indexed::{Record, Word};
 use super::query::{Clause, Probe, Proximity, Scope, Terms, Weighted};
+use super::refusals::over_limit;
+use super::{Allowance, SearchResult};
 use crate::commands::geo::Point;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -35,6 +37,9 @@ pub(super) const SCORERS: [(&str, Scorer); 8] = [
 const K1: f32 = 1.2;
 const B: f64 = 0.75;
 
+/// The most clauses, words and positions that are looked at in one document. The positions are held in memory.
+const MAX_WORK: usize = 1 << 22;
+
 /// What scores depend on besides the document. The numbers cover all documents of this node.
 pub(super) struct Scoring {
     pub(super) scorer: Scorer,
@@ -51,8 +56,7 @@ pub(super) struct Matcher<'a> {
     record: &'a Record,
     is_within: RangeTest<'a>,
     words: OnceCell<Vec<Word<'a>>>,
-    /// The number of clauses and positions that were looked at.
-    pub(super) work: Cell<usize>,
+    work: Cell<usize>,
 }
 
 #[derive(Default)]
@@ -74,7 +78,24 @@ impl<'a> Matcher<'a> {
     }
 
     /// Returns the score, if the document matches.
-    pub(super) fn score(&self, query: &Weighted) -> Option<f64> {
+    pub(super) fn score(
+        &self,
+        query: &Weighted,
+        allowance: &mut Allowance,
+    ) -> SearchResult<Option<f64>> {
+        let score = self.score_within_limit(query);
+        self.spend(0)
+            .ok_or_else(|| over_limit("The number of comparisons with one document", MAX_WORK))?;
+        allowance.spend(self.work.get()).map(|()| score)
+    }
+
+    /// Returns `None` once there has been too much work. Nothing matches from then on.
+    fn spend(&self, work: usize) -> Option<()> {
+        self.work.update(|it| it + work);
+        (self.work.get() <= MAX_WORK).then_some(())
+    }
+
+    fn score_within_limit(&self, query: &Weighted) -> Option<f64> {
         let sum = self
             .matches(query, false)
             .filter(|_| self.record.failure.is_none())?
@@ -156,7 +177,7 @@ impl<'a> Matcher<'a> {
     }
 
     fn matches(&self, query: &Weighted, needs_positions: bool) -> Option<Matched> {
-        self.work.update(|it| it + 1);
+        self.spend(1)?;
         let scored = |score| Matched {
             score,
             positions: Vec::new(),
@@ -207,7 +228,7 @@ impl<'a> Matcher<'a> {
         matched.score *= query.weight;
         matched.positions.sort_unstable();
         matched.positions.dedup();
-        self.work.update(|it| it + matched.positions.len());
+        self.spend(matched.positions.len())?;
         Some(matched)
     }
 
@@ -221,7 +242,7 @@ impl<'a> Matcher<'a> {
         needs_positions: bool,
     ) -> Option<Matched> {
         let mut sum = None;
-        let count_of = |term: &[u8]| counts.get(term).copied();
+        let count_of = |term: &[u8]| self.spend(1).and_then(|()| counts.get(term).copied());
         let mut add = |count, frequency, positions| {
             // Of the terms that match a pattern, only one counts.
             let score = if sum.is_none() || patterns.is_empty() {
@@ -283,9 +304,13 @@ impl<'a> Matcher<'a> {
             score += matched.score;
             lists.extend(Some(matched.positions).filter(|it| !it.is_empty()));
         }
-        (!is_bounded || are_close(&lists, proximity)).then(|| Matched {
+        (!is_bounded || are_close(&lists, proximity, &|| self.spend(1))).then(|| Matched {
             score,
-            positions: lists.concat(),
+            positions: if needs_positions {
+                lists.concat()
+            } else {
+                Vec::new()
+            },
         })
     }
 
@@ -328,15 +353,20 @@ impl<'a> Matcher<'a> {
 }
 
 /// Returns whether one position can be chosen from each list, so that at most `slop` other words stand between them.
-fn are_close(lists: &[Vec<u64>], Proximity { slop, in_order }: Proximity) -> bool {
+fn are_close(
+    lists: &[Vec<u64>],
+    Proximity { slop, in_order }: Proximity,
+    spend: &dyn Fn() -> Option<()>,
+) -> bool {
     let [first, _, ..] = lists else {
         return true;
     };
     let width = slop.map_or(u64::MAX, |it| {
         (it as u64).saturating_add(lists.len() as u64 - 1)
     });
-    let first_from =
-        |list: &Vec<u64>, least: u64| list.get(list.partition_point(|it| *it < least)).copied();
+    let first_from = |list: &Vec<u64>, least: u64| {
+        spend().and_then(|()| list.get(list.partition_point(|it| *it < least)).copied())
+    };
     if in_order {
         let end_of = |start: u64| {
             lists[1..].iter().try_fold(start, |last, list| {

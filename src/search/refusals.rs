@@ -10,8 +10,21 @@ use crate::base::num::parse_f64;
 use crate::commands::CommandError;
 use crate::commands::core::call::{Cursor, int_as};
 
+/// Each byte that is not UTF-8 becomes its own character for private use, so that different binary tags stay different.
 pub(super) fn text_of(bytes: &[u8]) -> Cow<'_, str> {
-    String::from_utf8_lossy(bytes)
+    str::from_utf8(bytes)
+        .map(Cow::Borrowed)
+        .unwrap_or_else(|_| {
+            let private = |byte: &u8| char::from_u32(0x10_0000 + u32::from(*byte));
+            bytes
+                .utf8_chunks()
+                .flat_map(|it| {
+                    it.valid()
+                        .chars()
+                        .chain(it.invalid().iter().filter_map(private))
+                })
+                .collect()
+        })
 }
 
 /// Returns the start of a client's text, in a form that fits the one line of an error.

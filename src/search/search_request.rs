@@ -16,11 +16,13 @@ use super::refusals::{
 };
 use super::words::Language;
 use crate::base::kind::Kind;
-use crate::commands::core::call::{Cursor, int_as, keyword};
+use crate::commands::core::call::{Cursor, int_as, is_one_of, keyword};
 
 const MAX_RESULTS: usize = 1_000_000;
 /// The most values in a result, and the most stages of an aggregation.
 pub(super) const MAX_COLUMNS: usize = 1_024;
+/// For all expressions of an aggregation together.
+const MAX_EXPRESSION_BYTES: usize = 128 << 10;
 const MAX_IDLE_MS: usize = 300_000;
 pub(super) const SCORE_COLUMN: &str = "__score";
 
@@ -338,6 +340,16 @@ impl SearchRequest {
             Cursor::over(args.get(2..).unwrap_or_default()),
         );
         let query = rest.value("FT.AGGREGATE")?;
+        let expressions = rest
+            .rest()
+            .windows(2)
+            .filter(|it| is_one_of(&it[0], &["APPLY", "FILTER"]));
+        if expressions.map(|it| it[1].len()).sum::<usize>() > MAX_EXPRESSION_BYTES {
+            return Err(over_limit(
+                "The length of the expressions in bytes",
+                MAX_EXPRESSION_BYTES,
+            ));
+        }
         let (mut loaded, mut loads_everything, mut stages) = (Vec::new(), false, Vec::new());
         while let Some(argument) = rest.next_arg() {
             match (&keyword_of(argument)[..], &mut options.cursor) {

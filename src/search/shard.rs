@@ -257,7 +257,7 @@ impl Shard<'_> {
     fn read<T>(
         &self,
         key: &[u8],
-        read: impl Fn(&mut OpenDocument) -> SearchResult<T>,
+        read: impl FnMut(&mut OpenDocument) -> SearchResult<T>,
     ) -> SearchResult<Option<T>> {
         read_document(
             self.index.replica,
@@ -323,7 +323,11 @@ impl Run<'_> {
     }
 
     /// Scores a document as it was just read, instead of as the index has it.
-    fn score_anew(&self, document: &Indexed) -> Option<f64> {
+    fn score_anew(
+        &self,
+        document: &Indexed,
+        allowance: &mut Allowance,
+    ) -> SearchResult<Option<f64>> {
         let is_within = |probe: &Probe, _: &[u64]| {
             document
                 .vectors_of(probe.field)
@@ -336,9 +340,9 @@ impl Run<'_> {
             .nearest
             .as_ref()
             .is_none_or(|(_, probe)| is_within(probe, &[]));
-        Matcher::new(&self.scoring, &document.record, &is_within)
-            .score(&self.filter)
-            .filter(|_| has_vector)
+        let score = Matcher::new(&self.scoring, &document.record, &is_within)
+            .score(&self.filter, allowance)?;
+        Ok(score.filter(|_| has_vector))
     }
 
     fn consider(
@@ -356,23 +360,21 @@ impl Run<'_> {
         {
             None
         } else if record.may_have_expired(self.shard.now) {
-            Indexed::read(
+            let Some(document) = Indexed::read(
                 index.replica,
                 &index.definition,
                 &record.key,
                 self.shard.now,
             )?
-            .and_then(|document| {
-                let score = self.score_anew(&document);
-                record = document.record;
-                score
-            })
+            else {
+                return Ok(());
+            };
+            let score = self.score_anew(&document, allowance)?;
+            record = document.record;
+            score
         } else {
             let is_within = |_: &Probe, ids: &[u64]| ids.binary_search(&id).is_ok();
-            let matcher = Matcher::new(&self.scoring, &record, &is_within);
-            let score = matcher.score(&self.filter);
-            allowance.spend(matcher.work.get())?;
-            score
+            Matcher::new(&self.scoring, &record, &is_within).score(&self.filter, allowance)?
         };
         let Some(score) = score else {
             return Ok(());
@@ -487,12 +489,14 @@ impl Run<'_> {
         &self,
         found: (&SearchHit, u64, &Record),
         mut document: Option<&mut OpenDocument>,
+        allowance: &mut Allowance,
     ) -> SearchResult<ResultRow> {
         let mut row = ResultRow::new();
         for Column { name, origin } in &self.request.columns {
             if let (Origin::HashFields, Some(document)) = (origin, &mut document) {
                 let named = row.len();
                 for (name, value) in document.hash_fields()? {
+                    allowance.keep(name.len() + value.memory_bytes())?;
                     let is_computed = |it: &Column| {
                         it.name == name && matches!(it.origin, Origin::Distance(_) | Origin::Score)
                     };
@@ -509,16 +513,21 @@ impl Run<'_> {
                     }
                 }
             }
-            row.extend(
-                self.value(origin, found, document.as_deref_mut())?
-                    .map(|value| (name.clone(), value)),
-            );
+            if let Some(value) = self.value(origin, found, document.as_deref_mut())? {
+                allowance.keep(name.len() + value.memory_bytes())?;
+                row.push((name.clone(), value));
+            }
         }
         Ok(row)
     }
 
     /// Returns the values of a match. `None` if its document has changed since the snapshot, and matches no longer.
-    fn load(&self, hit: &SearchHit, id: u64) -> SearchResult<Option<ResultRow>> {
+    fn load(
+        &self,
+        hit: &SearchHit,
+        id: u64,
+        allowance: &mut Allowance,
+    ) -> SearchResult<Option<ResultRow>> {
         let (definition, mut record) = (
             &self.shard.index.definition,
             self.shard.index.record(id)?.unwrap_or_default(),
@@ -535,21 +544,22 @@ impl Run<'_> {
                 || self.stored_attribute(&it.origin, &record).is_some()
         };
         if !self.request.columns.iter().any(is_stored) {
-            return self.row((hit, id, &record), None).map(Some);
+            return self.row((hit, id, &record), None, allowance).map(Some);
         }
         let read = self.shard.read(&hit.key, |document| {
             let changed = (document.fingerprint != record.fingerprint)
                 .then(|| Source::read(definition, &hit.key, document));
             Ok((
                 changed.transpose()?,
-                self.row((hit, id, &record), Some(document))?,
+                self.row((hit, id, &record), Some(document), allowance)?,
             ))
         })?;
-        Ok(read.and_then(|(changed, row)| {
-            changed
-                .is_none_or(|it| self.score_anew(&it.analyze(definition)).is_some())
-                .then_some(row)
-        }))
+        match read {
+            Some((Some(changed), row)) => Ok(self
+                .score_anew(&changed.analyze(definition), allowance)?
+                .and(Some(row))),
+            unchanged => Ok(unchanged.map(|it| it.1)),
+        }
     }
 
     fn load_results(mut self, allowance: &mut Allowance) -> SearchResult<ShardAnswer> {
@@ -560,15 +570,11 @@ impl Run<'_> {
             let may_be_shown =
                 !is_only_shard || self.request.page.contains(&self.answer.hits.len());
             if may_be_shown && !self.request.columns.is_empty() {
-                let Some(row) = self.load(&hit, id)? else {
+                let Some(row) = self.load(&hit, id, allowance)? else {
                     (self.answer.total, self.answer.has_lost_hits) = (self.answer.total - 1, true);
                     continue;
                 };
-                allowance.keep(
-                    row.iter()
-                        .map(|(name, value)| name.len() + value.memory_bytes())
-                        .sum(),
-                )?;
+
                 hit.row = row;
             }
             self.answer.hits.push(hit);

@@ -1,7 +1,7 @@
 //! Splits text into words and tags as Redis does, and finds stems.
 
 use bytes::Bytes;
-use rust_stemmers::{Algorithm, Stemmer};
+use frostem::{Algorithm, Stemmer};
 
 use super::SearchResult;
 use super::refusals::{quoted, unsupported};
@@ -23,32 +23,11 @@ pub(crate) struct Language(pub(crate) &'static str, Algorithm);
 
 pub(super) const ENGLISH: Language = Language("english", Algorithm::English);
 
-const LANGUAGES: [Language; 18] = [
-    Language("arabic", Algorithm::Arabic),
-    Language("danish", Algorithm::Danish),
-    Language("dutch", Algorithm::Dutch),
-    ENGLISH,
-    Language("finnish", Algorithm::Finnish),
-    Language("french", Algorithm::French),
-    Language("german", Algorithm::German),
-    Language("greek", Algorithm::Greek),
-    Language("hungarian", Algorithm::Hungarian),
-    Language("italian", Algorithm::Italian),
-    Language("norwegian", Algorithm::Norwegian),
-    Language("portuguese", Algorithm::Portuguese),
-    Language("romanian", Algorithm::Romanian),
-    Language("russian", Algorithm::Russian),
-    Language("spanish", Algorithm::Spanish),
-    Language("swedish", Algorithm::Swedish),
-    Language("tamil", Algorithm::Tamil),
-    Language("turkish", Algorithm::Turkish),
-];
-
 impl Language {
     pub(super) fn named(name: &[u8]) -> SearchResult<Language> {
-        let found = LANGUAGES
-            .into_iter()
-            .find(|it| name.eq_ignore_ascii_case(it.0.as_bytes()));
+        let found = Algorithm::from_name(&quoted(name))
+            .ok()
+            .map(|it| Language(it.name(), it));
         found.ok_or_else(|| unsupported(format_args!("The language '{}'", quoted(name))))
     }
 
@@ -57,7 +36,7 @@ impl Language {
         if word.len() > 128 {
             return word.to_owned();
         }
-        Stemmer::create(self.1).stem(word).into_owned()
+        Stemmer::new(self.1).stem(word).into_owned()
     }
 }
 

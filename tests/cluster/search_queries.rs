@@ -269,6 +269,37 @@ fn a_wrong_or_oversized_query_gets_an_error_that_names_the_cause() {
     }
 }
 
+#[test]
+fn unusual_documents_neither_stop_the_indexer_nor_match_wrongly() {
+    let (_cluster, mut wire) = filled(1);
+    assert_eq!(
+        wire.say("FT.CREATE greek PREFIX 1 g LANGUAGE greek SCHEMA body TEXT"),
+        "OK".into()
+    );
+    wire.say("HSET g body ισαισα");
+    assert_eq!(flat(&wire.say("FT.SEARCH greek ισαισα NOCONTENT")), "1 g");
+    for (key, tag) in [(b"x", b"\xff"), (b"y", b"\xfe")] {
+        wire.call(&[b"HSET", &key[..], b"tags", tag]);
+    }
+    assert_eq!(
+        flat(&search(&mut wire, b"@tags:{\xff}", "NOCONTENT")),
+        "1 x"
+    );
+    wire.call(&["HSET", "long", "body", &"x".repeat(9 << 20)]);
+    wire.call(&["HSET", "many", "tags", &"x,".repeat(100_001)]);
+    assert_eq!(
+        wire.say("FT.INFO i").field("hash_indexing_failures").int(),
+        3
+    );
+    wire.call(&["HSET", "dense", "body", &"x ".repeat(5_000)]);
+    let reply = search(
+        &mut wire,
+        format!("\"{}\"", "x ".repeat(1_000)).as_bytes(),
+        "",
+    );
+    assert!(reply.error().contains("comparisons with one document"));
+}
+
 /// Splices valid texts, and changes some of their bytes.
 fn mutated(rng: &mut Rng, texts: &[&str]) -> Vec<u8> {
     let mut bytes = rng.pick(texts).unwrap().as_bytes().to_vec();

@@ -265,7 +265,7 @@ mod tests {
         assert!(
             bench
                 .run("ACL CAT")
-                .starts_with("*24\r\n$8\r\nkeyspace\r\n")
+                .starts_with("*25\r\n$8\r\nkeyspace\r\n")
         );
         let text = bench.run("ACL CAT Connection");
         assert!(

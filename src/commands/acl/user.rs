@@ -235,11 +235,13 @@ impl User {
     /// Encodes the user for storage and replication: one line of flags and passwords, then one line per selector. Unlike in
     /// [`User::line`], quotes and parentheses are not special, because patterns may contain them.
     ///
-    /// A rule like `-@search`, which denies nothing that exists here, is written `--@search`. A version that does not know the
+    /// A rule like `-@search`, which denies nothing that 0.3.0 has, is written `--@search`. A version that does not know the
     /// category keeps that as it keeps an unknown command, whereas `-@search` would leave the user without any rights there.
     pub fn encode(&self) -> Bytes {
         let tolerable = |rule: &[u8]| match rule {
-            [b'-', name @ ..] if name.starts_with(b"@") && is_foreign(name) => {
+            [b'-', name @ ..]
+                if name.starts_with(b"@") && (is_foreign(name) || name == b"@search") =>
+            {
                 [b"-", rule].concat()
             }
             _ => rule.to_vec(),

@@ -580,7 +580,7 @@ mod tests {
                 titles(&["all"]).len(),
                 titles(&["everything"]).len()
             ),
-            (12, 14, 14)
+            (12, 14, 15)
         );
         assert_eq!(titles(&["keyspace", "server"]), ["Server", "Keyspace"]);
         assert_eq!(titles(&["default", "commandstats"]).len(), 13);

@@ -138,14 +138,47 @@ impl<'a> IndexBatch<'a> {
             self.add(names.total_length(), sign * record.length.cast_signed())?;
         }
         for (field, declared) in index.definition.fields.iter().enumerate() {
-            let vectors = new.as_ref().and_then(|it| it.vectors_of(field));
-            if matches!(declared.kind, FieldType::Vector { .. })
-                && self.get(&names.vectors(field, id))?.as_ref() != vectors
-            {
-                self.set(names.vectors(field, id), vectors.cloned());
-                self.add(with_number(&names.chunks(field), id / IDS_PER_CHUNK), 1)?;
+            if matches!(declared.kind, FieldType::Vector { .. }) {
+                self.replace_vectors(
+                    names,
+                    (field, id),
+                    new.as_ref().and_then(|it| it.vectors_of(field)),
+                )?;
             }
         }
+        Ok(())
+    }
+
+    fn replace_vectors(
+        &mut self,
+        names: RowNames,
+        (field, id): (usize, u64),
+        vectors: Option<&Bytes>,
+    ) -> Result<(), Fault> {
+        if self.get(&names.vectors(field, id))?.as_ref() == vectors {
+            return Ok(());
+        }
+        self.set(names.vectors(field, id), vectors.cloned());
+        let (chunk, bit) = (
+            with_number(&names.chunks(field), id / IDS_PER_CHUNK),
+            1 << (id % IDS_PER_CHUNK),
+        );
+        let ids = last_number(
+            self.get(&chunk)?
+                .unwrap_or_default()
+                .get(..8)
+                .unwrap_or_default(),
+        );
+        let ids = if vectors.is_some() {
+            ids | bit
+        } else {
+            ids & !bit
+        };
+        let version = self.add(names.last_version(), 1)?;
+        self.set(
+            chunk,
+            (ids != 0).then(|| with_number(&ids.to_be_bytes(), version)),
+        );
         Ok(())
     }
 

@@ -197,7 +197,7 @@ impl LocalIndexes {
     /// Does one batch of the change log. Returns whether it has reached the log's end.
     pub(crate) fn index_changes(&self) -> SearchResult<bool> {
         self.vector_cache();
-        self.follow_log(&mut *self.lock()?, self.replica.change_log().unread().end)
+        self.follow_log(&mut self.lock()?, self.replica.change_log().unread().end)
     }
 
     /// Does one batch of a sweep, or of deleting a dropped index. Returns the work in bytes, which is 0 if there is none.

@@ -10,10 +10,10 @@
 //! | `x` index `p` field term 0 id | a posting, which is empty; a number is a term of eight bytes |
 //! | `x` index `t` field term | the number of documents with a word or tag |
 //! | `x` index `v` field id | the vectors of a document |
-//! | `x` index `c` field chunk | the number of changes to the vectors of a range of ids |
+//! | `x` index `c` field chunk | for a range of ids, a bit for each that has vectors, and then a version |
 //! | `x` index `s` partition | the token from which the partition has yet to be compared with its keys |
 //! | `x` index `n` partition, `x` index `f` partition | the number of documents, and of those that cannot be indexed |
-//! | `x` index `I`, `N`, `L`, `T` | the last id; the numbers of documents, of their words, and of different words |
+//! | `x` index `I`, `V`, `N`, `L`, `T` | the last id and version; the numbers of documents, of their words, and of different words |
 //! | `x` index `F` | the key and the reason of the last failure |
 
 use bytes::Bytes;
@@ -28,7 +28,7 @@ pub(super) const LAST_NUMBER: &[u8] = b"n";
 pub(super) const DEFINITIONS: &[u8] = b"i";
 pub(super) const DROPPED: &[u8] = b"g";
 /// The ids whose vectors are cached together.
-pub(super) const IDS_PER_CHUNK: u64 = 64;
+pub(super) const IDS_PER_CHUNK: u64 = u64::BITS as u64;
 /// All text fields share their words, under this field number.
 const WORDS: usize = 0xffff;
 
@@ -124,6 +124,10 @@ impl RowNames {
             if have_failed { b"f" } else { b"n" },
             &partition.0.to_be_bytes(),
         )
+    }
+
+    pub(super) fn last_version(self) -> Bytes {
+        self.row(b"V", b"")
     }
 
     pub(super) fn last_id(self) -> Bytes {

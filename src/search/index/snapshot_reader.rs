@@ -20,7 +20,6 @@ use crate::storage::{KeyspaceSnapshot, Space};
 
 /// The vectors of one field in a range of ids.
 pub(super) struct Chunk {
-    /// The number of changes that it includes.
     version: u64,
     /// Each id with the size of its vectors.
     sizes: Vec<(u64, usize)>,

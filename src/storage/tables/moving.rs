@@ -250,6 +250,13 @@ impl Tables {
         }
         let mut cuts = TreeSplits::clone(&self.cuts.read());
         let mut cut = cuts.0[space as usize].clone();
+        if space == Space::Search
+            && cut == TreeSplit::default()
+            && self.tree(space, 0).table_count() == 0
+        {
+            // See `TreeSplits::encoded`.
+            return Ok(false);
+        }
         if cut.until.is_empty() {
             cut.into = self.copy_target_tree(space, cut.from);
             self.open_tree(space, cut.into)?;
