@@ -431,6 +431,7 @@ impl TestReplica {
             ClusterCall::Status | ClusterCall::Inspect(_) | ClusterCall::Ready => {
                 return Err("ERR there is no cluster here".into());
             }
+            ClusterCall::Search(_) => return Err("ERR there are no indexes here".into()),
             ClusterCall::Where(_) => return Err("ERR there is no ring here".into()),
         })
     }

@@ -25,7 +25,8 @@ pub static TABLE: &[Spec] = &[
         .doc("Returns the names of all search indexes.", "8.0.0", "O(N), N the number of indexes")
         .categories(&["search", "admin"]),
     declare!("FT.AGGREGATE", "index query [option [option ...]]", Aggregate, Flags::READONLY)
-        .doc("Groups, transforms and sorts the documents that match a query.", "8.0.0", BY_MATCHES),
+        .doc("Groups, transforms and sorts the documents that match a query.", "8.0.0", BY_MATCHES)
+        .categories(&["search", "read"]),
     declare!("FT.ALIASADD", "alias index", AddAlias, CHANGES)
         .doc("Gives a search index another name.", "8.0.0", "O(1)"),
     declare!("FT.ALIASDEL", "alias", DeleteAlias, CHANGES)
@@ -37,18 +38,20 @@ pub static TABLE: &[Spec] = &[
     declare!("FT.CREATE", "index option [option ...]", Create, CHANGES)
         .doc("Creates a search index on hashes or JSON documents.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
     declare!("FT.CURSOR", "<READ | DEL> index cursor [COUNT count]", Cursor, Flags::READONLY)
-        .doc("Returns or discards further rows of an aggregation.", "8.0.0", "O(N), N the number of rows"),
+        .doc("Returns or discards further rows of an aggregation.", "8.0.0", "O(N), N the number of rows")
+        .categories(&["search", "read"]),
     declare!("FT.DROP", "index [KEEPDOCS]", DropWithDocuments, CHANGES)
         .doc("Deletes a search index and its documents.", "8.0.0", "O(N), N the number of documents")
-        .categories(&["search", "dangerous"]),
+        .categories(&["search", "write", "dangerous"]),
     declare!("FT.DROPINDEX", "index [DD]", Drop, CHANGES)
         .doc("Deletes a search index, and optionally its documents.", "8.0.0", "O(1), or O(N) with N documents")
-        .categories(&["search", "dangerous"]),
+        .categories(&["search", "write", "dangerous"]),
     declare!("FT.INFO", "index", Info, Flags::READONLY)
         .doc("Returns the definition, size and progress of a search index.", "8.0.0", "O(1)"),
     declare!("FT.SEARCH", "index query [option [option ...]]", Search, Flags::READONLY)
-        .doc("Returns the documents that match a query.", "8.0.0", BY_MATCHES),
+        .doc("Returns the documents that match a query.", "8.0.0", BY_MATCHES)
+        .categories(&["search", "read"]),
     declare!("FT.TAGVALS", "index field", TagValues, Flags::READONLY)
         .doc("Returns the different tags of a field.", "8.0.0", "O(N), N the number of tags")
-        .categories(&["search", "dangerous"]),
+        .categories(&["search", "read", "dangerous"]),
 ];

@@ -107,6 +107,11 @@ fn a_user_needs_the_category_and_access_to_all_keys_of_the_prefix() {
             refused(&mut wire, line, "NOPERM");
         }
     }
+    refused(
+        &mut user("plain", "~* +@read +@write"),
+        "FT.CREATE own SCHEMA tag TAG",
+        "NOPERM",
+    );
     let mut reader = user("reader", "%R~doc:* +@search");
     refused(&mut reader, "FT.DROPINDEX docs DD", "NOPERM");
     refused(&mut reader, "FT.DROP docs", "NOPERM");

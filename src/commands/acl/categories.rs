@@ -57,6 +57,8 @@ pub(crate) fn categories(spec: &Spec) -> Vec<&'static str> {
     let declared = spec.categories.unwrap_or(family);
     let (fast, is_script) = (spec.flags.has(Flags::FAST), spec.group == Group::Scripting);
     let implied = |category: &str| match category {
+        // As in Redis, these are declared: `+@write` does not let a user create an index.
+        "read" | "write" if spec.group == Group::Search => false,
         "write" => spec.flags.has(Flags::WRITE),
         "read" => spec.flags.has(Flags::READONLY) && !is_script,
         "admin" | "dangerous" => spec.flags.has(Flags::ADMIN),
