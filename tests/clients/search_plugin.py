@@ -1,4 +1,4 @@
-"""A pytest plugin for search_suites.py: it replaces `testcontainers`, so that every container is the node at REDIS_URL."""
+"""A pytest plugin for search_suites.py: it replaces `testcontainers`, so that every container is the node at NODE_URL."""
 
 import os
 import sys
@@ -7,7 +7,7 @@ from typing import Self
 
 import nodes
 
-NODE = urllib.parse.urlsplit(os.environ["REDIS_URL"])
+NODE = urllib.parse.urlsplit(os.environ["NODE_URL"])
 
 
 class Container:

@@ -27,25 +27,24 @@ DIRECTORY = libraries.INSTALLED / "search-suites"
 REQUIREMENTS = libraries.HERE / "requirements-search.txt"
 LANGGRAPH_GIT = os.environ.get("LANGGRAPH_REDIS_GIT", "https://github.com/redis-developer/langgraph-redis")
 URL = f"redis://localhost:{PORT}"
+# One of LangGraph's tests saves 5,000 checkpoints, and cannot end once it is interrupted.
+TEST_SECONDS = 600
 PACKAGES = {"redis-py": "redis", "redis-om": "redis-om", "redisvl": "redisvl", "langgraph": "langgraph-checkpoint-redis"}
 SELECTIONS = {
-    "redis-py": [
-        "tests/test_search.py", f"--redis-url={URL}/0", f"--redis-mod-url={URL}/0",
-        # It needs FILTER in FT.CREATE, but hides the refusal behind another error.
-        "--deselect=tests/test_search.py::TestBaseSearchFunctionality::test_index_definition",
-    ],
+    "redis-py": ["tests/test_search.py", f"--redis-url={URL}/0", f"--redis-mod-url={URL}/0"],
     # The tests of the command line want a server at another port.
     "redis-om": ["tests_sync", "--ignore=tests_sync/test_cli_migrate.py"],
     "redisvl": [
         "tests/integration", "-m", "not requires_api_keys and not requires_hf and not requires_cluster",
         *(f"--ignore-glob=*/test_{name}*" for name in ("mcp", "langcache", "ollama", "rerankers", "vectorizers")),
     ],
-    "langgraph": [
-        "tests", "-m", "not requires_api_keys and not sentinel",
-        # These use no server, and fail with redis-py 8.
-        "--deselect=tests/test_issue_124_redis7_compatibility.py::TestRedis7Compatibility::test_get_protocol_version",
-    ],
+    "langgraph": ["tests", "-m", "not requires_api_keys and not sentinel"],
 }
+# From LangGraph's lock file. With later versions, some of its tests fail before they reach a server.
+LANGGRAPH_LOCKED = [
+    "redisvl==0.15.0", "redis==6.4.0", "langchain==1.3.13", "langchain-core==1.4.9", "langchain-protocol==0.0.18",
+    "langgraph==1.2.9", "langgraph-checkpoint==4.1.1", "langgraph-prebuilt==1.1.0", "langgraph-sdk==0.4.2",
+]
 NOT_OFFERED = re.compile(r"unknown command(?: '[^']*')?|[^:\n]*is not supported")
 # Not every test that needs a model is marked.
 NEEDS_MODEL = re.compile(r"requires the sentence-transformers|No module named '(sentence_transformers|langchain_openai)'")
@@ -57,7 +56,10 @@ def install(suite: str, python: pathlib.Path) -> None:
     version = dict(re.findall(r"(\S+)==(\S+)", REQUIREMENTS.read_text()))[package]
     commands: list[list[nodes.AnyPath]] = [["rm", "-rf", source], ["mkdir", "-p", source]]
     if suite == "langgraph":
-        commands += [["git", "-c", "advice.detachedHead=false", "clone", "--quiet", "--branch", version, LANGGRAPH_GIT, source]]
+        commands += [
+            ["git", "-c", "advice.detachedHead=false", "clone", "--quiet", "--branch", version, LANGGRAPH_GIT, source],
+            [python, "-m", "pip", "install", "--quiet", "--no-deps", "--target", source / "locked", *LANGGRAPH_LOCKED],
+        ]
     else:
         download = [python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", package]
         commands += [
@@ -72,12 +74,15 @@ def install(suite: str, python: pathlib.Path) -> None:
 
 def run_tests(suite: str, python: pathlib.Path, expression: str, report: pathlib.Path) -> None:
     words = [
-        "-m", "pytest", "-p", "search_plugin", "-q", "--tb=short", f"--timeout={nodes.PATIENCE}", f"--junitxml={report}",
+        "-m", "pytest", "-p", "search_plugin", "-q", "--tb=short", f"--timeout={TEST_SECONDS}", f"--junitxml={report}",
         "--continue-on-collection-errors", "-k", expression, *SELECTIONS[suite],
     ]
     # Some tests call a paid service as soon as they find its key.
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_API_KEY")}
-    environment |= {"PYTHONPATH": str(libraries.HERE), "REDIS_URL": URL, "REDIS_OM_URL": f"{URL}?decode_responses=True"}
+    environment |= {"PYTHONPATH": f"{libraries.HERE}:{DIRECTORY / suite / 'locked'}", "NODE_URL": URL}
+    # LangGraph tests what happens when no URL is given.
+    if suite != "langgraph":
+        environment |= {"REDIS_URL": URL, "REDIS_OM_URL": f"{URL}?decode_responses=True"}
     report.unlink(missing_ok=True)
     with open(report.with_suffix(".log"), "wb") as log:
         code = subprocess.call([python, *words], cwd=DIRECTORY / suite, env=environment, stdout=log, stderr=log)
@@ -90,7 +95,9 @@ def classify(problem: xml.Element) -> tuple[str, str]:
     message = problem.get("message", "")
     if NEEDS_MODEL.search(message):
         return "skipped", "needs a pretrained model"
-    if problem.tag != "skipped" and (refusal := NOT_OFFERED.search(message)):
+    # A test may hide the refusal behind another error, raised while it handles the first.
+    causes = re.findall(r"^E +redis.exceptions.ResponseError: (.*)", problem.text or "", re.MULTILINE)
+    if problem.tag != "skipped" and (refusal := NOT_OFFERED.search("\n".join([message, *causes]))):
         return "not offered", refusal[0].strip()
     return "skipped" if problem.tag == "skipped" else "failed", " ".join(message.split())[:200]
 
