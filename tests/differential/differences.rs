@@ -24,12 +24,12 @@ const LATER: &str = "Redis 7.2 brought it, the one compared with is 7.0";
 const DEPTH: &str =
     "each level takes room on the stack of a thread that serves clients: 200 are enough";
 
-const MODULES: &str = "JSON and Bloom filters are listed as modules, as in Redis 8";
+const MODULES: &str = "JSON, Bloom filters and search are listed as modules, as in Redis 8";
 
 const DIFFERENCES: &[Difference] = &[
     Difference {
         line: "MODULE LIST",
-        ours: "*2\r\n",
+        ours: "*3\r\n",
         why: MODULES,
     },
     Difference {
