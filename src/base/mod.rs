@@ -19,6 +19,7 @@ pub(crate) mod runbooks;
 pub(crate) mod scan_order;
 pub(crate) mod scratch;
 pub mod sha1;
+pub(crate) mod shared_runs;
 pub(crate) mod timeouts;
 pub(crate) mod type_settings;
 pub mod version;

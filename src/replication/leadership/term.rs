@@ -464,10 +464,15 @@ impl HeldTerms {
         let confirmed = |(region, _, others): &(Region, Term, usize), by: &Nodes| {
             self.count_owners_among(*region, by) >= *others
         };
+        let mut by_partition = BTreeMap::<_, Vec<_>>::new();
+        for held in terms_and_acks_needed {
+            by_partition.entry(held.0.partition).or_default().push(held);
+        }
         let enough = |at, by: &Nodes| {
-            terms_and_acks_needed
-                .iter()
-                .filter(|held| held.0.partition == at)
+            by_partition
+                .get(&at)
+                .into_iter()
+                .flatten()
                 .all(|held| confirmed(held, by))
         };
         let claimed = self.ask_owners_for_grants(&claims, enough).await;

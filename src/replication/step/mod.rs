@@ -67,6 +67,7 @@ use super::shared::large::LargeTransfers;
 use super::shared::lost_copies::ReplicaLossTracker;
 use super::shared::watched::KeyWatcher;
 use crate::base::id::{Region, Term};
+use crate::base::shared_runs::SharedRuns;
 use crate::base::timeouts::replication::REPLIES_KEPT;
 use crate::cluster::ClusterView;
 use crate::memory::Budget;
@@ -107,6 +108,7 @@ pub struct StepEngine {
     /// Held during a sync of the disk, so that the steps that need one share the next.
     syncing: Arc<tokio::sync::Mutex<()>>,
     may_have_leftovers: AtomicBool,
+    catch_ups: SharedRuns<Vec<Region>, Result<(), sweep_error::KeyspaceCommandError>>,
 }
 
 impl StepEngine {
@@ -156,6 +158,7 @@ impl StepEngine {
             spanning_scripts: Default::default(),
             syncing: Arc::default(),
             may_have_leftovers: true.into(),
+            catch_ups: SharedRuns::new(),
         }
     }
 

@@ -316,18 +316,8 @@ impl KeyScanner<'_> {
                 .map_or(regions.len(), |last| last + 1),
         );
         let end = rest.first().map(|region| self.first_token_of(*region));
-        let _pinned = self.steps.syncs.pin_unowned_regions(regions);
-        self.await_prepared_steps(regions).await?;
-        // Request leases, so that later pages need not confirm the term with peers.
-        for region in regions {
-            self.steps
-                .leases
-                .allow_local_read(&self.core.view.load(), *region, 2);
-        }
-        if !takeover::await_earlier_steps_applied(self.steps, regions).await {
-            return Err(KeyspaceCommandError::Unsettled);
-        }
-        self.steps.syncs.catch_up_for_scan(regions).await?;
+        self.request_leases(regions);
+        let _pinned = self.pin_and_catch_up(regions).await?;
         let filled = regions
             .iter()
             .filter(|region| replica.key_counts(**region).keys > 0);
@@ -363,6 +353,32 @@ impl KeyScanner<'_> {
             .ok_or(KeyspaceCommandError::Stopping)?
     }
 
+    /// Spares later reads of `regions` from confirming the term with peers.
+    fn request_leases(self, regions: &[Region]) {
+        let view = self.core.view.load();
+        for region in regions {
+            self.steps.leases.allow_local_read(&view, *region, 2);
+        }
+    }
+
+    /// Applies or fetches the acknowledged writes of `regions`. That takes work for each region, here and on the other owners, so
+    /// concurrent commands share it.
+    async fn pin_and_catch_up(
+        self,
+        regions: &[Region],
+    ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
+        let pinned = self.steps.syncs.pin_unowned_regions(regions);
+        let catch_up = Box::pin(async {
+            self.await_prepared_steps(regions).await?;
+            if !takeover::await_earlier_steps_applied(self.steps, regions).await {
+                return Err(KeyspaceCommandError::Unsettled);
+            }
+            Ok(self.steps.syncs.catch_up_for_scan(regions).await?)
+        });
+        self.steps.catch_ups.run(regions.to_vec(), catch_up).await?;
+        Ok(pinned)
+    }
+
     /// Waits for the steps that this node has prepared. Their runner acknowledges them even if its order to apply them is lost.
     async fn await_prepared_steps(self, regions: &[Region]) -> Result<(), KeyspaceCommandError> {
         let replica = &self.core.replica;
@@ -392,20 +408,8 @@ impl KeyScanner<'_> {
         self,
         regions: &[Region],
     ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
-        let (replica, pinned) = (
-            &self.core.replica,
-            self.steps.syncs.pin_unowned_regions(regions),
-        );
-        self.await_prepared_steps(regions).await?;
-        for region in regions {
-            self.steps
-                .leases
-                .allow_local_read(&self.core.view.load(), *region, 2);
-        }
-        if !takeover::await_earlier_steps_applied(self.steps, regions).await {
-            return Err(KeyspaceCommandError::Unsettled);
-        }
-        self.steps.syncs.catch_up_for_scan(regions).await?;
+        self.request_leases(regions);
+        let (replica, pinned) = (&self.core.replica, self.pin_and_catch_up(regions).await?);
         // Where steps can commit, only their coordinator is sure to have applied them. It may have been deposed meanwhile.
         let view = self.core.view.load();
         let may_lack_steps = |it: &Region| {
@@ -541,11 +545,7 @@ impl KeyScanner<'_> {
         regions: &[Region],
     ) -> Result<KeyCounts, KeyspaceCommandError> {
         self.core.replica.write_acceptance().check_operational()?;
-        let _pinned = self.steps.syncs.pin_unowned_regions(regions);
-        if !takeover::await_earlier_steps_applied(self.steps, regions).await {
-            return Err(KeyspaceCommandError::Unsettled);
-        }
-        self.steps.syncs.catch_up_for_scan(regions).await?;
+        let _pinned = self.pin_and_catch_up(regions).await?;
         let known = regions
             .iter()
             .filter(|region| self.core.replica.is_valid_region(**region));

@@ -7,7 +7,7 @@ use crate::replication::repair::sync::CatchUpError;
 use crate::storage::StoreError;
 
 /// Why a scan, key count or flush failed. The messages are shown to clients.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum KeyspaceCommandError {
     #[error("a partition has no reachable replica")]
