@@ -10,6 +10,8 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::history::HISTORY;
 
 const FILE_NAME: &str = "history.jsonl";
@@ -44,7 +46,16 @@ pub(super) fn load_and_keep_saved(dir: &Path) -> io::Result<()> {
         .map(drop)
 }
 
+/// Saves the events that the thread has not got to, before the process exits.
+pub(super) fn save_before_exit(dir: &Path) {
+    if let Err(error) = save(&dir.join(FILE_NAME)) {
+        tracing::debug!(%error, "the history could not be saved");
+    }
+}
+
 fn save(path: &Path) -> io::Result<()> {
+    static SAVING: Mutex<()> = Mutex::new(());
+    let _saving = SAVING.lock();
     let new = path.with_extension("new");
     let mut file = File::options()
         .write(true)

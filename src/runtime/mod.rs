@@ -298,6 +298,7 @@ async fn serve(
         Some(StopReason::Dismissed(why)) => shut_down_dismissed(&node, keeper.into_store(), why)?,
         Some(StopReason::Lost(error)) => return Err(error.into()),
     }
+    history_file::save_before_exit(&config.dir);
     // Close the listening ports before the client connections: a client may restart the node as soon as it is disconnected, and
     // the ports must then be free. The timeout uses a blocking thread, as a script may block Tokio's timers.
     tokio::select! {
