@@ -607,7 +607,8 @@ impl RowWriter<'_> {
             } else {
                 self.add_summaries_and_index_rows(state, updates, &mut growth)?
             };
-        self.change_log.before_heads_change(region, &heads)?;
+        self.change_log
+            .before_heads_change(region, &heads, &cells)?;
         let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             if self.watches.any_active() {

@@ -5,6 +5,7 @@
 //!
 //! Its rows in [`Space::Search`] are `P`, the prefixes of the logged keys; `C`, the first unread position; and `L` with a position.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,18 +28,17 @@ pub(crate) const INDEXED_DB: Db = Db(0);
 const PREFIXES: &[u8] = b"P";
 const CURSOR: &[u8] = b"C";
 
-#[derive(PartialEq)]
 pub(crate) enum LoggedChange {
     Key {
         key: Bytes,
+        /// The latest stamp among the changed elements, or 0.
+        stamp: u64,
     },
     /// The partition was flushed or dropped.
-    Cleared {
-        partition: Partition,
-    },
+    Cleared { partition: Partition },
 }
 
-wire!(enum LoggedChange { 1 => Key { key }, 2 => Cleared { partition }, });
+wire!(enum LoggedChange { 1 => Key { key, stamp }, 2 => Cleared { partition }, });
 
 pub(crate) struct ChangeLog {
     intake: Arc<WriteAcceptance>,
@@ -117,16 +117,32 @@ impl ChangeLog {
         &self,
         region: Region,
         heads: &[RowUpdate],
+        elements: &[(Bytes, Arc<Cell>)],
     ) -> Result<(), Fault> {
         if self.is_active() && region.db == INDEXED_DB {
-            self.append_keys(heads)
+            self.append_keys(heads, elements)
         } else {
             Ok(())
         }
     }
 
     #[cold]
-    fn append_keys(&self, heads: &[RowUpdate]) -> Result<(), Fault> {
+    fn append_keys(
+        &self,
+        heads: &[RowUpdate],
+        elements: &[(Bytes, Arc<Cell>)],
+    ) -> Result<(), Fault> {
+        let mut stamps = BTreeMap::new();
+        for (row, cell) in elements {
+            let latest = stamps
+                .entry(RowKey::head_of(row).unwrap_or_default())
+                .or_insert(0);
+            *latest = cell
+                .versions()
+                .iter()
+                .map(|it| it.stamp.0)
+                .fold(*latest, u64::max);
+        }
         let is_document = |head: &Cell| {
             head.summary().is_some_and(|it| {
                 it.parts
@@ -137,10 +153,13 @@ impl ChangeLog {
         let changed = heads
             .iter()
             .filter(|it| is_document(&it.before) || is_document(&it.after));
-        for RowKey { key, .. } in changed.flat_map(|it| RowKey::decode(it.row.clone())) {
+        for RowUpdate { row, .. } in changed {
             let mut state = self.state.lock();
-            if state.prefixes.iter().any(|it| key.starts_with(it)) {
-                self.append(&mut state, LoggedChange::Key { key })?;
+            if let Ok(RowKey { key, .. }) = RowKey::decode(row.clone())
+                && state.prefixes.iter().any(|it| key.starts_with(it))
+            {
+                let stamp = stamps.get(row).copied().unwrap_or(0);
+                self.append(&mut state, LoggedChange::Key { key, stamp })?;
             }
         }
         Ok(())

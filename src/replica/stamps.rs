@@ -33,7 +33,7 @@ impl HybridTimestampSource {
         self.hlc.last()
     }
 
-    /// Continues after the latest stored stamp.
+    /// Continues after a stamp that this node has stored or issued.
     pub(crate) fn resume_after(&self, latest: Stamp) {
         let _ = self.hlc.observe(latest, latest.ms(), 0);
     }

@@ -31,7 +31,7 @@ const GAP_BETWEEN_VALUES: u64 = 99;
 pub(super) struct Record {
     pub(super) key: Bytes,
     pub(super) fingerprint: Bytes,
-    /// The time of the last write and its place in the change log. They order results that are otherwise equal.
+    /// The time of the last write and its stamp. They order results that are otherwise equal.
     pub(super) written: (u64, u64),
     /// After this time the record may describe values that have expired.
     pub(super) deadline: Option<u64>,

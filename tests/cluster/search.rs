@@ -313,3 +313,24 @@ mod long {
         check_peak(&cluster.nodes[0]);
     }
 }
+
+#[test]
+fn equal_results_keep_the_order_of_a_pipeline_a_transaction_and_a_script() {
+    const SCRIPT: &str = "for n = 60, 89 do redis.call('HSET', 'doc:' .. n, 'tag', 't') end";
+    for nodes in [1, 3] {
+        let cluster = Cluster::of(nodes, &["--partitions", "8"]);
+        let mut wire = cluster.nodes[0].wire();
+        ok(&mut wire, CREATE);
+        fill(&mut wire, 0..30, 't');
+        ok(&mut wire, "MULTI");
+        fill(&mut wire, 30..60, 't');
+        assert_eq!(wire.say("EXEC").items().len(), 30);
+        assert!(!wire.call(&["EVAL", SCRIPT, "0"]).is_error());
+        let reply = wire.say("FT.SEARCH docs * NOCONTENT LIMIT 0 100");
+        assert_eq!(
+            Vec::from_iter(reply.items()[1..].iter().map(Value::text)),
+            Vec::from_iter((0..90).map(|n| format!("doc:{n}"))),
+            "{nodes} nodes"
+        );
+    }
+}

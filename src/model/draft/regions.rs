@@ -39,11 +39,22 @@ impl DraftScope {
     /// Returns the actor and dot counter of the region that `row` belongs to.
     #[inline]
     pub(super) fn context_for(&mut self, row: &[u8]) -> &mut DraftContext {
-        let partitions = self.context.partitions;
-        self.any_region
+        let (partitions, stamp) = (self.context.partitions, self.context.moment.stamp);
+        let context = self
+            .any_region
             .as_mut()
             .and_then(|any| any.contexts.get_mut(&RowKey::region_of(row, partitions)?))
-            .unwrap_or(&mut self.context)
+            .unwrap_or(&mut self.context);
+        context.moment.stamp = stamp;
+        context
+    }
+
+    /// Gives the next command a later stamp in the same millisecond. Only stamps show the order of writes to different regions.
+    pub(super) fn advance_stamp(&mut self) {
+        if self.any_region.is_some() {
+            let stamp = &mut self.context.moment.stamp;
+            *stamp = stamp.next().min(Stamp::last_in_ms(stamp.ms()));
+        }
     }
 
     pub(super) fn next_seeded_random(&mut self) -> Option<u64> {
@@ -116,6 +127,11 @@ impl Draft<'_> {
             any.random = Some(seed);
             self.scope.context.moment.now = now_ms.min(self.scope.context.moment.now);
         }
+    }
+
+    /// Returns the stamp of the draft's last command.
+    pub(crate) fn last_stamp(&self) -> Stamp {
+        self.scope.context.moment.stamp
     }
 
     /// Sets the backing of a draft that has one region.

@@ -96,12 +96,12 @@ impl<'a> IndexBatch<'a> {
             .transpose()
     }
 
-    /// Makes the index agree with a key. `position` is the place of its change in the log.
+    /// Makes the index agree with a key. `stamp` is that of its change, or 0.
     pub(super) fn update_document(
         &mut self,
         index: &LocalIndex,
         key: &Bytes,
-        position: u64,
+        stamp: u64,
     ) -> SearchResult<()> {
         let names = index.names;
         let (id, old) = self.stored_record(names, key)?.unzip();
@@ -111,7 +111,7 @@ impl<'a> IndexBatch<'a> {
         }
         let id = id.map_or_else(|| self.add(names.last_id(), 1), Ok)?;
         if let Some(Indexed { record, .. }) = &mut new {
-            record.written.1 = position;
+            record.written.1 = old.as_ref().map_or(0, |it| it.written.1).max(stamp);
             if let Some(text) = &record.failure {
                 self.set(
                     names.last_failure(),

@@ -250,10 +250,10 @@ impl LocalIndexes {
             batch.work_bytes += ROW_WORK;
             match change {
                 // The first reading of a key has seen all its changes before `end`.
-                LoggedChange::Key { key } if !seen.insert(key.clone()) => {}
-                LoggedChange::Key { key } => {
+                LoggedChange::Key { key, .. } if !seen.insert(key.clone()) => {}
+                LoggedChange::Key { key, stamp } => {
                     for index in indexes.iter().filter(|it| it.definition.covers(&key)) {
-                        batch.update_document(index, &key, position)?;
+                        batch.update_document(index, &key, stamp)?;
                     }
                 }
                 LoggedChange::Cleared { partition } => {
@@ -318,16 +318,16 @@ impl LocalIndexes {
                 && batch.get(&index.names.sweep(partition))?.is_none()
             {
                 // The indexer stands still meanwhile, so any change that explains the difference is still in the log.
-                let excuses = [
-                    LoggedChange::Key { key: key.clone() },
-                    LoggedChange::Cleared { partition },
-                ];
+                let explains = |change| match change {
+                    LoggedChange::Key { key: changed, .. } => changed == key,
+                    LoggedChange::Cleared { partition: cleared } => cleared == partition,
+                };
                 let end = log.unread().end;
                 self.replica.committer().commit_pending();
                 let mut logged = log
                     .entries_before(&**self.replica.store(), end)
                     .inspect(|_| batch.work_bytes += ROW_WORK);
-                is_wrong = !logged.any(|it| it.is_ok_and(|(_, change)| excuses.contains(&change)));
+                is_wrong = !logged.any(|it| it.is_ok_and(|(_, change)| explains(change)));
             }
             Ok(())
         })?;
