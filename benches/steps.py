@@ -3,7 +3,7 @@
 
     benches/steps.py --redis REDIS_SERVER [--binary target/release/redynamo] [--seconds 5] [--rounds 3] [PART ...]
 
-queues    BullMQ's and Bull's jobs per second with default key names and with a hash tag, on one node and on three
+queues    BullMQ's and Bull's jobs per second with default key names and with a hash tag, on one, three and five nodes
 multi     the latency of a MULTI of two keys on five nodes: within a slot, and on two coordinators
 failover  what INCR clients of the other two nodes notice when the coordinator is killed
 
@@ -46,7 +46,7 @@ def queues(options: argparse.Namespace) -> bool:
     print(f"{'jobs per second, median':<24}{'default names':>15}{'hash tag':>10}{'ratio':>7}{'errors':>8}")
     clean = True
     for library in ("BullMQ", "Bull"):
-        for title, count in (("Redis", None), ("one node", 1), ("three nodes", 3)):
+        for title, count in (("Redis", None), ("one node", 1), ("three nodes", 3), ("five nodes", 5)):
             rates: dict[str, list[float]] = {prefix: [] for prefix in PREFIXES}
             errors = 0
             # They take turns, so that a change in the machine's load affects both.

@@ -173,7 +173,8 @@ fn has_majority_without_coordinator(
 }
 
 /// Returns whether this node should run a step although another node coordinates its first key. It does if it coordinates any of
-/// the keys, which saves a hop. It may also run a step that timed out on the other node (`timed_out_on_peer`), because here the
+/// the keys, which saves a hop; but the calls of a script meet on one node, where they can share a round.
+/// It may also run a step that timed out on the other node (`timed_out_on_peer`), because here the
 /// step can wait for as long as its lock queue advances.
 fn should_run_locally(
     router: &Router,
@@ -188,7 +189,7 @@ fn should_run_locally(
     let is_apart =
         |partition| view.coordinator(partition) != view.coordinator(first_key_region.partition);
     view.is_member(view.me)
-        && (task.named_keys().iter().any(is_own)
+        && (!task.is_script() && task.named_keys().iter().any(is_own)
             || timed_out_on_peer && view.ring.partitions().iter().any(is_apart))
 }
 

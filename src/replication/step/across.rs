@@ -8,6 +8,7 @@
 //! ```
 //!
 //! The runner first tries all locks at once. If one is taken, it releases the others and waits for them in node order.
+//! Meanwhile other tasks may [join](super::open_rounds) the step.
 //!
 //! A step that lists, counts or flushes a database runs here too. It begins by locking all keys at every coordinator.
 
@@ -15,22 +16,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::entry::{self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
 use super::locks::KeyLockMode;
+use super::open_rounds::{JoinOutcome, JoinedTask, RoundClass, join_open_round};
 use super::runner::{CrossNodeStepError, LockDeadline, TwoPhaseCommit};
 use super::scanner::ScanScope;
 use super::{StepEngine, flush, listings, resend, round};
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::invariant::check;
-use crate::base::timeouts::replication::REMOTE_READS;
+use crate::base::timeouts::replication::{REMOTE_READS, ROUND_SLICE};
 use crate::causality::{Dot, Moment};
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
-use crate::commands::{Answer, Prefixed};
+use crate::commands::{Answer, CommandError, Prefixed};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::draft::RegionChanges;
@@ -41,7 +42,6 @@ use crate::replica::ROW_BYTES;
 use crate::replication::shared::effects::PendingEffects;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
-use crate::replication::shared::script_call;
 use crate::replication::shared::trace::{self, Trace, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{CommandResult, StartedCommand, Task};
@@ -49,39 +49,11 @@ use crate::replication::{CommandResult, StartedCommand, Task};
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
 
-/// Lower bounds on how often the most frequent scripts have run across coordinators (a Misra-Gries summary).
-#[derive(Default)]
-pub(super) struct CrossNodeScriptCounts(Mutex<BTreeMap<Bytes, u64>>);
+/// After this many failed rounds a task runs alone, so that the keys of others cannot keep it from committing.
+const MAX_FAILED_ROUNDS: u32 = 3;
 
-impl CrossNodeScriptCounts {
-    const MAX_COUNTED_SCRIPTS: usize = 16;
-
-    fn count_run(&self, task: &Task) {
-        if !task.is_script() {
-            return;
-        }
-        let (name, mut counts) = (
-            script_call::function_name_or_sha(&task.as_call()),
-            self.0.lock(),
-        );
-        if let Some(count) = counts.get_mut(&name) {
-            *count += 1;
-        } else if counts.len() < Self::MAX_COUNTED_SCRIPTS {
-            counts.insert(Bytes::copy_from_slice(&name), 1);
-        } else {
-            counts.values_mut().for_each(|count| *count -= 1);
-            counts.retain(|_, count| *count > 0);
-        }
-    }
-
-    pub(crate) fn most_run_script(&self) -> Option<(Bytes, u64)> {
-        self.0
-            .lock()
-            .iter()
-            .max_by_key(|(_, count)| **count)
-            .map(|(name, count)| (name.clone(), *count))
-    }
-}
+/// Each further evaluation halves a round. If every task needs a fetch of its own, the cost would grow with the square of its size.
+const MAX_SHARED_EVALUATIONS: usize = 12;
 
 /// The state that carries over between tries at a step.
 struct LockPlan {
@@ -93,6 +65,10 @@ struct LockPlan {
     /// Whether to wait for locks instead of only trying them.
     waits: bool,
     deadline: LockDeadline,
+    /// `None` if the task runs alone.
+    class: Option<RoundClass>,
+    /// Whether tasks have joined the step, in this try or an earlier one, and added their keys to `heads`.
+    has_keys_of_others: bool,
 }
 
 /// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `CrossNodeStep`.
@@ -102,12 +78,16 @@ struct CrossNodeStep<'a> {
     home: Region,
     plan: &'a mut LockPlan,
     runner: TwoPhaseCommit<'a>,
-    noted: PendingEffects,
+    /// The tasks that run after `task`.
+    joined: Vec<JoinedTask>,
+    /// The effects of each task.
+    noted: Vec<PendingEffects>,
 }
 
-/// The reply and the changes of a command that ran without needing further rows to be fetched.
+/// The replies and the changes of tasks that ran without needing further rows to be fetched.
 struct StepEvaluation {
     answer: Answer,
+    joined_answers: Vec<Answer>,
     changes: BTreeMap<Region, RegionChanges>,
     /// The head rows of the changed collections.
     heads: Vec<Bytes>,
@@ -134,17 +114,16 @@ async fn run_step_with_retries(
     task: &Task,
 ) -> CommandResult {
     let deadline = task.deadline(&steps.core, Instant::now());
-    let mut heads: BTreeSet<Bytes> = task
+    let mut named: BTreeSet<Bytes> = task
         .named_keys()
         .into_iter()
         .map(|(db, key)| RowKey::head(db, key))
         .collect();
-    if heads.is_empty() {
-        heads.insert(RowKey::head(task.db, b""));
+    if named.is_empty() {
+        named.insert(RowKey::head(task.db, b""));
     }
-    let deadline = LockDeadline::new(deadline, task.until_ms.is_some());
     let mut plan = LockPlan {
-        heads,
+        heads: named.clone(),
         databases: task
             .calls()
             .filter(|(_, call)| call.spec.has(Mark::UsesAllKeys))
@@ -152,32 +131,73 @@ async fn run_step_with_retries(
             .collect(),
         mode: entry::lock_mode_of(task),
         waits: false,
-        deadline,
+        deadline: LockDeadline::new(deadline, task.until_ms.is_some()),
+        class: RoundClass::of(steps, home, task),
+        has_keys_of_others: false,
+    };
+    let succeed = |mut finished: CommandResult| {
+        // A report lists the replicas of one partition, so here only its form remains.
+        let form = Quorum {
+            trace: false,
+            ..task.quorum
+        };
+        finished.reply = Prefixed::reply_within_step(form, finished.reply);
+        metrics::SPANNING_STEPS.increment();
+        steps.spanning_scripts.count_run(task);
+        finished
     };
     let _member = steps.cluster_membership_guard();
-    let mut aborts = 0;
+    let (mut aborts, mut failed_rounds) = (0, 0);
     loop {
-        let run = CrossNodeStep {
+        if let Some(class) = plan.class.filter(|_| !plan.has_keys_of_others) {
+            let leave_at = plan.deadline.at.min(Instant::now() + steps.core.timeout);
+            match join_open_round(steps, class, (task, home, &named), leave_at).await {
+                Some(JoinOutcome::Finished(it))
+                    if matches!(it.outcome, CommandOutcome::Unknown(_)) =>
+                {
+                    return *it;
+                }
+                Some(JoinOutcome::Finished(it)) => return succeed(*it),
+                Some(_) if !task.allows_retry(false) => {
+                    return CommandResult::client_disconnected();
+                }
+                Some(JoinOutcome::Dismissed) if failed_rounds < MAX_FAILED_ROUNDS => {
+                    (failed_rounds, plan.waits) = (failed_rounds + 1, true);
+                    continue;
+                }
+                Some(_) => (plan.class, plan.waits) = (None, true),
+                None => {}
+            }
+        }
+        let ended = CrossNodeStep {
             steps,
             task,
             home,
             plan: &mut plan,
             runner: TwoPhaseCommit::new(steps, task.quorum),
-            noted: PendingEffects::default(),
-        };
-        let why = match run.evaluate_and_commit().await {
-            Ok(mut finished) => {
-                // A report lists the replicas of one partition, so here only its form remains.
-                let form = Quorum {
-                    trace: false,
-                    ..task.quorum
-                };
-                finished.reply = Prefixed::reply_within_step(form, finished.reply);
-                metrics::SPANNING_STEPS.increment();
-                steps.spanning_scripts.count_run(task);
-                return finished;
+            joined: Vec::new(),
+            noted: Vec::new(),
+        }
+        .run()
+        .await;
+        let why = match ended {
+            Ok(finished) => return succeed(finished),
+            Err(CrossNodeStepError::With(it)) if it.outcome.may_be_done() => return *it,
+            Err(CrossNodeStepError::Contended)
+                if plan.has_keys_of_others && failed_rounds < MAX_FAILED_ROUNDS =>
+            {
+                failed_rounds += 1;
+                KEYS_LOCKED_ERROR
             }
-            Err(CrossNodeStepError::With(finished)) => return *finished,
+            Err(_) if plan.has_keys_of_others && !task.allows_retry(false) => {
+                return CommandResult::client_disconnected();
+            }
+            // The cause may lie with another task.
+            Err(_) if plan.has_keys_of_others => {
+                (plan.heads, plan.class, plan.has_keys_of_others) = (named.clone(), None, false);
+                NO_TAKEOVER_ERROR
+            }
+            Err(CrossNodeStepError::With(it)) => return *it,
             // The lock on all keys does not wait for an intent in doubt, and each try at it stops all other steps.
             Err(CrossNodeStepError::Contended) if plan.waits && !plan.databases.is_empty() => {
                 steps.terms.back_off_before_next_claim(4).await;
@@ -202,39 +222,142 @@ async fn run_step_with_retries(
 }
 
 impl CrossNodeStep<'_> {
-    async fn evaluate_and_commit(mut self) -> Result<CommandResult, CrossNodeStepError> {
-        let steps = self.steps;
-        let named = self
-            .plan
-            .heads
-            .iter()
-            .map(|row| Query::Row { row: row.clone() })
-            .collect();
+    async fn run(mut self) -> Result<CommandResult, CrossNodeStepError> {
+        let ended = self.evaluate_and_commit().await;
+        for joined in self.joined.drain(..) {
+            joined.end(match &ended {
+                Err(CrossNodeStepError::With(it)) if it.outcome.may_be_done() => {
+                    JoinOutcome::Finished(it.clone())
+                }
+                _ => JoinOutcome::Dismissed,
+            });
+        }
+        ended
+    }
+
+    fn tasks(&self) -> impl Iterator<Item = &Task> {
+        [self.task]
+            .into_iter()
+            .chain(self.joined.iter().map(|it| &it.task))
+    }
+
+    /// Locks the keys of the plan, and those of the tasks that join meanwhile.
+    async fn lock_named_keys(&mut self) -> Result<(), CrossNodeStepError> {
+        let query = |row: &Bytes| Query::Row { row: row.clone() };
         let is_whole =
             !self.plan.databases.is_empty() && Box::pin(self.try_lock_whole_databases()).await?;
-        self.lock_and_fetch_rows(named, self.plan.waits && !is_whole)
-            .await?;
-        // Check the deadline only once the keys are locked. If the client times out with `UNKNOWN` after this check, its next
-        // read waits for the locks, so the write cannot take effect after that read.
-        steps.evaluator.check_deadline(self.task)?;
-        trace::record_event(TraceEvent::Locked);
-        let term = self
-            .runner
-            .rows
-            .regions
-            .get(&self.home)
-            .map(|(term, _)| *term)
-            .filter(|term| *term != Term::NONE);
-        if self
-            .task
-            .step_options()
-            .attempt
-            .is_some_and(|attempt| Some(attempt.term) != term)
-        {
-            return Err(CrossNodeStepError::from_result(resend::wrong_term_error(
-                term,
-            )));
+        let (steps, plan) = (self.steps, &*self.plan);
+        let class = plan
+            .class
+            .filter(|_| plan.waits && plan.databases.is_empty());
+        let round = class.map(|class| {
+            steps.open_rounds.open(
+                self.runner.number,
+                class,
+                plan.heads.clone(),
+                !plan.has_keys_of_others,
+            )
+        });
+        self.lock_and_fetch_rows(
+            plan.heads.iter().map(query).collect(),
+            plan.waits && !is_whole,
+        )
+        .await?;
+        self.joined = round.map_or_else(Vec::new, |it| it.close());
+        if self.joined.is_empty() {
+            return Ok(());
         }
+        self.plan.has_keys_of_others = true;
+        let further = self
+            .joined
+            .iter()
+            .flat_map(|it| it.heads.difference(&self.plan.heads));
+        self.lock_and_fetch_rows(further.map(query).collect(), false)
+            .await
+    }
+
+    /// Checks the deadlines and terms of the tasks, and excludes joined ones that fail. Call it only once the keys are locked: if a
+    /// client times out with `UNKNOWN` after this check, its next read waits for the locks, so the write cannot follow that read.
+    fn check_tasks_may_run(&mut self) -> Result<(), CrossNodeStepError> {
+        let (steps, runner) = (self.steps, &self.runner);
+        let check = |task: &Task, home: Region| {
+            steps.evaluator.check_deadline(task)?;
+            let term = runner
+                .rows
+                .regions
+                .get(&home)
+                .map(|it| it.0)
+                .filter(|term| *term != Term::NONE);
+            if task
+                .step_options()
+                .attempt
+                .is_some_and(|attempt| Some(attempt.term) != term)
+            {
+                return Err(CrossNodeStepError::from_result(resend::wrong_term_error(
+                    term,
+                )));
+            }
+            Ok(())
+        };
+        check(self.task, self.home)?;
+        let uses_stand_ins = runner.rows.regions.values().any(|it| it.0 == Term::NONE);
+        let is_unfit = |it: &mut JoinedTask| {
+            uses_stand_ins
+                || runner.coordinators.get(&it.home) != runner.coordinators.get(&self.home)
+                || check(&it.task, it.home).is_err()
+        };
+        self.joined
+            .extract_if(.., is_unfit)
+            .for_each(|it| it.end(JoinOutcome::Excluded));
+        Ok(())
+    }
+
+    fn dismiss_joined_from(&mut self, first: usize) {
+        self.joined
+            .drain(first..)
+            .for_each(|it| it.end(JoinOutcome::Dismissed));
+    }
+
+    /// Publishes the effects of a step that has committed, or changed nothing.
+    fn publish_effects(&mut self) {
+        self.noted
+            .drain(..)
+            .for_each(|it| self.steps.publisher.publish_effects(it));
+    }
+
+    fn discard_effects(&mut self) {
+        self.noted
+            .drain(..)
+            .for_each(|mut it| self.steps.evaluator.discard_effects(&mut it));
+    }
+
+    /// Replies to the joined tasks, and returns the result of the first.
+    fn reply_to_tasks(
+        &mut self,
+        evaluated: StepEvaluation,
+        dots: &[(Region, Dot)],
+    ) -> CommandResult {
+        let result_of = |task: &Task, answer: Answer| CommandResult {
+            wrote: if answer.is_ok() {
+                dots.to_vec()
+            } else {
+                Vec::new()
+            }
+            .into(),
+            ..round::answer_to_result(task, answer)
+        };
+        for (joined, answer) in self.joined.drain(..).zip(evaluated.joined_answers) {
+            let finished = Box::new(result_of(&joined.task, answer));
+            joined.end(JoinOutcome::Finished(finished));
+        }
+        result_of(self.task, evaluated.answer)
+    }
+
+    async fn evaluate_and_commit(&mut self) -> Result<CommandResult, CrossNodeStepError> {
+        let steps = self.steps;
+        self.lock_named_keys().await?;
+        self.check_tasks_may_run()?;
+        trace::record_event(TraceEvent::Locked);
 
         let moment = steps
             .replica
@@ -245,7 +368,7 @@ impl CrossNodeStep<'_> {
             if steps.core.progress.needs_progress_report(locked.elapsed()) {
                 steps.core.progress.record_local_progress(self.home);
             }
-            let Some(evaluated) = self.run_task_on_fetched_rows(moment)? else {
+            let Some(evaluated) = self.run_tasks_on_fetched_rows(moment)? else {
                 let (missing, keys) = (
                     std::mem::take(&mut self.runner.rows.missing),
                     self.plan.heads.len(),
@@ -267,11 +390,14 @@ impl CrossNodeStep<'_> {
                     // A listing takes as long as its database is large.
                     locked += began.elapsed();
                 }
+                if self.runner.rows.evaluations >= MAX_SHARED_EVALUATIONS {
+                    self.dismiss_joined_from(self.joined.len() / 2);
+                }
                 self.lock_and_fetch_rows(missing, false).await?;
                 // Evaluate the step again with the same reserved dots, unless a new key was locked. Some row keys contain dots,
                 // so new dots could make the step need yet more rows that have not been fetched.
                 if self.plan.heads.len() > keys {
-                    steps.evaluator.check_deadline(self.task)?;
+                    self.check_tasks_may_run()?;
                     reserved.clear();
                 }
                 continue;
@@ -279,10 +405,8 @@ impl CrossNodeStep<'_> {
             trace::record_event(TraceEvent::Evaluated);
             if evaluated.changes.is_empty() {
                 self.runner.confirm_locks_held().await?;
-                steps
-                    .publisher
-                    .publish_effects(std::mem::take(&mut self.noted));
-                return Ok(round::answer_to_result(self.task, evaluated.answer));
+                self.publish_effects();
+                return Ok(self.reply_to_tasks(evaluated, &[]));
             }
             // A read that deletes expired keys must restart with exclusive locks.
             if std::mem::replace(&mut self.plan.mode, KeyLockMode::Exclusive) == KeyLockMode::Shared
@@ -454,16 +578,17 @@ impl CrossNodeStep<'_> {
             .then(|| self.steps.core.begin_large_operation(self.home))
     }
 
-    /// Runs the command on the rows fetched so far. Returns `None` if it needs rows that must be fetched first.
-    fn run_task_on_fetched_rows(
+    /// Runs the tasks on the rows fetched so far. Returns `None` if they must run again: with further rows, or without a failed task.
+    fn run_tasks_on_fetched_rows(
         &mut self,
         moment: Moment,
     ) -> Result<Option<StepEvaluation>, Fault> {
         let (steps, task, _in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
-        steps.evaluator.discard_effects(&mut self.noted);
+        self.discard_effects();
+        let arguments = self.tasks().map(|it| it.args.len()).sum();
         self.runner
             .rows
-            .begin_evaluation(self.runner.number, task.args.len());
+            .begin_evaluation(self.runner.number, 1 + self.joined.len(), arguments);
         let region = Region {
             db: task.db,
             ..self.home
@@ -478,17 +603,29 @@ impl CrossNodeStep<'_> {
         );
         let mut draft = draft.allow_any_region(task.selectable_database_count(&steps.core));
         let offset_of = |head: &Bytes| offsets.get(head).copied().unwrap_or(0);
-        let performed =
-            round::execute_on_draft(steps, task, &mut draft, &mut self.noted, &offset_of).and_then(
-                |answer| {
-                    steps.publisher.delete_accessed_expired_keys(
-                        &mut draft,
-                        &mut self.noted,
-                        |region| reapable.contains(&region),
-                    )?;
-                    Ok(answer)
-                },
-            );
+        let (began, mut answers, mut durations) = (Instant::now(), Vec::new(), Vec::new());
+        let joined = self
+            .joined
+            .iter()
+            .map(|it| &it.task)
+            .take_while(|_| began.elapsed() <= ROUND_SLICE);
+        let mut performed = [task].into_iter().chain(joined).try_for_each(|task| {
+            let (began, mut effects) = (Instant::now(), PendingEffects::default());
+            let answer = round::execute_on_draft(steps, task, &mut draft, &mut effects, &offset_of);
+            self.noted.push(effects);
+            answers.push(answer?);
+            durations.push(began.elapsed());
+            Ok(())
+        });
+        let failed_at = performed.is_err().then_some(answers.len());
+        if let (Ok(()), Some(effects)) = (&performed, self.noted.first_mut()) {
+            performed = steps
+                .publisher
+                .delete_accessed_expired_keys(&mut draft, effects, |region| {
+                    reapable.contains(&region)
+                })
+                .map_err(CommandError::from);
+        }
         let heads = draft
             .working_set()
             .changed_collection_head_keys()
@@ -499,14 +636,33 @@ impl CrossNodeStep<'_> {
         } else {
             drop(draft);
             self.runner.rows.listings.flushed.clear();
-            steps.evaluator.discard_effects(&mut self.noted);
+            self.discard_effects();
             BTreeMap::new()
         };
-        let rows = &self.runner.rows;
-        if !rows.missing.is_empty() || !rows.listings.databases_with_cache_misses().is_empty() {
+        if performed.is_ok() {
+            self.dismiss_joined_from(answers.len() - 1);
+        }
+        let rows = &mut self.runner.rows;
+        // A failed task's changes cannot be removed from the draft, so the others are evaluated again without it.
+        let needs_listing = !rows.listings.databases_with_cache_misses().is_empty();
+        if !self.joined.is_empty()
+            && (needs_listing || performed.is_err() && rows.missing.is_empty())
+        {
+            rows.listings = Default::default();
+            match failed_at {
+                Some(at @ 1..) => self.joined.remove(at - 1).end(JoinOutcome::Excluded),
+                _ => self.dismiss_joined_from(0),
+            }
             return Ok(None);
         }
-        let answer = performed.and_then(|answer| answer);
+        let rows = &self.runner.rows;
+        if !rows.missing.is_empty() || needs_listing {
+            return Ok(None);
+        }
+        for (task, took) in self.tasks().zip(durations) {
+            steps.script_turns.record_duration(task, took);
+        }
+        let answer = performed.and_then(|()| answers.remove(0));
         for (region, (_, dots)) in &rows.regions {
             if rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
                 changes
@@ -517,11 +673,20 @@ impl CrossNodeStep<'_> {
         // A forwarded write needs a part in its first key's region (`home`), even if it changes nothing there. If the reply is
         // lost, the forwarding node looks in that region to learn whether the step committed.
         // That part's intent also carries the step's messages.
-        let has_messages = !self.noted.news.is_empty() || !self.noted.events.is_empty();
-        let needs_home =
-            (task.step_options().attempt.is_some() || has_messages) && !changes.is_empty();
+        let has_messages = self
+            .noted
+            .iter()
+            .any(|it| !it.news.is_empty() || !it.events.is_empty());
+        let is_forwarded = |task: &Task| task.step_options().attempt.is_some();
+        let homes = self
+            .joined
+            .iter()
+            .filter(|it| is_forwarded(&it.task))
+            .map(|it| it.home);
+        let homes = homes.chain((is_forwarded(task) || has_messages).then_some(self.home));
+        let homes = BTreeSet::from_iter(homes.filter(|_| !changes.is_empty()));
         for (region, (_, dots)) in &self.runner.rows.regions {
-            if changes.contains_key(region) || needs_home && *region == self.home {
+            if changes.contains_key(region) || homes.contains(region) {
                 ensure_changes_have_dot(
                     dots.last.actor,
                     changes
@@ -532,6 +697,7 @@ impl CrossNodeStep<'_> {
         }
         Ok(Some(StepEvaluation {
             answer,
+            joined_answers: answers,
             changes,
             heads,
         }))
@@ -552,15 +718,11 @@ impl CrossNodeStep<'_> {
 
     async fn commit(
         &mut self,
-        StepEvaluation {
-            answer,
-            changes,
-            heads,
-        }: StepEvaluation,
+        mut evaluated: StepEvaluation,
     ) -> Result<CommandResult, CrossNodeStepError> {
         let (steps, task, in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
         let (mut deltas, mut replies) = (Vec::new(), BytesMut::new());
-        for (region, (changed, counter)) in changes {
+        for (region, (changed, counter)) in std::mem::take(&mut evaluated.changes) {
             let (term, dots) = self
                 .runner
                 .rows
@@ -590,11 +752,19 @@ impl CrossNodeStep<'_> {
                 delta,
             ));
         }
-        let noted = std::slice::from_mut(&mut self.noted);
-        let messages = steps
-            .publisher
-            .take_messages_for_intent(noted, &mut replies, &|| steps.next_step_or_attempt_id());
-        resend::append_recoverable_reply(task, &answer, &mut replies);
+        let messages =
+            steps
+                .publisher
+                .take_messages_for_intent(&mut self.noted, &mut replies, &|| {
+                    steps.next_step_or_attempt_id()
+                });
+        for (task, answer) in self.tasks().zip(
+            [&evaluated.answer]
+                .into_iter()
+                .chain(&evaluated.joined_answers),
+        ) {
+            resend::append_recoverable_reply(task, answer, &mut replies);
+        }
         let mut packed = self
             .runner
             .group_deltas_into_intents(deltas, Some((self.home, replies.freeze())))?;
@@ -602,23 +772,23 @@ impl CrossNodeStep<'_> {
 
         self.runner.prepare(&mut packed).await?;
         steps.publisher.publish_batch(&messages);
-        steps
-            .publisher
-            .publish_effects(std::mem::take(&mut self.noted));
-        let fed = task.rows_that_may_unblock_clients(heads);
+        self.publish_effects();
+        let mut fed = std::mem::take(&mut evaluated.heads);
+        if task.spec.waits.is_some() {
+            let targets = self
+                .tasks()
+                .flat_map(|it| it.rows_that_may_unblock_clients(fed.clone()));
+            fed = BTreeSet::from_iter(targets).into_iter().collect();
+        }
         self.runner
             .commit(&packed, &fed, task.spec.waits.is_some())
             .await?;
-        packed.dots.retain(|_| answer.is_ok());
-        Ok(CommandResult {
-            wrote: packed.dots.into(),
-            ..round::answer_to_result(task, answer)
-        })
+        Ok(self.reply_to_tasks(evaluated, &packed.dots))
     }
 }
 
 impl Drop for CrossNodeStep<'_> {
     fn drop(&mut self) {
-        self.steps.evaluator.discard_effects(&mut self.noted);
+        self.discard_effects();
     }
 }

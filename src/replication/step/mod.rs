@@ -15,6 +15,7 @@
 //! | [`round`] | runs commands whose keys have one coordinator |
 //! | [`script_turns`] | limits how many slow scripts run at once |
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
+//! | [`open_rounds`] | lets tasks join such a step while it waits for its locks |
 //! | [`runner`], [`participant`] | two-phase commit across coordinators |
 //! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
 //! | [`flush`], [`listings`], [`scanner`] | flush, list and count whole databases |
@@ -38,12 +39,14 @@ mod gaps;
 pub(super) mod leftovers;
 mod listings;
 pub(crate) mod locks;
+mod open_rounds;
 mod participant;
 mod remote_rows;
 pub(super) mod resend;
 pub(in crate::replication) mod round;
 pub(in crate::replication) mod runner;
 pub mod scanner;
+mod script_counts;
 mod script_turns;
 pub(crate) mod sloppy;
 pub(crate) mod sweep_error;
@@ -99,12 +102,13 @@ pub struct StepEngine {
     replies: resend::RecentReplies,
     participants: participant::Participants,
     running: runner::RunningSteps,
+    open_rounds: open_rounds::OpenRounds,
     /// Cloned by [`StepEngine::cluster_membership_guard`].
     membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_number: AtomicU64,
     script_turns: script_turns::SlowScriptLimiter,
-    spanning_scripts: across::CrossNodeScriptCounts,
+    spanning_scripts: script_counts::CrossNodeScriptCounts,
     /// Held during a sync of the disk, so that the steps that need one share the next.
     syncing: Arc<tokio::sync::Mutex<()>>,
     may_have_leftovers: AtomicBool,
@@ -152,6 +156,7 @@ impl StepEngine {
             replies: resend::RecentReplies::new(REPLIES_KEPT.of(core.timeout)),
             participants: Default::default(),
             running: Default::default(),
+            open_rounds: Default::default(),
             membership_holds: Arc::default(),
             last_number: core.env.random().into(),
             script_turns: Default::default(),

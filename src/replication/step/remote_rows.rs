@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::listings::KeyListingCache;
 use crate::base::id::{ActorId, Db, Region, Term};
+use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::text::PagedString;
@@ -71,7 +72,9 @@ pub(super) struct RemoteRows {
     /// Queries for the data that the last evaluation lacked.
     pub(crate) missing: BTreeSet<Query>,
     guesses: usize,
-    evaluations: usize,
+    pub(super) evaluations: usize,
+    /// The number of tasks in the step. Where one reads a range, the others probably read on.
+    tasks: usize,
     /// The estimated cost of evaluating the step so far, as an equivalent number of fetched rows. Collections up to this size are
     /// fetched whole.
     cost: usize,
@@ -95,6 +98,7 @@ impl RemoteRows {
             missing: BTreeSet::new(),
             guesses: 0,
             evaluations: 0,
+            tasks: 1,
             cost: 0,
             sizes: BTreeMap::new(),
             orders: BTreeMap::new(),
@@ -104,13 +108,14 @@ impl RemoteRows {
 
     /// Prepares to evaluate the step's commands, which is repeated as missing rows are fetched. With the same `rng_seed`, the
     /// commands pick the same random elements each time.
-    pub(crate) fn begin_evaluation(&mut self, rng_seed: u64, argument_count: usize) {
+    pub(crate) fn begin_evaluation(&mut self, rng_seed: u64, tasks: usize, argument_count: usize) {
+        self.tasks = tasks;
         self.rng = Rng::new(rng_seed);
         self.listings.flushed.clear();
         self.evaluations += 1;
         self.cost += ROUND_TRIP_COST_ROWS + argument_count;
-        self.guesses =
-            MAX_READS_AFTER_MISS + 4 * (argument_count + self.rows.len() + self.known.len());
+        self.guesses = MAX_READS_AFTER_MISS * tasks
+            + 4 * (argument_count + self.rows.len() + self.known.len());
     }
 
     pub(crate) fn add_query_result(&mut self, found: Found) {
@@ -233,7 +238,7 @@ impl RemoteRows {
         };
         let Some((start, end)) = known else {
             let fetched = self.rows.range(widen_range_to_collection(from, to));
-            let limit = limit.max(fetched.count()).max(4);
+            let limit = limit.max(fetched.count()).max(4) + 2 * (self.tasks - 1);
             let bytes = self.bytes.max(MIN_FETCH_BYTES);
             return self.record_miss_and_abort(Query::Range {
                 row: from.clone(),
@@ -423,8 +428,14 @@ pub(super) fn answer_query(
             let parts = cell.summary().map(|summary| &summary.parts[..]);
             for part in parts.unwrap_or_default() {
                 if part.rows <= SMALL_COLLECTION_ROWS as u64 {
-                    let from = RowKey::element(&row, part.kind.tag(), b"");
-                    let to = RowKey::tag_upper_bound(&row, part.kind.tag());
+                    // `DEL` looks at the rows of all tags, and a job's hash is often deleted by the step that finds it.
+                    let (from, to) = match part.kind {
+                        Kind::Hash => (next_row_key(&row), RowKey::key_upper_bound(&row)),
+                        kind => (
+                            RowKey::element(&row, kind.tag(), b""),
+                            RowKey::tag_upper_bound(&row, kind.tag()),
+                        ),
+                    };
                     let limits = (SMALL_COLLECTION_ROWS + 1, 0);
                     found.push(read_range(source, (from, to), false, limits)?);
                 }

@@ -37,8 +37,8 @@ use crate::replication::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
-const MAX_ROUND_COMMANDS: usize = 128;
-const MAX_ROUND_BYTES: usize = 256 << 10;
+pub(super) const MAX_ROUND_COMMANDS: usize = 128;
+pub(super) const MAX_ROUND_BYTES: usize = 256 << 10;
 
 /// The bytes that each argument adds to a round's size besides its length, since each may become a collection element.
 const ARGUMENT_BYTES: usize = 128;
@@ -52,7 +52,6 @@ pub(super) struct QueuedTask {
     /// Commands may share a round only if these values are equal. `None` if the command must run alone.
     class: Option<(Db, Partition, Quorum, bool)>,
     has_script: bool,
-    /// Whether the command reads stored dots or digests, which a draft does not keep up to date.
     needs_stored_rows: bool,
     bytes: usize,
     began: Instant,
@@ -120,7 +119,6 @@ pub(in crate::replication) fn queue_task_for_round(
 ) -> oneshot::Receiver<QueuedTaskOutcome> {
     let (done, started) = oneshot::channel();
     let trace = Trace::current();
-    let is_internal = task.spec.name.starts_with('.') && task.is_plain_command();
     let class = (
         task.db,
         view.first_partition_with_same_owners(home.partition),
@@ -131,12 +129,8 @@ pub(in crate::replication) fn queue_task_for_round(
         class: (trace.is_none() && steps.script_turns.is_fast_enough_to_batch(&task))
             .then_some(class),
         has_script: task.has_script(),
-        needs_stored_rows: is_internal
-            || task.spec.group == Group::Dynamo
-            || task
-                .queued_commands()
-                .is_some_and(QueuedCommands::has_watches),
-        bytes: task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum(),
+        needs_stored_rows: needs_stored_rows(&task),
+        bytes: bytes_in_round(&task),
         began: Instant::now(),
         is_in_time: false,
         _entered: load_guard,
@@ -148,6 +142,19 @@ pub(in crate::replication) fn queue_task_for_round(
     };
     enqueue_lock_waiter(steps, LockWaiter::Job(Box::new(job)), false);
     started
+}
+
+/// Returns whether a task reads stored dots or digests, which a draft does not keep up to date.
+pub(super) fn needs_stored_rows(task: &Task) -> bool {
+    task.spec.name.starts_with('.') && task.is_plain_command()
+        || task.spec.group == Group::Dynamo
+        || task
+            .queued_commands()
+            .is_some_and(QueuedCommands::has_watches)
+}
+
+pub(super) fn bytes_in_round(task: &Task) -> usize {
+    task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
 }
 
 /// Queues a lock request, at the front if `at_front` is set.

@@ -10,7 +10,7 @@ use tokio::time::{Duration, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::id::Region;
-use crate::base::timeouts::replication::{LIVENESS_CHECK, SHARED_SCRIPT};
+use crate::base::timeouts::replication::{LIVENESS_CHECK, ROUND_SLICE, SHARED_SCRIPT};
 use crate::replication::shared::script_call;
 use crate::replication::{CoordinatorCore, Task};
 
@@ -21,7 +21,7 @@ const MAX_QUICK_SCRIPTS: usize = 1_024;
 
 pub(super) struct SlowScriptLimiter {
     /// Hashes of the scripts whose last run on this node was quick. If a script that never ends shared a round, the other
-    /// commands would hang instead of getting a `BUSY` error.
+    /// commands would hang instead of getting a `BUSY` error. The lowest bit is flipped if the run only fitted a round's slice.
     quick: Vec<AtomicU64>,
     turns: Semaphore,
 }
@@ -49,11 +49,20 @@ impl SlowScriptLimiter {
             .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
     }
 
+    /// Like [`Self::is_fast_enough_to_batch`], for a round across coordinators, where running alone costs many round trips.
+    pub(super) fn fits_in_round_slice(&self, task: &Task) -> bool {
+        self.cache_slot_and_script_hash(task)
+            .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) | 1 == hash | 1)
+    }
+
     /// Records that a task ran to its end, and how long that `took`.
     pub(super) fn record_duration(&self, task: &Task, took: Duration) {
         if let Some((place, hash)) = self.cache_slot_and_script_hash(task) {
-            let is_quick = took <= SHARED_SCRIPT;
-            place.store(if is_quick { hash } else { 0 }, Ordering::Relaxed);
+            let entry = hash ^ u64::from(took > SHARED_SCRIPT);
+            place.store(
+                if took <= ROUND_SLICE { entry } else { 0 },
+                Ordering::Relaxed,
+            );
         }
     }
 
