@@ -12,16 +12,20 @@ use crate::cluster::{ClusterView, INTERNAL_STEPS};
 use crate::commands::CommandError;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::Handler;
+use crate::commands::core::spec::{Group, Handler};
 use crate::metrics;
 use crate::model::intent::KeyId;
 use crate::replication::shared::quorum::check_quorum;
+use crate::replication::shared::transaction::QueuedCommands;
 use crate::replication::{CommandResult, CoordinatorCore, Task};
 use crate::ring::Token;
 
 pub(crate) const KEYS_LOCKED_ERROR: &str = "another command keeps these keys locked";
 pub(in crate::replication) const NO_TAKEOVER_ERROR: &str =
     "no node could take over these keys in time";
+
+/// The bytes that each argument adds to a round's size besides its length, since each may become a collection element.
+const ARGUMENT_BYTES: usize = 128;
 
 /// Returns the region whose coordinator runs a step: that of its first key.
 pub(crate) fn first_key_region(steps: &StepEngine, task: &Task) -> Region {
@@ -116,6 +120,19 @@ pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
     } else {
         KeyLockMode::Exclusive
     }
+}
+
+/// Returns whether a task reads stored dots or digests, which a draft does not keep up to date.
+pub(super) fn needs_stored_rows(task: &Task) -> bool {
+    task.spec.name.starts_with('.') && task.is_plain_command()
+        || task.spec.group == Group::Dynamo
+        || task
+            .queued_commands()
+            .is_some_and(QueuedCommands::has_watches)
+}
+
+pub(super) fn bytes_in_round(task: &Task) -> usize {
+    task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
 }
 
 /// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.

@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use super::entry::{bytes_in_round, needs_stored_rows};
 use super::locks::KeyLockMode;
-use super::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS, bytes_in_round, needs_stored_rows};
+use super::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
 use super::{StepEngine, entry};
 use crate::base::id::{Db, NodeId, Region};
 use crate::commands::core::session::Quorum;

@@ -10,7 +10,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use super::ballot::{self, StepCommandInfo, StepCommitError, StepProposal};
-use super::entry::{self, KEYS_LOCKED_ERROR};
+use super::entry::{self, KEYS_LOCKED_ERROR, bytes_in_round, needs_stored_rows};
 use super::locks::{KeyIds, KeyLockGuard, LockWaiter};
 use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, resend, takeover};
@@ -20,7 +20,7 @@ use crate::base::timeouts::replication::{ROUND_SLICE, STEP_POLL, URGENT_AFTER};
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Group, Handler};
+use crate::commands::core::spec::Handler;
 use crate::commands::{Answer, Call, CommandError};
 use crate::memory::HEADROOM;
 use crate::metrics;
@@ -32,16 +32,13 @@ use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
 use crate::replication::shared::trace::{self, Trace, TraceEvent};
-use crate::replication::shared::transaction::{self, QueuedCommands};
+use crate::replication::shared::transaction;
 use crate::replication::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
 pub(super) const MAX_ROUND_COMMANDS: usize = 128;
 pub(super) const MAX_ROUND_BYTES: usize = 256 << 10;
-
-/// The bytes that each argument adds to a round's size besides its length, since each may become a collection element.
-const ARGUMENT_BYTES: usize = 128;
 
 /// A command that waits for its round.
 pub(super) struct QueuedTask {
@@ -142,19 +139,6 @@ pub(in crate::replication) fn queue_task_for_round(
     };
     enqueue_lock_waiter(steps, LockWaiter::Job(Box::new(job)), false);
     started
-}
-
-/// Returns whether a task reads stored dots or digests, which a draft does not keep up to date.
-pub(super) fn needs_stored_rows(task: &Task) -> bool {
-    task.spec.name.starts_with('.') && task.is_plain_command()
-        || task.spec.group == Group::Dynamo
-        || task
-            .queued_commands()
-            .is_some_and(QueuedCommands::has_watches)
-}
-
-pub(super) fn bytes_in_round(task: &Task) -> usize {
-    task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
 }
 
 /// Queues a lock request, at the front if `at_front` is set.
