@@ -32,6 +32,7 @@ mod families;
 mod handoff;
 mod handover;
 mod intents;
+mod joined;
 mod large;
 mod layouts;
 mod leases;

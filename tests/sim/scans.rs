@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use redynamo::cluster::SCANS_OF_REGIONS;
-use redynamo::peer::{CommandRequest, Request};
+use redynamo::peer::{CommandRequest, Request, SyncRequest, TermRequest};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::items;
 use simulator::net::PendingCall;
@@ -73,4 +74,36 @@ fn a_listing_returns_all_keys_from_members_that_scan_one_region_at_a_time() {
         let requests = requests_of(words, SCANS_OF_REGIONS);
         assert!(requests.iter().any(|it| *it > 1), "{words}: {requests:?}");
     }
+}
+
+#[test]
+fn a_burst_of_scans_asks_the_other_owners_as_often_as_two_scans() {
+    simulate(async {
+        let mut config = config(3, 3, 32);
+        config.spread = false;
+        let world = started(config, 1).await;
+        assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+        world
+            .node(0)
+            .unwrap()
+            .0
+            .coordinator
+            .leases()
+            .set_enabled(false);
+        let count = async || items(&items(&send(&world, 0, LISTINGS[0]).await)[1]).len();
+        assert_eq!(count().await, 1);
+        let requests = Arc::new(Mutex::new(0));
+        let counted = requests.clone();
+        let note = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+            *counted.lock() += usize::from(matches!(
+                request,
+                Request::Term(TermRequest::Claim(_)) | Request::Sync(SyncRequest::Roots(_))
+            ));
+            send(&request)
+        };
+        *world.net.interceptor.lock() = Some(Arc::new(note));
+        assert_eq!(join_all((0..100).map(|_| count())).await, vec![1; 100]);
+        assert_eq!(*requests.lock(), 4);
+        world.end();
+    });
 }

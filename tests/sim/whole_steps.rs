@@ -6,12 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use redynamo::base::id::{Db, Region};
+use redynamo::commands::core::caching::WriterId;
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::coordinator::scripts::script;
 use redynamo::lua::Program;
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::storage::SyncPolicy;
+use simulator::clients::{Asking, ask_as};
 use simulator::net::Cut;
 use simulator::world::Crash;
 use simulator::{SimConfig, World, check};
@@ -121,7 +123,26 @@ fn a_long_queue_of_msets_across_coordinators_causes_no_errors() {
         // Node 4 coordinates none of these keys, so it forwards its commands.
         let keys = &five_keys(world)[..4];
         let began = tokio::time::Instant::now();
-        let steps = join_all((0..200).map(|client| set_all(world, client % 5, keys, client)));
+        // The writes of clients that track keys share no round, so each waits for its turn.
+        let steps = join_all((0..200).map(async |client| {
+            let quorum = Quorum {
+                writer: WriterId::new(1 + client),
+                ..Quorum::PLAIN
+            };
+            let pairs = keys.iter().flat_map(|key| [key.as_bytes(), b"v"]);
+            let args = Vec::from_iter([&b"MSET"[..]].into_iter().chain(pairs));
+            let asking = Asking {
+                db: Db(0),
+                quorum,
+                wrote: None,
+            };
+            assert_eq!(
+                ask_as(world, client as usize % 5, asking, &args)
+                    .await
+                    .reply,
+                Reply::ok()
+            );
+        }));
         let single = async {
             sleep(Duration::from_millis(50)).await;
             for key in keys {
