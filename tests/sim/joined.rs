@@ -69,10 +69,14 @@ impl Queue {
         queue
     }
 
+    fn first_key(&self, client: usize) -> &String {
+        &self.first_keys[client % self.first_keys.len()]
+    }
+
     /// Returns `None` if the client's node is killed.
     async fn add(&self, client: usize, name: &str) -> Option<CommandResult> {
         let (node, env) = self.world.node(client % 5)?;
-        let first = &self.first_keys[client % self.first_keys.len()];
+        let first = self.first_key(client);
         let keys = [first, &self.counter, &self.list].map(|it| Bytes::from(it.clone()));
         let (program, args) = (
             Arc::new(Program::new(ADD.into()).unwrap()).into(),
@@ -187,6 +191,23 @@ fn forty_scripts_on_one_queue_take_a_few_commits() {
         let results = queue.add_from_all_clients().await;
         assert_served(&results, 1);
         assert!((1..=4).contains(&commits.load(SeqCst)), "{commits:?}");
+        // A forwarding node that loses the reply looks for it in the region of the first key.
+        for (client, result) in results
+            .iter()
+            .flatten()
+            .enumerate()
+            .filter(|it| it.0 % 5 != 0)
+        {
+            let home = queue
+                .world
+                .config
+                .partitions
+                .of_key(queue.first_key(client).as_bytes());
+            assert!(
+                result.wrote.all().iter().any(|it| it.0.partition == home),
+                "client {client}"
+            );
+        }
         assert!(queue.agrees_with(4, &results).await);
         queue.world.end();
     });
