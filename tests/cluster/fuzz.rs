@@ -10,8 +10,9 @@ use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Instant;
 
+use bytes::Bytes;
 use redynamo::base::rng::Rng;
-use redynamo::commands::{Spec, everything};
+use redynamo::commands::{Call, Prefixed, Spec, everything};
 
 use super::process::{ALONE, Cluster};
 use super::wire::{Value, Wire, request};
@@ -367,7 +368,12 @@ impl Author {
             let word = self.argument();
             words.push(word);
         }
-        words
+        // A random argument of `DYNAMO.WITH` or `DYNAMO.TRACE` may name any command, such as `SYNC`.
+        let args = Vec::from_iter(words.iter().cloned().map(Bytes::from));
+        match Prefixed::of(&Call { spec, args: &args }) {
+            Some(it) if LEFT_OUT.contains(&full_name(it.inner.spec).as_str()) => self.command(),
+            _ => words,
+        }
     }
 
     fn spec(&mut self) -> &'static Spec {
