@@ -313,8 +313,13 @@ async fn explain(
 ) -> CommandResult {
     let (finished, steps) = await_result_and_trace_events(coordinator, trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
+    // The confirmations of a `SUBSCRIBE` must count as one value of the map.
+    let traced = match finished.reply {
+        Reply::Several(replies) if replies.len() != 1 => Reply::Array(replies),
+        reply => reply,
+    };
     let reply = Reply::map([
-        ("reply", finished.reply),
+        ("reply", traced),
         ("took-us", Reply::Int(took_us)),
         ("steps", events_to_reply(steps)),
     ]);

@@ -594,3 +594,12 @@ fn the_fuzzer_generates_every_command_that_is_not_excluded() {
         (0..200_000).map(|_| full_name(author.spec())).collect();
     assert_eq!(made.len() + LEFT_OUT.len(), names.len());
 }
+
+#[test]
+fn a_traced_command_with_several_replies_gets_one() {
+    let cluster = Cluster::of(1, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    let traced = wire.say("DYNAMO.TRACE UNSUBSCRIBE a b");
+    assert_eq!(traced.items()[1].items().len(), 2);
+    assert_eq!(wire.say("PING"), Value::from("PONG"));
+}
