@@ -116,6 +116,7 @@ struct Call {
     /// the request.
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
+    loses_first_response: bool,
 }
 
 enum Event {
@@ -354,10 +355,18 @@ impl Net {
             to,
             asked,
             answer,
+            loses_first_response: false,
         });
         let mut wire = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut wire, call, |out| request.put(FEATURES, out));
         if self.repeats(&mut state, request) {
+            // A repeated `HSET` changes nothing, so only the reply of the second run can show it.
+            if self.plant == Some(Plant::ForwardedTwice)
+                && matches!(request, Request::Command(CommandRequest::Execute { .. }))
+                && let Some(open) = state.calls.get_mut(&call)
+            {
+                open.loses_first_response = call.is_multiple_of(2);
+            }
             state.send(
                 Event::Request {
                     call,
@@ -524,7 +533,15 @@ impl Net {
             plant.on_response(&asked, &node, answerer.as_ref(), &mut response);
             self.answer_others(plant, to, &asked, &response);
         }
-        self.finish(call, Ok(response));
+        let is_lost = self
+            .state
+            .lock()
+            .calls
+            .get_mut(&call)
+            .is_some_and(|it| std::mem::take(&mut it.loses_first_response));
+        if !is_lost {
+            self.finish(call, Ok(response));
+        }
     }
 
     /// Planted bug: uses one response to complete other pending calls of the same node.
