@@ -158,7 +158,7 @@ mod tests {
 
     fn sample() -> Context {
         let mut seen = CancelledIncrements::default();
-        seen.record_sum(Dot::new(ActorId(7), 3), 9, -4);
+        seen.record_share_total(Dot::new(ActorId(7), 3), 9, -4);
         let clear = Some([Dot::new(ActorId(7), 8)].into_iter().collect());
         Context {
             dots: vec![Dot::new(ActorId(7), 9), Dot::new(ActorId(8), 1)],

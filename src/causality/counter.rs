@@ -42,7 +42,7 @@ impl CancelledIncrements {
 
     /// Records that `share_id`, one actor's part of a counter, had the value `sum` at `dot_counter`. The later dot wins, not the
     /// larger sum, because a decrement lowers the sum.
-    pub fn record_sum(&mut self, share_id: Dot, dot_counter: u64, sum: i128) {
+    pub fn record_share_total(&mut self, share_id: Dot, dot_counter: u64, sum: i128) {
         let shares = self.shares.get_or_insert_default();
         match shares.binary_search_by_key(&share_id, |(name, ..)| *name) {
             Ok(at) if shares[at].1 < dot_counter => shares[at] = (share_id, dot_counter, sum),
@@ -55,7 +55,7 @@ impl CancelledIncrements {
     pub fn merge(&mut self, other: &CancelledIncrements) {
         other
             .iter()
-            .for_each(|(share, counter, sum)| self.record_sum(*share, *counter, *sum));
+            .for_each(|(share, counter, sum)| self.record_share_total(*share, *counter, *sum));
     }
 
     /// Returns the state in which the write saw the counter share whose first dot is `share`: the sequence number of the share's
@@ -88,7 +88,7 @@ impl CancelledIncrements {
     pub fn read(reader: &mut Reader) -> Decoded<CancelledIncrements> {
         let mut seen = CancelledIncrements::default();
         for _ in 0..reader.count()? {
-            seen.record_sum(Dot::read(reader)?, reader.varint()?, reader.i128()?);
+            seen.record_share_total(Dot::read(reader)?, reader.varint()?, reader.i128()?);
         }
         Ok(seen)
     }
@@ -120,7 +120,7 @@ pub fn cancelled_by_replacing<'a>(
     let mut seen = cancelled_by_versions(versions.clone());
     for version in versions {
         if let Some((share, CounterShare { sum, .. })) = counter_share_of(version) {
-            seen.record_sum(share, version.dot.counter, *sum);
+            seen.record_share_total(share, version.dot.counter, *sum);
         }
     }
     seen
@@ -212,7 +212,7 @@ mod tests {
         let mut seen = CancelledIncrements::default();
         shares
             .iter()
-            .for_each(|(share, counter, sum)| seen.record_sum(dot(*share), *counter, *sum));
+            .for_each(|(share, counter, sum)| seen.record_share_total(dot(*share), *counter, *sum));
         seen
     }
 
@@ -361,7 +361,7 @@ mod tests {
     fn noted(notes: &[(Dot, u64)]) -> CancelledIncrements {
         let mut seen = CancelledIncrements::default();
         notes.iter().for_each(|(share, counter)| {
-            seen.record_sum(*share, *counter, i128::from(*counter * 7 % 5) - 2)
+            seen.record_share_total(*share, *counter, i128::from(*counter * 7 % 5) - 2)
         });
         seen
     }

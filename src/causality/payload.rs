@@ -269,7 +269,7 @@ pub(crate) mod tests {
             proptest::collection::vec((any_dot(), 1u64..50, -5i128..5), 0..3).prop_map(|all| {
                 let mut seen = CancelledIncrements::default();
                 all.into_iter()
-                    .for_each(|(share, counter, sum)| seen.record_sum(share, counter, sum));
+                    .for_each(|(share, counter, sum)| seen.record_share_total(share, counter, sum));
                 seen
             })
         };

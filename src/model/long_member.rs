@@ -47,7 +47,7 @@ pub(crate) fn element_row_key(head: &[u8], tag: RowTag, name: &[u8]) -> Bytes {
 }
 
 /// Appends `member` to the scores in its cell that lack it.
-pub(crate) fn append_member_to_scores(cell: &mut Cell, member: &[u8]) {
+pub(crate) fn restore_member_in_score_cell(cell: &mut Cell, member: &[u8]) {
     for text in cell
         .value_data_mut()
         .filter(|text| text.len() == SCORE_BYTES)

@@ -2,7 +2,7 @@
 //!
 //! A value's *generation* is the dot of the write that last reset its TTL, which is initially the insertion. An overwrite needs a
 //! new generation, or a concurrent expiry would apply to it: see rule 10 (expiry). Generations are compared only for equality, so
-//! an overwrite can use a synthetic one that also encodes the insertion position: see [`order_preserving_dot`]. Older nodes treat
+//! an overwrite can use a synthetic one that also encodes the insertion position: see [`dot_keeping_insertion_order`]. Older nodes treat
 //! it like any other generation.
 
 use crate::base::id::ActorId;
@@ -18,7 +18,7 @@ const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
 /// Returns a synthetic dot with which an overwritten element keeps its place in insertion order. It is unique to the write
 /// `next_dot`, and carries the dot counter of the element's insertion. Returns `None` if another actor inserted the element,
 /// because counters of different actors are not comparable.
-pub(crate) fn order_preserving_dot(cell: &Cell, next_dot: Dot) -> Option<Dot> {
+pub(crate) fn dot_keeping_insertion_order(cell: &Cell, next_dot: Dot) -> Option<Dot> {
     let (first, _) = first_insertion(cell)?;
     let unique = Rng::new(next_dot.actor.0)
         .next_u64()

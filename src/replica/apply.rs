@@ -256,7 +256,7 @@ impl RowWriter<'_> {
             text.replace_data_pieces(&mut |piece| {
                 let rows = piece.len() / ROW_BYTES;
                 state.effort.add_processed_rows(rows, self.long_work)?;
-                self.pages.to_blob_or_inline_if_needed(piece)
+                self.pages.convert_piece_for_sending(piece)
             })?;
         }
         Ok(())

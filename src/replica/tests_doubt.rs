@@ -40,7 +40,7 @@ const SAYINGS: usize = 17;
 fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     let other = Dot::new(ActorId(99), 1 + which as u64);
     let mut seen = CancelledIncrements::default();
-    seen.record_sum(Dot::new(dot.actor, 1), dot.counter, 3);
+    seen.record_share_total(Dot::new(dot.actor, 1), dot.counter, 3);
     let named: Clock = [dot].into_iter().collect();
     let (snapshot, _) = replica.anti_entropy().snapshot(REGION)?;
     let incarnation = snapshot.incarnation;

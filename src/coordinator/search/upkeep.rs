@@ -62,7 +62,7 @@ impl Searcher<'_> {
             while !is_stopping() {
                 if log.is_active() && last.elapsed() >= CATALOG_INTERVAL {
                     last = Instant::now();
-                    self.remind_a_peer();
+                    self.tell_random_peer_to_read_catalog();
                     let _ = self.follow_catalog().await;
                 }
                 sleep(INDEXING_INTERVAL).await;
@@ -72,7 +72,7 @@ impl Searcher<'_> {
     }
 
     /// A node without an index does not read the catalog by itself. This reaches one that is new, or missed the announcement.
-    fn remind_a_peer(self) {
+    fn tell_random_peer_to_read_catalog(self) {
         let view = self.0.view().load();
         let peer = view
             .nodes

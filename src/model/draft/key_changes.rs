@@ -56,7 +56,7 @@ impl RowRange {
 
     /// Returns the start bound for a scan whose first result must be `row`. For a descending scan, that is the exclusive bound
     /// just above `row`.
-    fn start_bound_including(&self, row: &Bytes) -> Bytes {
+    fn bound_for_scan_starting_at(&self, row: &Bytes) -> Bytes {
         if self.descends {
             next_row_key(row)
         } else {
@@ -199,7 +199,7 @@ impl KeyChanges {
         }
         let cut = rows
             .get(limit)
-            .map(|(row, _)| range.start_bound_including(row));
+            .map(|(row, _)| range.bound_for_scan_starting_at(row));
         rows.truncate(limit);
         (rows, cut.or(next))
     }
@@ -218,7 +218,9 @@ impl KeyChanges {
             // Remember ranges in which the draft has replaced every stored row, so that later scans skip them. With few replaced
             // rows, rereading them is cheaper, because the ends of a collection are cached.
             if self.replaced.len() > LINEAR_SEARCH_MAX_ROWS {
-                let found = page.first().map(|(row, _)| rest.start_bound_including(row));
+                let found = page
+                    .first()
+                    .map(|(row, _)| rest.bound_for_scan_starting_at(row));
                 self.record_overridden_range(rest.truncated_at(found.as_ref().or(next.as_ref())));
             }
             rows.append(&mut page);

@@ -27,7 +27,7 @@ impl RowEdit<'_> {
     /// Overwrites an existing element, preserving its position in insertion order.
     pub(super) fn set_keeping_insertion_order(&mut self, data: Bytes, deadline: Deadline) {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
-        let generation = order::order_preserving_dot(&self.row.cell, next);
+        let generation = order::dot_keeping_insertion_order(&self.row.cell, next);
         let seen = self.supersede_and_cancel_increments(|_| true);
         let value = value_payload(data.into(), deadline, generation, seen);
         self.write_expiring(deadline, value);

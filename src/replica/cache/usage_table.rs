@@ -153,7 +153,7 @@ impl UsageTable {
     fn begin_lru_period(&self, now_ms: u64) {
         let mut periods = self.periods.lock();
         if periods.len() == PERIODS {
-            self.merge_lru_periods(&mut periods, now_ms);
+            self.merge_adjacent_access_periods(&mut periods, now_ms);
         }
         if let Some(free) = (0..=u8::MAX).find(|it| !periods.contains(it)) {
             periods.push(free);
@@ -165,7 +165,7 @@ impl UsageTable {
 
     /// For LRU, a key's last access is stored as the one-byte number of a time period. This frees numbers for reuse by merging
     /// adjacent periods, starting with those that are shortest relative to their age. The current period is kept.
-    fn merge_lru_periods(&self, periods: &mut Vec<u8>, now_ms: u64) {
+    fn merge_adjacent_access_periods(&self, periods: &mut Vec<u8>, now_ms: u64) {
         let mut merged: [u8; PERIODS] = std::array::from_fn(|period| period as u8);
         let age =
             |period: u8| u128::from(now_ms.saturating_sub(self.lru_period_start_ms(period))) + 1;

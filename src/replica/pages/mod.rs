@@ -152,7 +152,7 @@ impl LargeValueStore {
 
     /// Converts part of a new value for sending in a delta: into a blob, which peers fetch from disk, if it is large enough, and
     /// otherwise into bytes in memory. Returns `None` if no conversion is needed.
-    pub(super) fn to_blob_or_inline_if_needed(
+    pub(super) fn convert_piece_for_sending(
         &self,
         piece: &StringData,
     ) -> Result<Option<StringData>, Fault> {

@@ -19,7 +19,7 @@ impl LargeValueStore {
             replace_value_data(delta, |row, piece| {
                 let is_large = piece.as_large().is_some() || piece.len() > self.sizes.paged;
                 if is_large && may_be_paged(row) {
-                    self.to_blob_or_inline_if_needed(piece)
+                    self.convert_piece_for_sending(piece)
                 } else {
                     Ok(None)
                 }

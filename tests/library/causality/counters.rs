@@ -621,6 +621,6 @@ fn note_larger(seen: &mut CancelledIncrements, run: Dot, counter: u64, sum: i128
         .is_none_or(|(_, known)| known < sum)
     {
         seen.retain(|name| name != run);
-        seen.record_sum(run, counter, sum);
+        seen.record_share_total(run, counter, sum);
     }
 }

@@ -45,7 +45,10 @@ impl RowEditor<'_> {
         self.change_row(head_at, tag, row, |edit| {
             let changed = change(edit);
             if let Some(member) = long {
-                long_member::append_member_to_scores(Arc::make_mut(&mut edit.row.cell), member);
+                long_member::restore_member_in_score_cell(
+                    Arc::make_mut(&mut edit.row.cell),
+                    member,
+                );
             }
             changed
         })
