@@ -246,10 +246,13 @@ impl Clients {
         self.is_stopping.load(Ordering::SeqCst)
     }
 
-    /// Closes the connections with these ids.
+    /// Closes the connections with these ids. As in Redis, the next command no longer lists or counts them.
     pub(crate) fn kill(&self, ids: &[u64]) {
-        for client in ids.iter().filter_map(|id| self.get(*id)) {
-            client.kill.notify_one();
+        for &id in ids {
+            if let Some(client) = self.get(id) {
+                client.kill.notify_one();
+                self.remove(id);
+            }
         }
     }
 

@@ -207,7 +207,7 @@ impl Accounts {
             if Some(session.id) != but
                 && (session.closing || self.has_forbidden_subscription(&session))
             {
-                client.kill.notify_one();
+                self.clients.kill(&[session.id]);
             }
         }
     }

@@ -133,3 +133,24 @@ fn a_stopping_node_answers_every_command_that_took_effect() {
         }
     }
 }
+
+#[test]
+fn a_killed_client_is_gone_for_the_next_command() {
+    let cluster = Cluster::of(1, &["--io-threads", "1"]);
+    let mut admin = cluster.nodes[0].wire();
+    assert_eq!(admin.say("ACL SETUSER app on >secret"), "OK".into());
+    for kill in [
+        &["CLIENT", "KILL", "USER", "app"][..],
+        &["ACL", "DELUSER", "app"],
+    ] {
+        let mut victim = cluster.nodes[0].wire();
+        assert_eq!(victim.say("AUTH app secret"), "OK".into());
+        eventually("the client is listed", || {
+            admin.say("CLIENT LIST").text().contains("user=app")
+        });
+        let replies = admin.pipeline(&[request(kill), request(&["CLIENT", "LIST"])]);
+        assert_eq!(replies[0], Value::Int(1));
+        assert!(!replies[1].text().contains("user=app"), "{kill:?}");
+        assert!(victim.read().is_err());
+    }
+}
