@@ -97,6 +97,9 @@ impl Host for Server {
 
     fn kill(&self, clients: &[u64]) {
         self.clients.kill(clients);
+        clients
+            .iter()
+            .for_each(|id| self.pubsub.end_subscriptions(*id));
     }
 
     fn pause(&self, pause: Option<Pause>) {

@@ -203,14 +203,24 @@ impl PubSub {
             return false;
         }
         self.stop_monitoring(id);
+        self.end_subscriptions(id);
+        self.register.write().clients.remove(&id);
+        true
+    }
+
+    /// Unsubscribes a client that is closing, so that no `PUBLISH` counts it once it has its last reply.
+    pub(super) fn end_subscriptions(&self, id: u64) {
         let mut register = self.register.write();
-        if let Some(subscriber) = register.clients.remove(&id) {
-            for (kind, name) in &subscriber.names {
-                self.count_subscription(&subscriber.inbox, *kind, name, -1);
+        if let Some(subscriber) = register.clients.get_mut(&id) {
+            let (inbox, names) = (
+                subscriber.inbox.clone(),
+                std::mem::take(&mut subscriber.names),
+            );
+            for (kind, name) in &names {
+                self.count_subscription(&inbox, *kind, name, -1);
                 register.take_out(id, *kind, name);
             }
         }
-        true
     }
 
     /// How many channels, patterns and shard channels have subscribers.
