@@ -77,8 +77,8 @@ const MAX_RATE_FACTOR: f64 = 1.25;
 const GUARANTEED_CPU_SHARE: f64 = 0.25;
 /// Background work loses its guaranteed CPU share when the clients' p99 latency exceeds two thresholds: this duration, and this
 /// multiple of their p99 latency without background work.
-const OVERLOAD_LATENCY: Duration = Duration::from_millis(10);
-const OVERLOAD_BASELINE_FACTOR: u32 = 3;
+const OVERLOAD_LATENCY: Duration = Duration::from_millis(3);
+const OVERLOAD_BASELINE_FACTOR: u32 = 2;
 /// The averaging window for the throughput of background work, in seconds of running time. Whenever the accumulated time exceeds
 /// it, the accumulated time and bytes are halved.
 const THROUGHPUT_WINDOW_S: f64 = 1.0;

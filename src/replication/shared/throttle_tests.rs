@@ -170,7 +170,7 @@ fn background_work_gets_a_quarter_of_the_cpu_unless_client_latency_is_high() {
         20 * MIB,
         "seven times as long is next to nothing"
     );
-    assert_eq!(slice(25, rules), rules.floor);
+    assert_eq!(slice(5, rules), rules.floor);
     let limited = ThrottleSettings {
         limit: Some(Duration::from_millis(1)),
         ..rules
