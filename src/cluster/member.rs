@@ -37,7 +37,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | SCANS_OF_REGIONS
     | INTERNAL_STEPS
     | INSPECTIONS
-    | SEARCH;
+    | SEARCH
+    | SHORT_STEPS;
 
 /// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
 pub(crate) const BACKUP_CUT: u64 = 1 << 27;
@@ -77,6 +78,10 @@ pub(crate) const INSPECTIONS: u64 = 1 << 37;
 
 /// Feature bit: the node keeps search indexes, and answers [`Search`](crate::peer::CommandRequest::Search).
 pub(crate) const SEARCH: u64 = 1 << 38;
+
+/// Feature bit: the node knows [`LockAndReserve`](crate::peer::Action::LockAndReserve) and reads without locks, runs steps that are
+/// passed to it, and knows batches that hold transactions or end early.
+pub const SHORT_STEPS: u64 = 1 << 39;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;

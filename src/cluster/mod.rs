@@ -21,7 +21,7 @@ pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalE
 pub use member::SPREADS_COORDINATORS;
 pub(crate) use member::{
     BACKUP_CUT, INSPECTIONS, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS,
-    NUMBERED_MESSAGES, SEARCH, SYNCED_STEPS, has_required_features,
+    NUMBERED_MESSAGES, SEARCH, SHORT_STEPS, SYNCED_STEPS, has_required_features,
 };
 pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,

@@ -6,7 +6,7 @@
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
-use super::core::handling::InMulti;
+use super::core::handling::{InMulti, Mark};
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
@@ -37,7 +37,8 @@ pub static TABLE: &[Spec] = &[
             "O(1)",
         )
         .flags(CHEAP)
-        .in_multi(InMulti::AtOnce),
+        .in_multi(InMulti::AtOnce)
+        .mark(Mark::BeginsTransaction),
     command("UNWATCH", "", Handler::Session(unwatch))
         .doc("Stops watching all keys.", "2.2.0", "O(1)")
         .flags(CHEAP),

@@ -226,6 +226,16 @@ pub(crate) fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut R
     }
 }
 
+/// Issues all dots up to `last` as superseded ones, so that a reservation leaves no gap in the clocks. A part without rows cannot.
+pub(crate) fn use_dots_up_to(last: Dot, (changed, counter): &mut RegionChanges) {
+    if let Some(row) = changed.first_mut() {
+        let unused = (*counter + 1..=last.counter).map(|counter| Dot::new(last.actor, counter));
+        row.made.extend(unused.clone());
+        row.superseded.extend(unused);
+        *counter = last.counter;
+    }
+}
+
 /// Builds the delta for a step's changed rows in one region. `first_dot` is the first dot that the step issued there.
 pub(crate) fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first_dot.actor && dot.counter >= first_dot.counter;

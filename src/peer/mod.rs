@@ -42,6 +42,6 @@ pub use services::{
     SyncRequest, TermRequest,
 };
 pub(crate) use services::{
-    Attempt, Found, Gathered, InspectRequest, Query, ServerRequest, ShardQuery, ShardTask,
-    StepOptions, Topic,
+    Attempt, Found, Gathered, InspectRequest, LockWait, Query, ServerRequest, ShardQuery,
+    ShardTask, StepOptions, Topic,
 };

@@ -1,7 +1,8 @@
 //! A client connection: reads the available input, starts every complete request, and writes all replies at once.
 //!
 //! Pipelined requests that this node can evaluate take effect immediately and in order; their replies wait for one shared commit.
-//! In a cluster, commands on keys collect in a [`Pipeline`], which runs them in order. Any other request waits for those first.
+//! In a cluster, commands on keys, scripts and transactions collect in a [`Pipeline`], which runs them in order. Any other request
+//! waits for those first.
 //! [`exchange`] writes the replies and handles clients that do not read them.
 //!
 //! The request path uses plain functions, and futures only where it must wait, because large futures are costly to move. No
@@ -25,9 +26,9 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use tokio::task::yield_now;
 
 use self::exchange::Exchange;
@@ -56,7 +57,7 @@ use crate::metrics;
 use crate::node::Node;
 use crate::replication::routing::pipeline::Pipeline;
 use crate::replication::shared::trace::{Trace, sorted_formatted_events};
-use crate::replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand};
+use crate::replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand, Task};
 use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
 use crate::storage::{CommitTicket, StoreError};
 use crate::tls::Stream;
@@ -85,6 +86,15 @@ struct Running {
     trace: Option<(Trace, bool)>,
     /// The command's keys and request size, recorded only while a `HOTKEYS` measurement is active.
     metered: Option<Box<MeteredCalls>>,
+    /// The commands of a transaction that waits in the pipeline.
+    inner: Vec<&'static Spec>,
+}
+
+/// How a request that comes with others joins them in the pipeline.
+enum Pipelined {
+    No,
+    Command,
+    Script(Box<Task>),
 }
 
 impl Running {
@@ -96,6 +106,7 @@ impl Running {
             held: None,
             trace: None,
             metered: None,
+            inner: Vec::new(),
         }
     }
 }
@@ -248,6 +259,7 @@ impl Connection {
                     return;
                 }
                 Ok(()) | Err(End::AfterReply) => {
+                    self.server.pubsub.end_subscriptions(self.session.id);
                     let _ = Box::pin(self.close_after_replies(&node, &mut stream)).await;
                     if self.stays_open() {
                         // As in Redis, the socket closes only at process exit, so a client that sees it close can restart the
@@ -411,27 +423,45 @@ impl Connection {
             self.take_unwatched(moved.into(), None, began);
             return None;
         }
-        let is_pipelined = self.is_pipelined(spec, &args);
-        if !is_pipelined && !self.waiting.is_empty()
+        let pipelined = self.how_pipelined(node, spec, &args);
+        if !self.waiting.is_empty()
+            && matches!(pipelined, Pipelined::No)
+            && !spec.is_some_and(|it| it.has(Mark::BeginsTransaction))
             || self.server.pause.active().is_some()
             || node.replica().is_commit_queue_full()
             || !credit::try_pay(&self.session, node, spec, &args)
         {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
         }
-        self.start_one(node, called, args, is_pipelined, began)
+        self.start_one(node, called, args, pipelined, began)
     }
 
-    /// Returns whether a request comes with others, and may join them in the pipeline.
+    /// Returns whether the current request comes with others, in a cluster.
     #[inline]
-    fn is_pipelined(&self, spec: Option<&'static Spec>, args: &Arguments) -> bool {
-        let has_others = !self.waiting.is_empty() || !self.is_alone && !self.requests.is_empty();
-        spec.filter(|_| has_others).is_some_and(|spec| {
-            // A key is tracked when its read is added. An earlier write that ran only afterwards would end that tracking.
-            let is_tracked =
-                self.session.tracking.is_some() && matches!(spec.run, Handler::Read(_));
-            Pipeline::can_queue(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
-        })
+    fn has_other_requests(&self) -> bool {
+        !self.waiting.is_empty() || !self.is_alone && !self.requests.is_empty()
+    }
+
+    #[inline]
+    fn how_pipelined(
+        &self,
+        node: &Arc<Node>,
+        spec: Option<&'static Spec>,
+        args: &Arguments,
+    ) -> Pipelined {
+        let Some(spec) = spec.filter(|_| self.has_other_requests()) else {
+            return Pipelined::No;
+        };
+        // A key is tracked when its read is added. An earlier write that ran only afterwards would end that tracking.
+        let is_tracked = self.session.tracking.is_some() && matches!(spec.run, Handler::Read(_));
+        if Pipeline::can_queue(&Call { spec, args }) && !(is_tracked && self.pipeline.has_writes())
+        {
+            return Pipelined::Command;
+        }
+        let script = self
+            .server
+            .script_for_pipeline(node, &self.session, spec, args);
+        script.map_or(Pipelined::No, |task| Pipelined::Script(Box::new(task)))
     }
 
     /// Waits for earlier requests, pauses and backpressure, then starts the request.
@@ -455,9 +485,9 @@ impl Connection {
             return self.refuse(full, began);
         }
         node.replica().wait_for_commit_queue().await;
-        let is_pipelined = self.is_pipelined(spec, &args);
+        let pipelined = self.how_pipelined(node, spec, &args);
         if !self.must_end()
-            && let Some(rest) = self.start_one(node, called, args, is_pipelined, began)
+            && let Some(rest) = self.start_one(node, called, args, pipelined, began)
         {
             rest.await;
         }
@@ -468,7 +498,7 @@ impl Connection {
         node: &Arc<Node>,
         called: Called,
         args: Arguments,
-        is_pipelined: bool,
+        pipelined: Pipelined,
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
@@ -483,18 +513,24 @@ impl Connection {
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
         let trace = followed.then(|| (Trace::begin_with_queue_time(began.elapsed()), exported));
         let (server, session) = (&self.server, &mut self.session);
-        let (started, ran) = if let Some(spec) = spec.filter(|_| is_pipelined) {
-            let (finished, ran) =
-                server.start_pipelined(node, session, (spec, args), &mut self.pipeline);
-            (finished.map(StartedCommand::Done), ran)
-        } else {
-            let start = || server.start(node, session, called, args, &self.wrote);
-            let (started, ran) = match &trace {
-                Some((trace, _)) => trace.start_command_in_trace(start),
-                None => start(),
+        let (started, ran) =
+            if let Some(spec) = spec.filter(|_| !matches!(pipelined, Pipelined::No)) {
+                let script = if let Pipelined::Script(task) = pipelined {
+                    Some(task)
+                } else {
+                    None
+                };
+                let (finished, ran) =
+                    server.start_pipelined(node, session, (spec, args), script, &mut self.pipeline);
+                (finished.map(StartedCommand::Done), ran)
+            } else {
+                let start = || server.start(node, session, called, args, &self.wrote);
+                let (started, ran) = match &trace {
+                    Some((trace, _)) => trace.start_command_in_trace(start),
+                    None => start(),
+                };
+                (Some(started), ran)
             };
-            (Some(started), ran)
-        };
         self.follow_login();
         self.last = ran.or(self.last);
         let running = Running {
@@ -503,6 +539,7 @@ impl Connection {
             held,
             trace,
             metered,
+            inner: Vec::new(),
         };
         match (started, may_wait) {
             (None, _) => self.waiting.push(running),
@@ -591,6 +628,13 @@ impl Connection {
             }
             self.server.stats.looked_up(spec, &reply);
         }
+        if let Reply::Array(replies) = &reply {
+            for (spec, reply) in running.inner.iter().zip(replies) {
+                self.server
+                    .stats
+                    .ran(spec, Duration::ZERO, reply.is_error());
+            }
+        }
         let steps = || {
             running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
                 sorted_formatted_events(&self.server.node().coordinator, trace)
@@ -635,7 +679,21 @@ impl Connection {
         if self.waiting.is_empty() {
             return;
         }
-        let results = Box::pin(self.pipeline.run(&node.coordinator)).await;
+        let (server, session) = (&self.server, &self.session);
+        let run_asking = move |task| {
+            async move {
+                server
+                    .run_with_questions(&server.node(), session, task)
+                    .await
+            }
+            .boxed()
+        };
+        let results = Box::pin(self.pipeline.run(
+            &node.coordinator,
+            session.mode,
+            Some(&run_asking),
+        ))
+        .await;
         let (mut waiting, now) = (std::mem::take(&mut self.waiting), Instant::now());
         for (finished, running) in results.into_iter().zip(waiting.drain(..)) {
             self.complete(unless_too_large(finished, running.spec), running, now);

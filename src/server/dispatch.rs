@@ -83,13 +83,14 @@ impl Server {
         (started, Some(spec))
     }
 
-    /// Checks permissions, and adds a command to a pipeline that [takes](Pipeline::accepts) it. Returns its result if it has one
+    /// Checks permissions, and adds a command, or the task of its `script`, to a pipeline. Returns its result if it has one
     /// already, and its declaration unless it was refused.
     pub(super) fn start_pipelined(
         &self,
         node: &Arc<Node>,
         session: &mut Session,
         (spec, args): (&'static Spec, Arguments),
+        script: Option<Box<Task>>,
         pipeline: &mut Pipeline,
     ) -> (Option<CommandResult>, Option<&'static Spec>) {
         let call = Call { spec, args: &args };
@@ -100,7 +101,7 @@ impl Server {
         if session.tracking.is_some() {
             self.track(node, session, &call, session.quorum);
         }
-        let task = task_of(session, spec, args, session.quorum);
+        let task = script.map_or_else(|| task_of(session, spec, args, session.quorum), |it| *it);
         (
             pipeline.queue_or_run_now(&node.coordinator, task),
             Some(spec),

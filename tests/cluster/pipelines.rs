@@ -203,3 +203,95 @@ fn the_events_of_a_pipeline_come_in_its_order_whatever_the_size_of_its_commands(
         assert_eq!(Vec::from_iter(events), keys);
     }
 }
+
+#[test]
+fn pipelined_scripts_and_transactions_share_a_batch_and_fail_alone() {
+    let cluster = Cluster::of(3, &[]);
+    let node = forwarder(&cluster);
+    let mut wire = node.wire();
+    wire.say("SET k 0");
+    let add = "EVAL return(redis.call('INCR',KEYS[1])) 1 k";
+    let lines = [
+        add,
+        "MULTI",
+        "INCR k",
+        "LPUSH k x",
+        "EXEC",
+        "EVAL error('asked') 1 k",
+        add,
+        "GET k",
+    ];
+    let replies = pipeline(&mut wire, &lines);
+    assert_eq!(
+        replies[..4],
+        [Value::Int(1), "OK".into(), "QUEUED".into(), "QUEUED".into()]
+    );
+    assert_eq!(replies[4].items()[0], Value::Int(2));
+    assert!(replies[4].items()[1].error().starts_with("WRONGTYPE"));
+    assert!(replies[5].error().contains("asked"));
+    assert_eq!(replies[6..], [Value::Int(3), "3".into()]);
+    assert_eq!(
+        [BATCHES, "redynamo_spanning_steps_total"].map(|it| node.figure(it)),
+        [1, 0]
+    );
+    assert!(
+        wire.say("INFO commandstats")
+            .text()
+            .contains("cmdstat_lpush:calls=1,")
+    );
+    assert_eq!(wire.say("WAIT 2 0"), Value::Int(2));
+
+    // These need a whole database and the client's node, which a batch cannot give them.
+    let (counts, asks) = (
+        "EVAL return(redis.call('DBSIZE')) 1 k",
+        "EVAL return(math.min(1,#redis.call('INFO','server'))) 1 k",
+    );
+    assert_eq!(
+        pipeline(&mut wire, &[add, counts, add, asks, add]),
+        [4, 1, 5, 1, 6].map(Value::Int)
+    );
+}
+
+#[test]
+fn a_blocked_client_is_served_after_a_pipelined_script_or_transaction_and_not_within() {
+    for nodes in [3, 5] {
+        let cluster = Cluster::of(nodes, &[]);
+        let (mut blocked, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
+        let script = ["EVAL redis.call('RPUSH','k','a')return{1,redis.call('LLEN','k')} 1 other"];
+        for push in [&script[..], &["MULTI", "RPUSH k a", "LLEN k", "EXEC"]] {
+            blocked.send(&request(&["BLPOP", "k", "0"])).unwrap();
+            eventually("the client blocks", || {
+                cluster.nodes[0]
+                    .wire()
+                    .say("INFO clients")
+                    .text()
+                    .contains("blocked_clients:1")
+            });
+            let spread = "MSET a 1 b 1 c 1 d 1 e 1";
+            wire.say(spread);
+            let replies = pipeline(&mut wire, &[&[spread], push, &["LPOP k", spread]].concat());
+            assert_eq!(replies[push.len()].items()[1], Value::Int(1));
+            assert_eq!(replies[push.len() + 1..], [Value::Nil, "OK".into()]);
+            assert_eq!(blocked.read().unwrap().items()[1], "a".into());
+        }
+    }
+}
+
+#[test]
+fn of_two_clients_that_set_a_flag_and_then_read_the_other_one_sees_it_on_five_nodes() {
+    let cluster = Cluster::of(5, &[]);
+    let mut wires = [(); 2].map(|()| cluster.nodes[4].wire());
+    for turn in 0..200 {
+        let fillers = turn % 2 * 5;
+        for (at, wire) in wires.iter_mut().enumerate() {
+            let mut all = request(&["SET", &format!("{at}:{turn}"), "1"]);
+            all.extend((0..fillers).flat_map(|n| request(&["INCR", &format!("filler:{at}:{n}")])));
+            all.extend(request(&["GET", &format!("{}:{turn}", 1 - at)]));
+            wire.send(&all).unwrap();
+        }
+        let seen = wires
+            .each_mut()
+            .map(|wire| (0..fillers + 2).fold(Value::Nil, |_, _| wire.read().unwrap()));
+        assert!(seen.contains(&"1".into()), "turn {turn}: {seen:?}");
+    }
+}

@@ -20,6 +20,7 @@ use super::client::Told;
 use super::cluster::Cluster;
 use super::list_append::history::Outcome;
 use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
+use super::list_append::workload::pipelines::Pipelining;
 use super::list_append::workload::{KINDS, Tally, Workload, too_few};
 use super::logbook::Logbook;
 use super::mixed::clock;
@@ -269,7 +270,11 @@ fn contend<T>(
                     let pause = if connection.open().is_err() {
                         tick_ms * THINK_TICKS
                     } else if client < CLIENTS {
-                        wait(workload.any_step(&mut connection));
+                        if rng.chance(0.1) {
+                            wait(workload.pipeline(&mut connection));
+                        } else {
+                            wait(workload.any_step(&mut connection));
+                        }
                         until_next(tick_ms) + tick_ms * rng.below(THINK_TICKS)
                     } else {
                         wait(workload.any_single(&mut connection));
@@ -307,20 +312,29 @@ impl TcpConnection {
         Ok(self.wire.insert(wire))
     }
 
-    fn exchange(&mut self, asked: Request) -> Result<Value, Outcome> {
+    fn write(&mut self, db: u8, bytes: &[u8]) -> Result<(), Outcome> {
         let wire = self
             .open()
             .map_err(|error| Outcome::NotDone(error.to_string()))?;
-        let (db, commands) = commands_of(asked);
         // Send `SELECT` separately: if a starting node refuses it, the commands must not run in the wrong database.
         match wire.try_call(&["SELECT", &db.to_string()]) {
             Ok(reply) if !reply.is_error() => {}
             refused => return Err(Outcome::NotDone(format!("SELECT: {refused:?}"))),
         }
+        wire.send(bytes)
+            .map_err(|error| Outcome::Open(error.to_string()))
+    }
+
+    fn read(&mut self, commands: &[Vec<u8>]) -> Result<Value, Outcome> {
+        let wire = self
+            .wire
+            .as_mut()
+            .ok_or(Outcome::Open("an earlier reply is missing".into()))?;
         let broken = |error: io::Error| Outcome::Open(error.to_string());
-        wire.send(&commands.concat()).map_err(broken)?;
         let replies = commands.iter().map(|_| wire.read().map_err(broken));
-        let mut replies = replies.collect::<Result<Vec<_>, _>>()?;
+        let mut replies = replies
+            .collect::<Result<Vec<_>, _>>()
+            .inspect_err(|_| self.wire = None)?;
         // The first error says why an `EXEC` was discarded.
         let Some(error) = replies.iter().find(|it| it.is_error()) else {
             let mut reply = replies.pop().unwrap();
@@ -346,7 +360,22 @@ impl Connection for TcpConnection {
     }
 
     async fn send(&mut self, asked: Request) -> Result<Value, Outcome> {
-        self.exchange(asked).inspect_err(|_| self.wire = None)
+        self.send_all(vec![asked]).await.remove(0)
+    }
+}
+
+impl Pipelining for TcpConnection {
+    async fn send_all(&mut self, requests: Vec<Request>) -> Vec<Result<Value, Outcome>> {
+        let (dbs, all): (Vec<_>, Vec<_>) = requests.into_iter().map(commands_of).unzip();
+        let sent = self.write(dbs[0], &all.concat().concat());
+        let replies = Vec::from_iter(
+            all.iter()
+                .map(|it| sent.clone().and_then(|()| self.read(it))),
+        );
+        if replies.iter().any(Result::is_err) {
+            self.wire = None;
+        }
+        replies
     }
 }
 

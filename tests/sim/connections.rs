@@ -11,8 +11,7 @@ use futures_util::future::{join_all, join3};
 use parking_lot::Mutex;
 use redynamo::base::id::Db;
 use redynamo::commands::core::requester::Requester;
-use redynamo::commands::core::session::Quorum;
-use redynamo::commands::resolve;
+use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::coordinator::Coordinator;
 use redynamo::env::Env;
 use redynamo::node::Failover;
@@ -20,7 +19,7 @@ use redynamo::peer::{CommandRequest, Request as PeerRequest};
 use redynamo::replication::routing::pipeline::Pipeline;
 use redynamo::replication::shared::transaction;
 use redynamo::replication::{CommandResult, Task};
-use redynamo::resp::{Arguments, Reply};
+use redynamo::resp::Reply;
 use simulator::World;
 use simulator::net::{Cut, PendingCall};
 use simulator::world::Crash;
@@ -32,7 +31,9 @@ use super::list_append::requests::{Command, Connection, Request};
 use super::list_append::workload::pipelines::Pipelining;
 use super::ranked::Cluster;
 use super::scenarios::{config, send, started};
-use super::serializable::{Case, Keys, Run, Shape, SimConnection, TIMEOUT, is_calm, received};
+use super::serializable::{
+    self, Case, Keys, Run, Shape, SimConnection, TIMEOUT, is_calm, received,
+};
 use super::simulate;
 use super::wire::Value;
 
@@ -44,6 +45,8 @@ const WATCH_MISSED: &str = "WatchMissed";
 pub enum Flaw {
     /// Pipelined commands wait only for earlier ones on the same key.
     KeysRunApart,
+    /// Pipelined commands wait only for earlier ones at the same coordinator.
+    CoordinatorsRunApart,
     /// Commands do not learn that their connection has closed.
     CloseUnnoticed,
     /// All absent keys have one fingerprint.
@@ -62,6 +65,7 @@ pub struct Findings {
 #[test]
 fn the_checker_finds_pipelines_that_run_out_of_order() {
     assert_found(Flaw::KeysRunApart, "its connection sent");
+    assert_found(Flaw::CoordinatorsRunApart, "its connection sent");
 }
 
 #[test]
@@ -250,21 +254,27 @@ impl SimConnection {
         self.env.spawn(Box::pin(async move {
             let _ = tell.send(if flaw == Some(Flaw::KeysRunApart) {
                 run_apart(&coordinator, tasks).await
+            } else if flaw == Some(Flaw::CoordinatorsRunApart) {
+                run_in_order(&coordinator, tasks, ClientMode::Cluster).await
             } else {
-                run_in_order(&coordinator, tasks).await
+                run_in_order(&coordinator, tasks, ClientMode::Standalone).await
             });
         }));
         told
     }
 }
 
-async fn run_in_order(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<CommandResult> {
+async fn run_in_order(
+    coordinator: &Arc<Coordinator>,
+    tasks: Vec<Task>,
+    mode: ClientMode,
+) -> Vec<CommandResult> {
     let mut pipeline = Pipeline::default();
     let at_once = tasks
         .into_iter()
         .filter_map(|it| pipeline.queue_or_run_now(coordinator, it));
     let mut results: Vec<CommandResult> = at_once.collect();
-    results.extend(pipeline.run(coordinator).await);
+    results.extend(pipeline.run(coordinator, mode, None).await);
     results
 }
 
@@ -283,13 +293,12 @@ async fn run_apart(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<Comm
 }
 
 impl Pipelining for SimConnection {
-    fn has_one_coordinator(&self) -> bool {
-        self.has_one_coordinator
-    }
-
-    async fn send_all(&mut self, commands: Vec<Command>) -> Vec<Result<Value, Outcome>> {
-        let count = commands.len();
-        let running = self.start_pipeline(commands.into_iter().map(task_of).collect());
+    async fn send_all(&mut self, requests: Vec<Request>) -> Vec<Result<Value, Outcome>> {
+        let count = requests.len();
+        let tasks = requests
+            .into_iter()
+            .map(|it| serializable::task_of(it, Keys::Anywhere, &[]));
+        let running = self.start_pipeline(tasks.collect());
         let Ok(Ok(results)) = timeout(TIMEOUT, running).await else {
             return vec![Err(Outcome::Open("no answer".into())); count];
         };
@@ -311,9 +320,8 @@ fn command(line: &str) -> Request {
     Request::Command(words(line))
 }
 
-fn task_of(Command { db, words }: Command) -> Task {
-    let args: Arguments = words.into_iter().map(Bytes::from).collect();
-    Task::new(resolve(&args).unwrap(), args, Db(db), Quorum::default())
+fn task_of(command: Command) -> Task {
+    serializable::task_of(Request::Command(command), Keys::Anywhere, &[])
 }
 
 /// The successor catches up from the third owner, and so never sees the writes themselves.

@@ -117,6 +117,13 @@ impl Rig {
         self.world.crash(0, Crash::Kill);
     }
 
+    /// Kills node 0 after it has acknowledged a command.
+    async fn kill_after(&self, words: &str) {
+        assert_eq!(self.say(0, words).await, Reply::ok());
+        sleep(MOMENT).await;
+        self.world.crash(0, Crash::Kill);
+    }
+
     async fn both_are(&self, at: usize, (a, b): (&str, &str), value: &'static str) -> bool {
         let reply = self.say(at, &format!("MGET {a} {b}")).await;
         assert!(!reply.is_error(), "{reply:?}");
@@ -413,7 +420,7 @@ fn a_multi_key_write_completes_if_its_node_dies_after_applying_one_part() {
                 }
             )
         });
-        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        rig.kill_after(&format!("MSET {a} new {b} new")).await;
         rig.heal().await;
         rig.both_are(1, (&a, &b), "new").await
     });
@@ -457,7 +464,7 @@ fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless()
                 }
             )
         });
-        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        rig.kill_after(&format!("MSET {a} new {b} new")).await;
         for owner in lost.iter().filter(|it| **it != 0) {
             world.crash(*owner, Crash::Kill);
         }
@@ -502,7 +509,7 @@ fn a_listing_backs_off_while_a_step_is_in_doubt() {
             }
             it => is_conclude(it) || matches!(it, StepRequest::Judge { .. }),
         });
-        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        rig.kill_after(&format!("MSET {a} new {b} new")).await;
         sleep(LONG).await;
         let began = Instant::now();
         assert!(rig.say(1, "DBSIZE").await.is_error());
@@ -533,7 +540,8 @@ fn a_step_in_doubt_releases_its_sloppy_keys_and_is_merged_whole_later() {
                 || is_conclude(it)
         });
         let both = [format!("INCR {a}"), format!("INCR {b}")];
-        assert!(timeout(MOMENT, exec(world, 0, &both)).await.is_err());
+        assert!(exec(world, 0, &both).await.unwrap().may_be_done());
+        sleep(MOMENT).await;
         dead.iter().for_each(|at| world.crash(*at, Crash::Kill));
         rig.network(|_, _| Transit::Delivered);
         let (line, takeover) = (format!("INCRBY {b} 10"), Duration::from_secs(3));

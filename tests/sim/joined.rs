@@ -162,7 +162,7 @@ impl Queue {
     }
 }
 
-fn action_of(request: &Request) -> Option<&Action> {
+pub fn action_of(request: &Request) -> Option<&Action> {
     let Request::Step(step) = request else {
         return None;
     };
@@ -273,14 +273,14 @@ fn joined_scripts_share_an_unknown_outcome_and_do_not_run_again() {
         let queue = Queue::start(1).await;
         let (runner, counter, prepares) =
             (queue.world.id(0), queue.world.id(1), AtomicUsize::new(0));
-        // The runner gets no answer to its second prepare, and no node can ask for the outcome.
+        // The runner gets no answer to its first prepare, and no node can ask for the outcome.
         let intercept = move |link,
                               request: Request,
                               send: &dyn Fn(&Request) -> PendingCall|
               -> PendingCall {
             match action_of(&request) {
                 Some(Action::Prepare { .. })
-                    if link == (runner, counter) && prepares.fetch_add(1, SeqCst) == 1 =>
+                    if link == (runner, counter) && prepares.fetch_add(1, SeqCst) == 0 =>
                 {
                     send(&request).map(|_| Err(CallError::NoAnswer)).boxed()
                 }

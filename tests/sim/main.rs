@@ -29,6 +29,7 @@ mod counters;
 mod deposed;
 mod expiring;
 mod families;
+mod growth;
 mod handoff;
 mod handover;
 mod intents;

@@ -459,8 +459,6 @@ impl Run {
             node,
             env,
             keys: self.keys,
-            has_one_coordinator: self.keys == Keys::OneSlot
-                || world.len() <= usize::from(world.config.replicas) && !world.config.spread,
             flaw: self.flaw,
             watched: Vec::new(),
         })
@@ -473,7 +471,6 @@ pub struct SimConnection {
     at: usize,
     pub node: Arc<Node>,
     pub env: Arc<SimEnv>,
-    pub has_one_coordinator: bool,
     pub flaw: Option<Flaw>,
     keys: Keys,
     watched: Vec<WatchedKey>,
@@ -533,11 +530,9 @@ async fn serve(
     request: Request,
 ) -> CommandResult {
     let quorum = Quorum::default();
-    let bytes = |words: Vec<String>| words.into_iter().map(Bytes::from).collect::<Arguments>();
     let task = match request {
-        Request::Command(Command { db, words }) => {
-            let args = bytes(words);
-            let task = Task::new(resolve(&args).unwrap(), args, Db(db), quorum);
+        Request::Command(_) => {
+            let task = task_of(request, spread, &[]);
             return coordinator.await_finished(coordinator.start(task)).await;
         }
         Request::Watch { db, key } => {
@@ -550,11 +545,29 @@ async fn serve(
             }
             return Reply::ok().into();
         }
+        request => task_of(request, spread, &std::mem::take(watched)),
+    };
+    let started = match spread {
+        Keys::Anywhere => coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone),
+        Keys::OneSlot => coordinator.start(task),
+    };
+    coordinator.await_finished(started).await
+}
+
+pub fn task_of(request: Request, spread: Keys, watched: &[WatchedKey]) -> Task {
+    let quorum = Quorum::default();
+    let bytes = |words: Vec<String>| words.into_iter().map(Bytes::from).collect::<Arguments>();
+    match request {
+        Request::Command(Command { db, words }) => {
+            let args = bytes(words);
+            Task::new(resolve(&args).unwrap(), args, Db(db), quorum)
+        }
+        Request::Watch { .. } => unreachable!("a watch is no task"),
         Request::Transaction(commands) => {
             let commands = commands.into_iter().map(|it| (Db(it.db), bytes(it.words)));
             let commands: Vec<_> = commands.collect();
             let queued = commands.iter().map(|(db, args)| (*db, args));
-            transaction::build_exec_task(commands[0].0, quorum, &std::mem::take(watched), queued)
+            transaction::build_exec_task(commands[0].0, quorum, watched, queued)
         }
         Request::Script { db, keys, args } => {
             let (keys, args) = (bytes(keys), bytes(args));
@@ -574,12 +587,7 @@ async fn serve(
                 (&keys, &args),
             )
         }
-    };
-    let started = match spread {
-        Keys::Anywhere => coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone),
-        Keys::OneSlot => coordinator.start(task),
-    };
-    coordinator.await_finished(started).await
+    }
 }
 
 fn value_of(reply: Reply) -> Value {

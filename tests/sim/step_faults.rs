@@ -78,7 +78,7 @@ impl Message {
             StepRequest::Fence { .. } => Message::Fence,
             StepRequest::Judge { .. } => Message::Judge,
             StepRequest::Participate { action, .. } => match action {
-                Action::Prepare { .. } => Message::Prepare,
+                Action::Prepare { .. } | Action::PrepareDivisible { .. } => Message::Prepare,
                 Action::Commit { .. } => Message::Commit,
                 _ => Message::Other,
             },

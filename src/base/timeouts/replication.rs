@@ -177,3 +177,9 @@ pub(crate) const KEY_LOG_KEPT: PeerTimeouts = times(4);
 pub(crate) const REAPER_OVERDUE: PeerTimeouts = times(4);
 /// The interval of background maintenance for client-side caching, and the pause before a failed poll of a peer is retried.
 pub(crate) const TRACKING_PAUSE: Duration = Duration::from_millis(100);
+/// The longest wait for locks that may be part of a deadlock.
+pub(crate) const UNORDERED_LOCK: PeerTimeouts = EIGHTH;
+/// The time within which repeated contention marks a key as hot.
+pub(crate) const CONTENTION_WINDOW: Duration = Duration::from_millis(500);
+/// How long the tasks on a hot key are passed to another runner.
+pub(crate) const SHARED_RUNNER: Duration = Duration::from_secs(5);

@@ -51,6 +51,8 @@ pub enum Mark {
     Resets,
     /// Tells a client in its handshake whether the node is a master or a replica.
     ReportsRole,
+    /// `MULTI`, which need not wait for the commands before it.
+    BeginsTransaction,
     /// The first argument selects the connection's database.
     SelectsDb,
     /// The command shuts down the node (`SHUTDOWN`). It signals success by closing the connection.

@@ -36,7 +36,6 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::{BLOCKED_TURN, MAX_REQUEUE_BACKOFF, MIN_REQUEUE_BACKOFF};
 use crate::causality::Cell;
 use crate::cluster::ClusterView;
-use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::waiting::Waits;
 use crate::coordinator::Coordinator;
@@ -442,9 +441,8 @@ impl BlockedClients for Waiters {
         self.queues.has_waiters()
     }
 
-    fn any_blocked_on_keys_of(&self, db: Db, call: &Call) -> bool {
-        let has_queue = |key| !self.queues.queues_of_key(db, key).is_empty();
-        self.queues.has_waiters() && call.keys().any(has_queue)
+    fn is_awaited(&self, db: Db, key: &Bytes) -> bool {
+        self.queues.has_waiters() && !self.queues.queues_of_key(db, key).is_empty()
     }
 
     fn delay_reply_for_blocked_clients(

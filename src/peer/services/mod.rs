@@ -35,7 +35,7 @@ pub use self::large_messages::LargeRequest;
 pub use self::server_messages::CountUpdate;
 pub(crate) use self::server_messages::{InspectRequest, ServerRequest, Topic};
 pub use self::step_messages::{Action, PartState, StepRequest, StepResponse};
-pub(crate) use self::step_messages::{Attempt, Found, Gathered, Query, StepOptions};
+pub(crate) use self::step_messages::{Attempt, Found, Gathered, LockWait, Query, StepOptions};
 pub use self::sync_messages::SyncRequest;
 pub use self::term_messages::TermRequest;
 use crate::base::codec::{DecodeError, Decoded, Reader};

@@ -76,6 +76,8 @@ messages! {
         17 => Watches { regions: Vec<Region> },
         /// To any node: return the keys that its clients watch.
         18 => WatchedKeys,
+        /// To a coordinator: run this `.READS` batch if its keys are not locked.
+        19 => ReadUnlocked { db: Db, args: Vec<Bytes> },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
     }
@@ -105,11 +107,29 @@ messages! {
         /// head rows of the keys that received data. `blocking` is set if the step is itself a blocking command, such as
         /// `BLMOVE`, whose own client may be blocked on those keys.
         5 => Commit { quorum: Quorum, fed: Vec<Bytes>, blocking: bool },
-        /// Verify that no later coordinator has taken over the regions that were read, and release the locks.
+        /// Verify that no later coordinator has taken over the regions that were read, and release the locks. The step has proposed
+        /// nothing, so its dots are released too.
         6 => Confirm,
         /// Stop taking part in the step. A participant that has already prepared its intents must find out for itself whether the
         /// step committed.
         7 => Leave,
+        /// Like `Lock` if it `is_first`, and otherwise like `Read`. Then, if it can, the participant reserves `counts` dots in these
+        /// regions, in place of those that it had reserved there.
+        10 => LockAndReserve { is_first: bool, wait: LockWait, shared: bool, quorum: Quorum, queries: Vec<Query>, counts: Vec<(Region, u64)> },
+        /// Like `Prepare`, but without a sync, because each command of the step lies within one intent.
+        11 => PrepareDivisible { intents: Vec<Intent> },
+    }
+}
+
+messages! {
+    /// How long a participant waits for keys that are locked.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum LockWait: Wire {
+        1 => Never,
+        /// For a few round trips, since the wait may be part of a deadlock. A step's first request then keeps its place in the queue.
+        2 => Briefly,
+        /// While the queue advances. The runner holds no locks at higher nodes, so there is no deadlock.
+        3 => InOrder,
     }
 }
 
@@ -121,6 +141,8 @@ messages! {
         1 => Row { row: Bytes },
         /// Reads the rows in `[row, to)`, up to `limit` rows and approximately `bytes` bytes.
         2 => Range { row: Bytes, to: Bytes, descends: bool, limit: usize, bytes: usize },
+        /// Reads a head row like `Row`, and `count` rows at each end of a list, sorted set or stream.
+        6 => HeadAndEnds { row: Bytes, count: usize },
         /// Reads the rank of a row in its collection.
         3 => Rank { row: Bytes },
         /// Reads the row at position `rank` in the collection or index that `row` belongs to.
@@ -147,6 +169,12 @@ messages! {
         4 => AtRank { row: Bytes, rank: u64, found: Option<Bytes> },
         /// The bytes of the large value `id`, from offset `start`.
         5 => Pages { id: u64, start: usize, bytes: Bytes },
+        /// The `count` dots after the one that the response gives for `region` belong to the step.
+        7 => Reserved { region: Region, count: u64 },
+        /// A client is blocked on the key with this head row.
+        8 => Awaited { head: Bytes },
+        /// A runner with a lower id has contended for this key.
+        9 => OtherRunner { key: KeyId, runner: NodeId },
     }
 }
 
@@ -211,6 +239,8 @@ messages! {
         12 => Watches { watches: Vec<RegionWatches> },
         /// The keys that a node's clients watch.
         13 => WatchedKeys { keys: Vec<KeyId> },
+        /// The replies of reads whose keys no step has locked for writing in the last `micros` microseconds.
+        14 => Unchanged { replies: Vec<Reply>, micros: u64 },
         /// The step ends with this error.
         9 => Failed { outcome: CommandOutcome, reply: Reply },
     }
@@ -225,7 +255,7 @@ impl StepRequest {
             | StepRequest::Deliver { intent, .. } => std::slice::from_mut(intent),
             StepRequest::Fence { intents, .. }
             | StepRequest::Participate {
-                action: Action::Prepare { intents },
+                action: Action::Prepare { intents } | Action::PrepareDivisible { intents },
                 ..
             } => intents,
             _ => &mut [],
@@ -245,6 +275,7 @@ impl StepResponse {
     /// Returns the approximate size of the response's data in bytes.
     pub fn approximate_bytes(&self) -> usize {
         match self {
+            StepResponse::Unchanged { replies, .. } => replies.iter().map(Reply::weight).sum(),
             StepResponse::Wrote { reply, .. } => reply.weight(),
             StepResponse::Read { found, .. } => found.iter().map(Found::approximate_bytes).sum(),
             _ => 0,
@@ -257,6 +288,7 @@ impl Query {
     pub(crate) fn row(&self) -> &Bytes {
         let (Query::Row { row }
         | Query::Range { row, .. }
+        | Query::HeadAndEnds { row, .. }
         | Query::Rank { row }
         | Query::AtRank { row, .. }
         | Query::Pages { row, .. }) = self;

@@ -2,9 +2,10 @@
 //! no row, so the dots of an aborted step never enter any clock. See rule 17 (intents).
 
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
 
 use super::{StepEvaluator, StepScope};
-use crate::base::id::Region;
+use crate::base::id::{ActorId, Region};
 use crate::causality::{Dot, Moment};
 use crate::model::intent::{DotSource, KeyId, build_region_delta, ensure_changes_have_dot};
 use crate::model::{Delta, Draft, Fault, KeySet};
@@ -79,6 +80,27 @@ impl StepEvaluator<'_> {
             forgot: state.forgot,
             clock: state.clock.clone(),
         })
+    }
+
+    /// Takes back reserved dots that no intent names. Returns false if later dots were issued, or the counter was noted since.
+    pub(crate) fn try_return_dots(
+        &self,
+        region: Region,
+        actor: ActorId,
+        counters: &RangeInclusive<u64>,
+    ) -> bool {
+        self.regions
+            .lock_existing_ignoring_reservation(region)
+            .is_some_and(|mut state| {
+                let is_latest = state.own_actor_dot(state.counter)
+                    == Dot::new(actor, *counters.end())
+                    && state.forgot.max(state.learned) < *counters.start()
+                    && state.fence.is_none();
+                if is_latest {
+                    state.counter = counters.start() - 1;
+                }
+                is_latest
+            })
     }
 
     /// Makes this node start new running sums for a region's counters, because a step of unknown outcome may have changed the

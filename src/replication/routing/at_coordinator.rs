@@ -23,7 +23,7 @@ use crate::replication::step::entry::{
 use crate::replication::step::locks::{KeyIds, KeyLockMode};
 pub(in crate::replication) use crate::replication::step::round::{self, QueuedTaskOutcome};
 use crate::replication::step::takeover::TakeoverError;
-use crate::replication::step::{across, is_overdue, resend, takeover};
+use crate::replication::step::{across, is_overdue, leased_reads, resend, takeover};
 use crate::replication::unfenced::UnfencedWrite;
 use crate::replication::{CommandResult, MAX_HOPS, StartedCommand, Task};
 
@@ -190,7 +190,7 @@ pub(super) fn start_in_commit_round(
 ) -> StartedCommand {
     if let Handler::Read(read) = task.spec.in_step()
         && let Some(finished) =
-            round::try_read_without_locks(&router.steps, view, &task, &keys, read)
+            leased_reads::try_read_without_locks(&router.steps, view, &task, &keys, read)
     {
         return StartedCommand::Done(finished);
     }
@@ -308,7 +308,7 @@ fn write_unfenced(
     StartedCommand::Later(Box::pin(async move {
         match writing.await {
             Ok(finished) => finished,
-            Err(mut task) => Box::pin(router.forward(region, &mut task)).await,
+            Err(mut task) => Box::pin(router.forward(region, &mut task, None)).await,
         }
     }))
 }

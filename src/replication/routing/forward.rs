@@ -10,12 +10,14 @@ use super::{Router, resend};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::cluster::DemotionReason;
+use crate::commands::CommandError;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Flags;
 use crate::env::CallError;
 use crate::metrics;
 use crate::peer::{CommandRequest, Request, Response};
+use crate::replication::shared::core::PASSED_TO_RUNNER;
 use crate::replication::shared::hooks::ClientCaches;
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::{CommandResult, MAX_HOPS, Task};
@@ -27,16 +29,46 @@ impl Router {
         self: &Arc<Self>,
         region: Region,
         task: &mut Task,
+        runner: Option<NodeId>,
     ) -> CommandResult {
         let finished = if task.hops == 0 && !self.view.load().is_sole_member_and_owner() {
-            resend::forward_with_retries(self, region, task).await
+            resend::forward_with_retries(self, region, task, runner).await
         } else {
-            self.send_to_coordinator(region, task, None).await
+            self.send_once(region, task, runner).await
         };
         if let (Some(writer), CommandOutcome::Unknown(_)) = (task.quorum.writer, finished.outcome) {
             self.caches.note_write_with_unknown_outcome(writer);
         }
         finished
+    }
+
+    /// Sends a task to the `runner` of the steps on a hot key, or else to its coordinator.
+    pub(super) async fn send_once(
+        self: &Arc<Self>,
+        region: Region,
+        task: &Task,
+        runner: Option<NodeId>,
+    ) -> CommandResult {
+        let Some(runner) = runner else {
+            return self.send_to_coordinator(region, task, None).await;
+        };
+        let passed = Task {
+            hops: PASSED_TO_RUNNER,
+            ..task.clone()
+        };
+        let finished = Box::pin(self.send_to_coordinator(region, &passed, Some(runner))).await;
+        match finished.outcome {
+            // The coordinators may still be able to run it, so have it sent again.
+            CommandOutcome::NotDone(Obstacle::NoReplicas | Obstacle::TooLate) => {
+                self.steps.forget_shared_runner(runner);
+                CommandError::from(Obstacle::TooLate).into()
+            }
+            CommandOutcome::Unknown(_) => {
+                self.steps.forget_shared_runner(runner);
+                finished
+            }
+            _ => finished,
+        }
     }
 
     /// Forwards a command to its coordinator, falling back to the preference list. If `only_node` is set, tries just that node.
@@ -48,7 +80,7 @@ impl Router {
     ) -> CommandResult {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
-        if hops > 1 {
+        if hops > 1 && hops != PASSED_TO_RUNNER {
             metrics::SECOND_HOPS.increment();
         }
         let quorum = Quorum {
@@ -71,7 +103,8 @@ impl Router {
                 return CommandResult::client_disconnected();
             }
             let is_coordinator = self.view.load().coordinator(region.partition) == Some(node);
-            let _unreported = (!is_coordinator).then(|| InvalidateCachesOnDrop(&*self.caches));
+            let _unreported = (!is_coordinator && hops != PASSED_TO_RUNNER)
+                .then(|| InvalidateCachesOnDrop(&*self.caches));
             if node == self.view.load().me {
                 return Box::pin(self.run(Task {
                     hops: MAX_HOPS,

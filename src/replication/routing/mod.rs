@@ -16,6 +16,7 @@ mod reap;
 mod resend;
 mod single_node;
 pub(crate) mod start;
+mod unlocked_reads;
 pub mod wait;
 mod watch;
 

@@ -3,18 +3,17 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
-use super::Router;
-use crate::base::id::{Db, Region, Term};
+use super::{Router, unlocked_reads};
+use crate::base::id::{NodeId, Region, Term};
 use crate::cluster::{ClusterView, LISTINGS};
+use crate::commands::CommandError;
 use crate::commands::core::errors::check_key_length;
 use crate::commands::core::handling::Mark;
-use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::spec::{Handler, ReadFn};
-use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::KeySet;
 use crate::model::intent::KeyId;
-use crate::replication::shared::core::NextHop;
+use crate::replication::shared::core::{NextHop, PASSED_TO_RUNNER};
 use crate::replication::shared::quorum::check_quorum;
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::step::locks::KeyIds;
@@ -28,8 +27,10 @@ pub(super) enum ExecutionPath {
     SingleNode(BTreeSet<Region>),
     /// A step across coordinators that this node runs, although it may coordinate none of the keys.
     RunHere,
-    /// Another node coordinates the first key.
-    Forward,
+    /// A read at several coordinators, which takes locks only if it meets a write.
+    ReadWithoutLocks(unlocked_reads::DividedReads),
+    /// Another node coordinates the first key, or is this runner of the steps on a hot key.
+    Forward(Option<NodeId>),
     /// This node coordinates the first key.
     Coordinate(LocalExecutionPath),
 }
@@ -92,7 +93,9 @@ impl Router {
         if is_single && options.attempt.is_some() {
             return refuse(resend::wrong_term_error(None));
         }
-        if options.any_keys && (is_single || task.hops == 0 && !task.is_batch()) {
+        if options.any_keys
+            && (is_single || task.hops == PASSED_TO_RUNNER || task.hops == 0 && !task.is_batch())
+        {
             match self.regions_of_keys(task) {
                 Err(error) => return refuse(error),
                 Ok(_) if is_gated() => return ExecutionPath::Wait(TaskWaitReason::Gate),
@@ -106,9 +109,17 @@ impl Router {
                 Ok(_) => {}
             }
         }
+        if options.any_keys && task.hops < MAX_HOPS {
+            if let Some(reads) = unlocked_reads::divide(self, view, task) {
+                return ExecutionPath::ReadWithoutLocks(reads);
+            }
+            if let Some(runner) = self.steps.shared_runner_for(view, first_key_region, task) {
+                return ExecutionPath::Forward(Some(runner));
+            }
+        }
         match self.next_hop_in_view(view, first_key_region, task) {
             NextHop::Here => {}
-            NextHop::Elsewhere => return ExecutionPath::Forward,
+            NextHop::Elsewhere => return ExecutionPath::Forward(None),
             NextHop::Nowhere(why) => return refuse(CommandResult::too_few_replicas(why)),
         }
 
@@ -131,11 +142,6 @@ impl Router {
         }
         if is_gated() {
             return ExecutionPath::Wait(TaskWaitReason::Gate);
-        }
-        // Blocked clients must be served after each write of a pipeline, which a step can do only after its last.
-        let is_awaited = |(db, call): (Db, Call)| self.waiters.any_blocked_on_keys_of(db, &call);
-        if task.is_batch() && !is_read && task.calls().rev().skip(1).any(is_awaited) {
-            return refuse(CommandError::from(Obstacle::OtherRegion));
         }
         // An owner whose data is damaged passes reads on to another owner. A takeover there would depose the coordinator.
         let is_detour = is_read && task.hops > MAX_HOPS;
@@ -265,10 +271,11 @@ impl Router {
     }
 }
 
-/// Returns whether only the client's node can evaluate a step. For a client in cluster mode a database consists of that node's
+/// Returns whether this node must evaluate a step. For a client in cluster mode a database consists of its own node's
 /// slots, and a node of 0.3.0 cannot list one in a step.
 fn must_run_here(view: &ClusterView, task: &Task) -> bool {
-    task.step.as_ref().is_some_and(|it| it.runs_here)
+    task.hops == PASSED_TO_RUNNER
+        || task.step.as_ref().is_some_and(|it| it.runs_here)
         || task
             .calls()
             .any(|(_, call)| call.spec.has(Mark::AskedWithinStep))

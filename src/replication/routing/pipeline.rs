@@ -5,14 +5,15 @@
 //!                                   └▶ no effect ─▶ shorter batches, down to single commands
 //! ```
 //!
-//! A batch runs like a transaction, so its commands stay in order, and it is resent after a failover like a single write. The
-//! commands for one coordinator form a lane, in which a batch starts when the one before it has finished. Lanes run concurrently.
+//! A batch runs like a transaction, so its commands stay in order, and it is resent after a failover like a single write. It may hold
+//! scripts and transactions, and span coordinators. In a lane, a batch starts when the one before it has finished. A pipeline is one
+//! lane, unless its client expects no order between coordinators: then each has a lane, and these run concurrently.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -20,12 +21,14 @@ use super::Router;
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::timeouts::replication::SLOW_REFUSAL;
-use crate::cluster::ClusterView;
+use crate::cluster::{ClusterView, SHORT_STEPS};
 use crate::commands::Call;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::CommandOutcome;
+use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::metrics;
+use crate::replication::shared::script_call;
 use crate::replication::shared::transaction;
 use crate::replication::step::entry;
 use crate::replication::{CommandResult, StartedCommand, Task};
@@ -35,6 +38,21 @@ use crate::resp::Reply;
 const BATCH_BYTES: usize = 120 << 10;
 /// The bytes that each argument adds to a batch's size besides its length.
 const ARGUMENT_BYTES: usize = 192;
+
+/// Commands for up to this many coordinators in a row go to each in turn. That takes about as long as one step across them, and holds
+/// no key for longer than a single command does.
+const MAX_SEPARATE_RUNS: usize = 2;
+
+/// Runs a script or transaction that needs the answers of its client's node.
+pub type AskingRunner<'a> = dyn Fn(Task) -> BoxFuture<'a, CommandResult> + Sync + 'a;
+
+/// What the lanes of a pipeline share.
+#[derive(Clone, Copy)]
+struct LaneRunner<'r, 'a> {
+    router: &'r Arc<Router>,
+    mode: ClientMode,
+    run_asking: Option<&'r AskingRunner<'a>>,
+}
 
 /// The commands of one connection whose replies are outstanding.
 #[derive(Default)]
@@ -75,13 +93,18 @@ impl Pipeline {
         self.has_writes
     }
 
-    /// Adds a command that the pipeline [takes](Pipeline::can_queue). If no command precedes it and it finishes at once, as a read
-    /// under a lease does, returns its result instead.
+    /// Adds a command that the pipeline [takes](Pipeline::can_queue), or a script or transaction that names a key, watches none and
+    /// selects no database. If nothing precedes it and it finishes at once, as a read under a lease does, returns its result instead.
     #[inline]
     pub fn queue_or_run_now(&mut self, router: &Arc<Router>, task: Task) -> Option<CommandResult> {
         let region_of = |key: &Bytes| router.region_of(task.db, key);
         let regions: SmallVec<_> = match task.spec.keys.single(&task.args) {
             Some(key) => SmallVec::from_slice(&[region_of(key)]),
+            None if task.queued_commands().is_some() => task
+                .named_keys()
+                .into_iter()
+                .map(|it| region_of(it.1))
+                .collect(),
             None => task.as_call().keys().map(region_of).collect(),
         };
         let is_local = || {
@@ -112,7 +135,17 @@ impl Pipeline {
     }
 
     /// Runs all commands, and returns their results in order.
-    pub async fn run(&mut self, router: &Arc<Router>) -> Vec<CommandResult> {
+    pub async fn run(
+        &mut self,
+        router: &Arc<Router>,
+        mode: ClientMode,
+        run_asking: Option<&AskingRunner<'_>>,
+    ) -> Vec<CommandResult> {
+        let runner = LaneRunner {
+            router,
+            mode,
+            run_asking,
+        };
         let mut results = Results::with_capacity(self.len());
         let Pipeline {
             started, queued, ..
@@ -122,10 +155,8 @@ impl Pipeline {
         }
         let mut rest = &queued[..];
         while !rest.is_empty() {
-            let lanes = take_commands_by_coordinator(&router.view.load(), &mut rest);
-            let running = lanes
-                .values()
-                .map(|lane| run_commands_in_order(router, lane));
+            let lanes = runner.take_lanes(&mut rest);
+            let running = lanes.values().map(|lane| runner.run_in_order(lane));
             results.extend(join_all(running).await.into_iter().flatten());
         }
         results.sort_unstable_by_key(|(position, _)| *position);
@@ -138,20 +169,33 @@ impl Command {
         matches!(self.task.spec.run, Handler::Write(_))
     }
 
+    /// A script's text counts less, since it is only passed along.
     fn args_size_bytes(&self) -> usize {
-        let args = self.task.args.iter();
-        args.map(|arg| ARGUMENT_BYTES + arg.len()).sum()
+        let all: usize = self
+            .task
+            .args
+            .iter()
+            .map(|arg| ARGUMENT_BYTES + arg.len())
+            .sum();
+        let text = if self.task.is_script() {
+            script_call::text(&self.task.as_call()).len()
+        } else {
+            0
+        };
+        all - text + text / 4
     }
 
-    /// Returns whether the command gives the same result as part of a step, and whether such a step can run now.
-    fn can_run_in_batch(&self, router: &Router, view: &ClusterView) -> bool {
-        let (task, spec) = (&self.task, self.task.spec);
+    /// Returns whether the command gives the same result as part of a step, and whether such a step can run now. `has_short_steps`
+    /// says whether all nodes have [`SHORT_STEPS`].
+    fn can_run_in_batch(&self, router: &Router, view: &ClusterView, has_short_steps: bool) -> bool {
+        let task = &self.task;
         let node = coordinator_of(view, &self.regions);
-        let is_plain = spec.in_draft.is_none()
-            && spec.group != Group::Dynamo
-            && !(spec.has(Mark::UsesAccessTime) || spec.flags.has(Flags::NO_MULTI))
-            && (task.args.iter().all(|arg| arg.len() <= MAX_KEY_BYTES)
-                || task.as_call().keys().all(|key| key.len() <= MAX_KEY_BYTES));
+        // A script that is killed would fail only itself in a batch, but must fail its whole transaction.
+        let is_plain = (has_short_steps || task.is_plain_command())
+            && task.is_script() == task.has_script()
+            && task
+                .calls()
+                .all(|(_, call)| gives_same_result_in_batch(&call));
         let suits = |region: &Region| {
             let owners = view.ring.owner_count(*region);
             // A small quorum is chosen so as not to wait for other nodes. At its coordinator, such a command needs no batch.
@@ -162,9 +206,8 @@ impl Command {
                 && router.quorums.for_read_task(task, owners).replicas <= owners / 2 + 1
                 && !(node == Some(view.me) && is_weak())
         };
-        // No single node could tell whether clients are blocked on the keys of a write across coordinators.
         (is_plain && !view.is_sole_member_and_owner() && !task.quorum.report)
-            && (node.is_some() || !self.is_write())
+            && (has_short_steps || node.is_some() || !self.is_write())
             && self.regions.iter().all(suits)
     }
 }
@@ -177,98 +220,175 @@ fn coordinator_of(view: &ClusterView, regions: &[Region]) -> Option<NodeId> {
     first.filter(|_| nodes.all(|node| node == first))
 }
 
-/// Removes from `remaining` the leading commands that may run side by side, and groups them by coordinator. Commands that span
-/// coordinators share keys with any lane, so they run apart from the others.
-fn take_commands_by_coordinator<'c>(
-    view: &ClusterView,
-    remaining: &mut &'c [Command],
-) -> BTreeMap<Option<NodeId>, Vec<&'c Command>> {
-    let (mut lanes, mut spans) = (BTreeMap::<_, Vec<_>>::new(), None);
-    while let Some((command, later)) = remaining.split_first() {
-        let node = coordinator_of(view, &command.regions);
-        if *spans.get_or_insert(node.is_none()) != node.is_none() {
-            break;
-        }
-        lanes.entry(node).or_default().push(command);
-        *remaining = later;
-    }
-    lanes
+pub(super) fn gives_same_result_in_batch(call: &Call) -> bool {
+    let spec = call.spec;
+    spec.in_draft.is_none()
+        && spec.group != Group::Dynamo
+        && !(spec.has(Mark::UsesAccessTime) || spec.flags.has(Flags::NO_MULTI))
+        && (call.args.iter().all(|arg| arg.len() <= MAX_KEY_BYTES)
+            || call.keys().all(|key| key.len() <= MAX_KEY_BYTES))
 }
 
-/// Runs commands in order. The length of a batch halves when one is refused, and doubles when one has run.
-async fn run_commands_in_order(router: &Arc<Router>, mut lane: &[&Command]) -> Results {
-    let (mut results, mut most) = (Results::with_capacity(lane.len()), usize::MAX);
-    let mut is_retry = false;
-    while let Some(first) = lane.first() {
-        let (batch, rest) = lane.split_at(batch_length(router, lane, most).max(1));
-        let finished = match batch {
-            _ if first.task.is_abandoned_by_client()
-                || is_retry && !first.task.allows_retry(false) =>
-            {
-                vec![CommandResult::client_disconnected(); batch.len()]
-            }
-            [_] => vec![Box::pin(router.await_finished(router.start(first.task.clone()))).await],
-            _ => run_batch(router, batch).await,
+impl LaneRunner<'_, '_> {
+    /// Removes from `remaining` the leading commands that may run side by side, and groups them into lanes.
+    fn take_lanes<'c>(
+        self,
+        remaining: &mut &'c [Command],
+    ) -> BTreeMap<Option<NodeId>, Vec<&'c Command>> {
+        let view = self.router.view.load();
+        let is_weak = |it: &Command| {
+            entry::lacks_quorum_overlap(self.router, &view, it.regions[0], it.task.quorum, false)
         };
-        is_retry = finished.is_empty();
-        if is_retry {
-            most = batch.len() / 2;
-            continue;
+        let keeps_order = self.mode == ClientMode::Standalone
+            && view.all_support(SHORT_STEPS)
+            && !remaining.first().is_some_and(is_weak);
+        if keeps_order {
+            return [(None, std::mem::take(remaining).iter().collect())].into();
         }
-        results.extend(batch.iter().map(|it| it.position).zip(finished));
-        (lane, most) = (rest, most.saturating_mul(2));
-    }
-    results
-}
-
-/// Returns how many of the leading commands, up to `max_commands`, can form a batch.
-fn batch_length(router: &Router, lane: &[&Command], max_commands: usize) -> usize {
-    let (view, mut bytes) = (router.view.load(), 0);
-    let joins = |command: &&&Command| {
-        bytes += command.args_size_bytes();
-        bytes <= BATCH_BYTES
-            && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
-            && command.can_run_in_batch(router, &view)
-    };
-    lane.iter().take(max_commands).take_while(joins).count()
-}
-
-/// Runs several commands as one step. Returns no results if the step had no effect and a shorter one may succeed.
-async fn run_batch(router: &Arc<Router>, commands: &[&Command]) -> Vec<CommandResult> {
-    let (first, began) = (commands[0], Instant::now());
-    let mut batch = transaction::build_pipeline_batch_task(
-        &first.task,
-        commands.iter().any(|it| it.is_write()),
-        commands.iter().map(|it| &it.task.args),
-    );
-    batch.step_state_mut().options.any_keys = true;
-    let (node, me) = {
-        let view = router.view.load();
-        (coordinator_of(&view, &first.regions), view.me)
-    };
-    let started = router.start_in_region(first.regions[0], batch);
-    let finished = router.await_finished(started).await;
-    let Reply::Array(replies) = finished.reply else {
-        // Shorter batches would each wait as long again.
-        let is_final = !matches!(finished.outcome, CommandOutcome::NotDone(_))
-            || finished.lacked_replicas()
-                && began.elapsed() >= SLOW_REFUSAL.of(router.timeout)
-                && batch_length(router, commands, 2) == 2;
-        return vec![finished; if is_final { commands.len() } else { 0 }];
-    };
-    if replies.len() != commands.len() {
-        let unknown = CommandResult::unknown_outcome("the coordinator sent an unexpected reply");
-        return vec![unknown; commands.len()];
-    }
-    if node.is_some_and(|node| node != me) {
-        metrics::FORWARDS.add(commands.len() as u64 - 1);
-        metrics::FORWARDED_BATCHES.increment();
-    }
-    let result_of = |(command, reply): (&&Command, Reply)| {
-        if reply.is_error() || !command.is_write() {
-            return reply.into();
+        let (mut lanes, mut spans) = (BTreeMap::<_, Vec<_>>::new(), None);
+        while let Some((command, later)) = remaining.split_first() {
+            // Commands that span coordinators share keys with any lane, as may a script, so they run apart from the others.
+            let node =
+                coordinator_of(&view, &command.regions).filter(|_| !command.task.has_script());
+            if *spans.get_or_insert(node.is_none()) != node.is_none() {
+                break;
+            }
+            lanes.entry(node).or_default().push(command);
+            *remaining = later;
         }
-        CommandResult::completed(reply, finished.wrote.in_regions(&command.regions))
-    };
-    commands.iter().zip(replies).map(result_of).collect()
+        lanes
+    }
+
+    /// Runs commands in order. The length of a batch halves when one is refused, and doubles when one has run.
+    async fn run_in_order(self, mut lane: &[&Command]) -> Results {
+        let (mut results, mut most) = (Results::with_capacity(lane.len()), usize::MAX);
+        let mut is_retry = false;
+        while let Some(first) = lane.first() {
+            let batch =
+                self.shorten_to_one_coordinator(&lane[..self.batch_length(lane, most).max(1)]);
+            let finished = match batch {
+                _ if first.task.is_abandoned_by_client()
+                    || is_retry && !first.task.allows_retry(false) =>
+                {
+                    vec![CommandResult::client_disconnected(); batch.len()]
+                }
+                [_] => vec![Box::pin(self.run_alone(&first.task)).await],
+                _ => self.run_batch(batch).await,
+            };
+            is_retry = finished.is_empty();
+            most = match finished.len() {
+                0 => batch.len() / 2,
+                some if some < batch.len() => 2 * some,
+                _ => most.saturating_mul(2),
+            };
+            lane = &lane[finished.len()..];
+            results.extend(batch.iter().map(|it| it.position).zip(finished));
+        }
+        results
+    }
+
+    async fn run_alone(self, task: &Task) -> CommandResult {
+        let router = self.router;
+        if task.is_plain_command() {
+            return router.await_finished(router.start(task.clone())).await;
+        }
+        let finished = router
+            .await_finished(router.start_atomic_cross_slot_task(task.clone(), self.mode))
+            .await;
+        match self.run_asking {
+            Some(run) if finished.needs_other_regions() => run(task.clone()).await,
+            _ => finished,
+        }
+    }
+
+    /// Returns how many of the leading commands, up to `max_commands`, can form a batch.
+    fn batch_length(self, lane: &[&Command], max_commands: usize) -> usize {
+        let (view, mut bytes) = (self.router.view.load(), 0);
+        let has_short_steps = view.all_support(SHORT_STEPS);
+        let joins = |command: &&&Command| {
+            bytes += command.args_size_bytes();
+            bytes <= BATCH_BYTES
+                && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
+                && command.can_run_in_batch(self.router, &view, has_short_steps)
+        };
+        lane.iter().take(max_commands).take_while(joins).count()
+    }
+
+    /// Ends a batch with writes after its first coordinator, if it has no more than [`MAX_SEPARATE_RUNS`].
+    fn shorten_to_one_coordinator<'b, 'c>(self, batch: &'b [&'c Command]) -> &'b [&'c Command] {
+        let view = self.router.view.load();
+        let node = |command: &Command| coordinator_of(&view, &command.regions);
+        let runs = SmallVec::<[_; 3]>::from_iter(
+            batch
+                .chunk_by(|one, next| node(one) == node(next))
+                .take(MAX_SEPARATE_RUNS + 1),
+        );
+        let is_short = runs.len() <= MAX_SEPARATE_RUNS
+            && runs
+                .iter()
+                .all(|run| node(run[0]).is_some() && !run[0].task.has_script());
+        if is_short && batch.iter().any(|it| it.is_write()) {
+            runs[0]
+        } else {
+            batch
+        }
+    }
+
+    /// Runs several commands as one step, and returns the results of those that ran. There are none if a shorter batch may succeed.
+    async fn run_batch(self, commands: &[&Command]) -> Vec<CommandResult> {
+        let (router, first, began) = (self.router, commands[0], Instant::now());
+        let mut batch = transaction::build_pipeline_batch_task(
+            &first.task,
+            commands.iter().any(|it| it.is_write()),
+            commands.iter().map(|it| &it.task),
+        );
+        let one_database = self.mode == ClientMode::Cluster && batch.has_script();
+        let options = &mut batch.step_state_mut().options;
+        (options.any_keys, options.one_database) = (true, one_database);
+        let is_forwarded = {
+            let view = router.view.load();
+            commands
+                .iter()
+                .all(|it| coordinator_of(&view, &it.regions).is_some_and(|node| node != view.me))
+        };
+        let started = router.start_in_region(first.regions[0], batch);
+        let finished = router.await_finished(started).await;
+        let Reply::Array(replies) = finished.reply else {
+            // Shorter batches would each wait as long again.
+            let is_final = !matches!(finished.outcome, CommandOutcome::NotDone(_))
+                || finished.lacked_replicas()
+                    && began.elapsed() >= SLOW_REFUSAL.of(router.timeout)
+                    && self.batch_length(commands, 2) == 2;
+            return vec![finished; if is_final { commands.len() } else { 0 }];
+        };
+        let (mut replies, mut has_all_writes) = (replies.into_iter(), false);
+        let result_of = |command: &&Command| {
+            let reply = match command.task.queued_commands() {
+                Some(queue) if replies.len() < queue.len() => return None,
+                Some(queue) => Reply::array(replies.by_ref().take(queue.len())),
+                None => replies.next()?,
+            };
+            // A script may write any key. The connection needs to learn of each write only once.
+            Some(
+                if command.task.is_script() && !std::mem::replace(&mut has_all_writes, true) {
+                    CommandResult::completed(reply, finished.wrote.clone())
+                } else if reply.is_error() || !command.is_write() {
+                    reply.into()
+                } else {
+                    CommandResult::completed(reply, finished.wrote.in_regions(&command.regions))
+                },
+            )
+        };
+        let results = Vec::from_iter(commands.iter().map_while(result_of));
+        if results.is_empty() || replies.len() > 0 {
+            let unknown =
+                CommandResult::unknown_outcome("the coordinator sent an unexpected reply");
+            return vec![unknown; commands.len()];
+        }
+        if is_forwarded {
+            metrics::FORWARDS.add(results.len() as u64 - 1);
+            metrics::FORWARDED_BATCHES.increment();
+        }
+        results
+    }
 }

@@ -12,14 +12,15 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
 use super::Router;
-use crate::base::id::{Region, Term};
+use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_POLL};
-use crate::cluster::{ClusterView, Health};
+use crate::cluster::{ClusterView, Health, SHORT_STEPS};
 use crate::commands::CommandError;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::metrics;
 use crate::peer::Attempt;
+use crate::replication::shared::script_call;
 use crate::replication::step::resend::{
     OWNERS_UNREACHABLE, negotiate_term_for_retry, recover_forwarded_write_outcome,
 };
@@ -37,6 +38,7 @@ pub(crate) async fn forward_with_retries(
     router: &Arc<Router>,
     region: Region,
     task: &mut Task,
+    mut runner: Option<NodeId>,
 ) -> CommandResult {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
@@ -47,10 +49,19 @@ pub(crate) async fn forward_with_retries(
         if tried > 0 && !task.allows_retry(has_failed) {
             return CommandResult::client_disconnected();
         }
-        if task.step_options().any_keys && should_run_locally(router, region, task, was_late) {
-            if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
+        if task.step_options().any_keys
+            && runner.is_none()
+            && should_run_locally(router, region, task, was_late)
+        {
+            if task.is_batch()
+                && task.spec.flags.has(Flags::WRITE)
+                && !router.view.load().all_support(SHORT_STEPS)
+            {
                 // Have the pipeline route its commands anew, so that blocked clients are served between them.
                 return CommandError::from(Obstacle::OtherRegion).into();
+            }
+            if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
+                router.gate.wait_until_open().await;
             }
             task.step_state_mut().options.attempt = None;
             let started = across::spawn_cross_node_step(&router.steps, region, task.clone(), None);
@@ -66,7 +77,10 @@ pub(crate) async fn forward_with_retries(
         if attempt != task.step_options().attempt {
             task.step_state_mut().options.attempt = attempt;
         }
-        let finished = router.send_to_coordinator(region, task, None).await;
+        let finished = router.send_once(region, task, runner).await;
+        runner = runner.filter(|_| {
+            tried == 0 && finished.outcome == CommandOutcome::NotDone(Obstacle::OtherTerm)
+        });
         has_failed |= matches!(
             finished.outcome,
             SILENT | CommandOutcome::NotDone(Obstacle::TooLate)
@@ -188,8 +202,12 @@ fn should_run_locally(
     };
     let is_apart =
         |partition| view.coordinator(partition) != view.coordinator(first_key_region.partition);
+    let starts_with_script = task
+        .calls()
+        .next()
+        .is_some_and(|it| script_call::is_eval(it.1.spec));
     view.is_member(view.me)
-        && (!task.is_script() && task.named_keys().iter().any(is_own)
+        && (!starts_with_script && task.named_keys().iter().any(is_own)
             || timed_out_on_peer && view.ring.partitions().iter().any(is_apart))
 }
 

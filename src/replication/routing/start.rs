@@ -11,7 +11,7 @@ use super::at_coordinator::{
     start_unfenced_task, start_without_key_locks,
 };
 use super::path::{ExecutionPath, LocalExecutionPath, TaskWaitReason};
-use super::{Router, key_by_key, single_node};
+use super::{Router, key_by_key, single_node, unlocked_reads};
 use crate::base::id::Region;
 use crate::cluster::ClusterView;
 use crate::commands::CommandError;
@@ -132,14 +132,17 @@ impl Router {
             ExecutionPath::RunHere => {
                 return across::spawn_cross_node_step(&self.steps, home, task, None);
             }
-            ExecutionPath::Forward => {
+            ExecutionPath::ReadWithoutLocks(reads) => {
+                return unlocked_reads::start(self, &view, task, reads);
+            }
+            ExecutionPath::Forward(runner) => {
                 let (this, entered) = match LoadGuard::admit(&self.load, &view, &task.args) {
                     Ok(entered) => (self.clone(), entered),
                     Err(overloaded) => return StartedCommand::Done(overloaded),
                 };
                 return StartedCommand::Later(Box::pin(async move {
                     let _entered = entered;
-                    this.forward(home, &mut task).await
+                    this.forward(home, &mut task, runner).await
                 }));
             }
             ExecutionPath::Coordinate(local) => local,

@@ -37,6 +37,8 @@ use crate::storage::{CommitTicket, StoreError};
 /// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
 /// loop when two nodes consider each other the coordinator.
 pub(crate) const MAX_HOPS: u8 = 2;
+/// Stands for the hop count of a task that its receiver is to run across coordinators, whether or not it coordinates a key.
+pub(crate) const PASSED_TO_RUNNER: u8 = u8::MAX;
 
 /// The processing cost of one argument, expressed in bytes, since each may be a collection element.
 const ARGUMENT_BYTES: usize = 100;

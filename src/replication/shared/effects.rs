@@ -13,6 +13,10 @@ use crate::memory::HEADROOM;
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
 pub(crate) struct PendingEffects {
+    /// Whether a client is blocked on a key that was written.
+    pub(crate) has_written_awaited_key: bool,
+    /// Counts the write commands that scripts have run.
+    pub(crate) script_writes: usize,
     pub(crate) events: Vec<Event>,
     pub(crate) news: Vec<News>,
     pub(crate) monitored: ScriptMonitorLines,

@@ -10,8 +10,9 @@ use super::hooks::{Hooks, ScriptContext, ScriptRunner, Subscribers};
 use super::trace::{self, TraceEvent};
 use super::watched::KeyWatcher;
 use super::{script_call, transaction};
-use crate::base::id::Region;
+use crate::base::id::{Db, Region};
 use crate::base::timeouts::replication::PUBLISH_TURN;
+use crate::cluster::SHORT_STEPS;
 use crate::commands::core::call::int_reply;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::questions::Questions;
@@ -30,6 +31,18 @@ pub(in crate::replication) struct Evaluator {
     watched: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
     turn: Mutex<()>,
+}
+
+type KeyFilter<'a> = &'a dyn Fn(Db, &Bytes) -> bool;
+
+/// What the coordinators of a step's keys know about them, apart from their rows.
+pub(in crate::replication) struct KeyFacts<'a> {
+    /// Returns a watched key's [offset](crate::replica::Watches), by its head row.
+    pub(crate) digest_offset: &'a dyn Fn(&Bytes) -> u128,
+    /// Returns whether a client is blocked on a key. `None` if none is, or if that does not matter.
+    pub(crate) is_awaited: Option<KeyFilter<'a>>,
+    /// Whether [`Fault::Stopped`] means that rows must be fetched. Later commands then still run, to find what they lack.
+    pub(crate) has_missing_rows: bool,
 }
 
 impl Evaluator {
@@ -100,36 +113,44 @@ impl Evaluator {
         draft: &mut Draft,
         effects: &mut PendingEffects,
     ) -> Answer {
-        let answer = self.run_write_with_watch_offsets(task, draft, effects, &|head| {
-            self.watched.watch_digest_offset(head)
-        });
+        let facts = KeyFacts {
+            digest_offset: &|head| self.watched.watch_digest_offset(head),
+            is_awaited: None,
+            has_missing_rows: false,
+        };
+        let answer = self.run_write_with(task, draft, effects, &facts);
         effects.expired = draft.count_overwritten_expired_keys();
         answer
     }
 
-    /// Runs a write command like [`Evaluator::run_write`], but does not count expired keys in the statistics. `digest_offset`
-    /// returns the correction to a key's digest that keeps `WATCH` from treating no-op writes as changes.
+    /// Runs a write command like [`Evaluator::run_write`], but does not count expired keys in the statistics.
     #[inline]
-    pub(crate) fn run_write_with_watch_offsets(
+    pub(crate) fn run_write_with(
         &self,
         task: &Task,
         draft: &mut Draft,
         effects: &mut PendingEffects,
-        digest_offset: &dyn Fn(&Bytes) -> u128,
+        facts: &KeyFacts,
     ) -> Answer {
         // Discard the events of an earlier evaluation, if the command was restarted.
         self.discard_effects(effects);
         let questions = task.server_command_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
-        let mut change = |call: &Call, draft: &mut Draft| {
-            self.run_call_and_collect_effects(call, draft, questions, effects)
+        let mut change = |call: &Call, draft: &mut Draft, effects: &mut PendingEffects| {
+            self.run_call_and_collect_effects(call, draft, (questions, facts), effects)
         };
         let answer = match task.queued_commands() {
             Some(queue) => {
-                transaction::execute_transaction(task, queue, draft, digest_offset, &mut change)
+                transaction::execute_queue(task, queue, (draft, effects), facts, &mut change)
             }
-            None => change(&task.as_call(), draft),
+            None => change(&task.as_call(), draft, effects),
         }?;
+        // A node of 0.3.0 expects all replies of its batch.
+        let has_ended_early = task.is_batch()
+            && matches!(&answer, Reply::Array(all) if task.calls().nth(all.len()).is_some());
+        if has_ended_early && !self.core.view.load().all_support(SHORT_STEPS) {
+            return Err(Obstacle::OtherRegion.into());
+        }
         if questions.is_some_and(Questions::has_guessed) {
             return Err(Obstacle::OtherRegion.into());
         }
@@ -149,6 +170,7 @@ impl Evaluator {
     pub(crate) fn discard_effects(&self, effects: &mut PendingEffects) {
         effects.events.clear();
         effects.news.clear();
+        effects.has_written_awaited_key = false;
         effects.monitored = ScriptMonitorLines::default();
         while let Some((head, by)) = effects.offsets.pop() {
             self.core.replica.watches().xor_digest_offset(&head, by);
@@ -160,7 +182,7 @@ impl Evaluator {
         &self,
         call: &Call,
         draft: &mut Draft,
-        questions: Option<&dyn Questions>,
+        (questions, facts): (Option<&dyn Questions>, &KeyFacts),
         effects: &mut PendingEffects,
     ) -> Answer {
         if let Some(message) = transaction::parse_publish_call(call) {
@@ -172,7 +194,18 @@ impl Evaluator {
         let has_events = classes.any();
         let events = &mut effects.events;
         let offsets = &mut effects.offsets;
+        let (script_writes, has_fed) = (
+            &mut effects.script_writes,
+            &mut effects.has_written_awaited_key,
+        );
+        let is_script = script_call::is_eval(call.spec);
         let mut note = |call: &Call, draft: &mut Draft| {
+            if matches!(call.spec.in_step(), Handler::Write(_)) {
+                *script_writes += usize::from(is_script);
+                *has_fed |= facts
+                    .is_awaited
+                    .is_some_and(|is_awaited| call.keys().any(|key| is_awaited(draft.db(), key)));
+            }
             if has_events {
                 events.extend(events::of(call, draft));
             }
@@ -184,7 +217,7 @@ impl Evaluator {
                     .hide_no_op_writes_from_watch(call, draft, offsets);
             }
         };
-        if script_call::is_eval(call.spec) {
+        if is_script {
             let context = ScriptContext {
                 note: &mut note,
                 news: &mut effects.news,
@@ -198,7 +231,10 @@ impl Evaluator {
             Handler::Read(read) => draft.with_read_view(|view| read(call, view)),
             _ => questions.ok_or(Obstacle::OtherRegion)?.answer(call, draft),
         };
-        if !has_events && !self.watched.may_be_no_op_on_watched_key(call, draft) {
+        if !has_events
+            && facts.is_awaited.is_none()
+            && !self.watched.may_be_no_op_on_watched_key(call, draft)
+        {
             return command(call, draft);
         }
         draft.editor().set_savepoint();

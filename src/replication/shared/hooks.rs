@@ -118,8 +118,8 @@ impl dyn Subscribers {
 pub(crate) trait BlockedClients: Send + Sync {
     fn has_blocked_clients(&self) -> bool;
 
-    /// Returns whether a client is blocked on one of a command's keys.
-    fn any_blocked_on_keys_of(&self, db: Db, call: &Call) -> bool;
+    /// Returns whether a client is blocked on a key.
+    fn is_awaited(&self, db: Db, key: &Bytes) -> bool;
 
     /// Delays a write's reply until the clients that are blocked on `ready_keys` are served.
     fn delay_reply_for_blocked_clients(

@@ -43,6 +43,10 @@ pub(crate) fn function_name_or_sha(call: &Call) -> Bytes {
     }
 }
 
+pub(crate) fn text<'c>(call: &'c Call) -> &'c Bytes {
+    call.arg(4)
+}
+
 pub(crate) fn key_count(args: &[Bytes]) -> Option<usize> {
     let count = args
         .get(KEY_COUNT_INDEX)

@@ -172,6 +172,12 @@ impl Task {
                 .is_some_and(QueuedCommands::has_script)
     }
 
+    pub(crate) fn script_calls(&self) -> impl Iterator<Item = Call<'_>> {
+        self.calls()
+            .map(|(_, call)| call)
+            .filter(|call| script_call::is_eval(call.spec))
+    }
+
     /// Returns whether one of the task's commands operates on all keys of a database.
     pub(crate) fn operates_on_whole_database(&self) -> bool {
         self.calls()
@@ -335,6 +341,8 @@ pub struct StepState {
     pub(in crate::replication) spans: bool,
     /// Whether this node evaluates the step, whichever nodes coordinate its keys.
     pub(in crate::replication) runs_here: bool,
+    /// Whether the task is a read that has failed to see one moment without locks.
+    pub(in crate::replication) needs_locks: bool,
     questions: Option<Arc<dyn Questions>>,
 }
 

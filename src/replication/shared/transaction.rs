@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Among the commands stand `.SELECT db` and `.WATCH key seen`, which have no replies, and `.PUBLISH`, whose message is published
-//! when the step commits.
+//! when the step commits. In a batch, `.MULTI n` says that the next n commands are a transaction.
 //!
 //! `EXEC` checks the [watched](super::watched_keys_and_fingerprints) keys inside the same draft, by comparing their fingerprints with those taken by
 //! `WATCH`. A new TTL or the key's expiry also counts as a change.
@@ -13,10 +13,14 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
+use super::effects::PendingEffects;
+use super::evaluator::KeyFacts;
 use super::script_call;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
+use crate::base::timeouts::replication::ROUND_SLICE;
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
@@ -26,7 +30,7 @@ use crate::commands::node::pubsub::News;
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::memory::HEADROOM;
-use crate::model::{Draft, RowKey, View};
+use crate::model::{Draft, Fault, RowKey, View};
 use crate::replica::fingerprint;
 use crate::replication::{Task, arguments};
 use crate::resp::{Arguments, Reply};
@@ -96,6 +100,7 @@ const READS_REPLY_BYTES: usize = 2 << 20;
 
 const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
+const MULTI: &str = ".MULTI";
 
 /// Builds the `.EXEC` task for `commands`, each paired with its database. The transaction begins in `db`.
 pub fn build_exec_task<'c>(
@@ -142,13 +147,34 @@ fn encode_watches_and_commands<'c>(
 pub(in crate::replication) fn build_pipeline_batch_task<'c>(
     first: &Task,
     has_writes: bool,
-    commands: impl Iterator<Item = &'c Arguments>,
+    tasks: impl Iterator<Item = &'c Task>,
 ) -> Task {
     let spec = if has_writes { &BATCH } else { &READS };
-    let args = encode_watches_and_commands(spec, first.db, &[], commands.map(|it| (first.db, it)));
+    let mut args = arguments([spec.name.into(), encode_count(0)]);
+    for task in tasks {
+        if let Some(queue) = task.queued_commands() {
+            args.extend([
+                encode_count(2),
+                MULTI.into(),
+                encode_count(queue.commands.len()),
+            ]);
+        }
+        for (_, call) in task.calls() {
+            args.push(encode_count(call.args.len()));
+            args.extend(call.args.iter().cloned());
+        }
+    }
     let mut batch = Task::new(spec, args, first.db, first.quorum);
     batch.requester.clone_from(&first.requester);
     batch
+}
+
+/// Returns the arguments of a `.READS` batch.
+pub(in crate::replication) fn encode_reads<'c>(
+    db: Db,
+    commands: impl Iterator<Item = &'c Arguments>,
+) -> Arguments {
+    encode_watches_and_commands(&READS, db, &[], commands.map(|it| (db, it)))
 }
 
 fn encode_count(count: usize) -> Bytes {
@@ -161,8 +187,23 @@ fn encode_count(count: usize) -> Bytes {
 pub(crate) struct QueuedCommands {
     /// Each watched key, which its fingerprint follows.
     watched: Vec<(Db, usize)>,
-    commands: Vec<(Db, &'static Spec, Range<usize>)>,
+    commands: Vec<QueuedCommand>,
     has_script: bool,
+}
+
+struct QueuedCommand {
+    db: Db,
+    spec: &'static Spec,
+    args: Range<usize>,
+    /// In a batch: whether it is in one transaction with the command before it.
+    continues: bool,
+}
+
+impl QueuedCommand {
+    fn call<'a>(&self, args: &'a [Bytes]) -> Option<(Db, Call<'a>)> {
+        let (spec, args) = (self.spec, args.get(self.args.clone())?);
+        Some((self.db, Call { spec, args }))
+    }
 }
 
 impl QueuedCommands {
@@ -174,19 +215,26 @@ impl QueuedCommands {
             .checked_add(2)
             .filter(|end| *end <= args.len())?;
         let mut watched = Vec::from_iter((2..at).step_by(2).map(|at| (db, at)));
-        let mut commands = Vec::new();
+        let (mut commands, mut continuing) = (Vec::new(), 0..0);
         while at < args.len() {
             let range = at + 1..count(at)?.checked_add(at + 1)?;
             at = range.end;
             match args.get(range.clone())? {
                 [name, number] if name == SELECT => db = Db(u8::try_from(parse_i64(number)?).ok()?),
                 [name, _, _] if name == WATCH => watched.push((db, range.start + 1)),
-                command => commands.push((db, queued_command_spec(command).ok()?, range)),
+                [name, _] if name == MULTI => {
+                    continuing =
+                        commands.len() + 1..count(range.start + 1)?.checked_add(commands.len())?
+                }
+                command => commands.push(QueuedCommand {
+                    db,
+                    spec: queued_command_spec(command).ok()?,
+                    args: range,
+                    continues: continuing.contains(&commands.len()),
+                }),
             }
         }
-        let has_script = commands
-            .iter()
-            .any(|(_, spec, _)| script_call::is_eval(spec));
+        let has_script = commands.iter().any(|it| script_call::is_eval(it.spec));
         Some(QueuedCommands {
             watched,
             commands,
@@ -198,10 +246,16 @@ impl QueuedCommands {
         &'a self,
         args: &'a [Bytes],
     ) -> impl DoubleEndedIterator<Item = (Db, Call<'a>)> + Clone {
-        self.commands.iter().filter_map(|(db, spec, range)| {
-            let args = args.get(range.clone())?;
-            Some((*db, Call { spec, args }))
-        })
+        self.commands.iter().filter_map(|it| it.call(args))
+    }
+
+    /// Returns the single commands and the transactions of a batch.
+    pub(in crate::replication) fn atomic_groups<'a>(
+        &'a self,
+        args: &'a [Bytes],
+    ) -> impl Iterator<Item = impl Iterator<Item = (Db, Call<'a>)>> {
+        let groups = self.commands.chunk_by(|_, next| next.continues);
+        groups.map(move |group| group.iter().filter_map(move |it| it.call(args)))
     }
 
     /// Returns the database, name and fingerprint of each watched key.
@@ -212,6 +266,10 @@ impl QueuedCommands {
         self.watched
             .iter()
             .filter_map(|&(db, at)| Some((db, args.get(at)?, args.get(at + 1)?)))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.commands.len()
     }
 
     pub(crate) fn has_watches(&self) -> bool {
@@ -228,7 +286,10 @@ fn key_positions(args: &[Bytes]) -> Vec<usize> {
         return Vec::new();
     };
     let mut keys = Vec::from_iter(queue.watched.iter().map(|(_, at)| *at));
-    for (_, spec, range) in queue.commands {
+    for QueuedCommand {
+        spec, args: range, ..
+    } in queue.commands
+    {
         let positions = spec.keys.positions(&args[range.clone()]);
         keys.extend(positions.into_iter().map(|at| range.start + at));
     }
@@ -243,15 +304,16 @@ fn queued_command_spec(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     script_call::spec_if_eval(args).map_or_else(|| resolve(args), Ok)
 }
 
-/// Runs a transaction, calling `run_command` for each command. As in Redis, a failed command changes nothing and the others
-/// still run. A script that needs keys or commands beyond this draft aborts the whole transaction. `digest_offset` returns
-/// a watched key's [offset](crate::replica::Watches).
-pub(in crate::replication) fn execute_transaction(
+/// Runs a transaction or batch, calling `run_command` for each command. As in Redis, a failed command changes nothing and the others
+/// still run. A script that needs keys or commands beyond this draft aborts them all.
+///
+/// A batch ends early, with fewer replies, if blocked clients must be served before its next command, or if its scripts are slow.
+pub(in crate::replication) fn execute_queue(
     task: &Task,
     queue: &QueuedCommands,
-    draft: &mut Draft,
-    digest_offset: &dyn Fn(&Bytes) -> u128,
-    run_command: &mut dyn FnMut(&Call, &mut Draft) -> Answer,
+    (draft, effects): (&mut Draft, &mut PendingEffects),
+    facts: &KeyFacts,
+    run_command: &mut dyn FnMut(&Call, &mut Draft, &mut PendingEffects) -> Answer,
 ) -> Answer {
     let select = |draft: &mut Draft, db| {
         draft
@@ -261,34 +323,54 @@ pub(in crate::replication) fn execute_transaction(
     };
     for (db, key, seen) in queue.watched_keys_and_fingerprints(&task.args) {
         select(draft, db)?;
-        let offset = digest_offset(&RowKey::head(db, key));
+        let offset = (facts.digest_offset)(&RowKey::head(db, key));
         if fingerprint(&*draft.head_cell(key)?, draft.now(), offset) != *seen {
             return Ok(Reply::NilArray);
         }
     }
     let mut replies = Vec::with_capacity(queue.commands.len());
-    let mut reply_bytes = BATCH_REPLY_BYTES;
-    for (db, call) in queue.calls(&task.args) {
+    let (mut reply_bytes, mut lacks_rows) = (BATCH_REPLY_BYTES, false);
+    let began = queue.has_script.then(Instant::now);
+    for (queued, (db, call)) in queue.commands.iter().zip(queue.calls(&task.args)) {
+        let may_end = task.is_batch() && !replies.is_empty() && !queued.continues;
+        if may_end
+            && (effects.has_written_awaited_key
+                || began.is_some_and(|it| it.elapsed() > ROUND_SLICE / 2))
+        {
+            break;
+        }
         select(draft, db)?;
         draft.editor().set_savepoint();
-        replies.push(match run_command(&call, draft) {
+        let earlier_writes = effects.script_writes;
+        replies.push(match run_command(&call, draft, effects) {
             Ok(reply) if task.is_batch() => deduct_reply_size_or_abort(reply, &mut reply_bytes)?,
             Ok(reply) => reply,
+            Err(CommandError::Fault(Fault::Stopped)) if facts.has_missing_rows => {
+                draft.editor().roll_back();
+                lacks_rows = true;
+                Reply::Nil
+            }
             Err(
                 ended @ (CommandError::Fault(_) | CommandError::Hindered(Obstacle::OtherRegion, _)),
             ) => return Err(ended),
-            Err(ended) if script_call::is_eval(call.spec) => return Err(ended),
-            Err(refused) => {
+            Err(refused) if !script_call::is_eval(call.spec) => {
                 draft.editor().roll_back();
                 refused.into_reply()
             }
+            Err(ended) if !task.is_batch() => return Err(ended),
+            // The script was ended, as by `SCRIPT KILL`. If it has written, it must fail in a step of its own.
+            Err(ended) if effects.script_writes == earlier_writes => ended.into_reply(),
+            Err(_) => return Err(Obstacle::OtherRegion.into()),
         });
+    }
+    if lacks_rows {
+        return Err(Fault::Stopped.into());
     }
     Ok(Reply::Array(replies))
 }
 
 /// `.READS`: runs a batch of read commands.
-fn run_read_batch(call: &Call, view: &mut View) -> Answer {
+pub(in crate::replication) fn run_read_batch(call: &Call, view: &mut View) -> Answer {
     let queue = QueuedCommands::parse(call.args, view.db()).ok_or(SYNTAX)?;
     let mut reply_bytes = if HEADROOM.is_limited() {
         BATCH_REPLY_BYTES

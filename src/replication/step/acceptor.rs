@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant, sleep};
 
 pub(crate) use super::calls::decode_intent_deltas;
 use super::calls::{self, StepResponseFuture};
-use super::{StepEngine, gaps, resend, sloppy, takeover, verdict};
+use super::{StepEngine, gaps, leased_reads, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::commands::core::caching::WriterId;
@@ -121,6 +121,9 @@ fn dispatch_request(
                 done_or_declined(calls::try_sync_commit_to_disk(&this, ticket).await)
             })
         }
+        StepRequest::ReadUnlocked { db, args } => ready_response(
+            leased_reads::read_share(steps, db, args).unwrap_or(StepResponse::Declined),
+        ),
         StepRequest::Recall { attempt } => {
             ready_response(resend::local_attempt_outcome(steps, attempt))
         }

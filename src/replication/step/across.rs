@@ -2,16 +2,18 @@
 //! it over their rows: the client's node if that coordinates one of the keys, and otherwise the coordinator of the first key.
 //!
 //! ```text
-//! lock and read ─▶ evaluate ─▶ reserve dots ─▶ prepare ─▶ commit
-//!       ▲             │  ▲          │
-//!       └─ a row is missing         └─ others have issued dots since: evaluate with the reserved ones
+//! lock, read and reserve dots ─▶ evaluate ─▶ prepare ─▶ reply, commit
+//!       ▲                           │
+//!       └─ rows or dots are missing ┘
 //! ```
 //!
-//! The runner first tries all locks at once. If one is taken, it releases the others and waits for them in node order.
-//! Meanwhile other tasks may [join](super::open_rounds) the step.
+//! The runner asks for all locks at once; a later try asks node by node. Meanwhile other tasks may [join](super::open_rounds) the step.
 //!
 //! A step that lists, counts or flushes a database runs here too. It begins by locking all keys at every coordinator.
 
+mod commit;
+mod evaluate;
+mod fetch;
 mod one_try;
 
 use std::collections::BTreeSet;
@@ -26,9 +28,9 @@ use super::locks::KeyLockMode;
 use super::open_rounds::{JoinOutcome, RoundClass, join_open_round};
 use super::runner::{CrossNodeStepError, LockDeadline};
 use crate::base::id::{Db, Region};
+use crate::base::timeouts::replication::UNORDERED_LOCK;
 use crate::commands::Prefixed;
 use crate::commands::core::handling::Mark;
-use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
 use crate::metrics;
 use crate::model::RowKey;
@@ -46,7 +48,7 @@ struct LockPlan {
     /// The databases that the step lists, counts or flushes.
     databases: BTreeSet<Db>,
     mode: KeyLockMode,
-    /// Whether to wait for locks instead of only trying them.
+    /// Whether to wait for the locks node by node.
     waits: bool,
     deadline: LockDeadline,
     /// `None` if the task runs alone.
@@ -84,8 +86,20 @@ async fn run_step_with_retries(
     if named.is_empty() {
         named.insert(RowKey::head(task.db, b""));
     }
+    if !steps.script_turns.fits_in_round_slice(task) {
+        // A call that runs now may show that the script can share a round.
+        steps
+            .open_rounds
+            .await_round_on(
+                &named,
+                deadline.min(Instant::now() + UNORDERED_LOCK.of(steps.core.timeout)),
+            )
+            .await;
+    }
+    let mut expected = named.clone();
+    expected.extend(steps.derived_keys.expected_of(task));
     let mut plan = LockPlan {
-        heads: named.clone(),
+        heads: expected.clone(),
         databases: task
             .calls()
             .filter(|(_, call)| call.spec.has(Mark::UsesAllKeys))
@@ -113,18 +127,15 @@ async fn run_step_with_retries(
     loop {
         if let Some(class) = plan.class.filter(|_| !plan.has_keys_of_others) {
             let leave_at = plan.deadline.at.min(Instant::now() + steps.core.timeout);
-            match join_open_round(steps, class, (task, home, &named), leave_at).await {
-                Some(JoinOutcome::Finished(it))
-                    if matches!(it.outcome, CommandOutcome::Unknown(_)) =>
-                {
-                    return *it;
-                }
+            match join_open_round(steps, class, (task, home, &expected), leave_at).await {
+                Some(JoinOutcome::Failed(it)) => return *it,
                 Some(JoinOutcome::Finished(it)) => return succeed(*it),
                 Some(_) if !task.allows_retry(false) => {
                     return CommandResult::client_disconnected();
                 }
+                Some(JoinOutcome::Missed) => continue,
                 Some(JoinOutcome::Dismissed) if failed_rounds < MAX_FAILED_ROUNDS => {
-                    (failed_rounds, plan.waits) = (failed_rounds + 1, true);
+                    failed_rounds += 1;
                     continue;
                 }
                 Some(_) => (plan.class, plan.waits) = (None, true),
@@ -147,6 +158,11 @@ async fn run_step_with_retries(
             Err(_) if plan.has_keys_of_others => {
                 (plan.heads, plan.class, plan.has_keys_of_others) = (named.clone(), None, false);
                 NO_TAKEOVER_ERROR
+            }
+            // Or with a key that the task does not need.
+            Err(_) if expected.len() > named.len() && task.allows_retry(false) => {
+                (plan.heads, expected) = (named.clone(), named.clone());
+                KEYS_LOCKED_ERROR
             }
             Err(CrossNodeStepError::With(it)) => return *it,
             // The lock on all keys does not wait for an intent in doubt, and each try at it stops all other steps.

@@ -210,6 +210,27 @@ impl StepProposal {
         }
     }
 
+    /// Keeps only these sorted parts pending. Returns false, and changes nothing, unless they all are.
+    pub(super) fn try_narrow_to(&mut self, parts: &[IntentPart]) -> bool {
+        let mut open = self.steps.ballots.0.lock();
+        let (Some(former), Some(&first)) = (self.first, parts.first()) else {
+            return false;
+        };
+        let are_pending = open
+            .get(&former)
+            .is_some_and(|(all, _)| parts.iter().all(|it| all.binary_search(it).is_ok()));
+        if are_pending {
+            open.remove(&former);
+            open.insert(first, (parts.to_vec(), false));
+            self.first = Some(first);
+        }
+        are_pending
+    }
+
+    pub(super) fn has_proposed(&self) -> bool {
+        !self.proposals.is_empty()
+    }
+
     /// Sends the intents to the owners, and returns once a majority has stored each.
     pub(crate) async fn propose(
         &mut self,

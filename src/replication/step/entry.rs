@@ -16,6 +16,7 @@ use crate::commands::core::spec::{Group, Handler};
 use crate::metrics;
 use crate::model::intent::KeyId;
 use crate::replication::shared::quorum::check_quorum;
+use crate::replication::shared::script_call;
 use crate::replication::shared::transaction::QueuedCommands;
 use crate::replication::{CommandResult, CoordinatorCore, Task};
 use crate::ring::Token;
@@ -132,7 +133,51 @@ pub(super) fn needs_stored_rows(task: &Task) -> bool {
 }
 
 pub(super) fn bytes_in_round(task: &Task) -> usize {
-    task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
+    let all: usize = task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
+    if !task.has_script() {
+        return all;
+    }
+    // A script's text is not stored, and can be far longer than its arguments.
+    all - task
+        .script_calls()
+        .map(|call| script_call::text(&call).len())
+        .sum::<usize>()
+}
+
+/// Returns whether a power cut could keep one intent of a task and lose another without splitting a command or transaction. `keys` are
+/// all that it uses, if they are known.
+pub(super) fn is_divisible(
+    steps: &StepEngine,
+    view: &ClusterView,
+    task: &Task,
+    keys: Option<&KeyIds>,
+) -> bool {
+    match task
+        .queued_commands()
+        .filter(|_| task.is_batch() && !task.has_script())
+    {
+        Some(queue) => queue.atomic_groups(&task.args).all(|calls| {
+            have_same_owners(
+                view,
+                calls.flat_map(|(db, call)| {
+                    Vec::from_iter(call.keys().map(|key| steps.core.region_of(db, key)))
+                }),
+            )
+        }),
+        None => keys.is_some_and(|keys| {
+            have_same_owners(
+                view,
+                keys.iter()
+                    .map(|key| key.region(steps.replica.partitions())),
+            )
+        }),
+    }
+}
+
+pub(super) fn have_same_owners(view: &ClusterView, regions: impl Iterator<Item = Region>) -> bool {
+    let mut owners = regions.map(|region| view.owner_set_key(region));
+    let first = owners.next();
+    owners.all(|it| Some(it) == first)
 }
 
 /// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.
@@ -145,7 +190,7 @@ pub(crate) async fn lock_keys_with_deadline(
     if let Some(guard) = steps.locks.try_lock(&keys, mode) {
         return Some(guard);
     }
-    let granted = queue_lock_request(steps, keys, mode);
+    let granted = queue_lock_request(steps, keys, mode, false);
     let in_time = steps.core.progress.timeout_at(None, deadline, granted);
     in_time.await.ok()?.ok()
 }
@@ -154,10 +199,11 @@ pub(super) fn queue_lock_request(
     steps: &Arc<StepEngine>,
     keys: KeyIds,
     mode: KeyLockMode,
+    at_front: bool,
 ) -> oneshot::Receiver<KeyLockGuard> {
     metrics::STEP_WAITS.increment();
     let (turn, granted) = oneshot::channel();
-    round::enqueue_lock_waiter(steps, LockWaiter::Turn(keys, mode, turn), false);
+    round::enqueue_lock_waiter(steps, LockWaiter::Turn(keys, mode, turn), at_front);
     granted
 }
 

@@ -135,7 +135,7 @@ async fn try_flush_regions(
         };
         deltas.push((IntentPart { region, term, dot }, delta));
     }
-    let mut packed = runner.group_deltas_into_intents(deltas, None)?;
+    let mut packed = runner.group_deltas_into_intents(deltas, BTreeMap::new(), false)?;
     runner.prepare(&mut packed).await?;
     runner.commit(&packed, &[], false).await?;
     Ok(packed.dots)

@@ -1,7 +1,7 @@
 //! A coordinator's key locks, held from before a step reads until its deltas are applied.
 //!
-//! A step acquires all its locks at once, and each key is granted in order of arrival. A step that holds locks never waits for
-//! more: it gets an additional key only if that key is free. Steps therefore cannot deadlock on one node. Waiting commands are
+//! A step acquires all its locks at once, and each key is granted in order of arrival. A step that holds locks waits for more
+//! only briefly, or not at all, and then starts anew. Steps therefore cannot stay deadlocked on one node. Waiting commands are
 //! granted their keys together, as a [round](super::round), so that all those on a hot key share one replication round trip.
 
 use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Duration, timeout};
 
 use super::round::{QueuedTask, Round};
-use crate::base::id::Region;
+use super::write_times::WriteTimes;
+use crate::base::id::{NodeId, Region};
 use crate::base::invariant::enforce;
 use crate::base::timeouts::replication::STEP_POLL;
 use crate::model::KeySet;
@@ -55,6 +56,7 @@ struct KeyLockTable {
     doubts: UndecidedIntentKeys,
     /// The keys of undecided intents that were [released](KeyLocks::unlock_undecided_intent_keys). Only strict commands wait for these.
     released: UndecidedIntentKeys,
+    write_times: WriteTimes,
     guards: usize,
     /// How many requests hold or await the lock on all keys ([`KeyLockMode::Everything`]), and whether one holds it now.
     everything: (usize, bool),
@@ -75,6 +77,8 @@ struct KeyLockEntry {
     /// The number of the last pass over the lock queue in which a request for this key had to keep waiting. In that pass,
     /// requests further back in the queue must not lock the key.
     blocked_in: u64,
+    /// The lowest of the runners that have held the key since it was last free of holders and waiters.
+    lowest_runner: Option<NodeId>,
 }
 
 /// A cheap hasher, sufficient because key ids already contain a hash of the key.
@@ -114,6 +118,7 @@ impl KeyLocks {
             queue: VecDeque::new(),
             doubts: BTreeMap::new(),
             released: BTreeMap::new(),
+            write_times: WriteTimes::new(),
             guards: 0,
             everything: (0, false),
             last: 0,
@@ -138,6 +143,21 @@ impl KeyLocks {
                 .lock()
                 .can_lock_without_queueing(&keys, KeyLockMode::Shared)
         }
+    }
+
+    /// Returns for how long no step can have changed these keys; `None` if one may be doing so now.
+    pub(super) fn time_unchanged(&self, keys: &[KeyId]) -> Option<Duration> {
+        let table = self.table.lock();
+        let is_free = table.can_lock_without_queueing(keys, KeyLockMode::Shared)
+            && !keys
+                .iter()
+                .any(|key| table.any_intent_writes_key(&table.released, *key));
+        is_free.then(|| table.write_times.time_since_last(keys))
+    }
+
+    /// Records that any key may have changed without a lock of this node, as under another coordinator.
+    pub(super) fn record_unknown_writes(&self) {
+        self.table.lock().write_times.record_for_all_keys();
     }
 
     /// Returns whether any key is locked, requested, or held by an undecided intent.
@@ -281,6 +301,9 @@ impl KeyLocks {
     fn unlock_intent_keys(&self, intent_id: &IntentPart, is_still_undecided: bool) {
         let had_doubts = self.with_table(|table| {
             let had_doubts = !table.doubts.is_empty();
+            if had_doubts || table.released.values().any(|it| it.contains_key(intent_id)) {
+                table.write_times.record_for_all_keys();
+            }
             table.doubts.retain(|region, doubts| {
                 if let Some(keys) = doubts.remove(intent_id) {
                     table
@@ -315,6 +338,11 @@ impl KeyLocks {
         let table = self.table.lock();
         let mut all = table.doubts.values().chain(table.released.values());
         all.any(|doubts| doubts.contains_key(intent_id))
+    }
+
+    /// Lets the requests advance that were queued behind one whose receiver has been dropped.
+    pub(super) fn notify_request_withdrawn(&self) {
+        self.changed.notify_one();
     }
 
     /// Resolves when a waiter may be able to get its locks. Only the task that grants locks may await this.
@@ -526,6 +554,33 @@ impl KeyLockGuard {
         table.entries.get(key).map(|it| it.owner) == Some(self.number)
     }
 
+    /// Records that `runner` holds `keys`. Returns those for which a lower runner has contended, each with that runner.
+    pub(super) fn record_runner(&self, keys: &[KeyId], runner: NodeId) -> Vec<(KeyId, NodeId)> {
+        let mut table = self.locks.table.lock();
+        let lower = |key: &KeyId| {
+            let lowest = table
+                .entries
+                .get_mut(key)?
+                .lowest_runner
+                .get_or_insert(runner);
+            *lowest = runner.min(*lowest);
+            (*lowest < runner).then_some((*key, *lowest))
+        };
+        keys.iter().filter_map(lower).collect()
+    }
+
+    /// Takes over the keys of another guard of the same mode.
+    pub(super) fn merge(&mut self, mut other: KeyLockGuard) {
+        if self.mode == KeyLockMode::Exclusive {
+            let mut table = self.locks.table.lock();
+            other
+                .keys
+                .iter()
+                .for_each(|key| table.update(*key, |entry| entry.owner = self.number));
+        }
+        self.keys.append(&mut other.keys);
+    }
+
     /// Adds keys to this guard, ahead of their waiters. Returns false if another guard or an undecided intent holds one.
     pub fn try_add_keys(&mut self, keys: &[KeyId]) -> bool {
         if self.mode == KeyLockMode::Everything {
@@ -563,6 +618,9 @@ impl Drop for KeyLockGuard {
             }
             if self.mode == KeyLockMode::Everything {
                 table.everything = (table.everything.0 - 1, false);
+                table.write_times.record_for_all_keys();
+            } else if self.mode == KeyLockMode::Exclusive {
+                table.write_times.record(&self.keys);
             }
             table.guards -= 1;
             !table.queue.is_empty()

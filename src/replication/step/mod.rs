@@ -13,9 +13,13 @@
 //! | [`entry`] | what a task needs before it can be a step: a quorum and its locks |
 //! | [`locks`] | key locks, and the queue that batches commands into rounds |
 //! | [`round`] | runs commands whose keys have one coordinator |
+//! | [`leased_reads`], [`write_times`] | read keys without locking them |
 //! | [`script_turns`] | limits how many slow scripts run at once |
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
 //! | [`open_rounds`] | lets tasks join such a step while it waits for its locks |
+//! | [`shared_runners`] | brings the steps on hot keys to one node |
+//! | [`derived_keys`] | predicts keys that a script does not name |
+//! | [`reserved_dots`] | the dots that a participant sets aside |
 //! | [`runner`], [`participant`] | two-phase commit across coordinators |
 //! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
 //! | [`flush`], [`listings`], [`scanner`] | flush, list and count whole databases |
@@ -32,10 +36,12 @@
 pub(crate) mod acceptor;
 pub(super) mod across;
 mod ballot;
-mod calls;
+pub(super) mod calls;
+mod derived_keys;
 pub(crate) mod entry;
 pub(super) mod flush;
 mod gaps;
+pub(super) mod leased_reads;
 pub(super) mod leftovers;
 mod listings;
 pub(crate) mod locks;
@@ -43,15 +49,18 @@ mod open_rounds;
 mod participant;
 mod remote_rows;
 pub(super) mod resend;
+mod reserved_dots;
 pub(in crate::replication) mod round;
 pub(in crate::replication) mod runner;
 pub mod scanner;
 mod script_counts;
 mod script_turns;
+mod shared_runners;
 pub(crate) mod sloppy;
 pub(crate) mod sweep_error;
 pub(crate) mod takeover;
 pub(crate) mod verdict;
+mod write_times;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -103,6 +112,9 @@ pub struct StepEngine {
     participants: participant::Participants,
     running: runner::RunningSteps,
     open_rounds: open_rounds::OpenRounds,
+    contended_keys: shared_runners::ContendedKeys,
+    derived_keys: derived_keys::DerivedKeys,
+    unused_dots: reserved_dots::UnusedDots,
     /// Cloned by [`StepEngine::cluster_membership_guard`].
     membership_holds: Arc<()>,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
@@ -157,6 +169,9 @@ impl StepEngine {
             participants: Default::default(),
             running: Default::default(),
             open_rounds: Default::default(),
+            contended_keys: Default::default(),
+            unused_dots: Default::default(),
+            derived_keys: Default::default(),
             membership_holds: Arc::default(),
             last_number: core.env.random().into(),
             script_turns: Default::default(),

@@ -1,27 +1,37 @@
-//! Rounds across coordinators. While a step waits for its locks, later writes on this node that name one of its keys join it. They
-//! run after it on its draft and commit with it, so contention makes batches and not queues. See rule 27 (joined tasks).
+//! Rounds across coordinators. Until a step has its rows, later writes on this node that name one of its keys join it. They run after
+//! it on its draft and commit with it, so contention makes batches and not queues. See rule 27 (joined tasks).
+//!
+//! A round asks for its locks when the rounds before it on the same keys have committed. Its requests then follow their commits.
 //!
 //! ```text
-//! join ─▶ the step has its locks ─▶ committed, or outcome unknown ─▶ reply
-//!   ▲                            └▶ dismissed without effect ─┬▶ run as a step of its own
-//!   └─────────────────────────────────────────────────────────┘
+//! join ─▶ the step admits the task ─▶ committed, or outcome unknown ─▶ reply
+//!   ▲                              └▶ dismissed without effect ─┬▶ run as a step of its own
+//!   └───────────────────────────────────────────────────────────┘
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{oneshot, watch};
+use tokio::task::yield_now;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::entry::{bytes_in_round, needs_stored_rows};
 use super::locks::KeyLockMode;
 use super::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
+use super::runner::is_commit_enough;
 use super::{StepEngine, entry};
-use crate::base::id::{Db, NodeId, Region};
+use crate::base::id::{Db, Region};
 use crate::commands::core::session::Quorum;
 use crate::replication::shared::trace::Trace;
 use crate::replication::{CommandResult, Task};
+
+/// How many of the latest rounds on a key a task tries to join.
+const MAX_ROUNDS_TRIED: usize = 8;
+
+/// The most keys of a round whose tasks share none. Larger rounds would often wait for each other.
+const MAX_UNRELATED_KEYS: usize = 64;
 
 /// Tasks share a round only if they agree in all of this.
 #[derive(Clone, Copy, PartialEq)]
@@ -29,9 +39,8 @@ pub(super) struct RoundClass {
     db: Db,
     quorum: Quorum,
     one_database: bool,
+    /// Set for a blocking command whose reply waits until the step is applied. The reply of another write may wait for that one.
     is_blocking: bool,
-    /// The coordinator of the first key, whose intents carry the replies.
-    home_coordinator: NodeId,
 }
 
 impl RoundClass {
@@ -48,14 +57,17 @@ impl RoundClass {
             db: task.db,
             quorum: task.quorum,
             one_database: task.step_options().one_database,
-            is_blocking: task.spec.waits.is_some(),
-            home_coordinator: steps.core.view.load().coordinator(home.partition)?,
+            is_blocking: task.spec.waits.is_some() && !is_commit_enough(steps, home, task.quorum),
         })
     }
 }
 
 pub(super) enum JoinOutcome {
     Finished(Box<CommandResult>),
+    /// The task is refused, or its outcome is unknown.
+    Failed(Box<CommandResult>),
+    /// The task came too late for the round, or the round has not begun because its first task was refused.
+    Missed,
     /// The task had no effect, and may join another round.
     Dismissed,
     /// The task had no effect, and must run as a step of its own.
@@ -78,61 +90,102 @@ impl JoinedTask {
     }
 }
 
-struct WaitingStep {
-    class: RoundClass,
+struct RoundEntry {
+    /// `None` once the round admits no more tasks.
+    class: Option<RoundClass>,
     heads: BTreeSet<Bytes>,
     takes_new_keys: bool,
-    joined: Vec<JoinedTask>,
+    /// Whether the round has asked for its locks.
+    has_begun: bool,
+    runs_alone: bool,
+    /// The tasks that have joined, but are not admitted yet.
+    waiting: Vec<JoinedTask>,
+    tasks: usize,
     bytes: usize,
+    /// Dropped when the round ends.
+    running: watch::Sender<()>,
 }
 
-/// The steps of this runner that tasks can join, by number. A round is found through any of its keys.
+/// The rounds of this runner, by number. A round is found through any of its keys.
 #[derive(Default)]
 pub(super) struct OpenRounds(Mutex<Registry>);
 
 #[derive(Default)]
 struct Registry {
-    steps: BTreeMap<u64, WaitingStep>,
+    rounds: BTreeMap<u64, RoundEntry>,
     by_head: BTreeSet<(Bytes, u64)>,
+    /// The round that batches on other keys may join.
+    gathering: Option<u64>,
+    /// The latest round that they could join.
+    gathered: Option<u64>,
 }
 
-/// How many of the latest rounds on a key a task tries to join.
-const MAX_ROUNDS_TRIED: usize = 8;
+impl Registry {
+    /// Returns a round for which round `step` should wait. A step that runs alone waits for its locks instead.
+    fn round_before(&self, step: u64) -> Option<&RoundEntry> {
+        let own = self.rounds.get(&step).filter(|it| !it.runs_alone)?;
+        let mut others = own.heads.iter().flat_map(|head| self.rounds_on(head));
+        others
+            .find(|(number, it)| *number < step || it.has_begun && !it.runs_alone)
+            .map(|it| it.1)
+    }
 
-/// Keeps a round open. If it is dropped without being closed, its tasks are dismissed.
+    /// Returns the rounds on a key, latest first.
+    fn rounds_on(&self, head: &Bytes) -> impl Iterator<Item = (u64, &RoundEntry)> + use<'_> {
+        let all = self
+            .by_head
+            .range((head.clone(), 0)..=(head.clone(), u64::MAX));
+        all.rev()
+            .filter_map(|(_, step)| Some((*step, self.rounds.get(step)?)))
+    }
+}
+
+/// Keeps a round registered. When it is dropped, the next round on its keys begins.
 pub(super) struct OpenRound<'a> {
     rounds: &'a OpenRounds,
     step: u64,
 }
 
 impl OpenRounds {
-    /// Lets tasks join a step that waits for the locks on `heads`. Without `takes_new_keys`, they may name no other key.
+    /// Lets tasks join a step on `heads`. Without `takes_new_keys`, they may name no other key.
     pub(super) fn open(
         &self,
         step: u64,
-        class: RoundClass,
+        class: Option<RoundClass>,
         heads: BTreeSet<Bytes>,
         takes_new_keys: bool,
     ) -> OpenRound<'_> {
         let mut open = self.0.lock();
         open.by_head
             .extend(heads.iter().map(|head| (head.clone(), step)));
-        open.steps.insert(
-            step,
-            WaitingStep {
-                class,
-                heads,
-                takes_new_keys,
-                joined: Vec::new(),
-                bytes: 0,
-            },
-        );
+        let entry = RoundEntry {
+            class,
+            heads,
+            takes_new_keys,
+            has_begun: false,
+            runs_alone: class.is_none(),
+            waiting: Vec::new(),
+            tasks: 0,
+            bytes: 0,
+            running: watch::Sender::new(()),
+        };
+        open.rounds.insert(step, entry);
         OpenRound { rounds: self, step }
+    }
+
+    /// Waits until the latest round on one of these keys has ended.
+    pub(super) async fn await_round_on(&self, heads: &BTreeSet<Bytes>, deadline: Instant) {
+        let running = heads
+            .iter()
+            .find_map(|head| Some(self.0.lock().rounds_on(head).next()?.1.running.subscribe()));
+        if let Some(mut running) = running {
+            let _ = timeout_at(deadline, running.changed()).await;
+        }
     }
 }
 
 /// Runs a task in an open round. Returns `None` if there is none for it. A round may be waiting for a sick node that the task does
-/// not need, so the task leaves it if it has not begun by `leave_at`.
+/// not need, so the task leaves it if it is not admitted by `leave_at`.
 pub(super) async fn join_open_round(
     steps: &StepEngine,
     class: RoundClass,
@@ -141,27 +194,36 @@ pub(super) async fn join_open_round(
 ) -> Option<JoinOutcome> {
     let (step, number, mut outcome) = {
         let (mut open, bytes) = (steps.open_rounds.0.lock(), bytes_in_round(task));
-        let fits = |it: &WaitingStep| {
-            it.class == class
-                && it.joined.len() < MAX_ROUND_COMMANDS
+        let fits = |(_, it): &(u64, &RoundEntry)| {
+            it.class == Some(class)
+                && it.tasks < MAX_ROUND_COMMANDS
                 && it.bytes + bytes <= MAX_ROUND_BYTES
-                && (it.takes_new_keys || heads.is_subset(&it.heads))
+                // A round that holds locks must not wait for another.
+                && heads.difference(&it.heads).all(|head| it.takes_new_keys && !(it.has_begun && open.rounds_on(head).next().is_some()))
         };
-        let waiting_for = |head: &Bytes| {
-            open.by_head
-                .range((head.clone(), 0)..=(head.clone(), u64::MAX))
-                .rev()
-                .take(MAX_ROUNDS_TRIED)
-        };
-        let step = heads
+        let mut related = heads
             .iter()
-            .flat_map(waiting_for)
-            .map(|it| it.1)
-            .find(|it| open.steps.get(it).is_some_and(fits))?;
-        let (round, (done, outcome)) = (open.steps.get_mut(&step)?, oneshot::channel());
+            .flat_map(|head| open.rounds_on(head).take(MAX_ROUNDS_TRIED))
+            .peekable();
+        let (step, _) = if related.peek().is_some() {
+            related.find(fits)?
+        } else {
+            let step = open.gathering.filter(|_| is_plain_batch(task))?;
+            Some((step, open.rounds.get(&step)?))
+                .filter(|it| fits(it) && it.1.heads.len() + heads.len() <= MAX_UNRELATED_KEYS)?
+        };
+        drop(related);
+        let Registry {
+            rounds, by_head, ..
+        } = &mut *open;
+        let (round, (done, outcome)) = (rounds.get_mut(&step)?, oneshot::channel());
+        let further = heads
+            .iter()
+            .filter(|head| round.heads.insert((*head).clone()));
+        by_head.extend(further.map(|head| (head.clone(), step)));
         let number = steps.next_step_or_attempt_id();
-        round.bytes += bytes;
-        round.joined.push(JoinedTask {
+        (round.tasks, round.bytes) = (round.tasks + 1, round.bytes + bytes);
+        round.waiting.push(JoinedTask {
             number,
             task: task.clone(),
             home,
@@ -173,38 +235,117 @@ pub(super) async fn join_open_round(
     let outcome = match timeout_at(leave_at, &mut outcome).await {
         Ok(outcome) => outcome,
         Err(_) => {
-            if let Some(round) = steps.open_rounds.0.lock().steps.get_mut(&step) {
-                round.joined.retain(|it| it.number != number);
+            if let Some(round) = steps.open_rounds.0.lock().rounds.get_mut(&step)
+                && let Some(at) = round.waiting.iter().position(|it| it.number == number)
+            {
+                round.waiting.remove(at);
                 return Some(JoinOutcome::Excluded);
             }
             outcome.await
         }
     };
     Some(outcome.unwrap_or_else(|_| {
-        JoinOutcome::Finished(Box::new(CommandResult::unknown_outcome(
+        JoinOutcome::Failed(Box::new(CommandResult::unknown_outcome(
             "this node is stopping",
         )))
     }))
 }
 
+fn is_plain_batch(task: &Task) -> bool {
+    task.is_batch() && !task.has_script()
+}
+
 impl OpenRound<'_> {
-    /// Returns the tasks that have joined, in order of arrival. They can no longer leave.
-    pub(super) fn close(&self) -> Vec<JoinedTask> {
-        let mut open = self.rounds.0.lock();
-        let Some(WaitingStep { heads, joined, .. }) = open.steps.remove(&self.step) else {
-            return Vec::new();
-        };
-        for head in heads {
-            open.by_head.remove(&(head, self.step));
+    /// Lets the pipelines of other connections join that of `task`, since they need most coordinators anyway: those that are ready now,
+    /// and, if the last such round still runs, those of the next round trip.
+    pub(super) async fn gather_unrelated_batches(&self, steps: &StepEngine, task: &Task) {
+        if !is_plain_batch(task) {
+            return;
         }
-        joined
+        let earlier = {
+            let mut open = self.rounds.0.lock();
+            if open.round_before(self.step).is_some() {
+                return;
+            }
+            open.gathering = Some(self.step);
+            let earlier = open.gathered.replace(self.step);
+            earlier.and_then(|it| Some(open.rounds.get(&it)?.running.subscribe()))
+        };
+        if let Some(mut earlier) = earlier {
+            let _ = timeout(
+                steps.participants.round_trips(&steps.core, 1),
+                earlier.changed(),
+            )
+            .await;
+        }
+        yield_now().await;
+        self.rounds
+            .0
+            .lock()
+            .gathering
+            .take_if(|it| *it == self.step);
+    }
+
+    /// Waits for the rounds on the same keys that are older, or have begun.
+    pub(super) async fn await_turn(&self, deadline: Instant) {
+        loop {
+            let mut running = {
+                let mut open = self.rounds.0.lock();
+                match open
+                    .round_before(self.step)
+                    .filter(|_| Instant::now() < deadline)
+                {
+                    Some(round) => round.running.subscribe(),
+                    None => {
+                        open.rounds
+                            .entry(self.step)
+                            .and_modify(|it| it.has_begun = true);
+                        return;
+                    }
+                }
+            };
+            let _ = timeout_at(deadline, running.changed()).await;
+        }
+    }
+
+    /// Calls `look` with the tasks that wait to be admitted.
+    pub(super) fn with_waiting<T>(&self, look: impl FnOnce(&[JoinedTask]) -> T) -> T {
+        let open = self.rounds.0.lock();
+        look(open.rounds.get(&self.step).map_or(&[], |it| &it.waiting))
+    }
+
+    /// Returns the waiting tasks in order of arrival, if there are at least `fewest`. They can no longer leave.
+    pub(super) fn admit(&self, fewest: usize) -> Vec<JoinedTask> {
+        let mut open = self.rounds.0.lock();
+        let round = open
+            .rounds
+            .get_mut(&self.step)
+            .filter(|it| it.waiting.len() >= fewest);
+        round.map_or_else(Vec::new, |it| std::mem::take(&mut it.waiting))
+    }
+
+    /// Sends the waiting tasks, and later ones, to the next round.
+    pub(super) fn close(&self) {
+        if let Some(round) = self.rounds.0.lock().rounds.get_mut(&self.step) {
+            round.class = None;
+            round
+                .waiting
+                .drain(..)
+                .for_each(|it| it.end(JoinOutcome::Missed));
+        }
     }
 }
 
 impl Drop for OpenRound<'_> {
     fn drop(&mut self) {
-        self.close()
-            .into_iter()
-            .for_each(|it| it.end(JoinOutcome::Dismissed));
+        let mut open = self.rounds.0.lock();
+        if let Some(RoundEntry { heads, waiting, .. }) = open.rounds.remove(&self.step) {
+            for head in heads {
+                open.by_head.remove(&(head, self.step));
+            }
+            waiting
+                .into_iter()
+                .for_each(|it| it.end(JoinOutcome::Dismissed));
+        }
     }
 }

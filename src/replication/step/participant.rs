@@ -6,37 +6,44 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::{FutureExt, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Duration, Instant, timeout, timeout_at};
 
 use super::acceptor::{done_or_declined, ready_response};
 use super::ballot::{self, StepCommitError, StepProposal};
 use super::calls::{StepResponseFuture, send_step_request_with_deadline};
 use super::locks::{KeyIds, KeyLockGuard, KeyLockMode};
+use super::reserved_dots::ReservedDots;
 use super::takeover::{self, TakeoverError};
 use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, entry, remote_rows, sloppy};
 use crate::base::id::{NodeId, Region, Term};
-use crate::base::timeouts::replication::LIVENESS_CHECK;
+use crate::base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
 use crate::causality::{Dot, KeySummary};
 use crate::commands::CommandError;
 use crate::commands::core::session::Quorum;
-use crate::model::intent::{Intent, IntentPart, KeyId};
+use crate::model::intent::{DotSource, Intent, IntentPart, KeyId};
 use crate::model::{Fault, KeySet, RowKey, RowSource};
-use crate::peer::{Action, Found, Query, StepRequest, StepResponse};
+use crate::peer::{Action, Found, LockWait, Query, StepRequest, StepResponse};
 use crate::replica::{AcceptedWrites, RegionPin};
 use crate::replication::read::vetted::PeerCheckedVersions;
 use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CommandResult, StartedCommand};
+use crate::replication::{CommandResult, CoordinatorCore, StartedCommand};
 use crate::resp::Reply;
 
 /// The node that drives a step's two-phase commit, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
+
+/// How many round trips a step waits for its first locks before it releases those at higher nodes, and for further ones before it
+/// starts anew.
+const FIRST_LOCK_ROUND_TRIPS: u32 = 3;
+const FURTHER_LOCK_ROUND_TRIPS: u32 = 12;
 
 type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 
@@ -46,10 +53,14 @@ pub(super) struct Participants {
     listening: Mutex<BTreeMap<StepId, mpsc::UnboundedSender<ActionRequest>>>,
     /// Cloned by each participant, which may outlast its runner to learn the outcome.
     presence: Arc<()>,
+    /// The moving average of the time that replicating a step's intents takes, in microseconds.
+    prepare_micros: AtomicU64,
 }
 
 struct Participant {
     steps: Arc<StepEngine>,
+    runner: NodeId,
+    reserved: ReservedDots,
     /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
     /// node must give up its terms before other commands can lock the keys.
     ballot: Option<StepProposal>,
@@ -84,12 +95,19 @@ impl Participants {
         action: Action,
     ) -> StepResponseFuture {
         let mut all = self.listening.lock();
-        if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id)
+        if matches!(
+            action,
+            Action::Lock { .. }
+                | Action::TakeOver { .. }
+                | Action::LockAndReserve { is_first: true, .. }
+        ) && !all.contains_key(&id)
         {
             let (sender, requests) = mpsc::unbounded_channel();
             all.insert(id, sender);
             let participant = Participant {
                 steps: steps.clone(),
+                runner: id.0,
+                reserved: ReservedDots::default(),
                 ballot: None,
                 guard: None,
                 place: None,
@@ -113,6 +131,27 @@ impl Participants {
         }
     }
 
+    fn record_prepare_time(&self, took: Duration) {
+        let (former, took) = (
+            self.prepare_micros.load(Ordering::Relaxed),
+            took.as_micros() as u64,
+        );
+        self.prepare_micros.store(
+            if former == 0 {
+                took
+            } else {
+                former - former / 8 + took / 8
+            },
+            Ordering::Relaxed,
+        );
+    }
+
+    /// Returns about how long `count` round trips take under the present load, up to a limit.
+    pub(super) fn round_trips(&self, core: &CoordinatorCore, count: u32) -> Duration {
+        let one = Duration::from_micros(self.prepare_micros.load(Ordering::Relaxed).max(500));
+        (one * count).min(UNORDERED_LOCK.of(core.timeout))
+    }
+
     fn remove(&self, id: StepId) {
         self.listening.lock().remove(&id);
     }
@@ -124,7 +163,7 @@ impl Participant {
         id: StepId,
         mut requests: mpsc::UnboundedReceiver<ActionRequest>,
     ) {
-        let steps = self.steps.clone();
+        let (steps, mut last) = (self.steps.clone(), None);
         while let Some((action, answer)) = next_request(&steps, id, &mut requests).await {
             let is_last = matches!(
                 action,
@@ -137,12 +176,20 @@ impl Participant {
                     response,
                     StepResponse::Done | StepResponse::Read { .. } | StepResponse::Queued
                 );
-            drop(answer.send(response));
+            if matches!(response, StepResponse::Contended) {
+                self.release_dots();
+            }
             if !goes_on {
+                last = Some((answer, response));
                 break;
             }
+            drop(answer.send(response));
         }
+        // Leave before responding, because the runner may have this node join again.
         steps.participants.remove(id);
+        if let Some((answer, response)) = last {
+            drop(answer.send(response));
+        }
         if let Some(ballot) = &mut self.ballot
             && let Some(committed) = Box::pin(ballot.await_commit_decision()).await
         {
@@ -155,36 +202,72 @@ impl Participant {
     }
 
     async fn handle_action(&mut self, action: Action) -> Result<StepResponse, CommandError> {
+        let mode_of = |shared| {
+            if shared {
+                KeyLockMode::Shared
+            } else {
+                KeyLockMode::Exclusive
+            }
+        };
         match action {
+            // A request that was delayed or repeated must not release the dots of a proposal.
+            Action::LockAndReserve { .. } | Action::Reserve { .. } | Action::Confirm
+                if self.ballot.as_ref().is_some_and(StepProposal::has_proposed) =>
+            {
+                Ok(StepResponse::Declined)
+            }
             Action::Lock {
                 waits,
                 shared,
                 quorum,
                 queries,
             } => {
-                self.mode = if shared {
-                    KeyLockMode::Shared
-                } else {
-                    KeyLockMode::Exclusive
-                };
-                self.quorum = quorum;
-                self.lock_and_read(&queries, waits).await
+                (self.mode, self.quorum) = (mode_of(shared), quorum);
+                self.lock_and_read(
+                    &queries,
+                    if waits {
+                        LockWait::InOrder
+                    } else {
+                        LockWait::Never
+                    },
+                )
+                .await
             }
-            Action::Read { queries } => self.lock_and_read(&queries, false).await,
+            Action::Read { queries } => self.lock_and_read(&queries, LockWait::Never).await,
+            Action::LockAndReserve {
+                wait,
+                shared,
+                quorum,
+                queries,
+                counts,
+                ..
+            } => {
+                (self.mode, self.quorum) = (mode_of(shared), quorum);
+                let mut response = self.lock_and_read(&queries, wait).await?;
+                if let StepResponse::Read { regions, found } = &mut response {
+                    self.report_contention(&queries, found);
+                    self.reserve_dots_if_possible(&counts, regions, found);
+                }
+                Ok(response)
+            }
             Action::TakeOver { regions } => self.become_coordinator_of(regions).await,
             Action::LockAll { regions } => self.lock_all_keys(regions).await,
             Action::Reserve { counts, grows } => {
                 self.reserve_dots(BTreeMap::from_iter(counts), grows).await
             }
-            Action::Prepare { intents } => self.prepare(intents).await,
+            Action::Prepare { intents } => self.prepare(intents, false).await,
+            Action::PrepareDivisible { intents } => self.prepare(intents, true).await,
             Action::Commit {
                 quorum,
                 fed,
                 blocking,
             } => Ok(self.commit(quorum, fed, blocking).await),
-            Action::Confirm => Ok(done_or_declined(
-                self.confirm_still_coordinator(|_| true).await,
-            )),
+            Action::Confirm => {
+                self.release_dots();
+                Ok(done_or_declined(
+                    self.confirm_still_coordinator(|_| true).await,
+                ))
+            }
             Action::Leave => Ok(StepResponse::Done),
         }
     }
@@ -226,26 +309,37 @@ impl Participant {
         Ok(true)
     }
 
-    /// Locks keys, or returns the refusal. Only the step's first lock request may wait, and only if `wait_until` is set.
+    /// Locks keys, or returns the refusal. Only the step's first request may wait until `deadline`.
     async fn lock_keys_or_return_refusal(
         &mut self,
         keys: &KeyIds,
-        wait_until: Option<Instant>,
+        wait: LockWait,
+        mut deadline: Instant,
     ) -> Option<StepResponse> {
         let (steps, locks) = (&self.steps, &self.steps.locks);
         if let Some(guard) = &mut self.guard {
-            return (!guard.try_add_keys(keys)).then_some(StepResponse::Contended);
+            let has_all = guard.try_add_keys(keys)
+                || wait == LockWait::Briefly
+                    && try_await_further_keys(steps, guard, keys, self.mode).await;
+            return (!has_all).then_some(StepResponse::Contended);
         }
         if self.place.is_none() {
             self.guard = locks.try_lock(keys, self.mode);
         }
-        if let Some(deadline) = wait_until.filter(|_| self.guard.is_none()) {
+        if wait != LockWait::Never && self.guard.is_none() {
+            if wait == LockWait::Briefly {
+                deadline = Instant::now()
+                    + steps
+                        .participants
+                        .round_trips(&steps.core, FIRST_LOCK_ROUND_TRIPS);
+            }
             let turns = locks.grant_count();
-            let place = self
-                .place
-                .get_or_insert_with(|| entry::queue_lock_request(steps, keys.clone(), self.mode));
+            let place = self.place.get_or_insert_with(|| {
+                entry::queue_lock_request(steps, keys.clone(), self.mode, false)
+            });
             match timeout_at(deadline, place).await {
                 Ok(granted) => self.guard = granted.ok(),
+                Err(_) if wait == LockWait::Briefly => return Some(StepResponse::Queued),
                 // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
                 // behind an intent whose outcome cannot be determined.
                 Err(_)
@@ -279,6 +373,9 @@ impl Participant {
         }
         drop(self.ballot.take());
         self.guard = None;
+        if self.place.take().is_some() {
+            self.steps.locks.notify_request_withdrawn();
+        }
     }
 
     async fn become_coordinator_of(
@@ -306,7 +403,7 @@ impl Participant {
             return Ok(StepResponse::Declined);
         }
         if let Some(refusal) = self
-            .lock_keys_or_return_refusal(&KeyIds::new(), Some(deadline))
+            .lock_keys_or_return_refusal(&KeyIds::new(), LockWait::InOrder, deadline)
             .await
         {
             return Ok(refusal);
@@ -322,7 +419,7 @@ impl Participant {
     async fn lock_and_read(
         &mut self,
         queries: &[Query],
-        wait_for_locks: bool,
+        wait: LockWait,
     ) -> Result<StepResponse, CommandError> {
         let steps = self.steps.clone();
         let (replica, deadline) = (&steps.replica, steps.core.call_deadline());
@@ -338,7 +435,7 @@ impl Participant {
             return Ok(StepResponse::Declined);
         }
         if let Some(refusal) = self
-            .lock_keys_or_return_refusal(&keys, wait_for_locks.then_some(deadline))
+            .lock_keys_or_return_refusal(&keys, wait, deadline)
             .await
         {
             return Ok(refusal);
@@ -361,6 +458,9 @@ impl Participant {
             .map(|region| steps.core.begin_large_operation(*region));
         let (mut found, now) = (Vec::new(), steps.core.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
+            if remote_rows::is_just_answered(query, &found) {
+                continue;
+            }
             let region = key.region(replica.partitions());
             let head = RowKey::head_of(query.row()).unwrap_or_default();
             let key_set = || KeySet::from_iter([key.1]);
@@ -381,7 +481,8 @@ impl Participant {
             {
                 return Ok(StepResponse::Declined);
             }
-            if matches!(query, Query::Row { row } if *row == head) {
+            if matches!(query, Query::Row { row } | Query::HeadAndEnds { row, .. } if *row == head)
+            {
                 let offset = steps.watched.watch_digest_offset(&head);
                 found.extend((offset != 0).then(|| Found::DigestOffset {
                     head: head.clone(),
@@ -440,6 +541,81 @@ impl Participant {
         })
     }
 
+    /// Tells the runner which clients and runners want the same keys.
+    fn report_contention(&self, queries: &[Query], found: &mut Vec<Found>) {
+        let Some(guard) = self
+            .guard
+            .as_ref()
+            .filter(|_| self.mode == KeyLockMode::Exclusive)
+        else {
+            return;
+        };
+        let heads = || {
+            queries
+                .iter()
+                .map(Query::row)
+                .filter(|row| RowKey::is_head(row))
+        };
+        let keys = Vec::from_iter(heads().filter_map(|head| KeyId::of_row(head)));
+        let others = guard.record_runner(&keys, self.runner).into_iter();
+        found.extend(others.map(|(key, runner)| Found::OtherRunner { key, runner }));
+        let waiters = &self.steps.waiters;
+        if waiters.has_blocked_clients() {
+            let is_awaited = |head: &&Bytes| {
+                RowKey::decode((*head).clone()).is_ok_and(|it| waiters.is_awaited(it.db, &it.key))
+            };
+            found.extend(
+                heads()
+                    .filter(is_awaited)
+                    .map(|head| Found::Awaited { head: head.clone() }),
+            );
+        }
+    }
+
+    /// Reserves dots for a step that may yet lock further keys. In any unusual state it reserves none: the runner then sends
+    /// [`Action::Reserve`], which finds out what the step may do.
+    fn reserve_dots_if_possible(
+        &mut self,
+        counts: &[(Region, u64)],
+        regions: &mut Vec<(Region, (Term, DotSource))>,
+        found: &mut Vec<Found>,
+    ) {
+        let steps = &self.steps;
+        let is_held = |(region, term): (&Region, &Term)| {
+            steps.fences.term(*region) == Some(*term) && !steps.core.has_slow_script_in(*region)
+        };
+        if counts.is_empty()
+            || !self.terms.iter().all(is_held)
+            || !steps
+                .replica
+                .write_acceptance()
+                .accepts(AcceptedWrites::Leaving)
+        {
+            return;
+        }
+        self.ballot = None;
+        let mut all = BTreeMap::from_iter(regions.drain(..));
+        for &(region, count) in counts.iter().filter(|it| is_valid_count(it.1)) {
+            if let Some(&term) = self.terms.get(&region)
+                && let Ok(dots) = self.reserved.reserve(steps, (region, term), count)
+            {
+                all.insert(region, (term, dots));
+                found.push(Found::Reserved { region, count });
+            }
+        }
+        regions.extend(all);
+        self.ballot = Some(StepProposal::for_parts(
+            steps,
+            self.reserved.possible_parts(),
+        ));
+    }
+
+    /// Releases the dots of a step that has proposed none of them, and will not.
+    fn release_dots(&mut self) {
+        self.ballot = None;
+        self.reserved.release_beyond(&self.steps, &[]);
+    }
+
     /// Reserves `counts` dots in the regions that the step writes. For regions that the step only read, confirms that this node
     /// is still the coordinator; that is enough, because the step already holds all its locks.
     async fn reserve_dots(
@@ -447,6 +623,7 @@ impl Participant {
         counts: BTreeMap<Region, u64>,
         adds_data: bool,
     ) -> Result<StepResponse, CommandError> {
+        self.release_dots();
         let (steps, replica) = (&self.steps, &self.steps.replica);
         let is_held = |(region, term): (&Region, &Term)| match *term {
             Term::NONE => steps.core.may_issue_dots(),
@@ -467,9 +644,9 @@ impl Participant {
         let (mut regions, mut parts) = (Vec::new(), Vec::new());
         for (&region, &term) in &self.terms {
             if let Some(&count) = counts.get(&region)
-                && u32::try_from(count).is_ok()
+                && is_valid_count(count)
             {
-                let dots = replica.evaluator().reserve_dots(region, count)?;
+                let dots = self.reserved.reserve(steps, (region, term), count)?;
                 let dot = Dot::new(dots.last.actor, dots.last.counter + count);
                 parts.push(IntentPart { region, term, dot });
                 regions.push((region, (term, dots)));
@@ -483,15 +660,28 @@ impl Participant {
         })
     }
 
-    async fn prepare(&mut self, intents: Vec<Intent>) -> Result<StepResponse, CommandError> {
-        let is_reserved =
-            |part: &IntentPart| self.steps.ballots.is_stored_by_majority(part).is_some();
-        let are_reserved = || intents.iter().flat_map(Intent::parts).all(is_reserved);
-        let Some(ballot) = self.ballot.as_mut().filter(|_| are_reserved()) else {
+    async fn prepare(
+        &mut self,
+        intents: Vec<Intent>,
+        is_divisible: bool,
+    ) -> Result<StepResponse, CommandError> {
+        let mut parts = Vec::from_iter(intents.iter().flat_map(Intent::parts).copied());
+        parts.sort_unstable();
+        let Some(ballot) = &mut self.ballot else {
             return Ok(StepResponse::Declined);
         };
-        let undecoded = intents.into_iter().map(|it| (it, Vec::new())).collect();
-        match ballot.propose(undecoded).await {
+        if !ballot.try_narrow_to(&parts) {
+            return Ok(StepResponse::Declined);
+        }
+        self.reserved.release_beyond(&self.steps, &parts);
+        ballot.contents.is_divisible = is_divisible;
+        let (undecoded, began) = (
+            intents.into_iter().map(|it| (it, Vec::new())).collect(),
+            Instant::now(),
+        );
+        let proposed = ballot.propose(undecoded).await;
+        self.steps.participants.record_prepare_time(began.elapsed());
+        match proposed {
             Err(StepCommitError::Fault(fault)) => Err(fault.into()),
             proposed => Ok(done_or_declined(proposed.is_ok())),
         }
@@ -562,6 +752,36 @@ async fn next_request(
             response = Box::pin(asking) => matches!(response, StepResponse::Done).then_some(())?,
         }
     }
+}
+
+/// Adds keys to a guard as soon as their holders release them. Returns false if that takes too long.
+async fn try_await_further_keys(
+    steps: &Arc<StepEngine>,
+    guard: &mut KeyLockGuard,
+    keys: &KeyIds,
+    mode: KeyLockMode,
+) -> bool {
+    let further = keys.iter().filter(|key| !guard.may_write(key)).copied();
+    // The step goes first, since those before it may be waiting for the keys that it holds.
+    let granted = entry::queue_lock_request(steps, further.collect(), mode, true);
+    // The limit is random, so that only one step of a deadlock gives up.
+    let longest = steps
+        .participants
+        .round_trips(&steps.core, FURTHER_LOCK_ROUND_TRIPS);
+    let granted = timeout(
+        longest / 64 * (32 + steps.core.env.random() as u32 % 32),
+        granted,
+    )
+    .await;
+    granted
+        .ok()
+        .and_then(Result::ok)
+        .map(|it| guard.merge(it))
+        .is_some()
+}
+
+fn is_valid_count(dots: u64) -> bool {
+    (1..=u32::MAX.into()).contains(&dots)
 }
 
 fn failure_response(CommandResult { outcome, reply, .. }: CommandResult) -> StepResponse {

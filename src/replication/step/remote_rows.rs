@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::listings::KeyListingCache;
 use crate::base::id::{ActorId, Db, Region, Term};
-use crate::base::kind::Kind;
+use crate::base::kind::{Kind, RowTag};
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::text::PagedString;
@@ -33,6 +33,9 @@ use crate::replica::Replica;
 
 /// A collection of up to this many rows is sent together with its head row.
 const SMALL_COLLECTION_ROWS: usize = 32;
+
+/// The most rows that are sent from one end of a collection before a step asks for them.
+const MAX_END_ROWS: usize = 256;
 
 /// The initial byte limit of a request for rows from another coordinator. The limit grows with the amount that the step has
 /// already fetched.
@@ -65,6 +68,10 @@ pub(super) struct RemoteRows {
     pages: BTreeMap<u64, (Bytes, Vec<(usize, Bytes)>)>,
     pub(crate) digest_offsets: BTreeMap<Bytes, u128>,
     pub(crate) regions: BTreeMap<Region, (Term, DotSource)>,
+    /// How many dots after that of `regions` belong to the step.
+    pub(super) reserved: BTreeMap<Region, u64>,
+    /// The head rows of the keys on which clients are blocked.
+    pub(super) awaited: BTreeSet<Bytes>,
     /// The regions in which the step deletes the expired keys that it encounters.
     pub(crate) reapable: BTreeSet<Region>,
     pub(super) listings: KeyListingCache,
@@ -92,6 +99,8 @@ impl RemoteRows {
             pages: BTreeMap::new(),
             digest_offsets: BTreeMap::new(),
             regions: BTreeMap::new(),
+            reserved: BTreeMap::new(),
+            awaited: BTreeSet::new(),
             reapable: BTreeSet::new(),
             listings: KeyListingCache::default(),
             bytes: 0,
@@ -149,12 +158,20 @@ impl RemoteRows {
             }
             Found::DigestOffset { head, offset } => drop(self.digest_offsets.insert(head, offset)),
             Found::Reapable { region } => drop(self.reapable.insert(region)),
+            Found::Reserved { region, count } => drop(self.reserved.insert(region, count)),
+            Found::Awaited { head } => drop(self.awaited.insert(head)),
+            Found::OtherRunner { .. } => {}
             Found::Rank { row, rank } => drop(self.ranks.insert(row, rank)),
             Found::AtRank { row, rank, found } => drop(self.at_ranks.insert((row, rank), found)),
             Found::Pages { id, start, bytes } => {
                 self.pages.entry(id).or_default().1.push((start, bytes))
             }
         }
+    }
+
+    /// Returns for each region the dot after which a draft numbers its writes.
+    pub(super) fn last_dots(&self) -> Vec<Dot> {
+        self.regions.values().map(|(_, dots)| dots.last).collect()
     }
 
     /// Returns the end of the fetched range that contains `row`.
@@ -423,10 +440,19 @@ pub(super) fn answer_query(
 ) -> Result<(), Fault> {
     let row = query.row().clone();
     let answer = match *query {
-        Query::Row { .. } => {
+        Query::Row { .. } | Query::HeadAndEnds { .. } => {
             let cell = source.read_row(&row)?;
             let parts = cell.summary().map(|summary| &summary.parts[..]);
             for part in parts.unwrap_or_default() {
+                if let Query::HeadAndEnds { count, .. } = *query {
+                    read_ends(
+                        source,
+                        &row,
+                        (part.kind, part.rows),
+                        count.clamp(1, MAX_END_ROWS),
+                        found,
+                    )?;
+                }
                 if part.rows <= SMALL_COLLECTION_ROWS as u64 {
                     // `DEL` looks at the rows of all tags, and a job's hash is often deleted by the step that finds it.
                     let (from, to) = match part.kind {
@@ -482,6 +508,44 @@ pub(super) fn answer_query(
         }
     };
     found.push(answer);
+    Ok(())
+}
+
+/// Returns whether a query asks for an element that came with its head row.
+pub(super) fn is_just_answered(query: &Query, found: &[Found]) -> bool {
+    let Query::Row { row } = query else {
+        return false;
+    };
+    let covers = |it: &Found| matches!(it, Found::Rows { from, to, .. } if from < row && row < to);
+    !RowKey::is_head(row) && found.iter().rev().take(3).any(covers)
+}
+
+/// Reads the parts of a collection at which queues add and take elements.
+fn read_ends(
+    source: &mut (impl RowSource + ReadText),
+    head: &Bytes,
+    (kind, rows): (Kind, u64),
+    count: usize,
+    found: &mut Vec<Found>,
+) -> Result<(), Fault> {
+    let is_small = rows <= SMALL_COLLECTION_ROWS as u64;
+    let ends: &[(RowTag, bool, usize)] = match kind {
+        Kind::List if !is_small => &[(kind.tag(), false, count), (kind.tag(), true, count)],
+        Kind::Zset if rows < count as u64 => &[(RowTag::ZSET_INDEX, false, count)],
+        Kind::Zset => &[
+            (RowTag::ZSET_INDEX, false, count),
+            (RowTag::ZSET_INDEX, true, 1),
+        ],
+        Kind::Stream => &[(RowTag::STREAM_SIDE, false, count), (kind.tag(), true, 1)],
+        _ => &[],
+    };
+    for &(tag, descends, count) in ends {
+        let all = (
+            RowKey::element(head, tag, b""),
+            RowKey::tag_upper_bound(head, tag),
+        );
+        found.push(read_range(source, all, descends, (count, 0))?);
+    }
     Ok(())
 }
 

@@ -21,13 +21,14 @@ use crate::cluster::ClusterView;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
-use crate::commands::{Answer, Call, CommandError};
+use crate::commands::{Answer, CommandError};
 use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::intent::{IntentPart, KeyId};
-use crate::model::{Delta, Draft, Fault, KeySet, View};
+use crate::model::{Delta, Draft, Fault, KeySet};
 use crate::replica::{AccessRequest, ExpectedDuration, StepScope};
 use crate::replication::shared::effects::PendingEffects;
+use crate::replication::shared::evaluator::KeyFacts;
 use crate::replication::shared::hooks::ReadyKeys;
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::progress::ProgressGuard;
@@ -218,63 +219,6 @@ async fn grant_locks_and_start_rounds(steps: Arc<StepEngine>) {
     }
 }
 
-/// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
-/// unlocked, and this node is the sole owner of their regions or holds read leases on them.
-pub(in crate::replication) fn try_read_without_locks(
-    steps: &StepEngine,
-    view: &ClusterView,
-    task: &Task,
-    keys: &KeyIds,
-    read: fn(&Call, &mut View) -> Answer,
-) -> Option<CommandResult> {
-    let is_busy = || steps.locks.must_read_wait(|| keys.clone());
-    if task.as_call().reads_undeclared_keys()
-        || transaction::is_watch_fingerprint_command(task.spec)
-        || is_busy()
-    {
-        return None;
-    }
-    let regions: BTreeSet<Region> = keys
-        .iter()
-        .map(|key| key.region(steps.replica.partitions()))
-        .collect();
-    let is_leased = |region: &Region| {
-        (view.is_sole_replica(*region) || steps.leases.check_lease_quorum_and_renew(view, *region))
-            && steps.fences.term(*region).is_some()
-    };
-    let scope = StepScope {
-        db: task.db,
-        databases: 0,
-        regions: regions.clone(),
-        demand: AccessRequest {
-            keys: &|| keys.iter().map(|key| key.1).collect(),
-            length: task.expected_duration(&steps.replica),
-            may_refuse: true,
-        },
-        now: &|| steps.core.env.now_ms(),
-    };
-    // While holding the region locks, check that no step has locked the keys. A step keeps its key locks until all its deltas are
-    // applied, so this read cannot see half of a step.
-    let mut misses = Vec::new();
-    let answer = steps.replica.evaluator().run_read_only_step(scope, |rows| {
-        (regions.iter().all(is_leased) && !is_busy())
-            .then(|| {
-                misses = steps.publisher.key_miss_events(task, rows);
-                read(&task.as_call(), rows)
-            })
-            .filter(|_| !rows.has_read_expired_key())
-            .transpose()
-    });
-    let answer = answer.transpose()?;
-    // A batch that fails is run again in parts.
-    if answer.is_ok() {
-        steps.publisher.publish_keyspace_events(misses);
-    }
-    metrics::LEASED_READS.increment();
-    trace::record_event(TraceEvent::Leased);
-    Some(answer_to_result(task, answer))
-}
-
 /// Runs a read or write command on a draft. `Ok(Err(_))` is an ordinary error reply: the command's changes are rolled back, and
 /// the draft remains usable. After `Err(_)`, the whole draft must be discarded.
 pub(super) fn execute_on_draft(
@@ -282,7 +226,7 @@ pub(super) fn execute_on_draft(
     task: &Task,
     draft: &mut Draft,
     effects: &mut PendingEffects,
-    digest_offset: &dyn Fn(&Bytes) -> u128,
+    facts: &KeyFacts,
 ) -> Result<Answer, CommandError> {
     let call = task.as_call();
     draft.editor().set_savepoint();
@@ -298,9 +242,7 @@ pub(super) fn execute_on_draft(
         }),
         Handler::Write(_) => steps.evaluator.run_and_fail_on_corruption(task, || {
             draft.in_database(task.db, |draft| {
-                steps
-                    .evaluator
-                    .run_write_with_watch_offsets(task, draft, effects, digest_offset)
+                steps.evaluator.run_write_with(task, draft, effects, facts)
             })
         }),
         _ => Err(Obstacle::OtherRegion.into()),
@@ -314,7 +256,7 @@ pub(super) fn execute_on_draft(
 }
 
 /// Converts a command's answer to its final result.
-pub(super) fn answer_to_result(task: &Task, answer: Answer) -> CommandResult {
+pub(in crate::replication) fn answer_to_result(task: &Task, answer: Answer) -> CommandResult {
     match (answer, task.spec.in_step()) {
         // Refuse the read if its reply does not fit in free memory. So far the reply shares its values with the cache, but
         // encoding will copy them.
@@ -338,18 +280,6 @@ impl QueuedTask {
         )));
     }
 
-    /// Returns whether the keys of each single command of the job have the same owners.
-    fn each_command_has_one_owner_set(&self, steps: &StepEngine, view: &ClusterView) -> bool {
-        if !self.task.is_batch() {
-            let partitions = steps.replica.partitions();
-            let regions = self.keys.iter().map(|key| key.region(partitions));
-            return have_same_owners(view, regions);
-        }
-        self.task.calls().all(|(db, call)| {
-            have_same_owners(view, call.keys().map(|key| steps.core.region_of(db, key)))
-        })
-    }
-
     fn may_run_under(&self, term: Term) -> bool {
         self.task
             .step_options()
@@ -369,13 +299,18 @@ impl QueuedTask {
             return Ok(Err(late));
         }
         let began = self.has_script.then(Instant::now);
-        let answer = execute_on_draft(steps, &self.task, draft, effects, &|head| {
-            steps.watched.watch_digest_offset(head)
-        })?;
+        let is_awaited = |db, key: &Bytes| steps.waiters.is_awaited(db, key);
+        let facts = KeyFacts {
+            digest_offset: &|head| steps.watched.watch_digest_offset(head),
+            is_awaited: (self.task.is_batch() && steps.waiters.has_blocked_clients())
+                .then_some(&is_awaited),
+            has_missing_rows: false,
+        };
+        let answer = execute_on_draft(steps, &self.task, draft, effects, &facts)?;
         if let Some(began) = began {
             steps
                 .script_turns
-                .record_duration(&self.task, began.elapsed());
+                .record_duration(&self.task, &answer, began.elapsed());
         }
         Ok(answer)
     }
@@ -681,8 +616,8 @@ impl Round {
     fn can_split_by_owners(&self, steps: &StepEngine, parts: &[IntentPart]) -> bool {
         let view = steps.core.view.load();
         let mut jobs = self.jobs.iter();
-        !have_same_owners(&view, parts.iter().map(|part| part.region))
-            && jobs.all(|job| job.each_command_has_one_owner_set(steps, &view))
+        !entry::have_same_owners(&view, parts.iter().map(|part| part.region))
+            && jobs.all(|job| entry::is_divisible(steps, &view, &job.task, Some(&job.keys)))
     }
 
     /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.
@@ -764,12 +699,6 @@ impl Round {
             job.notify_caller_task_ran(started);
         }
     }
-}
-
-fn have_same_owners(view: &ClusterView, regions: impl Iterator<Item = Region>) -> bool {
-    let mut owners = regions.map(|region| view.owner_set_key(region));
-    let first = owners.next();
-    owners.all(|it| Some(it) == first)
 }
 
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.

@@ -1,16 +1,15 @@
 //! The node that drives a two-phase commit (the runner). It asks the [participants](super::participant) to lock and read keys,
 //! reserve dots, prepare and commit.
 //!
-//! A runner that waits for locks does so node by node in ascending order, so steps cannot deadlock. A step has committed as soon as
-//! all participants have prepared, whatever becomes of the runner.
+//! A step has committed as soon as all participants have prepared, whatever becomes of the runner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::calls::{send_step_request, send_step_request_with_deadline};
 use super::remote_rows::RemoteRows;
@@ -19,12 +18,13 @@ use super::{StepEngine, ballot, is_overdue, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP};
 use crate::causality::Dot;
+use crate::cluster::SHORT_STEPS;
 use crate::commands::CommandError;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
 use crate::model::intent::{DotSource, IntentPart};
 use crate::model::{Delta, RowKey};
-use crate::peer::{Action, StepRequest, StepResponse};
+use crate::peer::{Action, Found, LockWait, StepRequest, StepResponse};
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::write_error::WriteError;
 use crate::replication::{CommandResult, CoordinatorCore};
@@ -61,6 +61,10 @@ pub(super) struct TwoPhaseCommit<'a> {
     /// The node that coordinates each region of the step.
     pub(crate) coordinators: BTreeMap<Region, NodeId>,
     participants: BTreeSet<NodeId>,
+    /// Whether an intent may have left this node.
+    has_proposed: bool,
+    /// Whether participants may hold dots that they should release if the step ends early.
+    pub(super) has_asked_for_dots: bool,
 }
 
 /// When a step stops waiting for its locks.
@@ -138,7 +142,13 @@ impl<'a> TwoPhaseCommit<'a> {
             rows: RemoteRows::new(steps.replica.clone()),
             coordinators: BTreeMap::new(),
             participants: BTreeSet::new(),
+            has_proposed: false,
+            has_asked_for_dots: false,
         }
+    }
+
+    pub(super) fn has_participants(&self) -> bool {
+        !self.participants.is_empty()
     }
 
     /// Makes a node a participant. Returns whether it is a new one.
@@ -164,6 +174,53 @@ impl<'a> TwoPhaseCommit<'a> {
             .await
             .into_iter()
             .try_for_each(|response| self.record_response(response, reserves))
+    }
+
+    /// Sends all participants their first lock request at once. If one has to queue, releases the locks at higher nodes, waits for that
+    /// one, and asks the higher ones again. So a step waits for long only in node order, and steps cannot deadlock.
+    pub(super) async fn await_locks_in_parallel(
+        &mut self,
+        mut actions: ParticipantActions,
+        deadline: &mut LockDeadline,
+    ) -> Result<(), CrossNodeStepError> {
+        while !actions.is_empty() {
+            let requests = Vec::from_iter(
+                actions
+                    .iter()
+                    .map(|(node, action)| self.call_participant(*node, action.clone(), None)),
+            );
+            let granted = join_all(requests)
+                .await
+                .into_iter()
+                .take_while(|it| !matches!(it, StepResponse::Queued));
+            let mut rest = actions.into_iter();
+            granted
+                .zip(&mut rest)
+                .try_for_each(|(response, _)| self.record_response(response, false))?;
+            let Some((queued, mut action)) = rest.next() else {
+                break;
+            };
+            actions = rest.collect();
+            let releases = Vec::from_iter(
+                actions
+                    .iter()
+                    .map(|(node, _)| self.call_participant(*node, Action::Confirm, None)),
+            );
+            if let Action::LockAndReserve { wait, .. } = &mut action {
+                *wait = LockWait::InOrder;
+            }
+            let (released, locked) = join(
+                join_all(releases),
+                self.await_locks(vec![(queued, action)], deadline),
+            )
+            .await;
+            locked?;
+            // A release that is still on its way could take away the new locks.
+            released
+                .into_iter()
+                .try_for_each(|response| self.record_response(response, false))?;
+        }
+        Ok(())
     }
 
     /// Sends each participant its lock request, and waits for the response before asking the next participant.
@@ -209,8 +266,6 @@ impl<'a> TwoPhaseCommit<'a> {
         counts: &BTreeMap<Region, u64>,
         adds_data: impl Fn(&Region) -> bool,
     ) -> Result<bool, CrossNodeStepError> {
-        let starts =
-            |rows: &RemoteRows| Vec::from_iter(rows.regions.values().map(|(_, dots)| dots.last));
         let action = |node: &NodeId| {
             let own = counts
                 .iter()
@@ -220,19 +275,21 @@ impl<'a> TwoPhaseCommit<'a> {
             (*node, Action::Reserve { counts, grows })
         };
         let (before, actions) = (
-            starts(&self.rows),
+            self.rows.last_dots(),
             self.participants.iter().map(action).collect(),
         );
         self.send_actions(actions).await?;
-        Ok(before == starts(&self.rows))
+        self.rows.reserved.clone_from(counts);
+        Ok(before == self.rows.last_dots())
     }
 
-    /// Packs deltas, which must be sorted by region, into intents for each coordinator. `replies` pairs a region with the encoded
-    /// client replies. They are stored in the intents of that region's coordinator, so that they survive a failover.
+    /// Packs deltas, which must be sorted by region, into intents for each coordinator. `replies` has the encoded client replies
+    /// that each stores in its intents, so that they survive a failover.
     pub(crate) fn group_deltas_into_intents(
         &self,
         deltas: Vec<(IntentPart, Delta)>,
-        replies: Option<(Region, Bytes)>,
+        mut replies: BTreeMap<NodeId, BytesMut>,
+        is_divisible: bool,
     ) -> Result<PackedIntents, CrossNodeStepError> {
         let dots = deltas
             .iter()
@@ -252,13 +309,17 @@ impl<'a> TwoPhaseCommit<'a> {
         }
         let mut prepares = Vec::new();
         for (node, deltas) in by_node {
-            let own = replies
-                .iter()
-                .find(|(home, _)| self.coordinators.get(home) == Some(&node));
-            let own = own.map(|(_, replies)| replies.clone()).unwrap_or_default();
+            let own = replies.remove(&node).unwrap_or_default().freeze();
             let intents = ballot::group_deltas_into_intents(self.steps, deltas, &fenced, &own)?;
             let intents = intents.into_iter().map(|(intent, _)| intent).collect();
-            prepares.push((node, Action::Prepare { intents }));
+            prepares.push((
+                node,
+                if is_divisible && sloppy.is_empty() {
+                    Action::PrepareDivisible { intents }
+                } else {
+                    Action::Prepare { intents }
+                },
+            ));
         }
         let sloppy = SloppyQuorumIntent::from_deltas(self.steps, sloppy, &fenced)?;
         Ok(PackedIntents {
@@ -275,6 +336,7 @@ impl<'a> TwoPhaseCommit<'a> {
         packed: &mut PackedIntents,
     ) -> Result<(), CrossNodeStepError> {
         let steps = self.steps;
+        self.has_proposed = true;
         if let Some(sloppy) = &mut packed.sloppy
             && let Err(why) = Box::pin(sloppy.store_on_write_quorum(steps, self.quorum)).await
         {
@@ -327,29 +389,10 @@ impl<'a> TwoPhaseCommit<'a> {
             is_delivered =
                 Box::pin(sloppy.try_deliver_to_coordinators(steps, participant, quorum)).await;
         }
-        let participants = std::mem::take(&mut self.participants);
-        let action = |node: &NodeId| {
-            let region = |head: &Bytes| RowKey::region_of(head, steps.replica.partitions());
-            let own = ready_keys.iter().filter(|head| {
-                region(head).and_then(|it| self.coordinators.get(&it)) == Some(node)
-            });
-            (
-                *node,
-                Action::Commit {
-                    quorum,
-                    fed: own.cloned().collect(),
-                    blocking: is_blocking_command,
-                },
-            )
-        };
-        let applied = self
-            .send_actions(participants.iter().map(action).collect())
-            .await;
-        let needs_more = |part: &IntentPart| {
-            let owners = steps.core.view.load().ring.owner_count(part.region);
-            let need = steps.core.quorums.for_write(part.region.db, quorum, owners);
-            need.exceeds_majority(owners)
-        };
+        let actions = self.take_commit_actions(ready_keys, is_blocking_command);
+        let has_participants = !actions.is_empty();
+        let applied = self.send_actions(actions).await;
+        let needs_more = |part: &IntentPart| exceeds_majority(steps, part.region, quorum);
         match &applied {
             Err(CrossNodeStepError::With(finished))
                 if matches!(finished.outcome, CommandOutcome::Unknown(_)) =>
@@ -357,7 +400,7 @@ impl<'a> TwoPhaseCommit<'a> {
                 applied
             }
             _ if !is_delivered
-                || (applied.is_err() || participants.is_empty())
+                || (applied.is_err() || !has_participants)
                     && packed.fenced.iter().any(needs_more) =>
             {
                 Err(CrossNodeStepError::from_result(
@@ -366,6 +409,56 @@ impl<'a> TwoPhaseCommit<'a> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the clients of a committed step need not wait until it is applied. Its keys stay locked until then.
+    pub(super) fn may_reply_before_apply(&self, packed: &PackedIntents) -> bool {
+        packed.sloppy.is_none()
+            && packed
+                .fenced
+                .chunk_by(|one, next| one.region.db == next.region.db)
+                .all(|parts| is_commit_enough(self.steps, parts[0].region, self.quorum))
+    }
+
+    /// Like [`Self::commit`], but sends the requests at once. The result resolves when the blocked clients are served.
+    pub(super) fn commit_in_background(
+        &mut self,
+        ready_keys: &[Bytes],
+        is_blocking_command: bool,
+    ) -> impl Future<Output = ()> + use<> {
+        let actions = self
+            .take_commit_actions(ready_keys, is_blocking_command)
+            .into_iter();
+        let calls =
+            Vec::from_iter(actions.map(|(node, action)| {
+                send_step_request(self.steps, node, self.build_request(action))
+            }));
+        let limit = self.steps.core.timeout;
+        async move { drop(timeout(limit, join_all(calls)).await) }
+    }
+
+    fn take_commit_actions(&mut self, ready_keys: &[Bytes], blocking: bool) -> ParticipantActions {
+        let (participants, quorum) = (std::mem::take(&mut self.participants), self.quorum);
+        let coordinator = |head: &Bytes| {
+            self.coordinators
+                .get(&RowKey::region_of(head, self.steps.replica.partitions())?)
+        };
+        let action = |node: NodeId| {
+            let fed = ready_keys
+                .iter()
+                .filter(|head| coordinator(head) == Some(&node))
+                .cloned()
+                .collect();
+            (
+                node,
+                Action::Commit {
+                    quorum,
+                    fed,
+                    blocking,
+                },
+            )
+        };
+        participants.into_iter().map(action).collect()
     }
 
     fn call_participant(
@@ -383,7 +476,7 @@ impl<'a> TwoPhaseCommit<'a> {
     }
 
     /// Stores the rows and region states from a participant's response. The draft numbers its writes from each region's last
-    /// issued dot; once known, that dot is updated only if the request reserved dots (`is_dot_reservation`).
+    /// issued dot; once known, that dot is updated only by a reservation, which `is_dot_reservation` is for all its regions.
     fn record_response(
         &mut self,
         response: StepResponse,
@@ -392,6 +485,15 @@ impl<'a> TwoPhaseCommit<'a> {
         match response {
             StepResponse::Done => Ok(()),
             StepResponse::Read { regions, found } => {
+                for found in &found {
+                    match found {
+                        Found::Reserved { region, .. } => drop(self.rows.regions.remove(region)),
+                        Found::OtherRunner { key, runner } => {
+                            self.steps.contended_keys.record_report(*key, *runner)
+                        }
+                        _ => {}
+                    }
+                }
                 for (region, (term, dots)) in regions {
                     let known = self
                         .rows
@@ -408,7 +510,7 @@ impl<'a> TwoPhaseCommit<'a> {
                     .for_each(|found| self.rows.add_query_result(found));
                 Ok(())
             }
-            StepResponse::Contended => Err(CrossNodeStepError::Contended),
+            StepResponse::Contended | StepResponse::Queued => Err(CrossNodeStepError::Contended),
             StepResponse::Failed { outcome, reply } => {
                 Err(CrossNodeStepError::from_result(CommandResult {
                     outcome,
@@ -433,10 +535,30 @@ impl<'a> TwoPhaseCommit<'a> {
             drop(send_step_request(
                 self.steps,
                 node,
-                self.build_request(Action::Leave),
+                self.build_request(if self.has_proposed || !self.has_asked_for_dots {
+                    Action::Leave
+                } else {
+                    Action::Confirm
+                }),
             ));
         }
     }
+}
+
+fn exceeds_majority(steps: &StepEngine, region: Region, quorum: Quorum) -> bool {
+    let owners = steps.core.view.load().ring.owner_count(region);
+    steps
+        .core
+        .quorums
+        .for_write(region.db, quorum, owners)
+        .exceeds_majority(owners)
+}
+
+/// Returns whether a client needs no more than the commit. One with `CLIENT TRACKING` waits for its own invalidations.
+pub(super) fn is_commit_enough(steps: &StepEngine, region: Region, quorum: Quorum) -> bool {
+    quorum.writer.is_none()
+        && steps.core.view.load().all_support(SHORT_STEPS)
+        && !exceeds_majority(steps, region, quorum)
 }
 
 impl Drop for TwoPhaseCommit<'_> {

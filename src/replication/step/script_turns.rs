@@ -11,8 +11,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::id::Region;
 use crate::base::timeouts::replication::{LIVENESS_CHECK, ROUND_SLICE, SHARED_SCRIPT};
+use crate::commands::Answer;
 use crate::replication::shared::script_call;
 use crate::replication::{CoordinatorCore, Task};
+use crate::resp::Reply;
 
 /// The most scripts that run at once without being known as quick.
 const MAX_CONCURRENT_SLOW_SCRIPTS: usize = 4;
@@ -36,29 +38,42 @@ impl Default for SlowScriptLimiter {
 }
 
 impl SlowScriptLimiter {
-    fn cache_slot_and_script_hash(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
-        let hash = task
-            .is_script()
-            .then(|| xxh3_64(&script_call::function_name_or_sha(&task.as_call())))?;
-        Some((self.quick.get(hash as usize % self.quick.len())?, hash))
+    /// Returns the cache slot and the hash of each script that a task calls outside a transaction.
+    fn slots_and_hashes(&self, task: &Task) -> impl Iterator<Item = (&AtomicU64, u64)> {
+        let calls =
+            (task.is_script() || task.is_batch() && task.has_script()).then(|| task.script_calls());
+        calls.into_iter().flatten().map(|call| {
+            let hash = xxh3_64(&script_call::function_name_or_sha(&call));
+            (&self.quick[hash as usize % MAX_QUICK_SCRIPTS], hash)
+        })
     }
 
-    /// Returns whether a task may share a round: it is no script, or a quick one.
+    /// Returns whether a task may share a round: it has no script, or only quick ones.
     pub(super) fn is_fast_enough_to_batch(&self, task: &Task) -> bool {
-        self.cache_slot_and_script_hash(task)
-            .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
+        !task.has_script()
+            || self
+                .slots_and_hashes(task)
+                .all(|(place, hash)| place.load(Ordering::Relaxed) == hash)
     }
 
     /// Like [`Self::is_fast_enough_to_batch`], for a round across coordinators, where running alone costs many round trips.
     pub(super) fn fits_in_round_slice(&self, task: &Task) -> bool {
-        self.cache_slot_and_script_hash(task)
-            .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) | 1 == hash | 1)
+        self.slots_and_hashes(task)
+            .all(|(place, hash)| place.load(Ordering::Relaxed) | 1 == hash | 1)
     }
 
-    /// Records that a task ran to its end, and how long that `took`.
-    pub(super) fn record_duration(&self, task: &Task, took: Duration) {
-        if let Some((place, hash)) = self.cache_slot_and_script_hash(task) {
-            let entry = hash ^ u64::from(took > SHARED_SCRIPT);
+    /// Records that a task ran to its end, and how long that `took`. The scripts of a batch share its time.
+    pub(super) fn record_duration(&self, task: &Task, answer: &Answer, took: Duration) {
+        let scripts = match answer {
+            Ok(Reply::Array(replies)) if task.is_batch() => task
+                .calls()
+                .take(replies.len())
+                .filter(|it| script_call::is_eval(it.1.spec))
+                .count(),
+            _ => 1,
+        };
+        for (place, hash) in self.slots_and_hashes(task).take(scripts) {
+            let entry = hash ^ u64::from(took / scripts as u32 > SHARED_SCRIPT);
             place.store(
                 if took <= ROUND_SLICE { entry } else { 0 },
                 Ordering::Relaxed,

@@ -444,6 +444,7 @@ async fn claim_term_and_fence(
             .all(|it| steps.locks.is_intent_undecided(&it.id) || log.get(&it.id).is_none()),
         "a takeover ends although the keys of an open intent are not locked"
     );
+    steps.locks.record_unknown_writes();
     for (region, fence) in decided.iter().filter(|_| is_same) {
         check!(
             log.fence(*region)

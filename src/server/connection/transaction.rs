@@ -24,6 +24,7 @@ use crate::coordinator::scripts::read_keys;
 use crate::memory::HEADROOM;
 use crate::node::Node;
 use crate::replica::INDEXED_DB;
+use crate::replication::routing::pipeline::Pipeline;
 use crate::replication::shared::transaction;
 use crate::replication::{CommandResult, StartedCommand, Task};
 use crate::resp::{Arguments, Reply};
@@ -136,6 +137,7 @@ impl Connection {
                 self.session.executes = false;
             }
             InMulti::AtOnce => {
+                self.drain(node).await;
                 self.show(Some(spec), &args);
                 let (finished, _) = finished(self.start_now(node, spec, args)).await;
                 if self.session.multi.is_none() {
@@ -205,7 +207,10 @@ impl Connection {
         args: &Arguments,
         began: &mut Instant,
     ) {
-        self.drain(node).await;
+        let is_pipelined = self.may_pipeline_transaction(node);
+        if !is_pipelined {
+            self.drain(node).await;
+        }
         let multi = self.session.multi.take().unwrap_or_default();
         let watched = self.session.watched.take().map(|it| it.lock().clone());
         let watched = watched.unwrap_or_default();
@@ -226,8 +231,59 @@ impl Connection {
             self.server.show(&self.session, *db, spec, args);
         }
         self.show(Some(spec), args);
+        if is_pipelined {
+            return self.add_to_pipeline(node, queue, running, began);
+        }
         let (finished, ticket) = self.run_transaction(node, queue, &watched).await;
         self.take_answer(finished, ticket, running, began);
+    }
+
+    /// Returns whether the queued transaction comes with other requests, and consists only of commands that its step can run.
+    fn may_pipeline_transaction(&mut self, node: &Node) -> bool {
+        if !self.has_other_requests()
+            || self.session.watched.is_some()
+            || self.session.tracking.is_some()
+            || self.server.pause.active().is_some()
+        {
+            return false;
+        }
+        self.refresh();
+        let publishes = publishes_in_step(&self.queue)
+            && node
+                .coordinator
+                .view()
+                .load()
+                .all_support(NUMBERED_MESSAGES);
+        let fits = |call: Call| {
+            (Pipeline::can_queue(&call) || publishes && News::of(&call).is_some())
+                && call.keys().all(|key| check_key_length(key).is_ok())
+                && self.session.may(&call, self.session.db).is_ok()
+        };
+        !self.queue.is_empty() && self.queue.iter().map(Queued::call).all(fits)
+    }
+
+    fn add_to_pipeline(
+        &mut self,
+        node: &Node,
+        mut queue: Vec<Queued>,
+        mut running: Running,
+        began: &mut Instant,
+    ) {
+        for queued in &mut queue {
+            queued.role =
+                Role::InStep(News::of(&queued.call()).map(transaction::encode_publish_call));
+            running.inner.push(queued.spec);
+        }
+        let task = task_of_step(
+            &self.session,
+            (self.session.db, self.session.quorum),
+            &queue,
+            &[],
+        );
+        match self.pipeline.queue_or_run_now(&node.coordinator, task) {
+            Some(finished) => self.take_answer(finished, None, running, began),
+            None => self.waiting.push(running),
+        }
     }
 
     async fn run_transaction(
@@ -339,15 +395,11 @@ impl Connection {
         queue: &[Queued],
         watched: &[WatchedKey],
     ) -> (CommandResult, Option<CommitTicket>) {
-        let commands = || queue.iter().filter_map(|it| Some((it.db, it.in_step()?)));
-        if commands().next().is_none() && watched.is_empty() {
+        if queue.iter().all(|it| it.in_step().is_none()) && watched.is_empty() {
             return (Reply::Array(Vec::new()).into(), None);
         }
         let session = &self.session;
-        let task = || Task {
-            requester: session.requester.clone(),
-            ..transaction::build_exec_task(db, quorum, watched, commands())
-        };
+        let task = || task_of_step(session, (db, quorum), queue, watched);
         match finished(
             node.coordinator
                 .start_atomic_cross_slot_task(task(), session.mode),
@@ -469,6 +521,19 @@ impl Connection {
             .stats
             .ran(spec, began.elapsed(), finished.reply.is_error());
         finished.reply
+    }
+}
+
+fn task_of_step(
+    session: &Session,
+    (db, quorum): (Db, Quorum),
+    queue: &[Queued],
+    watched: &[WatchedKey],
+) -> Task {
+    let commands = queue.iter().filter_map(|it| Some((it.db, it.in_step()?)));
+    Task {
+        requester: session.requester.clone(),
+        ..transaction::build_exec_task(db, quorum, watched, commands)
     }
 }
 

@@ -55,11 +55,10 @@ impl Graph {
     fn add_pipelines(&mut self, steps: &[Step]) {
         let mut last = BTreeMap::new();
         for (at, step) in steps.iter().enumerate() {
-            if let Kind::Pipelined { is_ordered } = step.kind {
-                let key = step.ops[0].key().filter(|_| !is_ordered);
-                if let Some(earlier) = last.insert((step.began, key), at) {
-                    self.add(earlier, at, Dependency::Connection);
-                }
+            if step.kind == Kind::Pipelined
+                && let Some(earlier) = last.insert(step.began, at)
+            {
+                self.add(earlier, at, Dependency::Connection);
             }
         }
     }

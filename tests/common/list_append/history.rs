@@ -73,11 +73,8 @@ pub enum Kind {
     Transfer,
     WatchedTransfer,
     Audit,
-    /// One command of a pipeline. It follows the earlier ones on its key, and all earlier ones if `is_ordered`.
-    #[allow(dead_code, reason = "only simulated clients pipeline")]
-    Pipelined {
-        is_ordered: bool,
-    },
+    /// A command, transaction or script of a pipeline, which follows the earlier ones.
+    Pipelined,
     /// A read after all writes have ended.
     Final,
     /// A single-key command. Its operations are recorded and checked in `single_keys`.

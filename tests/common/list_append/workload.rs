@@ -1,6 +1,5 @@
 //! Clients that contend for a few lists, strings, accounts and single keys, and record their history.
 
-#[allow(dead_code, reason = "only simulated clients pipeline")]
 pub mod pipelines;
 
 use std::collections::BTreeMap;
@@ -146,7 +145,7 @@ impl Plan {
                 ]
             }
             Kind::Audit => balances.collect(),
-            Kind::Single(_) | Kind::Pipelined { .. } => unreachable!("these are drawn elsewhere"),
+            Kind::Single(_) | Kind::Pipelined => unreachable!("these are drawn elsewhere"),
         };
         (watched, ops)
     }
@@ -165,6 +164,17 @@ impl Plan {
             _ => Request::Transaction(commands),
         }
     }
+}
+
+/// Returns the operations of a request with their results.
+fn answers_in(reply: &Value, ops: &[Op]) -> Result<Vec<Op>, Outcome> {
+    let replies = match reply {
+        _ if ops.len() == 1 => std::slice::from_ref(reply),
+        Value::Many(replies) if replies.len() == ops.len() => replies,
+        _ => return Err(malformed(reply)),
+    };
+    let answer = |(op, reply)| answered(op, reply).ok_or_else(|| malformed(reply));
+    ops.iter().zip(replies).map(answer).collect()
 }
 
 fn accounts_of(bank: u8) -> impl Iterator<Item = Account> {
@@ -325,19 +335,13 @@ impl Workload {
         let commands = ops.iter().map(|op| self.command(op, &watched)).collect();
         let request = self.plan.lock().request(kind, commands);
         let began = self.moment();
-        let answers = connection.send(request).await.and_then(|reply| {
-            let replies = match &reply {
-                _ if ops.len() == 1 => std::slice::from_ref(&reply),
-                Value::Nil if !watched.is_empty() => return Err(Outcome::Aborted),
-                Value::Many(replies) if replies.len() == ops.len() => replies,
-                _ => return Err(malformed(&reply)),
-            };
-            let answer = |(op, reply)| answered(op, reply).ok_or_else(|| malformed(reply));
-            ops.iter()
-                .zip(replies)
-                .map(answer)
-                .collect::<Result<Vec<_>, _>>()
-        });
+        let answers = connection
+            .send(request)
+            .await
+            .and_then(|reply| match reply {
+                Value::Nil if ops.len() > 1 && !watched.is_empty() => Err(Outcome::Aborted),
+                reply => answers_in(&reply, &ops),
+            });
         watched.extend_from_slice(answers.as_ref().unwrap_or(&ops));
         let outcome = answers.as_ref().err().cloned().unwrap_or(Outcome::Done);
         self.note(kind, connection, began, outcome, watched);

@@ -113,7 +113,7 @@ impl Bug {
                 (
                     Bug::WritersShareLocks,
                     StepRequest::Participate {
-                        action: Action::Lock { shared, .. },
+                        action: Action::LockAndReserve { shared, .. },
                         ..
                     },
                 ) => *shared = true,

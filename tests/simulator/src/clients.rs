@@ -308,7 +308,9 @@ async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> 
             "a write is queued"
         );
     }
-    pipeline.run(coordinator).await
+    pipeline
+        .run(coordinator, ClientMode::Standalone, None)
+        .await
 }
 
 /// Dispatches a command as the server does.

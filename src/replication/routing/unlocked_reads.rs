@@ -1,0 +1,180 @@
+//! Reads at several coordinators in one round trip, without locks. See rule 29 (unlocked reads).
+//!
+//! Each coordinator runs its share of the commands, and says for how long their keys have been unchanged. If that reaches back to
+//! before the requests were sent, all replies show that moment. Otherwise the task runs again as a step.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use tokio::time::{Duration, Instant, timeout};
+
+use super::Router;
+use super::pipeline::{Pipeline, gives_same_result_in_batch};
+use crate::base::id::NodeId;
+use crate::base::timeouts::replication::LIVENESS_CHECK;
+use crate::cluster::{ClusterView, SHORT_STEPS};
+use crate::commands::Call;
+use crate::commands::core::spec::{Combine, Handler, KeyByKey};
+use crate::metrics;
+use crate::peer::{StepRequest, StepResponse};
+use crate::replication::shared::load::LoadGuard;
+use crate::replication::shared::{trace, transaction};
+use crate::replication::step::calls::send_step_request;
+use crate::replication::step::round::answer_to_result;
+use crate::replication::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
+use crate::resp::{Arguments, Reply};
+
+/// A task's commands, divided among their coordinators.
+pub(super) struct DividedReads {
+    shares: BTreeMap<NodeId, Vec<Arguments>>,
+    sources: Vec<ReplySource>,
+}
+
+/// Where the reply of a command comes from.
+enum ReplySource {
+    One(NodeId),
+    /// The coordinator of each key.
+    Several(Combine, Vec<NodeId>),
+}
+
+/// Returns `None` unless the task only reads, at several coordinators, and no command needs the rows of more than one.
+pub(super) fn divide(router: &Router, view: &ClusterView, task: &Task) -> Option<DividedReads> {
+    let coordinator = |key: &Bytes| view.coordinator(router.region_of(task.db, key).partition);
+    let is_plain_read = |(db, call): (_, Call)| {
+        matches!(call.spec.run, Handler::Read(_))
+            && db == task.db
+            && Pipeline::can_queue(&call)
+            && gives_same_result_in_batch(&call)
+    };
+    let mut first = None;
+    let mut is_elsewhere = |key: &Bytes| {
+        let node = coordinator(key);
+        *first.get_or_insert(node) != node
+    };
+    let is_possible = task.hops == 0
+        && task.args.len() < MANY_ARGUMENTS
+        && task.step.as_ref().is_some_and(|it| !it.needs_locks)
+        && task.calls().all(is_plain_read)
+        && task
+            .calls()
+            .any(|(_, call)| call.keys().any(&mut is_elsewhere))
+        && task.queued_commands().is_none_or(|it| !it.has_watches())
+        && router.leases.is_enabled()
+        && !trace::is_active()
+        && view.all_support(SHORT_STEPS);
+    let mut reads = is_possible.then(|| DividedReads {
+        shares: BTreeMap::new(),
+        sources: Vec::new(),
+    })?;
+    for (_, call) in task.calls() {
+        let nodes: Vec<NodeId> = call.keys().map(coordinator).collect::<Option<_>>()?;
+        let first = *nodes.first()?;
+        if nodes.iter().all(|node| *node == first) {
+            reads
+                .shares
+                .entry(first)
+                .or_default()
+                .push(call.args.iter().cloned().collect());
+            reads.sources.push(ReplySource::One(first));
+            continue;
+        }
+        let KeyByKey::Split(combine) = call.spec.key_by_key else {
+            return None;
+        };
+        let mut parts = BTreeMap::new();
+        for (key, node) in call.keys().zip(&nodes) {
+            parts
+                .entry(*node)
+                .or_insert_with(|| arguments([call.arg(0).clone()]))
+                .push(key.clone());
+        }
+        parts
+            .into_iter()
+            .for_each(|(node, args)| reads.shares.entry(node).or_default().push(args));
+        reads.sources.push(ReplySource::Several(combine, nodes));
+    }
+    Some(reads)
+}
+
+pub(super) fn start(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    mut task: Task,
+    reads: DividedReads,
+) -> StartedCommand {
+    let (router, entered) = match LoadGuard::admit(&router.load, view, &task.args) {
+        Ok(entered) => (router.clone(), entered),
+        Err(overloaded) => return StartedCommand::Done(overloaded),
+    };
+    StartedCommand::Later(Box::pin(async move {
+        if let Ok(Some(reply)) = timeout(
+            LIVENESS_CHECK.of(router.timeout),
+            read(&router, &task, reads),
+        )
+        .await
+        {
+            metrics::SPANNING_STEPS.increment();
+            return answer_to_result(&task, Ok(reply));
+        }
+        drop(entered);
+        metrics::STEP_RESTARTS.increment();
+        task.step_state_mut().needs_locks = true;
+        Box::pin(router.await_finished(router.start(task))).await
+    }))
+}
+
+async fn read(router: &Router, task: &Task, reads: DividedReads) -> Option<Reply> {
+    let (sent, db) = (Instant::now(), task.db);
+    let ask = |(node, commands): (NodeId, Vec<Arguments>)| async move {
+        let args = transaction::encode_reads(db, commands.iter())
+            .into_iter()
+            .collect();
+        let response =
+            send_step_request(&router.steps, node, StepRequest::ReadUnlocked { db, args }).await;
+        match response {
+            // An eighth allows for clocks that run at different rates.
+            StepResponse::Unchanged { replies, micros }
+                if Duration::from_micros(micros - micros / 8) > sent.elapsed() =>
+            {
+                Ok((node, replies.into_iter()))
+            }
+            _ => Err(()),
+        }
+    };
+    let mut shares =
+        BTreeMap::from_iter(try_join_all(reads.shares.into_iter().map(ask)).await.ok()?);
+    let mut next_of = |node: NodeId| shares.get_mut(&node)?.next();
+    let mut replies = reads.sources.into_iter().map(|source| match source {
+        ReplySource::One(node) => next_of(node),
+        ReplySource::Several(combine, nodes) => combine_replies(combine, &nodes, &mut next_of),
+    });
+    if task.is_plain_command() {
+        return replies.next()?;
+    }
+    replies.collect::<Option<_>>().map(Reply::Array)
+}
+
+fn combine_replies(
+    combine: Combine,
+    nodes: &[NodeId],
+    mut next_of: impl FnMut(NodeId) -> Option<Reply>,
+) -> Option<Reply> {
+    let (mut arrays, mut sum) = (BTreeMap::new(), 0i64);
+    for node in BTreeSet::from_iter(nodes) {
+        match next_of(*node)? {
+            Reply::Array(values) => drop(arrays.insert(node, values.into_iter())),
+            Reply::Int(count) => sum = sum.checked_add(count)?,
+            _ => return None,
+        }
+    }
+    match combine {
+        Combine::Sum => Some(Reply::Int(sum)),
+        _ => nodes
+            .iter()
+            .map(|node| arrays.get_mut(node)?.next())
+            .collect::<Option<_>>()
+            .map(Reply::Array),
+    }
+}

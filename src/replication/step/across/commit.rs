@@ -1,0 +1,200 @@
+//! Commits an evaluated step, and replies to its tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Bytes, BytesMut};
+
+use super::evaluate::StepEvaluation;
+use super::one_try::CrossNodeStep;
+use crate::base::id::{NodeId, Region};
+use crate::base::invariant::{check, enforce};
+use crate::causality::Dot;
+use crate::commands::Answer;
+use crate::model::RowKey;
+use crate::model::intent::use_dots_up_to;
+use crate::model::intent::{IntentPart, build_region_delta};
+use crate::replication::shared::effects::PendingEffects;
+use crate::replication::step::entry;
+use crate::replication::step::locks::KeyLockMode;
+use crate::replication::step::open_rounds::JoinOutcome;
+use crate::replication::step::runner::CrossNodeStepError;
+use crate::replication::step::{resend, round};
+use crate::replication::{CommandResult, Task};
+use futures_util::FutureExt;
+
+impl CrossNodeStep<'_> {
+    /// Ends a step that has changed nothing.
+    pub(super) async fn confirm_reads(
+        &mut self,
+        evaluated: StepEvaluation,
+    ) -> Result<CommandResult, CrossNodeStepError> {
+        self.round = None;
+        self.runner.confirm_locks_held().await?;
+        self.publish_effects();
+        Ok(self.reply_to_tasks(evaluated, &[]))
+    }
+
+    /// Publishes the effects of a step that has committed, or changed nothing.
+    fn publish_effects(&mut self) {
+        self.noted
+            .drain(..)
+            .for_each(|it| self.steps.publisher.publish_effects(it));
+    }
+
+    /// Replies to the joined tasks, and returns the result of the first.
+    fn reply_to_tasks(
+        &mut self,
+        evaluated: StepEvaluation,
+        dots: &[(Region, Dot)],
+    ) -> CommandResult {
+        for (joined, answer) in self.joined.drain(..).zip(evaluated.joined_answers) {
+            let finished = Box::new(result_of(&joined.task, answer, dots));
+            joined.end(JoinOutcome::Finished(finished));
+        }
+        result_of(self.task, evaluated.answer, dots)
+    }
+
+    /// Returns for each task whether its reply waits until the clients that are blocked on `fed` are served. A woken client's own
+    /// command does not, because the others wait for it.
+    fn which_tasks_have_fed(&self, fed: &[Bytes]) -> Vec<bool> {
+        let is_any_fed = fed
+            .iter()
+            .any(|head| self.runner.rows.awaited.contains(head));
+        let has_fed = |(task, effects): (&Task, &PendingEffects)| match task.spec.waits {
+            Some(_) => self.may_feed_blocked_clients(task),
+            None => {
+                effects.has_written_awaited_key || task.is_plain_command() || self.joined.is_empty()
+            }
+        };
+        self.tasks()
+            .zip(&self.noted)
+            .map(|it| is_any_fed && has_fed(it))
+            .collect()
+    }
+
+    pub(super) async fn commit(
+        &mut self,
+        mut evaluated: StepEvaluation,
+    ) -> Result<CommandResult, CrossNodeStepError> {
+        let (steps, task, in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
+        let (mut deltas, mut replies) = (Vec::new(), BTreeMap::<NodeId, BytesMut>::new());
+        for (region, mut changes) in std::mem::take(&mut evaluated.changes) {
+            let (term, dots) = self
+                .runner
+                .rows
+                .regions
+                .get(&region)
+                .ok_or(CrossNodeStepError::Aborted)?;
+            let dot = |counter| Dot::new(dots.last.actor, counter);
+            let reserved = self.runner.rows.reserved.get(&region).copied().unwrap_or(0);
+            enforce!(
+                changes.1 <= dots.last.counter + reserved,
+                "a step uses dots that it has not reserved"
+            );
+            use_dots_up_to(dot(dots.last.counter + reserved), &mut changes);
+            let (changed, counter) = changes;
+            check!(
+                self.plan.mode == KeyLockMode::Exclusive
+                    && changed.iter().all(|it| {
+                        RowKey::head_of(&it.row).is_some_and(|it| self.plan.heads.contains(&it))
+                    }),
+                "a step changes a key that it has not locked"
+            );
+            let mut delta = build_region_delta(region, dot(dots.last.counter + 1), &changed);
+            if self.runner.rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
+                delta.clear = Some(dots.clock.clone());
+                // Beside a range tombstone, `first` would name a dot that no version has.
+                delta.first.take_if(|_| !changed.is_empty());
+            }
+            deltas.push((
+                IntentPart {
+                    region,
+                    term: *term,
+                    dot: dot(counter),
+                },
+                delta,
+            ));
+        }
+        let coordinator = |home: Region| {
+            self.runner
+                .coordinators
+                .get(&home)
+                .copied()
+                .ok_or(CrossNodeStepError::Aborted)
+        };
+        let first = replies.entry(coordinator(self.home)?).or_default();
+        let messages = steps
+            .publisher
+            .take_messages_for_intent(&mut self.noted, first, &|| steps.next_step_or_attempt_id());
+        resend::append_recoverable_reply(task, &evaluated.answer, first);
+        for (joined, answer) in self.joined.iter().zip(&evaluated.joined_answers) {
+            resend::append_recoverable_reply(
+                &joined.task,
+                answer,
+                replies.entry(coordinator(joined.home)?).or_default(),
+            );
+        }
+        let is_divisible = self.is_short
+            && self
+                .tasks()
+                .all(|it| entry::is_divisible(steps, &steps.core.view.load(), it, None));
+        let mut packed = self
+            .runner
+            .group_deltas_into_intents(deltas, replies, is_divisible)?;
+        let is_large = in_progress.is_some();
+        drop(in_progress);
+
+        self.runner.prepare(&mut packed).await?;
+        let mut fed = std::mem::take(&mut evaluated.heads);
+        let is_blocking = self.tasks().all(|it| it.spec.waits.is_some());
+        if is_blocking {
+            let targets = self
+                .tasks()
+                .flat_map(|it| it.rows_that_may_unblock_clients(fed.clone()));
+            fed = BTreeSet::from_iter(targets).into_iter().collect();
+        }
+        let have_fed = self.which_tasks_have_fed(&fed);
+        steps.publisher.publish_batch(&messages);
+        self.publish_effects();
+        if !self.reserves_early || is_large || !self.runner.may_reply_before_apply(&packed) {
+            self.round = None;
+            self.runner.commit(&packed, &fed, is_blocking).await?;
+            return Ok(self.reply_to_tasks(evaluated, &packed.dots));
+        }
+        let served = self
+            .runner
+            .commit_in_background(&fed, is_blocking)
+            .boxed()
+            .shared();
+        self.round = None;
+        for ((joined, answer), has_fed) in self
+            .joined
+            .drain(..)
+            .zip(evaluated.joined_answers)
+            .zip(&have_fed[1..])
+        {
+            let finished =
+                JoinOutcome::Finished(Box::new(result_of(&joined.task, answer, &packed.dots)));
+            if *has_fed {
+                steps
+                    .core
+                    .env
+                    .spawn(served.clone().map(|()| joined.end(finished)).boxed());
+            } else {
+                joined.end(finished);
+            }
+        }
+        if have_fed[0] {
+            served.await;
+        }
+        Ok(result_of(task, evaluated.answer, &packed.dots))
+    }
+}
+
+fn result_of(task: &Task, answer: Answer, dots: &[(Region, Dot)]) -> CommandResult {
+    let dots = if answer.is_ok() { dots } else { &[] };
+    CommandResult {
+        wrote: dots.to_vec().into(),
+        ..round::answer_to_result(task, answer)
+    }
+}

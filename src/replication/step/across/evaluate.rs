@@ -1,0 +1,197 @@
+//! Evaluates the tasks of a step over the rows that it has fetched so far.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::one_try::CrossNodeStep;
+use crate::base::id::Region;
+use crate::base::timeouts::replication::ROUND_SLICE;
+use crate::causality::Moment;
+use crate::commands::{Answer, CommandError};
+use crate::model::draft::RegionChanges;
+use crate::model::intent::ensure_changes_have_dot;
+use crate::model::{Draft, Fault, RowKey, RowSource};
+use crate::replication::Task;
+use crate::replication::shared::effects::PendingEffects;
+use crate::replication::shared::evaluator::KeyFacts;
+use crate::replication::step::open_rounds::JoinOutcome;
+use crate::replication::step::round;
+
+/// A number of dots for each region.
+pub(super) type DotCounts = BTreeMap<Region, u64>;
+
+pub(super) enum Evaluated {
+    Complete(StepEvaluation),
+    /// The tasks must run again: with further rows, or without a failed task. So far they have used these dots.
+    Incomplete(DotCounts),
+}
+
+/// The replies and the changes of tasks that ran without needing further rows to be fetched.
+pub(super) struct StepEvaluation {
+    pub(super) answer: Answer,
+    pub(super) joined_answers: Vec<Answer>,
+    pub(super) changes: BTreeMap<Region, RegionChanges>,
+    /// The head rows of the changed collections.
+    pub(super) heads: Vec<Bytes>,
+}
+
+impl CrossNodeStep<'_> {
+    /// Runs the tasks on the rows fetched so far.
+    pub(super) fn run_tasks_on_fetched_rows(&mut self, moment: Moment) -> Result<Evaluated, Fault> {
+        let (steps, task, _in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
+        self.discard_effects();
+        let arguments = self.tasks().map(|it| it.args.len()).sum();
+        self.runner
+            .rows
+            .begin_evaluation(self.runner.number, 1 + self.joined.len(), arguments);
+        let region = Region {
+            db: task.db,
+            ..self.home
+        };
+        let context = self.runner.rows.lock_region(region, moment)?;
+        let offsets = self.runner.rows.digest_offsets.clone();
+        let awaited = self.runner.rows.awaited.clone();
+        let reapable = self.runner.rows.reapable.clone();
+        let draft = Draft::new(
+            &mut self.runner.rows,
+            steps.replica.causal_context_sealer(),
+            context,
+        );
+        let mut draft = draft.allow_any_region(task.selectable_database_count(&steps.core));
+        let is_awaited = |db, key: &Bytes| awaited.contains(&RowKey::head(db, key));
+        let facts = KeyFacts {
+            digest_offset: &|head| offsets.get(head).copied().unwrap_or(0),
+            is_awaited: (!awaited.is_empty()).then_some(&is_awaited),
+            has_missing_rows: self.is_short,
+        };
+        let mut stopped_at = None;
+        let (began, mut answers, mut durations) = (Instant::now(), Vec::new(), Vec::new());
+        let joined = self
+            .joined
+            .iter()
+            .map(|it| &it.task)
+            .take_while(|_| began.elapsed() <= ROUND_SLICE);
+        let mut performed = [task].into_iter().chain(joined).try_for_each(|task| {
+            let (began, mut effects) = (Instant::now(), PendingEffects::default());
+            let answer = round::execute_on_draft(steps, task, &mut draft, &mut effects, &facts);
+            self.noted.push(effects);
+            answers.push(match answer {
+                // The later tasks may lack other rows, which can be fetched together with these.
+                Err(stopped @ CommandError::Fault(Fault::Stopped)) => {
+                    draft.editor().roll_back();
+                    stopped_at = stopped_at.or(Some(answers.len()));
+                    Err(stopped)
+                }
+                answer => answer?,
+            });
+            durations.push(began.elapsed());
+            Ok(())
+        });
+        let failed_at = stopped_at.or(performed.is_err().then_some(answers.len()));
+        if let (Ok(()), Some(effects)) = (&performed, self.noted.first_mut()) {
+            performed = steps
+                .publisher
+                .delete_accessed_expired_keys(&mut draft, effects, |region| {
+                    reapable.contains(&region)
+                })
+                .map_err(CommandError::from);
+        }
+        let heads = draft
+            .working_set()
+            .changed_collection_head_keys()
+            .cloned()
+            .collect();
+        let mut changes = if performed.is_ok() {
+            draft.into_changes_by_region()
+        } else {
+            drop(draft);
+            self.runner.rows.listings.flushed.clear();
+            self.discard_effects();
+            BTreeMap::new()
+        };
+        if performed.is_ok() {
+            self.dismiss_joined_from(answers.len() - 1);
+        }
+        let rows = &mut self.runner.rows;
+        // A failed task's changes cannot be removed from the draft, so the others are evaluated again without it.
+        let needs_listing = !rows.listings.databases_with_cache_misses().is_empty();
+        if !self.joined.is_empty()
+            && (needs_listing || performed.is_err() && rows.missing.is_empty())
+        {
+            rows.listings = Default::default();
+            match failed_at {
+                Some(at @ 1..) => self.joined.remove(at - 1).end(JoinOutcome::Excluded),
+                _ => self.dismiss_joined_from(0),
+            }
+            return Ok(Evaluated::Incomplete(DotCounts::new()));
+        }
+        let rows = &self.runner.rows;
+        if !rows.missing.is_empty() || needs_listing {
+            return Ok(Evaluated::Incomplete(self.used_dots(&changes)));
+        }
+        if stopped_at.is_some() {
+            return Err(Fault::Stopped);
+        }
+        for ((task, answer), took) in self.tasks().zip(&answers).zip(durations) {
+            steps.script_turns.record_duration(task, answer, took);
+        }
+        let answer = performed.and_then(|()| answers.remove(0));
+        for (region, (_, dots)) in &rows.regions {
+            if rows.listings.flushed.contains(&region.db) && !dots.clock.is_empty() {
+                changes
+                    .entry(*region)
+                    .or_insert_with(|| (Default::default(), dots.last.counter));
+            }
+        }
+        // A forwarded write needs a part in its first key's region (`home`), even if it changes nothing there. If the reply is
+        // lost, the forwarding node looks in that region to learn whether the step committed.
+        // That part's intent also carries the step's messages.
+        let has_messages = self
+            .noted
+            .iter()
+            .any(|it| !it.news.is_empty() || !it.events.is_empty());
+        let is_forwarded = |task: &Task| task.step_options().attempt.is_some();
+        let homes = self
+            .joined
+            .iter()
+            .filter(|it| is_forwarded(&it.task))
+            .map(|it| it.home);
+        let homes = homes.chain((is_forwarded(task) || has_messages).then_some(self.home));
+        let homes = BTreeSet::from_iter(homes.filter(|_| !changes.is_empty()));
+        // A part in a region that was only read proves that its coordinator still has the locks. See rule 28 (early dots).
+        let needs_all_regions = self.reserves_early && !changes.is_empty();
+        for (region, (_, dots)) in &self.runner.rows.regions {
+            if changes.contains_key(region) || homes.contains(region) || needs_all_regions {
+                ensure_changes_have_dot(
+                    dots.last.actor,
+                    changes
+                        .entry(*region)
+                        .or_insert_with(|| (Default::default(), dots.last.counter)),
+                );
+            }
+        }
+        Ok(Evaluated::Complete(StepEvaluation {
+            answer,
+            joined_answers: answers,
+            changes,
+            heads,
+        }))
+    }
+
+    /// Returns how many dots `changes` use in each region.
+    pub(super) fn used_dots(&self, changes: &BTreeMap<Region, RegionChanges>) -> DotCounts {
+        let before = |region| {
+            self.runner
+                .rows
+                .regions
+                .get(region)
+                .map_or(0, |it| it.1.last.counter)
+        };
+        changes
+            .iter()
+            .map(|(region, (_, counter))| (*region, counter.saturating_sub(before(region))))
+            .collect()
+    }
+}

@@ -1,0 +1,303 @@
+//! Gets what a step needs from the coordinators of its keys: locks, rows and dots.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::evaluate::DotCounts;
+use super::one_try::CrossNodeStep;
+use crate::base::id::{NodeId, Region};
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::spec::{Group, Handler};
+use crate::memory::HEADROOM;
+use crate::model::RowKey;
+use crate::peer::LockWait;
+use crate::peer::{Action, Query};
+use crate::replication::shared::script_call;
+use crate::replication::shared::write_error::WriteError;
+use crate::replication::step::entry;
+use crate::replication::step::locks::KeyLockMode;
+use crate::replication::step::runner::CrossNodeStepError;
+use crate::replication::step::scanner::ScanScope;
+use crate::replication::step::{StepEngine, flush, listings};
+use crate::replication::{CommandResult, Task};
+
+/// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
+const MEMORY_FACTOR: usize = 8;
+
+/// The dots that a script is first given for each key that it names.
+const DOTS_OF_SCRIPT_KEY: u64 = 4;
+
+/// Limits the rows that a step fetches from the ends of its collections in advance.
+const MAX_END_ROWS_OF_STEP: usize = 8_192;
+
+impl CrossNodeStep<'_> {
+    /// Locks the keys of the plan, and those of the tasks that join before it is this round's turn.
+    pub(super) async fn lock_named_keys(&mut self) -> Result<(), CrossNodeStepError> {
+        let is_whole =
+            !self.plan.databases.is_empty() && Box::pin(self.try_lock_whole_databases()).await?;
+        let (steps, plan) = (self.steps, &mut *self.plan);
+        let (mut counts, mut calls_on_ends) = (DotCounts::new(), count_calls_on_ends(self.task));
+        if self.reserves_early {
+            guess_dots(steps, self.task, &mut counts);
+        }
+        if plan.databases.is_empty()
+            && (plan.class.is_some() || self.task.has_script() && self.reserves_early)
+        {
+            let round = steps.open_rounds.open(
+                self.runner.number,
+                plan.class,
+                plan.heads.clone(),
+                !plan.has_keys_of_others,
+            );
+            let round = self.round.insert(round);
+            if !plan.waits {
+                round.gather_unrelated_batches(steps, self.task).await;
+            }
+            round
+                .await_turn(plan.deadline.at.min(steps.core.call_deadline()))
+                .await;
+            round.with_waiting(|waiting| {
+                for joined in waiting {
+                    plan.has_keys_of_others = true;
+                    calls_on_ends += count_calls_on_ends(&joined.task);
+                    plan.heads.extend(joined.heads.iter().cloned());
+                    guess_dots(steps, &joined.task, &mut counts);
+                }
+                if !waiting.is_empty() && calls_on_ends > 0 {
+                    counts.values_mut().for_each(|count| *count += 2);
+                }
+                // A guess for many scripts would leave many dots unused.
+                if waiting.iter().any(|it| it.task.has_script()) {
+                    counts.clear();
+                }
+            });
+        }
+        // Further tasks may join while the locks are on their way.
+        let count = 2 * calls_on_ends + 8;
+        let count = count.min(MAX_END_ROWS_OF_STEP / plan.heads.len().max(1));
+        let query = |row| {
+            if self.reserves_early && calls_on_ends > 0 {
+                Query::HeadAndEnds { row, count }
+            } else {
+                Query::Row { row }
+            }
+        };
+        let queries = plan.heads.iter().cloned().map(query).collect();
+        let in_order = plan.waits && !is_whole;
+        self.fetch(queries, counts, in_order).await
+    }
+
+    /// Admits the tasks that wait for the round, if there are at least `fewest`, and locks their keys.
+    pub(super) async fn admit_waiting_tasks(
+        &mut self,
+        fewest: usize,
+    ) -> Result<(), CrossNodeStepError> {
+        let admitted = self
+            .round
+            .as_ref()
+            .map_or_else(Vec::new, |it| it.admit(fewest));
+        self.plan.has_keys_of_others |= !admitted.is_empty();
+        let further = admitted
+            .iter()
+            .flat_map(|it| it.heads.difference(&self.plan.heads));
+        let queries = BTreeSet::from_iter(further.map(|row| Query::Row { row: row.clone() }));
+        self.joined.extend(admitted);
+        let mut counts = DotCounts::new();
+        if !queries.is_empty() && !self.tasks().any(Task::has_script) {
+            self.tasks()
+                .for_each(|task| guess_dots(self.steps, task, &mut counts));
+        }
+        self.fetch(queries, counts, false).await
+    }
+
+    /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
+    /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
+    async fn try_lock_whole_databases(&mut self) -> Result<bool, CrossNodeStepError> {
+        let (steps, task) = (self.steps, self.task);
+        let scope = if !task.step_options().one_database {
+            ScanScope::Everywhere
+        } else if task.hops > 0 && task.named_keys().is_empty() {
+            return Err(Obstacle::OtherRegion.into());
+        } else {
+            ScanScope::OwnSlots
+        };
+        let mut sources = BTreeMap::new();
+        for &db in &self.plan.databases {
+            sources.insert(
+                db,
+                steps
+                    .scanner()
+                    .node_for_each_region(scope, db)
+                    .map_err(listings::to_step_error)?,
+            );
+        }
+        let regions = Vec::from_iter(sources.values().flatten().map(|(region, _)| *region));
+        let has_owners = {
+            let view = steps.core.view.load();
+            if view.is_sole_member_and_owner() {
+                return Err(Obstacle::OtherRegion.into());
+            }
+            regions.iter().all(|it| {
+                view.has_live_or_relayed_majority(*it)
+                    || !entry::may_run_without_majority(steps, *it, task.quorum, false)
+            })
+        };
+        let runner = &mut self.runner;
+        if has_owners {
+            flush::lock_all_keys_in_regions(steps, runner, regions, &mut self.plan.deadline, None)
+                .await?;
+            // Read the regions that were ever written, at the nodes that hold their locks.
+            for (db, sources) in &mut sources {
+                let written = runner.rows.regions.keys().filter(|region| region.db == *db);
+                *sources = written
+                    .filter_map(|it| Some((*it, *runner.coordinators.get(it)?)))
+                    .collect();
+            }
+        }
+        runner.rows.listings.sources = sources;
+        runner.rows.listings.is_locked = has_owners && scope == ScanScope::Everywhere;
+        Ok(has_owners)
+    }
+
+    /// Sends each query to its key's coordinator, which locks the key and returns the rows. Also asks for `counts` dots in the regions
+    /// where the step has fewer.
+    pub(super) async fn fetch(
+        &mut self,
+        queries: BTreeSet<Query>,
+        mut counts: DotCounts,
+        in_order: bool,
+    ) -> Result<(), CrossNodeStepError> {
+        let mut by_node = BTreeMap::<NodeId, (Vec<Query>, Vec<(Region, u64)>)>::new();
+        for query in queries {
+            // A newly locked key may have been written since its region's dots were fetched, and the draft's must be higher. Other
+            // dots stay the same: some row keys contain them, so new ones could make the step need yet more rows.
+            if RowKey::head_of(query.row()).is_some_and(|head| self.plan.heads.insert(head))
+                && let Some(region) =
+                    RowKey::region_of(query.row(), self.steps.replica.partitions())
+            {
+                self.runner.rows.regions.remove(&region);
+                self.runner.rows.reserved.remove(&region);
+                self.are_reads_confirmed = false;
+            }
+            by_node
+                .entry(self.coordinator_of(query.row())?)
+                .or_default()
+                .0
+                .push(query);
+        }
+        counts.retain(|region, count| {
+            self.reserves_early && self.runner.rows.reserved.get(region) < Some(&*count)
+        });
+        for (region, count) in &counts {
+            if let Some(node) = self.runner.coordinators.get(region) {
+                self.runner.rows.reserved.remove(region);
+                self.runner.has_asked_for_dots = true;
+                by_node.entry(*node).or_default().1.push((*region, *count));
+            }
+        }
+        let (shared, quorum) = (self.plan.mode == KeyLockMode::Shared, self.task.quorum);
+        let wait = if in_order {
+            LockWait::InOrder
+        } else {
+            LockWait::Briefly
+        };
+        let holds_locks = self.runner.has_participants();
+        let mut actions = Vec::new();
+        for (node, (queries, counts)) in by_node {
+            let is_first = self.runner.add_participant_if_new(node);
+            let action = if self.is_short {
+                Action::LockAndReserve {
+                    is_first,
+                    wait,
+                    shared,
+                    quorum,
+                    queries,
+                    counts,
+                }
+            } else if is_first {
+                Action::Lock {
+                    waits: in_order,
+                    shared,
+                    quorum,
+                    queries,
+                }
+            } else {
+                Action::Read { queries }
+            };
+            actions.push((node, action));
+        }
+        if in_order {
+            self.runner
+                .await_locks(actions, &mut self.plan.deadline)
+                .await?;
+        } else if self.is_short && !holds_locks {
+            self.runner
+                .await_locks_in_parallel(actions, &mut self.plan.deadline)
+                .await?;
+        } else {
+            self.runner.send_actions(actions).await?;
+        }
+        self.reserves_early &= counts
+            .keys()
+            .all(|it| self.runner.rows.reserved.contains_key(it));
+        Ok(HEADROOM.check(self.runner.rows.bytes * MEMORY_FACTOR)?)
+    }
+
+    /// Returns the node that coordinates a row in this step.
+    fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, CrossNodeStepError> {
+        let steps = self.steps;
+        let region = RowKey::region_of(row, steps.replica.partitions())
+            .ok_or(CrossNodeStepError::Aborted)?;
+        if let Some(node) = self.runner.coordinators.get(&region) {
+            return Ok(*node);
+        }
+        let view = steps.core.view.load();
+        let may_serve = view.has_live_or_relayed_majority(region)
+            || entry::may_run_without_majority(
+                steps,
+                region,
+                self.task.quorum,
+                self.plan.mode == KeyLockMode::Shared,
+            );
+        match view.coordinator(region.partition).filter(|_| may_serve) {
+            _ if view.is_sole_member_and_owner() => Err(Obstacle::OtherRegion.into()),
+            Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
+            None if steps.core.has_view_changed_recently() => Err(CrossNodeStepError::Aborted),
+            None => Err(CrossNodeStepError::from_result(
+                CommandResult::too_few_replicas(WriteError::NoMajority),
+            )),
+        }
+    }
+}
+
+/// Returns how many of a task's commands probably use an end of a collection.
+fn count_calls_on_ends(task: &Task) -> usize {
+    task.calls()
+        .filter(|(_, call)| {
+            matches!(
+                call.spec.group,
+                Group::List | Group::Stream | Group::Scripting
+            )
+        })
+        .count()
+}
+
+/// Adds the dots that a task will probably use, judging by its arguments.
+fn guess_dots(steps: &StepEngine, task: &Task, counts: &mut DotCounts) {
+    for (db, call) in task.calls() {
+        let is_script = script_call::is_eval(call.spec);
+        let each = match call.spec.in_step() {
+            _ if is_script => DOTS_OF_SCRIPT_KEY,
+            Handler::Read(_) => 0,
+            _ if matches!(call.spec.group, Group::String | Group::Generic) => 1,
+            _ => (call.args.len() / call.keys().count().max(1)) as u64,
+        };
+        for key in call.keys().filter(|key| !is_script || !key.is_empty()) {
+            let count = counts.entry(steps.core.region_of(db, key)).or_default();
+            *count = if is_script {
+                each.max(*count)
+            } else {
+                1.max(*count + each)
+            };
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Reads of several keys that their coordinator serves under its leases, without key locks.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::locks::KeyIds;
+use super::round::answer_to_result;
+use super::{StepEngine, entry};
+use crate::base::id::{Db, Region};
+use crate::cluster::ClusterView;
+use crate::commands::core::session::Quorum;
+use crate::commands::{Answer, Call};
+use crate::metrics;
+use crate::model::intent::KeyId;
+use crate::model::{KeySet, View};
+use crate::peer::StepResponse;
+use crate::replica::{AccessRequest, StepScope};
+use crate::replication::shared::trace::{self, TraceEvent};
+use crate::replication::shared::transaction;
+use crate::replication::{CommandResult, Task};
+use crate::resp::Reply;
+
+/// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
+/// unlocked, and this node is the sole owner of their regions or holds read leases on them.
+pub(in crate::replication) fn try_read_without_locks(
+    steps: &StepEngine,
+    view: &ClusterView,
+    task: &Task,
+    keys: &KeyIds,
+    read: fn(&Call, &mut View) -> Answer,
+) -> Option<CommandResult> {
+    let is_busy = || steps.locks.must_read_wait(|| keys.clone());
+    if task.as_call().reads_undeclared_keys()
+        || transaction::is_watch_fingerprint_command(task.spec)
+        || is_busy()
+    {
+        return None;
+    }
+    let regions: BTreeSet<Region> = keys
+        .iter()
+        .map(|key| key.region(steps.replica.partitions()))
+        .collect();
+    let is_leased = |region: &Region| {
+        (view.is_sole_replica(*region) || steps.leases.check_lease_quorum_and_renew(view, *region))
+            && steps.fences.term(*region).is_some()
+    };
+    let scope = StepScope {
+        db: task.db,
+        databases: 0,
+        regions: regions.clone(),
+        demand: AccessRequest {
+            keys: &|| keys.iter().map(|key| key.1).collect(),
+            length: task.expected_duration(&steps.replica),
+            may_refuse: true,
+        },
+        now: &|| steps.core.env.now_ms(),
+    };
+    // While holding the region locks, check that no step has locked the keys. A step keeps its key locks until all its deltas are
+    // applied, so this read cannot see half of a step.
+    let mut misses = Vec::new();
+    let answer = steps.replica.evaluator().run_read_only_step(scope, |rows| {
+        (regions.iter().all(is_leased) && !is_busy())
+            .then(|| {
+                misses = steps.publisher.key_miss_events(task, rows);
+                read(&task.as_call(), rows)
+            })
+            .filter(|_| !rows.has_read_expired_key())
+            .transpose()
+    });
+    let answer = answer.transpose()?;
+    // A batch that fails is run again in parts.
+    if answer.is_ok() {
+        steps.publisher.publish_keyspace_events(misses);
+    }
+    metrics::LEASED_READS.increment();
+    trace::record_event(TraceEvent::Leased);
+    Some(answer_to_result(task, answer))
+}
+
+/// Runs this node's share of a read across coordinators. See rule 29 (unlocked reads).
+pub(super) fn read_share(steps: &StepEngine, db: Db, args: Vec<Bytes>) -> Option<StepResponse> {
+    let task = Task::new(
+        &transaction::READS,
+        args.into_iter().collect(),
+        db,
+        Quorum::PLAIN,
+    );
+    let (keys, replica) = (entry::key_ids(&task), &steps.replica);
+    let is_ready = |key: &KeyId| {
+        let region = key.region(replica.partitions());
+        replica.is_valid_region(region)
+            && !steps.core.has_slow_script_in(region)
+            && !replica.is_held_by_long_work(region, &|| KeySet::from_iter([key.1]))
+    };
+    // The read may be repeated, which must not repeat its events.
+    if keys.is_empty()
+        || !keys.iter().all(is_ready)
+        || steps.publisher.enabled_event_classes().has_misses()
+    {
+        return None;
+    }
+    let finished = try_read_without_locks(
+        steps,
+        &steps.core.view.load(),
+        &task,
+        &keys,
+        transaction::run_read_batch,
+    )?;
+    let Reply::Array(replies) = finished.reply else {
+        return None;
+    };
+    let now = steps.core.env.now_ms();
+    task.calls()
+        .for_each(|(db, call)| steps.core.record_key_access(db, &call, now));
+    let micros = steps.locks.time_unchanged(&keys)?.as_micros() as u64;
+    Some(StepResponse::Unchanged { replies, micros })
+}

@@ -1,0 +1,104 @@
+//! Brings the steps that want the same keys to one runner, where they [share rounds](super::open_rounds) instead of taking turns.
+//!
+//! A participant tells a runner if one with a lower id has contended for a key. After a few such reports, the runner passes its
+//! tasks on that key to the other for a while. This is only a hint: any node can run any step.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::open_rounds::RoundClass;
+use super::{StepEngine, entry};
+use crate::base::id::{NodeId, Region};
+use crate::base::timeouts::replication::{CONTENTION_WINDOW, SHARED_RUNNER};
+use crate::cluster::{ClusterView, Health, SHORT_STEPS};
+use crate::model::intent::KeyId;
+use crate::replication::Task;
+
+/// So many reports within [`CONTENTION_WINDOW`] show that a key is hot, and that two steps have not met by chance.
+const REPORTS_OF_HOT_KEY: u32 = 3;
+const MAX_KEYS: usize = 1_024;
+
+#[derive(Default)]
+pub(super) struct ContendedKeys(Mutex<BTreeMap<KeyId, Contention>>);
+
+struct Contention {
+    runner: NodeId,
+    reports: u32,
+    until: Instant,
+}
+
+impl ContendedKeys {
+    pub(super) fn record_report(&self, key: KeyId, runner: NodeId) {
+        let (mut all, now) = (self.0.lock(), Instant::now());
+        if all.len() >= MAX_KEYS {
+            all.clear();
+        }
+        let known = all.get(&key).filter(|it| it.until > now);
+        let (runner, reports, mut until) = known
+            .map_or((runner, 1, now + CONTENTION_WINDOW), |it| {
+                (it.runner.min(runner), it.reports + 1, it.until)
+            });
+        if reports == REPORTS_OF_HOT_KEY {
+            until = now + SHARED_RUNNER;
+        }
+        all.insert(
+            key,
+            Contention {
+                runner,
+                reports,
+                until,
+            },
+        );
+    }
+
+    fn lowest_runner(&self, keys: &[KeyId]) -> Option<NodeId> {
+        let (all, now) = (self.0.lock(), Instant::now());
+        let known = keys.iter().filter_map(|key| all.get(key));
+        known
+            .filter(|it| it.reports >= REPORTS_OF_HOT_KEY && it.until > now)
+            .map(|it| it.runner)
+            .min()
+    }
+}
+
+impl StepEngine {
+    /// Returns the other node that should run a task, if the task spans coordinators and one of its keys is hot.
+    pub(in crate::replication) fn shared_runner_for(
+        &self,
+        view: &ClusterView,
+        home: Region,
+        task: &Task,
+    ) -> Option<NodeId> {
+        if self.contended_keys.0.lock().is_empty() {
+            return None;
+        }
+        let keys = entry::key_ids(task);
+        let runner = self.contended_keys.lowest_runner(&keys)?;
+        let is_apart = |key: &KeyId| {
+            view.coordinator(key.region(self.replica.partitions()).partition)
+                != view.coordinator(home.partition)
+        };
+        let spans = task.step.as_ref().is_some_and(|it| it.spans) || keys.iter().any(is_apart);
+        let is_well = view
+            .nodes
+            .get(&runner)
+            .is_some_and(|it| it.live && it.health == Health::HEALTHY)
+            && view.is_member(runner)
+            && view.active_demotion_reason(runner).is_none();
+        (spans
+            && is_well
+            && view.all_support(SHORT_STEPS)
+            && RoundClass::of(self, home, task).is_some())
+        .then_some(runner)
+    }
+
+    /// Stops passing tasks to a runner that has failed to run one.
+    pub(in crate::replication) fn forget_shared_runner(&self, runner: NodeId) {
+        self.contended_keys
+            .0
+            .lock()
+            .retain(|_, it| it.runner != runner);
+    }
+}

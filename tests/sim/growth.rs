@@ -1,0 +1,373 @@
+//! What commands cost on more nodes than replicas, and the rules that keep that low: rule 28 (early dots) and rule 29 (unlocked
+//! reads). A simulated message takes 1 ms.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{FutureExt, join, join_all};
+use redynamo::base::id::{Db, NodeId};
+use redynamo::commands::core::session::{ClientMode, Quorum};
+use redynamo::config::StrictDatabases;
+use redynamo::coordinator::scripts::script;
+use redynamo::env::{CallError, Env};
+use redynamo::lua::Program;
+use redynamo::peer::{Action, Request, Response, StepRequest, StepResponse};
+use redynamo::resp::Reply;
+use simulator::net::PendingCall;
+use simulator::{World, assertions};
+use tokio::time::{Instant, sleep};
+
+use super::joined::action_of;
+use super::scenarios::{config, coordinated_by, send, started};
+use super::simulate;
+
+const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+async fn cluster(nodes: usize, partitions: u16) -> Arc<World> {
+    let mut config = config(nodes, 3, partitions);
+    (config.spread, config.options.strict) = (false, StrictDatabases::All);
+    config.options.sync_interval = Duration::from_secs(1_000);
+    // A simulated sync would count as a round trip.
+    config.sync = redynamo::storage::SyncPolicy::No;
+    started(config, 1).await
+}
+
+/// Returns a key for each of `nodes`, which has taken it over and holds its leases.
+async fn keys_at<const N: usize>(world: &World, nodes: [usize; N]) -> [String; N] {
+    let keys = nodes.map(|at| coordinated_by(world, at).next().unwrap());
+    for key in &keys {
+        assert_eq!(send(world, 0, &format!("SET {key} 0")).await, Reply::ok());
+    }
+    for _ in 0..10 {
+        send(world, 0, &format!("MGET {}", keys.join(" "))).await;
+        sleep(ms(50)).await;
+    }
+    keys
+}
+
+async fn eval(world: &World, at: usize, text: &str, keys: &[&str]) -> Reply {
+    let keys = Vec::from_iter(keys.iter().map(|it| Bytes::from(it.to_string())));
+    let program = Arc::new(Program::new(text.to_owned().into()).unwrap()).into();
+    let task = script::build_eval_task(
+        Db(0),
+        Quorum::PLAIN,
+        &program,
+        false,
+        None,
+        &keys[0],
+        (&keys, &[]),
+    );
+    let coordinator = world.node(at).unwrap().0.coordinator.clone();
+    let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+    coordinator.await_finished(started).await.reply
+}
+
+fn intercept(
+    world: &World,
+    change: impl Fn(NodeId, Request, &dyn Fn(&Request) -> PendingCall) -> PendingCall
+    + Send
+    + Sync
+    + 'static,
+) {
+    *world.net.interceptor.lock() = Some(Arc::new(move |(_, to), request, send| {
+        change(to, request, send)
+    }));
+}
+
+fn step_of(request: &Request) -> Option<&StepRequest> {
+    match request {
+        Request::Step(step) => Some(step),
+        _ => None,
+    }
+}
+
+fn respond(response: StepResponse) -> PendingCall {
+    ready(Ok(Response::Step(Box::new(response)))).boxed()
+}
+
+/// Returns the round trips until the reply and all requests, for a command, a read and a write of three keys, and a script.
+async fn costs(nodes: usize, partitions: u16) -> Vec<(u128, usize)> {
+    let world = cluster(nodes, partitions).await;
+    let mut coordinators = (0..nodes).filter(|at| coordinated_by(&world, *at).next().is_some());
+    let places = [(); 3].map(|()| coordinators.next().unwrap());
+    let [a, b, c] = keys_at(&world, places).await;
+    let (requests, mut costs, at) = (Arc::new(AtomicUsize::new(0)), Vec::new(), places[0]);
+    let counted = requests.clone();
+    intercept(&world, move |_, request, send| {
+        counted.fetch_add(
+            matches!(
+                request,
+                Request::Step(_) | Request::Command(_) | Request::Delta(_)
+            )
+            .into(),
+            SeqCst,
+        );
+        send(&request)
+    });
+    let script = format!("redis.call('SET', KEYS[2], 1) return redis.call('SET', '{c}', 1)");
+    for line in [
+        format!("MGET {a} {b} {c}"),
+        format!("SET {b} 1"),
+        format!("MSET {a} 1 {b} 1 {c} 1"),
+        script.clone(),
+    ] {
+        let mut samples = Vec::new();
+        for _ in 0..20 {
+            let began = Instant::now();
+            let reply = if line == script {
+                eval(&world, at, &line, &[&a, &b]).await
+            } else {
+                send(&world, at, &line).await
+            };
+            assert!(!reply.is_error(), "{reply:?}");
+            let took = began.elapsed().as_millis();
+            sleep(ms(30)).await;
+            samples.push((took / 2, requests.swap(0, SeqCst)));
+        }
+        // A simulated disk adds a random delay.
+        costs.push((
+            samples.iter().map(|it| it.0).min().unwrap(),
+            samples[1..].iter().map(|it| it.1).max().unwrap(),
+        ));
+    }
+    world.end();
+    costs
+}
+
+const COSTS: [(u128, usize); 4] = [(1, 2), (2, 5), (3, 18), (4, 18)];
+
+#[test]
+fn round_trips_and_messages_are_the_same_on_8_nodes_and_on_16() {
+    for nodes in [8, 16] {
+        assert_eq!(simulate(costs(nodes, 32)), COSTS, "{nodes} nodes");
+    }
+}
+
+mod long {
+    use super::{COSTS, costs, simulate};
+
+    #[test]
+    #[ignore = "long: a hundred nodes"]
+    fn round_trips_and_messages_are_the_same_on_100_nodes() {
+        assert_eq!(simulate(costs(100, 256)), COSTS);
+    }
+}
+
+#[test]
+fn steps_on_hot_keys_meet_at_one_runner() {
+    simulate(async {
+        let world = &cluster(5, 32).await;
+        let keys = &keys_at(world, [0, 1, 2, 3]).await;
+        // Each client's script has another first key, and so another coordinator.
+        let client = |at: usize, calls| async move {
+            for _ in 0..calls {
+                let reply = eval(
+                    world,
+                    at,
+                    "redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])",
+                    &[&keys[at], &keys[3]],
+                )
+                .await;
+                assert!(matches!(reply, Reply::Int(_)), "{reply:?}");
+            }
+        };
+        join_all((0..3).map(|at| client(at, 20))).await;
+        let runners = Arc::new(parking_lot::Mutex::new(std::collections::BTreeSet::new()));
+        let seen = runners.clone();
+        intercept(world, move |_, request, send| {
+            if let Some(StepRequest::Participate { runner, .. }) = step_of(&request) {
+                seen.lock().insert(*runner);
+            }
+            send(&request)
+        });
+        join_all((0..3).map(|at| client(at, 20))).await;
+        let runners = Vec::from_iter(runners.lock().clone());
+        assert_eq!(runners.len(), 1);
+
+        let runner = (0..3).find(|at| world.id(*at) == runners[0]).unwrap();
+        let kill = async {
+            sleep(ms(33)).await;
+            world.crash(runner, simulator::world::Crash::Kill);
+        };
+        join(
+            join_all((0..3).filter(|at| *at != runner).map(|at| client(at, 20))),
+            kill,
+        )
+        .await;
+        assert_eq!(
+            send(world, 4, &format!("GET {}", keys[3])).await,
+            Reply::bulk("160")
+        );
+        world.end();
+    });
+}
+
+#[test]
+fn dots_that_steps_do_not_use_leave_no_gaps_in_the_clocks() {
+    simulate(async {
+        let world = &cluster(5, 32).await;
+        let [a, b] = &keys_at(world, [1, 2]).await;
+        let intervals = || -> usize {
+            let replicas = (0..5).map(|at| world.node(at).unwrap().0.replica().clone());
+            let clocks =
+                replicas.flat_map(|it| Vec::from_iter(it.regions().map(|region| it.clock(region))));
+            clocks
+                .map(|clock| {
+                    clock
+                        .iter()
+                        .map(|(_, intervals)| intervals.len())
+                        .sum::<usize>()
+                })
+                .sum()
+        };
+        let before = intervals();
+        let scripts = [
+            "return 0",
+            "return redis.call('INCR', KEYS[1])",
+            "for i = 1, 9 do redis.call('INCR', KEYS[2]) end",
+        ];
+        let steps = async {
+            for text in scripts.repeat(10) {
+                assert!(!eval(world, 1, text, &[a, b]).await.is_error());
+            }
+        };
+        // These end first, so the later steps have their region to themselves.
+        let neighbours = async {
+            for _ in 0..40 {
+                send(world, 2, &format!("SET {{{b}}}other 1")).await;
+            }
+        };
+        join(steps, neighbours).await;
+        sleep(ms(200)).await;
+        assert_eq!(intervals(), before);
+        world.end();
+    });
+}
+
+/// Runs a scenario, which returns whether its clients saw the right thing, without its bug and with it.
+fn fails_only_with_bug(scenario: impl AsyncFn(&Arc<World>, bool) -> bool) {
+    for has_bug in [false, true] {
+        simulate(async {
+            if has_bug {
+                assertions::note_planted();
+            }
+            let world = cluster(5, 32).await;
+            assert_eq!(scenario(&world, has_bug).await, !has_bug);
+            *world.net.interceptor.lock() = None;
+            world.end();
+        });
+    }
+}
+
+/// The bug: a participant whose keys were only read is not asked to prepare.
+#[test]
+fn a_step_does_not_commit_if_it_lost_a_lock_before_it_had_the_last() {
+    fails_only_with_bug(async |world, has_bug| {
+        let [first, source, target] = keys_at(world, [0, 1, 2]).await;
+        let (reader, is_first) = (world.id(1), AtomicBool::new(true));
+        intercept(world, move |to, request, send| match action_of(&request) {
+            Some(Action::LockAndReserve { .. }) if to == reader && is_first.swap(false, SeqCst) => {
+                send(&request)
+                    .then(|answer| sleep(ms(500)).map(|()| answer))
+                    .boxed()
+            }
+            Some(Action::Prepare { .. }) if to == reader && has_bug => respond(StepResponse::Done),
+            None if matches!(step_of(&request), Some(StepRequest::IsRunning { .. })) => {
+                respond(StepResponse::Declined)
+            }
+            _ => send(&request),
+        });
+        let other_client = async {
+            sleep(ms(300)).await;
+            send(world, 3, &format!("SET {source} 10")).await;
+            assert_eq!(
+                send(world, 3, &format!("GET {target}")).await,
+                Reply::bulk("0")
+            );
+        };
+        let copy =
+            format!("return redis.call('INCRBY', '{target}', redis.call('GET', KEYS[2]) + 1)");
+        join(eval(world, 0, &copy, &[&first, &source]), other_client)
+            .await
+            .0
+            == Reply::Int(11)
+    });
+}
+
+/// The bug: the participant releases them, and the write that gets them next makes the step look committed.
+#[test]
+fn dots_that_another_intent_names_are_not_issued_again() {
+    fails_only_with_bug(async |world, has_bug| {
+        let [a, b] = keys_at(world, [0, 1]).await;
+        let healed = Instant::now() + ms(100);
+        intercept(world, move |_, mut request, send| {
+            if let Request::Step(step) = &mut request
+                && Instant::now() < healed
+            {
+                match &mut **step {
+                    StepRequest::Judge { .. }
+                    | StepRequest::Participate {
+                        action: Action::Prepare { .. },
+                        ..
+                    } => return ready(Err(CallError::NoAnswer)).boxed(),
+                    StepRequest::Participate {
+                        action: action @ Action::Leave,
+                        ..
+                    } if has_bug => *action = Action::Confirm,
+                    _ => {}
+                }
+            }
+            send(&request)
+        });
+        let neighbour = async {
+            sleep(ms(50)).await;
+            send(world, 1, &format!("SET {{{b}}}other 1")).await
+        };
+        assert_eq!(
+            join(send(world, 0, &format!("MSET {a} 1 {b} 1")), neighbour).await,
+            (Reply::ok(), Reply::ok())
+        );
+        send(world, 0, &format!("MGET {a} {b}")).await == Reply::array(["1"; 2].map(Reply::bulk))
+    });
+}
+
+/// The bug: a coordinator says that its keys have never changed.
+#[test]
+fn a_read_without_locks_does_not_see_half_of_a_write() {
+    fails_only_with_bug(async |world, has_bug| {
+        let [a, b] = keys_at(world, [1, 2]).await;
+        let (slow, is_first, env) = (world.id(2), AtomicBool::new(true), world.node(0).unwrap().1);
+        intercept(world, move |to, request, send| {
+            if to != slow
+                || !matches!(step_of(&request), Some(StepRequest::ReadUnlocked { .. }))
+                || !is_first.swap(false, SeqCst)
+            {
+                return send(&request);
+            }
+            let env = env.clone();
+            Box::pin(async move {
+                sleep(ms(60)).await;
+                let mut answer = env.call(to, &request).await;
+                if let Ok(Response::Step(response)) = &mut answer
+                    && let StepResponse::Unchanged { micros, .. } = &mut **response
+                    && has_bug
+                {
+                    *micros = u64::MAX;
+                }
+                answer
+            })
+        });
+        let write = async {
+            sleep(ms(5)).await;
+            send(world, 1, &format!("MSET {a} 1 {b} 1")).await
+        };
+        let (read, _) = join(send(world, 0, &format!("MGET {a} {b}")), write).await;
+        read == Reply::array(["1"; 2].map(Reply::bulk))
+    });
+}
