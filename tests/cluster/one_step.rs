@@ -443,3 +443,25 @@ fn an_endless_script_blocks_only_the_partitions_that_it_has_accessed() {
     assert!(caught.read().unwrap().error().contains("killed by user"));
     assert_eq!(wire.say("EXISTS a b"), Value::Int(0));
 }
+
+#[test]
+fn a_script_reads_a_collection_that_it_has_just_created_without_the_store() {
+    let cluster = super::process::Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    let (mut wire, misses) = (node.wire(), || {
+        node.figure("redynamo_row_cache_misses_total")
+    });
+    for (add, read) in [
+        ("'RPUSH','k','a'", "'LRANGE','k',0,-1"),
+        ("'HSET','k','f','a'", "'HVALS','k'"),
+        ("'SADD','k','a'", "'SMEMBERS','k'"),
+        ("'ZADD','k',1,'a'", "'ZRANGE','k',0,-1"),
+    ] {
+        let script = format!(
+            "redis.call({add}) local all = redis.call({read}) redis.call('DEL','k') return all[1]"
+        );
+        let before = misses();
+        (0..100).for_each(|_| assert_eq!(wire.call(&["EVAL", &script, "1", "k"]), "a".into()));
+        assert!(misses() - before < 10, "{read}");
+    }
+}

@@ -79,6 +79,11 @@ impl RangeScan {
     }
 }
 
+/// A draft reads the ranges of a collection that it has just created. The store would walk all the rows that the key has had before.
+fn has_no_rows(head: &Cell) -> bool {
+    head.summary().is_none()
+}
+
 impl RegionRows<'_> {
     /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
     pub(super) fn scan_visible_rows(
@@ -87,6 +92,9 @@ impl RegionRows<'_> {
         limit: usize,
     ) -> Result<RowPage, Fault> {
         let (head, limit) = (self.head_row_of_scanned_key(&scan)?, limit.max(1));
+        if has_no_rows(&head) {
+            return Ok(RowPage::default());
+        }
         let (mut rows, end) = self.read_cached(&mut scan, (limit, MAX_PAGE_BYTES));
         let mut next = None;
         if matches!(end, WalkEnd::Unknown(_)) {
@@ -126,6 +134,9 @@ impl RegionRows<'_> {
     /// Returns an iterator over a snapshot of the rows in a range.
     pub(super) fn iter_range_snapshot(&self, mut scan: RangeScan) -> Result<KeyedCellIter, Fault> {
         let head = self.head_row_of_scanned_key(&scan)?;
+        if has_no_rows(&head) {
+            return Ok(Box::new(std::iter::empty()));
+        }
         let (cached, end) = self.read_cached(&mut scan, CACHE_COPY_MAX_ROWS_AND_BYTES);
         match (&end, cached.last()) {
             (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.bound_after(row)),
