@@ -1,9 +1,11 @@
 //! Finds the values that a path selects, in Redis' order.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use regex::Regex;
+use parking_lot::Mutex;
+use regex::{Regex, RegexBuilder};
 
 use super::document::{Document, Node, Result};
 use super::json_value::Json;
@@ -12,6 +14,10 @@ use crate::model::{CollectionInfo, KeyReader, View};
 
 /// Limits the regex cache: a compiled pattern can take megabytes, and a document can supply any number of patterns.
 const CACHED_PATTERNS: usize = 16;
+
+/// How many compiled patterns are kept for later commands, and the size limit of each.
+const KEPT_PATTERNS: usize = 8;
+const KEPT_PATTERN_BYTES: usize = 2 << 20;
 
 /// Compiling a regex costs as much of the work budget as reading this many bytes.
 const PATTERN_EFFORT: usize = 64 << 10;
@@ -70,7 +76,7 @@ struct Search<'a, 'd, L> {
     document: &'a mut Document<'d, L>,
     root: Node,
     /// Compiled regexes; `None` for a malformed pattern, which matches nothing.
-    patterns: BTreeMap<String, Option<Regex>>,
+    patterns: BTreeMap<String, Option<Arc<Regex>>>,
 }
 
 impl<L: KeyReader> Search<'_, '_, L> {
@@ -214,11 +220,29 @@ impl<L: KeyReader> Search<'_, '_, L> {
             if self.patterns.len() == CACHED_PATTERNS {
                 self.patterns.pop_last();
             }
-            self.patterns
-                .insert(pattern.clone(), Regex::new(pattern).ok());
+            self.patterns.insert(pattern.clone(), compiled(pattern));
         }
         Ok(matches!(self.patterns.get(pattern), Some(Some(regex)) if regex.is_match(text)))
     }
+}
+
+/// Compiles a pattern, unless it is among the latest. `None` if it is malformed.
+fn compiled(pattern: &str) -> Option<Arc<Regex>> {
+    static LATEST: Mutex<VecDeque<Arc<Regex>>> = Mutex::new(VecDeque::new());
+    if let Some(known) = LATEST.lock().iter().find(|it| it.as_str() == pattern) {
+        return Some(known.clone());
+    }
+    let regex = match RegexBuilder::new(pattern)
+        .size_limit(KEPT_PATTERN_BYTES)
+        .build()
+    {
+        Err(regex::Error::CompiledTooBig(_)) => return Regex::new(pattern).ok().map(Arc::new),
+        built => Arc::new(built.ok()?),
+    };
+    let mut latest = LATEST.lock();
+    latest.push_front(regex.clone());
+    latest.truncate(KEPT_PATTERNS);
+    Some(regex)
 }
 
 /// Compares two scalars. Returns `None` for arrays, objects and values of different types.
@@ -229,5 +253,20 @@ fn order(one: &Json, other: &Json) -> Option<Ordering> {
         (Json::Int(one), Json::Int(other)) => Some(one.cmp(other)),
         (Json::String(one), Json::String(other)) => Some(one.cmp(other)),
         _ => one.as_f64()?.partial_cmp(&other.as_f64()?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_pattern_is_compiled_once() {
+        // Other tests may displace it meanwhile.
+        let is_kept = |_| {
+            let [first, second] = [r"^\w{3,20}@"; 2].map(|it| compiled(it).unwrap());
+            Arc::ptr_eq(&first, &second)
+        };
+        assert!((0..3).any(is_kept));
     }
 }
