@@ -3,7 +3,7 @@
 
     benches/steps.py --redis REDIS_SERVER [--binary target/release/redynamo] [--seconds 5] [--rounds 3] [PART ...]
 
-queues    BullMQ's and Bull's jobs per second with default key names and with a hash tag, on one, three and five nodes
+queues    jobs per second of BullMQ, Bull and bee-queue with and without a hash tag, on one to five nodes
 multi     the latency of a MULTI of two keys on five nodes: within a slot, and on two coordinators
 failover  what INCR clients of the other two nodes notice when the coordinator is killed
 
@@ -30,7 +30,7 @@ import nodes
 import servers
 
 HERE = pathlib.Path(__file__).resolve().parent
-# The default of both libraries, and the same as a hash tag.
+# The default of BullMQ and Bull, and the same as a hash tag.
 PREFIXES = ["bull", "{bull}"]
 KEY_PAIRS = 50
 CLIENTS_PER_NODE = 4
@@ -45,8 +45,8 @@ def queues(options: argparse.Namespace) -> bool:
     modules = libraries.install_node("node", libraries.HERE / "package.json")
     print(f"{'jobs per second, median':<24}{'default names':>15}{'hash tag':>10}{'ratio':>7}{'errors':>8}")
     clean = True
-    for library in ("BullMQ", "Bull"):
-        for title, count in (("Redis", None), ("one node", 1), ("three nodes", 3), ("five nodes", 5)):
+    for library in ("BullMQ", "Bull", "bee-queue"):
+        for title, count in (("Redis", None), ("one node", 1), ("three nodes", 3), ("four nodes", 4), ("five nodes", 5)):
             rates: dict[str, list[float]] = {prefix: [] for prefix in PREFIXES}
             errors = 0
             # They take turns, so that a change in the machine's load affects both.

@@ -10,6 +10,9 @@ use crate::peer::frame::put_frame;
 /// The size at which a batch of outgoing frames is full.
 const BATCH_BYTES: usize = 128 << 10;
 
+/// Room for most frames, so that a buffer does not grow field by field.
+const RESERVED_BYTES: usize = 1 << 10;
+
 /// Encoded frames, oldest first.
 #[derive(Default)]
 pub(super) struct Outbox {
@@ -26,6 +29,7 @@ impl Outbox {
         if is_urgent && !self.closed.is_empty() {
             return put_frame(&mut self.urgent, id, write);
         }
+        self.open.0.reserve(RESERVED_BYTES);
         put_frame(&mut self.open.0, id, write);
         self.open.1 = id;
         if self.open.0.len() >= BATCH_BYTES {

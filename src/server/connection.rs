@@ -44,6 +44,7 @@ use super::observe::key_costs::MeteredCalls;
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
+use super::scripts::script_for_pipeline;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::host::Pause;
 use crate::commands::core::requester::Requester;
@@ -458,9 +459,7 @@ impl Connection {
         {
             return Pipelined::Command;
         }
-        let script = self
-            .server
-            .script_for_pipeline(node, &self.session, spec, args);
+        let script = script_for_pipeline(&self.server, node, &self.session, spec, args);
         script.map_or(Pipelined::No, |task| Pipelined::Script(Box::new(task)))
     }
 

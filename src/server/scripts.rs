@@ -66,46 +66,6 @@ impl Server {
         }
     }
 
-    /// Returns the task of a script that can wait in a pipeline: this node knows it, it may run, and it names its first key.
-    pub(super) fn script_for_pipeline(
-        self: &Arc<Self>,
-        node: &Arc<Node>,
-        session: &Session,
-        spec: &'static Spec,
-        args: &Arguments,
-    ) -> Option<Task> {
-        let Handler::Script(parse) = spec.run else {
-            return None;
-        };
-        let call = Call { spec, args };
-        // Resolving an `EVAL` stores its script, which takes the right to call it.
-        if !spec.allows(args.len())
-            || !session.authenticated
-            || session.tracking.is_some()
-            || session.may(&call, session.db).is_err()
-        {
-            return None;
-        }
-        let called = parse(&call).ok()?;
-        let calling = Calling {
-            server: self.clone(),
-            node: node.clone(),
-            found: node
-                .coordinator
-                .script_catalog()
-                .resolve_locally(&called.script)
-                .ok()?,
-            args: args.clone(),
-            called,
-            quorum: session.quorum,
-        };
-        let place = calling.keys().first().filter(|key| !key.is_empty())?;
-        calling
-            .refusal(session)
-            .is_none()
-            .then(|| calling.task(session, place))
-    }
-
     /// Whether a command is a script that may write.
     pub(super) async fn is_writing_script(
         &self,
@@ -150,6 +110,46 @@ impl Server {
             None => Ok(calling.task(session, &place).args),
         }
     }
+}
+
+/// Returns the task of a script that can wait in a pipeline: this node knows it, it may run, and it names its first key.
+pub(super) fn script_for_pipeline(
+    server: &Arc<Server>,
+    node: &Arc<Node>,
+    session: &Session,
+    spec: &'static Spec,
+    args: &Arguments,
+) -> Option<Task> {
+    let Handler::Script(parse) = spec.run else {
+        return None;
+    };
+    let call = Call { spec, args };
+    // Resolving an `EVAL` stores its script, which takes the right to call it.
+    if !spec.allows(args.len())
+        || !session.authenticated
+        || session.tracking.is_some()
+        || session.may(&call, session.db).is_err()
+    {
+        return None;
+    }
+    let called = parse(&call).ok()?;
+    let calling = Calling {
+        server: server.clone(),
+        node: node.clone(),
+        found: node
+            .coordinator
+            .script_catalog()
+            .resolve_locally(&called.script)
+            .ok()?,
+        args: args.clone(),
+        called,
+        quorum: session.quorum,
+    };
+    let place = calling.keys().first().filter(|key| !key.is_empty())?;
+    calling
+        .refusal(session)
+        .is_none()
+        .then(|| calling.task(session, place))
 }
 
 impl Calling {

@@ -51,15 +51,17 @@ fn replies_to_a_deep_pipeline_come_in_order_with_any_coordinator() {
     }
 }
 
-/// A suspended coordinator delays all later replies of a pipeline, but commands for other coordinators still execute.
+/// With W = 1, a suspended coordinator delays all later replies of a pipeline, but commands for other coordinators still execute.
 #[test]
-fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
+fn an_unfenced_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
     let patient = [
         "--peer-timeout-ms",
         "60000",
         "--failure-timeout-ms",
         "60000",
         "--read-quorum",
+        "1",
+        "--write-quorum",
         "1",
     ];
     let cluster = Cluster::of(3, &[&patient[..], &super::process::SPREAD].concat());

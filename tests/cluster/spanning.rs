@@ -109,7 +109,7 @@ fn metrics_count_local_and_cross_node_commits_and_their_waits_and_restarts() {
         assert_eq!(kinds(), [before[0] + more[0], before[1] + more[1]]);
     }
     let [waits, restarts] = ["step_waits", "step_restarts"].map(total);
-    eventually("steps that contend wait and start over", || {
+    eventually("steps that contend wait", || {
         for (wire, [one, other]) in wires.iter_mut().zip([[&a, &b], [&b, &a], [&a, &b]]) {
             wire.send(&request(&["MSET", one, "1", other, "2"]))
                 .unwrap();
@@ -117,8 +117,11 @@ fn metrics_count_local_and_cross_node_commits_and_their_waits_and_restarts() {
         for wire in &mut wires {
             assert_eq!(wire.read().unwrap(), "OK".into());
         }
-        total("step_waits") > waits && total("step_restarts") > restarts
+        total("step_waits") > waits
     });
+    // The script begins at one coordinator, and finds that it needs another.
+    wires[0].call(&["EVAL", "return redis.call('INCR', ARGV[1])", "1", &a, &b]);
+    assert!(total("step_restarts") > restarts);
 }
 
 #[test]

@@ -140,7 +140,7 @@ async fn costs(nodes: usize, partitions: u16) -> Vec<(u128, usize)> {
     costs
 }
 
-const COSTS: [(u128, usize); 4] = [(1, 2), (2, 5), (3, 18), (4, 18)];
+const COSTS: [(u128, usize); 4] = [(1, 2), (2, 5), (3, 18), (3, 14)];
 
 #[test]
 fn round_trips_and_messages_are_the_same_on_8_nodes_and_on_16() {
@@ -204,6 +204,52 @@ fn steps_on_hot_keys_meet_at_one_runner() {
             send(world, 4, &format!("GET {}", keys[3])).await,
             Reply::bulk("160")
         );
+        world.end();
+    });
+}
+
+#[test]
+fn a_queue_that_numbers_its_jobs_needs_no_fetch_for_them() {
+    const ADD: &str = "local id = redis.call('INCR', KEYS[2]) redis.call('HSET', 'job:' .. id, 'a', 1, 'b', 2) \
+        redis.call('XADD', KEYS[3], '*', 'added', id) return redis.call('LPUSH', KEYS[1], id)";
+    const TAKE: &str = "local id = redis.call('RPOP', KEYS[1]) redis.call('SET', 'job:' .. id .. ':lock', 1) \
+        return redis.call('HINCRBY', 'job:' .. id, 'a', 1)";
+    const FINISH: &str = "return redis.call('DEL', KEYS[2] .. ':lock', KEYS[2])";
+    simulate(async {
+        let world = &cluster(5, 32).await;
+        let [list, counter, events] = &keys_at(world, [0, 1, 2]).await;
+        send(world, 0, &format!("DEL {list} {events}")).await;
+        for _ in 0..50 {
+            eval(world, 0, ADD, &[list, counter, events]).await;
+        }
+        let fetches = Arc::new(AtomicUsize::new(0));
+        let counted = fetches.clone();
+        intercept(world, move |_, request, send| {
+            counted.fetch_add(
+                matches!(
+                    action_of(&request),
+                    Some(Action::LockAndReserve {
+                        is_first: false,
+                        ..
+                    })
+                )
+                .into(),
+                SeqCst,
+            );
+            send(&request)
+        });
+        for id in 1..60 {
+            assert_eq!(
+                eval(world, 0, ADD, &[list, counter, events]).await,
+                Reply::Int(51)
+            );
+            assert_eq!(eval(world, 0, TAKE, &[list, counter]).await, Reply::Int(2));
+            assert_eq!(
+                eval(world, 0, FINISH, &[list, &format!("job:{id}"), counter]).await,
+                Reply::Int(2)
+            );
+            assert!(fetches.swap(0, SeqCst) == 0 || id < 10, "job {id}");
+        }
         world.end();
     });
 }
@@ -370,4 +416,33 @@ fn a_read_without_locks_does_not_see_half_of_a_write() {
         let (read, _) = join(send(world, 0, &format!("MGET {a} {b}")), write).await;
         read == Reply::array(["1"; 2].map(Reply::bulk))
     });
+}
+
+#[test]
+fn a_read_passes_a_lock_only_for_a_moment_and_not_after_the_prepare() {
+    // Whether the response to the lock is slow, when the read comes, and whether it is answered at once.
+    for (is_lock_slow, after, passes) in [(true, 8, true), (true, 20, false), (false, 8, false)] {
+        simulate(async {
+            let world = &cluster(5, 32).await;
+            let [a, b] = keys_at(world, [0, 1]).await;
+            intercept(world, move |_, request, send| match action_of(&request) {
+                Some(Action::LockAndReserve { .. }) if is_lock_slow => send(&request)
+                    .then(|answer| sleep(ms(60)).map(|()| answer))
+                    .boxed(),
+                Some(Action::Commit { .. }) => std::future::pending().boxed(),
+                _ => send(&request),
+            });
+            let read = async {
+                sleep(ms(after)).await;
+                send(world, 1, &format!("GET {b}")).await
+            };
+            let (_, read) = join(send(world, 0, &format!("MSET {a} 1 {b} 1")), read).await;
+            assert_eq!(
+                read,
+                Reply::bulk(if passes { "0" } else { "1" }),
+                "{is_lock_slow} {after}"
+            );
+            world.end();
+        });
+    }
 }

@@ -182,4 +182,7 @@ pub(crate) const UNORDERED_LOCK: PeerTimeouts = EIGHTH;
 /// The time within which repeated contention marks a key as hot.
 pub(crate) const CONTENTION_WINDOW: Duration = Duration::from_millis(500);
 /// How long the tasks on a hot key are passed to another runner.
-pub(crate) const SHARED_RUNNER: Duration = Duration::from_secs(5);
+pub(crate) const SHARED_RUNNER: Duration = Duration::from_secs(15);
+/// How long reads may go before a step that has locked their keys. Its client gets `UNKNOWN` no sooner than [`STEP_POLL`] after that
+/// lock, and its next read must then wait for the outcome.
+pub(crate) const READS_PASS_LOCK: Duration = Duration::from_millis(15);

@@ -45,6 +45,8 @@ const MAX_FAILED_ROUNDS: u32 = 3;
 struct LockPlan {
     /// The head rows of the keys that the step uses.
     heads: BTreeSet<Bytes>,
+    /// Those that its first task names, or probably derives from these.
+    expected: BTreeSet<Bytes>,
     /// The databases that the step lists, counts or flushes.
     databases: BTreeSet<Db>,
     mode: KeyLockMode,
@@ -53,7 +55,7 @@ struct LockPlan {
     deadline: LockDeadline,
     /// `None` if the task runs alone.
     class: Option<RoundClass>,
-    /// Whether tasks have joined the step, in this try or an earlier one, and added their keys to `heads`.
+    /// Whether `heads` has keys of tasks that joined this try or an earlier one, or that were expected to.
     has_keys_of_others: bool,
 }
 
@@ -100,6 +102,7 @@ async fn run_step_with_retries(
     expected.extend(steps.derived_keys.expected_of(task));
     let mut plan = LockPlan {
         heads: expected.clone(),
+        expected,
         databases: task
             .calls()
             .filter(|(_, call)| call.spec.has(Mark::UsesAllKeys))
@@ -127,7 +130,7 @@ async fn run_step_with_retries(
     loop {
         if let Some(class) = plan.class.filter(|_| !plan.has_keys_of_others) {
             let leave_at = plan.deadline.at.min(Instant::now() + steps.core.timeout);
-            match join_open_round(steps, class, (task, home, &expected), leave_at).await {
+            match join_open_round(steps, class, (task, home, &plan.expected), leave_at).await {
                 Some(JoinOutcome::Failed(it)) => return *it,
                 Some(JoinOutcome::Finished(it)) => return succeed(*it),
                 Some(_) if !task.allows_retry(false) => {
@@ -154,14 +157,21 @@ async fn run_step_with_retries(
             Err(_) if plan.has_keys_of_others && !task.allows_retry(false) => {
                 return CommandResult::client_disconnected();
             }
+            // The keys that the task has discovered stay in the plan. It would meet the same contention for them again.
+            Err(CrossNodeStepError::Contended)
+                if plan.has_keys_of_others && plan.class.is_some() =>
+            {
+                plan.class = None;
+                KEYS_LOCKED_ERROR
+            }
             // The cause may lie with another task.
             Err(_) if plan.has_keys_of_others => {
                 (plan.heads, plan.class, plan.has_keys_of_others) = (named.clone(), None, false);
                 NO_TAKEOVER_ERROR
             }
             // Or with a key that the task does not need.
-            Err(_) if expected.len() > named.len() && task.allows_retry(false) => {
-                (plan.heads, expected) = (named.clone(), named.clone());
+            Err(_) if plan.expected.len() > named.len() && task.allows_retry(false) => {
+                (plan.heads, plan.expected) = (named.clone(), named.clone());
                 KEYS_LOCKED_ERROR
             }
             Err(CrossNodeStepError::With(it)) => return *it,

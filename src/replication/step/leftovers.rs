@@ -60,7 +60,7 @@ fn unfinished_steps_block_task(steps: &StepEngine, task: &Task) -> bool {
     let keys: KeyIds = entry::key_ids(task);
     unfinished_steps_block_regions(steps, |region| {
         keys.iter().any(|key| key.region(partitions) == region)
-    }) || locks.must_read_wait(|| keys)
+    }) || locks.has_writer_or_waiter(&keys)
 }
 
 /// Returns whether commands must wait for a step that was left unfinished when steps were disabled. That is so if any step holds

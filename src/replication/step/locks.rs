@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Duration, timeout};
+use tokio::time::{Duration, Instant, timeout};
 
 use super::round::{QueuedTask, Round};
 use super::write_times::WriteTimes;
 use crate::base::id::{NodeId, Region};
 use crate::base::invariant::enforce;
-use crate::base::timeouts::replication::STEP_POLL;
+use crate::base::timeouts::replication::{READS_PASS_LOCK, STEP_POLL};
 use crate::model::KeySet;
 use crate::model::intent::{IntentPart, KeyId};
 use crate::ring::partition::Partitions;
@@ -79,6 +79,8 @@ struct KeyLockEntry {
     blocked_in: u64,
     /// The lowest of the runners that have held the key since it was last free of holders and waiters.
     lowest_runner: Option<NodeId>,
+    /// Until when reads need not wait for the holder, which has proposed nothing. See rule 29 (unlocked reads).
+    readable_until: Option<Instant>,
 }
 
 /// A cheap hasher, sufficient because key ids already contain a hash of the key.
@@ -138,17 +140,21 @@ impl KeyLocks {
     pub(crate) fn must_read_wait(&self, keys: impl FnOnce() -> KeyIds) -> bool {
         self.is_in_use.load(Ordering::SeqCst) && {
             let keys = keys();
-            !self
-                .table
-                .lock()
-                .can_lock_without_queueing(&keys, KeyLockMode::Shared)
+            !self.table.lock().can_read_at_once(&keys)
         }
+    }
+
+    pub(super) fn has_writer_or_waiter(&self, keys: &[KeyId]) -> bool {
+        !self
+            .table
+            .lock()
+            .can_lock_without_queueing(keys, KeyLockMode::Shared)
     }
 
     /// Returns for how long no step can have changed these keys; `None` if one may be doing so now.
     pub(super) fn time_unchanged(&self, keys: &[KeyId]) -> Option<Duration> {
         let table = self.table.lock();
-        let is_free = table.can_lock_without_queueing(keys, KeyLockMode::Shared)
+        let is_free = table.can_read_at_once(keys)
             && !keys
                 .iter()
                 .any(|key| table.any_intent_writes_key(&table.released, *key));
@@ -430,6 +436,16 @@ impl KeyLockTable {
             })
     }
 
+    fn can_read_at_once(&self, keys: &[KeyId]) -> bool {
+        let is_readable = |entry: &KeyLockEntry| {
+            entry.owner == 0 && entry.waiters == 0
+                || entry
+                    .readable_until
+                    .is_some_and(|until| Instant::now() < until)
+        };
+        self.everything.0 == 0 && self.can_lock(keys, KeyLockMode::Shared, is_readable)
+    }
+
     fn can_lock_without_queueing(&self, keys: &[KeyId], mode: KeyLockMode) -> bool {
         self.everything.0 == 0
             && self.can_lock(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
@@ -569,6 +585,22 @@ impl KeyLockGuard {
         keys.iter().filter_map(lower).collect()
     }
 
+    /// Lets reads of `keys`, which were just locked, go before this step for a moment.
+    pub(super) fn let_reads_pass(&self, keys: &[KeyId]) {
+        self.set_readable_until(keys, Some(Instant::now() + READS_PASS_LOCK));
+    }
+
+    /// Must be called before the step can commit.
+    pub(super) fn stop_reads(&self) {
+        self.set_readable_until(&self.keys, None);
+    }
+
+    fn set_readable_until(&self, keys: &[KeyId], until: Option<Instant>) {
+        let mut table = self.locks.table.lock();
+        keys.iter()
+            .for_each(|key| table.update(*key, |entry| entry.readable_until = until));
+    }
+
     /// Takes over the keys of another guard of the same mode.
     pub(super) fn merge(&mut self, mut other: KeyLockGuard) {
         if self.mode == KeyLockMode::Exclusive {
@@ -610,7 +642,7 @@ impl Drop for KeyLockGuard {
             for key in &self.keys {
                 table.update(*key, |entry| match self.mode {
                     KeyLockMode::Shared => entry.readers -= 1,
-                    _ => entry.owner = 0,
+                    _ => (entry.owner, entry.readable_until) = (0, None),
                 });
             }
             if self.keys.len() > KEPT_CAPACITY {

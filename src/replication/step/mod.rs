@@ -18,7 +18,7 @@
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
 //! | [`open_rounds`] | lets tasks join such a step while it waits for its locks |
 //! | [`shared_runners`] | brings the steps on hot keys to one node |
-//! | [`derived_keys`] | predicts keys that a script does not name |
+//! | [`derived_keys`], [`footprints`] | predict keys that a script does not name |
 //! | [`reserved_dots`] | the dots that a participant sets aside |
 //! | [`runner`], [`participant`] | two-phase commit across coordinators |
 //! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
@@ -40,6 +40,7 @@ pub(super) mod calls;
 mod derived_keys;
 pub(crate) mod entry;
 pub(super) mod flush;
+mod footprints;
 mod gaps;
 pub(super) mod leased_reads;
 pub(super) mod leftovers;
@@ -114,6 +115,7 @@ pub struct StepEngine {
     open_rounds: open_rounds::OpenRounds,
     contended_keys: shared_runners::ContendedKeys,
     derived_keys: derived_keys::DerivedKeys,
+    footprints: footprints::Footprints,
     unused_dots: reserved_dots::UnusedDots,
     /// Cloned by [`StepEngine::cluster_membership_guard`].
     membership_holds: Arc<()>,
@@ -171,6 +173,7 @@ impl StepEngine {
             open_rounds: Default::default(),
             contended_keys: Default::default(),
             unused_dots: Default::default(),
+            footprints: Default::default(),
             derived_keys: Default::default(),
             membership_holds: Arc::default(),
             last_number: core.env.random().into(),

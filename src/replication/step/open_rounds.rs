@@ -31,7 +31,7 @@ use crate::replication::{CommandResult, Task};
 const MAX_ROUNDS_TRIED: usize = 8;
 
 /// The most keys of a round whose tasks share none. Larger rounds would often wait for each other.
-const MAX_UNRELATED_KEYS: usize = 64;
+const MAX_UNRELATED_KEYS: usize = 128;
 
 /// Tasks share a round only if they agree in all of this.
 #[derive(Clone, Copy, PartialEq)]

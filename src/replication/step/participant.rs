@@ -4,6 +4,8 @@
 //! If the node that drives the commit fails, an unprepared participant releases its locks, and a prepared one determines the
 //! outcome itself.
 
+mod locking;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Duration, Instant, timeout, timeout_at};
+use tokio::time::{Duration, Instant, timeout};
 
 use super::acceptor::{done_or_declined, ready_response};
 use super::ballot::{self, StepCommitError, StepProposal};
@@ -20,7 +22,6 @@ use super::calls::{StepResponseFuture, send_step_request_with_deadline};
 use super::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use super::reserved_dots::ReservedDots;
 use super::takeover::{self, TakeoverError};
-use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, entry, remote_rows, sloppy};
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
@@ -39,11 +40,6 @@ use crate::resp::Reply;
 
 /// The node that drives a step's two-phase commit, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
-
-/// How many round trips a step waits for its first locks before it releases those at higher nodes, and for further ones before it
-/// starts anew.
-const FIRST_LOCK_ROUND_TRIPS: u32 = 3;
-const FURTHER_LOCK_ROUND_TRIPS: u32 = 12;
 
 type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 
@@ -209,6 +205,12 @@ impl Participant {
                 KeyLockMode::Exclusive
             }
         };
+        if matches!(
+            action,
+            Action::Reserve { .. } | Action::Prepare { .. } | Action::PrepareDivisible { .. }
+        ) {
+            self.guard.iter().for_each(KeyLockGuard::stop_reads);
+        }
         match action {
             // A request that was delayed or repeated must not release the dots of a proposal.
             Action::LockAndReserve { .. } | Action::Reserve { .. } | Action::Confirm
@@ -245,7 +247,7 @@ impl Participant {
                 (self.mode, self.quorum) = (mode_of(shared), quorum);
                 let mut response = self.lock_and_read(&queries, wait).await?;
                 if let StepResponse::Read { regions, found } = &mut response {
-                    self.report_contention(&queries, found);
+                    self.note_new_keys(&queries, found);
                     self.reserve_dots_if_possible(&counts, regions, found);
                 }
                 Ok(response)
@@ -307,52 +309,6 @@ impl Participant {
             }
         }
         Ok(true)
-    }
-
-    /// Locks keys, or returns the refusal. Only the step's first request may wait until `deadline`.
-    async fn lock_keys_or_return_refusal(
-        &mut self,
-        keys: &KeyIds,
-        wait: LockWait,
-        mut deadline: Instant,
-    ) -> Option<StepResponse> {
-        let (steps, locks) = (&self.steps, &self.steps.locks);
-        if let Some(guard) = &mut self.guard {
-            let has_all = guard.try_add_keys(keys)
-                || wait == LockWait::Briefly
-                    && try_await_further_keys(steps, guard, keys, self.mode).await;
-            return (!has_all).then_some(StepResponse::Contended);
-        }
-        if self.place.is_none() {
-            self.guard = locks.try_lock(keys, self.mode);
-        }
-        if wait != LockWait::Never && self.guard.is_none() {
-            if wait == LockWait::Briefly {
-                deadline = Instant::now()
-                    + steps
-                        .participants
-                        .round_trips(&steps.core, FIRST_LOCK_ROUND_TRIPS);
-            }
-            let turns = locks.grant_count();
-            let place = self.place.get_or_insert_with(|| {
-                entry::queue_lock_request(steps, keys.clone(), self.mode, false)
-            });
-            match timeout_at(deadline, place).await {
-                Ok(granted) => self.guard = granted.ok(),
-                Err(_) if wait == LockWait::Briefly => return Some(StepResponse::Queued),
-                // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
-                // behind an intent whose outcome cannot be determined.
-                Err(_)
-                    if locks.grant_count() > turns && !self.has_undecided_intent_locks()
-                        || RegionsWithStuckLocks::snapshot(steps)
-                            .may_extend_lock_wait(self.terms.keys().copied()) =>
-                {
-                    return Some(StepResponse::Queued);
-                }
-                Err(_) => {}
-            }
-        }
-        self.guard.is_none().then_some(StepResponse::Contended)
     }
 
     fn has_undecided_intent_locks(&self) -> bool {
@@ -489,7 +445,12 @@ impl Participant {
                     offset,
                 }));
                 if let Ok(RowKey { db, key, .. }) = RowKey::decode(head) {
-                    replica.access_stats().record_access(db, &key, now, false);
+                    replica.access_stats().record_access(
+                        db,
+                        &key,
+                        now,
+                        self.mode == KeyLockMode::Exclusive,
+                    );
                 }
             }
         }
@@ -539,37 +500,6 @@ impl Participant {
             regions: regions.collect::<Result<_, Fault>>()?,
             found: query_results,
         })
-    }
-
-    /// Tells the runner which clients and runners want the same keys.
-    fn report_contention(&self, queries: &[Query], found: &mut Vec<Found>) {
-        let Some(guard) = self
-            .guard
-            .as_ref()
-            .filter(|_| self.mode == KeyLockMode::Exclusive)
-        else {
-            return;
-        };
-        let heads = || {
-            queries
-                .iter()
-                .map(Query::row)
-                .filter(|row| RowKey::is_head(row))
-        };
-        let keys = Vec::from_iter(heads().filter_map(|head| KeyId::of_row(head)));
-        let others = guard.record_runner(&keys, self.runner).into_iter();
-        found.extend(others.map(|(key, runner)| Found::OtherRunner { key, runner }));
-        let waiters = &self.steps.waiters;
-        if waiters.has_blocked_clients() {
-            let is_awaited = |head: &&Bytes| {
-                RowKey::decode((*head).clone()).is_ok_and(|it| waiters.is_awaited(it.db, &it.key))
-            };
-            found.extend(
-                heads()
-                    .filter(is_awaited)
-                    .map(|head| Found::Awaited { head: head.clone() }),
-            );
-        }
     }
 
     /// Reserves dots for a step that may yet lock further keys. In any unusual state it reserves none: the runner then sends
@@ -693,9 +623,14 @@ impl Participant {
         ready_keys: Vec<Bytes>,
         is_blocking_command: bool,
     ) -> StepResponse {
-        let Some(mut ballot) = self.ballot.take() else {
-            return StepResponse::Declined;
-        };
+        // The step may have used none of the keys that it has locked here.
+        if !self.ballot.as_ref().is_some_and(StepProposal::has_proposed) {
+            self.release_dots();
+        }
+        let mut ballot = self
+            .ballot
+            .take()
+            .unwrap_or_else(|| StepProposal::for_parts(&self.steps, Vec::new()));
         ballot.contents.writer = quorum.writer;
         ballot.apply_outcome(true).await;
         self.unlock();
@@ -752,32 +687,6 @@ async fn next_request(
             response = Box::pin(asking) => matches!(response, StepResponse::Done).then_some(())?,
         }
     }
-}
-
-/// Adds keys to a guard as soon as their holders release them. Returns false if that takes too long.
-async fn try_await_further_keys(
-    steps: &Arc<StepEngine>,
-    guard: &mut KeyLockGuard,
-    keys: &KeyIds,
-    mode: KeyLockMode,
-) -> bool {
-    let further = keys.iter().filter(|key| !guard.may_write(key)).copied();
-    // The step goes first, since those before it may be waiting for the keys that it holds.
-    let granted = entry::queue_lock_request(steps, further.collect(), mode, true);
-    // The limit is random, so that only one step of a deadlock gives up.
-    let longest = steps
-        .participants
-        .round_trips(&steps.core, FURTHER_LOCK_ROUND_TRIPS);
-    let granted = timeout(
-        longest / 64 * (32 + steps.core.env.random() as u32 % 32),
-        granted,
-    )
-    .await;
-    granted
-        .ok()
-        .and_then(Result::ok)
-        .map(|it| guard.merge(it))
-        .is_some()
 }
 
 fn is_valid_count(dots: u64) -> bool {

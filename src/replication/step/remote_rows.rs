@@ -78,6 +78,8 @@ pub(super) struct RemoteRows {
     pub(crate) bytes: usize,
     /// Queries for the data that the last evaluation lacked.
     pub(crate) missing: BTreeSet<Query>,
+    /// The head rows of the keys that the last evaluation read. A command opens a key before it reads ranges or ranks.
+    pub(super) used: BTreeSet<Bytes>,
     guesses: usize,
     pub(super) evaluations: usize,
     /// The number of tasks in the step. Where one reads a range, the others probably read on.
@@ -105,6 +107,7 @@ impl RemoteRows {
             listings: KeyListingCache::default(),
             bytes: 0,
             missing: BTreeSet::new(),
+            used: BTreeSet::new(),
             guesses: 0,
             evaluations: 0,
             tasks: 1,
@@ -119,6 +122,7 @@ impl RemoteRows {
     /// commands pick the same random elements each time.
     pub(crate) fn begin_evaluation(&mut self, rng_seed: u64, tasks: usize, argument_count: usize) {
         self.tasks = tasks;
+        self.used.clear();
         self.rng = Rng::new(rng_seed);
         self.listings.flushed.clear();
         self.evaluations += 1;
@@ -300,6 +304,7 @@ fn scan_bound_after(row: &Bytes, descends: bool) -> Bytes {
 impl RowSource for RemoteRows {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.charge_read_to_budget()?;
+        self.used.extend(RowKey::head_of(row));
         if self.fetched_range_end(row).is_none() {
             if self.missing.is_empty() && self.evaluations > PREFETCH_AFTER_EVALUATIONS {
                 self.queue_whole_collection_fetch(row);

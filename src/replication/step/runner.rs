@@ -9,14 +9,14 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::{send_step_request, send_step_request_with_deadline};
 use super::remote_rows::RemoteRows;
 use super::sloppy::SloppyQuorumIntent;
 use super::{StepEngine, ballot, is_overdue, verdict};
 use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP};
+use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP, STEP_POLL};
 use crate::causality::Dot;
 use crate::cluster::SHORT_STEPS;
 use crate::commands::CommandError;
@@ -365,6 +365,8 @@ impl<'a> TwoPhaseCommit<'a> {
                 Some(true) => {}
                 Some(false) => return Err(ended),
                 None => {
+                    // A participant that the prepare has not reached yet may still let reads pass.
+                    sleep(STEP_POLL).await;
                     return Err(CrossNodeStepError::from_result(
                         ballot::unknown_outcome_error(&WriteError::NoMajority),
                     ));

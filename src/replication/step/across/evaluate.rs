@@ -16,6 +16,7 @@ use crate::model::{Draft, Fault, RowKey, RowSource};
 use crate::replication::Task;
 use crate::replication::shared::effects::PendingEffects;
 use crate::replication::shared::evaluator::KeyFacts;
+use crate::replication::step::footprints::DotsOfKeys;
 use crate::replication::step::open_rounds::JoinOutcome;
 use crate::replication::step::round;
 
@@ -161,9 +162,17 @@ impl CrossNodeStep<'_> {
         let homes = homes.chain((is_forwarded(task) || has_messages).then_some(self.home));
         let homes = BTreeSet::from_iter(homes.filter(|_| !changes.is_empty()));
         // A part in a region that was only read proves that its coordinator still has the locks. See rule 28 (early dots).
-        let needs_all_regions = self.reserves_early && !changes.is_empty();
+        let read = self
+            .runner
+            .rows
+            .used
+            .iter()
+            .filter(|_| self.reserves_early && !changes.is_empty());
+        let read = BTreeSet::from_iter(
+            read.filter_map(|head| RowKey::region_of(head, steps.replica.partitions())),
+        );
         for (region, (_, dots)) in &self.runner.rows.regions {
-            if changes.contains_key(region) || homes.contains(region) || needs_all_regions {
+            if changes.contains_key(region) || homes.contains(region) || read.contains(region) {
                 ensure_changes_have_dot(
                     dots.last.actor,
                     changes
@@ -178,6 +187,31 @@ impl CrossNodeStep<'_> {
             changes,
             heads,
         }))
+    }
+
+    /// Records what a complete evaluation has used, if later rounds cannot tell that from their arguments.
+    pub(super) fn record_footprint(&self, evaluated: &StepEvaluation) {
+        let (mut named, used) = (BTreeSet::new(), &self.runner.rows.used);
+        if !self.reserves_early || !self.has_predicted && !self.tasks().any(Task::has_script) {
+            return;
+        }
+        named.extend(
+            self.plan
+                .expected
+                .iter()
+                .chain(self.joined.iter().flat_map(|it| &it.heads))
+                .cloned(),
+        );
+        if self.has_predicted || !self.joined.is_empty() || !used.is_subset(&named) {
+            let mut dots = DotsOfKeys::from_iter(used.iter().map(|head| (head.clone(), 0)));
+            for changed in evaluated.changes.values().flat_map(|it| &it.0) {
+                // A key's rows follow its head row.
+                if let Some((_, count)) = dots.range_mut::<Bytes, _>(..=&changed.row).next_back() {
+                    *count += changed.made.len() as u64;
+                }
+            }
+            self.steps.footprints.record(&named, dots);
+        }
     }
 
     /// Returns how many dots `changes` use in each region.

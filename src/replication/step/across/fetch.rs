@@ -23,8 +23,9 @@ use crate::replication::{CommandResult, Task};
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
 
-/// The dots that a script is first given for each key that it names.
+/// The dots that a script is first given for each key that it names, and for each other one.
 const DOTS_OF_SCRIPT_KEY: u64 = 4;
+const DOTS_OF_DERIVED_KEY: u64 = 2;
 
 /// Limits the rows that a step fetches from the ends of its collections in advance.
 const MAX_END_ROWS_OF_STEP: usize = 8_192;
@@ -62,17 +63,24 @@ impl CrossNodeStep<'_> {
                     plan.heads.extend(joined.heads.iter().cloned());
                     guess_dots(steps, &joined.task, &mut counts);
                 }
-                if !waiting.is_empty() && calls_on_ends > 0 {
-                    counts.values_mut().for_each(|count| *count += 2);
-                }
-                // A guess for many scripts would leave many dots unused.
-                if waiting.iter().any(|it| it.task.has_script()) {
-                    counts.clear();
-                }
             });
         }
+        if self.reserves_early && plan.class.is_some() && !plan.waits {
+            let view = steps.core.view.load();
+            for (head, dots) in steps.footprints.predict(&plan.heads) {
+                if let Some(region) = RowKey::region_of(&head, steps.replica.partitions())
+                    .filter(|it| view.has_live_majority(*it))
+                {
+                    *counts.entry(region).or_default() += dots;
+                    let is_further = plan.heads.insert(head);
+                    calls_on_ends += usize::from(is_further);
+                    plan.has_keys_of_others |= is_further;
+                    self.has_predicted = true;
+                }
+            }
+        }
         // Further tasks may join while the locks are on their way.
-        let count = 2 * calls_on_ends + 8;
+        let count = calls_on_ends + 8;
         let count = count.min(MAX_END_ROWS_OF_STEP / plan.heads.len().max(1));
         let query = |row| {
             if self.reserves_early && calls_on_ends > 0 {
@@ -82,6 +90,14 @@ impl CrossNodeStep<'_> {
             }
         };
         let queries = plan.heads.iter().cloned().map(query).collect();
+        for region in plan
+            .heads
+            .iter()
+            .filter(|_| self.reserves_early)
+            .filter_map(|head| RowKey::region_of(head, steps.replica.partitions()))
+        {
+            counts.entry(region).or_insert(DOTS_OF_DERIVED_KEY);
+        }
         let in_order = plan.waits && !is_whole;
         self.fetch(queries, counts, in_order).await
     }
@@ -100,12 +116,23 @@ impl CrossNodeStep<'_> {
             .iter()
             .flat_map(|it| it.heads.difference(&self.plan.heads));
         let queries = BTreeSet::from_iter(further.map(|row| Query::Row { row: row.clone() }));
-        self.joined.extend(admitted);
-        let mut counts = DotCounts::new();
-        if !queries.is_empty() && !self.tasks().any(Task::has_script) {
-            self.tasks()
-                .for_each(|task| guess_dots(self.steps, task, &mut counts));
+        let (mut counts, mut guessed) = (DotCounts::new(), DotCounts::new());
+        if !queries.is_empty() {
+            admitted
+                .iter()
+                .for_each(|it| guess_dots(self.steps, &it.task, &mut guessed));
         }
+        for region in queries
+            .iter()
+            .filter_map(|it| RowKey::region_of(it.row(), self.steps.replica.partitions()))
+        {
+            let reserved = self.runner.rows.reserved.get(&region).unwrap_or(&0);
+            counts.insert(
+                region,
+                reserved + guessed.get(&region).unwrap_or(&DOTS_OF_DERIVED_KEY),
+            );
+        }
+        self.joined.extend(admitted);
         self.fetch(queries, counts, false).await
     }
 

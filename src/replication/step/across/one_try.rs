@@ -11,7 +11,7 @@ use super::evaluate::{DotCounts, Evaluated, StepEvaluation};
 use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::REMOTE_READS;
 use crate::cluster::SHORT_STEPS;
-use crate::commands::core::outcome::CommandOutcome;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::model::{RowKey, VisibleRow};
 use crate::peer::Query;
 use crate::replica::ROW_BYTES;
@@ -33,6 +33,9 @@ const MAX_SHARED_EVALUATIONS: usize = 12;
 /// How many of the keys that an evaluation has discovered are compared with those that its scripts name.
 const MAX_KEYS_EXAMINED: usize = 8;
 
+/// A batch that needs more rows is split, so that a command on a large key runs at its coordinator.
+const MAX_BATCH_ROW_BYTES: usize = 2 << 20;
+
 /// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `CrossNodeStep`.
 pub(super) struct CrossNodeStep<'a> {
     pub(super) steps: &'a Arc<StepEngine>,
@@ -50,6 +53,8 @@ pub(super) struct CrossNodeStep<'a> {
     /// Whether dots come with the rows. Otherwise they take a round trip of their own, which also confirms the reads.
     pub(super) reserves_early: bool,
     pub(super) are_reads_confirmed: bool,
+    /// Whether the step has locked keys because earlier rounds used them.
+    pub(super) has_predicted: bool,
 }
 
 /// Tries once to run a task, and those that join it.
@@ -67,6 +72,7 @@ pub(super) async fn try_step(
             && entry::bytes_in_round(task) <= MAX_ROUND_BYTES,
         is_short,
         are_reads_confirmed: false,
+        has_predicted: false,
         round: None,
         steps,
         task,
@@ -125,6 +131,7 @@ impl CrossNodeStep<'_> {
                     trace::record_event(TraceEvent::Evaluated);
                     self.round.iter().for_each(OpenRound::close);
                     if evaluated.changes.is_empty() {
+                        self.record_footprint(&evaluated);
                         return self.confirm_reads(evaluated).await;
                     }
                     // A read that deletes expired keys must restart with exclusive locks.
@@ -134,6 +141,7 @@ impl CrossNodeStep<'_> {
                         return Err(CrossNodeStepError::Contended);
                     }
                     if self.try_reserve_used_dots(&evaluated).await? {
+                        self.record_footprint(&evaluated);
                         return match self.commit(evaluated).await {
                             Err(CrossNodeStepError::With(it))
                                 if matches!(it.outcome, CommandOutcome::Unknown(_))
@@ -184,6 +192,18 @@ impl CrossNodeStep<'_> {
             std::mem::take(&mut self.runner.rows.missing),
             DotCounts::new(),
         );
+        let pages = missing.iter().map(|it| {
+            if let Query::Pages { start, end, .. } = it {
+                end - start
+            } else {
+                0
+            }
+        });
+        if self.runner.rows.bytes + pages.sum::<usize>() > MAX_BATCH_ROW_BYTES
+            && self.tasks().any(Task::is_batch)
+        {
+            return Err(Obstacle::OtherRegion.into());
+        }
         if self.reserves_early {
             for row in missing
                 .iter()

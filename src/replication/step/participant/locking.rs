@@ -1,0 +1,125 @@
+//! How a participant gets its key locks, and how long it waits for them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::Participant;
+use crate::model::RowKey;
+use crate::model::intent::KeyId;
+use crate::peer::{Found, LockWait, Query, StepResponse};
+use crate::replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
+use crate::replication::step::verdict::RegionsWithStuckLocks;
+use crate::replication::step::{StepEngine, entry};
+
+/// How many round trips a step waits for its first locks before it releases those at higher nodes, and for further ones before it
+/// starts anew.
+const FIRST_LOCK_ROUND_TRIPS: u32 = 3;
+const FURTHER_LOCK_ROUND_TRIPS: u32 = 4;
+
+impl Participant {
+    /// Locks keys, or returns the refusal. Only the step's first request may wait until `deadline`.
+    pub(super) async fn lock_keys_or_return_refusal(
+        &mut self,
+        keys: &KeyIds,
+        wait: LockWait,
+        mut deadline: Instant,
+    ) -> Option<StepResponse> {
+        let (steps, locks) = (&self.steps, &self.steps.locks);
+        if let Some(guard) = &mut self.guard {
+            let has_all = guard.try_add_keys(keys)
+                || wait == LockWait::Briefly
+                    && try_await_further_keys(steps, guard, keys, self.mode).await;
+            return (!has_all).then_some(StepResponse::Contended);
+        }
+        if self.place.is_none() {
+            self.guard = locks.try_lock(keys, self.mode);
+        }
+        if wait != LockWait::Never && self.guard.is_none() {
+            if wait == LockWait::Briefly {
+                deadline = Instant::now()
+                    + steps
+                        .participants
+                        .round_trips(&steps.core, FIRST_LOCK_ROUND_TRIPS);
+            }
+            let turns = locks.grant_count();
+            let place = self.place.get_or_insert_with(|| {
+                entry::queue_lock_request(steps, keys.clone(), self.mode, false)
+            });
+            match timeout_at(deadline, place).await {
+                Ok(granted) => self.guard = granted.ok(),
+                Err(_) if wait == LockWait::Briefly => return Some(StepResponse::Queued),
+                // Keep waiting only while the lock queue advances. The step may hold locks on other nodes, so it must not wait
+                // behind an intent whose outcome cannot be determined.
+                Err(_)
+                    if locks.grant_count() > turns && !self.has_undecided_intent_locks()
+                        || RegionsWithStuckLocks::snapshot(steps)
+                            .may_extend_lock_wait(self.terms.keys().copied()) =>
+                {
+                    return Some(StepResponse::Queued);
+                }
+                Err(_) => {}
+            }
+        }
+        self.guard.is_none().then_some(StepResponse::Contended)
+    }
+
+    /// Lets reads pass the new locks, and tells the runner which clients and runners want the same keys.
+    pub(super) fn note_new_keys(&self, queries: &[Query], found: &mut Vec<Found>) {
+        let Some(guard) = self
+            .guard
+            .as_ref()
+            .filter(|_| self.mode == KeyLockMode::Exclusive)
+        else {
+            return;
+        };
+        let heads = || {
+            queries
+                .iter()
+                .map(Query::row)
+                .filter(|row| RowKey::is_head(row))
+        };
+        let keys = Vec::from_iter(heads().filter_map(|head| KeyId::of_row(head)));
+        guard.let_reads_pass(&keys);
+        let others = guard.record_runner(&keys, self.runner).into_iter();
+        found.extend(others.map(|(key, runner)| Found::OtherRunner { key, runner }));
+        let waiters = &self.steps.waiters;
+        if waiters.has_blocked_clients() {
+            let is_awaited = |head: &&Bytes| {
+                RowKey::decode((*head).clone()).is_ok_and(|it| waiters.is_awaited(it.db, &it.key))
+            };
+            found.extend(
+                heads()
+                    .filter(is_awaited)
+                    .map(|head| Found::Awaited { head: head.clone() }),
+            );
+        }
+    }
+}
+
+/// Adds keys to a guard as soon as their holders release them. Returns false if that takes too long.
+async fn try_await_further_keys(
+    steps: &Arc<StepEngine>,
+    guard: &mut KeyLockGuard,
+    keys: &KeyIds,
+    mode: KeyLockMode,
+) -> bool {
+    let further = keys.iter().filter(|key| !guard.may_write(key)).copied();
+    // The step goes first, since those before it may be waiting for the keys that it holds.
+    let granted = entry::queue_lock_request(steps, further.collect(), mode, true);
+    // The limit is random, so that only one step of a deadlock gives up.
+    let longest = steps
+        .participants
+        .round_trips(&steps.core, FURTHER_LOCK_ROUND_TRIPS);
+    let granted = timeout(
+        longest / 64 * (32 + steps.core.env.random() as u32 % 32),
+        granted,
+    )
+    .await;
+    granted
+        .ok()
+        .and_then(Result::ok)
+        .map(|it| guard.merge(it))
+        .is_some()
+}
