@@ -264,7 +264,7 @@ impl SimConnection {
     }
 }
 
-async fn run_in_order(
+pub async fn run_in_order(
     coordinator: &Arc<Coordinator>,
     tasks: Vec<Task>,
     mode: ClientMode,
@@ -311,7 +311,7 @@ impl Pipelining for SimConnection {
     }
 }
 
-fn words(line: &str) -> Command {
+pub fn words(line: &str) -> Command {
     let words = line.split(' ').map(str::to_owned).collect();
     Command { db: 0, words }
 }
@@ -320,7 +320,7 @@ fn command(line: &str) -> Request {
     Request::Command(words(line))
 }
 
-fn task_of(command: Command) -> Task {
+pub fn task_of(command: Command) -> Task {
     serializable::task_of(Request::Command(command), Keys::Anywhere, &[])
 }
 

@@ -21,6 +21,7 @@ use simulator::net::PendingCall;
 use simulator::{World, assertions};
 use tokio::time::{Instant, sleep};
 
+use super::connections::{run_in_order, task_of, words};
 use super::joined::action_of;
 use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
@@ -445,4 +446,38 @@ fn a_read_passes_a_lock_only_for_a_moment_and_not_after_the_prepare() {
             world.end();
         });
     }
+}
+
+/// See rule 23 (power cuts). Here all keys have the same owners, but each coordinator has an intent of its own.
+#[test]
+fn a_pipeline_is_synced_only_if_one_of_its_commands_spans_intents() {
+    simulate(async {
+        let world = &started(config(3, 3, 32), 1).await;
+        let [a, b, c] = keys_at(world, [0, 1, 2]).await;
+        let is_synced = Arc::new(AtomicBool::new(false));
+        let seen = is_synced.clone();
+        intercept(world, move |_, request, send| {
+            seen.fetch_or(
+                matches!(action_of(&request), Some(Action::Prepare { .. })),
+                SeqCst,
+            );
+            send(&request)
+        });
+        for (last, spans) in [
+            (format!("SET {c} 1"), false),
+            (format!("MSET {b} 1 {c} 1"), true),
+        ] {
+            let tasks =
+                [format!("SET {a} 1"), format!("SET {b} 1"), last].map(|it| task_of(words(&it)));
+            let results = run_in_order(
+                &world.node(0).unwrap().0.coordinator,
+                tasks.into(),
+                ClientMode::Standalone,
+            )
+            .await;
+            assert!(results.iter().all(|it| it.reply == Reply::ok()));
+            assert_eq!(is_synced.load(SeqCst), spans);
+        }
+        world.end();
+    });
 }

@@ -9,10 +9,10 @@ use super::locks::{KeyIds, KeyLockGuard, KeyLockMode, LockWaiter};
 use super::{StepEngine, round};
 use crate::base::id::{Db, Region};
 use crate::cluster::{ClusterView, INTERNAL_STEPS};
-use crate::commands::CommandError;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler};
+use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::intent::KeyId;
 use crate::replication::shared::quorum::check_quorum;
@@ -114,8 +114,7 @@ pub(in crate::replication) fn no_majority_error(
 }
 
 pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
-    let reads =
-        |(_, call): (_, crate::commands::Call)| matches!(call.spec.in_step(), Handler::Read(_));
+    let reads = |(_, call): (_, Call)| matches!(call.spec.in_step(), Handler::Read(_));
     if task.calls().all(reads) {
         KeyLockMode::Shared
     } else {
@@ -145,39 +144,35 @@ pub(super) fn bytes_in_round(task: &Task) -> usize {
 }
 
 /// Returns whether a power cut could keep one intent of a task and lose another without splitting a command or transaction. `keys` are
-/// all that it uses, if they are known.
-pub(super) fn is_divisible(
+/// all that it uses, if they are known. Regions lie in one intent if `intent_of` is the same for them.
+pub(super) fn is_divisible<T: PartialEq>(
     steps: &StepEngine,
-    view: &ClusterView,
     task: &Task,
     keys: Option<&KeyIds>,
+    intent_of: impl Fn(Region) -> T,
 ) -> bool {
+    let regions_of = |(db, call): (Db, Call)| {
+        Vec::from_iter(call.keys().map(|key| steps.core.region_of(db, key)))
+    };
     match task
         .queued_commands()
         .filter(|_| task.is_batch() && !task.has_script())
     {
-        Some(queue) => queue.atomic_groups(&task.args).all(|calls| {
-            have_same_owners(
-                view,
-                calls.flat_map(|(db, call)| {
-                    Vec::from_iter(call.keys().map(|key| steps.core.region_of(db, key)))
-                }),
-            )
-        }),
+        Some(queue) => queue
+            .atomic_groups(&task.args)
+            .all(|calls| are_all_equal(calls.flat_map(regions_of).map(&intent_of))),
         None => keys.is_some_and(|keys| {
-            have_same_owners(
-                view,
+            are_all_equal(
                 keys.iter()
-                    .map(|key| key.region(steps.replica.partitions())),
+                    .map(|key| intent_of(key.region(steps.replica.partitions()))),
             )
         }),
     }
 }
 
-pub(super) fn have_same_owners(view: &ClusterView, regions: impl Iterator<Item = Region>) -> bool {
-    let mut owners = regions.map(|region| view.owner_set_key(region));
-    let first = owners.next();
-    owners.all(|it| Some(it) == first)
+pub(super) fn are_all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) -> bool {
+    let first = items.next();
+    items.all(|it| Some(it) == first)
 }
 
 /// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.

@@ -616,8 +616,12 @@ impl Round {
     fn can_split_by_owners(&self, steps: &StepEngine, parts: &[IntentPart]) -> bool {
         let view = steps.core.view.load();
         let mut jobs = self.jobs.iter();
-        !entry::have_same_owners(&view, parts.iter().map(|part| part.region))
-            && jobs.all(|job| entry::is_divisible(steps, &view, &job.task, Some(&job.keys)))
+        !entry::are_all_equal(parts.iter().map(|part| view.owner_set_key(part.region)))
+            && jobs.all(|job| {
+                entry::is_divisible(steps, &job.task, Some(&job.keys), |it| {
+                    view.owner_set_key(it)
+                })
+            })
     }
 
     /// Releases the locks of a committed round, waits for the write quorum, and replies to the round's commands.

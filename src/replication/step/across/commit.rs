@@ -134,10 +134,16 @@ impl CrossNodeStep<'_> {
                 replies.entry(coordinator(joined.home)?).or_default(),
             );
         }
+        let intent_of = |region| {
+            (
+                self.runner.coordinators.get(&region),
+                steps.core.view.load().owner_set_key(region),
+            )
+        };
         let is_divisible = self.is_short
             && self
                 .tasks()
-                .all(|it| entry::is_divisible(steps, &steps.core.view.load(), it, None));
+                .all(|it| entry::is_divisible(steps, it, None, intent_of));
         let mut packed = self
             .runner
             .group_deltas_into_intents(deltas, replies, is_divisible)?;
