@@ -191,18 +191,23 @@ fn steps_on_hot_keys_meet_at_one_runner() {
         let runners = Vec::from_iter(runners.lock().clone());
         assert_eq!(runners.len(), 1);
 
-        let runner = (0..3).find(|at| world.id(*at) == runners[0]).unwrap();
+        let runner = (0..5).find(|at| world.id(*at) == runners[0]).unwrap();
         let kill = async {
             sleep(ms(33)).await;
             world.crash(runner, simulator::world::Crash::Kill);
         };
         join(
-            join_all((0..3).filter(|at| *at != runner).map(|at| client(at, 20))),
+            join_all(
+                (0..3)
+                    .filter(|at| *at != runner)
+                    .take(2)
+                    .map(|at| client(at, 20)),
+            ),
             kill,
         )
         .await;
         assert_eq!(
-            send(world, 4, &format!("GET {}", keys[3])).await,
+            send(world, (runner + 1) % 5, &format!("GET {}", keys[3])).await,
             Reply::bulk("160")
         );
         world.end();

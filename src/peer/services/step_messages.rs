@@ -173,8 +173,8 @@ messages! {
         7 => Reserved { region: Region, count: u64 },
         /// A client is blocked on the key with this head row.
         8 => Awaited { head: Bytes },
-        /// A runner with a lower id has contended for this key.
-        9 => OtherRunner { key: KeyId, runner: NodeId },
+        /// The step has waited for this key behind another runner. If that goes on, both should pass their tasks to `runner`.
+        9 => Contended { key: KeyId, runner: NodeId },
     }
 }
 

@@ -113,8 +113,12 @@ impl Router {
             if let Some(reads) = unlocked_reads::divide(self, view, task) {
                 return ExecutionPath::ReadWithoutLocks(reads);
             }
-            if let Some(runner) = self.steps.shared_runner_for(view, first_key_region, task) {
-                return ExecutionPath::Forward(Some(runner));
+            match self.steps.shared_runner_for(view, first_key_region, task) {
+                Some(runner) if runner != view.me => return ExecutionPath::Forward(Some(runner)),
+                Some(_) if task.hops == 0 && !is_gated() => {
+                    return shortfall().unwrap_or(ExecutionPath::RunHere);
+                }
+                _ => {}
             }
         }
         match self.next_hop_in_view(view, first_key_region, task) {

@@ -28,7 +28,7 @@ use super::locks::KeyLockMode;
 use super::open_rounds::{JoinOutcome, RoundClass, join_open_round};
 use super::runner::{CrossNodeStepError, LockDeadline};
 use crate::base::id::{Db, Region};
-use crate::base::timeouts::replication::UNORDERED_LOCK;
+use crate::base::timeouts::replication::URGENT_AFTER;
 use crate::commands::Prefixed;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::session::Quorum;
@@ -88,16 +88,11 @@ async fn run_step_with_retries(
     if named.is_empty() {
         named.insert(RowKey::head(task.db, b""));
     }
-    if !steps.script_turns.fits_in_round_slice(task) {
-        // A call that runs now may show that the script can share a round.
-        steps
-            .open_rounds
-            .await_round_on(
-                &named,
-                deadline.min(Instant::now() + UNORDERED_LOCK.of(steps.core.timeout)),
-            )
-            .await;
-    }
+    // A call that runs now may show that the script can share a round.
+    let until = deadline.min(Instant::now() + URGENT_AFTER.of(steps.core.timeout));
+    while !steps.script_turns.fits_in_round_slice(task)
+        && steps.open_rounds.try_await_round_on(&named, until).await
+    {}
     let mut expected = named.clone();
     expected.extend(steps.derived_keys.expected_of(task));
     let mut plan = LockPlan {

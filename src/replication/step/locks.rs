@@ -77,8 +77,8 @@ struct KeyLockEntry {
     /// The number of the last pass over the lock queue in which a request for this key had to keep waiting. In that pass,
     /// requests further back in the queue must not lock the key.
     blocked_in: u64,
-    /// The lowest of the runners that have held the key since it was last free of holders and waiters.
-    lowest_runner: Option<NodeId>,
+    /// The last runner that has held the key since it was last free of holders and waiters.
+    runner: Option<NodeId>,
     /// Until when reads need not wait for the holder, which has proposed nothing. See rule 29 (unlocked reads).
     readable_until: Option<Instant>,
 }
@@ -570,19 +570,13 @@ impl KeyLockGuard {
         table.entries.get(key).map(|it| it.owner) == Some(self.number)
     }
 
-    /// Records that `runner` holds `keys`. Returns those for which a lower runner has contended, each with that runner.
-    pub(super) fn record_runner(&self, keys: &[KeyId], runner: NodeId) -> Vec<(KeyId, NodeId)> {
+    /// Records that `runner` holds `keys`. Returns the indexes of those for which it had to wait behind another runner.
+    pub(super) fn record_runner(&self, keys: &[KeyId], runner: NodeId) -> Vec<usize> {
         let mut table = self.locks.table.lock();
-        let lower = |key: &KeyId| {
-            let lowest = table
-                .entries
-                .get_mut(key)?
-                .lowest_runner
-                .get_or_insert(runner);
-            *lowest = runner.min(*lowest);
-            (*lowest < runner).then_some((*key, *lowest))
-        };
-        keys.iter().filter_map(lower).collect()
+        let mut former = |at: usize| table.entries.get_mut(&keys[at])?.runner.replace(runner);
+        (0..keys.len())
+            .filter(|at| former(*at).is_some_and(|it| it != runner))
+            .collect()
     }
 
     /// Lets reads of `keys`, which were just locked, go before this step for a moment.

@@ -173,13 +173,18 @@ impl OpenRounds {
         OpenRound { rounds: self, step }
     }
 
-    /// Waits until the latest round on one of these keys has ended.
-    pub(super) async fn await_round_on(&self, heads: &BTreeSet<Bytes>, deadline: Instant) {
+    /// Waits until the latest round on one of these keys has ended. Returns false if there is none, or at the deadline.
+    pub(super) async fn try_await_round_on(
+        &self,
+        heads: &BTreeSet<Bytes>,
+        deadline: Instant,
+    ) -> bool {
         let running = heads
             .iter()
             .find_map(|head| Some(self.0.lock().rounds_on(head).next()?.1.running.subscribe()));
-        if let Some(mut running) = running {
-            let _ = timeout_at(deadline, running.changed()).await;
+        match running {
+            Some(mut running) => timeout_at(deadline, running.changed()).await.is_ok(),
+            None => false,
         }
     }
 }

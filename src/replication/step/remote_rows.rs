@@ -164,7 +164,7 @@ impl RemoteRows {
             Found::Reapable { region } => drop(self.reapable.insert(region)),
             Found::Reserved { region, count } => drop(self.reserved.insert(region, count)),
             Found::Awaited { head } => drop(self.awaited.insert(head)),
-            Found::OtherRunner { .. } => {}
+            Found::Contended { .. } => {}
             Found::Rank { row, rank } => drop(self.ranks.insert(row, rank)),
             Found::AtRank { row, rank, found } => drop(self.at_ranks.insert((row, rank), found)),
             Found::Pages { id, start, bytes } => {

@@ -490,7 +490,7 @@ impl<'a> TwoPhaseCommit<'a> {
                 for found in &found {
                     match found {
                         Found::Reserved { region, .. } => drop(self.rows.regions.remove(region)),
-                        Found::OtherRunner { key, runner } => {
+                        Found::Contended { key, runner } => {
                             self.steps.contended_keys.record_report(*key, *runner)
                         }
                         _ => {}

@@ -1,10 +1,11 @@
 //! Brings the steps that want the same keys to one runner, where they [share rounds](super::open_rounds) instead of taking turns.
 //!
-//! A participant tells a runner if one with a lower id has contended for a key. After a few such reports, the runner passes its
-//! tasks on that key to the other for a while. This is only a hint: any node can run any step.
+//! A participant tells a runner if it has waited behind another for a key, and names a node for that key. After a few such reports,
+//! the runner passes its tasks on the key to that node for a while. This is only a hint: any node can run any step.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -13,6 +14,7 @@ use super::{StepEngine, entry};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{CONTENTION_WINDOW, SHARED_RUNNER};
 use crate::cluster::{ClusterView, Health, SHORT_STEPS};
+use crate::model::RowKey;
 use crate::model::intent::KeyId;
 use crate::replication::Task;
 
@@ -29,6 +31,18 @@ struct Contention {
     until: Instant,
 }
 
+/// Returns the node at which the steps on a hot key meet. It depends only on the name up to its last colon, so the keys of one queue
+/// agree on it, and different queues use different nodes.
+pub(super) fn runner_of_key(steps: &StepEngine, head: &Bytes) -> Option<NodeId> {
+    let RowKey { db, key, .. } = RowKey::decode(head.clone()).ok()?;
+    let prefix = &key[..key.iter().rposition(|byte| *byte == b':').unwrap_or(0)];
+    steps
+        .core
+        .view
+        .load()
+        .coordinator(steps.core.region_of(db, prefix).partition)
+}
+
 impl ContendedKeys {
     pub(super) fn record_report(&self, key: KeyId, runner: NodeId) {
         let (mut all, now) = (self.0.lock(), Instant::now());
@@ -36,10 +50,9 @@ impl ContendedKeys {
             all.clear();
         }
         let known = all.get(&key).filter(|it| it.until > now);
-        let (runner, reports, mut until) = known
-            .map_or((runner, 1, now + CONTENTION_WINDOW), |it| {
-                (it.runner.min(runner), it.reports + 1, it.until)
-            });
+        let (reports, mut until) = known.map_or((1, now + CONTENTION_WINDOW), |it| {
+            (it.reports + 1, it.until)
+        });
         if reports == REPORTS_OF_HOT_KEY {
             until = now + SHARED_RUNNER;
         }
@@ -64,7 +77,7 @@ impl ContendedKeys {
 }
 
 impl StepEngine {
-    /// Returns the other node that should run a task, if the task spans coordinators and one of its keys is hot.
+    /// Returns the node that should run a task, if the task spans coordinators and one of its keys is hot.
     pub(in crate::replication) fn shared_runner_for(
         &self,
         view: &ClusterView,

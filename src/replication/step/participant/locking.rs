@@ -11,7 +11,7 @@ use crate::model::intent::KeyId;
 use crate::peer::{Found, LockWait, Query, StepResponse};
 use crate::replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use crate::replication::step::verdict::RegionsWithStuckLocks;
-use crate::replication::step::{StepEngine, entry};
+use crate::replication::step::{StepEngine, entry, shared_runners};
 
 /// How many round trips a step waits for its first locks before it releases those at higher nodes, and for further ones before it
 /// starts anew.
@@ -80,10 +80,17 @@ impl Participant {
                 .map(Query::row)
                 .filter(|row| RowKey::is_head(row))
         };
-        let keys = Vec::from_iter(heads().filter_map(|head| KeyId::of_row(head)));
+        let (rows, keys): (Vec<_>, Vec<_>) = heads()
+            .filter_map(|head| Some((head, KeyId::of_row(head)?)))
+            .unzip();
         guard.let_reads_pass(&keys);
-        let others = guard.record_runner(&keys, self.runner).into_iter();
-        found.extend(others.map(|(key, runner)| Found::OtherRunner { key, runner }));
+        for at in guard.record_runner(&keys, self.runner) {
+            let runner = shared_runners::runner_of_key(&self.steps, rows[at]);
+            found.extend(runner.map(|runner| Found::Contended {
+                key: keys[at],
+                runner,
+            }));
+        }
         let waiters = &self.steps.waiters;
         if waiters.has_blocked_clients() {
             let is_awaited = |head: &&Bytes| {
