@@ -425,6 +425,7 @@ async fn claim_term_and_fence(
         .filter_map(|it| Some(log.fence(*it)?.term.node))
         .collect();
     let (decided, intents) = compute_fences(steps, terms).await;
+    let gathered = Instant::now();
     decided.first()?;
     store_on_majority(steps, &view, target_region, &decided, &intents).await?;
     Box::pin(copy_watches_from_peers(
@@ -433,6 +434,10 @@ async fn claim_term_and_fence(
         former_coordinators,
     ))
     .await;
+    // The keys that such a step has only read are not locked here. See rule 29 (unlocked reads).
+    if intents.iter().any(|it| !it.elsewhere.is_empty()) {
+        tokio::time::sleep_until(gathered + STEP_POLL).await;
+    }
     for intent in &intents {
         lock_keys_of(steps, intent).await;
     }

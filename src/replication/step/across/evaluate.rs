@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::one_try::CrossNodeStep;
-use crate::base::id::Region;
+use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::ROUND_SLICE;
 use crate::causality::Moment;
 use crate::commands::{Answer, CommandError};
@@ -167,12 +167,15 @@ impl CrossNodeStep<'_> {
             .rows
             .used
             .iter()
-            .filter(|_| self.reserves_early && !changes.is_empty());
+            .filter(|_| self.is_short && !changes.is_empty());
         let read = BTreeSet::from_iter(
             read.filter_map(|head| RowKey::region_of(head, steps.replica.partitions())),
         );
-        for (region, (_, dots)) in &self.runner.rows.regions {
-            if changes.contains_key(region) || homes.contains(region) || read.contains(region) {
+        for (region, (term, dots)) in &self.runner.rows.regions {
+            if changes.contains_key(region)
+                || homes.contains(region)
+                || read.contains(region) && *term != Term::NONE
+            {
                 ensure_changes_have_dot(
                     dots.last.actor,
                     changes
