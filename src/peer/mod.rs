@@ -38,10 +38,10 @@ pub(crate) use response::PendingResponse;
 pub use response::{GrantedLeases, Response};
 pub use services::{
     Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, CountUpdate,
-    DeltaRequest, FetchRequest, LargeRequest, PartState, Request, StepRequest, StepResponse,
+    DeltaRequest, FetchRequest, Found, LargeRequest, PartState, Request, StepRequest, StepResponse,
     SyncRequest, TermRequest,
 };
 pub(crate) use services::{
-    Attempt, Found, Gathered, InspectRequest, LockWait, Query, ServerRequest, ShardQuery,
-    ShardTask, StepOptions, Topic,
+    Attempt, Gathered, InspectRequest, LockWait, Query, ServerRequest, ShardQuery, ShardTask,
+    StepOptions, Topic,
 };

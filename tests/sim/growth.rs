@@ -15,7 +15,9 @@ use redynamo::config::StrictDatabases;
 use redynamo::coordinator::scripts::script;
 use redynamo::env::{CallError, Env};
 use redynamo::lua::Program;
+use redynamo::node::Failover;
 use redynamo::peer::{Action, Request, Response, StepRequest, StepResponse};
+use redynamo::replication::Task;
 use redynamo::resp::Reply;
 use simulator::net::PendingCall;
 use simulator::{World, assertions};
@@ -26,11 +28,11 @@ use super::joined::action_of;
 use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
 
-const fn ms(count: u64) -> Duration {
+pub const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-async fn cluster(nodes: usize, partitions: u16) -> Arc<World> {
+pub async fn cluster(nodes: usize, partitions: u16) -> Arc<World> {
     let mut config = config(nodes, 3, partitions);
     (config.spread, config.options.strict) = (false, StrictDatabases::All);
     config.options.sync_interval = Duration::from_secs(1_000);
@@ -40,7 +42,7 @@ async fn cluster(nodes: usize, partitions: u16) -> Arc<World> {
 }
 
 /// Returns a key for each of `nodes`, which has taken it over and holds its leases.
-async fn keys_at<const N: usize>(world: &World, nodes: [usize; N]) -> [String; N] {
+pub async fn keys_at<const N: usize>(world: &World, nodes: [usize; N]) -> [String; N] {
     let keys = nodes.map(|at| coordinated_by(world, at).next().unwrap());
     for key in &keys {
         assert_eq!(send(world, 0, &format!("SET {key} 0")).await, Reply::ok());
@@ -52,24 +54,28 @@ async fn keys_at<const N: usize>(world: &World, nodes: [usize; N]) -> [String; N
     keys
 }
 
-async fn eval(world: &World, at: usize, text: &str, keys: &[&str]) -> Reply {
+pub fn script_task(text: &str, keys: &[&str], args: &[Bytes]) -> Task {
     let keys = Vec::from_iter(keys.iter().map(|it| Bytes::from(it.to_string())));
     let program = Arc::new(Program::new(text.to_owned().into()).unwrap()).into();
-    let task = script::build_eval_task(
+    script::build_eval_task(
         Db(0),
         Quorum::PLAIN,
         &program,
         false,
         None,
         &keys[0],
-        (&keys, &[]),
-    );
+        (&keys, args),
+    )
+}
+
+pub async fn eval(world: &World, at: usize, text: &str, keys: &[&str]) -> Reply {
+    let task = script_task(text, keys, &[]);
     let coordinator = world.node(at).unwrap().0.coordinator.clone();
     let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
     coordinator.await_finished(started).await.reply
 }
 
-fn intercept(
+pub fn intercept(
     world: &World,
     change: impl Fn(NodeId, Request, &dyn Fn(&Request) -> PendingCall) -> PendingCall
     + Send
@@ -81,7 +87,7 @@ fn intercept(
     }));
 }
 
-fn step_of(request: &Request) -> Option<&StepRequest> {
+pub fn step_of(request: &Request) -> Option<&StepRequest> {
     match request {
         Request::Step(step) => Some(step),
         _ => None,
@@ -92,7 +98,7 @@ fn respond(response: StepResponse) -> PendingCall {
     ready(Ok(Response::Step(Box::new(response)))).boxed()
 }
 
-/// Returns the round trips until the reply and all requests, for a command, a read and a write of three keys, and a script.
+/// Returns the round trips until the reply and all requests, for a command, two reads and a write of three keys, and a script.
 async fn costs(nodes: usize, partitions: u16) -> Vec<(u128, usize)> {
     let world = cluster(nodes, partitions).await;
     let mut coordinators = (0..nodes).filter(|at| coordinated_by(&world, *at).next().is_some());
@@ -114,6 +120,7 @@ async fn costs(nodes: usize, partitions: u16) -> Vec<(u128, usize)> {
     let script = format!("redis.call('SET', KEYS[2], 1) return redis.call('SET', '{c}', 1)");
     for line in [
         format!("MGET {a} {b} {c}"),
+        format!("SINTER {{{a}}} {{{b}}} {{{c}}}"),
         format!("SET {b} 1"),
         format!("MSET {a} 1 {b} 1 {c} 1"),
         script.clone(),
@@ -141,7 +148,7 @@ async fn costs(nodes: usize, partitions: u16) -> Vec<(u128, usize)> {
     costs
 }
 
-const COSTS: [(u128, usize); 4] = [(1, 2), (2, 5), (3, 18), (3, 14)];
+const COSTS: [(u128, usize); 5] = [(1, 2), (1, 2), (2, 5), (3, 18), (3, 14)];
 
 #[test]
 fn round_trips_and_messages_are_the_same_on_8_nodes_and_on_16() {
@@ -303,7 +310,7 @@ fn dots_that_steps_do_not_use_leave_no_gaps_in_the_clocks() {
 }
 
 /// Runs a scenario, which returns whether its clients saw the right thing, without its bug and with it.
-fn fails_only_with_bug(scenario: impl AsyncFn(&Arc<World>, bool) -> bool) {
+pub fn fails_only_with_bug(scenario: impl AsyncFn(&Arc<World>, bool) -> bool) {
     for has_bug in [false, true] {
         simulate(async {
             if has_bug {
@@ -392,12 +399,21 @@ fn dots_that_another_intent_names_are_not_issued_again() {
 /// The bug: a coordinator says that its keys have never changed.
 #[test]
 fn a_read_without_locks_does_not_see_half_of_a_write() {
+    read_beside_a_write("MGET", Reply::array(["1"; 2].map(Reply::bulk)));
+    // This one needs both values together.
+    read_beside_a_write("LCS", Reply::bulk("1"));
+}
+
+fn read_beside_a_write(command: &str, expected: Reply) {
     fails_only_with_bug(async |world, has_bug| {
-        let [a, b] = keys_at(world, [1, 2]).await;
+        let [a, b] = keys_at(world, [0, 2]).await;
         let (slow, is_first, env) = (world.id(2), AtomicBool::new(true), world.node(0).unwrap().1);
         intercept(world, move |to, request, send| {
             if to != slow
-                || !matches!(step_of(&request), Some(StepRequest::ReadUnlocked { .. }))
+                || !matches!(
+                    step_of(&request),
+                    Some(StepRequest::ReadUnlocked { .. } | StepRequest::QueryUnlocked { .. })
+                )
                 || !is_first.swap(false, SeqCst)
             {
                 return send(&request);
@@ -407,7 +423,8 @@ fn a_read_without_locks_does_not_see_half_of_a_write() {
                 sleep(ms(60)).await;
                 let mut answer = env.call(to, &request).await;
                 if let Ok(Response::Step(response)) = &mut answer
-                    && let StepResponse::Unchanged { micros, .. } = &mut **response
+                    && let StepResponse::Unchanged { micros, .. }
+                    | StepResponse::UnchangedRows { micros, .. } = &mut **response
                     && has_bug
                 {
                     *micros = u64::MAX;
@@ -419,8 +436,8 @@ fn a_read_without_locks_does_not_see_half_of_a_write() {
             sleep(ms(5)).await;
             send(world, 1, &format!("MSET {a} 1 {b} 1")).await
         };
-        let (read, _) = join(send(world, 0, &format!("MGET {a} {b}")), write).await;
-        read == Reply::array(["1"; 2].map(Reply::bulk))
+        let (read, _) = join(send(world, 0, &format!("{command} {a} {b}")), write).await;
+        read == expected
     });
 }
 
@@ -483,6 +500,70 @@ fn a_pipeline_is_synced_only_if_one_of_its_commands_spans_intents() {
             assert!(results.iter().all(|it| it.reply == Reply::ok()));
             assert_eq!(is_synced.load(SeqCst), spans);
         }
+        world.end();
+    });
+}
+
+/// A step reads one key and writes another. A client then overwrites the first under a new coordinator, and so comes after the step.
+#[test]
+fn a_read_does_not_pass_a_step_whose_other_lock_ended_with_a_handover() {
+    read_after_a_handover(0);
+    // A large step reserves its dots in a round trip of its own.
+    read_after_a_handover(300_000);
+}
+
+fn read_after_a_handover(padding: usize) {
+    simulate(async {
+        let world = &cluster(5, 32).await;
+        let [first, source, target] = keys_at(world, [0, 1, 2]).await;
+        let nodes = Vec::from_iter((0..5).map(|at| (world.id(at), world.node(at).unwrap().0)));
+        // Only the request that stops the reads of the target takes any time.
+        *world.net.interceptor.lock() = Some(Arc::new(move |(from, to), request, _| {
+            let node = nodes.iter().find(|it| it.0 == to).unwrap().1.clone();
+            let is_slow = to == nodes[2].0
+                && matches!(
+                    action_of(&request),
+                    Some(Action::Prepare { .. } | Action::Reserve { .. })
+                );
+            let answer = tokio::spawn(async move {
+                if is_slow {
+                    sleep(ms(60)).await;
+                }
+                node.answer_peer_request(from, request).await
+            });
+            answer.map(|it| Ok(it.unwrap())).boxed()
+        }));
+        let other_client = async {
+            sleep(ms(2)).await;
+            world
+                .node(1)
+                .unwrap()
+                .0
+                .gossip
+                .fail_over(Failover::From(world.id(1)))
+                .unwrap();
+            assert_eq!(
+                send(world, 1, &format!("SET {source} 10")).await,
+                Reply::ok()
+            );
+            send(world, 2, &format!("GET {target}")).await
+        };
+        let copy = "return redis.call('INCRBY', KEYS[3], redis.call('GET', KEYS[2]) + 1)";
+        let task = script_task(
+            copy,
+            &[&first, &source, &target],
+            &[vec![0; padding].into()],
+        );
+        let runner = world.node(0).unwrap().0.coordinator.clone();
+        let started = runner.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+        let (copied, read) = join(runner.await_finished(started), other_client).await;
+        *world.net.interceptor.lock() = None;
+        let serial_orders = [
+            (Reply::Int(1), Reply::bulk("1")),
+            (Reply::Int(11), Reply::bulk("0")),
+        ];
+        let replies = (copied.reply, read);
+        assert!(serial_orders.contains(&replies), "{padding}: {replies:?}");
         world.end();
     });
 }

@@ -32,6 +32,7 @@ mod families;
 mod growth;
 mod handoff;
 mod handover;
+mod hot_keys;
 mod intents;
 mod joined;
 mod large;

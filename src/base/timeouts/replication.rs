@@ -184,5 +184,7 @@ pub(crate) const CONTENTION_WINDOW: Duration = Duration::from_millis(500);
 /// How long the tasks on a hot key are passed to another runner.
 pub(crate) const SHARED_RUNNER: Duration = Duration::from_secs(15);
 /// How long reads may go before a step that has locked their keys. Its client gets `UNKNOWN` no sooner than [`STEP_POLL`] after that
-/// lock, and its next read must then wait for the outcome.
+/// lock, and its next read must then wait for the outcome. A takeover that finds the step waits as long.
 pub(crate) const READS_PASS_LOCK: Duration = Duration::from_millis(15);
+/// The longest that a round on hot keys waits for the clients of the round before.
+pub(crate) const AWAIT_CLIENTS: Duration = Duration::from_millis(10);

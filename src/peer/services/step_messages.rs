@@ -78,6 +78,8 @@ messages! {
         18 => WatchedKeys,
         /// To a coordinator: run this `.READS` batch if its keys are not locked.
         19 => ReadUnlocked { db: Db, args: Vec<Bytes> },
+        /// To a coordinator: answer these queries if their keys are not locked.
+        20 => QueryUnlocked { queries: Vec<Query> },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
     }
@@ -141,8 +143,9 @@ messages! {
         1 => Row { row: Bytes },
         /// Reads the rows in `[row, to)`, up to `limit` rows and approximately `bytes` bytes.
         2 => Range { row: Bytes, to: Bytes, descends: bool, limit: usize, bytes: usize },
-        /// Reads a head row like `Row`, and `count` rows at each end of a list, sorted set or stream.
-        6 => HeadAndEnds { row: Bytes, count: usize },
+        /// Reads a head row like `Row`, and `count` rows at each end of a list, sorted set or stream. No elements are
+        /// returned if their digest is `unless`.
+        6 => HeadAndEnds { row: Bytes, count: usize, unless: Option<u128> },
         /// Reads the rank of a row in its collection.
         3 => Rank { row: Bytes },
         /// Reads the row at position `rank` in the collection or index that `row` belongs to.
@@ -175,6 +178,8 @@ messages! {
         8 => Awaited { head: Bytes },
         /// The step has waited for this key behind another runner. If that goes on, both should pass their tasks to `runner`.
         9 => Contended { key: KeyId, runner: NodeId },
+        /// The digest of a key's elements when a query was answered without a lock.
+        10 => Digest { head: Bytes, digest: u128 },
     }
 }
 
@@ -241,6 +246,8 @@ messages! {
         13 => WatchedKeys { keys: Vec<KeyId> },
         /// The replies of reads whose keys no step has locked for writing in the last `micros` microseconds.
         14 => Unchanged { replies: Vec<Reply>, micros: u64 },
+        /// Like `Unchanged`, for queries.
+        15 => UnchangedRows { found: Vec<Found>, micros: u64 },
         /// The step ends with this error.
         9 => Failed { outcome: CommandOutcome, reply: Reply },
     }
@@ -277,7 +284,9 @@ impl StepResponse {
         match self {
             StepResponse::Unchanged { replies, .. } => replies.iter().map(Reply::weight).sum(),
             StepResponse::Wrote { reply, .. } => reply.weight(),
-            StepResponse::Read { found, .. } => found.iter().map(Found::approximate_bytes).sum(),
+            StepResponse::Read { found, .. } | StepResponse::UnchangedRows { found, .. } => {
+                found.iter().map(Found::approximate_bytes).sum()
+            }
             _ => 0,
         }
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::Router;
 use super::pipeline::{Pipeline, gives_same_result_in_batch};
@@ -22,6 +22,7 @@ use crate::peer::{StepRequest, StepResponse};
 use crate::replication::shared::load::LoadGuard;
 use crate::replication::shared::{trace, transaction};
 use crate::replication::step::calls::send_step_request;
+use crate::replication::step::leased_reads::reaches_back_to;
 use crate::replication::step::round::answer_to_result;
 use crate::replication::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
 use crate::resp::{Arguments, Reply};
@@ -134,10 +135,7 @@ async fn read(router: &Router, task: &Task, reads: DividedReads) -> Option<Reply
         let response =
             send_step_request(&router.steps, node, StepRequest::ReadUnlocked { db, args }).await;
         match response {
-            // An eighth allows for clocks that run at different rates.
-            StepResponse::Unchanged { replies, micros }
-                if Duration::from_micros(micros - micros / 8) > sent.elapsed() =>
-            {
+            StepResponse::Unchanged { replies, micros } if reaches_back_to(sent, micros) => {
                 Ok((node, replies.into_iter()))
             }
             _ => Err(()),

@@ -124,6 +124,9 @@ fn dispatch_request(
         StepRequest::ReadUnlocked { db, args } => ready_response(
             leased_reads::read_share(steps, db, args).unwrap_or(StepResponse::Declined),
         ),
+        StepRequest::QueryUnlocked { queries } => ready_response(
+            leased_reads::answer_queries(steps, &queries).unwrap_or(StepResponse::Declined),
+        ),
         StepRequest::Recall { attempt } => {
             ready_response(resend::local_attempt_outcome(steps, attempt))
         }

@@ -14,7 +14,9 @@
 mod commit;
 mod evaluate;
 mod fetch;
+mod next_round;
 mod one_try;
+mod without_locks;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,6 +59,8 @@ struct LockPlan {
     class: Option<RoundClass>,
     /// Whether `heads` has keys of tasks that joined this try or an earlier one, or that were expected to.
     has_keys_of_others: bool,
+    /// Whether the keys are [locked before any task wants them](next_round).
+    is_ahead: bool,
 }
 
 /// Runs a step to completion, even if its client disconnects.
@@ -108,6 +112,7 @@ async fn run_step_with_retries(
         deadline: LockDeadline::new(deadline, task.until_ms.is_some()),
         class: RoundClass::of(steps, home, task),
         has_keys_of_others: false,
+        is_ahead: false,
     };
     let succeed = |mut finished: CommandResult| {
         // A report lists the replicas of one partition, so here only its form remains.

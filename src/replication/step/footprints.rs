@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::base::id::Db;
 use crate::base::num::parse_u64;
@@ -21,6 +22,7 @@ const MAX_SEQUENCES: usize = 16;
 const MAX_STEADY_KEYS: usize = 64;
 /// A key or sequence is forgotten after this many rounds without it.
 const MAX_IDLE_ROUNDS: u32 = 8;
+const MAX_VAIN_WAITS: u32 = 5;
 
 /// A number of dots for each key, by its head row.
 pub(super) type DotsOfKeys = BTreeMap<Bytes, u64>;
@@ -33,6 +35,17 @@ pub(super) struct Footprints(Mutex<BTreeMap<Vec<u8>, Arc<Mutex<Footprint>>>>);
 struct Footprint {
     steady: BTreeMap<Bytes, Usage>,
     sequences: Vec<Sequence>,
+    expected: Option<ExpectedTasks>,
+    /// How often a round has lately waited for them in vain, and how many rounds therefore expect none.
+    vain_waits: u32,
+    rounds_to_skip: u32,
+}
+
+/// How many tasks the next round will probably have, and how long it may wait for them.
+#[derive(Clone, Copy)]
+pub(super) struct ExpectedTasks {
+    pub(super) count: usize,
+    pub(super) until: Instant,
 }
 
 #[derive(Default)]
@@ -71,6 +84,46 @@ impl Footprints {
             .map_or_else(DotsOfKeys::new, |it| it.lock().predict())
     }
 
+    /// Returns those of the predicted keys that the rounds have in common.
+    pub(super) fn steady_keys(&self, heads: &BTreeSet<Bytes>) -> Vec<Bytes> {
+        self.find(heads).map_or_else(Vec::new, |it| {
+            it.lock()
+                .steady_keys()
+                .map(|(head, _)| head.clone())
+                .collect()
+        })
+    }
+
+    /// Lets the next round wait for tasks. Returns false if that has lately not paid.
+    pub(super) fn try_expect_tasks(&self, heads: &BTreeSet<Bytes>, tasks: ExpectedTasks) -> bool {
+        self.find(heads).is_some_and(|footprint| {
+            let mut footprint = footprint.lock();
+            footprint.expected = (footprint.rounds_to_skip == 0).then_some(tasks);
+            footprint.rounds_to_skip = footprint.rounds_to_skip.saturating_sub(1);
+            footprint.expected.is_some()
+        })
+    }
+
+    pub(super) fn record_wait(&self, heads: &BTreeSet<Bytes>, have_tasks_come: bool) {
+        if let Some(footprint) = self.find(heads) {
+            let mut footprint = footprint.lock();
+            if have_tasks_come {
+                footprint.vain_waits = footprint.vain_waits.saturating_sub(1);
+            } else {
+                footprint.rounds_to_skip = (1 << footprint.vain_waits) - 1;
+                footprint.vain_waits = MAX_VAIN_WAITS.min(footprint.vain_waits + 2);
+            }
+        }
+    }
+
+    pub(super) fn take_expected_tasks(&self, heads: &BTreeSet<Bytes>) -> Option<ExpectedTasks> {
+        self.find(heads)?
+            .lock()
+            .expected
+            .take()
+            .filter(|it| Instant::now() <= it.until)
+    }
+
     /// Records the keys that a round has `used`. Its tasks have `named` some of them.
     pub(super) fn record(&self, named: &BTreeSet<Bytes>, mut used: DotsOfKeys) {
         if used.len() > MAX_KEYS_OF_ROUND {
@@ -94,11 +147,16 @@ impl Footprints {
 }
 
 impl Footprint {
-    fn predict(&self) -> DotsOfKeys {
+    fn steady_keys(&self) -> impl Iterator<Item = (&Bytes, &Usage)> {
         // A job's key is used by two or three rounds, and then no more.
-        let steady = self.steady.iter().filter(|(_, it)| it.rounds > 3);
-        let mut keys =
-            DotsOfKeys::from_iter(steady.map(|(head, it)| (head.clone(), with_margin(it.dots))));
+        self.steady.iter().filter(|(_, it)| it.rounds > 3)
+    }
+
+    fn predict(&self) -> DotsOfKeys {
+        let mut keys = DotsOfKeys::from_iter(
+            self.steady_keys()
+                .map(|(head, it)| (head.clone(), with_margin(it.dots))),
+        );
         for Sequence {
             pattern: (db, before, after),
             last,

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use tokio::time::{Duration, Instant};
 
 use super::locks::KeyIds;
 use super::round::answer_to_result;
-use super::{StepEngine, entry};
+use super::{StepEngine, entry, row_answers};
 use crate::base::id::{Db, Region};
+use crate::causality::KeySummary;
 use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
 use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::intent::KeyId;
-use crate::model::{KeySet, View};
-use crate::peer::StepResponse;
+use crate::model::{KeySet, RowKey, RowSource, View};
+use crate::peer::{Found, Query, StepResponse};
 use crate::replica::{AccessRequest, StepScope};
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::shared::transaction;
@@ -41,10 +43,7 @@ pub(in crate::replication) fn try_read_without_locks(
         .iter()
         .map(|key| key.region(steps.replica.partitions()))
         .collect();
-    let is_leased = |region: &Region| {
-        (view.is_sole_replica(*region) || steps.leases.check_lease_quorum_and_renew(view, *region))
-            && steps.fences.term(*region).is_some()
-    };
+    let is_leased = |region: &Region| holds_leases(steps, view, *region);
     let scope = StepScope {
         db: task.db,
         databases: 0,
@@ -86,16 +85,10 @@ pub(super) fn read_share(steps: &StepEngine, db: Db, args: Vec<Bytes>) -> Option
         db,
         Quorum::PLAIN,
     );
-    let (keys, replica) = (entry::key_ids(&task), &steps.replica);
-    let is_ready = |key: &KeyId| {
-        let region = key.region(replica.partitions());
-        replica.is_valid_region(region)
-            && !steps.core.has_slow_script_in(region)
-            && !replica.is_held_by_long_work(region, &|| KeySet::from_iter([key.1]))
-    };
+    let keys = entry::key_ids(&task);
     // The read may be repeated, which must not repeat its events.
     if keys.is_empty()
-        || !keys.iter().all(is_ready)
+        || !keys.iter().all(|key| is_readable_at_once(steps, *key))
         || steps.publisher.enabled_event_classes().has_misses()
     {
         return None;
@@ -115,4 +108,66 @@ pub(super) fn read_share(steps: &StepEngine, db: Db, args: Vec<Bytes>) -> Option
         .for_each(|(db, call)| steps.core.record_key_access(db, &call, now));
     let micros = steps.locks.time_unchanged(&keys)?.as_micros() as u64;
     Some(StepResponse::Unchanged { replies, micros })
+}
+
+/// Like [`read_share`], for a command that needs the rows of several coordinators together.
+pub(super) fn answer_queries(steps: &StepEngine, queries: &[Query]) -> Option<StepResponse> {
+    let (replica, view, now) = (
+        &steps.replica,
+        steps.core.view.load(),
+        steps.core.env.now_ms(),
+    );
+    let (mut found, mut keys) = (Vec::new(), KeyIds::new());
+    for query in queries {
+        let head = RowKey::head_of(query.row())?;
+        let key = KeyId::of_row(&head).filter(|it| is_readable_at_once(steps, *it))?;
+        let cell = replica.evaluator().read_rows_with_key_locked(key, |rows| {
+            row_answers::answer_query(rows, query, &mut found)?;
+            rows.read_row(&head)
+        });
+        if head == query.row() {
+            replica.access_stats().record_access(
+                key.0,
+                &RowKey::decode(head.clone()).ok()?.key,
+                now,
+                false,
+            );
+        }
+        found.push(Found::Digest {
+            head,
+            digest: cell.ok()?.summary().map_or(0, KeySummary::digest),
+        });
+        keys.push(key);
+    }
+    for region in BTreeSet::from_iter(keys.iter().map(|key| key.region(replica.partitions()))) {
+        holds_leases(steps, &view, region).then_some(())?;
+        found.extend(
+            steps
+                .lost_copies
+                .may_delete_expired(&steps.core, region)
+                .then_some(Found::Reapable { region }),
+        );
+    }
+    let micros = steps.locks.time_unchanged(&keys)?.as_micros() as u64;
+    Some(StepResponse::UnchangedRows { found, micros })
+}
+
+/// Returns whether keys that a response calls unchanged for `micros` were so at `moment`. An eighth allows for clocks that run at
+/// different rates.
+pub(in crate::replication) fn reaches_back_to(moment: Instant, micros: u64) -> bool {
+    Duration::from_micros(micros - micros / 8) > moment.elapsed()
+}
+
+fn holds_leases(steps: &StepEngine, view: &ClusterView, region: Region) -> bool {
+    (view.is_sole_replica(region) || steps.leases.check_lease_quorum_and_renew(view, region))
+        && steps.fences.term(region).is_some()
+}
+
+fn is_readable_at_once(steps: &StepEngine, key: KeyId) -> bool {
+    let region = key.region(steps.replica.partitions());
+    steps.replica.is_valid_region(region)
+        && !steps.core.has_slow_script_in(region)
+        && !steps
+            .replica
+            .is_held_by_long_work(region, &|| KeySet::from_iter([key.1]))
 }

@@ -16,6 +16,7 @@
 //! | [`leased_reads`], [`write_times`] | read keys without locking them |
 //! | [`script_turns`] | limits how many slow scripts run at once |
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several coordinators |
+//! | [`row_answers`], [`fetched_key`], [`kept_rows`] | send its rows, hold them, and keep the hot ones for the next round |
 //! | [`open_rounds`] | lets tasks join such a step while it waits for its locks |
 //! | [`shared_runners`] | brings the steps on hot keys to one node |
 //! | [`derived_keys`], [`footprints`] | predict keys that a script does not name |
@@ -39,9 +40,11 @@ mod ballot;
 pub(super) mod calls;
 mod derived_keys;
 pub(crate) mod entry;
+mod fetched_key;
 pub(super) mod flush;
 mod footprints;
 mod gaps;
+mod kept_rows;
 pub(super) mod leased_reads;
 pub(super) mod leftovers;
 mod listings;
@@ -52,6 +55,7 @@ mod remote_rows;
 pub(super) mod resend;
 mod reserved_dots;
 pub(in crate::replication) mod round;
+mod row_answers;
 pub(in crate::replication) mod runner;
 pub mod scanner;
 mod script_counts;
@@ -116,6 +120,7 @@ pub struct StepEngine {
     contended_keys: shared_runners::ContendedKeys,
     derived_keys: derived_keys::DerivedKeys,
     footprints: footprints::Footprints,
+    kept_keys: kept_rows::KeptKeys,
     unused_dots: reserved_dots::UnusedDots,
     /// Cloned by [`StepEngine::cluster_membership_guard`].
     membership_holds: Arc<()>,
@@ -174,6 +179,7 @@ impl StepEngine {
             contended_keys: Default::default(),
             unused_dots: Default::default(),
             footprints: Default::default(),
+            kept_keys: Default::default(),
             derived_keys: Default::default(),
             membership_holds: Arc::default(),
             last_number: core.env.random().into(),

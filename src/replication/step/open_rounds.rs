@@ -102,6 +102,8 @@ struct RoundEntry {
     waiting: Vec<JoinedTask>,
     tasks: usize,
     bytes: usize,
+    /// Dropped when this many tasks have joined.
+    enough: Option<(usize, oneshot::Sender<()>)>,
     /// Dropped when the round ends.
     running: watch::Sender<()>,
 }
@@ -167,10 +169,20 @@ impl OpenRounds {
             waiting: Vec::new(),
             tasks: 0,
             bytes: 0,
+            enough: None,
             running: watch::Sender::new(()),
         };
         open.rounds.insert(step, entry);
         OpenRound { rounds: self, step }
+    }
+
+    /// Returns the number of tasks in the latest round on one of these keys.
+    pub(super) fn count_tasks_on(&self, heads: &BTreeSet<Bytes>) -> usize {
+        let open = self.0.lock();
+        heads
+            .iter()
+            .find_map(|head| open.rounds_on(head).next())
+            .map_or(0, |(_, round)| 1 + round.tasks)
     }
 
     /// Waits until the latest round on one of these keys has ended. Returns false if there is none, or at the deadline.
@@ -228,6 +240,7 @@ pub(super) async fn join_open_round(
         by_head.extend(further.map(|head| (head.clone(), step)));
         let number = steps.next_step_or_attempt_id();
         (round.tasks, round.bytes) = (round.tasks + 1, round.bytes + bytes);
+        round.enough.take_if(|(count, _)| round.tasks >= *count);
         round.waiting.push(JoinedTask {
             number,
             task: task.clone(),
@@ -311,6 +324,18 @@ impl OpenRound<'_> {
             };
             let _ = timeout_at(deadline, running.changed()).await;
         }
+    }
+
+    /// Waits until `count` tasks have joined. Returns false at the deadline.
+    pub(super) async fn try_await_tasks(&self, count: usize, deadline: Instant) -> bool {
+        let ((enough, has_enough), count) = (oneshot::channel(), count.min(MAX_ROUND_COMMANDS));
+        match self.rounds.0.lock().rounds.get_mut(&self.step) {
+            Some(round) if round.tasks < count && Instant::now() < deadline => {
+                round.enough = Some((count, enough))
+            }
+            round => return round.is_some_and(|it| it.tasks >= count),
+        }
+        timeout_at(deadline, has_enough).await.is_ok()
     }
 
     /// Calls `look` with the tasks that wait to be admitted.

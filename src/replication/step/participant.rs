@@ -22,7 +22,7 @@ use super::calls::{StepResponseFuture, send_step_request_with_deadline};
 use super::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use super::reserved_dots::ReservedDots;
 use super::takeover::{self, TakeoverError};
-use super::{StepEngine, entry, remote_rows, sloppy};
+use super::{StepEngine, entry, row_answers, sloppy};
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
 use crate::causality::{Dot, KeySummary};
@@ -414,7 +414,7 @@ impl Participant {
             .map(|region| steps.core.begin_large_operation(*region));
         let (mut found, now) = (Vec::new(), steps.core.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
-            if remote_rows::is_just_answered(query, &found) {
+            if row_answers::is_just_answered(query, &found) {
                 continue;
             }
             let region = key.region(replica.partitions());
@@ -422,7 +422,7 @@ impl Participant {
             let key_set = || KeySet::from_iter([key.1]);
             steps.transfers.await_keys_released(region, key_set).await;
             let cell = replica.evaluator().read_rows_with_key_locked(key, |rows| {
-                remote_rows::answer_query(rows, query, &mut found)?;
+                row_answers::answer_query(rows, query, &mut found)?;
                 rows.read_row(&head)
             })?;
             // Abort the step if the key has changed since the step first read it. This can happen despite the key's lock, because

@@ -11,9 +11,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::fetched_key::FetchedKey;
+use super::kept_rows::{KeptKey, max_key_bytes};
 use super::listings::KeyListingCache;
 use crate::base::id::{ActorId, Db, Region, Term};
-use crate::base::kind::{Kind, RowTag};
 use crate::base::rng::Rng;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::text::PagedString;
@@ -23,19 +24,10 @@ use crate::model::intent::DotSource;
 use crate::model::key_list::{FlushMethod, KeyPage, PageRequest};
 use crate::model::key_reader::RowPage;
 use crate::model::rank::{RankedRows, holds_element};
-use crate::model::row::next_row_key;
 use crate::model::view::{ClusterWideFeatures, KeyUsage};
-use crate::model::{
-    DraftContext, Fault, ReadText, ReplicaBacking, RowKey, RowSource, SizeThresholds,
-};
+use crate::model::{DraftContext, Fault, ReplicaBacking, RowKey, RowSource, SizeThresholds};
 use crate::peer::{Found, Query};
 use crate::replica::Replica;
-
-/// A collection of up to this many rows is sent together with its head row.
-const SMALL_COLLECTION_ROWS: usize = 32;
-
-/// The most rows that are sent from one end of a collection before a step asks for them.
-const MAX_END_ROWS: usize = 256;
 
 /// The initial byte limit of a request for rows from another coordinator. The limit grows with the amount that the step has
 /// already fetched.
@@ -48,6 +40,9 @@ const MAX_READS_AFTER_MISS: usize = 256;
 /// For estimating the cost of a step's fetches, one round trip counts as much as fetching this many rows.
 const ROUND_TRIP_COST_ROWS: usize = 32;
 
+/// A round that lacks a row pays a round trip and a second evaluation of all its tasks, which costs about as much as so many rows.
+const MISS_COST_ROWS: usize = 256;
+
 /// A step is evaluated again whenever it needs rows that were not fetched yet. After this many evaluations, a miss in one
 /// collection also prefetches the step's other collections.
 const PREFETCH_AFTER_EVALUATIONS: usize = 6;
@@ -55,9 +50,12 @@ const PREFETCH_AFTER_EVALUATIONS: usize = 6;
 /// The rows fetched so far for a step's keys, all of which are locked.
 pub(super) struct RemoteRows {
     replica: Arc<Replica>,
-    rows: BTreeMap<Bytes, Arc<Cell>>,
-    /// The disjoint ranges that have been fetched completely, from start to end.
-    known: BTreeMap<Bytes, Bytes>,
+    /// By head row.
+    keys: BTreeMap<Bytes, FetchedKey>,
+    /// The number of rows and ranges received.
+    received: usize,
+    /// The rows of earlier rounds, until their head rows arrive.
+    pub(super) kept: BTreeMap<Bytes, KeptKey>,
     /// The number of rows of each collection, by its head row.
     sizes: BTreeMap<Bytes, usize>,
     /// Rank indexes of the collections that have been fetched completely.
@@ -94,8 +92,9 @@ impl RemoteRows {
     pub(crate) fn new(replica: Arc<Replica>) -> RemoteRows {
         RemoteRows {
             replica,
-            rows: BTreeMap::new(),
-            known: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            received: 0,
+            kept: BTreeMap::new(),
             ranks: BTreeMap::new(),
             at_ranks: BTreeMap::new(),
             pages: BTreeMap::new(),
@@ -127,18 +126,13 @@ impl RemoteRows {
         self.listings.flushed.clear();
         self.evaluations += 1;
         self.cost += ROUND_TRIP_COST_ROWS + argument_count;
-        self.guesses = MAX_READS_AFTER_MISS * tasks
-            + 4 * (argument_count + self.rows.len() + self.known.len());
+        self.guesses = MAX_READS_AFTER_MISS * tasks + 4 * (argument_count + self.received);
     }
 
     pub(crate) fn add_query_result(&mut self, found: Found) {
         self.bytes += found.approximate_bytes();
         match found {
-            Found::Rows {
-                mut from,
-                mut to,
-                rows,
-            } => {
+            Found::Rows { from, to, rows } => {
                 for (row, cell) in &rows {
                     if let Some(summary) = cell.summary() {
                         let size = summary.parts.iter().map(|part| part.rows as usize).sum();
@@ -150,21 +144,26 @@ impl RemoteRows {
                             .or_insert_with(|| (row.clone(), Vec::new()));
                     }
                 }
-                self.rows.extend(rows);
-                while let Some((start, end)) = self.known.range(..=to.clone()).next_back()
-                    && *end >= from
+                self.received += 1 + rows.len();
+                let key = self
+                    .keys
+                    .entry(RowKey::head_of(&from).unwrap_or_default())
+                    .or_default();
+                if let Some(kept) = self.kept.remove(&from)
+                    && let Some(kept) = rows
+                        .first()
+                        .and_then(|(_, head)| kept.into_rows_if_current(head))
                 {
-                    let start = start.clone();
-                    (from, to) = (from.min(start.clone()), to.max(end.clone()));
-                    self.known.remove(&start);
+                    let fresh = std::mem::replace(key, kept);
+                    key.merge(fresh);
                 }
-                self.known.insert(from, to);
+                key.add_range(from, to, rows);
             }
             Found::DigestOffset { head, offset } => drop(self.digest_offsets.insert(head, offset)),
             Found::Reapable { region } => drop(self.reapable.insert(region)),
             Found::Reserved { region, count } => drop(self.reserved.insert(region, count)),
             Found::Awaited { head } => drop(self.awaited.insert(head)),
-            Found::Contended { .. } => {}
+            Found::Contended { .. } | Found::Digest { .. } => {}
             Found::Rank { row, rank } => drop(self.ranks.insert(row, rank)),
             Found::AtRank { row, rank, found } => drop(self.at_ranks.insert((row, rank), found)),
             Found::Pages { id, start, bytes } => {
@@ -178,10 +177,49 @@ impl RemoteRows {
         self.regions.values().map(|(_, dots)| dots.last).collect()
     }
 
-    /// Returns the end of the fetched range that contains `row`.
+    fn key_of(&self, row: &Bytes) -> Option<(&Bytes, &FetchedKey)> {
+        self.keys
+            .range::<Bytes, _>(..=row)
+            .next_back()
+            .filter(|(head, _)| RowKey::belongs_to_key(row, head))
+    }
+
     fn fetched_range_end(&self, row: &Bytes) -> Option<&Bytes> {
-        let (_, end) = self.known.range::<Bytes, _>(..=row).next_back()?;
-        (end > row).then_some(end)
+        self.key_of(row)?.1.end_of_range_with(row)
+    }
+
+    /// Removes the rows of a key, once the step is evaluated.
+    pub(super) fn take_key(&mut self, head: &Bytes) -> Option<FetchedKey> {
+        self.keys.remove(head)
+    }
+
+    /// Asks for more rows of the kept collections, the more rounds have lacked one: longer ranges, and in the end all.
+    pub(super) fn widen_queries_on_kept_keys(&mut self) {
+        let mut counted = BTreeSet::new();
+        for mut query in std::mem::take(&mut self.missing) {
+            if let Some(head) = RowKey::head_of(query.row())
+                && let (Some(key), Some(&size)) = (self.keys.get_mut(&head), self.sizes.get(&head))
+            {
+                let is_first = counted.insert(head);
+                let affordable = (key.rounds_with_misses * MISS_COST_ROWS)
+                    .min(max_key_bytes() / 2 / key.memory_per_row().max(1));
+                key.rounds_with_misses += usize::from(is_first);
+                if let Query::Range { limit, .. } = &mut query {
+                    *limit = affordable.max(*limit);
+                } else if let Some((row, to)) =
+                    RowKey::collection_bounds(query.row()).filter(|_| is_first && size < affordable)
+                {
+                    self.missing.insert(Query::Range {
+                        row,
+                        to,
+                        descends: false,
+                        limit: size + 1,
+                        bytes: 0,
+                    });
+                }
+            }
+            self.missing.insert(query);
+        }
     }
 
     /// Returns an index by rank over the collection that contains `row`, if all its rows have been fetched.
@@ -189,7 +227,10 @@ impl RemoteRows {
         let (first, end) = RowKey::collection_bounds(row)?;
         self.fetched_range_end(&first)
             .filter(|until| **until >= end)?;
-        let rows = self.rows.range(first.clone()..end);
+        let rows = self
+            .keys
+            .get(&RowKey::head_of(row)?)?
+            .rows_in(first.clone()..end);
         let ranked = rows.filter(|(_, cell)| holds_element(cell));
         let build = || ranked.map(|(row, _)| row.clone()).collect();
         Some(self.orders.entry(first).or_insert_with(build))
@@ -245,44 +286,27 @@ impl RemoteRows {
         limit: usize,
     ) -> Result<RowPage, Fault> {
         self.charge_read_to_budget()?;
-        let is_guessed =
-            RowKey::head_of(from).is_some_and(|row| self.missing.contains(&Query::Row { row }));
+        let is_guessed = !self.missing.is_empty()
+            && RowKey::head_of(from).is_some_and(|row| self.missing.contains(&Query::Row { row }));
         if from >= to || is_guessed {
             return Ok(RowPage::default());
         }
-        let known = if descends {
-            let last = self.known.range::<Bytes, _>(..to).next_back();
-            last.filter(|(_, end)| *end >= to)
-                .map(|(start, _)| (start.max(from), to))
-        } else {
-            self.fetched_range_end(from).map(|end| (from, end.min(to)))
-        };
-        let Some((start, end)) = known else {
-            let fetched = self.rows.range(widen_range_to_collection(from, to));
-            let limit = limit.max(fetched.count()).max(4) + 2 * (self.tasks - 1);
-            let bytes = self.bytes.max(MIN_FETCH_BYTES);
-            return self.record_miss_and_abort(Query::Range {
-                row: from.clone(),
-                to: to.clone(),
-                descends,
-                limit,
-                bytes,
-            });
-        };
-        let fetched = self.rows.range::<Bytes, _>(start..end);
-        let all = fetched.map(|(row, cell)| (row.clone(), cell.clone()));
-        let limit = limit.max(1);
-        let rows: Vec<_> = if descends {
-            all.rev().take(limit).collect()
-        } else {
-            all.take(limit).collect()
-        };
-        let next = match rows.last().filter(|_| rows.len() == limit) {
-            Some((last, _)) => Some(scan_bound_after(last, descends)),
-            None if descends => (start > from).then(|| start.clone()),
-            None => (end < to).then(|| end.clone()),
-        };
-        Ok((rows, next))
+        let key = self.key_of(from).map(|(_, key)| key);
+        if let Some(page) = key.and_then(|it| it.read_page((from, to), descends, limit)) {
+            return Ok(page);
+        }
+        let fetched = key.map_or(0, |it| {
+            it.rows_in(widen_range_to_collection(from, to))
+                .take(self.received)
+                .count()
+        });
+        self.record_miss_and_abort(Query::Range {
+            row: from.clone(),
+            to: to.clone(),
+            descends,
+            limit: limit.max(fetched).max(4) + 2 * (self.tasks - 1),
+            bytes: self.bytes.max(MIN_FETCH_BYTES),
+        })
     }
 }
 
@@ -292,26 +316,23 @@ fn widen_range_to_collection(from: &Bytes, to: &Bytes) -> Range<Bytes> {
         .map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
 }
 
-/// Returns the bound at which a range scan resumes after `row`.
-fn scan_bound_after(row: &Bytes, descends: bool) -> Bytes {
-    if descends {
-        row.clone()
-    } else {
-        next_row_key(row)
-    }
-}
-
 impl RowSource for RemoteRows {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.charge_read_to_budget()?;
-        self.used.extend(RowKey::head_of(row));
-        if self.fetched_range_end(row).is_none() {
-            if self.missing.is_empty() && self.evaluations > PREFETCH_AFTER_EVALUATIONS {
-                self.queue_whole_collection_fetch(row);
-            }
-            self.missing.insert(Query::Row { row: row.clone() });
+        if let Some((head, key)) = self
+            .key_of(row)
+            .filter(|(_, key)| key.end_of_range_with(row).is_some())
+        {
+            let (head, cell) = (head.clone(), key.row(row).cloned());
+            self.used.insert(head);
+            return Ok(cell.unwrap_or_default());
         }
-        Ok(self.rows.get(row).cloned().unwrap_or_default())
+        self.used.extend(RowKey::head_of(row));
+        if self.missing.is_empty() && self.evaluations > PREFETCH_AFTER_EVALUATIONS {
+            self.queue_whole_collection_fetch(row);
+        }
+        self.missing.insert(Query::Row { row: row.clone() });
+        Ok(Arc::default())
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
@@ -434,159 +455,4 @@ impl RowSource for RemoteRows {
     fn key_access_stats(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
         self.replica.access_stats().usage_of(db, key, now)
     }
-}
-
-/// Answers a step runner's query from this coordinator's rows, and appends the result to `found`. Collection elements are
-/// returned with their complete values.
-pub(super) fn answer_query(
-    source: &mut (impl RowSource + ReadText),
-    query: &Query,
-    found: &mut Vec<Found>,
-) -> Result<(), Fault> {
-    let row = query.row().clone();
-    let answer = match *query {
-        Query::Row { .. } | Query::HeadAndEnds { .. } => {
-            let cell = source.read_row(&row)?;
-            let parts = cell.summary().map(|summary| &summary.parts[..]);
-            for part in parts.unwrap_or_default() {
-                if let Query::HeadAndEnds { count, .. } = *query {
-                    read_ends(
-                        source,
-                        &row,
-                        (part.kind, part.rows),
-                        count.clamp(1, MAX_END_ROWS),
-                        found,
-                    )?;
-                }
-                if part.rows <= SMALL_COLLECTION_ROWS as u64 {
-                    // `DEL` looks at the rows of all tags, and a job's hash is often deleted by the step that finds it.
-                    let (from, to) = match part.kind {
-                        Kind::Hash => (next_row_key(&row), RowKey::key_upper_bound(&row)),
-                        kind => (
-                            RowKey::element(&row, kind.tag(), b""),
-                            RowKey::tag_upper_bound(&row, kind.tag()),
-                        ),
-                    };
-                    let limits = (SMALL_COLLECTION_ROWS + 1, 0);
-                    found.push(read_range(source, (from, to), false, limits)?);
-                }
-            }
-            let to = if RowKey::is_head(&row) && parts.is_none() {
-                RowKey::key_upper_bound(&row)
-            } else {
-                next_row_key(&row)
-            };
-            let cell = source.load_values_if_element(&row, cell)?;
-            Found::Rows {
-                from: row.clone(),
-                to,
-                rows: Vec::from_iter((!cell.has_nothing_to_store()).then_some((row, cell))),
-            }
-        }
-        Query::Range {
-            ref to,
-            descends,
-            limit,
-            bytes,
-            ..
-        } if row < *to => read_range(source, (row, to.clone()), descends, (limit.max(1), bytes))?,
-        Query::Range { .. } => return Ok(()),
-        Query::Rank { .. } => Found::Rank {
-            rank: source.rank(&row)?,
-            row,
-        },
-        Query::AtRank { rank, .. } => Found::AtRank {
-            found: source.at_rank(&row, rank)?,
-            row,
-            rank,
-        },
-        Query::Pages { id, start, end, .. } => {
-            let cell = source.read_row(&row)?;
-            let text = cell.value_data().find(|text| {
-                text.as_paged()
-                    .is_some_and(|it| it.id == id && start <= end && end <= it.len)
-            });
-            let text =
-                text.ok_or_else(|| Fault::Store("a value changed while it was locked".into()))?;
-            let bytes = source.read_string_range(text, start..end)?;
-            Found::Pages { id, start, bytes }
-        }
-    };
-    found.push(answer);
-    Ok(())
-}
-
-/// Returns whether a query asks for an element that came with its head row.
-pub(super) fn is_just_answered(query: &Query, found: &[Found]) -> bool {
-    let Query::Row { row } = query else {
-        return false;
-    };
-    let covers = |it: &Found| matches!(it, Found::Rows { from, to, .. } if from < row && row < to);
-    !RowKey::is_head(row) && found.iter().rev().take(3).any(covers)
-}
-
-/// Reads the parts of a collection at which queues add and take elements.
-fn read_ends(
-    source: &mut (impl RowSource + ReadText),
-    head: &Bytes,
-    (kind, rows): (Kind, u64),
-    count: usize,
-    found: &mut Vec<Found>,
-) -> Result<(), Fault> {
-    let is_small = rows <= SMALL_COLLECTION_ROWS as u64;
-    let ends: &[(RowTag, bool, usize)] = match kind {
-        Kind::List if !is_small => &[(kind.tag(), false, count), (kind.tag(), true, count)],
-        Kind::Zset if rows < count as u64 => &[(RowTag::ZSET_INDEX, false, count)],
-        Kind::Zset => &[
-            (RowTag::ZSET_INDEX, false, count),
-            (RowTag::ZSET_INDEX, true, 1),
-        ],
-        Kind::Stream => &[(RowTag::STREAM_SIDE, false, count), (kind.tag(), true, 1)],
-        _ => &[],
-    };
-    for &(tag, descends, count) in ends {
-        let all = (
-            RowKey::element(head, tag, b""),
-            RowKey::tag_upper_bound(head, tag),
-        );
-        found.push(read_range(source, all, descends, (count, 0))?);
-    }
-    Ok(())
-}
-
-/// Reads up to `max_rows` rows. Stops before the next large value once `max_large_value_bytes` bytes of large values are loaded.
-fn read_range(
-    source: &mut (impl RowSource + ReadText),
-    (from, to): (Bytes, Bytes),
-    descends: bool,
-    (max_rows, max_large_value_bytes): (usize, usize),
-) -> Result<Found, Fault> {
-    let (mut rows, mut loaded) = (Vec::new(), 0);
-    let mut next = Some(if descends { to.clone() } else { from.clone() });
-    // Keep reading if a range tombstone hides all rows of a page.
-    while let Some(at) = next.clone().filter(|_| rows.is_empty()) {
-        (rows, next) = if descends {
-            source.range_back(&from, &at, max_rows)?
-        } else {
-            source.range(&at, &to, max_rows)?
-        };
-    }
-    for at in 0..rows.len() {
-        let (row, cell) = &mut rows[at];
-        if cell.has_large_value() && loaded >= max_large_value_bytes {
-            next = Some(scan_bound_after(row, !descends));
-            rows.truncate(at);
-            break;
-        }
-        if cell.has_large_value() {
-            loaded += cell.value_data().map(StringData::len).sum::<usize>();
-            *cell = source.load_values_if_element(row, cell.clone())?;
-        }
-    }
-    let (from, to) = if descends {
-        (next.unwrap_or(from), to)
-    } else {
-        (from, next.unwrap_or(to))
-    };
-    Ok(Found::Rows { from, to, rows })
 }

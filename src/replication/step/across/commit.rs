@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
+use tokio::time::Instant;
 
 use super::evaluate::StepEvaluation;
 use super::one_try::CrossNodeStep;
@@ -11,16 +13,17 @@ use crate::base::invariant::{check, enforce};
 use crate::causality::Dot;
 use crate::commands::Answer;
 use crate::model::RowKey;
+use crate::model::draft::RegionChanges;
 use crate::model::intent::use_dots_up_to;
 use crate::model::intent::{IntentPart, build_region_delta};
 use crate::replication::shared::effects::PendingEffects;
 use crate::replication::step::entry;
+use crate::replication::step::kept_rows::KeptKey;
 use crate::replication::step::locks::KeyLockMode;
 use crate::replication::step::open_rounds::JoinOutcome;
 use crate::replication::step::runner::CrossNodeStepError;
 use crate::replication::step::{resend, round};
 use crate::replication::{CommandResult, Task};
-use futures_util::FutureExt;
 
 impl CrossNodeStep<'_> {
     /// Ends a step that has changed nothing.
@@ -28,10 +31,26 @@ impl CrossNodeStep<'_> {
         &mut self,
         evaluated: StepEvaluation,
     ) -> Result<CommandResult, CrossNodeStepError> {
+        self.keep_hot_rows(&evaluated.changes);
         self.round = None;
         self.runner.confirm_locks_held().await?;
         self.publish_effects();
         Ok(self.reply_to_tasks(evaluated, &[]))
+    }
+
+    /// `changes` must have committed: the dots of a step that was never proposed are issued again, for other values.
+    pub(super) fn keep_hot_rows(&mut self, changes: &BTreeMap<Region, RegionChanges>) {
+        let replica = &self.steps.replica;
+        for head in &self.hot {
+            let changed =
+                RowKey::region_of(head, replica.partitions()).and_then(|it| changes.get(&it));
+            if let Some(rows) = self.runner.rows.take_key(head)
+                && let Some(kept) =
+                    KeptKey::after_step(replica, head, rows, changed.map_or(&[], |it| &it.0))
+            {
+                self.steps.kept_keys.put(head, kept);
+            }
+        }
     }
 
     /// Publishes the effects of a step that has committed, or changed nothing.
@@ -114,6 +133,9 @@ impl CrossNodeStep<'_> {
                 },
                 delta,
             ));
+            if !self.hot.is_empty() {
+                evaluated.changes.insert(region, (changed, counter));
+            }
         }
         let coordinator = |home: Region| {
             self.runner
@@ -150,7 +172,9 @@ impl CrossNodeStep<'_> {
         let is_large = in_progress.is_some();
         drop(in_progress);
 
+        let proposed = Instant::now();
         self.runner.prepare(&mut packed).await?;
+        self.keep_hot_rows(&evaluated.changes);
         let mut fed = std::mem::take(&mut evaluated.heads);
         let is_blocking = self.tasks().all(|it| it.spec.waits.is_some());
         if is_blocking {
@@ -173,6 +197,10 @@ impl CrossNodeStep<'_> {
             .boxed()
             .shared();
         self.round = None;
+        // Blocked clients need the keys first.
+        if !self.hot.is_empty() && !have_fed.contains(&true) {
+            self.expect_next_round(proposed.elapsed());
+        }
         for ((joined, answer), has_fed) in self
             .joined
             .drain(..)

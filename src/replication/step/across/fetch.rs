@@ -37,7 +37,7 @@ impl CrossNodeStep<'_> {
             !self.plan.databases.is_empty() && Box::pin(self.try_lock_whole_databases()).await?;
         let (steps, plan) = (self.steps, &mut *self.plan);
         let (mut counts, mut calls_on_ends) = (DotCounts::new(), count_calls_on_ends(self.task));
-        if self.reserves_early {
+        if self.reserves_early && !plan.is_ahead {
             guess_dots(steps, self.task, &mut counts);
         }
         if plan.databases.is_empty()
@@ -50,7 +50,7 @@ impl CrossNodeStep<'_> {
                 !plan.has_keys_of_others,
             );
             let round = self.round.insert(round);
-            if !plan.waits {
+            if !plan.waits && !plan.is_ahead {
                 round.gather_unrelated_batches(steps, self.task).await;
             }
             round
@@ -67,6 +67,9 @@ impl CrossNodeStep<'_> {
         }
         if self.reserves_early && plan.class.is_some() && !plan.waits {
             let view = steps.core.view.load();
+            self.hot = steps.footprints.steady_keys(&plan.heads);
+            self.expected = steps.footprints.take_expected_tasks(&plan.heads);
+            calls_on_ends = calls_on_ends.max(self.expected.map_or(0, |it| it.count));
             for (head, dots) in steps.footprints.predict(&plan.heads) {
                 if let Some(region) = RowKey::region_of(&head, steps.replica.partitions())
                     .filter(|it| view.has_live_majority(*it))
@@ -82,12 +85,24 @@ impl CrossNodeStep<'_> {
         // Further tasks may join while the locks are on their way.
         let count = calls_on_ends + 8;
         let count = count.min(MAX_END_ROWS_OF_STEP / plan.heads.len().max(1));
-        let query = |row| {
-            if self.reserves_early && calls_on_ends > 0 {
-                Query::HeadAndEnds { row, count }
-            } else {
-                Query::Row { row }
-            }
+        let kept = &mut self.runner.rows.kept;
+        kept.extend(
+            self.hot
+                .iter()
+                .filter_map(|head| Some((head.clone(), steps.kept_keys.take(head)?))),
+        );
+        let query = |row| match kept.get(&row) {
+            Some(kept) => Query::HeadAndEnds {
+                unless: kept.digest_if_ends_are_known(&row, count),
+                row,
+                count: 2 * count,
+            },
+            None if self.reserves_early && calls_on_ends > 0 => Query::HeadAndEnds {
+                row,
+                count,
+                unless: None,
+            },
+            None => Query::Row { row },
         };
         let queries = plan.heads.iter().cloned().map(query).collect();
         for region in plan
@@ -210,6 +225,14 @@ impl CrossNodeStep<'_> {
                 .or_default()
                 .0
                 .push(query);
+        }
+        if let Some(snapshot) = &mut self.snapshot {
+            let queries = by_node.into_iter().map(|(node, it)| (node, it.0)).collect();
+            snapshot
+                .fetch(self.steps, queries, &mut self.runner.rows)
+                .await
+                .ok_or(CrossNodeStepError::Contended)?;
+            return Ok(HEADROOM.check(self.runner.rows.bytes * MEMORY_FACTOR)?);
         }
         counts.retain(|region, count| {
             self.reserves_early && self.runner.rows.reserved.get(region) < Some(&*count)

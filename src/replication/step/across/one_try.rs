@@ -4,10 +4,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use super::LockPlan;
 use super::evaluate::{DotCounts, Evaluated, StepEvaluation};
+use super::without_locks::UnlockedSnapshot;
 use crate::base::id::{Region, Term};
 use crate::base::timeouts::replication::REMOTE_READS;
 use crate::cluster::SHORT_STEPS;
@@ -19,6 +21,7 @@ use crate::replication::shared::effects::PendingEffects;
 use crate::replication::shared::progress::ProgressGuard;
 use crate::replication::shared::trace::{self, TraceEvent};
 use crate::replication::step::entry;
+use crate::replication::step::footprints::ExpectedTasks;
 use crate::replication::step::locks::KeyLockMode;
 use crate::replication::step::open_rounds::OpenRound;
 use crate::replication::step::open_rounds::{JoinOutcome, JoinedTask};
@@ -55,6 +58,13 @@ pub(super) struct CrossNodeStep<'a> {
     pub(super) are_reads_confirmed: bool,
     /// Whether the step has locked keys because earlier rounds used them.
     pub(super) has_predicted: bool,
+    /// The head rows of the keys that round after round uses.
+    pub(super) hot: Vec<Bytes>,
+    /// Set if the round closely follows another on those keys.
+    pub(super) expected: Option<ExpectedTasks>,
+
+    /// Set for a read that takes no locks.
+    pub(super) snapshot: Option<UnlockedSnapshot>,
 }
 
 /// Tries once to run a task, and those that join it.
@@ -64,47 +74,84 @@ pub(super) async fn try_step(
     task: &Task,
     plan: &mut LockPlan,
 ) -> Result<CommandResult, CrossNodeStepError> {
-    let runner = TwoPhaseCommit::new(steps, task.quorum);
-    let is_short = plan.databases.is_empty() && steps.core.view.load().all_support(SHORT_STEPS);
-    let mut step = CrossNodeStep {
-        reserves_early: is_short
-            && plan.mode == KeyLockMode::Exclusive
-            && entry::bytes_in_round(task) <= MAX_ROUND_BYTES,
-        is_short,
-        are_reads_confirmed: false,
-        has_predicted: false,
-        round: None,
-        steps,
-        task,
-        home,
-        plan,
-        runner,
-        joined: Vec::new(),
-        noted: Vec::new(),
+    let mut step = CrossNodeStep::new(steps, home, task, plan);
+    let ended = match step.lock_and_admit_tasks().await {
+        Ok(()) => step.evaluate_and_commit().await,
+        Err(error) => Err(error),
     };
-    let ended = step.evaluate_and_commit().await;
-    for joined in step.joined.drain(..) {
-        joined.end(match &ended {
-            Err(CrossNodeStepError::With(it)) if it.outcome.may_be_done() => {
-                JoinOutcome::Failed(it.clone())
-            }
-            _ => JoinOutcome::Dismissed,
-        });
-    }
-    ended
+    step.end(ended)
 }
 
-impl CrossNodeStep<'_> {
+pub(super) fn outcome_after_failure(error: &CrossNodeStepError) -> JoinOutcome {
+    match error {
+        CrossNodeStepError::With(it) if it.outcome.may_be_done() => JoinOutcome::Failed(it.clone()),
+        _ => JoinOutcome::Dismissed,
+    }
+}
+
+impl<'a> CrossNodeStep<'a> {
+    pub(super) fn new(
+        steps: &'a Arc<StepEngine>,
+        home: Region,
+        task: &'a Task,
+        plan: &'a mut LockPlan,
+    ) -> Self {
+        let runner = TwoPhaseCommit::new(steps, task.quorum);
+        let is_short = plan.databases.is_empty() && steps.core.view.load().all_support(SHORT_STEPS);
+        CrossNodeStep {
+            reserves_early: is_short
+                && plan.mode == KeyLockMode::Exclusive
+                && entry::bytes_in_round(task) <= MAX_ROUND_BYTES,
+            is_short,
+            are_reads_confirmed: false,
+            has_predicted: false,
+            hot: Vec::new(),
+            snapshot: UnlockedSnapshot::begin(steps, task, plan).filter(|_| is_short),
+            round: None,
+            expected: None,
+
+            steps,
+            task,
+            home,
+            plan,
+            runner,
+            joined: Vec::new(),
+            noted: Vec::new(),
+        }
+    }
+
+    /// Passes on the result of the first task, and tells the joined ones that have no reply yet.
+    pub(super) fn end(
+        mut self,
+        ended: Result<CommandResult, CrossNodeStepError>,
+    ) -> Result<CommandResult, CrossNodeStepError> {
+        for joined in self.joined.drain(..) {
+            joined.end(
+                ended
+                    .as_ref()
+                    .err()
+                    .map_or(JoinOutcome::Dismissed, outcome_after_failure),
+            );
+        }
+        ended
+    }
+
     pub(super) fn tasks(&self) -> impl Iterator<Item = &Task> {
         [self.task]
             .into_iter()
             .chain(self.joined.iter().map(|it| &it.task))
     }
 
-    async fn evaluate_and_commit(&mut self) -> Result<CommandResult, CrossNodeStepError> {
-        let steps = self.steps;
+    pub(super) async fn lock_and_admit_tasks(&mut self) -> Result<(), CrossNodeStepError> {
         self.lock_named_keys().await?;
-        self.admit_waiting_tasks(1).await?;
+        self.await_expected_tasks().await;
+        self.admit_waiting_tasks(1).await
+    }
+
+    pub(super) async fn evaluate_and_commit(
+        &mut self,
+    ) -> Result<CommandResult, CrossNodeStepError> {
+        let steps = self.steps;
         self.check_tasks_may_run()?;
         trace::record_event(TraceEvent::Locked);
 
@@ -114,7 +161,10 @@ impl CrossNodeStep<'_> {
                 .evaluator()
                 .next_timestamp(steps.core.env.now_ms())
         };
-        let (mut moment, mut locked) = (now(), Instant::now());
+        let (mut moment, mut locked) = (
+            self.snapshot.as_ref().map_or_else(now, |it| it.moment),
+            Instant::now(),
+        );
         while locked.elapsed() < REMOTE_READS.of(steps.core.timeout) {
             if steps.core.progress.needs_progress_report(locked.elapsed()) {
                 steps.core.progress.record_local_progress(self.home);
@@ -187,6 +237,9 @@ impl CrossNodeStep<'_> {
     async fn fetch_missing_rows(&mut self, used: DotCounts) -> Result<(), CrossNodeStepError> {
         if self.runner.rows.evaluations >= MAX_SHARED_EVALUATIONS {
             self.dismiss_joined_from(self.joined.len() / 2);
+        }
+        if !self.hot.is_empty() {
+            self.runner.rows.widen_queries_on_kept_keys();
         }
         let (missing, mut counts) = (
             std::mem::take(&mut self.runner.rows.missing),
@@ -346,6 +399,7 @@ impl CrossNodeStep<'_> {
 
 impl Drop for CrossNodeStep<'_> {
     fn drop(&mut self) {
+        self.keep_hot_rows(&Default::default());
         self.discard_effects();
     }
 }
