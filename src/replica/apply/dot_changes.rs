@@ -84,12 +84,16 @@ pub(super) fn apply_row_change(
     // all rows would take quadratic time.
     let mut after = None;
     let from = gained.len();
-    for dot in &change.superseded {
-        if before.contains_dot(*dot) {
-            after.get_or_insert_with(|| before.clone()).remove(*dot);
+    // A transaction supersedes a dot for each time that it writes the row.
+    let mut superseded = change.superseded.clone();
+    superseded.sort_unstable();
+    superseded.dedup();
+    for dot in superseded {
+        if before.contains_dot(dot) {
+            after.get_or_insert_with(|| before.clone()).remove(dot);
         }
-        if !known.clock.contains(*dot) && !gained[from..].contains(dot) {
-            gained.push(*dot);
+        if !known.clock.contains(dot) {
+            gained.push(dot);
         }
     }
     for version in &change.new {
