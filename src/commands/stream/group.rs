@@ -141,7 +141,12 @@ pub(crate) struct ConsumerGroup {
     /// The number of entries delivered since `pending_from` was last computed. It is computed again after `RECHECK_AFTER`
     /// deliveries.
     pub(crate) since: u64,
+    /// The pending entries after this id were delivered in the order of their ids. Known only once `CLAIM` has read many of them.
+    pub(crate) ordered_after: Option<Id>,
 }
+
+/// `ordered_after` is stored as the entry of this actor in `passed`, where 0.3.0 can read it.
+const NO_ACTOR: ActorId = ActorId(0);
 
 impl ConsumerGroup {
     /// Merges concurrent versions of a group. `parted` is the id after which the replicas' entries may have diverged.
@@ -193,6 +198,7 @@ impl ConsumerGroup {
         let mut group = ConsumerGroup {
             pending_from: self.pending_from.min(reached.pending_from),
             since: reached.since,
+            ordered_after: None,
             ..self.clone()
         };
         group.pass(reader, reached.last);
@@ -244,6 +250,12 @@ impl ConsumerGroup {
         self.pending_from = id.min(self.pending_from);
     }
 
+    /// Records that entry `id` has got another delivery time than that of a new entry.
+    pub(crate) fn note_redelivery(&mut self, id: Id) {
+        self.hold(id);
+        self.ordered_after = self.ordered_after.map(|it| it.max(id));
+    }
+
     /// Records that `delivered` more entries were delivered to the group. Returns whether there have been enough deliveries that
     /// `pending_from` should be recomputed.
     pub(crate) fn is_recheck_due(&mut self, delivered: usize) -> bool {
@@ -257,7 +269,12 @@ impl ConsumerGroup {
         self.pending_from.put(&mut out);
         put_varint(&mut out, self.since);
         put_optional(&mut out, self.read.and_then(|read| read.try_into().ok()));
-        for (actor, id) in &self.passed {
+        for (actor, id) in self
+            .ordered_after
+            .map(|id| (NO_ACTOR, id))
+            .iter()
+            .chain(&self.passed)
+        {
             out.put_u64(actor.0);
             id.put(&mut out);
         }
@@ -268,9 +285,12 @@ impl ConsumerGroup {
     pub(crate) fn read(reader: &mut Reader) -> Decoded<ConsumerGroup> {
         let (last, pending_from, since) = (Id::read(reader)?, Id::read(reader)?, reader.varint()?);
         let read = read_optional(reader)?;
-        let mut passed = SmallVec::new();
+        let (mut passed, mut ordered_after) = (SmallVec::new(), None);
         while reader.remaining() > 0 {
-            passed.push((ActorId(reader.u64()?), Id::read(reader)?));
+            match (ActorId(reader.u64()?), Id::read(reader)?) {
+                (NO_ACTOR, id) => ordered_after = Some(id),
+                entry => passed.push(entry),
+            }
         }
         let read = read.and_then(|read| i64::try_from(read).ok());
         Ok(ConsumerGroup {
@@ -280,6 +300,7 @@ impl ConsumerGroup {
             passed,
             pending_from,
             since,
+            ordered_after,
         })
     }
 }
@@ -391,12 +412,13 @@ mod tests {
     }
 
     fn any_group() -> impl Strategy<Value = ConsumerGroup> {
-        let passed = proptest::collection::btree_map(0u64..3, 100u64..200, 0..3);
+        let passed = proptest::collection::btree_map(1u64..4, 100u64..200, 0..3);
         (0u64..99, proptest::option::of(0i64..99), passed).prop_map(|(last, read, passed)| {
             ConsumerGroup {
                 last: id(last),
                 read,
                 since: last,
+                ordered_after: (last % 2 == 0).then(|| id(last)),
                 pending_from: id(last / 2),
                 name: Bytes::new(),
                 passed: passed

@@ -95,6 +95,7 @@ pub(super) fn set_id(call: &Call, draft: &mut Draft) -> Answer {
     };
     group.read = options.read_of(&stream.log);
     group.passed.clear();
+    group.ordered_after = None;
     stream.put_group(draft, &group)?;
     Ok(Reply::ok())
 }

@@ -10,6 +10,7 @@ mod dump;
 mod group;
 mod groups;
 mod id;
+mod idle_entries;
 mod info;
 mod log;
 mod opened;

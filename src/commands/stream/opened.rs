@@ -328,10 +328,12 @@ impl<'k> Opened<'k> {
             [begin, &from.name()].concat()
         };
         let (mut from, to) = (Some(Bytes::from(first)), behind(begin));
+        // Most callers stop after a few rows.
+        let mut limit = 4;
         while let Some(first) = from {
             let span = ElementRange::new(&first, Some(&to));
-            let (page, next) =
-                reader.read_page_with_tag(self.key, self.held, tag, span, PAGE_ROWS)?;
+            let (page, next) = reader.read_page_with_tag(self.key, self.held, tag, span, limit)?;
+            limit = PAGE_ROWS.min(limit * 8);
             for row in &page {
                 if each(row.name.slice(begin.len()..), row)?.is_break() {
                     return Ok(());

@@ -89,7 +89,7 @@ pub(super) fn xnack(call: &Call, draft: &mut Draft) -> Answer {
             times: release.times.unwrap_or(times),
         };
         stream.put_pending(draft, &group, id, &pending)?;
-        group.hold(id);
+        group.note_redelivery(id);
         released += 1;
     }
     if group != before {
@@ -286,7 +286,7 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
         });
         let taken = PendingEntry::owned_by(consumer, delivered, times);
         stream.put_pending(draft, &group, id, &taken)?;
-        group.hold(id);
+        group.note_redelivery(id);
         if claim.just_id {
             claimed.push(id.reply())
         } else {
@@ -334,14 +334,14 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
             return Err(SYNTAX.into());
         }
     }
-    let (stream, group) = existing(call, draft)?;
-    let now = draft.now();
+    let (stream, before) = existing(call, draft)?;
+    let (mut group, now) = (before.clone(), draft.now());
     let (mut claimed, mut gone) = (Vec::new(), Vec::new());
     let mut examined = 0;
     let mut left = count;
     // The next cursor, which stays `0-0` if the scan reaches the end.
     let mut next = Id::MIN;
-    let mut pages = PendingPages::new(&group, None, from, count);
+    let mut pages = PendingPages::new(&before, None, from, count);
     'scan: while let Some(page) = pages.next(draft, &stream)? {
         for (id, mut pending) in page {
             if left == 0 || examined == count.saturating_mul(EXAMINED_PER_CLAIM) {
@@ -366,8 +366,12 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
             }
             let taken = PendingEntry::owned_by(consumer, now, pending.times);
             stream.put_pending(draft, &group, id, &taken)?;
+            group.note_redelivery(id);
             left -= 1;
         }
+    }
+    if group != before {
+        stream.put_group(draft, &group)?;
     }
     stream.note_consumer(draft, &group, consumer, !claimed.is_empty())?;
     let parts = [next.reply(), Reply::Array(claimed), Reply::Array(gone)];

@@ -1,13 +1,13 @@
 //! `XREAD` and `XREADGROUP`, which read stream entries directly or through a consumer group.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
-use super::opened::{Opened, PendingPages, Way, pending_of, shown, shown_by, write_order};
+use super::idle_entries::longest_idle;
+use super::opened::{Opened, PendingPages, Way, shown, shown_by};
 use super::{entries_from, no_group};
 use crate::base::kind::Kind;
 use crate::base::version;
@@ -137,7 +137,7 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
     keys: |call| keys(call.args),
     kind: None,
     question: Some(question),
-    // With `CLAIM`, poll for idle entries. Each poll reads all pending entries, so poll less often for a long idle time.
+    // With `CLAIM`, poll for idle entries, less often for a long idle time.
     retry_after: |call| {
         let idle = Reading::parse(call).ok()?.claim?;
         Some(Duration::from_millis((idle / 10).clamp(100, 1_000)))
@@ -326,7 +326,7 @@ impl Reader<'_, '_> {
         };
         let mut given = Vec::new();
         let mut found = Vec::new();
-        let claimed = self.claim(draft, &mut found)?;
+        let claimed = self.claim(draft, &mut group, &mut found)?;
         let count = self.asked.count - claimed;
         if let Some(from) = group
             .last
@@ -372,36 +372,28 @@ impl Reader<'_, '_> {
     }
 
     /// Claims pending entries: first those released by `XNACK`, then the longest idle. Returns the number claimed.
-    fn claim(&self, draft: &mut Draft, found: &mut Vec<Reply>) -> Result<u64, Fault> {
+    fn claim(
+        &self,
+        draft: &mut Draft,
+        group: &mut ConsumerGroup,
+        found: &mut Vec<Reply>,
+    ) -> Result<u64, Fault> {
         let Some(least_idle) = self.asked.claim else {
             return Ok(0);
         };
-        let (stream, group, now) = (self.stream, &self.group, draft.now());
-        let (mut idle, mut claimed) = (Vec::new(), 0);
-        stream.walk_pending(draft, group, group.pending_from, |name, row| {
-            let pending = pending_of(row, now)?;
-            if now.saturating_sub(pending.delivered) >= least_idle {
-                let is_owned = pending.consumer.is_some();
-                let order = (is_owned, pending.delivered, write_order(row));
-                idle.push((order, Id::of_name(&name), pending.times));
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-        idle.sort_unstable();
-        for ((_, delivered, _), id, times) in idle {
-            let Some(entry) = stream.entry(draft, id)? else {
-                continue;
-            };
-            let idle_ms = now.saturating_sub(delivered);
-            found.extend(shown(id, &entry, now).map(|entry| with_history(entry, idle_ms, times)));
-            let taken = PendingEntry::owned_by(self.consumer, now, PendingEntry::once_more(times));
-            stream.put_pending(draft, group, id, &taken)?;
-            claimed += 1;
-            if claimed == self.asked.count {
-                break;
-            }
+        let (stream, now) = (self.stream, draft.now());
+        let idle = longest_idle(stream, draft, group, least_idle, self.asked.count)?;
+        for (id, pending, entry) in &idle {
+            let idle_ms = now.saturating_sub(pending.delivered);
+            found.extend(
+                shown(*id, entry, now).map(|entry| with_history(entry, idle_ms, pending.times)),
+            );
+            let taken =
+                PendingEntry::owned_by(self.consumer, now, PendingEntry::once_more(pending.times));
+            stream.put_pending(draft, group, *id, &taken)?;
+            group.note_redelivery(*id);
         }
-        Ok(claimed)
+        Ok(idle.len() as u64)
     }
 
     /// Returns whether to update the `seen-time` of a consumer that received no entries. Blocked consumers update it at most once
@@ -417,7 +409,7 @@ impl Reader<'_, '_> {
     fn deliver_again(&self, draft: &mut Draft, behind: Id) -> Result<Vec<Reply>, Fault> {
         let stream = self.stream;
         let mut found = Vec::new();
-        let mut left = self.asked.count;
+        let (mut left, mut group) = (self.asked.count, self.group.clone());
         let now = draft.now();
         let from = behind.next().unwrap_or(Id::MAX);
         let mut pages = PendingPages::new(&self.group, Some(self.consumer), from, self.asked.count);
@@ -433,8 +425,12 @@ impl Reader<'_, '_> {
                 };
                 found.extend(shown(id, &entry, now));
                 (pending.delivered, pending.times) = (now, PendingEntry::once_more(pending.times));
-                stream.put_pending(draft, &self.group, id, &pending)?;
+                stream.put_pending(draft, &group, id, &pending)?;
+                group.note_redelivery(id);
             }
+        }
+        if group != self.group {
+            stream.put_group(draft, &group)?;
         }
         stream.note_consumer(draft, &self.group, self.consumer, false)?;
         Ok(found)
