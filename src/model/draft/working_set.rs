@@ -16,6 +16,8 @@ use crate::model::key_list::FlushMethod;
 #[derive(Default)]
 pub(crate) struct WorkingSet {
     rows: SmallVec<[Row; 1]>,
+    /// The index of the head row that was last asked for. A command asks for it again at each element.
+    last_head: usize,
     /// Maps row keys to indexes in `rows`. Built only when there are many rows.
     places: BTreeMap<Bytes, usize>,
     /// The draft's changed rows in sorted order, by head row key, so that scans can overlay them on the stored rows. Built only
@@ -67,12 +69,14 @@ impl WorkingSet {
     }
 
     pub(super) fn head_row_key(&self, db: Db, key: &[u8]) -> Bytes {
-        // Reuse the first loaded row's key if it matches, to avoid encoding it again. Most commands have one key, and load its
-        // head row first.
-        let is_head =
-            |row: &&Row| row.key.first() == Some(&db.0) && RowKey::is_head_of(&row.key, key);
-        let known = self.rows.first().filter(is_head);
-        known.map_or_else(|| RowKey::head(db, key), |row| row.key.clone())
+        self.last_head_if_of(db, key)
+            .map_or_else(|| RowKey::head(db, key), |row| row.key.clone())
+    }
+
+    fn last_head_if_of(&self, db: Db, key: &[u8]) -> Option<&Row> {
+        self.rows
+            .get(self.last_head)
+            .filter(|row| row.key.first() == Some(&db.0) && RowKey::is_head_of(&row.key, key))
     }
 
     pub(super) fn edit<'d>(
@@ -200,7 +204,12 @@ impl WorkingSet {
 
     /// Returns the collection state of the key that `row` belongs to, if the draft has changed it.
     pub(super) fn collections_of(&self, row: &[u8]) -> Option<&Collections> {
-        let head = if self.places.is_empty() {
+        let last = self.rows.get(self.last_head);
+        let head = if let Some(head) =
+            last.filter(|it| it.collections.is_some() && RowKey::belongs_to_key(row, &it.key))
+        {
+            head
+        } else if self.places.is_empty() {
             let is_head =
                 |head: &&Row| head.collections.is_some() && RowKey::belongs_to_key(row, &head.key);
             self.rows.iter().find(is_head)?
@@ -269,7 +278,11 @@ impl RowEditor<'_> {
 
     /// Returns the index of the key's head row in `rows`, loading the row if necessary.
     pub(super) fn find_or_load_head(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        self.find_or_load_row(self.set.head_row_key(self.scope.context().region.db, key))
+        let db = self.scope.context().region.db;
+        if self.set.last_head_if_of(db, key).is_none() {
+            self.set.last_head = self.find_or_load_row(RowKey::head(db, key))?;
+        }
+        Ok(self.set.last_head)
     }
 
     pub(super) fn find_or_load_row(&mut self, key: Bytes) -> Result<usize, Fault> {
