@@ -18,6 +18,7 @@
 //! - The number of unflushed segments is bounded. At the limit writes block, which [`Store::can_write_without_stall`] reports in advance.
 //! - After a failed append, sync or ingestion, the store is read-only until it is reopened.
 
+mod background;
 mod layers;
 mod sorting;
 
@@ -33,6 +34,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use self::background::{lower_thread_priority, staggered};
 use self::layers::{FrozenLayers, Layers, MergeIterator};
 use self::sorting::UnsortedFrames;
 use super::blobs::BlobFiles;
@@ -423,7 +425,7 @@ impl Shared {
     }
 
     fn is_segment_full(&self, writer: &Writer) -> bool {
-        writer.len() >= self.segment_bytes.load(Ordering::Relaxed)
+        writer.len() >= staggered(self.segment_bytes.load(Ordering::Relaxed), writer.salt())
     }
 
     fn can_rotate(&self, writer: &Writer) -> bool {
@@ -502,6 +504,7 @@ impl Shared {
 
     /// Runs the flush thread, which prepares a spare WAL segment and flushes the oldest sealed one to the tables.
     fn flush_loop(&self) {
+        lower_thread_priority();
         while let Some(oldest) = self.await_flush_work() {
             let done = catch_unwind(AssertUnwindSafe(|| self.flush_one(oldest.as_deref())))
                 .unwrap_or_else(|_| Err("flushing rows to tables panicked".into()));
@@ -550,6 +553,7 @@ impl Shared {
 
     /// Runs the merge thread, which merges tables and reclaims disk space until the store closes.
     fn merge_loop(&self) {
+        lower_thread_priority();
         let mut checked_at = Instant::now();
         let mut written = 0;
         let mut checked_len = 0;

@@ -259,6 +259,11 @@ impl Writer {
         self.len
     }
 
+    /// Returns the random number of the segment that is being written.
+    pub(crate) fn salt(&self) -> u64 {
+        self.segment.salt
+    }
+
     /// Whether the segment that is being written has no frame yet.
     pub fn is_empty(&self) -> bool {
         self.len == HEADER_BYTES as u64
