@@ -8,6 +8,7 @@
 #
 # Every key is set first, and runs are long enough for flushes and merges to count.
 #
+# --apps ...    what applications send, in place of single commands: see benches/apps.py, which gets the further arguments.
 # --nodes 3     three nodes (N=3 R=2 W=2) beside a primary with two replicas, where each SET is followed by WAIT 1; CPU is
 #               that of all processes. Tests are set, get (benches/load.rs) and bullmq. Commands go to the plain port
 #               of any node, which forwards two of three; with --cluster each key goes to its coordinator.
@@ -32,6 +33,7 @@ rounds=5 churn= memory= threads= given=("$@") requests= keys=1000000 clients=50 
 nodes=1 long=1 standalone=1 other=redis peer=redis-server directives=()
 while [ $# -gt 0 ]; do
     case "$1" in
+        --apps) exec benches/apps.py "${@:2}" ;;
         --metrics) other=unmeasured; shift; continue ;;
         --kvrocks) other=kvrocks; shift; continue ;;
         --long) long=1; shift; continue ;;

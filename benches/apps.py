@@ -1,0 +1,134 @@
+#!/usr/bin/env python3
+"""What applications send, with their usual key names, on several stores in turn.
+
+    benches/apps.py --on redis1,1 cache logins       one node beside Redis
+    benches/apps.py --on redis3,3 --rate 6000 steady three beside Redis with two replicas, at a fixed rate
+    benches/apps.py --on 3,4,5 --apart 450 jobs      what further nodes cost, with 1 ms between them
+
+Prints medians, and their ratios to those of the first store. CPU is in microseconds an operation: of all processes, and of the
+busiest. Nodes have their default settings, and clients use all of them. Redis has `appendonly yes`, and its clients do not WAIT.
+The loads are in benches/apps.rs; bullmq, bull and bee-queue are those of benches/steps.mjs.
+"""
+
+import argparse
+import contextlib
+import os
+import pathlib
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent / "tests" / "clients"))
+import libraries
+import nodes
+
+ROOT = pathlib.Path(__file__).resolve().parent.parent
+LOADS = ["cache", "mget", "logins", "limiter", "lock", "jobs", "board", "stream", "counter", "bullmq"]
+PREFIXES = {"bullmq": "bull", "bull": "bull", "bee-queue": "bq"}
+COLUMNS = ["a second", "CPU", "busiest", "p50 ms", "p99 ms", "p99.9 ms"]
+
+
+class Store:
+    def __init__(self, name: str, stack: contextlib.ExitStack, options: argparse.Namespace) -> None:
+        self.name, self.options = name, options
+        count = int(name.removeprefix("redis"))
+        folders = [stack.enter_context(tempfile.TemporaryDirectory(prefix="redynamo-apps-")) for _ in range(count)]
+        self.servers: list[nodes.Server] = []
+        self.ports = self.start_redis(stack, folders) if name.startswith("redis") else self.start_nodes(stack, folders)
+        nodes.ask(self.ports[0], "XGROUP CREATE feed readers $ MKSTREAM")
+
+    def start_redis(self, stack: contextlib.ExitStack, folders: list[str]) -> list[int]:
+        for folder in folders:
+            role = ["--replicaof", "127.0.0.1", str(self.servers[0].port)] if self.servers else ["--repl-diskless-sync-delay", "0"]
+            self.servers.append(stack.enter_context(nodes.plain(self.options.redis, folder, "--appendonly", "yes", *role)))
+        primary = self.servers[0]
+        primary.wait_for("replicas", lambda: nodes.ask(primary.port, "INFO replication").count(b"online") == len(folders) - 1)
+        return [primary.port]
+
+    def start_nodes(self, stack: contextlib.ExitStack, folders: list[str]) -> list[int]:
+        first, options = nodes.free_base(len(folders)), self.options
+        ports, host = list(range(first, first + len(folders))), "127.0.0.2" if options.apart else "127.0.0.1"
+        if options.apart:
+            relay = [options.generator, "--delay", options.apart, "--ports", ",".join(str(port + 10000) for port in ports)]
+            stack.enter_context(nodes.Server(relay, stdin=subprocess.PIPE))
+        for port, folder in zip(ports, folders, strict=True):
+            words = [options.binary, "--bind", "127.0.0.1", "--port", port, "--dir", folder, "--cluster-announce-ip", host]
+            joins = ["--join", f"{host}:{first + 10000}"] if self.servers else []
+            self.servers.append(stack.enter_context(nodes.Node([*words, *joins], port, os.devnull)))
+        for port in ports:
+            subprocess.run([options.binary, "wait", "--port", str(port)], check=True, capture_output=True, timeout=nodes.PATIENCE)
+            time.sleep(0.5)
+        return ports
+
+    def proc(self, file: str) -> list[str]:
+        return [pathlib.Path(f"/proc/{server.process.pid}/{file}").read_text() for server in self.servers]
+
+    def cpu_micros(self) -> list[float]:
+        return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) * 1e6 / os.sysconf("SC_CLK_TCK") for stat in self.proc("stat")]
+
+    def measure(self, load: str) -> list[float]:
+        """Returns a figure for each of COLUMNS; none for the latencies of a queue library."""
+        options, before = self.options, self.cpu_micros()
+        latencies: list[float] = []
+        if load in PREFIXES:
+            modules = libraries.install_node("node", libraries.HERE / "package.json")
+            words = [libraries.node_programs() / "node", ROOT / "benches/steps.mjs", load, PREFIXES[load], options.seconds, *self.ports]
+            rate, errors, count = self.figures_of(words, NODE_MODULES=str(modules), CONCURRENCY=str(max(1, options.clients // 3)))
+            if errors:
+                sys.exit(f"{load} had {errors:.0f} errors on {self.name}")
+        else:
+            words = [options.generator, "--ports", ",".join(map(str, self.ports)), "--load", load, "--seconds", options.seconds]
+            clients = options.clients * (len(self.ports) if options.each else 1)
+            count, *latencies = self.figures_of([*words, "--clients", clients, *(["--rate", options.rate] if options.rate else [])])
+            rate = count / options.seconds
+        spent = [(after - earlier) / count for earlier, after in zip(before, self.cpu_micros(), strict=True)]
+        return [rate, sum(spent), max(spent), *latencies]
+
+    def figures_of(self, words: list[object], **variables: str) -> list[float]:
+        limit = self.options.seconds + nodes.PATIENCE
+        return list(map(float, subprocess.check_output(list(map(str, words)), env=os.environ | variables, timeout=limit).split()))
+
+
+def build_generator() -> str:
+    built = subprocess.run(["cargo", "bench", "--no-run", "--bench", "apps"], cwd=ROOT, check=True, capture_output=True, text=True)
+    return str(ROOT / re.findall(r"Executable .*\((.*)\)", built.stderr)[0])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("loads", nargs="*", default=LOADS)
+    parser.add_argument("--on", default="redis1,1", help="numbers of nodes, with `redis` before those of Redis")
+    parser.add_argument("--redis", default="redis-server")
+    parser.add_argument("--binary", default=str(ROOT / "target/release/redynamo"))
+    parser.add_argument("--generator", help="a build of benches/apps.rs")
+    parser.add_argument("--seconds", type=float, default=5)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--clients", type=int, default=50, help="for a queue library, the jobs that run at once")
+    parser.add_argument("--each", action="store_true", help="that many clients for each node")
+    parser.add_argument("--rate", type=int, help="operations a second")
+    parser.add_argument("--apart", type=int, help="the delay of a message between nodes, in microseconds")
+    options = parser.parse_args()
+    options.generator = options.generator or build_generator()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    # The settings of tests would add assertions and threads.
+    nodes.DEFAULTS = os.devnull
+    with contextlib.ExitStack() as stack:
+        stores = [Store(name, stack, options) for name in options.on.split(",")]
+        print(" " * 16, *(f"{column:>16}" for column in COLUMNS))
+        for load in options.loads:
+            rounds = [[store.measure(load) for store in stores] for _ in range(options.rounds)]
+            medians = [list(map(statistics.median, zip(*runs, strict=True))) for runs in zip(*rounds, strict=True)]
+            for store, figures in zip(stores, medians, strict=True):
+                cells = (f"{own:10.1f} {own / (first or 1):5.2f}" for own, first in zip(figures, medians[0], strict=True))
+                print(f"{load:<10}{store.name:<6}", *cells, flush=True)
+        for store in stores:
+            peak = sum(int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) for status in store.proc("status"))
+            print(f"peak memory of {store.name}: {peak >> 10} MB")
+
+
+if __name__ == "__main__":
+    main()
