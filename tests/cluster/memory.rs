@@ -237,6 +237,16 @@ fn a_small_request_whose_execution_would_exceed_maxmemory_is_refused_without_eff
 }
 
 #[test]
+fn a_step_across_coordinators_that_would_exceed_maxmemory_is_refused_without_effect() {
+    let cluster = limited(3);
+    let ([a, b], mut wire) = (super::spanning::two_keys(&cluster), cluster.nodes[0].wire());
+    let script = "redis.call('SET', KEYS[1], 1) local v = string.rep('x', 9000) for i = 1, 1e5 do redis.call('RPUSH', KEYS[2], v) end";
+    assert!(is_refused(&wire.call(&["EVAL", script, "2", &a, &b])));
+    assert_eq!(wire.call(&["EXISTS", &a, &b]), Value::Int(0));
+    cluster.nodes.iter().for_each(check_peak);
+}
+
+#[test]
 fn queued_commands_and_subscriptions_are_refused_at_the_memory_limit() {
     let cluster = limited(1);
     let (node, text) = (&cluster.nodes[0], "v".repeat(10_000));

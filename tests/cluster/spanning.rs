@@ -19,7 +19,7 @@ const PATIENT: [&str; 4] = [
 const INCR_BOTH: &str = "return {redis.call('INCR', KEYS[1]), redis.call('INCR', KEYS[2])}";
 
 /// Two keys, which have different coordinators if the cluster has several.
-fn two_keys(cluster: &Cluster) -> [String; 2] {
+pub fn two_keys(cluster: &Cluster) -> [String; 2] {
     let first = coordinator_of(cluster, "a");
     let other = (0..200)
         .map(|n| format!("b{n}"))
@@ -249,6 +249,18 @@ fn a_forwarded_script_may_run_for_many_peer_timeouts() {
     let script = "for n = 1, 200 do redis.call('SET', 'k' .. n, 1) end while true do end";
     let reply = beside_other_clients(&Cluster::of(3, &settings), &["EVAL", script, "1", "a"]);
     assert!(reply.error().contains("script-timeout-ms"), "{reply:?}");
+}
+
+/// Applying them in quadratic time would stop each node for a minute.
+#[test]
+fn many_writes_to_one_key_in_one_step_fail_no_other_client() {
+    let cluster = Cluster::of(3, &["--busy-reply-threshold", "60000"]);
+    let script =
+        "local last for _ = 1, 500000 do last = redis.call('INCR', KEYS[1]) end return last";
+    assert_eq!(
+        beside_other_clients(&cluster, &["EVAL", script, "1", "a"]).int(),
+        500_000
+    );
 }
 
 mod long {

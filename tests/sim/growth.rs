@@ -567,3 +567,34 @@ fn read_after_a_handover(padding: usize) {
         world.end();
     });
 }
+
+#[test]
+fn a_step_that_cannot_get_a_key_says_so_and_changes_nothing() {
+    simulate(async {
+        let world = &cluster(5, 32).await;
+        let [a, held, free] = keys_at(world, [0, 1, 2]).await;
+        // The participant keeps its lock for a runner that seems to be still at work.
+        intercept(world, |_, request, send| match step_of(&request) {
+            Some(StepRequest::IsRunning { .. }) => respond(StepResponse::Done),
+            Some(StepRequest::Participate {
+                action: Action::Commit { .. },
+                ..
+            }) => std::future::pending().boxed(),
+            _ => send(&request),
+        });
+        assert_eq!(
+            send(world, 0, &format!("MSET {a} 1 {held} 1")).await,
+            Reply::ok()
+        );
+        assert_eq!(
+            send(world, 2, &format!("MSET {free} 2 {held} 2")).await,
+            Reply::error("NOREPLICAS not done: another command keeps these keys locked")
+        );
+        *world.net.interceptor.lock() = None;
+        assert_eq!(
+            send(world, 3, &format!("MGET {free} {held}")).await,
+            Reply::array(["0", "1"].map(Reply::bulk))
+        );
+        world.end();
+    });
+}
