@@ -39,6 +39,8 @@ struct Footprint {
     /// How often a round has lately waited for them in vain, and how many rounds therefore expect none.
     vain_waits: u32,
     rounds_to_skip: u32,
+    /// For how many rounds the tasks have named no other keys than steady ones.
+    rounds_without_new_keys: u32,
 }
 
 /// How many tasks the next round will probably have, and how long it may wait for them.
@@ -102,6 +104,12 @@ impl Footprints {
             footprint.rounds_to_skip = footprint.rounds_to_skip.saturating_sub(1);
             footprint.expected.is_some()
         })
+    }
+
+    /// Returns whether the keys of the next tasks are probably known before they arrive.
+    pub(super) fn are_named_keys_steady(&self, heads: &BTreeSet<Bytes>) -> bool {
+        self.find(heads)
+            .is_some_and(|it| it.lock().rounds_without_new_keys > MAX_IDLE_ROUNDS)
     }
 
     pub(super) fn record_wait(&self, heads: &BTreeSet<Bytes>, have_tasks_come: bool) {
@@ -173,6 +181,15 @@ impl Footprint {
     }
 
     fn record(&mut self, named: &BTreeSet<Bytes>, used: DotsOfKeys) {
+        let known = self
+            .steady_keys()
+            .filter(|(head, _)| named.contains(*head))
+            .count();
+        self.rounds_without_new_keys = if known == named.len() {
+            self.rounds_without_new_keys.saturating_add(1)
+        } else {
+            0
+        };
         let mut numbered = BTreeMap::<Pattern, Vec<(u64, u64)>>::new();
         for (head, dots) in used {
             let split = split_at_number(&head);

@@ -55,7 +55,11 @@ impl CrossNodeStep<'_> {
                 until,
             },
         );
-        if is_expected && waiting == 0 && self.expected.is_some() {
+        if is_expected
+            && waiting == 0
+            && self.expected.is_some()
+            && steps.footprints.are_named_keys_steady(&heads)
+        {
             let plan = LockPlan {
                 heads,
                 expected: BTreeSet::new(),
