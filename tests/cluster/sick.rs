@@ -107,7 +107,13 @@ fn hang_repeatedly(hangs: usize) {
     while_counting(third, || {
         for hang in 0..hangs {
             signal(first.pid(), "STOP");
-            eventually("it is missed", || info(third, "nodes_live") == "2");
+            eventually("it is missed", || {
+                [second, third]
+                    .iter()
+                    .all(|it| info(it, "nodes_live") == "2")
+            });
+            // It is demoted, and can become well again, only once both have told each other.
+            sleep(Duration::from_secs(1));
             await_coordinator(third, "node-2");
             let sets = (0..5_000).map(|key| request(&["SET", &format!("{hang}:{key}"), "x"]));
             let replies = second.wire().pipeline(&Vec::from_iter(sets));
