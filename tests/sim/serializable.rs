@@ -239,6 +239,7 @@ impl Case {
         config.think = Duration::from_millis((10 + rng.below(30)) * config.clients as u64);
         config.chaos = Duration::from_millis(3_000 + rng.below(4_000));
         config.faults.shortage = 0.0;
+        config.faults.spares_last_copies = true;
         // A wide transaction has some 20 KB, and each part takes a round trip. In parts of 16 bytes it would hold its keys for
         // three seconds, and a few in a row would outlast their clients' timeout without any fault.
         config.text_sizes.part = config.text_sizes.part.max(64);

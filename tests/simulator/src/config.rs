@@ -88,6 +88,9 @@ pub struct Faults {
     pub(crate) power_cuts: bool,
     /// A node may come back with an empty disk.
     pub wipes: bool,
+    /// A majority of the owners does not lose the only copies of a step. With a higher W, that step was not acknowledged, but a client
+    /// may have read it: see the limits in docs/consistency.md.
+    pub spares_last_copies: bool,
     /// A node may restart from an older disk image, with or without rolling back the `MARK` file that detects data loss.
     pub(crate) rollbacks: bool,
     /// Now and then all nodes crash at once.
@@ -550,6 +553,7 @@ impl Faults {
             down: Duration::from_millis(if rng.chance(0.3) { 6_000 } else { 2_000 }),
             power_cuts: rng.chance(0.6),
             wipes: rng.chance(0.4),
+            spares_last_copies: false,
             rollbacks: rng.chance(0.4),
             blackouts: rng.chance(0.2),
             cuts: rng.below(3) as usize,

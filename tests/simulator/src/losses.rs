@@ -45,11 +45,26 @@ impl World {
             < self
                 .config
                 .may_forget()
-                .min(self.least_owners().saturating_sub(1));
+                .min(self.least_owners().saturating_sub(1))
+            && !(self.config.faults.spares_last_copies
+                && others >= self.least_owners() / 2
+                && self.has_last_copies(at, &lost, &losses));
         if may {
             losses.0.entry(at).or_default().push(lost);
         }
         may
+    }
+
+    /// Returns whether node `at` or one with an unhealed loss has applied a write that no other running node has.
+    fn has_last_copies(&self, at: usize, own: &Knowledge, losses: &Losses) -> bool {
+        let others = (0..self.len()).filter(|it| *it != at && !losses.0.contains_key(it));
+        let others = Vec::from_iter(others.filter_map(|it| self.node(it)));
+        let mut lost = losses.0.values().flatten().chain([own]).flatten();
+        lost.any(|(region, known)| {
+            !others
+                .iter()
+                .any(|(node, _)| node.replica().clock(*region).covers(&known.seen))
+        })
     }
 
     /// Returns the smallest owner count of any region in any node's view. This caps W after members have left.
