@@ -598,3 +598,27 @@ fn a_step_that_cannot_get_a_key_says_so_and_changes_nothing() {
         world.end();
     });
 }
+
+#[test]
+fn a_step_that_committed_without_its_participants_still_reaches_all_owners() {
+    for loses_commit in [false, true] {
+        simulate(async {
+            let mut config = config(5, 3, 32);
+            (config.options.strict, config.options.write_quorum) = (StrictDatabases::All, 3);
+            let world = &started(config, 1).await;
+            let [a, b] = keys_at(world, [0, 1]).await;
+            intercept(world, move |_, request, send| match action_of(&request) {
+                Some(Action::Prepare { .. }) if !loses_commit => {
+                    send(&request).map(|_| Err(CallError::NoAnswer)).boxed()
+                }
+                Some(Action::Commit { .. }) => ready(Err(CallError::NoAnswer)).boxed(),
+                _ => send(&request),
+            });
+            let add = "return redis.call('INCR', KEYS[1]) + redis.call('INCR', KEYS[2])";
+            assert_eq!(eval(world, 0, add, &[&a, &b]).await, Reply::Int(2));
+            simulator::check::converged(world).unwrap();
+            assert_eq!(eval(world, 0, add, &[&a, &b]).await, Reply::Int(4));
+            world.end();
+        });
+    }
+}

@@ -58,7 +58,7 @@ messages! {
         8 => Participate { runner: NodeId, step: u64, action: Action },
         /// To the node that evaluates a step: report whether the step is still running.
         9 => IsRunning { step: u64 },
-        /// To a coordinator: apply a committed step's sloppy-quorum writes in these regions, and replicate them to `quorum`.
+        /// To a coordinator: apply a committed step's writes in these regions, and replicate them to `quorum`.
         11 => Deliver { intent: Intent, regions: Vec<Region>, quorum: Quorum },
         /// Asks a node to remove the intent that it stores for a sloppy-quorum step, because the step's writes have all been
         /// delivered.

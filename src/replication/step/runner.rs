@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::{send_step_request, send_step_request_with_deadline};
 use super::remote_rows::RemoteRows;
-use super::sloppy::SloppyQuorumIntent;
+use super::sloppy::{self, SloppyQuorumIntent};
 use super::{StepEngine, ballot, is_overdue, verdict};
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP, STEP_POLL};
@@ -22,7 +22,7 @@ use crate::cluster::SHORT_STEPS;
 use crate::commands::CommandError;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, IntentPart};
+use crate::model::intent::{DotSource, Intent, IntentPart};
 use crate::model::{Delta, RowKey};
 use crate::peer::{Action, Found, LockWait, StepRequest, StepResponse};
 use crate::replication::shared::trace::{self, TraceEvent};
@@ -128,6 +128,8 @@ pub(super) struct PackedIntents {
     /// The parts that need a majority of owners. They alone decide whether the step commits.
     fenced: Vec<IntentPart>,
     prepares: ParticipantActions,
+    /// The intents that more than a majority must store before the reply.
+    beyond_majority: Vec<Intent>,
     sloppy: Option<SloppyQuorumIntent>,
 }
 
@@ -307,11 +309,16 @@ impl<'a> TwoPhaseCommit<'a> {
                 .ok_or(CrossNodeStepError::Aborted)?;
             by_node.entry(*node).or_default().push((part, delta));
         }
-        let mut prepares = Vec::new();
+        let (mut prepares, mut beyond_majority) = (Vec::new(), Vec::new());
         for (node, deltas) in by_node {
             let own = replies.remove(&node).unwrap_or_default().freeze();
             let intents = ballot::group_deltas_into_intents(self.steps, deltas, &fenced, &own)?;
-            let intents = intents.into_iter().map(|(intent, _)| intent).collect();
+            let intents = Vec::from_iter(intents.into_iter().map(|(intent, _)| intent));
+            let needs_more = |it: &&Intent| {
+                it.parts()
+                    .any(|part| exceeds_majority(self.steps, part.region, self.quorum))
+            };
+            beyond_majority.extend(intents.iter().filter(needs_more).cloned());
             prepares.push((
                 node,
                 if is_divisible && sloppy.is_empty() {
@@ -326,6 +333,7 @@ impl<'a> TwoPhaseCommit<'a> {
             dots,
             fenced,
             prepares,
+            beyond_majority,
             sloppy,
         })
     }
@@ -394,23 +402,21 @@ impl<'a> TwoPhaseCommit<'a> {
         let actions = self.take_commit_actions(ready_keys, is_blocking_command);
         let has_participants = !actions.is_empty();
         let applied = self.send_actions(actions).await;
-        let needs_more = |part: &IntentPart| exceeds_majority(steps, part.region, quorum);
-        match &applied {
-            Err(CrossNodeStepError::With(finished))
-                if matches!(finished.outcome, CommandOutcome::Unknown(_)) =>
+        if applied.is_err() || !has_participants {
+            if matches!(&applied, Err(CrossNodeStepError::With(it)) if matches!(it.outcome, CommandOutcome::Unknown(_)))
             {
-                applied
+                return applied;
             }
-            _ if !is_delivered
-                || (applied.is_err() || !has_participants)
-                    && packed.fenced.iter().any(needs_more) =>
-            {
-                Err(CrossNodeStepError::from_result(
-                    ballot::unknown_outcome_error(&WriteError::Unconfirmed),
-                ))
+            // No participant has counted the copies, as after a handover. The present coordinators do.
+            let coordinator = |region: Region| steps.core.view.load().coordinator(region.partition);
+            for intent in &packed.beyond_majority {
+                is_delivered = is_delivered
+                    && Box::pin(sloppy::try_deliver(steps, intent, coordinator, quorum)).await;
             }
-            _ => Ok(()),
         }
+        is_delivered.then_some(()).ok_or_else(|| {
+            CrossNodeStepError::from_result(ballot::unknown_outcome_error(&WriteError::Unconfirmed))
+        })
     }
 
     /// Returns whether the clients of a committed step need not wait until it is applied. Its keys stay locked until then.

@@ -100,8 +100,7 @@ impl SloppyQuorumIntent {
         Ok(())
     }
 
-    /// Asks the node that `coordinator_of` returns for each region to apply and replicate the intent's writes to that region.
-    /// Returns whether all writes have reached `quorum`.
+    /// [Delivers](try_deliver) the intent, and then has its holders remove it.
     pub(crate) async fn try_deliver_to_coordinators(
         &self,
         steps: &Arc<StepEngine>,
@@ -112,24 +111,8 @@ impl SloppyQuorumIntent {
             self.is_stored,
             "a sloppy part is delivered before its intent is stored"
         );
-        let (intent, mut by_node) = (&self.intent, BTreeMap::<Option<NodeId>, Vec<Region>>::new());
-        for part in intent.parts() {
-            let node = coordinator_of(part.region);
-            by_node.entry(node).or_default().push(part.region);
-        }
-        let deadline = Instant::now() + NESTED_CALL.of(steps.core.timeout);
-        let answers = by_node.into_iter().map(|(node, regions)| async move {
-            let request = StepRequest::Deliver {
-                intent: intent.clone(),
-                regions,
-                quorum,
-            };
-            Some(send_step_request_with_deadline(steps, node?, request, deadline).await)
-        });
-        let is_delivered = join_all(answers)
-            .await
-            .iter()
-            .all(|answer| matches!(answer, Some(StepResponse::Done)));
+        let intent = &self.intent;
+        let is_delivered = try_deliver(steps, intent, coordinator_of, quorum).await;
         for node in self.holders.iter().filter(|_| is_delivered) {
             drop(send_step_request(
                 steps,
@@ -139,6 +122,34 @@ impl SloppyQuorumIntent {
         }
         is_delivered
     }
+}
+
+/// Asks the node that `coordinator_of` returns for each region to apply and replicate a committed intent's writes to that region.
+/// Returns whether all writes have reached `quorum`.
+pub(super) async fn try_deliver(
+    steps: &Arc<StepEngine>,
+    intent: &Intent,
+    coordinator_of: impl Fn(Region) -> Option<NodeId>,
+    quorum: Quorum,
+) -> bool {
+    let mut by_node = BTreeMap::<Option<NodeId>, Vec<Region>>::new();
+    for part in intent.parts() {
+        let node = coordinator_of(part.region);
+        by_node.entry(node).or_default().push(part.region);
+    }
+    let deadline = Instant::now() + NESTED_CALL.of(steps.core.timeout);
+    let answers = by_node.into_iter().map(|(node, regions)| async move {
+        let request = StepRequest::Deliver {
+            intent: intent.clone(),
+            regions,
+            quorum,
+        };
+        Some(send_step_request_with_deadline(steps, node?, request, deadline).await)
+    });
+    join_all(answers)
+        .await
+        .iter()
+        .all(|answer| matches!(answer, Some(StepResponse::Done)))
 }
 
 /// Returns whether this node stores sloppy parts that may have reached only some of their regions.
