@@ -6,13 +6,15 @@ use redynamo::base::id::{Db, Partition, Region};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::{Delta, Fault, Ttl};
 use redynamo::node::LayoutRequest;
+use redynamo::peer::{CommandRequest, Request};
 use redynamo::replication::shared::throttle::ThrottleSettings;
 use redynamo::resp::Reply;
 use simulator::World;
 use simulator::net::Cut;
 use simulator::world::Crash;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::growth::intercept;
 use super::ranked::{Cluster, SLOPPY};
 use super::scenarios::{config, send, started};
 use super::simulate;
@@ -282,6 +284,48 @@ fn a_wiped_owner_whose_co_owner_was_removed_joins_quorums_only_after_asking_all_
             cluster.ask(emptied, SLOPPY, "GET k").await,
             Reply::bulk("v")
         );
+        world.end();
+    });
+}
+
+/// Large work anywhere extends a timeout, and a busy cluster may always have some.
+#[test]
+fn a_lost_request_holds_up_neither_catch_up_nor_listings_beside_endless_large_work() {
+    simulate(async {
+        let world = &started(config(3, 3, 4), 1).await;
+        let busy = world.node(1).unwrap().0;
+        tokio::spawn(async move {
+            loop {
+                busy.coordinator
+                    .progress_tracker()
+                    .record_local_progress(Region {
+                        db: Db(0),
+                        partition: Partition(0),
+                    });
+                sleep(Duration::from_millis(50)).await;
+            }
+        });
+        let lose_requests = || {
+            let healed = Instant::now() + Duration::from_secs(2);
+            intercept(world, move |_, request, send| match request {
+                Request::Command(CommandRequest::Execute { .. }) => send(&request),
+                Request::Sync(_) | Request::Command(_) if Instant::now() < healed => {
+                    Box::pin(std::future::pending())
+                }
+                _ => send(&request),
+            });
+        };
+        for (line, expected) in [("DBSIZE", Reply::Int(0)), ("KEYS *", Reply::Array(vec![]))] {
+            lose_requests();
+            assert_eq!(
+                timeout(Duration::from_secs(30), send(world, 0, line)).await,
+                Ok(expected)
+            );
+        }
+        world.crash(2, Crash::Kill);
+        lose_requests();
+        world.start(2);
+        assert!(world.settled(Duration::from_secs(30)).await);
         world.end();
     });
 }

@@ -720,18 +720,16 @@ impl AntiEntropyPuller {
         request: SyncRequest,
     ) -> Result<Response, SyncError> {
         let request = &Request::Sync(request);
-        let asking = async {
-            match self.core.env.call(peer, request).await {
-                Err(CallError::NoAnswer) => self.core.env.call(peer, request).await,
-                answer => answer,
-            }
+        let ask = || {
+            self.core
+                .query_peer(peer, request, PULL.of(self.core.timeout))
         };
-        match self
-            .core
-            .with_extendable_timeout(request.region(), PULL.of(self.core.timeout), asking)
-            .await
-        {
-            Ok(Ok(response)) => Ok(self
+        let mut answer = ask().await;
+        if let Some(Err(CallError::NoAnswer)) = answer {
+            answer = ask().await;
+        }
+        match answer {
+            Some(Ok(response)) => Ok(self
                 .transfers
                 .fetch_response_if_large(peer, response)
                 .await?),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, Either, join_all, select};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -26,7 +26,7 @@ use crate::base::timeouts::replication::FRESH_VIEW;
 use crate::cluster::{ClusterView, Health, NEW_ROWS};
 use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::env::Env;
+use crate::env::{CallError, Env};
 use crate::model::ClusterWideFeatures;
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
@@ -236,6 +236,37 @@ impl CoordinatorCore {
         self.progress
             .timeout_at(region, Instant::now() + time, work)
             .await
+    }
+
+    /// Sends a request that changes nothing, with an [extendable timeout](Self::with_extendable_timeout). The large work that extends
+    /// it may be unrelated and endless. So the request is repeated after each `time`, and given up once the peer is down.
+    pub(crate) async fn query_peer(
+        &self,
+        peer: NodeId,
+        request: &Request,
+        time: Duration,
+    ) -> Option<Result<Response, CallError>> {
+        let asking = async {
+            let mut first = self.env.call(peer, request);
+            let mut answer = timeout(time, &mut first).await;
+            while answer.is_err()
+                && self.view.load().is_live(peer)
+                && self.progress.extended_deadline(request.region()).is_some()
+            {
+                let either = select(&mut first, self.env.call(peer, request));
+                answer = timeout(
+                    time,
+                    either.map(|it| match it {
+                        Either::Left((it, _)) | Either::Right((it, _)) => it,
+                    }),
+                )
+                .await;
+            }
+            answer.ok()
+        };
+        self.with_extendable_timeout(request.region(), time, asking)
+            .await
+            .ok()?
     }
 
     /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W, capped at a majority,

@@ -287,11 +287,10 @@ impl KeyScanner<'_> {
                 of: type_filter,
             },
         };
-        let call = self.core.env.call(node, &Request::Command(request));
-        let limit = SCAN_PAGE.of(self.core.timeout);
-        match self.core.with_extendable_timeout(None, limit, call).await {
-            Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
-            Ok(Ok(Response::Refused(why))) => Err(KeyspaceCommandError::Refused(why)),
+        let (request, limit) = (Request::Command(request), SCAN_PAGE.of(self.core.timeout));
+        match self.core.query_peer(node, &request, limit).await {
+            Some(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
+            Some(Ok(Response::Refused(why))) => Err(KeyspaceCommandError::Refused(why)),
             _ => Err(KeyspaceCommandError::ScanUnanswered(node)),
         }
     }
@@ -520,16 +519,13 @@ impl KeyScanner<'_> {
                 if node == self.core.view.load().me {
                     return self.local_key_counts(&regions).await.ok();
                 }
-                let call = self
-                    .core
-                    .env
-                    .call(node, &Request::Command(CommandRequest::Tally(regions)));
+                let request = Request::Command(CommandRequest::Tally(regions));
                 match self
                     .core
-                    .with_extendable_timeout(None, self.core.timeout, call)
+                    .query_peer(node, &request, self.core.timeout)
                     .await
                 {
-                    Ok(Ok(Response::Tally(tally))) => Some(tally),
+                    Some(Ok(Response::Tally(tally))) => Some(tally),
                     _ => None,
                 }
             });
