@@ -136,6 +136,8 @@ impl SimClient {
 
 /// Checks the final state of a collection against its history.
 pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
+    let is_serial =
+        world.config.is_calm() || world.config.all_follow() && world.config.reads_meet(0);
     match key.first() {
         Some(b'k') => {
             let there = elements(world, key, Kind::Set)?;
@@ -154,23 +156,14 @@ pub fn check(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String> {
                 .flat_map(values_of)
                 .collect();
             check_set(ops, &there.iter().cloned().collect())?;
-            check_stream(
-                ops,
-                &there,
-                world.config.all_follow(),
-                world.config.is_calm(),
-            )
+            check_stream(ops, &there, world.config.all_follow(), is_serial)
         }
         Some(b'y') => {
             let there: Vec<Bytes> = elements(world, key, Kind::List)?
                 .iter()
                 .map(|element| element.visible_value(0))
                 .collect();
-            check_list(
-                ops,
-                &there,
-                world.config.is_calm() || (world.config.all_follow() && world.config.reads_meet(0)),
-            )
+            check_list(ops, &there, is_serial)
         }
         Some(b'h') => {
             let (hash, field) = key.split_at(key.len().saturating_sub(2));

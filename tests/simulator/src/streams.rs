@@ -1,7 +1,7 @@
 //! The stream workload: clients add entries, read them in one consumer group, and acknowledge them.
 //!
 //! Each successfully added entry must exist exactly once, and in insertion order if writes are serialized. The group must receive
-//! every entry. Without faults, no entry is redelivered after `XACK`.
+//! every entry. If writes are serialized, or without faults, no entry is redelivered after `XACK`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
