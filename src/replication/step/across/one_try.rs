@@ -36,8 +36,8 @@ const MAX_SHARED_EVALUATIONS: usize = 12;
 /// How many of the keys that an evaluation has discovered are compared with those that its scripts name.
 const MAX_KEYS_EXAMINED: usize = 8;
 
-/// A batch that needs more rows is split, so that a command on a large key runs at its coordinator.
-const MAX_BATCH_ROW_BYTES: usize = 2 << 20;
+/// A batch whose rows fill more messages is split, so that a command on a large key runs at its coordinator.
+const MAX_BATCH_MESSAGES: usize = 2;
 
 /// The state of one attempt to lock, evaluate and commit a step. A retry starts with a new `CrossNodeStep`.
 pub(super) struct CrossNodeStep<'a> {
@@ -252,7 +252,8 @@ impl<'a> CrossNodeStep<'a> {
                 0
             }
         });
-        if self.runner.rows.bytes + pages.sum::<usize>() > MAX_BATCH_ROW_BYTES
+        let message = self.steps.replica.large_values().size_thresholds().message;
+        if self.runner.rows.bytes + pages.sum::<usize>() > MAX_BATCH_MESSAGES * message
             && self.tasks().any(Task::is_batch)
         {
             return Err(Obstacle::OtherRegion.into());
