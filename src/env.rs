@@ -7,6 +7,7 @@
 //! parameter on all other types.
 
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -76,4 +77,16 @@ pub(crate) async fn blocking<T: Send + 'static>(
     env.block(Box::new(move || *slot.lock() = Some(work())))
         .await;
     made.lock().take()
+}
+
+/// Moves this task behind those that are ready. Unlike `yield_now`, it costs no poll of the sockets.
+pub(crate) fn let_ready_tasks_run() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    std::future::poll_fn(move |context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
 }

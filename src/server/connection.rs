@@ -14,6 +14,7 @@ mod exchange;
 mod handshake;
 mod invalidations;
 mod moving;
+mod phases;
 mod pushes;
 mod reply_buffer;
 mod request_reader;
@@ -126,6 +127,7 @@ struct Connection {
     replies: ReplyBuffer,
     exchange: Exchange,
     turn: PipelineTurn,
+    phases: phases::Phases,
     /// The measurements of the commands in `pipeline`, in the same order.
     waiting: Vec<Running>,
     pipeline: Pipeline,
@@ -168,6 +170,7 @@ impl Server {
             replies: ReplyBuffer::default(),
             exchange: Exchange::default(),
             turn: PipelineTurn::new(),
+            phases: phases::Phases::default(),
             waiting: Vec::new(),
             pipeline: Pipeline::default(),
             wrote: ConnectionWrites::default(),
@@ -239,6 +242,7 @@ impl Connection {
                 None if self.may_be_moved() => self.read_or_move(&mut stream).await,
                 None => self.read(&mut stream).await,
             };
+            self.phases.let_others_read().await;
             // The `Node` can be replaced, and commit tickets are valid only for their own `Node`, so the whole batch uses one
             // instance. Hold an `Arc`, not an `arc_swap` guard: a thread has only eight fast guards.
             let node = self.server.current.get();

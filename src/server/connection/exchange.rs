@@ -278,8 +278,11 @@ impl Connection {
             None => self.drain(node).await,
         }
         self.turn.end(waited, self.replies.encoded_bytes());
-        let mut ended = Ok(());
-        if let Some((ticket, at)) = self.replies.take_commit()
+        let (mut ended, commit) = (Ok(()), self.replies.take_commit());
+        if commit.is_none() && waited == 0 {
+            self.phases.let_others_run().await;
+        }
+        if let Some((ticket, at)) = commit
             && let Err(error) = self.server.committed(node, ticket).await
         {
             // The commit failed, so one error replaces all replies that depend on it. The client cannot match replies to requests
