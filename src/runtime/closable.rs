@@ -146,6 +146,11 @@ impl Store for ClosableStore {
         }
     }
 
+    fn has_slow_lookups(&self) -> bool {
+        self.with_store(|store| Ok(store.has_slow_lookups()))
+            .unwrap_or(false)
+    }
+
     fn can_write_without_stall(&self) -> bool {
         self.with_store(|store| Ok(store.can_write_without_stall()))
             .unwrap_or(true)

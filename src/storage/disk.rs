@@ -19,7 +19,9 @@
 //! - After a failed append, sync or ingestion, the store is read-only until it is reopened.
 
 mod background;
+mod early_flush;
 mod layers;
+mod lookup_time;
 mod sorting;
 
 use std::io;
@@ -36,6 +38,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use self::background::{lower_thread_priority, staggered};
 use self::layers::{FrozenLayers, Layers, MergeIterator};
+use self::lookup_time::LookupTime;
 use self::sorting::UnsortedFrames;
 use super::blobs::BlobFiles;
 use super::capacity::DiskCapacity;
@@ -55,13 +58,11 @@ use crate::base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
 };
 
-/// The minimum number of memtable tombstones that justifies an early flush to free memory.
-const EARLY_FLUSH_TOMBSTONES: usize = 10_000;
-
 /// A [`Store`] in a data directory, with its sort, flush and merge threads.
 pub struct DiskStore {
     shared: Arc<Shared>,
     blobs: Arc<BlobFiles>,
+    lookups: LookupTime,
     threads: Vec<JoinHandle<()>>,
     fingerprint: Fingerprint,
     // Declared last, so that the directory lock is released after everything else is closed.
@@ -155,6 +156,7 @@ impl DiskStore {
             shared,
             blobs: Arc::new(blobs),
             threads: Vec::new(),
+            lookups: LookupTime::default(),
             fingerprint,
             dir,
         })
@@ -183,7 +185,10 @@ impl Store for DiskStore {
             return Ok(None);
         }
         let known = self.shared.current_memtables().get(space, key);
-        known.map_or_else(|| self.shared.tables.get(space, key), Ok)
+        known.map_or_else(
+            || self.lookups.measure(|| self.shared.tables.get(space, key)),
+            Ok,
+        )
     }
 
     fn visit(
@@ -294,6 +299,10 @@ impl Store for DiskStore {
             // The error can be ignored: the store records it and returns it from the next write.
             let _ = self.shared.seal_segment(&mut writer);
         }
+    }
+
+    fn has_slow_lookups(&self) -> bool {
+        self.lookups.is_slow()
     }
 
     fn can_write_without_stall(&self) -> bool {
@@ -563,6 +572,7 @@ impl Shared {
                 checked_len = written;
                 self.seal_if_mostly_tombstones();
             }
+            self.seal_if_large_for_its_tables();
             if checked_at.elapsed() >= STORE_IDLE_AFTER {
                 checked_at = Instant::now();
                 self.seal_to_reclaim_disk();
@@ -585,44 +595,6 @@ impl Shared {
         let busy = || self.sealed_at.lock().elapsed() < STORE_IDLE_AFTER;
         self.tables
             .compact(&|| self.capacity(), &|| *self.stopping.lock(), &busy)
-    }
-
-    /// Seals the active WAL segment early if its rows overwrite or delete much data in the tables. That disk space can be
-    /// reclaimed only after the segment is flushed, and on an idle node the segment would never fill up.
-    fn seal_to_reclaim_disk(&self) {
-        let tables = &self.tables;
-        let removes_much = Space::ALL.into_iter().any(|space| {
-            let (rows, count) = self.active_rows(space);
-            let replaced = tables.bytes_replaced_by(space, rows, count);
-            replaced > 0 && tables.is_worth_rewriting(space, replaced, self.capacity(), false)
-        });
-        let mut writer = self.wal.writer();
-        if removes_much && self.can_rotate(&writer) {
-            // The error can be ignored: the store records it and returns it from the next write.
-            let _ = self.seal_segment(&mut writer);
-        }
-    }
-
-    /// Seals the active segment early if its memtable is mostly tombstones. Deleted rows hold memory until a flush, which an idle
-    /// node would otherwise never reach.
-    fn seal_if_mostly_tombstones(&self) {
-        let (rows, count) = self.active_rows(Space::Data);
-        let removed = if count < EARLY_FLUSH_TOMBSTONES {
-            0
-        } else {
-            rows.filter(|row| row.value().is_none()).count()
-        };
-        let mut writer = self.wal.writer();
-        if removed >= EARLY_FLUSH_TOMBSTONES.max(count / 2) && self.can_rotate(&writer) {
-            // The error can be ignored: the store records it and returns it from the next write.
-            let _ = self.seal_segment(&mut writer);
-        }
-    }
-
-    /// Returns the rows of `space` in the active memtable, and their number.
-    fn active_rows(&self, space: Space) -> (Rows, usize) {
-        let active = &self.current_memtables().active;
-        (active.range(space, b"", b""), active.row_count(space))
     }
 
     /// Returns the free and total disk space, or unlimited space if the query fails.

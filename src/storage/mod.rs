@@ -334,6 +334,11 @@ pub trait Store: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether the latest lookups waited for the disk so long that further ones should not run on a network thread.
+    fn has_slow_lookups(&self) -> bool {
+        false
+    }
+
     /// Makes all completed writes survive a power failure.
     fn sync(&self) -> Result<(), StoreError>;
 

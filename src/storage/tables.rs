@@ -276,6 +276,10 @@ impl Tables {
         })
     }
 
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.all_trees().map(Keyspace::disk_space).sum()
+    }
+
     /// Returns the usage statistics of the tables.
     pub(crate) fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
@@ -284,7 +288,7 @@ impl Tables {
                 .max(moving::copy_overhead_bytes(tree))
         };
         StoreUsage {
-            disk_bytes: self.all_trees().map(Keyspace::disk_space).sum(),
+            disk_bytes: self.disk_bytes(),
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
             merge_bytes: self.all_trees().map(merge_bytes).max().unwrap_or_default(),
             is_congested: self.is_level_0_congested(),

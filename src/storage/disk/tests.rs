@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::early_flush::EARLY_FLUSH_TOMBSTONES;
 use super::*;
 use crate::base::rng::Rng;
 use crate::storage::disk_options::MIB;
@@ -529,6 +530,19 @@ fn flipped_bit_in_the_wal_fails_the_open_without_destroying_data() {
     }
     fs::write(&wal, good).unwrap();
     assert_eq!(all(&open(tmp.path()).unwrap(), Space::Data).len(), 200);
+}
+
+#[test]
+fn a_row_that_is_often_rewritten_does_not_keep_a_large_memtable() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = DiskStore::open(dir.path(), DiskOptions::default()).unwrap();
+    (0..1_000).for_each(|n| put(&store, Space::Data, "hot", &format!("{n:12000}")));
+    let began = Instant::now();
+    while store.usage().memtable_bytes > 8 * MIB {
+        assert!(began.elapsed() < Duration::from_secs(60));
+        thread::sleep(Duration::from_millis(20));
+    }
+    assert!(all(&store, Space::Data)[0].1.ends_with(b" 999"));
 }
 
 /// On an idle store the WAL segment never fills up, so the deletions must trigger an early flush.

@@ -162,6 +162,11 @@ impl SimDisk {
 }
 
 impl Store for SimDisk {
+    fn has_slow_lookups(&self) -> bool {
+        // In turns, so that each run with a small cache has both ways of reading.
+        self.wear.lock().written / 256 % 2 == 1
+    }
+
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let planted = self
             .first_mark
