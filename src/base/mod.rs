@@ -20,6 +20,7 @@ pub(crate) mod scan_order;
 pub(crate) mod scratch;
 pub mod sha1;
 pub(crate) mod shared_runs;
+pub mod tally;
 pub(crate) mod timeouts;
 pub(crate) mod type_settings;
 pub mod version;

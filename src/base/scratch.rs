@@ -7,7 +7,10 @@ use std::cell::RefCell;
 
 use bytes::{Bytes, BytesMut};
 
-const BLOCK: usize = 64 * 1024;
+use super::tally::Tallied;
+
+/// Small, because each region keeps the block of its last write.
+const BLOCK: usize = 8 * 1024;
 /// A buffer that is expected to be larger than this gets its own allocation.
 const LARGE: usize = 4 * 1024;
 
@@ -46,6 +49,7 @@ fn append(block: &mut BytesMut, piece: &[u8]) -> Bytes {
     if block.capacity() < piece.len() {
         *block = BytesMut::with_capacity(piece.len().max(BLOCK));
     }
+    Tallied::CopiedBytes.add(piece.len());
     block.extend_from_slice(piece);
     block.split().freeze()
 }

@@ -127,6 +127,14 @@ pub trait RowSource {
         Ok(Box::new(rows.into_iter().map(Ok)))
     }
 
+    /// Returns what [`Self::keep_text`] was given for the key of this head row, unless its elements have changed since.
+    fn kept_text(&mut self, _head: &Bytes) -> Option<Bytes> {
+        None
+    }
+
+    /// Offers the cache a text that depends on nothing but a key's elements.
+    fn keep_text(&mut self, _head: &Bytes, _text: &[u8]) {}
+
     /// Reads a small byte range of a paged value.
     fn read_pages(&mut self, _paged: &PagedString, _range: Range<usize>) -> Result<Bytes, Fault> {
         Err(Fault::Store(NO_PAGES.into()))

@@ -93,7 +93,7 @@ use self::region::RegionState;
 pub(crate) use self::region_table::BusyScriptCheck;
 use self::region_table::RegionTable;
 use self::stamps::HybridTimestampSource;
-pub(crate) use self::step::StepScope;
+pub(crate) use self::step::{StepCommit, StepScope};
 pub use self::sync::compare::LeafRows;
 pub(crate) use self::sync::proof::HeldVersions;
 use self::sync::proof::MissedRows;

@@ -22,6 +22,7 @@ use super::sync::in_flight::ActiveAntiEntropyPulls;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::base::invariant::{check, enforce};
+use crate::base::tally::Tallied;
 use crate::causality::{
     Cell, Clock, Dot, KeySummary, KnownDots, Moment, Payload, RowChange, Version,
 };
@@ -616,6 +617,7 @@ pub(crate) fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     for (place, dot) in places.iter_mut().zip(cell.dots()) {
         *place = (u128::from(dot.actor.0) << 64 | u128::from(dot.counter)).to_be_bytes();
     }
+    Tallied::Hashes.add(1);
     xxh3_128_with_seed(bytes, seed)
 }
 

@@ -200,10 +200,10 @@ fn prefetch_waits_for_no_lock_and_changes_nothing() {
     let keys: Vec<Bytes> = (0..60).map(|n| format!("k{n}").into()).collect();
     let state = replica.regions.lock(REGION);
     let before = state.root_and_clock_hash();
-    replica.reader().prefetch_keys_for_write(REGION.db, &keys);
+    replica.reader().prefetch_keys(REGION.db, &keys, true);
     assert_eq!(state.root_and_clock_hash(), before);
     drop(state);
-    replica.reader().prefetch_keys_for_write(REGION.db, &keys);
+    replica.reader().prefetch_keys(REGION.db, &keys, true);
     assert_eq!(replica.regions.lock(REGION).root_and_clock_hash(), before);
     assert_eq!(
         (text(&replica, "k0"), text(&replica, "k59")),

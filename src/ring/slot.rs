@@ -8,6 +8,7 @@ use redis_protocol::redis_keyslot;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::scan_order::ScanOrder;
+use crate::base::tally::Tallied;
 
 /// How many slots there are, as in Redis Cluster.
 pub const SLOTS: u16 = 1 << SLOT_BITS;
@@ -53,6 +54,7 @@ impl Token {
 
     /// Returns the token of `key`: its slot, then a hash of the whole key. A hash tag determines only the slot.
     pub fn of(key: &[u8]) -> Token {
+        Tallied::Hashes.add(1);
         let hash = xxh3_64(key) >> (u64::BITS - HASH_BITS);
         Token(Token::first_of(Slot::for_routing(key)).0 | hash)
     }

@@ -105,3 +105,51 @@ fn a_hung_disk_write_stops_the_process_even_with_one_io_thread() {
     node.serve();
     assert_eq!(node.wire().say("GET before"), Value::from("x"));
 }
+
+#[test]
+#[ignore = "needs strace"]
+fn a_key_that_waits_for_the_disk_holds_up_no_other_client() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(
+        dir.path(),
+        "single",
+        &["--io-threads", "1", "--maxmemory", "128mb"],
+    );
+    let (mut wire, value) = (node.serve().wire(), "v".repeat(8_000));
+    for first in (0..16_000).step_by(100) {
+        let sets = (first..first + 100).map(|n| request(&["SET", &n.to_string(), &value]));
+        assert!(
+            !wire
+                .pipeline(&Vec::from_iter(sets))
+                .iter()
+                .any(Value::is_error)
+        );
+    }
+    let slow = Injection::into(node.pid(), "pread64", "delay_enter=1000", &[]);
+    (0..200).for_each(|n| assert_eq!(wire.say(&format!("STRLEN {n}")), Value::Int(8_000)));
+    assert_eq!(wire.say("SET hot 1"), "OK".into());
+    drop(slow);
+
+    let hanging = Injection::into(node.pid(), "pread64", HANGS, &[]);
+    let mut waiting = [
+        "STRLEN #",
+        "APPEND # ",
+        "EVAL return(redis.call('STRLEN',KEYS[1])) 1 #",
+    ]
+    .map(|it| (it, node.wire()));
+    for ((line, client), first) in waiting.iter_mut().zip([1_000, 2_000, 3_000]) {
+        for n in first..first + 30 {
+            client
+                .send(&request(&Vec::from_iter(
+                    line.replace('#', &n.to_string()).split(' '),
+                )))
+                .unwrap();
+        }
+    }
+    sleep(Duration::from_millis(500));
+    assert_eq!(wire.say("INCR hot"), Value::Int(2));
+    drop(hanging);
+    for (_, client) in &mut waiting {
+        (0..30).for_each(|_| assert_eq!(client.read().unwrap(), Value::Int(8_000)));
+    }
+}

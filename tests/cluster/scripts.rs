@@ -3,7 +3,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node};
+use super::process::{Cluster, Node, eventually, signal};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
@@ -365,4 +365,38 @@ fn a_script_is_not_retried_when_its_error_looks_like_a_retryable_one() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn a_script_that_is_killed_in_a_round_ends_once_and_the_others_run() {
+    const SPIN: &str = "while ARGV[1] == '5' do end return redis.call('INCR', KEYS[1])";
+    let cluster = Cluster::of(1, &["--io-threads", "1", "--busy-reply-threshold", "5000"]);
+    let node = &cluster.nodes[0];
+    let (mut asked, mut clients) = (node.wire(), Vec::from_iter((0..10).map(|_| node.wire())));
+    clients
+        .iter_mut()
+        .for_each(|it| drop(it.call(&["SCRIPT", "LOAD", SPIN])));
+    assert_eq!(asked.call(&["EVAL", SPIN, "1", "k"]), Value::Int(1));
+    signal(node.pid(), "STOP");
+    for (at, client) in clients.iter_mut().enumerate() {
+        client
+            .send(&request(&["EVAL", SPIN, "1", "k", &at.to_string()]))
+            .unwrap();
+    }
+    signal(node.pid(), "CONT");
+    sleep(Duration::from_millis(300));
+    eventually("the script is killed", || {
+        asked.say("SCRIPT KILL") == "OK".into()
+    });
+    assert!(
+        clients
+            .remove(5)
+            .read()
+            .unwrap()
+            .error()
+            .contains("killed by user")
+    );
+    let mut counts = Vec::from_iter(clients.iter_mut().map(|it| it.read().unwrap().int()));
+    counts.sort_unstable();
+    assert_eq!(counts, Vec::from_iter(2..=10));
 }

@@ -56,6 +56,7 @@ mod search;
 mod serializable;
 mod shortage;
 mod sick;
+mod single_node;
 mod sloppy_steps;
 mod slow;
 mod step_faults;

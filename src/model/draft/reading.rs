@@ -189,6 +189,18 @@ impl RowSource for Draft<'_> {
         KeyReader::row_key_at_rank(self, row_prefix, rank)
     }
 
+    fn kept_text(&mut self, head: &Bytes) -> Option<Bytes> {
+        self.rows
+            .elements_unchanged(head)
+            .then(|| self.row_source.kept_text(head))?
+    }
+
+    fn keep_text(&mut self, head: &Bytes, text: &[u8]) {
+        if self.rows.elements_unchanged(head) {
+            self.row_source.keep_text(head, text);
+        }
+    }
+
     fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         self.row_source.read_pages(paged, range)
     }

@@ -13,8 +13,8 @@ use super::delta_service::{acknowledge, apply_delta};
 use crate::base::id::NodeId;
 use crate::base::timeouts;
 use crate::memory::HEADROOM;
-use crate::model::Delta;
 use crate::model::intent::{Intent, IntentPart};
+use crate::model::{Delta, RowKey};
 use crate::node::Node;
 use crate::peer::response::{failure_response, respond_now};
 use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
@@ -172,6 +172,15 @@ async fn apply_intent_deltas(
     reporter: Option<NodeId>,
     deltas: Vec<Delta>,
 ) -> bool {
+    let rows = deltas.iter().flat_map(|it| &it.rows).flat_map(|(row, _)| {
+        RowKey::head_of(row)
+            .filter(|head| head != row)
+            .into_iter()
+            .chain([row.clone()])
+    });
+    if let Some(rows) = node.coordinator.disk_reads().slow_rows(rows) {
+        node.coordinator.disk_reads().read_ahead(rows).await;
+    }
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
     deltas
         .chunks(16)

@@ -8,6 +8,7 @@ use super::{EncodedRows, GainedDots, RowWriter, Token};
 use crate::base::id::{Db, Region};
 use crate::base::invariant::{check, enforce};
 use crate::base::scratch::carve;
+use crate::base::tally::Tallied;
 use crate::causality::{Cell, Version};
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::HeadRowToCache;
@@ -288,6 +289,7 @@ pub(super) fn encode_cell_for_storage(cell: &Cell) -> Option<Bytes> {
             .all(|text| text.as_large().is_none() || text.as_paged().is_some()),
         "a row is stored without the bytes of its value"
     );
+    Tallied::EncodedRows.add(1);
     let size = |version: &Version| version.payload.data_len() + 64;
     let expect = cell.versions().iter().map(size).sum();
     (!cell.has_nothing_to_store()).then(|| carve(expect, |out| cell.put_stored(out)))

@@ -93,7 +93,7 @@ impl<'a> RegionRows<'a> {
         if head.summary().is_none() {
             return Ok(Arc::default());
         }
-        self.cache.count_miss();
+        self.cache.count_miss(self.store);
         let stored = self.read_uncached(row)?;
         self.cache.put_element(row, &stored);
         shown(&head, &stored)
@@ -184,6 +184,19 @@ impl RowSource for RegionRows<'_> {
         self.iter_range_snapshot(RangeScan::new(from, to, true))
     }
 
+    fn kept_text(&mut self, head: &Bytes) -> Option<Bytes> {
+        let digest = self.digest_of_elements(head)?;
+        self.cache
+            .with_cached_head_and_elements(head, |_, rows| rows.text(digest))
+    }
+
+    fn keep_text(&mut self, head: &Bytes, text: &[u8]) {
+        if let Some(digest) = self.digest_of_elements(head) {
+            self.cache
+                .modify_elements(head, |rows| rows.set_text(digest, text));
+        }
+    }
+
     fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         self.meter_rows_read(1 + range.len() / ROW_BYTES)?;
         self.pages.read(paged, range)
@@ -231,6 +244,10 @@ impl RowSource for RegionRows<'_> {
 }
 
 impl RegionRows<'_> {
+    fn digest_of_elements(&mut self, head: &Bytes) -> Option<u128> {
+        self.read_row(head).ok()?.summary().map(KeySummary::digest)
+    }
+
     /// Returns whether this row's collection is large enough to look up ranks in cached row counts instead of scanning it. Always
     /// false after a failed commit, because the counts may include rows that were never stored.
     fn should_use_rank_index(&mut self, row: &Bytes) -> Result<bool, Fault> {

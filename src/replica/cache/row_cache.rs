@@ -34,6 +34,7 @@ use super::row_table::{CachedKey, RowTable, UncommittedTickets};
 use crate::base::codec::Reader;
 use crate::base::lanes::Lanes;
 use crate::base::scratch;
+use crate::base::tally::Tallied;
 use crate::base::type_settings::TypeSettings;
 use crate::causality::{Cell, Clock, StringData};
 use crate::metrics::COUNTS_ANYTHING;
@@ -54,6 +55,8 @@ pub(crate) struct RowCache {
     garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
     misses: AtomicU64,
+    /// What the store said at the last miss: see [`Store::has_slow_lookups`].
+    are_misses_slow: AtomicBool,
     /// Whether the cache is still being filled for the regions that started from a checkpoint. Until that ends, a cache miss does
     /// not prove that a key is absent, so every miss reads the store.
     is_cold: AtomicBool,
@@ -142,6 +145,7 @@ impl RowCache {
             garbage: Mutex::default(),
             hits: Lanes::default(),
             misses: AtomicU64::new(0),
+            are_misses_slow: AtomicBool::new(false),
             is_cold: AtomicBool::new(false),
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
@@ -392,6 +396,7 @@ impl RowCache {
     /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::collection_prefix) of any of its
     /// rows.
     pub(crate) fn hash(&self, row_prefix: &[u8]) -> u128 {
+        Tallied::Hashes.add(1);
         xxh3_128_with_seed(
             row_prefix.split_last().map_or(row_prefix, |(_, key)| key),
             self.seed,
@@ -484,7 +489,7 @@ impl RowCache {
         row_prefix: &[u8],
         hash: u128,
     ) -> Result<Arc<Cell>, Fault> {
-        self.count_miss();
+        self.count_miss(store);
         let stored =
             read_encoded_cell_or_empty(store, &RowKey::head_of(row_prefix).unwrap_or_default())?;
         let cell = decode_zero_copy(Bytes::copy_from_slice(&stored))?;
@@ -503,8 +508,31 @@ impl RowCache {
         }
     }
 
-    pub(super) fn count_miss(&self) {
+    pub(super) fn count_miss(&self, store: &dyn Store) {
         self.misses.fetch_add(1, Ordering::Relaxed);
+        self.are_misses_slow
+            .store(store.has_slow_lookups(), Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn are_misses_slow(&self) -> bool {
+        self.are_misses_slow.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether reading a row would go to the store.
+    pub(crate) fn would_miss(&self, row: &[u8]) -> bool {
+        let Some(prefix) = RowKey::collection_prefix(row) else {
+            return false;
+        };
+        let hash = self.hash(prefix);
+        let table = self.shard(hash).rows.read();
+        match table.get(hash) {
+            Some(CachedKey::Decoded(key)) if !RowKey::is_head(row) => {
+                key.1.get(&row[prefix.len() - 1..]).is_none()
+            }
+            Some(_) => false,
+            None => table.has_ever_evicted_stored_key() || self.is_warming_up(),
+        }
     }
 }
 
@@ -523,7 +551,7 @@ pub(super) fn decode_into_scratch(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
 }
 
 /// Decodes a stored cell without copying it. Empty input yields a blank cell.
-pub(super) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
+pub(in crate::replica) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
     if stored.is_empty() {
         return Ok(Arc::default());
     }

@@ -14,14 +14,15 @@ use bytes::Bytes;
 
 use crate::base::id::Region;
 use crate::causality::{Cell, Clock};
+use crate::model::key_reader::PAGE_ROWS;
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::cache::row_cache::RowCache;
+use crate::replica::cache::row_cache::{RowCache, decode_zero_copy};
 use crate::replica::region::{RegionState, token_span};
 use crate::replica::region_table::RegionTable;
 use crate::replica::{LargeValueStore, LongWorkRegistry, Replica, WriteAcceptance};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Store};
+use crate::storage::{Committer, Space, Store};
 
 /// Read-only access to a replica's rows.
 pub struct RowReader<'a> {
@@ -77,6 +78,21 @@ impl<'a> RowReader<'a> {
             return Ok(Some(hides));
         }
         Ok(state.clear.clone())
+    }
+
+    /// Reads a row from the store, and after a head row the first elements, so that the next read does not wait for the disk.
+    pub(crate) fn read_ahead(&self, row: &Bytes) -> Result<(), Fault> {
+        if let Some(stored) = self.store.get(Space::Data, row)?
+            && decode_zero_copy(stored)?.summary().is_some()
+        {
+            self.store.page(
+                Space::Data,
+                row..&RowKey::key_upper_bound(row),
+                false,
+                PAGE_ROWS,
+            )?;
+        }
+        Ok(())
     }
 
     /// Returns the local versions of a row.

@@ -20,11 +20,12 @@ use crate::replica::region::merkle_leaf_of;
 use crate::ring::slot::Token;
 
 impl RowReader<'_> {
-    /// Prefetches the cached rows and Merkle leaves of keys that a command is about to use.
-    pub(crate) fn prefetch_keys_for_write<'k>(
+    /// Prefetches the cached rows of keys that a command is about to use, and for a write their Merkle leaves.
+    pub(crate) fn prefetch_keys<'k>(
         &self,
         db: Db,
         keys: impl IntoIterator<Item = &'k Bytes>,
+        is_write: bool,
     ) {
         let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
@@ -33,12 +34,11 @@ impl RowReader<'_> {
             if some.is_empty() {
                 return;
             }
-            self.prefetch_keys_with_tokens(db, &some, true);
+            self.prefetch_keys_with_tokens(db, &some, is_write);
         }
     }
 
-    /// Like [`RowReader::prefetch_keys_for_write`], for keys whose tokens are known. If `is_write` is set, also prefetches the Merkle leaves that
-    /// writing the keys will update.
+    /// Like [`RowReader::prefetch_keys`], for keys whose tokens are known.
     pub(crate) fn prefetch_keys_with_tokens(
         &self,
         db: Db,

@@ -259,6 +259,16 @@ impl RowSource for HeldRegions<'_> {
             .iter_rows_back(from, to)
     }
 
+    fn kept_text(&mut self, head: &Bytes) -> Option<Bytes> {
+        self.rows_of_region_containing(head).ok()?.kept_text(head)
+    }
+
+    fn keep_text(&mut self, head: &Bytes, text: &[u8]) {
+        if let Ok(mut rows) = self.rows_of_region_containing(head) {
+            rows.keep_text(head, text);
+        }
+    }
+
     fn read_pages(&mut self, paged: &PagedString, range: Range<usize>) -> Result<Bytes, Fault> {
         self.add_processed_rows(1 + range.len() / ROW_BYTES)?;
         self.evaluator.pages.read(paged, range)

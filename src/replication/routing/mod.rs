@@ -55,6 +55,7 @@ pub struct Router {
     /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: PeerUptimes,
     probes: probe::Probes,
+    single_node_rounds: single_node::SingleNodeRounds,
     lost_copies: Arc<ReplicaLossTracker>,
     /// Limits the commands being coordinated or forwarded.
     load: Arc<Budget>,
@@ -167,6 +168,7 @@ impl Router {
             caches,
             uptimes: PeerUptimes::default(),
             probes: Default::default(),
+            single_node_rounds: Default::default(),
             waiters,
             long_replies: LongReplies::new(&core, &transfers),
             peer_latencies,

@@ -3,6 +3,8 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use super::{Router, unlocked_reads};
 use crate::base::id::{NodeId, Region, Term};
 use crate::cluster::{ClusterView, LISTINGS};
@@ -58,6 +60,8 @@ pub(super) enum TaskWaitReason {
     Leftovers,
     /// A slow script or a long command in one of these regions, which would block the thread.
     Regions(BTreeSet<Region>),
+    /// The reading of these rows from disk.
+    Disk(Vec<Bytes>),
     /// The writing of its large arguments.
     Blobs,
     /// The cut for an export or backup.
@@ -87,6 +91,11 @@ impl Router {
         let is_gated = || !is_read && self.gate.is_closed();
         let shortfall =
             || (!is_read).then(|| self.path_if_quorum_unreachable(view, first_key_region, task))?;
+        let disk = || {
+            self.disk_reads()
+                .slow_rows_of(task)
+                .map(|rows| ExecutionPath::Wait(TaskWaitReason::Disk(rows)))
+        };
         if leftovers::must_await_unfinished_steps(&self.steps, view, task) {
             return ExecutionPath::Wait(TaskWaitReason::Leftovers);
         }
@@ -102,7 +111,9 @@ impl Router {
                 Ok(regions) if self.is_blocked_by_long_command(&regions, || task.key_set()) => {
                     return ExecutionPath::Wait(TaskWaitReason::Regions(regions));
                 }
-                Ok(regions) if is_single => return ExecutionPath::SingleNode(regions),
+                Ok(regions) if is_single => {
+                    return disk().unwrap_or(ExecutionPath::SingleNode(regions));
+                }
                 Ok(_) if must_run_here(view, task) => {
                     return shortfall().unwrap_or(ExecutionPath::RunHere);
                 }
@@ -140,6 +151,9 @@ impl Router {
         }
         if task.needs_blob_files_for_args(&self.replica) {
             return ExecutionPath::Wait(TaskWaitReason::Blobs);
+        }
+        if let Some(path) = disk() {
+            return path;
         }
         if is_single {
             return ExecutionPath::Coordinate(LocalExecutionPath::Direct);

@@ -224,11 +224,15 @@ impl Router {
         self: &Arc<Self>,
         delay: TaskWaitReason,
         home: Region,
-        task: Task,
+        mut task: Task,
     ) -> StartedCommand {
         let this = self.clone();
         StartedCommand::Later(Box::pin(async move {
             match delay {
+                TaskWaitReason::Disk(rows) => {
+                    this.disk_reads().read_ahead(rows).await;
+                    task.step_state_mut().has_read_ahead = true;
+                }
                 TaskWaitReason::Leftovers
                     if !leftovers::try_await_unfinished_steps(&this.steps, &task).await =>
                 {

@@ -15,6 +15,7 @@ use tokio::sync::futures::Notified;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
+use super::disk_reads::DiskReads;
 use super::gate::WriteGate;
 use super::progress::{LongOperationTracker, ProgressGuard};
 use super::quorum::Quorums;
@@ -65,6 +66,7 @@ pub struct CoordinatorCore {
     pub(in crate::replication) running_scripts: RunningScripts,
     /// New writes wait here while the cluster is cut for an export or backup.
     pub(in crate::replication) gate: Arc<WriteGate>,
+    disk_reads: DiskReads,
     /// Whether deltas and row queries are batched.
     batches: AtomicBool,
 }
@@ -104,6 +106,7 @@ impl CoordinatorCore {
         Arc::new(CoordinatorCore {
             running_scripts,
             gate: Arc::default(),
+            disk_reads: DiskReads::new(&env, &replica),
             progress,
             batches: AtomicBool::new(true),
             env,
@@ -124,6 +127,10 @@ impl CoordinatorCore {
 
     pub fn replica(&self) -> &Arc<Replica> {
         &self.replica
+    }
+
+    pub(crate) fn disk_reads(&self) -> &DiskReads {
+        &self.disk_reads
     }
 
     pub fn view(&self) -> &ArcSwap<ClusterView> {

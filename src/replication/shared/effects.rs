@@ -27,6 +27,12 @@ pub(crate) struct PendingEffects {
     pub(crate) offsets: Vec<(Bytes, u128)>,
 }
 
+impl PendingEffects {
+    pub(crate) fn has_messages(&self) -> bool {
+        !self.events.is_empty() || !self.news.is_empty()
+    }
+}
+
 /// Messages that are published together.
 #[derive(Default)]
 pub(crate) struct PubSubBatch {

@@ -68,8 +68,9 @@ impl Evaluator {
         &self,
         effects: &PendingEffects,
     ) -> Option<MutexGuard<'_, ()>> {
-        let is_needed = !effects.events.is_empty() || !effects.news.is_empty();
-        is_needed.then(|| self.turn.try_lock_for(PUBLISH_TURN))?
+        effects
+            .has_messages()
+            .then(|| self.turn.try_lock_for(PUBLISH_TURN))?
     }
 
     /// Runs a command over a draft and commits it locally, unless its deadline has passed once its keys are locked.
@@ -113,17 +114,28 @@ impl Evaluator {
         draft: &mut Draft,
         effects: &mut PendingEffects,
     ) -> Answer {
+        let answer = self.run_write_on_shared_draft(task, draft, effects);
+        effects.expired = draft.count_overwritten_expired_keys();
+        answer
+    }
+
+    /// Like [`Evaluator::run_write`], but leaves it to the caller to count the expired keys of the draft.
+    #[inline]
+    pub(crate) fn run_write_on_shared_draft(
+        &self,
+        task: &Task,
+        draft: &mut Draft,
+        effects: &mut PendingEffects,
+    ) -> Answer {
         let facts = KeyFacts {
             digest_offset: &|head| self.watched.watch_digest_offset(head),
             is_awaited: None,
             has_missing_rows: false,
         };
-        let answer = self.run_write_with(task, draft, effects, &facts);
-        effects.expired = draft.count_overwritten_expired_keys();
-        answer
+        self.run_write_with(task, draft, effects, &facts)
     }
 
-    /// Runs a write command like [`Evaluator::run_write`], but does not count expired keys in the statistics.
+    /// Like [`Evaluator::run_write_on_shared_draft`], with what the caller knows about the keys.
     #[inline]
     pub(crate) fn run_write_with(
         &self,

@@ -2,6 +2,7 @@
 
 pub(crate) mod change_stream;
 pub(crate) mod core;
+mod disk_reads;
 pub(crate) mod effects;
 pub(crate) mod evaluator;
 pub(crate) mod fetch;

@@ -343,6 +343,10 @@ pub struct StepState {
     pub(in crate::replication) runs_here: bool,
     /// Whether the task is a read that has failed to see one moment without locks.
     pub(in crate::replication) needs_locks: bool,
+    /// Whether the task was in a round on a single node that failed.
+    pub(in crate::replication) runs_alone: bool,
+    /// Whether the task has waited for its rows to be [read from disk](super::disk_reads).
+    pub(in crate::replication) has_read_ahead: bool,
     questions: Option<Arc<dyn Questions>>,
 }
 

@@ -13,13 +13,15 @@ use super::{StepEngine, gaps, leased_reads, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::commands::core::caching::WriterId;
+use crate::commands::core::session::Quorum;
 use crate::metrics;
 use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
-use crate::replication::MANY_ARGUMENTS;
 use crate::replication::shared::effects::WriterScope;
+use crate::replication::shared::transaction;
+use crate::replication::{MANY_ARGUMENTS, Task};
 use crate::storage::CommitTicket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
@@ -121,12 +123,28 @@ fn dispatch_request(
                 done_or_declined(calls::try_sync_commit_to_disk(&this, ticket).await)
             })
         }
-        StepRequest::ReadUnlocked { db, args } => ready_response(
-            leased_reads::read_share(steps, db, args).unwrap_or(StepResponse::Declined),
-        ),
-        StepRequest::QueryUnlocked { queries } => ready_response(
-            leased_reads::answer_queries(steps, &queries).unwrap_or(StepResponse::Declined),
-        ),
+        StepRequest::ReadUnlocked { db, args } => {
+            let task = Task::new(
+                &transaction::READS,
+                args.into_iter().collect(),
+                db,
+                Quorum::PLAIN,
+            );
+            respond_after_reading(
+                steps.core.disk_reads().slow_rows_of(&task),
+                this,
+                move |steps| leased_reads::read_share(steps, &task),
+            )
+        }
+        StepRequest::QueryUnlocked { queries } => {
+            let rows = steps
+                .core
+                .disk_reads()
+                .slow_rows(queries.iter().map(|it| it.row().clone()));
+            respond_after_reading(rows, this, move |steps| {
+                leased_reads::answer_queries(steps, &queries)
+            })
+        }
         StepRequest::Recall { attempt } => {
             ready_response(resend::local_attempt_outcome(steps, attempt))
         }
@@ -176,6 +194,20 @@ fn dispatch_request(
         // `Conclude` is handled in the `node` module, and invalid requests are declined.
         _ => ready_response(StepResponse::Declined),
     }
+}
+
+fn respond_after_reading(
+    rows_on_disk: Option<Vec<bytes::Bytes>>,
+    steps: Arc<StepEngine>,
+    respond: impl FnOnce(&StepEngine) -> Option<StepResponse> + Send + 'static,
+) -> StepResponseFuture {
+    let Some(rows) = rows_on_disk else {
+        return ready_response(respond(&steps).unwrap_or(StepResponse::Declined));
+    };
+    Box::pin(async move {
+        steps.core.disk_reads().read_ahead(rows).await;
+        respond(&steps).unwrap_or(StepResponse::Declined)
+    })
 }
 
 /// Acknowledges an accepted intent or fence once it is stored and no other node holds a conflicting lease. See rule 14 (read

@@ -123,7 +123,7 @@ pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
 }
 
 /// Returns whether a task reads stored dots or digests, which a draft does not keep up to date.
-pub(super) fn needs_stored_rows(task: &Task) -> bool {
+pub(in crate::replication) fn needs_stored_rows(task: &Task) -> bool {
     task.spec.name.starts_with('.') && task.is_plain_command()
         || task.spec.group == Group::Dynamo
         || task
@@ -131,7 +131,7 @@ pub(super) fn needs_stored_rows(task: &Task) -> bool {
             .is_some_and(QueuedCommands::has_watches)
 }
 
-pub(super) fn bytes_in_round(task: &Task) -> usize {
+pub(in crate::replication) fn bytes_in_round(task: &Task) -> usize {
     let all: usize = task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
     if !task.has_script() {
         return all;

@@ -2,16 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use tokio::time::{Duration, Instant};
 
 use super::locks::KeyIds;
 use super::round::answer_to_result;
 use super::{StepEngine, entry, row_answers};
-use crate::base::id::{Db, Region};
+use crate::base::id::Region;
 use crate::causality::KeySummary;
 use crate::cluster::ClusterView;
-use crate::commands::core::session::Quorum;
 use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::intent::KeyId;
@@ -78,14 +76,8 @@ pub(in crate::replication) fn try_read_without_locks(
 }
 
 /// Runs this node's share of a read across coordinators. See rule 29 (unlocked reads).
-pub(super) fn read_share(steps: &StepEngine, db: Db, args: Vec<Bytes>) -> Option<StepResponse> {
-    let task = Task::new(
-        &transaction::READS,
-        args.into_iter().collect(),
-        db,
-        Quorum::PLAIN,
-    );
-    let keys = entry::key_ids(&task);
+pub(super) fn read_share(steps: &StepEngine, task: &Task) -> Option<StepResponse> {
+    let keys = entry::key_ids(task);
     // The read may be repeated, which must not repeat its events.
     if keys.is_empty()
         || !keys.iter().all(|key| is_readable_at_once(steps, *key))
@@ -96,7 +88,7 @@ pub(super) fn read_share(steps: &StepEngine, db: Db, args: Vec<Bytes>) -> Option
     let finished = try_read_without_locks(
         steps,
         &steps.core.view.load(),
-        &task,
+        task,
         &keys,
         transaction::run_read_batch,
     )?;

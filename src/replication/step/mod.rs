@@ -199,6 +199,10 @@ impl StepEngine {
         &self.locks
     }
 
+    pub(super) fn script_turns(&self) -> &script_turns::SlowScriptLimiter {
+        &self.script_turns
+    }
+
     /// Returns the term under which this node has fenced `region`, and so may run its steps.
     #[inline]
     pub(super) fn own_coordinator_term(&self, region: Region) -> Option<Term> {

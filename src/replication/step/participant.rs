@@ -383,6 +383,13 @@ impl Participant {
         let Some(keys) = keys else {
             return Ok(StepResponse::Declined);
         };
+        if let Some(rows) = steps
+            .core
+            .disk_reads()
+            .slow_rows(queries.iter().map(|it| it.row().clone()))
+        {
+            Box::pin(steps.core.disk_reads().read_ahead(rows)).await;
+        }
         let regions = BTreeSet::from_iter(keys.iter().map(|key| key.region(replica.partitions())));
         if !self
             .try_acquire_coordinator_terms(&regions, deadline)

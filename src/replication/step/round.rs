@@ -38,8 +38,8 @@ use crate::replication::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
 use crate::resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
-pub(super) const MAX_ROUND_COMMANDS: usize = 128;
-pub(super) const MAX_ROUND_BYTES: usize = 256 << 10;
+pub(in crate::replication) const MAX_ROUND_COMMANDS: usize = 128;
+pub(in crate::replication) const MAX_ROUND_BYTES: usize = 256 << 10;
 
 /// A command that waits for its round.
 pub(super) struct QueuedTask {
@@ -463,9 +463,7 @@ impl Round {
             .iter()
             .filter(|_| !alone)
             .filter_map(|job| job.task.spec.keys.single(&job.task.args));
-        replica
-            .reader()
-            .prefetch_keys_for_write(first.db, prefetched);
+        replica.reader().prefetch_keys(first.db, prefetched, true);
         effects.resize_with(jobs.len(), PendingEffects::default);
         let used = RefCell::default();
         let (evaluated, deltas) =

@@ -21,7 +21,7 @@ const MAX_CONCURRENT_SLOW_SCRIPTS: usize = 4;
 /// The number of scripts that are remembered as quick.
 const MAX_QUICK_SCRIPTS: usize = 1_024;
 
-pub(super) struct SlowScriptLimiter {
+pub(in crate::replication) struct SlowScriptLimiter {
     /// Hashes of the scripts whose last run on this node was quick. If a script that never ends shared a round, the other
     /// commands would hang instead of getting a `BUSY` error. The lowest bit is flipped if the run only fitted a round's slice.
     quick: Vec<AtomicU64>,
@@ -49,7 +49,7 @@ impl SlowScriptLimiter {
     }
 
     /// Returns whether a task may share a round: it has no script, or only quick ones.
-    pub(super) fn is_fast_enough_to_batch(&self, task: &Task) -> bool {
+    pub(in crate::replication) fn is_fast_enough_to_batch(&self, task: &Task) -> bool {
         !task.has_script()
             || self
                 .slots_and_hashes(task)
@@ -63,7 +63,12 @@ impl SlowScriptLimiter {
     }
 
     /// Records that a task ran to its end, and how long that `took`. The scripts of a batch share its time.
-    pub(super) fn record_duration(&self, task: &Task, answer: &Answer, took: Duration) {
+    pub(in crate::replication) fn record_duration(
+        &self,
+        task: &Task,
+        answer: &Answer,
+        took: Duration,
+    ) {
         let scripts = match answer {
             Ok(Reply::Array(replies)) if task.is_batch() => task
                 .calls()

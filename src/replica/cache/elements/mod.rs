@@ -16,12 +16,14 @@ mod piece;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
 use self::piece::RowBlock;
 
 /// Longer rows are not cached. They occur only in storage format 2, until their values are moved into pages.
 const MAX_ROW_BYTES: usize = 16 << 20;
+const MAX_TEXT_BYTES: usize = 1 << 20;
 /// The maximum length of a row name or range bound.
 pub(super) const MAX_NAME_BYTES: usize = u16::MAX as usize;
 
@@ -34,6 +36,8 @@ pub(super) struct CachedRows {
     weight: usize,
     /// The CLOCK eviction hand: the lower bound of the block of rows that was examined last.
     hand: Option<Box<LowerBound>>,
+    /// A text that was made from all elements, and their digest at that time. A range tombstone changes only the digest.
+    text: Option<Box<(u128, Bytes)>>,
 }
 
 /// A row name, preceded by its first 16 bytes as integers, which decide most comparisons.
@@ -73,12 +77,29 @@ impl CachedRows {
             first,
             others: BTreeMap::new(),
             hand: None,
+            text: None,
         }
     }
 
     /// Returns the memory usage in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.weight
+            + self
+                .text
+                .as_ref()
+                .map_or(0, |it| size_of_val(&**it) + it.1.len())
+    }
+
+    pub(crate) fn text(&self, digest: u128) -> Option<Bytes> {
+        self.text
+            .as_ref()
+            .filter(|it| it.0 == digest)
+            .map(|it| it.1.clone())
+    }
+
+    pub(crate) fn set_text(&mut self, digest: u128, text: &[u8]) {
+        self.text = (text.len() <= MAX_TEXT_BYTES)
+            .then(|| Box::new((digest, Bytes::copy_from_slice(text))));
     }
 
     pub(crate) fn is_single_block(&self) -> bool {

@@ -223,7 +223,7 @@ impl RegionRows<'_> {
         scan: &RangeScan,
         limit: usize,
     ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
-        self.cache.count_miss();
+        self.cache.count_miss(self.store);
         let Some((len, (first, end))) = scan
             .key_prefix_len()
             .zip(RowKey::collection_bounds(&scan.from))
