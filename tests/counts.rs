@@ -11,6 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redynamo::base::tally;
 use redynamo::cli::{self, Invocation, Surroundings};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
@@ -20,58 +21,73 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 const SAMPLES: usize = 10;
 const OPERATIONS_OF_SAMPLE: usize = 50;
 
-/// Commands that are sent together, in which `#` is a serial number. Then their allocations, the bytes that they write to files, and
-/// the system calls for that.
-const COSTS: [(&str, [usize; 3]); 12] = [
-    ("SET page:# value EX 600", [13, 125, 1]),
-    ("GET page:#", [2, 0, 0]),
-    ("MGET page:# page:1000 page:1001 page:1002", [21, 0, 0]),
-    ("INCR visits", [9, 117, 1]),
+/// Commands that are sent together, in which `#` is a serial number. Then their allocations, the bytes that they write to files, the
+/// system calls for that, and the bytes copied, rows encoded and hashes of [`tally`].
+const COSTS: [(&str, [usize; 6]); 15] = [
+    ("SET page:# value EX 600", [13, 125, 1, 53, 1, 6]),
+    ("GET page:#", [2, 0, 0, 53, 0, 4]),
+    (
+        "MGET page:# page:1000 page:1001 page:1002",
+        [21, 0, 0, 212, 0, 16],
+    ),
+    ("INCR visits", [9, 117, 1, 74, 1, 6]),
     (
         "MULTI\nHSET login:# a 1 b 2 c 3\nEXPIRE login:# 600\nSADD team #\nEXEC",
-        [102, 492, 1],
+        [102, 492, 1, 345, 6, 24],
     ),
-    ("HGETALL login:#\nEXPIRE login:# 600", [23, 160, 1]),
+    (
+        "HGETALL login:#\nEXPIRE login:# 600",
+        [23, 160, 1, 304, 1, 14],
+    ),
     (
         "ZINCRBY scores 1 player\nZREVRANK scores player",
-        [33, 322, 1],
+        [33, 322, 1, 550, 3, 22],
     ),
     (
         "RPUSH ready #\nLMOVE ready busy LEFT RIGHT\nLREM busy 1 #",
-        [105, 190, 1],
+        [105, 190, 1, 544, 8, 42],
     ),
     (
         "EVAL redis.call('RPUSH',KEYS[1],ARGV[1]);redis.call('LMOVE',KEYS[1],KEYS[2],'LEFT','RIGHT');\
          redis.call('LREM',KEYS[2],1,ARGV[1]) 2 ready busy #",
-        [149, 194, 1],
+        [149, 194, 1, 251, 4, 20],
     ),
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one STREAMS feed >",
-        [113, 594, 1],
+        [113, 594, 1, 846, 8, 35],
     ),
     // Hundreds of entries are pending by now.
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one CLAIM 600000 STREAMS feed >",
-        [131, 615, 1],
+        [131, 615, 1, 1267, 8, 38],
     ),
     (
         "JSON.SET user:# $ {\"a\":[1,2,3],\"b\":\"c\"}\nJSON.GET user:#",
-        [146, 538, 1],
+        [113, 538, 1, 928, 7, 41],
     ),
+    (
+        "JSON.SET row:# $ [1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16]",
+        [161, 1334, 1, 1273, 18, 74],
+    ),
+    ("JSON.GET row:1000", [2, 0, 0, 38, 0, 7]),
+    ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
 ];
 
-fn counts() -> [usize; 3] {
+fn counts() -> [usize; 6] {
     let io = std::fs::read_to_string("/proc/self/io").unwrap();
     let field = |name| {
         io.lines()
             .find_map(|it| it.strip_prefix(name)?.parse().ok())
             .unwrap()
     };
-    let heap = ALLOCATOR.stats();
+    let (heap, [copied, rows, hashes]) = (ALLOCATOR.stats(), tally::counts());
     [
         heap.allocations + heap.reallocations,
         field("wchar: "),
         field("syscw: "),
+        copied,
+        rows,
+        hashes,
     ]
 }
 
@@ -143,7 +159,7 @@ fn no_operation_costs_a_fifth_more_than_recorded() {
         let numbers = (1_000..).take(SAMPLES * OPERATIONS_OF_SAMPLE);
         let requests =
             Vec::from_iter(numbers.map(|n| encode(&commands.replace('#', &n.to_string()))));
-        let mut least = [usize::MAX; 3];
+        let mut least = [usize::MAX; 6];
         for sample in requests.chunks(OPERATIONS_OF_SAMPLE) {
             let before = counts();
             sample

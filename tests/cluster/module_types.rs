@@ -166,3 +166,33 @@ fn random_edits_of_a_long_json_array_match_a_vec_model() {
         format!("[[1],{},[2]]", text(&model))
     );
 }
+
+#[test]
+fn the_cached_text_of_a_document_follows_every_change() {
+    for count in [1, 3] {
+        let cluster = Cluster::of(count, SMALL);
+        let mut wire = cluster.nodes[0].wire();
+        let text = |first: u8| format!("[{first}{}]", ",0".repeat(50));
+        let set = |key, first| format!("JSON.SET {key} $ {}", text(first));
+        // Its last read does not outlive the script.
+        let twice = "EVAL redis.call('JSON.SET','d','$[0]',9);assert(redis.call('JSON.GET','d'):byte(2)==57);redis.call('JSON.SET','d','$[0]',3) 0";
+        let changes = [
+            set("d", 1),
+            "JSON.NUMINCRBY d $[0] 1".into(),
+            twice.into(),
+            format!("DEL d\n{}", set("d", 4)),
+            format!("FLUSHDB\n{}", set("d", 5)),
+            format!("{}\nRENAME other d", set("other", 6)),
+        ];
+        for (lines, first) in changes.iter().zip(1..) {
+            lines
+                .lines()
+                .for_each(|it| assert!(!wire.say(it).is_error(), "{it}"));
+            assert_eq!(wire.say("JSON.GET d").text(), text(first));
+            assert_eq!(
+                wire.say("JSON.MGET d $").items()[0].text(),
+                format!("[{}]", text(first))
+            );
+        }
+    }
+}

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use bytes::Bytes;
+
 use super::json_value::Json;
 use super::stored_form::{Address, JsonRows, Record};
 use crate::base::kind::Kind;
@@ -11,6 +13,9 @@ use crate::commands::core::errors::CommandError;
 use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
 use crate::model::{CollectionInfo, Element, Fault, KeyReader};
+
+/// Fewer rows are read about as quickly as a command is received.
+const MIN_ROWS_OF_KEPT_TEXT: u64 = 8;
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
@@ -186,8 +191,23 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     /// Returns a node's value, including all nested values.
     pub(crate) fn value(&mut self, node: &Node) -> Result<Json> {
-        let mut rows = JsonRows(self.descendants(node)?.into_iter().collect());
-        Ok(rows.assemble(&node.address, node.shallow().clone()))
+        Ok(JsonRows(self.descendants(node)?).assemble(&node.address, node.shallow().clone()))
+    }
+
+    /// Returns the whole document as compact text in brackets. The cache keeps that of a large one until the document changes.
+    pub(crate) fn text_in_brackets(&mut self) -> Result<Bytes> {
+        let is_kept = self.held.count >= MIN_ROWS_OF_KEPT_TEXT && self.held.hidden_until.is_none();
+        let head = is_kept.then(|| self.reader.head_row_key(self.key));
+        if let Some(text) = head
+            .as_ref()
+            .and_then(|it| self.reader.source().kept_text(it))
+        {
+            return Ok(text);
+        }
+        let root = self.root()?;
+        let text = Json::Array(vec![self.value(&root)?]).compact();
+        head.inspect(|it| self.reader.source().keep_text(it, &text));
+        Ok(text.into())
     }
 
     pub(crate) fn values(&mut self, nodes: &[Node]) -> Result<Vec<Json>> {

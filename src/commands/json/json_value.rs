@@ -44,7 +44,7 @@ impl From<ParseError> for CommandError {
 pub(super) type Narrowing = (FloatFormat, fn(FloatFormat, f64) -> Option<f64>);
 
 /// The whitespace options for printing JSON.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub(super) struct Spacing<'a> {
     pub(crate) indent: &'a str,
     pub(crate) newline: &'a str,

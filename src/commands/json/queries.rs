@@ -42,9 +42,12 @@ pub(super) fn get(call: &Call, view: &mut View) -> Answer {
     }
     let reply = match Document::open(view, call.arg(1))? {
         None => Reply::Nil,
-        Some(mut document) if format == ReplyFormat::Text => {
-            format.reply(gather(&mut document, &paths)?, &spacing)?
-        }
+        Some(mut document) if format == ReplyFormat::Text => match paths[..] {
+            [path] if path.is_root() && spacing == Spacing::default() => {
+                whole(&mut document, path)?
+            }
+            _ => format.reply(gather(&mut document, &paths)?, &spacing)?,
+        },
         Some(mut document) => {
             let lists = paths
                 .iter()
@@ -67,6 +70,11 @@ pub(super) fn get(call: &Call, view: &mut View) -> Answer {
     }
     let refusal = Reply::error("ERR FORMAT argument is not supported on RESP2");
     Ok(Reply::by_protocol(refusal, reply))
+}
+
+fn whole(document: &mut Viewed, root: Path) -> Answer {
+    let (text, brackets) = (document.text_in_brackets()?, usize::from(root.is_legacy()));
+    Ok(Reply::Bulk(text.slice(brackets..text.len() - brackets)))
 }
 
 fn formatted(document: &mut Viewed, path: Path, format: ReplyFormat, spacing: &Spacing) -> Answer {
@@ -113,9 +121,14 @@ pub(super) fn mget(call: &Call, view: &mut View) -> Answer {
             && let Some(mut document) = Document::open(view, key)?
             && let Some(nodes) = document.select_if_valid(path)?
         {
-            value = selected(&mut document, &nodes, path.is_legacy())?;
+            value = if path.is_root() {
+                Some(whole(&mut document, path)?)
+            } else {
+                selected(&mut document, &nodes, path.is_legacy())?
+                    .map(|it| Reply::bulk(it.compact()))
+            };
         }
-        results.push(value.map(|value| Reply::bulk(value.compact())));
+        results.push(value);
         growth.measure()?;
     }
     Ok(listed(results))

@@ -12,7 +12,6 @@
 //! Among concurrent versions of a row, reads use the latest timestamp. A row is hidden unless its parent has the matching type:
 //! an object for a member, an array for an element.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
@@ -20,6 +19,7 @@ use bytes::{BufMut, Bytes};
 use super::json_value::Json;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::base::id::ActorId;
+use crate::base::scratch::carve;
 use crate::causality::Dot;
 use crate::causality::position::ListPosition;
 use crate::model::{Element, Fault};
@@ -79,12 +79,12 @@ impl Address {
     }
 
     fn below(&self, levels: usize, parts: &[&[u8]]) -> Address {
-        let mut name =
-            Vec::with_capacity(self.0.len() + parts.iter().map(|part| part.len()).sum::<usize>());
-        name.push(u8::try_from(self.depth() + levels).unwrap_or(u8::MAX));
-        name.put_slice(self.0.get(1..).unwrap_or_default());
-        parts.iter().for_each(|part| name.put_slice(part));
-        Address(name.into())
+        let len = self.0.len() + parts.iter().map(|part| part.len()).sum::<usize>();
+        Address(carve(len, |name| {
+            name.push(u8::try_from(self.depth() + levels).unwrap_or(u8::MAX));
+            name.put_slice(self.0.get(1..).unwrap_or_default());
+            parts.iter().for_each(|part| name.put_slice(part));
+        }))
     }
 }
 
@@ -101,15 +101,25 @@ pub(super) struct Record {
 
 /// Encodes a value without its children.
 pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
-    let mut out = Vec::new();
-    put_varint(&mut out, ordinal);
+    let text = if let Json::String(text) = value {
+        text.len()
+    } else {
+        0
+    };
+    carve(text + 24, |out| {
+        put_record(out, value, ordinal, next_ordinal)
+    })
+}
+
+fn put_record(out: &mut Vec<u8>, value: &Json, ordinal: u64, next_ordinal: u64) {
+    put_varint(out, ordinal);
     match value {
         Json::Null => out.push(b'n'),
         Json::Bool(truth) => out.push(if *truth { b't' } else { b'f' }),
         Json::Array(_) => out.push(b'['),
         Json::Int(number) => {
             out.push(b'i');
-            put_signed(&mut out, *number);
+            put_signed(out, *number);
         }
         Json::Unsigned(number) => {
             out.push(b'u');
@@ -125,10 +135,9 @@ pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
         }
         Json::Object(_) => {
             out.push(b'{');
-            put_varint(&mut out, next_ordinal);
+            put_varint(out, next_ordinal);
         }
     }
-    out.into()
 }
 
 impl Record {
@@ -191,44 +200,78 @@ impl Record {
     }
 }
 
-/// Collects rows and assembles them into a JSON value.
+/// Collects rows, in any order, and assembles them into a JSON value.
 #[derive(Default)]
-pub(in crate::commands) struct JsonRows(pub(super) BTreeMap<Address, Record>);
+pub(in crate::commands) struct JsonRows(pub(super) Vec<(Address, Record)>);
 
 impl JsonRows {
     pub(crate) fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
         self.0
-            .insert(Address(row.name.clone()), Record::of(row, now)?);
+            .push((Address(row.name.clone()), Record::of(row, now)?));
         Ok(())
     }
 
     /// The whole document as an RDB value.
     pub(crate) fn finish(mut self) -> EncodedValue {
-        let root = self.0.remove(&Address::root());
-        let root = root.unwrap_or_else(Record::missing_root);
+        let root = self.0.iter().position(|it| it.0 == Address::root());
+        let root = root.map_or_else(Record::missing_root, |at| self.0.remove(at).1);
         EncodedValue::json(&self.assemble(&Address::root(), root.value).compact())
     }
 
     /// Fills `value`, the container at `address`, with its descendants from the collected rows.
-    pub(super) fn assemble(&mut self, address: &Address, mut value: Json) -> Json {
-        if !value.is_container() {
-            return value;
-        }
-        let mut children = Vec::new();
-        for (child, record) in self.0.range_mut(address.children(&value)) {
-            let content = std::mem::replace(&mut record.value, Json::Null);
-            children.push((record.ordinal, child.clone(), content));
-        }
-        children.sort_by_key(|(ordinal, ..)| *ordinal);
-        for (_, child, content) in children {
-            let content = self.assemble(&child, content);
-            if let Json::Array(items) = &mut value {
-                items.push(content);
-            } else if let Json::Object(members) = &mut value {
-                let name = String::from_utf8_lossy(child.step_from(address));
-                members.insert(name.into_owned(), content);
-            }
-        }
+    pub(super) fn assemble(mut self, address: &Address, mut value: Json) -> Json {
+        self.0.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let levels = self
+            .0
+            .chunk_by_mut(|one, next| one.0.depth() == next.0.depth());
+        let adjacent = levels
+            .zip(address.depth() + 1..)
+            .take_while(|(rows, depth)| rows[0].0.depth() == *depth);
+        fill(
+            address,
+            &mut value,
+            &mut Vec::from_iter(adjacent.map(|it| it.0)),
+        );
         value
+    }
+}
+
+/// Moves a container's descendants out of `levels`, the remaining rows of each deeper level. Containers are visited in the order of
+/// their addresses, which is also that of their children, so each level is passed only once.
+fn fill(address: &Address, value: &mut Json, levels: &mut [&mut [(Address, Record)]]) {
+    let Some((level, deeper)) = levels.split_first_mut().filter(|_| value.is_container()) else {
+        return;
+    };
+    let (path, step) = (
+        &address.0[1..],
+        if value.is_array() { ELEMENT } else { MEMBER },
+    );
+    let order = |row: &(Address, Record)| {
+        let own = &row.0.0[1..];
+        (&own[..path.len().min(own.len())], own.get(path.len())).cmp(&(path, Some(&step)))
+    };
+    let hidden = level.iter().take_while(|it| order(it).is_lt()).count();
+    let count = level[hidden..]
+        .iter()
+        .take_while(|it| order(it).is_eq())
+        .count();
+    let children;
+    (children, *level) = std::mem::take(level)[hidden..].split_at_mut(count);
+    children
+        .iter_mut()
+        .for_each(|(child, record)| fill(child, &mut record.value, deeper));
+    children.sort_by_key(|it| it.1.ordinal);
+    let children = children
+        .iter_mut()
+        .map(|(child, record)| (child, std::mem::replace(&mut record.value, Json::Null)));
+    match value {
+        Json::Array(items) => items.extend(children.map(|it| it.1)),
+        Json::Object(members) => members.extend(children.map(|(child, it)| {
+            (
+                String::from_utf8_lossy(child.step_from(address)).into_owned(),
+                it,
+            )
+        })),
+        _ => {}
     }
 }
