@@ -14,7 +14,6 @@ use bytes::Bytes;
 
 use crate::base::id::Region;
 use crate::causality::{Cell, Clock};
-use crate::model::key_reader::PAGE_ROWS;
 use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::cache::row_cache::{RowCache, decode_zero_copy};
@@ -82,6 +81,8 @@ impl<'a> RowReader<'a> {
 
     /// Reads a row from the store, and after a head row the first elements, so that the next read does not wait for the disk.
     pub(crate) fn read_ahead(&self, row: &Bytes) -> Result<(), Fault> {
+        // Enough to load the first block of each table. The command may need no more.
+        const FIRST_ROWS: usize = 8;
         if let Some(stored) = self.store.get(Space::Data, row)?
             && decode_zero_copy(stored)?.summary().is_some()
         {
@@ -89,7 +90,7 @@ impl<'a> RowReader<'a> {
                 Space::Data,
                 row..&RowKey::key_upper_bound(row),
                 false,
-                PAGE_ROWS,
+                FIRST_ROWS,
             )?;
         }
         Ok(())

@@ -86,7 +86,10 @@ impl DiskReads {
         }))
     }
 
-    pub(crate) async fn read_ahead(&self, rows: Vec<Bytes>) {
+    pub(crate) async fn read_ahead(&self, mut rows: Vec<Bytes>) {
+        // Each element of a collection names its head row.
+        rows.sort_unstable();
+        rows.dedup();
         if let Ok(_waiting) = self.waiting.try_acquire() {
             let _reading = self.reading.acquire().await;
             let replica = self.replica.clone();
