@@ -27,6 +27,7 @@ mod conflicts;
 mod connections;
 mod counters;
 mod deposed;
+mod disk_reads;
 mod expiring;
 mod families;
 mod growth;
