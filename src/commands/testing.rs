@@ -143,7 +143,7 @@ impl Host for FakeHost {
     fn monitor(&self, client: u64, on: bool) {
         *self.monitor.lock().unwrap() = Some(client).filter(|_| on);
     }
-    fn messages(&self, _: u64) -> Vec<Reply> {
+    fn messages(&self, _: &Session) -> Vec<Reply> {
         Vec::new()
     }
     fn publish(&self, _: News) -> usize {

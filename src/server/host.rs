@@ -17,6 +17,7 @@ use crate::commands::core::session::{ClientMode, Subscription};
 use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
+use crate::coordinator::tracking::InvalidationDelay;
 use crate::memory::max_clients;
 use crate::resp::Reply;
 
@@ -133,13 +134,21 @@ impl Host for Server {
         }
     }
 
-    fn messages(&self, client: u64) -> Vec<Reply> {
-        let Some(inbox) = self.pubsub.inbox(client) else {
+    fn messages(&self, session: &Session) -> Vec<Reply> {
+        let Some(inbox) = self.pubsub.inbox(session.id).filter(|it| !it.is_empty()) else {
             return Vec::new();
         };
-        let messages = inbox.take(usize::MAX);
-        inbox.written();
-        messages
+        // The replies that they were held back for precede this one.
+        if !session.executes
+            && session
+                .tracking
+                .as_ref()
+                .is_some_and(|it| it.options.redirect.is_none())
+        {
+            self.tracking
+                .delay_invalidations(session.id, InvalidationDelay::Nothing);
+        }
+        inbox.take_all(session)
     }
 
     fn publish(&self, news: News) -> usize {

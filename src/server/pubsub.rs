@@ -79,11 +79,18 @@ pub(crate) struct Inbox {
 
 #[derive(Default)]
 struct Waiting {
-    messages: VecDeque<Reply>,
+    messages: VecDeque<Queued>,
     /// The size of the queued messages, excluding those that are being written.
     bytes: usize,
     writing: usize,
     unread: Unread,
+}
+
+struct Queued {
+    message: Reply,
+    /// Whether a `CLIENT TRACKING` invalidation was unsent when the message arrived. That one goes first, because the message may
+    /// tell the client to read the key.
+    follows_invalidation: bool,
 }
 
 impl PubSub {
@@ -417,7 +424,10 @@ impl Inbox {
         }
         let mut waiting = self.waiting.lock();
         waiting.bytes = waiting.bytes.saturating_add(weight(&message));
-        waiting.messages.push_back(message);
+        waiting.messages.push_back(Queued {
+            message,
+            follows_invalidation: self.client.mailbox.has_mail(),
+        });
         self.check(&mut waiting, limit);
         if waiting.messages.len() == 1 {
             self.bell.notify_one();
@@ -447,19 +457,43 @@ impl Inbox {
         self.bell.notified().await;
     }
 
-    /// Dequeues messages until their size reaches `most`. They count against the limit until [`Inbox::written`].
-    pub(crate) fn take(&self, most: usize) -> Vec<Reply> {
+    /// Dequeues messages until their size reaches `most`, with the invalidations that precede them. The messages count against
+    /// the limit until [`Inbox::written`].
+    pub(crate) fn take(&self, session: &Session, most: usize) -> Vec<Reply> {
         let mut waiting = self.waiting.lock();
         let mut taken = Vec::new();
         while waiting.writing < most
-            && let Some(message) = waiting.messages.pop_front()
+            && let Some(Queued {
+                message,
+                follows_invalidation,
+            }) = waiting.messages.pop_front()
         {
+            if follows_invalidation {
+                self.client
+                    .mailbox
+                    .empty_into(session, &mut |it| taken.push(it));
+            }
             let weight = weight(&message);
             waiting.bytes = waiting.bytes.saturating_sub(weight);
             waiting.writing = waiting.writing.saturating_add(weight);
             taken.push(message);
         }
         taken
+    }
+
+    /// Dequeues all messages for a reply, after all invalidations, since those that were held back may be older.
+    pub(super) fn take_all(&self, session: &Session) -> Vec<Reply> {
+        let mut taken = Vec::new();
+        self.client
+            .mailbox
+            .empty_into(session, &mut |it| taken.push(it));
+        taken.extend(self.take(session, usize::MAX));
+        self.written();
+        taken
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.lock().messages.is_empty()
     }
 
     /// Stops counting dequeued messages against the Pub/Sub limit, once they are written or in the connection's output buffer.
@@ -529,7 +563,7 @@ mod tests {
         /// Returns the payloads of the messages that a client has received.
         fn received(&self, id: u64) -> Vec<String> {
             let inbox = self.pubsub.inbox(id).unwrap();
-            let messages = inbox.take(usize::MAX);
+            let messages = inbox.take(&inbox.client.state.lock().session, usize::MAX);
             inbox.written();
             let last = |message: &Reply| match message {
                 Reply::Push(parts) => match parts.last() {
@@ -619,7 +653,12 @@ mod tests {
         }
         assert!(!stage.is_killed(1));
         let inbox = stage.pubsub.inbox(1).unwrap();
-        assert_eq!(inbox.take(usize::MAX).len(), 5);
+        assert_eq!(
+            inbox
+                .take(&inbox.client.state.lock().session, usize::MAX)
+                .len(),
+            5
+        );
         for _ in 0..2 {
             stage.say("a", long);
         }

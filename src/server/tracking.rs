@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::BytesMut;
 use parking_lot::Mutex;
 
 use super::Server;
@@ -16,7 +15,7 @@ use crate::commands::{Call, Session};
 use crate::coordinator::tracking::{Invalidation, InvalidationDelay, InvalidationQueue};
 use crate::node::Node;
 use crate::replication::StartedCommand;
-use crate::resp::{Protocol, Reply, encode};
+use crate::resp::{Protocol, Reply};
 
 /// The invalidations queued for a connection. They are encoded only when written, since the protocol may change until then.
 #[derive(Default)]
@@ -44,17 +43,16 @@ impl Mailbox {
         self.is_closed.store(true, Ordering::Release);
     }
 
-    /// Moves all queued invalidations to the connection's output.
+    /// Dequeues all invalidations, and passes each to `send`.
     #[cold]
-    pub(super) fn empty_into(&self, session: &Session, out: &mut BytesMut) {
+    pub(super) fn empty_into(&self, session: &Session, send: &mut dyn FnMut(Reply)) {
         self.has_mail.store(false, Ordering::Release);
         let Some(mut mail) = self.mail.lock().take() else {
             return;
         };
         let mut push = |words: &[&'static str], last: Reply| {
             let words = words.iter().copied().map(Reply::bulk_static);
-            let message = Reply::Push(words.chain([last]).collect());
-            encode(&message, session.protocol, out);
+            send(Reply::Push(words.chain([last]).collect()));
         };
         let keys = |invalidation| match invalidation {
             Invalidation::Keys(keys) => Reply::array(keys.into_iter().map(Reply::Bulk)),

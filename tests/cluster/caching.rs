@@ -179,6 +179,44 @@ fn tracking_clients_receive_invalidations_for_keys_on_any_node() {
     check_all(&Cluster::of(4, &PATIENT), &["a", "b", "c", "d"]);
 }
 
+/// A subscriber that learns of a change from a message must not find the old value in its cache.
+#[test]
+fn a_message_does_not_overtake_an_invalidation() {
+    let cluster = Cluster::of(1, &PATIENT);
+    let (mut client, mut writer) = (tracking(&cluster.nodes[0], ""), cluster.nodes[0].wire());
+    let message = |text: &str| many(["message".into(), "c".into(), text.into()]);
+    client.say("SUBSCRIBE c");
+
+    client.say("GET k");
+    let mut replies = pipeline(
+        &mut client,
+        &["GET k", "SET k 1", "PUBLISH c own", "SUBSCRIBE d"],
+    );
+    replies.extend([(); 2].map(|()| client.read().unwrap()));
+    let place = |wanted: Value| replies.iter().position(|it| *it == wanted).unwrap();
+    let is_own_in_order = place(invalidation("k")) < place(message("own"));
+
+    for is_blocked in [false, true] {
+        client.say("GET k");
+        if is_blocked {
+            client.send(&request(&["BLPOP", "empty", "0"])).unwrap();
+            eventually("it waits", || {
+                writer
+                    .say("INFO clients")
+                    .text()
+                    .contains("blocked_clients:1")
+            });
+        }
+        pipeline(&mut writer, &["PUBLISH c one", "INCR k", "PUBLISH c two"]);
+        let received = [(); 3].map(|()| client.read().unwrap());
+        assert_eq!(
+            received,
+            [message("one"), invalidation("k"), message("two")]
+        );
+    }
+    assert!(is_own_in_order, "{replies:?}");
+}
+
 #[test]
 fn losing_a_peer_invalidates_all_client_side_caches() {
     let mut cluster = Cluster::of(2, &PATIENT);

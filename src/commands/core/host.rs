@@ -91,7 +91,7 @@ pub trait Host: Send + Sync {
     fn monitor(&self, client: u64, on: bool);
 
     /// Takes the messages that are queued for a client.
-    fn messages(&self, client: u64) -> Vec<Reply>;
+    fn messages(&self, session: &Session) -> Vec<Reply>;
 
     /// Sends a message to subscribers on all nodes. Returns the number of local receivers.
     fn publish(&self, news: News) -> usize;

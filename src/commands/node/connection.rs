@@ -222,7 +222,7 @@ fn reset(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let mut replies = pubsub::leave(session, host);
     if session.monitors {
         host.monitor(session.id, false);
-        replies.extend(host.messages(session.id));
+        replies.extend(host.messages(session));
     }
     session.reset(host.needs_no_login());
     replies.push(Reply::status("RESET"));

@@ -221,7 +221,7 @@ fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscrip
     if HEADROOM.is_exhausted() {
         return Err(NoHeadroom.into());
     }
-    let mut replies = host.messages(session.id);
+    let mut replies = host.messages(session);
     for name in &call.args[1..] {
         if host.subscribe(session.id, kind, name) {
             session.subscribed.add(kind);
@@ -257,7 +257,7 @@ fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscr
     if names.is_empty() {
         confirmed.push(confirmation(word, Reply::Nil, session, kind));
     }
-    let mut replies = host.messages(session.id);
+    let mut replies = host.messages(session);
     replies.append(&mut confirmed);
     Ok(Reply::Several(replies))
 }
@@ -288,7 +288,7 @@ pub(super) fn leave(session: &mut Session, host: &dyn Host) -> Vec<Reply> {
             });
     }
     session.subscribed = Default::default();
-    host.messages(session.id)
+    host.messages(session)
 }
 
 fn listed(call: &Call, shard: bool) -> Result<ClusterCall, CommandError> {

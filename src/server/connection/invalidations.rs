@@ -5,6 +5,7 @@ use super::Connection;
 use crate::commands::core::spec::Flags;
 use crate::commands::{Session, Spec};
 use crate::coordinator::tracking::InvalidationDelay;
+use crate::resp::encode;
 
 impl Connection {
     /// Appends the invalidations that have arrived to the output.
@@ -12,7 +13,8 @@ impl Connection {
     pub(super) fn encode_invalidations(&mut self) {
         let mailbox = &self.client.mailbox;
         if mailbox.has_mail() {
-            mailbox.empty_into(&self.session, self.replies.buffer());
+            let (session, out) = (&self.session, self.replies.buffer());
+            mailbox.empty_into(session, &mut |it| encode(&it, session.protocol, out));
         }
     }
 

@@ -53,7 +53,7 @@ impl Connection {
         inbox: &Inbox,
     ) -> Result<(), End> {
         loop {
-            let messages = inbox.take(FLUSH_BYTES);
+            let messages = inbox.take(&self.session, FLUSH_BYTES);
             if messages.is_empty() {
                 return Ok(());
             }
