@@ -1,4 +1,4 @@
-//! Under the faults of [`serializable`](super::serializable), each search equals a plain [filter] over the keys.
+//! Under the faults of [`serializable`](super::serializable), each search and scan equals a plain [filter] over the keys.
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. They take turns at one node, three nodes, and four to seven nodes with
 //! strict and with sloppy quorums. Sloppy quorums are checked only after healing.
@@ -18,14 +18,15 @@ use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
 use redynamo::commands::core::outcome::CommandOutcome;
 use redynamo::config::StrictDatabases;
-use redynamo::env::CallError;
+use redynamo::env::{CallError, Env};
 use redynamo::node::{Failover, NodeOptions};
-use redynamo::peer::{Action, Request, StepRequest};
+use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest};
 use redynamo::resp::Reply;
 use redynamo::storage::{Change, Durability, Space};
 use simulator::clients::ask;
 use simulator::history::Outcome;
 use simulator::net::PendingCall;
+use simulator::world::Crash;
 use simulator::{World, assertions, check, nemesis};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -106,6 +107,12 @@ async fn search(world: &World, at: usize, query: Query) -> Result<Value, String>
         .map_err(|why| format!("{query:?}: {why}"))
 }
 
+async fn scan_hashes(world: &World, at: usize) -> Result<Vec<Value>, String> {
+    let page = read(world, at, &split("SCAN 0 MATCH doc:* TYPE hash COUNT 1000")).await?;
+    assert_eq!(page.items()[0].text(), "0", "all keys fit one page");
+    Ok(page.items()[1].items().to_vec())
+}
+
 /// Reads a key with plain commands.
 async fn read_document(world: &World, at: usize, key: &str) -> Result<Option<Document>, String> {
     let known = |text: &str| WORDS.into_iter().find(|word| text.ends_with(*word));
@@ -161,6 +168,7 @@ struct Clients<'a> {
     moments: Cell<u64>,
     writes: RefCell<Writes>,
     searches: RefCell<Vec<(Range<u64>, Query, Value)>>,
+    scans: RefCell<Vec<(Range<u64>, Vec<Value>)>>,
 }
 
 impl Clients<'_> {
@@ -341,17 +349,26 @@ impl Clients<'_> {
         }
     }
 
-    /// Writes and searches through every machine. Meanwhile one index is created over existing keys, and all keys are flushed.
+    async fn scan(&self, at: usize) {
+        let sent = self.moment();
+        if self.world.serves(at)
+            && let Ok(found) = scan_hashes(self.world, at).await
+        {
+            self.scans.borrow_mut().push((sent..self.moment(), found));
+        }
+    }
+
+    /// Writes, searches and scans through every machine. Meanwhile one index is created over existing keys, and all keys are flushed.
     async fn contend(&self) {
         let (world, time) = (self.world, self.world.config.chaos);
         let end = Instant::now() + time;
         let client = |number: usize| async move {
-            let at = number / 2 % world.len();
+            let at = number / 3 % world.len();
             while Instant::now() < end {
-                if number.is_multiple_of(2) {
-                    self.any_write(at).await;
-                } else {
-                    self.any_search(at).await;
+                match number % 3 {
+                    0 => self.any_write(at).await,
+                    1 => self.any_search(at).await,
+                    _ => self.scan(at).await,
                 }
                 sleep(Duration::from_millis(
                     1 + world.below(2 * world.config.think.as_millis() as u64),
@@ -373,7 +390,7 @@ impl Clients<'_> {
             }
         };
         join3(
-            join_all((0..2 * world.len().max(3)).map(client)),
+            join_all((0..3 * world.len().max(3)).map(client)),
             create,
             flush,
         )
@@ -444,15 +461,18 @@ impl Clients<'_> {
     fn check_history(&self) -> Vec<String> {
         let (mut writes, mut wrong) = (self.writes.borrow_mut(), Vec::new());
         writes.resolve();
-        for (during, query, reply) in self.searches.borrow().iter() {
+        let keys_during = |during: &Range<u64>| {
             let mut keys = writes.values(during);
             keys.retain(|key, _| key.starts_with("doc:"));
-            wrong.extend(
-                query
-                    .check(reply, &keys)
-                    .into_iter()
-                    .map(|it| format!("{it}, during {during:?}")),
-            );
+            keys
+        };
+        for (during, query, reply) in self.searches.borrow().iter() {
+            let faults = query.check(reply, &keys_during(during)).into_iter();
+            wrong.extend(faults.map(|it| format!("{it}, during {during:?}")));
+        }
+        for (during, found) in self.scans.borrow().iter() {
+            let faults = Query::check_scan(found, &keys_during(during)).into_iter();
+            wrong.extend(faults.map(|it| format!("SCAN during {during:?}: {it}")));
         }
         wrong
     }
@@ -505,6 +525,7 @@ fn run_seed(seed: u64, lost: Option<Lost>) -> Verdict {
             moments: Cell::new(1),
             writes: RefCell::new(Writes::of(all_keys())),
             searches: RefCell::default(),
+            scans: RefCell::default(),
         };
         let mut afterwards = clients
             .run(seed, lost)
@@ -515,6 +536,7 @@ fn run_seed(seed: u64, lost: Option<Lost>) -> Verdict {
         afterwards.extend_from_slice(world.oracle.lock().violations());
         if is_sloppy {
             clients.searches.borrow_mut().clear();
+            clients.scans.borrow_mut().clear();
         }
         let checked = clients
             .searches
@@ -657,6 +679,86 @@ fn a_scan_sees_an_acknowledged_transaction_whose_commit_was_lost() {
         let world = after_lost_commits().await;
         let page = read(&world, 0, &split("SCAN 0 COUNT 1000")).await.unwrap();
         assert_eq!(page.items()[1].items().len(), 3);
+        world.end();
+    });
+}
+
+/// Returns a cluster in which node 0 has acknowledged a new hash. The other owners have it only as an intent.
+async fn with_write_applied_only_at_coordinator(nodes: usize) -> Arc<World> {
+    let world = started(config(nodes, 3, 8), 1).await;
+    assert_eq!(
+        send(&world, 0, "FT.CREATE tags SCHEMA tag TAG").await,
+        Reply::ok()
+    );
+    assert_eq!(count_matches(&world, "*").await, 0);
+    sleep(10 * MOMENT).await;
+    let coordinator = world.id(0);
+    let intercept = move |_,
+                          request: Request,
+                          send: &dyn Fn(&Request) -> PendingCall|
+          -> PendingCall {
+        match &request {
+            Request::Step(step) if matches!(&**step, StepRequest::Conclude { id, .. } if id.term.node == coordinator) => {
+                ready(Err(CallError::NoAnswer)).boxed()
+            }
+            _ => send(&request),
+        }
+    };
+    *world.net.interceptor.lock() = Some(Arc::new(intercept));
+    let key = coordinated_by(&world, 0).next().unwrap();
+    assert_eq!(
+        send(&world, 0, &format!("HSET {key} tag red")).await,
+        Reply::Int(1)
+    );
+    world
+}
+
+#[test]
+fn the_survivor_of_two_owners_lists_no_keys_while_a_write_is_undecided() {
+    simulate(async {
+        let world = with_write_applied_only_at_coordinator(2).await;
+        world.crash(0, Crash::Kill);
+        sleep(Duration::from_secs(10)).await;
+        let mut answered = Vec::new();
+        for line in [
+            "FT.SEARCH tags *",
+            "SCAN 0 COUNT 1000",
+            "KEYS *",
+            "DBSIZE",
+            "RANDOMKEY",
+        ] {
+            answered.extend(read(&world, 1, &split(line)).await.map(|it| (line, it)));
+        }
+        assert_eq!(answered, []);
+        world.end();
+    });
+}
+
+/// A peer may notice the coordinator's death first, and ask a node that does not know yet that it is the successor.
+#[test]
+fn a_node_that_does_not_coordinate_lists_no_fewer_keys_than_were_acknowledged() {
+    simulate(async {
+        let world = with_write_applied_only_at_coordinator(3).await;
+        let key = coordinated_by(&world, 0).next().unwrap();
+        let asker = world.node(1).unwrap().0.coordinator.clone();
+        let region = asker.region_of(Db(0), key.as_bytes());
+        world.crash(0, Crash::Kill);
+        let scan = CommandRequest::Scan {
+            region,
+            from: 0,
+            count: 10,
+            of: None,
+        };
+        let response = world
+            .node(1)
+            .unwrap()
+            .1
+            .call(world.id(2), &Request::Command(scan))
+            .await;
+        assert!(
+            matches!(&response, Ok(Response::Keys { keys, .. }) if keys.len() == 1),
+            "{response:?}"
+        );
         world.end();
     });
 }

@@ -67,7 +67,10 @@ pub(super) fn answer_command_request(
         CommandRequest::Tally(regions) => {
             let coordinator = node.coordinator.clone();
             async move {
-                let counts = coordinator.scanner().local_key_counts(&regions).await;
+                let counts = coordinator
+                    .scanner()
+                    .local_key_counts(&regions, Some(from))
+                    .await;
                 counts.map_or_else(failure_response, Response::Tally)
             }
             .boxed()

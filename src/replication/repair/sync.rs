@@ -11,7 +11,7 @@ use std::ops::AddAssign;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
@@ -206,6 +206,22 @@ impl AntiEntropyPuller {
             responders += usize::from(asked.next().await.ok_or(CatchUpError::FewAnswers)?);
         }
         Ok(())
+    }
+
+    /// Returns whether this node then has all that `peer` had applied in `regions`.
+    pub(in crate::replication) async fn try_pull_regions(
+        &self,
+        peer: NodeId,
+        regions: &[Region],
+    ) -> bool {
+        for some in regions.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
+            let asked =
+                Vec::from_iter(some.iter().map(|it| self.try_catch_up_with_peer(peer, *it)));
+            if join_all(asked).await.contains(&false) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Syncs a region from a peer if needed, and returns whether this node then has all the peer's writes. The need is decided by

@@ -4,6 +4,8 @@
 //! A scan's cursor [stands for a token](crate::base::scan_order), so scans are stateless, and return every key that exists for the
 //! whole scan.
 
+mod catch_up;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -11,19 +13,18 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
+use super::StepEngine;
 use super::sweep_error::KeyspaceCommandError;
-use super::{StepEngine, takeover};
 use crate::base::glob;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
-use crate::base::timeouts::replication::{COMMIT_POLL, SCAN_PAGE, STEP};
+use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
 use crate::cluster::{ClusterView, SCANS_OF_REGIONS};
 use crate::env::blocking;
 use crate::memory::HEADROOM;
-use crate::model::intent::IntentPart;
 use crate::model::key_list::KeyPage;
 use crate::peer::{CommandRequest, Request, Response};
-use crate::replica::{AcceptedWrites, KeyCounts, RegionPin};
+use crate::replica::KeyCounts;
 use crate::replication::CoordinatorCore;
 use crate::resp::Reply;
 use crate::ring::{Slot, Token};
@@ -316,7 +317,11 @@ impl KeyScanner<'_> {
         );
         let end = rest.first().map(|region| self.first_token_of(*region));
         self.request_leases(regions);
-        let _pinned = self.pin_and_catch_up(regions).await?;
+        // A peer takes a refusal for a sign of damage, so a failover is awaited here.
+        let db = regions.first().map_or(Db(0), |it| it.db);
+        let _pinned = self
+            .retry_across_failovers(db, || self.fetch_acknowledged_writes(regions, None))
+            .await?;
         let filled = regions
             .iter()
             .filter(|region| replica.key_counts(**region).keys > 0);
@@ -350,77 +355,6 @@ impl KeyScanner<'_> {
         blocking(&*self.core.env, scan)
             .await
             .ok_or(KeyspaceCommandError::Stopping)?
-    }
-
-    /// Spares later reads of `regions` from confirming the term with peers.
-    fn request_leases(self, regions: &[Region]) {
-        let view = self.core.view.load();
-        for region in regions {
-            self.steps.leases.allow_local_read(&view, *region, 2);
-        }
-    }
-
-    /// Applies or fetches the acknowledged writes of `regions`. That takes work for each region, here and on the other owners, so
-    /// concurrent commands share it.
-    async fn pin_and_catch_up(
-        self,
-        regions: &[Region],
-    ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
-        let pinned = self.steps.syncs.pin_unowned_regions(regions);
-        let catch_up = Box::pin(async {
-            self.await_prepared_steps(regions).await?;
-            if !takeover::await_earlier_steps_applied(self.steps, regions).await {
-                return Err(KeyspaceCommandError::Unsettled);
-            }
-            Ok(self.steps.syncs.catch_up_for_scan(regions).await?)
-        });
-        self.steps.catch_ups.run(regions.to_vec(), catch_up).await?;
-        Ok(pinned)
-    }
-
-    /// Waits for the steps that this node has prepared. Their runner acknowledges them even if its order to apply them is lost.
-    async fn await_prepared_steps(self, regions: &[Region]) -> Result<(), KeyspaceCommandError> {
-        let replica = &self.core.replica;
-        let deadline = Instant::now() + STEP.of(self.core.timeout);
-        let is_unapplied = |part: &IntentPart| {
-            regions.contains(&part.region)
-                && self.steps.own_coordinator_term(part.region) == Some(part.term)
-                && !replica.has_seen_dot(part.region, part.dot)
-        };
-        for intent in replica.intents().all() {
-            while !self.steps.participants.is_empty()
-                && intent.parts().any(is_unapplied)
-                && replica.intents().get(&intent.id).is_some()
-                && !self.steps.locks.is_intent_undecided(&intent.id)
-            {
-                if Instant::now() >= deadline {
-                    return Err(KeyspaceCommandError::Unsettled);
-                }
-                tokio::time::sleep(COMMIT_POLL).await;
-            }
-        }
-        Ok(())
-    }
-
-    /// Waits until this node, as their coordinator, has applied every acknowledged write of `regions`.
-    pub(crate) async fn await_acknowledged_writes(
-        self,
-        regions: &[Region],
-    ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {
-        self.request_leases(regions);
-        let (replica, pinned) = (&self.core.replica, self.pin_and_catch_up(regions).await?);
-        // Where steps can commit, only their coordinator is sure to have applied them. It may have been deposed meanwhile.
-        let view = self.core.view.load();
-        let may_lack_steps = |it: &Region| {
-            self.steps.own_coordinator_term(*it).is_none()
-                && view.owns_region(*it)
-                && view.has_live_majority(*it)
-                && replica.write_acceptance().accepts(AcceptedWrites::Removals)
-        };
-        if !view.is_sole_member_and_owner() && regions.iter().any(may_lack_steps) {
-            return Err(KeyspaceCommandError::Rival);
-        }
-        Ok(pinned)
     }
 
     /// Returns at most `count` keys of a hash slot.
@@ -517,17 +451,9 @@ impl KeyScanner<'_> {
             .into_iter()
             .map(|(node, regions)| async move {
                 if node == self.core.view.load().me {
-                    return self.local_key_counts(&regions).await.ok();
+                    return self.local_key_counts(&regions, None).await.ok();
                 }
-                let request = Request::Command(CommandRequest::Tally(regions));
-                match self
-                    .core
-                    .query_peer(node, &request, self.core.timeout)
-                    .await
-                {
-                    Some(Ok(Response::Tally(tally))) => Some(tally),
-                    _ => None,
-                }
+                self.key_counts_of_peer(node, regions).await
             });
         for tally in join_all(asked).await {
             sum.add(&tally.ok_or(KeyspaceCommandError::CountUnanswered)?);
@@ -535,13 +461,26 @@ impl KeyScanner<'_> {
         Ok(sum)
     }
 
+    async fn key_counts_of_peer(self, node: NodeId, regions: Vec<Region>) -> Option<KeyCounts> {
+        let request = Request::Command(CommandRequest::Tally(regions));
+        match self
+            .core
+            .query_peer(node, &request, self.core.timeout)
+            .await
+        {
+            Some(Ok(Response::Tally(tally))) => Some(tally),
+            _ => None,
+        }
+    }
+
     /// Returns the local key statistics, summed over `regions`.
     pub(crate) async fn local_key_counts(
         self,
         regions: &[Region],
+        asker: Option<NodeId>,
     ) -> Result<KeyCounts, KeyspaceCommandError> {
         self.core.replica.write_acceptance().check_operational()?;
-        let _pinned = self.pin_and_catch_up(regions).await?;
+        let _pinned = self.fetch_acknowledged_writes(regions, asker).await?;
         let known = regions
             .iter()
             .filter(|region| self.core.replica.is_valid_region(**region));

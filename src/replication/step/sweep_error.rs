@@ -50,6 +50,7 @@ impl KeyspaceCommandError {
             self,
             KeyspaceCommandError::ScanUnanswered(_)
                 | KeyspaceCommandError::CountUnanswered
+                | KeyspaceCommandError::Rival
                 | KeyspaceCommandError::CatchUp(_)
         )
     }

@@ -91,10 +91,29 @@ impl Query {
     pub fn check(self, reply: &Value, keys: &BTreeMap<String, Possible>) -> Vec<String> {
         let (total, hits) = reply.items().split_first().unwrap();
         let hits = Vec::from_iter(hits.chunks(if self.is_nearest { 1 } else { 2 }));
+        self.check_hits(total.int(), &hits, keys)
+    }
+
+    /// Returns what is wrong with the keys that a `SCAN` for hashes has found.
+    pub fn check_scan(found: &[Value], keys: &BTreeMap<String, Possible>) -> Vec<String> {
+        let all_hashes = Query {
+            is_json: false,
+            filter: Filter::All,
+            is_nearest: false,
+        };
+        all_hashes.check_hits(found.len() as i64, &Vec::from_iter(found.chunks(1)), keys)
+    }
+
+    fn check_hits(
+        self,
+        total: i64,
+        hits: &[&[Value]],
+        keys: &BTreeMap<String, Possible>,
+    ) -> Vec<String> {
         let found = BTreeSet::from_iter(hits.iter().map(|hit| hit[0].text()));
         let (mut wrong, mut farthest) = (Vec::new(), None);
         if found.len() != hits.len()
-            || total.int() != hits.len() as i64
+            || total != hits.len() as i64
             || self.is_nearest && hits.len() > NEIGHBOURS
         {
             wrong.push(format!(
