@@ -4,7 +4,7 @@
 #
 #   benches/compare.sh [--nodes 3 [--cluster]] [--metrics | --kvrocks | --peer valkey-server] [--short] [--rounds 5]
 #                      [--requests 1500000] [--keys 1000000] [--churn 1000000] [--memory MB] [--threads "1 2 4"]
-#                      [--tests "set get incr mset"] [--pipelines "1 16"] [-- directives]
+#                      [--tests "set get incr mset"] [--pipelines "1 16"] [--bytes 100] [-- directives]
 #
 # Every key is set first, and runs are long enough for flushes and merges to count.
 #
@@ -42,6 +42,7 @@ while [ $# -gt 0 ]; do
         --cluster) standalone=; shift; continue ;;
         --) directives=("${@:2}"); break ;;
         --rounds) rounds=$2 ;; --requests) requests=$2 ;; --keys) keys=$2 ;; --tests) tests=$2 ;; --pipelines) pipelines=$2 ;;
+        --bytes) bytes=$2 ;;
         --nodes) nodes=$2 ;; --peer) peer=$2 ;; --churn) churn=$2 ;; --memory) memory=$2 ;; --threads) threads=$2 ;;
         *) echo "unknown option $1" >&2; exit 2 ;;
     esac
@@ -207,7 +208,7 @@ run() { # name port test pipeline count
         read -r figures errors count < <(bullmq "$2" 5 0)
         [ "$errors" = 0 ] || { echo "BullMQ had $errors errors" >&2; exit 1; }
         figures="${figures%.*} 0 0 0"
-    elif [ "$nodes" = 3 ]; then
+    elif [ "$nodes" = 3 ] || [[ -n $memory && $3 == [gs]et ]]; then
         figures=$(load "$1" --test "$3" --pipeline "$4" --requests "$5")
     elif [ "$3" = locks ]; then
         figures=$(benches/locks.py "$2" "$5" "$clients" "$keys" | summary)

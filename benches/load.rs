@@ -23,6 +23,7 @@ use tokio::net::TcpStream;
 use tokio::task::{LocalSet, spawn_local};
 
 const WAIT: &[u8] = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
+const VALUES: usize = 1 << 20;
 
 #[derive(PartialEq)]
 enum Test {
@@ -35,8 +36,9 @@ struct Load {
     test: Test,
     pipeline: usize,
     waits: bool,
-    /// The value, as the last argument of a request.
-    value: Vec<u8>,
+    value_bytes: usize,
+    /// Each value is a slice of this, so that a store gains nothing by compressing its blocks.
+    noise: Vec<u8>,
     /// Requests that are still to be sent.
     left: Cell<usize>,
 }
@@ -69,11 +71,13 @@ fn main() {
     };
     let ports: Vec<u16> = ports.split(',').map(|it| it.parse().unwrap()).collect();
     let targets = targets(&ports, keys as u32, has("--cluster"), &test).leak();
+    let mut rng = Rng::new(1);
     let load = Box::leak(Box::new(Load {
         test,
         pipeline: number("--pipeline", 1),
         waits: has("--wait"),
-        value: format!("${bytes}\r\n{}\r\n", "x".repeat(bytes)).into_bytes(),
+        value_bytes: bytes,
+        noise: (0..VALUES + bytes).map(|_| rng.next_u64() as u8).collect(),
         left: Cell::new(requests),
     }));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -193,11 +197,17 @@ impl Load {
         } else {
             b"*2\r\n$3\r\nGET\r\n$16\r\n"
         };
-        let value = if writes { &self.value[..] } else { b"" };
-        let wait = if writes && self.waits { WAIT } else { b"" };
-        for part in [name, &key(number), b"\r\n", value, wait] {
-            Write::write_all(out, part).unwrap();
+        for part in [name, &key(number), b"\r\n"] {
+            out.extend_from_slice(part);
         }
+        if writes {
+            let start = Rng::new(number.into()).below(VALUES as u64) as usize;
+            write!(out, "${}\r\n", self.value_bytes).unwrap();
+            out.extend_from_slice(&self.noise[start..][..self.value_bytes]);
+            out.extend_from_slice(b"\r\n");
+        }
+        let wait = if writes && self.waits { WAIT } else { b"" };
+        out.extend_from_slice(wait);
         1 + usize::from(!wait.is_empty())
     }
 }
