@@ -335,6 +335,8 @@ fn config_set_requirepass_holds_on_all_nodes_whichever_gets_it() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let nodes = &mut Cluster::of(3, &["--aclfile", file.path().to_str().unwrap()]).nodes;
     let mut wires = [nodes[0].wire(), nodes[1].wire()];
+    // Only a connection that the node has accepted before the change stays logged in.
+    assert_eq!(wires[1].say("PING"), "PONG".into());
     let has_only = |node: &Node, password: &str| {
         ["a", "b", "***"]
             .iter()
