@@ -89,27 +89,29 @@ impl Connection {
         let inbox = self.server.pubsub.inbox(self.session.id);
         let waited = loop {
             tokio::select! {
-                            biased;
-                            waited = &mut waited => break waited,
-                            read = self.read(stream) => {
-                                read?;
-                                if self.must_end() {
-                                    // Data may be on its way to the client, so the command cannot simply be dropped.
-                                    stop.notify_one();
-                                    break waited.await;
-                                }
-                                if let Some(inbox) = &inbox { self.write_pushes(stream, inbox).await?; }
-            self.encode_invalidations();
-                                if self.replies.encoded_bytes() > 0 {
-                                    self.write(stream).await?;
-                                }
-                            }
-                            () = async { if let Some(inbox) = &inbox { inbox.rung().await } }, if inbox.is_some() => {
-                                if let Some(inbox) = &inbox {
-                                    self.write_pushes(stream, inbox).await?;
-                                }
-                            }
-                        }
+                biased;
+                waited = &mut waited => break waited,
+                read = self.read(stream) => {
+                    read?;
+                    if self.must_end() {
+                        // Data may be on its way to the client, so the command cannot simply be dropped.
+                        stop.notify_one();
+                        break waited.await;
+                    }
+                    if let Some(inbox) = &inbox {
+                        self.write_pushes(stream, inbox).await?;
+                    }
+                    self.encode_invalidations();
+                    if self.replies.encoded_bytes() > 0 {
+                        self.write(stream).await?;
+                    }
+                }
+                () = async { if let Some(inbox) = &inbox { inbox.rung().await } }, if inbox.is_some() => {
+                    if let Some(inbox) = &inbox {
+                        self.write_pushes(stream, inbox).await?;
+                    }
+                }
+            }
         };
         self.client.state.lock().unblock = None;
         table.track_keys_after_read(self.session.id, &tracked);
