@@ -113,6 +113,7 @@ impl Replica {
                 partitions,
                 identity.clone(),
                 long_work.clone(),
+                store.clone(),
             ),
             long_work,
             arrivals: super::RemoteWriteCounts::new(),

@@ -4,6 +4,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
 use super::identity::Identity;
@@ -15,6 +16,7 @@ use crate::base::id::{Db, Partition, Region};
 use crate::base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
 use crate::model::{Fault, KeySet};
 use crate::ring::partition::Partitions;
+use crate::storage::Store;
 
 /// Returns the error text for a region's waiters if a script has held the region for too long.
 pub type BusyScriptCheck = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
@@ -30,6 +32,8 @@ pub(super) struct RegionTable {
     identity: Arc<Identity>,
     busy: OnceLock<BusyScriptCheck>,
     long_work: Arc<LongWorkRegistry>,
+    store: Arc<dyn Store>,
+    disk_waiters: Semaphore,
 }
 
 pub(super) struct LockedRegion<'a>(MutexGuard<'a, RegionState>);
@@ -62,6 +66,7 @@ impl RegionTable {
         partitions: Partitions,
         identity: Arc<Identity>,
         long_work: Arc<LongWorkRegistry>,
+        store: Arc<dyn Store>,
     ) -> RegionTable {
         let places = (usize::from(databases) + 1) * usize::from(partitions.count());
         RegionTable {
@@ -70,6 +75,8 @@ impl RegionTable {
             identity,
             busy: OnceLock::new(),
             long_work,
+            store,
+            disk_waiters: Semaphore::new(MAX_DISK_WAITERS),
         }
     }
 
@@ -268,9 +275,19 @@ impl RegionTable {
     /// operation holds the whole region.
     pub(crate) fn lock_with_timeout(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         let turn = USUAL_LOCK_HOLD / LONG_WORK_CHECKS_PER_WAIT;
+        let wait = || self.state(region).try_lock_for(turn);
         (0..LONG_WORK_CHECKS_PER_WAIT)
             .take_while(|_| !self.long_work.holds_whole_region(region))
-            .find_map(|_| self.state(region).try_lock_for(turn))
+            .find_map(|_| {
+                // The holder may be waiting for the disk, which this thread's other tasks need not.
+                if self.store.has_waiting_read()
+                    && let Ok(_permit) = self.disk_waiters.try_acquire()
+                {
+                    block_in_place(wait)
+                } else {
+                    wait()
+                }
+            })
     }
 
     /// Returns a region's index in `states`. The cluster's internal database always comes last.
@@ -352,3 +369,5 @@ impl RegionTable {
 
 /// How many times within [`USUAL_LOCK_HOLD`] a waiter checks whether the lock holder has become long-running.
 const LONG_WORK_CHECKS_PER_WAIT: u32 = 10;
+/// How many threads may wait for a lock without their tasks while a read waits for the disk. More could use up all threads.
+const MAX_DISK_WAITERS: usize = 8;

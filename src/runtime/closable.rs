@@ -151,6 +151,11 @@ impl Store for ClosableStore {
             .unwrap_or(false)
     }
 
+    fn has_waiting_read(&self) -> bool {
+        self.with_store(|store| Ok(store.has_waiting_read()))
+            .unwrap_or(false)
+    }
+
     fn can_write_without_stall(&self) -> bool {
         self.with_store(|store| Ok(store.can_write_without_stall()))
             .unwrap_or(true)

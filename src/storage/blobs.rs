@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::capacity::DiskCapacity;
 use super::damage::is_data_loss;
+use super::disk_waits::DiskWaits;
 use super::format::{parse_file_names, sync_dir};
 use super::{Damage, DamagedPart, StoreError};
 
@@ -58,6 +59,7 @@ pub(super) struct BlobFiles {
     dir: PathBuf,
     bytes: Arc<AtomicU64>,
     damage: Arc<Damage>,
+    waits: Arc<DiskWaits>,
 }
 
 struct FileWriter {
@@ -73,13 +75,22 @@ struct FileWriter {
 
 impl BlobFiles {
     /// Opens the existing blob directory `dir`.
-    pub(crate) fn open(dir: PathBuf, damage: Arc<Damage>) -> io::Result<BlobFiles> {
+    pub(crate) fn open(
+        dir: PathBuf,
+        damage: Arc<Damage>,
+        waits: Arc<DiskWaits>,
+    ) -> io::Result<BlobFiles> {
         let mut bytes = 0;
         for entry in fs::read_dir(&dir)? {
             bytes += entry?.metadata()?.len();
         }
         let bytes = Arc::new(AtomicU64::new(bytes));
-        Ok(BlobFiles { dir, bytes, damage })
+        Ok(BlobFiles {
+            dir,
+            bytes,
+            damage,
+            waits,
+        })
     }
 
     /// Returns the total size of the blob files.
@@ -139,7 +150,8 @@ impl Blobs for BlobFiles {
             self.damage
                 .record_failed_read(DamagedPart::Value(id), what(why))
         };
-        let mut raw = self.read_blocks(id, &range).map_err(|error| {
+        let blocks = self.waits.read(|| self.read_blocks(id, &range));
+        let mut raw = blocks.map_err(|error| {
             if is_data_loss(&error) {
                 damaged(&error.to_string())
             } else {
@@ -249,7 +261,7 @@ mod tests {
     use super::*;
 
     fn written(dir: &tempfile::TempDir, pieces: &[usize]) -> (BlobFiles, Vec<u8>) {
-        let blobs = BlobFiles::open(dir.path().to_owned(), Arc::default()).unwrap();
+        let blobs = BlobFiles::open(dir.path().to_owned(), Arc::default(), Arc::default()).unwrap();
         let all: Vec<u8> = (0..pieces.iter().sum())
             .map(|at: usize| (at % 251) as u8)
             .collect();

@@ -21,7 +21,6 @@
 mod background;
 mod early_flush;
 mod layers;
-mod lookup_time;
 mod sorting;
 
 use std::io;
@@ -38,11 +37,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use self::background::{lower_thread_priority, staggered};
 use self::layers::{FrozenLayers, Layers, MergeIterator};
-use self::lookup_time::LookupTime;
 use self::sorting::UnsortedFrames;
 use super::blobs::BlobFiles;
 use super::capacity::DiskCapacity;
 use super::disk_options::DiskOptions;
+use super::disk_waits::DiskWaits;
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
 use super::memtable::{Memtable, Rows};
 use super::segment;
@@ -62,7 +61,7 @@ use crate::base::timeouts::storage::{
 pub struct DiskStore {
     shared: Arc<Shared>,
     blobs: Arc<BlobFiles>,
-    lookups: LookupTime,
+    waits: Arc<DiskWaits>,
     threads: Vec<JoinHandle<()>>,
     fingerprint: Fingerprint,
     // Declared last, so that the directory lock is released after everything else is closed.
@@ -125,7 +124,8 @@ impl DiskStore {
     ) -> Result<Self, OpenError> {
         let mut dir = DataDir::open(path)?;
         let tables = Tables::open(&dir, &options)?;
-        let blobs = BlobFiles::open(dir.ensure_blobs_dir()?, dir.damage().clone())
+        let waits = Arc::<DiskWaits>::default();
+        let blobs = BlobFiles::open(dir.ensure_blobs_dir()?, dir.damage().clone(), waits.clone())
             .map_err(OpenError::io(path))?;
         let (wal, recovered) = open_wal(&mut dir, &tables, boot)?;
         let fingerprint = dir.fingerprint()?;
@@ -156,7 +156,7 @@ impl DiskStore {
             shared,
             blobs: Arc::new(blobs),
             threads: Vec::new(),
-            lookups: LookupTime::default(),
+            waits,
             fingerprint,
             dir,
         })
@@ -186,7 +186,10 @@ impl Store for DiskStore {
         }
         let known = self.shared.current_memtables().get(space, key);
         known.map_or_else(
-            || self.lookups.measure(|| self.shared.tables.get(space, key)),
+            || {
+                self.waits
+                    .look_up(key, || self.shared.tables.get(space, key))
+            },
             Ok,
         )
     }
@@ -198,7 +201,7 @@ impl Store for DiskStore {
         to: &[u8],
         visit: &mut Visitor<'_>,
     ) -> Result<(), StoreError> {
-        for row in self.shared.merged_rows(space, from, to) {
+        for row in self.iter_range(space, from, to) {
             let (key, value) = row?;
             if visit(&key, &value).is_break() {
                 break;
@@ -208,13 +211,13 @@ impl Store for DiskStore {
     }
 
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        let rows = self.shared.merged_rows(space, from, to);
-        rows.take(limit).collect()
+        let rows = || self.shared.merged_rows(space, from, to);
+        self.waits.read(|| rows().take(limit).collect())
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        let rows = self.shared.merged_rows_descending(space, from, to);
-        rows.take(limit).collect()
+        let rows = || self.shared.merged_rows_descending(space, from, to);
+        self.waits.read(|| rows().take(limit).collect())
     }
 
     fn page(
@@ -224,26 +227,35 @@ impl Store for DiskStore {
         descends: bool,
         limit: usize,
     ) -> Result<StoredPage, StoreError> {
-        let scroll = if descends {
-            Self::iter_range_back
-        } else {
-            Self::iter_range
-        };
-        StoredPage::from_rows(scroll(self, space, range.start, range.end), limit)
+        let (shared, Range { start, end }) = (&self.shared, range);
+        self.waits.read(|| {
+            if descends {
+                StoredPage::from_rows(shared.merged_rows_descending(space, start, end), limit)
+            } else {
+                StoredPage::from_rows(shared.merged_rows(space, start, end), limit)
+            }
+        })
     }
 
     fn iter_range(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
-        Box::new(self.shared.merged_rows(space, from, to))
+        self.waits
+            .iterate(|| self.shared.merged_rows(space, from, to))
     }
 
     fn iter_range_back(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
-        Box::new(self.shared.merged_rows_descending(space, from, to))
+        self.waits
+            .iterate(|| self.shared.merged_rows_descending(space, from, to))
     }
 
     fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
         let layers = self.shared.current_memtables();
         let tables = self.shared.tables.snapshot_keyspace(space);
-        Ok(Arc::new(FrozenLayers::new(space, &layers, tables)))
+        Ok(Arc::new(FrozenLayers::new(
+            space,
+            &layers,
+            tables,
+            self.waits.clone(),
+        )))
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
@@ -302,7 +314,11 @@ impl Store for DiskStore {
     }
 
     fn has_slow_lookups(&self) -> bool {
-        self.lookups.is_slow()
+        self.waits.is_slow()
+    }
+
+    fn has_waiting_read(&self) -> bool {
+        self.waits.has_waiting_read()
     }
 
     fn can_write_without_stall(&self) -> bool {

@@ -25,6 +25,7 @@ pub(crate) mod committer;
 mod damage;
 pub(crate) mod disk;
 mod disk_options;
+mod disk_waits;
 mod file_check;
 pub mod format;
 pub(crate) mod map;
@@ -336,6 +337,11 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns whether the latest lookups waited for the disk so long that further ones should not run on a network thread.
     fn has_slow_lookups(&self) -> bool {
+        false
+    }
+
+    /// Returns whether some thread probably waits for the disk at this moment, and has handed its other tasks over.
+    fn has_waiting_read(&self) -> bool {
         false
     }
 

@@ -99,7 +99,7 @@ fn await_health(node: &Node) {
 }
 
 /// Runs a scrub to completion, which also flushes all rows to sorted tables.
-fn scrub(node: &Node) {
+pub fn scrub(node: &Node) {
     assert_eq!(node.wire().say("DYNAMO.SCRUB NOW"), Value::from("OK"));
     eventually("the scrub has ended", || says(node, &["scrubbing:0"]));
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::damage::scrub;
 use super::disk::{takes_writes, wait_until};
 use super::injection::{HANGS, Injection, SYNCS};
 use super::process::{Node, TIMEOUT};
@@ -151,5 +152,54 @@ fn a_key_that_waits_for_the_disk_holds_up_no_other_client() {
     drop(hanging);
     for (_, client) in &mut waiting {
         (0..30).for_each(|_| assert_eq!(client.read().unwrap(), Value::Int(8_000)));
+    }
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn other_clients_are_served_while_a_read_waits_for_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "single", &["--io-threads", "1"]);
+    let mut wire = node.serve().wire();
+    let fill = "for n = 1, 20000 do local v = string.rep(n, 20) redis.call('XADD', 'log', n, 'f', v) \
+        redis.call('ZADD', 'board', n, v) redis.call('HSET', 'hash', n, v) end";
+    assert_eq!(wire.call(&["EVAL", fill, "0"]), Value::Nil);
+    wire.say("SET cached x");
+    wire.call(&["SET", "blob", &"v".repeat(5 << 20)]);
+    scrub(&node);
+    for line in [
+        "XRANGE log 19000 19005",
+        "ZRANGEBYSCORE board 15000 15005",
+        "HGETALL hash",
+        "GETRANGE blob 3000000 3000005",
+        "EVAL return(redis.call('HMGET','hash',1,2,3,4,5,6,7,8)) 0",
+    ] {
+        let expected = node.wire().say(line);
+        node.terminate();
+        let (mut reader, mut other) = (node.serve().wire(), node.wire());
+        assert_eq!(other.say("GET cached"), "x".into());
+        let slow = Injection::into(node.pid(), "pread64", "delay_enter=2000", &[]);
+        for first in (2_000..15_000).step_by(100) {
+            assert_eq!(
+                reader
+                    .say(&format!("XRANGE log {first} {first}"))
+                    .items()
+                    .len(),
+                1
+            );
+        }
+        drop(slow);
+        let hanging = Injection::into(node.pid(), "pread64", HANGS, &[]);
+        reader
+            .send(&request(&Vec::from_iter(line.split(' '))))
+            .unwrap();
+        std::thread::scope(|scope| {
+            let (reading, hanging) = (scope.spawn(|| reader.read().unwrap()), hanging);
+            sleep(Duration::from_millis(300));
+            assert_eq!(other.try_call(&["GET", "cached"]).expect(line), "x".into());
+            assert!(!reading.is_finished(), "{line} did not need the disk");
+            drop(hanging);
+            assert!(reading.join().unwrap() == expected, "{line}");
+        });
     }
 }

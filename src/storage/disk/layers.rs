@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::storage::disk_waits::DiskWaits;
 use crate::storage::memtable::{Memtable, RowCursor, Rows};
 use crate::storage::tables::FrozenTables;
 use crate::storage::wal::SealedSegment;
@@ -25,15 +26,22 @@ pub(super) struct FrozenLayers {
     /// Snapshots of the memtables, newest first.
     memtables: Vec<Memtable>,
     tables: FrozenTables,
+    waits: Arc<DiskWaits>,
 }
 
 impl FrozenLayers {
-    pub(crate) fn new(space: Space, layers: &Layers, tables: FrozenTables) -> FrozenLayers {
+    pub(crate) fn new(
+        space: Space,
+        layers: &Layers,
+        tables: FrozenTables,
+        waits: Arc<DiskWaits>,
+    ) -> FrozenLayers {
         let memtables = layers.newest_first().map(|it| it.snapshot_keyspace(space));
         FrozenLayers {
             space,
             memtables: memtables.collect(),
             tables,
+            waits,
         }
     }
 }
@@ -43,17 +51,15 @@ impl KeyspaceSnapshot for FrozenLayers {
         let mut memtables = self.memtables.iter();
         match memtables.find_map(|rows| rows.get(self.space, key)) {
             Some(row) => Ok(row.value()),
-            None => self.tables.get(key),
+            None => self.waits.look_up(key, || self.tables.get(key)),
         }
     }
 
     fn iter_range(&self, from: &[u8], to: &[u8]) -> RowIterator {
         let memtables = self.memtables.iter();
         let layers = memtables.map(|rows| rows.range(self.space, from, to));
-        Box::new(MergeIterator::new(
-            layers.collect(),
-            self.tables.rows(from, to),
-        ))
+        self.waits
+            .iterate(|| MergeIterator::new(layers.collect(), self.tables.rows(from, to)))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
+use crate::storage::disk_waits::thread_cpu_time;
 
 /// Reaching the next row takes less time than this unless several hundred tombstones come before it.
 const SLOW_ADVANCE_TIME: Duration = Duration::from_micros(250);
@@ -24,7 +24,7 @@ impl<I> SlowScanTimer<I> {
         SlowScanTimer {
             rows,
             micros,
-            cpu: cpu_time(),
+            cpu: thread_cpu_time(),
         }
     }
 
@@ -33,7 +33,7 @@ impl<I> SlowScanTimer<I> {
         let (row, took) = (advance(&mut self.rows), began.elapsed());
         if took >= SLOW_ADVANCE_TIME {
             // Ignore waits for the disk. Reading the CPU clock is a system call, which is too costly for every row.
-            let before = std::mem::replace(&mut self.cpu, cpu_time());
+            let before = std::mem::replace(&mut self.cpu, thread_cpu_time());
             let busy = took.min(self.cpu.saturating_sub(before));
             if busy >= SLOW_ADVANCE_TIME {
                 self.micros
@@ -56,10 +56,4 @@ impl<I: DoubleEndedIterator> DoubleEndedIterator for SlowScanTimer<I> {
     fn next_back(&mut self) -> Option<I::Item> {
         self.time(I::next_back)
     }
-}
-
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime)
-        .try_into()
-        .unwrap_or_default()
 }
