@@ -21,9 +21,9 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 const SAMPLES: usize = 10;
 const OPERATIONS_OF_SAMPLE: usize = 50;
 
-/// Commands that are sent together, in which `#` is a serial number. Then their allocations, the bytes that they write to files, the
-/// system calls for that, and the bytes copied, rows encoded and hashes of [`tally`].
-const COSTS: [(&str, [usize; 6]); 15] = [
+/// Commands that are sent together, in which `#` is a serial number and `~` a long list of floats. Then their allocations, the bytes
+/// that they write to files, the system calls for that, and the bytes copied, rows encoded and hashes of [`tally`].
+const COSTS: [(&str, [usize; 6]); 16] = [
     ("SET page:# value EX 600", [13, 125, 1, 53, 1, 6]),
     ("GET page:#", [2, 0, 0, 53, 0, 4]),
     (
@@ -70,6 +70,7 @@ const COSTS: [(&str, [usize; 6]); 15] = [
         [161, 1334, 1, 1273, 18, 74],
     ),
     ("JSON.GET row:1000", [2, 0, 0, 38, 0, 7]),
+    ("JSON.SET embedding:# $ [~0.5]", [74, 7349, 1, 317, 4, 18]),
     ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
 ];
 
@@ -100,6 +101,7 @@ fn encode(commands: &str) -> String {
             String::from_iter(line.split(' ').map(bulk))
         )
     };
+    let commands = commands.replace('~', &"0.25,".repeat(767));
     commands.lines().chain(["PING"]).map(request).collect()
 }
 

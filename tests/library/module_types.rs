@@ -2,6 +2,7 @@
 
 mod inputs;
 mod merging;
+mod packed_arrays;
 
 use bytes::Bytes;
 use redynamo::resp::Reply;

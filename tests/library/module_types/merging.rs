@@ -6,7 +6,7 @@ use super::{dump, restore, run};
 use crate::fuzz::harness::{News, TestReplica};
 
 /// Runs `one` and `other` on two disconnected replicas, and returns both after merging. The second has the later timestamps.
-fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
+pub(super) fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
     let [mut first, mut second] = [1, 2].map(TestReplica::new);
     run(&mut first, before);
     first.send_to(&mut second);
@@ -91,7 +91,10 @@ fn concurrent_bloom_filter_writes_merge_as_documented() {
 
 /// Runs commands on three replicas that occasionally catch up. All must converge, as must a fourth that receives every change
 /// twice in random order. Returns the fourth and a copy made with `DUMP`.
-fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [TestReplica; 2] {
+pub(super) fn converge(
+    seed: u64,
+    mut command: impl FnMut(&mut Rng, &mut TestReplica),
+) -> [TestReplica; 2] {
     let (mut rng, mut log) = (Rng::new(seed), Vec::<News>::new());
     let mut replicas = [1, 2, 3].map(|actor| (TestReplica::new(actor), 0));
     for _ in 0..16 {
