@@ -40,20 +40,15 @@ pub(super) struct CachedRows {
     text: Option<Box<(u128, Bytes)>>,
 }
 
-/// A row name, preceded by its first 16 bytes as integers, which decide most comparisons.
+/// A row name, preceded by its first 24 bytes as integers, which decide most comparisons. The blocks of a Bloom filter share 18.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct LowerBound(u64, u64, SmallVec<[u8; 32]>);
+struct LowerBound([u64; 3], SmallVec<[u8; 32]>);
 
 impl LowerBound {
     fn from_name(name: &[u8]) -> LowerBound {
-        let (mut first, len) = ([0; 16], name.len().min(16));
-        first[..len].copy_from_slice(&name[..len]);
-        let number = u128::from_be_bytes(first);
-        LowerBound(
-            (number >> 64) as u64,
-            number as u64,
-            SmallVec::from_slice(name),
-        )
+        let (mut words, len) = ([[0; 8]; 3], name.len().min(24));
+        words.as_flattened_mut()[..len].copy_from_slice(&name[..len]);
+        LowerBound(words.map(u64::from_be_bytes), SmallVec::from_slice(name))
     }
 }
 
@@ -212,9 +207,9 @@ impl CachedRows {
             Some(last) => self.next_block_bound(&last),
         };
         let Some(bound) = next else { return false };
-        self.modify_block(&bound.2, |piece| {
+        self.modify_block(&bound.1, |piece| {
             if !piece.take_used_flag() {
-                *piece = RowBlock::new(&bound.2, false);
+                *piece = RowBlock::new(&bound.1, false);
             }
         });
         self.hand = Some(Box::new(bound));
@@ -223,12 +218,12 @@ impl CachedRows {
 
     fn mark_range_cached(&mut self, from: &[u8], to: &[u8]) {
         let mut next = Some(LowerBound::from_name(from));
-        while let Some(bound) = next.filter(|bound| &bound.2[..] < to) {
+        while let Some(bound) = next.filter(|bound| &bound.1[..] < to) {
             next = self
                 .next_block_bound(&bound)
-                .filter(|next| &next.2[..] <= to);
+                .filter(|next| &next.1[..] <= to);
             let end = next.is_none().then_some(to);
-            self.modify_block(&bound.2, |piece| piece.mark_range_cached(&bound.2, end));
+            self.modify_block(&bound.1, |piece| piece.mark_range_cached(&bound.1, end));
         }
     }
 
