@@ -28,6 +28,8 @@ pub(super) const RUNS_FULL: usize = MAX_RUNS - 5;
 
 /// Beyond this number of tables in a tree they grow, so that their files can stay open.
 const TABLE_COUNT_TO_GROW: u64 = 512;
+const TABLES_OF_SMALL_TREE: u64 = 64;
+const MAX_FLUSHES_PER_TABLE: u64 = 4;
 const MIN_TABLE_BYTES: u64 = 1 << 20;
 
 /// Below this much free space, compaction stops copying rows until readers release the obsolete tables that they pin.
@@ -219,15 +221,22 @@ impl Tables {
     /// the target is raised if the largest existing table could otherwise not be compacted.
     fn target_table_bytes(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let largest = largest_merged_table(tree);
-        // Level 1 holds `UNMERGED` tables, and each merge of level 0 rewrites all of it. So tables should be no larger than flushes.
-        let wanted = self
-            .segment_bytes
-            .max(tree.disk_space() / TABLE_COUNT_TO_GROW);
+        let wanted = wanted_table_bytes(self.segment_bytes, tree.disk_space());
         let wanted = wanted.min(self.max_table_bytes(tree)).max(MIN_TABLE_BYTES);
         // Shrink gradually, since a table must be merged with about ten of the next level.
         let most = wanted.max(largest / 4).min(self.table_bytes);
         capacity.target_file_bytes().min(most).max(largest / 40)
     }
+}
+
+/// Level 1 holds [`RUNS_TO_MERGE`] tables, and each merge of level 0 rewrites all of it. So in a small tree, tables are no larger
+/// than flushes. A large tree gains more from fewer merges, since each one syncs its files and rewrites the manifest.
+fn wanted_table_bytes(flush_bytes: u64, tree_bytes: u64) -> u64 {
+    let for_merging = (tree_bytes / TABLES_OF_SMALL_TREE).clamp(
+        flush_bytes,
+        flush_bytes.saturating_mul(MAX_FLUSHES_PER_TABLE),
+    );
+    for_merging.max(tree_bytes / TABLE_COUNT_TO_GROW)
 }
 
 pub(super) fn level_0_runs(tree: &Keyspace) -> usize {
