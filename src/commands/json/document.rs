@@ -65,7 +65,7 @@ fn span(range: &Range<Address>) -> ElementRange<'_> {
 /// A work budget for one command. Even a short path can be expensive, because each `..` or `[0,0]` multiplies the matches.
 pub(super) struct Effort {
     left: u64,
-    /// The packed arrays whose numbers have raised the budget.
+    /// The rows of packed arrays that have raised the budget.
     counted: BTreeSet<Address>,
     pub(crate) growth: Growth,
 }
@@ -73,7 +73,11 @@ pub(super) struct Effort {
 impl Effort {
     /// Charges the command's work budget for one operation on `bytes` bytes.
     pub(crate) fn spend(&mut self, bytes: usize) -> Result<()> {
-        let left = self.left.checked_sub(1 + bytes as u64 / 1024);
+        self.spend_steps(1 + bytes / 1024)
+    }
+
+    fn spend_steps(&mut self, steps: usize) -> Result<()> {
+        let left = self.left.checked_sub(steps as u64);
         self.left = left.ok_or("ERR the path visits too many values")?;
         Ok(self.growth.measure()?)
     }
@@ -81,7 +85,11 @@ impl Effort {
     fn read(&mut self, row: Element, now: u64) -> Result<(Address, Record)> {
         self.spend(row.name.len() + row.cell.value_data().map(|text| text.len()).sum::<usize>())?;
         let record = Record::of(&row, now)?;
-        Ok((Address(row.name), record))
+        let (address, numbers) = (Address(row.name), record.packed_count());
+        if numbers > 0 && self.counted.insert(address.clone()) {
+            self.left = self.left.saturating_add(numbers as u64 * STEPS_PER_VALUE);
+        }
+        Ok((address, record))
     }
 }
 
@@ -268,9 +276,6 @@ impl<'a, L: KeyReader> Document<'a, L> {
             .map(|it| it.packed);
         let packed =
             PackedArray::decode(&numbers.unwrap_or_default(), mask).map_err(invalid_row)?;
-        if self.effort.counted.insert(node.address.clone()) {
-            self.effort.left += packed.capacity() as u64 * STEPS_PER_VALUE;
-        }
         Ok(Some(packed))
     }
 
@@ -306,7 +311,13 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     /// Returns a node's value, including all nested values.
     pub(crate) fn value(&mut self, node: &Node) -> Result<Json> {
-        Ok(JsonRows(self.descendants(node)?).assemble(&node.address, node.shallow().clone()))
+        let rows = self.descendants(node)?;
+        let numbers: usize = rows.iter().map(|it| it.1.packed_count()).sum();
+        if numbers > 0 {
+            self.effort.spend_steps(numbers)?;
+            HEADROOM.check(numbers * size_of::<Json>())?;
+        }
+        Ok(JsonRows(rows).assemble(&node.address, node.shallow().clone()))
     }
 
     /// Returns the whole document as compact text in brackets. The cache keeps that of a large one until the document changes.

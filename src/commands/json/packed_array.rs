@@ -19,7 +19,7 @@ use crate::causality::Dot;
 
 /// Reading one element reads all numbers, so longer arrays are not packed.
 pub(super) const PACKED_LENGTHS: RangeInclusive<usize> = 64..=4_096;
-const SLOT_BYTES: usize = 9;
+pub(super) const SLOT_BYTES: usize = 9;
 
 /// Arrays of integers are usually lists or counters, which change one element at a time.
 pub(super) fn should_pack(items: &[Json]) -> bool {

@@ -19,7 +19,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use super::json_value::Json;
-use super::packed_array::{PACKED_LENGTHS, PackedArray, SlotMask};
+use super::packed_array::{PACKED_LENGTHS, PackedArray, SLOT_BYTES, SlotMask};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::base::id::ActorId;
 use crate::base::scratch::carve;
@@ -236,6 +236,11 @@ impl Record {
     /// Returns a placeholder root for a document whose root row was deleted while other rows survived.
     pub(crate) fn missing_root() -> Record {
         Record::new(Json::Object(Box::default()))
+    }
+
+    /// Returns about how many packed numbers the row holds.
+    pub(crate) fn packed_count(&self) -> usize {
+        self.packed.iter().map(|it| it.len() / SLOT_BYTES).sum()
     }
 
     pub(crate) fn stored_bytes(&self) -> usize {

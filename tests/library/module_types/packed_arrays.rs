@@ -163,3 +163,14 @@ fn replicas_converge_and_copies_equal_their_source() {
         }
     }
 }
+
+#[test]
+fn packed_numbers_count_towards_the_work_of_a_path() {
+    let replica = &mut TestReplica::new(1);
+    run(
+        replica,
+        &format!("JSON.SET k $ [{}]", array(0..4_096, ".5")),
+    );
+    let reply = run(replica, &format!("JSON.GET k $[0{}]", ",0".repeat(700)));
+    assert!(reply == "ERR the path visits too many values");
+}
