@@ -3,7 +3,7 @@
 use redynamo::base::rng::Rng;
 
 use super::process::{Cluster, SPREAD};
-use super::wire::{Value, Wire};
+use super::wire::{Value, Wire, request};
 
 const CREATE: &str = "FT.CREATE i SCHEMA title TEXT WEIGHT 2 SORTABLE weight NUMERIC body TEXT tags TAG INDEXMISSING place GEO \
     v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2";
@@ -361,4 +361,17 @@ fn mutated_queries_stages_and_definitions_are_answered_without_a_panic() {
     );
     assert!(!cluster.nodes[0].log().contains("panicked"));
     assert_eq!(keys(&mut wire, "*", ""), "abcd");
+}
+
+#[test]
+fn equal_results_keep_the_order_of_their_last_writes_within_a_millisecond() {
+    let cluster = Cluster::of(1, &["--partitions", "8"]);
+    let mut wire = cluster.nodes[0].wire();
+    assert_eq!(wire.say("FT.CREATE i SCHEMA n NUMERIC"), "OK".into());
+    for round in 0..50 {
+        let write = |key| request(&["HSET", key, "n", &round.to_string()]);
+        wire.pipeline(&["a", "b", "c", "b", "a"].map(write));
+        let found = wire.say("FT.SEARCH i * NOCONTENT");
+        assert_eq!(found.items()[1..], ["c", "b", "a"].map(Value::from));
+    }
 }

@@ -107,7 +107,7 @@ impl<'a> IndexBatch<'a> {
         let (id, old) = self.stored_record(names, key)?.unzip();
         let mut new = Indexed::read(self.replica, &index.definition, key, 0)?;
         if old.as_ref().map(|it| &it.fingerprint) == new.as_ref().map(|it| &it.record.fingerprint) {
-            return Ok(());
+            return Ok(self.raise_stamp(names, key, stamp)?);
         }
         let id = id.map_or_else(|| self.add(names.last_id(), 1), Ok)?;
         if let Some(Indexed { record, .. }) = &mut new {
@@ -145,6 +145,23 @@ impl<'a> IndexBatch<'a> {
                     new.as_ref().and_then(|it| it.vectors_of(field)),
                 )?;
             }
+        }
+        Ok(())
+    }
+
+    /// Records the stamp of a change that is already indexed, by a sweep or along with an earlier change.
+    pub(super) fn raise_stamp(
+        &mut self,
+        names: RowNames,
+        key: &[u8],
+        stamp: u64,
+    ) -> Result<(), Fault> {
+        if stamp > 0
+            && let Some((id, mut record)) = self.stored_record(names, key)?
+            && record.written.1 < stamp
+        {
+            record.written.1 = stamp;
+            self.set(names.record(id), Some(record.to_bytes()));
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ mod index_batch;
 pub(super) mod row_names;
 mod snapshot_reader;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -240,7 +241,7 @@ impl LocalIndexes {
             return Ok(true);
         }
         self.replica.committer().commit_pending();
-        let (mut reached, mut seen) = (end, std::collections::BTreeSet::new());
+        let (mut reached, mut seen, mut later_stamps) = (end, BTreeSet::new(), BTreeMap::new());
         for entry in log.entries_before(&**self.replica.store(), end) {
             let (position, change) = entry?;
             if batch.is_full() {
@@ -250,7 +251,10 @@ impl LocalIndexes {
             batch.work_bytes += ROW_WORK;
             match change {
                 // The first reading of a key has seen all its changes before `end`.
-                LoggedChange::Key { key, .. } if !seen.insert(key.clone()) => {}
+                LoggedChange::Key { key, stamp } if !seen.insert(key.clone()) => {
+                    let latest = later_stamps.entry(key).or_insert(0);
+                    *latest = stamp.max(*latest);
+                }
                 LoggedChange::Key { key, stamp } => {
                     for index in indexes.iter().filter(|it| it.definition.covers(&key)) {
                         batch.update_document(index, &key, stamp)?;
@@ -262,6 +266,11 @@ impl LocalIndexes {
                         batch.set_number(index.names.sweep(partition), Some(0));
                     }
                 }
+            }
+        }
+        for (key, stamp) in later_stamps {
+            for index in indexes.iter().filter(|it| it.definition.covers(&key)) {
+                batch.raise_stamp(index.names, &key, stamp)?;
             }
         }
         batch.commit()?;
