@@ -13,20 +13,24 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use redynamo::base::id::{Db, NodeId};
+use redynamo::commands::node::follow::Follower;
+use redynamo::coordinator::export::{Export, ExportError};
 use redynamo::env::CallError;
 use redynamo::peer::{Action, FeedStep, FetchRequest, Request, Response, StepRequest, SyncRequest};
+use redynamo::replication::step::scanner::ScanScope;
 use redynamo::resp::Reply;
 use simulator::backups::{Vault, export};
+use simulator::check::given_back;
 use simulator::clients::ask;
 use simulator::net::PendingCall;
 use simulator::world::Crash;
 use simulator::{SimConfig, World, assertions};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::campaign::watchdog;
 use super::list_append::history::Outcome;
 use super::list_append::requests::{self, Connection};
-use super::scenarios::{config, coordinated_by, send, started};
+use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::serializable::{Case, Keys, Run, Shape, is_calm};
 use super::wire::Value;
 use super::{log_if_asked, number, simulate};
@@ -389,5 +393,55 @@ fn the_later_file_of_a_node_that_was_cut_off_does_not_spoil_the_backup_of_the_ot
         world.end();
         assert_eq!(dir.path().join("b").read_dir().unwrap().count(), 6);
         assert_eq!(restored(&vault, &world, "a b").await, Some(both("old")));
+    });
+}
+
+fn lose_requests_to_close(world: &World) {
+    intercept(world, |_, request| {
+        let lost = ready(Err(CallError::NoAnswer));
+        matches!(feed_step(request)?, FeedStep::Close).then(|| lost.boxed())
+    });
+}
+
+#[test]
+fn a_written_backup_holds_up_no_handoff_although_its_cut_is_never_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    simulate(async {
+        let (world, vault) = (started(config(5, 3, 4), 1).await, Vault::new(dir.path()));
+        let keys = Vec::from_iter(keys_of(&world, 0).take(30));
+        world.crash(0, Crash::Stop);
+        sleep(Duration::from_secs(5)).await;
+        for key in keys {
+            assert_eq!(send(&world, 1, &format!("SET {key} v")).await, Reply::ok());
+        }
+        lose_requests_to_close(&world);
+        assert_eq!(vault.back_up(&world, 1, "b").await, Ok(()));
+        assert!(given_back(&world).is_err());
+        world.start(0);
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(given_back(&world), Ok(()));
+        world.end();
+    });
+}
+
+#[test]
+fn abandoned_exports_give_way_30_seconds_after_their_last_keepalive() {
+    simulate(async {
+        let world = three_nodes().await;
+        let (node, wants) = (world.node(1).unwrap().0, Follower::default());
+        lose_requests_to_close(&world);
+        let abandon = |_| async {
+            let export = Export::begin(&node.coordinator, ScanScope::Everywhere, &wants);
+            let export = export.await.unwrap();
+            let keepalives = export.send_keepalives_until_error();
+            assert!(timeout(Duration::from_secs(3), keepalives).await.is_err());
+        };
+        join_all((0..8).map(abandon)).await;
+        let abandoned = Instant::now();
+        sleep(Duration::from_secs(25)).await;
+        assert!(matches!(export(&world, 0).await, Err(ExportError::TooMany)));
+        sleep_until(abandoned + Duration::from_secs(30)).await;
+        export(&world, 0).await.unwrap();
+        world.end();
     });
 }

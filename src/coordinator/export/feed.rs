@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::copies::{self, ReplicaSnapshot};
 use super::hold::{CommandPause, check_owner_quorums_up, regions_of};
@@ -63,8 +63,11 @@ impl ExportFeeds {
         }
     }
 
+    /// Also closes the feed, which has no further use and holds up handoff.
     pub(super) fn remove_backup_snapshot(&self, feed_id: u64) -> Option<ReplicaSnapshot> {
-        self.backups.get_and_touch(feed_id)?.copy.lock().take()
+        let feed = self.backups.get_and_touch(feed_id)?;
+        self.backups.remove(feed_id);
+        feed.copy.lock().take()
     }
 }
 
@@ -235,16 +238,18 @@ async fn run_on_blocking_thread(
         .ok_or(ExportError::Lost)?
 }
 
+/// The request to close a feed may be lost, or its sender may die.
 async fn drop_feed_when_idle(coordinator: Weak<Coordinator>, feed_id: u64) {
+    let mut last_used = Instant::now();
     loop {
-        sleep(timeouts::node::IDLE_FEED).await;
+        sleep_until(last_used + timeouts::node::IDLE_FEED).await;
         let Some(coordinator) = coordinator.upgrade() else {
             return;
         };
         let open = coordinator.feeds.table_holding_feed(feed_id);
-        let is_abandoned = |used: Instant| used.elapsed() >= timeouts::node::IDLE_FEED;
-        if open.last_used(feed_id).is_none_or(is_abandoned) {
-            return open.remove(feed_id);
+        match open.last_used(feed_id) {
+            Some(used) if used > last_used => last_used = used,
+            _ => return open.remove(feed_id),
         }
     }
 }
