@@ -142,6 +142,20 @@ fn a_deletion_that_has_seen_only_a_pop_does_not_bring_its_number_back() {
 }
 
 #[test]
+fn a_deletion_that_has_seen_only_one_of_two_edits_leaves_the_array_of_the_other() {
+    let [mut first, mut second, mut third] = [1, 2, 3].map(TestReplica::new);
+    run(&mut first, &create(".5"));
+    first.send_to(&mut second);
+    let edited = run(&mut second, "JSON.SET k $.v[1] 9; JSON.GET k $.v");
+    run(&mut first, "JSON.ARRPOP k $.v");
+    first.send_to(&mut third);
+    assert_eq!(run(&mut third, "DEL k"), "1");
+    third.send_to(&mut first);
+    second.send_to(&mut first);
+    assert_eq!(run(&mut first, "JSON.GET k $.v"), edited);
+}
+
+#[test]
 fn replicas_converge_and_copies_equal_their_source() {
     for seed in 0..30 {
         let [mut merged, mut copy] = converge(seed, |rng, replica| {
