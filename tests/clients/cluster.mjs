@@ -15,6 +15,9 @@ const [MOST_ERRORS, TOLD] = module === 'redis' ? [1, /Socket closed unexpectedly
 // Milliseconds after which a write has got stuck: less than clients take to notice by themselves that a node is gone. None was
 // seen to take more than a tenth of it.
 const STUCK = 4_000
+// Linux closes the connections of a killed process before its listener. If node-redis connects in between, it loses one more
+// command of each writer, as it does with Redis.
+let killedPort
 
 /** The same few words for both families of libraries. */
 async function connect() {
@@ -24,6 +27,7 @@ async function connect() {
     client.on('error', () => {})
     await client.connect()
     return {
+      onConnectToKilled: (count) => client.on('node-connect', ({ port }) => port === killedPort && count()),
       get: (key) => client.get(key),
       set: (key, value) => client.set(key, String(value)),
       incr: (key) => client.incr(key),
@@ -132,6 +136,8 @@ async function writeWhile(happen) {
     // before it sees its link end, since a node that has lost the coordinator asks one that still has it.
     writer('one in plain mode', (key) => plain.incr(key), 1, 2, /UNKNOWN/),
   ]
+  client.onConnectToKilled?.(() => (writers[0].seen.allowed += WRITERS))
+  lone.onConnectToKilled?.(() => writers[1].seen.allowed++)
   await sleep(500)
   await happen()
   writing = false
@@ -139,7 +145,7 @@ async function writeWhile(happen) {
   lone.close()
   plain.destroy ? plain.destroy() : plain.disconnect()
   for (const { name, allowed, text, writes, errors, longest } of writers.map((writer) => writer.seen)) {
-    console.log(`${name}: ${writes} writes, ${errors.length} errors, the longest took ${Math.round(longest)} ms`)
+    console.log(`${name}: ${writes} writes, ${errors.length} errors of ${allowed} allowed, the longest took ${Math.round(longest)} ms`)
     assert.ok(longest <= STUCK, `${name}: ${longest} ms`)
     const isAsSaid = errors.length <= allowed && errors.every((error) => text.test(error))
     assert.ok(isAsSaid, `${name}: ${errors.length} errors: ${[...new Set(errors)].join('; ')}`)
@@ -150,8 +156,10 @@ const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms))
 
 await check('a node dies and comes back while clients write', async () => {
   await writeWhile(async () => {
+    killedPort = faces[2]
     await tell('kill', ports[2])
     await sleep(2000)
+    killedPort = undefined
     await tell('start', ports[2])
     await sleep(2000)
   })
