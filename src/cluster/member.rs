@@ -43,8 +43,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
 /// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
 pub(crate) const BACKUP_CUT: u64 = 1 << 27;
 
-/// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](crate::model::long_member), a packed JSON array,
-/// and an expiry that is stamped after its deadline. It also answers [`Coordinated`](crate::peer::ClusterRequest::Coordinated).
+/// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](crate::model::long_member), and an expiry that
+/// is stamped after its deadline. It also answers [`Coordinated`](crate::peer::ClusterRequest::Coordinated).
 pub(crate) const NEW_ROWS: u64 = 1 << 31;
 
 /// Feature bit: the node knows the [short cursors](crate::base::scan_order) of scans.

@@ -232,7 +232,7 @@ fn read_all_pages(
 pub struct ClusterWideFeatures {
     /// The short cursors of scans.
     pub(crate) short_cursors: bool,
-    /// Long members of sorted sets, packed JSON arrays, and expiries that are stamped after their deadline.
+    /// Long members of sorted sets, and expiries that are stamped after their deadline.
     pub(crate) new_rows: bool,
 }
 

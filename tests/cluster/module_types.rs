@@ -19,9 +19,6 @@ fn commands() -> Vec<String> {
             numbers.join(",")
         ),
         "JSON.ARRINSERT doc $.z 300 null".into(),
-        format!("JSON.SET doc $.packed [0.5{}]", ",0.1".repeat(3_071)),
-        "JSON.ARRPOP doc $.packed 7".into(),
-        "JSON.NUMINCRBY doc $.packed[9] 1".into(),
         "JSON.MSET doc $.a.g 1 other $ []".into(),
         "PEXPIREAT doc 4000000000000".into(),
         format!("BF.MADD grown {}", numbers.join(" ")),

@@ -183,15 +183,9 @@ fn queries_and_aggregations_have_the_same_answers_on_one_node_and_on_three_coord
 
 #[test]
 fn distances_agree_with_plain_arithmetic_for_each_metric_and_type() {
-    // The longer array is stored packed.
-    [43, 75].into_iter().for_each(check_distances);
-}
-
-fn check_distances(length: usize) {
     let (cluster, mut rng) = (Cluster::of(1, &["--partitions", "8"]), Rng::new(1));
     let mut wire = cluster.nodes[0].wire();
-    let [one, other] =
-        [(); 2].map(|()| Vec::from_iter((0..length).map(|_| rng.below(9) as f32 - 4.0)));
+    let [one, other] = [(); 2].map(|()| Vec::from_iter((0..43).map(|_| rng.below(9) as f32 - 4.0)));
     wire.call(&["JSON.SET", "k", "$", &format!("{{\"v\":{one:?}}}")]);
     let dot = |one: &[f32], other: &[f32]| {
         one.iter()
@@ -223,7 +217,7 @@ fn check_distances(length: usize) {
             ),
             ("INT8", other.iter().map(|it| *it as i8 as u8).collect()),
         ] {
-            wire.say(&format!("FT.CREATE i ON JSON SCHEMA $.v AS v VECTOR FLAT 6 TYPE {kind} DIM {length} DISTANCE_METRIC {metric}"));
+            wire.say(&format!("FT.CREATE i ON JSON SCHEMA $.v AS v VECTOR FLAT 6 TYPE {kind} DIM 43 DISTANCE_METRIC {metric}"));
             let words = "FT.SEARCH/i/*=>[KNN 1 @v $q]/DIALECT/2/PARAMS/2/q"
                 .split('/')
                 .map(str::as_bytes);

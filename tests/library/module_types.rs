@@ -2,7 +2,6 @@
 
 mod inputs;
 mod merging;
-mod packed_arrays;
 
 use bytes::Bytes;
 use redynamo::resp::Reply;

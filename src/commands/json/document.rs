@@ -1,27 +1,21 @@
 //! Lazy reading of stored JSON documents.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
 
 use super::json_value::Json;
-use super::packed_array::{PackedArray, SlotMask};
-use super::stored_form::{Address, JsonRows, PackedElement, Record, invalid_row};
+use super::stored_form::{Address, JsonRows, Record};
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use crate::commands::core::errors::CommandError;
 use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
-use crate::model::row::next_row_key;
 use crate::model::{CollectionInfo, Element, Fault, KeyReader};
 
 /// Fewer rows are read about as quickly as a command is received.
 const MIN_ROWS_OF_KEPT_TEXT: u64 = 8;
-
-/// How much each value of a document adds to the [`Effort`] that a command may spend on it.
-const STEPS_PER_VALUE: u64 = 64;
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
@@ -65,19 +59,13 @@ fn span(range: &Range<Address>) -> ElementRange<'_> {
 /// A work budget for one command. Even a short path can be expensive, because each `..` or `[0,0]` multiplies the matches.
 pub(super) struct Effort {
     left: u64,
-    /// The rows of packed arrays that have raised the budget.
-    counted: BTreeSet<Address>,
     pub(crate) growth: Growth,
 }
 
 impl Effort {
     /// Charges the command's work budget for one operation on `bytes` bytes.
     pub(crate) fn spend(&mut self, bytes: usize) -> Result<()> {
-        self.spend_steps(1 + bytes / 1024)
-    }
-
-    fn spend_steps(&mut self, steps: usize) -> Result<()> {
-        let left = self.left.checked_sub(steps as u64);
+        let left = self.left.checked_sub(1 + bytes as u64 / 1024);
         self.left = left.ok_or("ERR the path visits too many values")?;
         Ok(self.growth.measure()?)
     }
@@ -85,20 +73,8 @@ impl Effort {
     fn read(&mut self, row: Element, now: u64) -> Result<(Address, Record)> {
         self.spend(row.name.len() + row.cell.value_data().map(|text| text.len()).sum::<usize>())?;
         let record = Record::of(&row, now)?;
-        let (address, numbers) = (Address(row.name), record.packed_count());
-        if numbers > 0 && self.counted.insert(address.clone()) {
-            self.left = self.left.saturating_add(numbers as u64 * STEPS_PER_VALUE);
-        }
-        Ok((address, record))
+        Ok((Address(row.name), record))
     }
-}
-
-/// A packed array's elements from its first slot to its last, and the ranges of those before and after. These can be many, and are
-/// found by rank.
-struct PackedPart {
-    before: Range<Address>,
-    elements: Vec<PackedElement>,
-    after: Range<Address>,
 }
 
 /// A document opened for one command.
@@ -120,11 +96,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     pub(crate) fn new(reader: &'a mut L, key: &'a [u8], held: CollectionInfo) -> Self {
         let effort = Effort {
-            left: held
-                .count
-                .saturating_mul(STEPS_PER_VALUE)
-                .saturating_add(1 << 21),
-            counted: BTreeSet::new(),
+            left: held.count.saturating_mul(64).saturating_add(1 << 21),
             growth: HEADROOM.growth(),
         };
         Document {
@@ -147,18 +119,10 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     /// Reads a JSON value again, to include the running command's own changes.
     pub(crate) fn current(&mut self, node: &Node) -> Result<Option<Node>> {
-        let Some(parent) = &node.parent else {
-            return self.root().map(Some);
-        };
-        let row = self.child(parent, node.address.clone())?;
-        if row.is_none()
-            && let Some(packed) = self.packed(parent)?
-            && let Some(slot) = parent.address.slot_of(&node.address)
-        {
-            let element = packed.get(slot).map(|it| PackedElement::Slot(slot, it));
-            return Ok(element.map(|it| child_of(parent, it.into_row(&parent.address))));
+        match &node.parent {
+            Some(parent) => self.child(parent, node.address.clone()),
+            None => self.root().map(Some),
         }
-        Ok(row)
     }
 
     pub(crate) fn member(&mut self, object: &Node, name: &str) -> Result<Option<Node>> {
@@ -175,71 +139,34 @@ impl<'a, L: KeyReader> Document<'a, L> {
             return Ok(Vec::new());
         }
         let mut rows = self.rows(&node.children())?;
-        if let Some(packed) = self.packed(node)? {
-            rows = self.unpack(node, PackedElement::merge(&node.address, &packed, rows))?;
-        }
         rows.sort_by_key(|(_, record)| record.ordinal);
         Ok(rows.into_iter().map(|row| child_of(node, row)).collect())
     }
 
     /// Returns the number of elements in a JSON array, or of members in an object.
     pub(crate) fn length(&mut self, node: &Node) -> Result<u64> {
-        match self.packed_part(node)? {
-            Some(part) => Ok(self.count(&part.before)?
-                + part.elements.len() as u64
-                + self.count(&part.after)?),
-            None => self.count(&node.children()),
-        }
-    }
-
-    fn count(&mut self, range: &Range<Address>) -> Result<u64> {
-        Ok(match self.few(range)? {
+        let range = node.children();
+        Ok(match self.few(&range)? {
             Some(rows) => rows.len() as u64,
             None => {
                 self.reader
-                    .count_in_range(self.key, self.held, Kind::Json.tag(), span(range))?
+                    .count_in_range(self.key, self.held, Kind::Json.tag(), span(&range))?
             }
         })
     }
 
     /// Returns the array elements in `indexes`, ignoring indexes past the end.
     pub(crate) fn elements(&mut self, array: &Node, indexes: Range<u64>) -> Result<Vec<Node>> {
-        let rows = if let Some(part) = self.packed_part(array)? {
-            let past =
-                |count| indexes.start.saturating_sub(count)..indexes.end.saturating_sub(count);
-            let first = self.count(&part.before)?;
-            let (within, after) = (past(first), past(first + part.elements.len() as u64));
-            let within = part
-                .elements
-                .into_iter()
-                .take(within.end as usize)
-                .skip(within.start as usize);
-            let mut rows = self.rows_at(&part.before, indexes)?;
-            rows.extend(self.unpack(array, within)?);
-            rows.extend(self.rows_at(&part.after, after)?);
-            rows
-        } else {
-            self.rows_at(&array.children(), indexes)?
-        };
-        Ok(rows.into_iter().map(|row| child_of(array, row)).collect())
-    }
-
-    /// Returns the rows at `indexes` among those of `range`.
-    fn rows_at(
-        &mut self,
-        range: &Range<Address>,
-        indexes: Range<u64>,
-    ) -> Result<Vec<(Address, Record)>> {
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
-        let now = self.reader.now();
-        if let Some(rows) = self.few(range)? {
+        let (range, now) = (array.children(), self.reader.now());
+        let rows = if let Some(rows) = self.few(&range)? {
             rows.into_iter()
                 .take(indexes.end as usize)
                 .skip(indexes.start as usize)
                 .map(|row| self.effort.read(row, now))
-                .collect()
+                .collect::<Result<_>>()?
         } else {
             // Reopen the key for a current row count, because this command may have added or removed rows.
             let reader = &mut *self.reader;
@@ -253,56 +180,9 @@ impl<'a, L: KeyReader> Document<'a, L> {
                 Ok(within.unwrap_or_else(|| range.end.clone()))
             };
             let wanted = bound(indexes.start)?..bound(indexes.end)?;
-            self.rows(&wanted)
-        }
-    }
-
-    /// Returns `None` unless `node` is a packed array.
-    pub(crate) fn slot_mask(&mut self, node: &Node) -> Result<Option<SlotMask>> {
-        if node.shallow().is_array()
-            && let Some(row) = self.record(&node.address.slot_mask())?
-        {
-            return Ok(Some(SlotMask::decode(&row.packed).map_err(invalid_row)?));
-        }
-        Ok(None)
-    }
-
-    fn packed(&mut self, node: &Node) -> Result<Option<PackedArray>> {
-        let Some(mask) = self.slot_mask(node)? else {
-            return Ok(None);
+            self.rows(&wanted)?
         };
-        let numbers = self
-            .record(&node.address.packed_numbers())?
-            .map(|it| it.packed);
-        let packed =
-            PackedArray::decode(&numbers.unwrap_or_default(), mask).map_err(invalid_row)?;
-        Ok(Some(packed))
-    }
-
-    fn packed_part(&mut self, node: &Node) -> Result<Option<PackedPart>> {
-        let Some(packed) = self.packed(node)? else {
-            return Ok(None);
-        };
-        let Some((first, last)) = packed.slots().next().zip(packed.slots().next_back()) else {
-            return Ok(None);
-        };
-        let [first, last] = [first.0, last.0].map(|slot| node.address.initial_element(slot as u64));
-        let (all, within) = (node.children(), first..Address(next_row_key(&last.0)));
-        Ok(Some(PackedPart {
-            elements: PackedElement::merge(&node.address, &packed, self.rows(&within)?),
-            before: all.start..within.start,
-            after: within.end..all.end,
-        }))
-    }
-
-    fn unpack(
-        &mut self,
-        array: &Node,
-        elements: impl IntoIterator<Item = PackedElement>,
-    ) -> Result<Vec<(Address, Record)>> {
-        let rows = elements.into_iter().map(|it| it.into_row(&array.address));
-        rows.map(|row| self.effort.spend(row.0.0.len()).map(|()| row))
-            .collect()
+        Ok(rows.into_iter().map(|row| child_of(array, row)).collect())
     }
 
     pub(crate) fn element(&mut self, array: &Node, index: u64) -> Result<Option<Node>> {
@@ -311,13 +191,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     /// Returns a node's value, including all nested values.
     pub(crate) fn value(&mut self, node: &Node) -> Result<Json> {
-        let rows = self.descendants(node)?;
-        let numbers: usize = rows.iter().map(|it| it.1.packed_count()).sum();
-        if numbers > 0 {
-            self.effort.spend_steps(numbers)?;
-            HEADROOM.check(numbers * size_of::<Json>())?;
-        }
-        Ok(JsonRows(rows).assemble(&node.address, node.shallow().clone()))
+        Ok(JsonRows(self.descendants(node)?).assemble(&node.address, node.shallow().clone()))
     }
 
     /// Returns the whole document as compact text in brackets. The cache keeps that of a large one until the document changes.

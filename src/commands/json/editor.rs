@@ -9,13 +9,12 @@ use bytes::Bytes;
 
 use super::document::{Document, Node, Result};
 use super::json_value::{Json, TOO_LARGE};
-use super::packed_array::{pack, should_pack};
 use super::stored_form::{Address, encode};
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
 use crate::causality::expiry::Deadline;
 use crate::causality::position::ListPosition;
-use crate::model::{CollectionInfo, Draft, Fault, RowSource, Ttl};
+use crate::model::{CollectionInfo, Draft, Fault, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
@@ -63,7 +62,6 @@ impl<'a, 'd> Editor<'a, 'd> {
         if let Some(parent) = &node.parent {
             self.renew(parent)?;
         }
-        self.clear_slot(node)?;
         let levels = value.depth().max(node.record.may_have_children.into());
         self.write(node.address.clone(), node.record.ordinal, value, levels)
     }
@@ -105,26 +103,7 @@ impl<'a, 'd> Editor<'a, 'd> {
     /// Removes a JSON object member or array element.
     pub(crate) fn remove(&mut self, node: &Node) -> Result<()> {
         self.remove_below(&node.address, node.record.may_have_children.into())?;
-        self.clear_slot(node)?;
         self.remove_row(&node.address)
-    }
-
-    /// Removes the number that a packed array holds for `node`, if any.
-    fn clear_slot(&mut self, node: &Node) -> Result<()> {
-        if let Some(array) = &node.parent
-            && let Some(mut mask) = self.document.slot_mask(array)?
-            && array
-                .address
-                .slot_of(&node.address)
-                .is_some_and(|slot| mask.clear(slot))
-        {
-            if !mask.is_empty() {
-                return self.put(&array.address.slot_mask(), mask.encode());
-            }
-            self.remove_row(&array.address.slot_mask())?;
-            self.remove_row(&array.address.packed_numbers())?;
-        }
-        Ok(())
     }
 
     /// Writes new versions of a JSON array or object and its ancestors, without changing their content. A concurrent deletion on
@@ -165,19 +144,20 @@ impl<'a, 'd> Editor<'a, 'd> {
         value: &Json,
         rows: &mut Vec<(Address, Bytes)>,
     ) -> Result<()> {
+        if !self.document.fits(&address) {
+            return Err(Fault::LongName.into());
+        }
         let next_ordinal = if let Json::Object(members) = value {
             members.len() as u64
         } else {
             0
         };
-        self.add_row(address.clone(), encode(value, ordinal, next_ordinal), rows)?;
+        let data = encode(value, ordinal, next_ordinal);
+        let bytes = ROW_BYTES + self.document.key.len() + address.0.len() + data.len();
+        self.space_left = self.space_left.checked_sub(bytes).ok_or(TOO_LARGE)?;
+        self.document.effort.growth.measure()?;
+        rows.push((address.clone(), data));
         match value {
-            Json::Array(items) if self.can_pack(&address, items) => {
-                let [numbers, mask] =
-                    pack(self.document.reader.next_dot(self.document.key)?, items);
-                self.add_row(address.packed_numbers(), numbers, rows)?;
-                self.add_row(address.slot_mask(), mask, rows)
-            }
             Json::Array(items) => (0..).zip(items).try_for_each(|(at, item)| {
                 self.flatten(address.initial_element(at), 0, item, rows)
             }),
@@ -186,28 +166,6 @@ impl<'a, 'd> Editor<'a, 'd> {
             }),
             _ => Ok(()),
         }
-    }
-
-    fn can_pack(&self, array: &Address, items: &[Json]) -> bool {
-        should_pack(items)
-            && self.document.reader.shared_features().new_rows
-            // Any element may get a row later.
-            && self.document.fits(&array.initial_element(items.len() as u64))
-    }
-
-    fn add_row(
-        &mut self,
-        address: Address,
-        data: Bytes,
-        rows: &mut Vec<(Address, Bytes)>,
-    ) -> Result<()> {
-        if !self.document.fits(&address) {
-            return Err(Fault::LongName.into());
-        }
-        let bytes = ROW_BYTES + self.document.key.len() + address.0.len() + data.len();
-        self.space_left = self.space_left.checked_sub(bytes).ok_or(TOO_LARGE)?;
-        rows.push((address, data));
-        Ok(self.document.effort.growth.measure()?)
     }
 
     fn remove_below(&mut self, address: &Address, levels: usize) -> Result<()> {

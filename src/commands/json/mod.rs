@@ -7,7 +7,6 @@ mod document;
 mod editor;
 mod json_value;
 mod jsonpath;
-mod packed_array;
 mod queries;
 mod selection;
 mod stored_form;

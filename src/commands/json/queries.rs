@@ -10,7 +10,7 @@ use super::document::{Document, Node, Result};
 use super::json_value::{Json, Spacing};
 use super::jsonpath::Path;
 use super::selection::clamped;
-use super::stored_form::{Address, Record};
+use super::stored_form::{Address, Record, encode};
 use crate::base::kind::Kind;
 use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
@@ -311,7 +311,9 @@ pub(super) fn memory(call: &Call, view: &mut View) -> Answer {
             Reply::Array(Vec::new())
         });
     };
-    let size = |address: &Address, record: &Record| address.0.len() + record.stored_bytes();
+    let size = |address: &Address, record: &Record| {
+        address.0.len() + encode(&record.value, record.ordinal, record.next_ordinal).len()
+    };
     let reply = inspect(document, path, IfAbsent::Error, |document, node| {
         let rows = document.descendants(node)?;
         let below: usize = rows.iter().map(|(at, record)| size(at, record)).sum();

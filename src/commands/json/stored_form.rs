@@ -1,7 +1,7 @@
-//! The storage format of a JSON document: one row per scalar, array and object, except in [packed arrays](super::packed_array).
+//! The storage format of a JSON document: one row per scalar, array and object.
 //!
 //! ```text
-//! name  = depth step*                       step = 1 member 0xff | 2 position 0 | 3 (packed numbers) | 4 (their mask)
+//! name  = depth step*                       step = 1 member 0xff | 2 position 0
 //! value = ordinal type payload              an object's payload is the ordinal for its next member
 //! ```
 //!
@@ -12,14 +12,11 @@
 //! Among concurrent versions of a row, reads use the latest timestamp. A row is hidden unless its parent has the matching type:
 //! an object for a member, an array for an element.
 
-use std::cell::LazyCell;
-use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
 use super::json_value::Json;
-use super::packed_array::{PACKED_LENGTHS, PackedArray, SLOT_BYTES, SlotMask};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use crate::base::id::ActorId;
 use crate::base::scratch::carve;
@@ -30,8 +27,6 @@ use crate::rdb::write::EncodedValue;
 
 const MEMBER: u8 = 1;
 const ELEMENT: u8 = 2;
-const NUMBERS: u8 = 3;
-const MASK: u8 = 4;
 
 /// The row name of a JSON value, which encodes its path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,28 +56,6 @@ impl Address {
         self.element(&ListPosition::between(None, None, dot))
     }
 
-    /// Returns the index for which [`Self::initial_element`] gives `element`, if a packed array can have that slot.
-    pub(crate) fn slot_of(&self, element: &Address) -> Option<usize> {
-        let (mut low, mut high) = (0, *PACKED_LENGTHS.end());
-        while low < high {
-            let middle = low.midpoint(high);
-            match self.initial_element(middle as u64).cmp(element) {
-                Ordering::Less => low = middle + 1,
-                Ordering::Equal => return Some(middle),
-                Ordering::Greater => high = middle,
-            }
-        }
-        None
-    }
-
-    pub(crate) fn packed_numbers(&self) -> Address {
-        self.below(1, &[&[NUMBERS]])
-    }
-
-    pub(crate) fn slot_mask(&self) -> Address {
-        self.below(1, &[&[MASK]])
-    }
-
     /// Returns the row range of the children of `container`, the array or object at this address.
     pub(crate) fn children(&self, container: &Json) -> Range<Address> {
         let step = if container.is_array() {
@@ -95,7 +68,7 @@ impl Address {
 
     /// Returns the row range of all JSON values nested exactly `levels` below this one, whatever their parents' types.
     pub(crate) fn descendants(&self, levels: usize) -> Range<Address> {
-        self.below(levels, &[&[MEMBER]])..self.below(levels, &[&[MASK + 1]])
+        self.below(levels, &[&[MEMBER]])..self.below(levels, &[&[ELEMENT + 1]])
     }
 
     /// Returns the last path component: a member name or an encoded array position.
@@ -124,61 +97,6 @@ pub(super) struct Record {
     pub(crate) next_ordinal: u64,
     /// True for an array or object, and for a scalar with siblings, since a sibling may be an array or object.
     pub(crate) may_have_children: bool,
-    /// For the two rows of a packed array, which have no `value`: their siblings, the latest first.
-    pub(crate) packed: Vec<Bytes>,
-}
-
-/// An element of a packed array.
-pub(super) enum PackedElement {
-    Slot(usize, Json),
-    Row(Address, Record),
-}
-
-impl PackedElement {
-    /// Merges the slots of `array` with its sorted element rows. A row hides a slot that was written concurrently.
-    pub(crate) fn merge(
-        array: &Address,
-        packed: &PackedArray,
-        rows: impl IntoIterator<Item = (Address, Record)>,
-    ) -> Vec<PackedElement> {
-        let (mut all, mut rows) = (
-            Vec::with_capacity(packed.capacity()),
-            rows.into_iter().peekable(),
-        );
-        let of_row = |(address, record)| PackedElement::Row(address, record);
-        for (slot, number) in packed.slots() {
-            let address = LazyCell::new(|| array.initial_element(slot as u64));
-            while let Some(row) = rows.next_if(|it| it.0 < *address) {
-                all.push(of_row(row));
-            }
-            all.push(
-                rows.next_if(|it| it.0 == *address)
-                    .map_or(PackedElement::Slot(slot, number), of_row),
-            );
-        }
-        all.extend(rows.map(of_row));
-        all
-    }
-
-    pub(crate) fn into_row(self, array: &Address) -> (Address, Record) {
-        match self {
-            PackedElement::Slot(slot, number) => {
-                (array.initial_element(slot as u64), Record::new(number))
-            }
-            PackedElement::Row(address, record) => (address, record),
-        }
-    }
-
-    fn into_value(self) -> Json {
-        match self {
-            PackedElement::Slot(_, number) => number,
-            PackedElement::Row(_, record) => record.value,
-        }
-    }
-}
-
-pub(super) fn invalid_row(error: DecodeError) -> Fault {
-    Fault::Store(format!("invalid stored row of a JSON document: {error}"))
 }
 
 /// Encodes a value without its children.
@@ -223,36 +141,22 @@ fn put_record(out: &mut Vec<u8>, value: &Json, ordinal: u64, next_ordinal: u64) 
 }
 
 impl Record {
-    fn new(value: Json) -> Record {
-        Record {
-            may_have_children: value.is_container(),
-            value,
-            ordinal: 0,
-            next_ordinal: 0,
-            packed: Vec::new(),
-        }
-    }
-
     /// Returns a placeholder root for a document whose root row was deleted while other rows survived.
     pub(crate) fn missing_root() -> Record {
-        Record::new(Json::Object(Box::default()))
-    }
-
-    /// Returns about how many packed numbers the row holds.
-    pub(crate) fn packed_count(&self) -> usize {
-        self.packed.iter().map(|it| it.len() / SLOT_BYTES).sum()
-    }
-
-    pub(crate) fn stored_bytes(&self) -> usize {
-        let encoded = || encode(&self.value, self.ordinal, self.next_ordinal).len();
-        self.packed.first().map_or_else(encoded, Bytes::len)
+        Record {
+            value: Json::Object(Box::default()),
+            ordinal: 0,
+            next_ordinal: 0,
+            may_have_children: true,
+        }
     }
 
     pub(crate) fn of(row: &Element, now: u64) -> Result<Record, Fault> {
-        if let Some(&(NUMBERS | MASK)) = row.name.last() {
-            return Record::of_packed(row, now).map_err(invalid_row);
-        }
-        let decode = |data: Bytes| Record::decode(data).map_err(invalid_row);
+        let decode = |data: Bytes| {
+            Record::decode(data).map_err(|error| {
+                Fault::Store(format!("invalid stored row of a JSON document: {error}"))
+            })
+        };
         let mut record = decode(row.visible_value(now))?;
         if row.cell.versions().len() > 1 {
             record.may_have_children = true;
@@ -262,23 +166,6 @@ impl Record {
             }
         }
         Ok(record)
-    }
-
-    fn of_packed(row: &Element, now: u64) -> Decoded<Record> {
-        let latest = row.visible_value(now);
-        let mut packed = Vec::from_iter(row.cell.value_data().map(|it| it.inline_bytes().clone()));
-        // A copy of the key has new stamps, and keeps only which sibling is the latest.
-        packed.sort_by_key(|it| (*it != latest, it.clone()));
-        // Check the row now, because assembling a document cannot fail.
-        if row.name.ends_with(&[MASK]) {
-            SlotMask::decode(&packed)?;
-        } else {
-            PackedArray::decode(&packed, SlotMask::default())?;
-        }
-        Ok(Record {
-            packed,
-            ..Record::new(Json::Null)
-        })
     }
 
     fn decode(data: Bytes) -> Decoded<Record> {
@@ -305,9 +192,10 @@ impl Record {
             0
         };
         Ok(Record {
+            may_have_children: value.is_container(),
+            value,
             ordinal,
             next_ordinal,
-            ..Record::new(value)
         })
     }
 }
@@ -372,22 +260,6 @@ fn fill(address: &Address, value: &mut Json, levels: &mut [&mut [(Address, Recor
     children
         .iter_mut()
         .for_each(|(child, record)| fill(child, &mut record.value, deeper));
-    if let Json::Array(items) = value
-        && let [(first, numbers), (second, mask), ..] = &**level
-        && !numbers.packed.is_empty()
-        && (*first == address.packed_numbers() && *second == address.slot_mask())
-        && let Ok(packed) = SlotMask::decode(&mask.packed)
-            .and_then(|mask| PackedArray::decode(&numbers.packed, mask))
-    {
-        let rows = children.iter_mut().map(|(child, record)| {
-            (
-                child.clone(),
-                std::mem::replace(record, Record::new(Json::Null)),
-            )
-        });
-        let elements = PackedElement::merge(address, &packed, rows);
-        return items.extend(elements.into_iter().map(PackedElement::into_value));
-    }
     children.sort_by_key(|it| it.1.ordinal);
     let children = children
         .iter_mut()

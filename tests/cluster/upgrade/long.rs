@@ -159,19 +159,6 @@ fn exchange_large_values(cluster: &Cluster, round: usize) {
     }
 }
 
-/// An embedding is packed only once all nodes can read that form.
-fn exchange_embeddings(cluster: &Cluster, is_upgraded: bool) {
-    let text = format!("[0.5{}]", ",0.25".repeat(99));
-    for at in 0..12 {
-        let (mut wire, key) = (cluster.nodes[at % 3].wire(), format!("embedding:{at}"));
-        eventually("the embedding has the form that all nodes read", || {
-            assert_eq!(wire.call(&["JSON.SET", &key, "$", &text]), "OK".into());
-            assert_eq!(wire.call(&["JSON.GET", &key]).text(), text);
-            (wire.call(&["JSON.DEBUG", "MEMORY", &key]).int() < 1_000) == is_upgraded
-        });
-    }
-}
-
 /// Checks that `doctor`, run against any node, lists the versions while they differ.
 fn check_builds(cluster: &Cluster, upgraded: usize) {
     let names: Vec<&str> = cluster.nodes.iter().map(|it| &it.name[..]).collect();
@@ -232,7 +219,6 @@ fn upgrade(cluster: &mut Cluster, go_on: impl Fn()) {
         cluster.nodes[at].serve();
         cluster.wait_until_whole();
         exchange_large_values(cluster, at);
-        exchange_embeddings(cluster, at == 2);
         check_builds(cluster, at + 1);
     }
     go_on();

@@ -6,7 +6,7 @@ use super::{dump, restore, run};
 use crate::fuzz::harness::{News, TestReplica};
 
 /// Runs `one` and `other` on two disconnected replicas, and returns both after merging. The second has the later timestamps.
-pub(super) fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
+fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
     let [mut first, mut second] = [1, 2].map(TestReplica::new);
     run(&mut first, before);
     first.send_to(&mut second);
@@ -41,6 +41,45 @@ fn concurrent_json_writes_merge_as_documented() {
         for mut side in cut(&format!("JSON.SET k $ {}", parts[0]), &one, &other) {
             assert_eq!(run(&mut side, "JSON.GET k"), parts[3], "{case}");
         }
+    }
+}
+
+fn set_embedding(first: u64) -> String {
+    let numbers = Vec::from_iter((first..first + 768).map(|it| format!("{it}.5")));
+    format!(r#"JSON.SET k $ {{"v":[{}]}}"#, numbers.join(","))
+}
+
+#[test]
+fn a_pop_from_an_embedding_does_not_keep_a_deleted_key() {
+    for mut side in cut(&set_embedding(0), "JSON.ARRPOP k $.v", "DEL k") {
+        assert_eq!(run(&mut side, "EXISTS k"), "0");
+    }
+}
+
+#[test]
+fn a_later_embedding_wins_over_concurrent_elements() {
+    for earlier in ["JSON.SET k $.v[0] 9", "JSON.SET k $.v [9]"] {
+        for mut side in cut(&set_embedding(0), earlier, &set_embedding(200)) {
+            assert_eq!(run(&mut side, "JSON.GET k .v[0]"), "200.5", "{earlier}");
+        }
+    }
+}
+
+#[test]
+fn a_stand_in_that_deletes_an_embedding_does_not_undo_a_pop() {
+    for deletion in ["DEL k", "JSON.DEL k $.v", "JSON.SET k $.v []"] {
+        let [mut first, mut second, mut stand_in] = [1, 2, 3].map(TestReplica::new);
+        run(&mut first, &set_embedding(0));
+        first.send_to(&mut second);
+        run(&mut second, "JSON.SET k $.v[1] 9");
+        let popped = run(&mut first, "JSON.SET k $.v[2] 8; JSON.ARRPOP k .v");
+        assert_eq!(popped, "767.5");
+        first.send_to(&mut stand_in);
+        run(&mut stand_in, deletion);
+        stand_in.send_to(&mut first);
+        second.send_to(&mut first);
+        let merged = run(&mut first, "JSON.GET k $.v[1,2,-1]");
+        assert_eq!(merged, "[9,3.5,766.5]", "{deletion}");
     }
 }
 
@@ -91,10 +130,7 @@ fn concurrent_bloom_filter_writes_merge_as_documented() {
 
 /// Runs commands on three replicas that occasionally catch up. All must converge, as must a fourth that receives every change
 /// twice in random order. Returns the fourth and a copy made with `DUMP`.
-pub(super) fn converge(
-    seed: u64,
-    mut command: impl FnMut(&mut Rng, &mut TestReplica),
-) -> [TestReplica; 2] {
+fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [TestReplica; 2] {
     let (mut rng, mut log) = (Rng::new(seed), Vec::<News>::new());
     let mut replicas = [1, 2, 3].map(|actor| (TestReplica::new(actor), 0));
     for _ in 0..16 {
