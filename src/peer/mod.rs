@@ -32,7 +32,7 @@ pub(crate) use export::FeedPlan;
 pub use export::FeedStep;
 pub(crate) use fill::DataUsageReport;
 pub use objection::HandshakeRefusal;
-pub(crate) use question::RowQuestion;
+pub use question::RowQuestion;
 pub use refusal::PeerRefusal;
 pub(crate) use response::PendingResponse;
 pub use response::{GrantedLeases, Response};

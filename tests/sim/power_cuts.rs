@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join_all, select};
 use redynamo::base::id::{Db, Term};
 use redynamo::config::StrictDatabases;
-use redynamo::peer::{Request, StepRequest};
+use redynamo::env::Env;
+use redynamo::model::RowKey;
+use redynamo::peer::{Request, RowQuestion, StepRequest, SyncRequest};
 use redynamo::resp::Reply;
 use redynamo::storage::SyncPolicy;
 use simulator::clients::ask;
@@ -78,6 +80,30 @@ fn an_owner_holds_a_step_back_after_a_gap_and_applies_it_once_the_coordinator_ha
         assert!(replica.has_seen_dot(region, dot));
         world.end();
     });
+}
+
+#[test]
+fn a_row_that_a_peer_has_fetched_survives_a_power_cut_of_its_source() {
+    for seed in 0..20 {
+        simulate(async {
+            let world = started(config(3, 3, 16), seed).await;
+            let written = ask(&world, 0, Db(0), &[b"SET", b"k", b"1"]).await;
+            sleep(Duration::from_millis(50)).await;
+            let ((region, dot), dots) = (written.wrote.unwrap(), Vec::new());
+            let row = RowKey::head(Db(0), b"k");
+            let request = Request::Sync(match seed % 2 {
+                0 => SyncRequest::Row { region, row, dots },
+                _ => SyncRequest::Rows(vec![RowQuestion { region, row, dots }]),
+            });
+            let fetching = world.node(2).unwrap().1.call(world.id(0), &request);
+            fetching.await.unwrap();
+            (0..3).for_each(|at| world.crash(at, Crash::PowerCut));
+            world.start(0);
+            let source = world.node(0).unwrap().0;
+            assert!(source.replica().has_seen_dot(region, dot), "seed {seed}");
+            world.end();
+        });
+    }
 }
 
 /// `appendfsync no` turns off the sync that the promise needs.

@@ -34,19 +34,13 @@ pub(super) fn answer_quorum_read(
     let replica = node.replica();
     match replica.anti_entropy().compare_dots(region, row, dots) {
         Ok(answer) => {
-            let (steps, transfers) = (node.coordinator.step_engine(), node.coordinator.transfers());
-            let syncing = (!answer.change.is_empty()).then(|| steps.sync_disk_before_repair());
+            let (repairs, transfers) = (!answer.change.is_empty(), node.coordinator.transfers());
             let answer = transfers.replace_large_data_with_handles(
                 from,
                 Some(region),
                 Response::Row(answer),
             );
-            let answer =
-                respond_after_commit(node, node.replica().last_commit_ticket(region), answer);
-            match syncing {
-                Some(syncing) => syncing.then(|()| answer).boxed(),
-                None => answer,
-            }
+            respond_when_stored(node, replica.last_commit_ticket(region), repairs, answer)
         }
         Err(fault) => respond_now(failure_response(fault)),
     }
@@ -66,8 +60,24 @@ pub(super) fn answer_quorum_read_batch(node: &Node, questions: &[RowQuestion]) -
         ticket = ticket.max(node.replica().last_commit_ticket(question.region));
         Some(answer)
     };
-    let answers = questions.iter().map(answer).collect();
-    respond_after_commit(node, ticket, Response::Rows(answers))
+    let answers = Vec::from_iter(questions.iter().map(answer));
+    let repairs = answers.iter().flatten().any(|it| !it.change.is_empty());
+    respond_when_stored(node, ticket, repairs, Response::Rows(answers))
+}
+
+/// A response that `repairs` the requester's rows also waits for the disk. See rule 23 (power cuts).
+fn respond_when_stored(
+    node: &Node,
+    ticket: CommitTicket,
+    repairs: bool,
+    response: Response,
+) -> PendingResponse {
+    let committed = respond_after_commit(node, ticket, response);
+    if !repairs {
+        return committed;
+    }
+    let syncing = node.coordinator.step_engine().sync_disk_before_repair();
+    syncing.then(|()| committed).boxed()
 }
 
 /// Compares one row with the requester's versions. Returns `None` if the read would have to wait or would be refused.
