@@ -212,7 +212,7 @@ impl Cell {
             .filter(|version| matches!(version.payload, Payload::Value(_)))
     }
 
-    pub(crate) fn value_data(&self) -> impl Iterator<Item = &StringData> {
+    pub fn value_data(&self) -> impl Iterator<Item = &StringData> {
         self.versions
             .iter()
             .filter_map(|it| it.payload.value_data())

@@ -19,8 +19,10 @@ use super::Node;
 use crate::base::id::{NodeId, Region};
 use crate::metrics::{self, Cause};
 use crate::model::Delta;
+use crate::replication::repair::sync::SyncError;
+use crate::replication::shared::row_queries::split_into_batches;
 
-/// The maximum number of rows fetched concurrently.
+/// The maximum number of requests for rows in flight.
 const MAX_CONCURRENT_FETCHES: usize = 256;
 /// The maximum number of rows that wait to be fetched. Anti-entropy repairs any that are dropped from the set.
 const MAX_PENDING_ROWS: usize = 65_536;
@@ -72,35 +74,50 @@ impl Node {
         region: Region,
         rows: Vec<Bytes>,
     ) -> bool {
-        let fetches = rows
-            .into_iter()
-            .map(|it| self.try_fetch_missed_row(from, region, it));
-        join_all(fetches).await.into_iter().all(|filled| filled)
+        let fetches =
+            split_into_batches(&rows).map(|it| self.try_fetch_missed_rows(from, region, it));
+        !join_all(fetches).await.contains(&false)
     }
 
-    async fn try_fetch_missed_row(&self, from: NodeId, region: Region, row: Bytes) -> bool {
-        let fetching = async {
-            let _place = self.missed_updates.places.acquire().await;
-            self.coordinator
-                .anti_entropy_puller()
-                .sync_row(from, region, &row)
-                .await
+    /// With a request for each row, the fetches would fall behind a client that writes many rows in each command.
+    async fn try_fetch_missed_rows(&self, from: NodeId, region: Region, rows: &[Bytes]) -> bool {
+        let puller = self.coordinator.anti_entropy_puller();
+        let merged = if rows.len() > 1 {
+            let batch = puller.sync_row_batch(from, region, rows);
+            self.fetch_in_turn(region, batch).await
+        } else {
+            Some(vec![false])
         };
-        match self
-            .coordinator
-            .with_extendable_timeout(Some(region), self.options.peer_timeout, fetching)
-            .await
-        {
-            Ok(Ok(())) => {
-                metrics::repaired(Cause::Gap, 1);
-                self.missed_updates.open.lock().remove(&(region, row));
-                true
+        let Some(merged) = merged else {
+            return false;
+        };
+        let finish = rows.iter().zip(merged).map(|(row, is_merged)| async move {
+            if !is_merged {
+                Box::pin(self.fetch_in_turn(region, puller.sync_row(from, region, row))).await?;
             }
-            Ok(Err(error)) => {
-                tracing::debug!(%error, "could not fetch a missed row from another node");
-                false
-            }
-            Err(_) => false,
+            metrics::repaired(Cause::Gap, 1);
+            let mut open = self.missed_updates.open.lock();
+            open.remove(&(region, row.clone()));
+            Some(())
+        });
+        !join_all(finish).await.contains(&None)
+    }
+
+    /// The wait for a turn has its own timeout. With one for both, a long queue would start each fetch just before it is given up.
+    async fn fetch_in_turn<T>(
+        &self,
+        region: Region,
+        fetch: impl Future<Output = Result<T, SyncError>>,
+    ) -> Option<T> {
+        let (coordinator, time) = (&self.coordinator, self.options.peer_timeout);
+        let waiting = self.missed_updates.places.acquire();
+        let waiting = coordinator.with_extendable_timeout(Some(region), time, waiting);
+        let _place = waiting.await.ok()?;
+        let fetching = coordinator.with_extendable_timeout(Some(region), time, fetch);
+        let fetched = fetching.await.ok()?;
+        if let Err(error) = &fetched {
+            tracing::debug!(%error, "could not fetch a missed row from another node");
         }
+        fetched.ok()
     }
 }

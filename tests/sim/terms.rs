@@ -1,12 +1,19 @@
 //! A coordinator learns of later terms and missed writes before it writes: see rule 7 (terms).
 
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use futures_util::future::{FutureExt, pending, ready};
 use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
 use redynamo::causality::{Dot, RowChange};
 use redynamo::commands::core::session::Quorum;
 use redynamo::config::StrictDatabases;
 use redynamo::model::{Delta, RowKey};
+use redynamo::peer::{Request, Response, SyncRequest};
+use redynamo::replication::shared::throttle::WorkPriority;
 use redynamo::resp::Reply;
 use simulator::net::Cut;
 use tokio::time::sleep;
@@ -197,6 +204,104 @@ fn an_owner_fetches_a_missed_write_before_acknowledging_a_later_one() {
             cluster.world.end();
         });
     }
+}
+
+/// Lets an owner miss a write of `fields` fields, and then get the next one from a slow peer.
+/// Returns the number of its requests for rows, and of the fields in which the owner has no stale version afterwards.
+fn repair_missed_fields(fields: usize, is_peer_busy: bool) -> (usize, usize) {
+    simulate(async {
+        let mut config = config(3, 3, 1);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        let delay = config.options.peer_timeout * 9 / 10;
+        let cluster = Cluster::of(config, 0).await;
+        let write = async |value: &str| {
+            let pairs = (0..fields).map(|at| format!(" {at} {value}"));
+            let line = format!("HSET k{}", String::from_iter(pairs));
+            assert!(matches!(cluster.ask(0, STRICT, &line).await, Reply::Int(_)));
+        };
+        write("a").await;
+        sleep(Duration::from_millis(100)).await;
+        let (record, recorded) = mpsc::channel();
+        *cluster.world.net.interceptor.lock() = Some(Arc::new(move |_, request, send| {
+            let rows = match &request {
+                Request::Sync(SyncRequest::Row { row, .. }) => vec![row.clone()],
+                Request::Sync(SyncRequest::Rows(all)) if is_peer_busy => {
+                    return ready(Ok(Response::Rows(vec![None; all.len()]))).boxed();
+                }
+                Request::Sync(SyncRequest::Rows(all)) => {
+                    Vec::from_iter(all.iter().map(|it| it.row.clone()))
+                }
+                // Neither hints nor anti-entropy may do the repair.
+                Request::Sync(_) | Request::Delta(_) => return pending().boxed(),
+                _ => return send(&request),
+            };
+            record.send(rows).unwrap();
+            let answer = send(&request);
+            sleep(delay).then(|()| answer).boxed()
+        }));
+        cluster.part(0, 2, Some(Cut::Refuse));
+        write("b").await;
+        cluster.part(0, 2, None);
+        write("c").await;
+        sleep(Duration::from_secs(5)).await;
+        let (owner, db, partition) = (cluster.node(2), Db(0), Partition(0));
+        let requests = Vec::from_iter(recorded.try_iter());
+        let mut repaired = BTreeSet::from_iter(requests.concat());
+        repaired.retain(|row| {
+            let reader = owner.replica().reader();
+            let cell = reader.read_cell(Region { db, partition }, row).unwrap();
+            cell.value_data().map(|it| it.inline_bytes()[0]).eq([b'c'])
+        });
+        cluster.world.end();
+        (requests.len(), repaired.len())
+    })
+}
+
+#[test]
+fn missed_fields_are_fetched_in_batches() {
+    let (requests, repaired) = repair_missed_fields(3_000, false);
+    assert_eq!(repaired, 3_000);
+    assert!((1..30).contains(&requests), "{requests}");
+}
+
+/// There are more of them than can be fetched at once, so some spend most of a timeout in the queue.
+#[test]
+fn missed_fields_that_a_batch_leaves_out_are_fetched_singly() {
+    assert_eq!(repair_missed_fields(500, true), (500, 500));
+}
+
+#[test]
+fn a_sync_completes_although_thousands_of_its_rows_arrive_from_elsewhere() {
+    simulate(async {
+        let mut config = config(3, 3, 1);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        let cluster = Cluster::of(config, 0).await;
+        let is_first = AtomicBool::new(true);
+        *cluster.world.net.interceptor.lock() =
+            Some(Arc::new(move |_, request, send| match request {
+                Request::Delta(_) => pending().boxed(),
+                Request::Sync(SyncRequest::Leaves { .. }) if is_first.swap(false, Relaxed) => {
+                    let answer = send(&request);
+                    sleep(Duration::from_secs(2)).then(|()| answer).boxed()
+                }
+                _ => send(&request),
+            }));
+        cluster.part(0, 2, Some(Cut::Refuse));
+        let pairs = String::from_iter((0..3_000).map(|at| format!(" {at} v")));
+        let reply = cluster.ask(0, STRICT, &format!("HSET k{pairs}")).await;
+        assert_eq!(reply, Reply::Int(3_000));
+        sleep(Duration::from_millis(100)).await;
+        cluster.part(0, 2, None);
+        let owner = cluster.node(2);
+        let puller = owner.coordinator.anti_entropy_puller();
+        let pull = |place: usize| {
+            let peer = cluster.world.id(cluster.order[place]);
+            puller.sync_with(peer, &[Partition(0)], WorkPriority::CatchUp)
+        };
+        let (one, other) = tokio::join!(pull(0), pull(1));
+        assert_eq!((one.ended, other.ended), (None, None));
+        cluster.world.end();
+    });
 }
 
 /// The node restarts before its failure is detected. It reconnects to its peers one by one, and considers each the coordinator in

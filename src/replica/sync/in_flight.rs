@@ -13,8 +13,9 @@ use bytes::Bytes;
 use super::region_snapshot::RegionSyncSnapshot;
 use crate::causality::{Clock, Dot};
 
-/// The maximum number of concurrently changed rows that anti-entropy compares again. With more, the sync restarts.
-const MAX_RECHECKED_ROWS: usize = 1_000;
+/// The maximum number of concurrently changed rows that anti-entropy compares again. With more, the sync restarts. They include
+/// the writes that were on their way here when the sync began, so this must cover the lag of a busy replica.
+const MAX_RECHECKED_ROWS: usize = 65_536;
 
 /// The most intervals in [`UnorderedDotSet::recent`].
 const MAX_RECENT_INTERVALS: usize = if cfg!(test) { 4 } else { 4_096 };
@@ -124,7 +125,10 @@ impl ActiveAntiEntropyPulls {
             pull.gone.join(&part.gone.older);
             pull.gone.join(&part.gone.recent);
             let both = pull.doubtful.take().zip(part.doubtful.take());
-            pull.doubtful = both.map(|(own, more)| &own | &more);
+            pull.doubtful = both.map(|(mut own, more)| {
+                own.extend(more);
+                own
+            });
             pull.doubtful
                 .take_if(|rows| rows.len() > MAX_RECHECKED_ROWS);
         }
@@ -162,7 +166,8 @@ impl ActiveAntiEntropyPulls {
                 continue;
             }
             if let Some(rows) = doubtful {
-                rows.insert(row.clone());
+                // A clone would keep the whole message in memory.
+                rows.insert(Bytes::copy_from_slice(row));
             }
             doubtful.take_if(|rows| rows.len() > MAX_RECHECKED_ROWS);
         }

@@ -5,6 +5,7 @@
 //! regions are pulled concurrently, because a pull mostly waits for the peer, the disks and the throttle.
 
 mod range_sync;
+mod row_sync;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
@@ -17,10 +18,9 @@ use tokio::sync::Semaphore;
 
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::PULL;
-use crate::causality::Dot;
 use crate::env::{CallError, blocking};
 use crate::metrics;
-use crate::model::{Delta, Fault, RowKey};
+use crate::model::{Fault, RowKey};
 use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{
     AntiEntropyPullGuard, KeyRange, LeafRows, RangeComparison, RegionPin, RegionSyncSnapshot,
@@ -483,7 +483,8 @@ impl AntiEntropyPuller {
         }
         let ticket = loop {
             let doubtful = pulling.take_rows_to_recheck().ok_or(SyncError::Changed)?;
-            try_join_all(doubtful.iter().map(|row| self.sync_row(peer, region, row))).await?;
+            self.sync_rows(peer, region, &Vec::from_iter(doubtful))
+                .await?;
             let request = SyncRequest::Incarnation(region);
             let Response::Number(now) = self.call_peer_with_retry(peer, request).await? else {
                 return Err(SyncError::Away);
@@ -556,44 +557,6 @@ impl AntiEntropyPuller {
             }
         }
         Err(SyncError::Missed)
-    }
-
-    /// Merges a peer's state of one row into the local row.
-    pub(crate) async fn sync_row(
-        &self,
-        peer: NodeId,
-        region: Region,
-        row: &Bytes,
-    ) -> Result<(), SyncError> {
-        let replica = &self.core.replica;
-        let dots = replica.reader().read_cell(region, row)?.dots().collect();
-        let mut delta = self.fetch_row_delta(peer, region, row, dots).await?;
-        let _turn = self
-            .transfers
-            .fetch_response_values((peer, region), &mut delta, None)
-            .await?;
-        replica.apply(&delta, self.core.env.now_ms(), false)?;
-        Ok(())
-    }
-
-    /// Fetches a peer's versions of a row that are not in `local_dots`, and which of `local_dots` it has superseded. Large values
-    /// come as references, to be fetched separately.
-    pub(crate) async fn fetch_row_delta(
-        &self,
-        peer: NodeId,
-        region: Region,
-        row: &Bytes,
-        local_dots: Vec<Dot>,
-    ) -> Result<Delta, SyncError> {
-        let request = SyncRequest::Row {
-            region,
-            row: row.clone(),
-            dots: local_dots,
-        };
-        match self.call_peer_with_retry(peer, request).await? {
-            Response::Row(answer) => Ok(Delta::of_row(region, row.clone(), answer.change)),
-            _ => Err(SyncError::Away),
-        }
     }
 
     /// Merges the rows of all differing Merkle leaves. Also returns those leaves with the peer's hashes.

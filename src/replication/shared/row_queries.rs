@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -19,6 +20,12 @@ use crate::peer::{Request, Response, RowQuestion, SyncRequest};
 /// A batch is full at this many queries, or this many bytes of keys.
 const MAX_BATCH_QUERIES: usize = 256;
 const MAX_BATCH_KEY_BYTES: usize = 64 << 10;
+
+/// Splits row keys into groups that fit one request each.
+pub(crate) fn split_into_batches(rows: &[Bytes]) -> std::slice::Chunks<'_, Bytes> {
+    let longest = rows.iter().map(Bytes::len).fold(1, usize::max);
+    rows.chunks((MAX_BATCH_KEY_BYTES / longest).clamp(1, MAX_BATCH_QUERIES))
+}
 
 /// The unsent row queries for each peer.
 pub(crate) struct RowQueryBatcher {
