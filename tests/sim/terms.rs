@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, pending, ready};
+use futures_util::future::{FutureExt, pending};
 use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
 use redynamo::causality::{Dot, RowChange};
 use redynamo::commands::core::session::Quorum;
@@ -226,7 +226,8 @@ fn repair_missed_fields(fields: usize, is_peer_busy: bool) -> (usize, usize) {
             let rows = match &request {
                 Request::Sync(SyncRequest::Row { row, .. }) => vec![row.clone()],
                 Request::Sync(SyncRequest::Rows(all)) if is_peer_busy => {
-                    return ready(Ok(Response::Rows(vec![None; all.len()]))).boxed();
+                    let answer = Response::Rows(vec![None; all.len()]);
+                    return sleep(delay).map(|()| Ok(answer)).boxed();
                 }
                 Request::Sync(SyncRequest::Rows(all)) => {
                     Vec::from_iter(all.iter().map(|it| it.row.clone()))
