@@ -390,6 +390,7 @@ impl Replica {
                     if changed.is_empty() {
                         return Ok((answer, None));
                     }
+                    state.effort.end_evaluation(changed.len(), &self.long_work);
                     state
                         .effort
                         .add_processed_rows(changed.len(), &self.long_work)?;

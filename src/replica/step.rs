@@ -223,7 +223,9 @@ impl StepEvaluator<'_> {
         let count = rows().count();
         let texts = rows().flat_map(|row| row.after.value_data());
         let bytes: usize = texts.map(|text| text.approx_bytes()).sum();
-        held.add_processed_rows(count + bytes / ROW_BYTES)?;
+        let work = count + bytes / ROW_BYTES;
+        held.effort.end_evaluation(work, self.long_work);
+        held.add_processed_rows(work)?;
         held.effort.claim_commit_memory(count)?;
         // Refuse to commit a step that was interrupted. This is checked here because a command may have ignored the error that
         // signalled the interruption.

@@ -209,6 +209,13 @@ impl WorkMeter {
         }
     }
 
+    /// Rules out a restart with a reservation unless the commit of `rows` is long by itself. Repeating a finished evaluation
+    /// would cost more than a short commit holds up other commands.
+    #[inline]
+    pub(crate) fn end_evaluation(&mut self, rows: usize, registry: &LongWorkRegistry) {
+        self.stops &= registry.reaches_long_work_threshold(rows);
+    }
+
     /// Claims the memory needed to commit `rows` rows. Fails if the operation must stop.
     #[inline]
     pub(crate) fn claim_commit_memory(&self, rows: usize) -> Result<(), Fault> {

@@ -239,17 +239,28 @@ impl Task {
     /// always keep the lock, because other clients get `BUSY` only while a script holds it.
     #[inline]
     pub(in crate::replication) fn expected_duration(&self, replica: &Replica) -> ExpectedDuration {
-        let bytes: usize = self.args.iter().map(Bytes::len).sum();
         if self.has_script() {
             ExpectedDuration::Any
         } else if replica
             .long_work_registry()
-            .reaches_long_work_threshold(self.args.len() + bytes / ROW_BYTES)
+            .reaches_long_work_threshold(self.estimated_rows())
         {
             ExpectedDuration::Long
         } else {
             ExpectedDuration::Unknown
         }
+    }
+
+    #[inline]
+    fn estimated_rows(&self) -> usize {
+        let bytes: usize = self.args.iter().map(Bytes::len).sum();
+        let mut rows = self.args.len() + bytes / ROW_BYTES;
+        if self.spec.group == Group::Json {
+            // Each value of a document is a row. Commas inside strings at worst cause a needless reservation.
+            let commas = |arg: &Bytes| memchr::memchr_iter(b',', arg).count();
+            rows += self.args.iter().map(commas).sum::<usize>();
+        }
+        rows
     }
 
     /// Returns whether the command stores large arguments that must first be written to blob files.

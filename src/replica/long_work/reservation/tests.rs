@@ -14,7 +14,7 @@ use crate::causality::Dot;
 use crate::causality::expiry::Deadline;
 use crate::model::{Delta, Draft, ElementRange, KeyReader, RowKey, SizeThresholds, Ttl, View};
 use crate::replica::tests::{REGION, options};
-use crate::replica::{Options, Replica};
+use crate::replica::{Options, Replica, StepScope};
 use crate::ring::Token;
 use crate::storage::MemoryStore;
 
@@ -274,4 +274,38 @@ fn anti_entropy_rechecks_rows_that_arrived_during_a_key_reservation() {
     let doubtful = pulling.take_rows_to_recheck().unwrap();
     let elements = doubtful.iter().filter(|row| !RowKey::is_head(row));
     assert_eq!(elements.count(), 99);
+}
+
+#[test]
+fn write_restarts_only_if_its_evaluation_or_its_commit_alone_is_long() {
+    for (size, expected_runs) in [(LONG_ROWS - 5, 1), (LONG_ROWS + 5, 2)] {
+        for is_step in [false, true] {
+            let (replica, mut runs) = (new(1, LONG_ROWS), 0);
+            let change = |draft: &mut Draft| {
+                runs += 1;
+                add(draft, "large", 0..size as u64)
+            };
+            if is_step {
+                let scope = StepScope {
+                    db: REGION.db,
+                    databases: 1,
+                    regions: [REGION].into(),
+                    demand: AccessRequest {
+                        keys: &|| key_set("large"),
+                        length: ExpectedDuration::Unknown,
+                        may_refuse: true,
+                    },
+                    now: &|| 0,
+                };
+                let evaluator = replica.evaluator();
+                evaluator.run_and_commit_step(scope, change).unwrap();
+            } else {
+                // Other clients must still wait without blocking their threads.
+                let registry = replica.long_work_registry();
+                let is_held = || assert!(registry.holds_keys(REGION, || key_set("large")));
+                command(&replica, "large", change, is_held);
+            }
+            assert_eq!((runs, members(&replica, "large")), (expected_runs, size));
+        }
+    }
 }
