@@ -23,7 +23,7 @@ const OPERATIONS_OF_SAMPLE: usize = 50;
 
 /// Commands that are sent together, in which `#` is a serial number and `~` a long list of floats. Then their allocations, the bytes
 /// that they write to files, the system calls for that, and the bytes copied, rows encoded and hashes of [`tally`].
-const COSTS: [(&str, [usize; 6]); 16] = [
+const COSTS: [(&str, [usize; 6]); 17] = [
     ("SET page:# value EX 600", [13, 125, 1, 53, 1, 6]),
     ("GET page:#", [2, 0, 0, 53, 0, 4]),
     (
@@ -72,7 +72,11 @@ const COSTS: [(&str, [usize; 6]); 16] = [
     ("JSON.GET row:1000", [2, 0, 0, 38, 0, 7]),
     (
         "JSON.SET embedding:# $ [~0.5]",
-        [8490, 67394, 3, 122_722, 770, 4623],
+        [4417, 67385, 3, 73259, 770, 3082],
+    ),
+    (
+        "JSON.SET wide:# $ [~~0.5]",
+        [8710, 127_354, 3, 139_286, 1537, 6151],
     ),
     ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
 ];
