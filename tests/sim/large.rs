@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use redynamo::base::id::Db;
+use redynamo::base::rng::Rng;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::SizeThresholds;
@@ -482,4 +483,40 @@ fn a_successor_fetches_the_base_of_an_open_patch_from_the_coordinator_of_its_reg
         );
         world.end();
     });
+}
+
+/// A finished intent returns when a peer that still has it is read for another takeover.
+#[test]
+fn a_takeover_locks_an_intent_that_returns_while_a_large_one_is_decoded() {
+    for seed in 0..30 {
+        simulate(async {
+            let (world, key, small) = &slow_cluster(seed).await;
+            world.net.set_weather(Weather::default());
+            lose(world, tells_outcome);
+            send(world, 1, &format!("DYNAMO.WITH W 3 SET {small} 1")).await;
+            let line = format!("DYNAMO.WITH W 3 SET {key} {}", "a".repeat(1_100));
+            send(world, 1, &line).await;
+            let successor = world.node(2).unwrap().0;
+            let log = successor.replica().intents();
+            let open = log.all();
+            let are_large = Vec::from_iter(open.iter().map(|it| it.is_large()));
+            assert_eq!(are_large, [false, true]);
+            let come_and_go = async {
+                let mut rng = Rng::new(seed);
+                for _ in 0..200 {
+                    log.remove(&open[0].id).unwrap();
+                    sleep(Duration::from_millis(rng.below(3))).await;
+                    log.merge_from_peer(Vec::new(), vec![(*open[0]).clone()])
+                        .unwrap();
+                    sleep(Duration::from_millis(1 + rng.below(2))).await;
+                }
+            };
+            let to_successor = Failover::To(world.id(2));
+            successor.gossip.fail_over(to_successor).unwrap();
+            let line = format!("INCR {small}");
+            let (reply, ()) = tokio::join!(send(world, 2, &line), come_and_go);
+            assert_eq!(reply, Reply::Int(2));
+            world.end();
+        });
+    }
 }

@@ -438,9 +438,7 @@ async fn claim_term_and_fence(
     if intents.iter().any(|it| !it.elsewhere.is_empty()) {
         tokio::time::sleep_until(gathered + STEP_POLL).await;
     }
-    for intent in &intents {
-        lock_keys_of(steps, intent).await;
-    }
+    lock_keys_of(steps, &intents).await;
     let is_same = steps.replica.actor() == actor
         && can_take_over(steps, &steps.core.view.load(), target_region);
     check!(
@@ -663,17 +661,24 @@ async fn store_on_majority(
     Some(())
 }
 
-/// Locks an intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
-async fn lock_keys_of(steps: &StepEngine, intent: &Intent) {
-    let locks = &steps.locks;
-    let deltas = calls::decode_intent_deltas(steps, intent)
-        .await
-        .unwrap_or_default();
-    for (at, part) in intent.parts().enumerate() {
-        let keys = deltas.get(at).map_or_else(KeySet::all, |it| it.keys());
-        locks.lock_undecided_intent_keys(intent.id, part.region, keys);
+/// Locks each intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
+async fn lock_keys_of(steps: &StepEngine, intents: &[Intent]) {
+    // Decode all before locking any. While a large intent is decoded, an earlier one could be removed, which unlocks its keys,
+    // and then be copied from a peer again.
+    let mut decoded = Vec::new();
+    for intent in intents {
+        let deltas = calls::decode_intent_deltas(steps, intent).await;
+        decoded.push(Vec::from_iter(deltas.iter().flatten().map(|it| it.keys())));
     }
-    if steps.replica.intents().get(&intent.id).is_none() {
-        locks.unlock_decided_intent_keys(&intent.id);
+    let locks = &steps.locks;
+    for (intent, keys) in intents.iter().zip(decoded) {
+        let mut keys = keys.into_iter();
+        for part in intent.parts() {
+            let keys = keys.next().unwrap_or_else(KeySet::all);
+            locks.lock_undecided_intent_keys(intent.id, part.region, keys);
+        }
+        if steps.replica.intents().get(&intent.id).is_none() {
+            locks.unlock_decided_intent_keys(&intent.id);
+        }
     }
 }
