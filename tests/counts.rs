@@ -70,6 +70,8 @@ const COSTS: [(&str, [usize; 6]); 17] = [
         [161, 1334, 1, 1273, 18, 74],
     ),
     ("JSON.GET row:1000", [2, 0, 0, 38, 0, 7]),
+    ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
+    // These come last, because the flushes that they cause would outlast all samples of a small command.
     (
         "JSON.SET embedding:# $ [~0.5]",
         [4417, 67385, 3, 73259, 770, 3082],
@@ -78,7 +80,6 @@ const COSTS: [(&str, [usize; 6]); 17] = [
         "JSON.SET wide:# $ [~~0.5]",
         [8710, 127_354, 3, 139_286, 1537, 6151],
     ),
-    ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
 ];
 
 fn counts() -> [usize; 6] {
