@@ -9,6 +9,8 @@ use super::Router;
 use super::path::TaskWaitReason;
 use crate::base::id::{Region, Term};
 use crate::cluster::ClusterView;
+use crate::commands::CommandError;
+use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::spec::Handler;
 use crate::model::RowKey;
 use crate::model::key_reader::may_have_expired_data;
@@ -95,10 +97,10 @@ pub(super) fn start_after_takeover(
         // A coordinator whose copy of a value is damaged asks another owner to run the command.
         let is_invited = task.hops > MAX_HOPS;
         // While views differ, a command can use up its hops at a node that the owners would refuse as coordinator. Its sender
-        // routes it anew.
+        // routes it anew. That may be this node itself, if it was the coordinator when it resent the command.
         let is_stranded = || {
             let view = router.view.load();
-            task.until_ms.is_some()
+            task.hops > 0
                 && !is_invited
                 && view.all_support_demotions()
                 && view.has_other_healthy_coordinator(region.partition, view.me)
@@ -119,7 +121,7 @@ pub(super) fn start_after_takeover(
         let started = match waited {
             _ if !task.allows_retry(false) => return CommandResult::client_disconnected(),
             Err(TakeoverError::Moved) if is_stranded() => {
-                return timeout_error(&task, NO_TAKEOVER_ERROR);
+                return CommandError::from(Obstacle::TooLate).into();
             }
             Ok(_) | Err(TakeoverError::Moved) => reroute(&router, task, began),
             Err(TakeoverError::Late) if !may_go_on || task.until_ms.is_some() => {
