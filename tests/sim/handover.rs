@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
-use redynamo::node::LayoutRequest;
+use redynamo::node::{Failover, LayoutRequest};
 use redynamo::resp::Reply;
 use simulator::World;
 use simulator::clients::{Asking, ask_as};
@@ -77,6 +77,33 @@ fn no_write_fails_during_a_planned_coordinator_change() {
         (errors.len(), errors.into_iter().next())
     });
     assert!(errors.iter().all(|(count, _)| *count == 0), "{errors:?}");
+}
+
+/// A node that has just become the coordinator resends its refused commands to itself. They must follow the role if it moves on.
+#[test]
+fn no_write_fails_if_the_role_moves_twice_in_quick_succession() {
+    for gap_ms in 1..30 {
+        simulate(async {
+            let world = started(config(3, 3, 1), gap_ms).await;
+            let owners = world.owners(Partition(0));
+            let gossip = world.node(owners[1]).unwrap().0.gossip.clone();
+            let move_to = |at| gossip.fail_over(Failover::To(world.id(at))).unwrap();
+            let mut commands = JoinSet::new();
+            for ms in 0..50 {
+                commands.spawn(append(world.clone(), owners[1]));
+                if ms == 10 {
+                    move_to(owners[1]);
+                } else if ms == 10 + gap_ms {
+                    move_to(owners[2]);
+                }
+                sleep(Duration::from_millis(1)).await;
+            }
+            let error = commands.join_all().await.into_iter().find(Reply::is_error);
+            assert_eq!(error, None, "{gap_ms} ms apart");
+            assert_eq!(send(&world, 0, "STRLEN log").await, Reply::Int(50));
+            world.end();
+        });
+    }
 }
 
 /// If the former coordinator ran the flush itself, it would claim a term and depose the current one.
