@@ -209,7 +209,6 @@ fn pipelined_scripts_and_transactions_share_a_batch_and_fail_alone() {
     let cluster = Cluster::of(3, &[]);
     let node = forwarder(&cluster);
     let mut wire = node.wire();
-    wire.say("SET k 0");
     let add = "EVAL return(redis.call('INCR',KEYS[1])) 1 k";
     let lines = [
         add,
@@ -221,24 +220,28 @@ fn pipelined_scripts_and_transactions_share_a_batch_and_fail_alone() {
         add,
         "GET k",
     ];
-    let replies = pipeline(&mut wire, &lines);
-    assert_eq!(
-        replies[..4],
-        [Value::Int(1), "OK".into(), "QUEUED".into(), "QUEUED".into()]
-    );
-    assert_eq!(replies[4].items()[0], Value::Int(2));
-    assert!(replies[4].items()[1].error().starts_with("WRONGTYPE"));
-    assert!(replies[5].error().contains("asked"));
-    assert_eq!(replies[6..], [Value::Int(3), "3".into()]);
-    assert_eq!(
-        [BATCHES, "redynamo_spanning_steps_total"].map(|it| node.figure(it)),
-        [1, 0]
-    );
-    assert!(
-        wire.say("INFO commandstats")
-            .text()
-            .contains("cmdstat_lpush:calls=1,")
-    );
+    // A batch ends early if its scripts are slow, as they are when a busy machine suspends their thread.
+    eventually("the pipeline is one batch", || {
+        wire.say("SET k 0");
+        wire.say("CONFIG RESETSTAT");
+        let before = node.figure(BATCHES);
+        let replies = pipeline(&mut wire, &lines);
+        assert_eq!(
+            replies[..4],
+            [Value::Int(1), "OK".into(), "QUEUED".into(), "QUEUED".into()]
+        );
+        assert_eq!(replies[4].items()[0], Value::Int(2));
+        assert!(replies[4].items()[1].error().starts_with("WRONGTYPE"));
+        assert!(replies[5].error().contains("asked"));
+        assert_eq!(replies[6..], [Value::Int(3), "3".into()]);
+        assert_eq!(node.figure("redynamo_spanning_steps_total"), 0);
+        assert!(
+            wire.say("INFO commandstats")
+                .text()
+                .contains("cmdstat_lpush:calls=1,")
+        );
+        node.figure(BATCHES) == before + 1
+    });
     assert_eq!(wire.say("WAIT 2 0"), Value::Int(2));
 
     // These need a whole database and the client's node, which a batch cannot give them.
@@ -250,6 +253,27 @@ fn pipelined_scripts_and_transactions_share_a_batch_and_fail_alone() {
         pipeline(&mut wire, &[add, counts, add, asks, add]),
         [4, 1, 5, 1, 6].map(Value::Int)
     );
+}
+
+#[test]
+fn a_slow_script_ends_its_batch_and_the_rest_of_the_pipeline_runs_once() {
+    let cluster = Cluster::of(3, &[]);
+    let node = forwarder(&cluster);
+    let mut wire = node.wire();
+    wire.say("SET k 0");
+    let slow = "local began = os.clock()
+        while os.clock() - began < 0.1 do end
+        return redis.call('INCR', KEYS[1])";
+    let add = request(&["INCR", "k"]);
+    let replies = wire.pipeline(&[
+        add.clone(),
+        request(&["EVAL", slow, "1", "k"]),
+        add.clone(),
+        add.clone(),
+        add,
+    ]);
+    assert_eq!(replies, [1, 2, 3, 4, 5].map(Value::Int));
+    assert!(node.figure(BATCHES) > 1);
 }
 
 #[test]
