@@ -17,7 +17,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use self::dot_changes::{
-    apply_row_change, assert_dots_match_rows, head_rows_first, superseded_dots,
+    apply_row_change, assert_dots_match_rows, head_rows_first, record_deletions,
 };
 pub(super) use self::several::RegionDraft;
 use self::storing::{encode_cell_for_storage, encode_row_change};
@@ -596,9 +596,7 @@ impl RowWriter<'_> {
                 .mark_rows_dirty(&mut self.reader.locked_region_rows(state), region, &updates);
         }
         if !state.syncs_in_flight.is_empty() {
-            state
-                .syncs_in_flight
-                .record_superseded(&superseded_dots(&updates, gained));
+            record_deletions(&mut state.syncs_in_flight, &updates, gained);
         }
         let mut growth = DataSize::default();
         let (mut heads, cells, moved) =

@@ -5,11 +5,17 @@ use super::*;
 /// Returns the peer's rows that the pull has yet to deliver.
 fn missing(pulling: &AntiEntropyPullGuard, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
-    let held = peer
-        .anti_entropy()
-        .list_versions_with_dots(REGION, &leaves, &Bytes::new(), &pulling.dots_to_verify())
-        .unwrap();
-    pulling.missing_rows(&held.rows).unwrap()
+    let (due, mut rows) = (pulling.dots_to_verify(), Vec::new());
+    let mut next = Some(Bytes::new());
+    while let Some(from) = next {
+        let held = peer
+            .anti_entropy()
+            .list_versions_with_dots(REGION, &leaves, &from, &due)
+            .unwrap();
+        rows.extend(pulling.missing_rows(&held.rows).unwrap());
+        next = held.next;
+    }
+    rows
 }
 
 /// Concurrent syncs must learn of each other's deletions. Otherwise one would treat a row that the other has just deleted as
@@ -40,6 +46,47 @@ fn row_deleted_by_a_concurrent_sync_is_not_reported_as_missing() {
     );
     drop(its_own);
     assert_eq!(missing(&pulling, &holds), [row("l")]);
+}
+
+/// A stand-in gets no tombstones, so it may still hold a collection after all owners have deleted it and removed its tombstone.
+#[test]
+fn collection_deleted_during_a_sync_is_not_reported_as_missing_once_its_tombstone_is_removed() {
+    let [me, stand_in, coordinator] = [1, 2, 3].map(|actor| Arc::new(new(actor).1));
+    let change = |edit: &dyn Fn(&mut Draft) -> Result<(), Fault>| {
+        run(&coordinator, edit).unwrap().1.unwrap().0
+    };
+    let fill = |key: &[u8], members: u8| {
+        let delta = change(&|draft| {
+            draft.open_key_for_write(key, Kind::Set)?;
+            let ttl = Ttl::Set(Deadline::Never);
+            let put = |name| draft.put_element(key, Kind::Set, &[name], Bytes::new(), ttl);
+            (0..members).map(put).try_for_each(|put| put.map(drop))
+        });
+        apply(&stand_in, &delta);
+        delta
+    };
+    let filled = fill(b"deleted", 9);
+    fill(b"missed", 1);
+    let theirs = Arc::new(stand_in.anti_entropy().snapshot(REGION).unwrap().0);
+    let pulling = me.begin_pull(REGION, &theirs);
+    apply(&me, &filled);
+    let missed = missing(&pulling, &stand_in);
+    assert!(!missed.is_empty());
+
+    let head = row("deleted");
+    apply(&me, &change(&|draft| draft.remove(b"deleted").map(drop)));
+    collections::sweep(&me);
+    collections::sweep(&coordinator);
+    let tombstones = me.reclaimer().removable_tombstones(REGION, &head).unwrap();
+    let [(dot, _)] = tombstones[..] else {
+        panic!("{tombstones:?}")
+    };
+    apply(
+        &me,
+        &change(&|draft| draft.editor().remove_range_tombstones(&head, &[dot])),
+    );
+    // The tombstone's clock covers the other key too, which must still count as missed.
+    assert_eq!(missing(&pulling, &stand_in), missed);
 }
 
 #[test]

@@ -7,9 +7,12 @@ use bytes::Bytes;
 use super::{GainedDots, RowUpdate};
 use crate::base::id::Region;
 use crate::base::invariant::check;
+use crate::base::kind::RowTag;
 use crate::causality::{Cell, Clock, Dot, RowChange};
 use crate::model::RowKey;
+use crate::model::summarize::added_tombstone_union;
 use crate::replica::region::RegionState;
+use crate::replica::sync::in_flight::ActiveAntiEntropyPulls;
 
 /// Asserts that new versions enter the rows together with their dots entering the clock. A version whose dot is missing from the
 /// clock could never be deleted. A dot in the clock without its version reads as a deletion, which would spread to all replicas.
@@ -51,11 +54,25 @@ pub(super) fn head_rows_first(
     rows.iter().filter(is_head).chain(others)
 }
 
+/// Tells the running pulls which versions these updates delete, or they would restore them as missed. See rule 1 (clock join).
+pub(super) fn record_deletions(
+    pulls: &mut ActiveAntiEntropyPulls,
+    updates: &[RowUpdate],
+    gained: &[Dot],
+) {
+    pulls.record_superseded(&superseded_dots(updates, gained));
+    for head in updates.iter().filter(|it| it.tag == RowTag::HEAD) {
+        if let Some(tombstone) = added_tombstone_union(&head.before, &head.after) {
+            pulls.record_key_tombstone(&head.row, &tombstone);
+        }
+    }
+}
+
 /// Up to this many rows are searched linearly instead of through a set.
 const LINEAR_SEARCH_MAX_ROWS: usize = 4;
 
 /// Returns the dots that these updates remove from their rows, and the dots that were superseded before they arrived.
-pub(super) fn superseded_dots(updates: &[RowUpdate], gained: &[Dot]) -> Clock {
+fn superseded_dots(updates: &[RowUpdate], gained: &[Dot]) -> Clock {
     // Avoid building a set for few rows: anti-entropy calls this once for every row.
     let many: BTreeSet<Dot> = match updates.len() {
         0..=LINEAR_SEARCH_MAX_ROWS => BTreeSet::new(),

@@ -5,7 +5,7 @@
 //! was compared, and after the join it would stay permanently. That row is therefore recorded, and compared again before the
 //! join.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -52,6 +52,9 @@ pub(super) struct AntiEntropyPull {
     pub(crate) had: Clock,
     /// The dots of versions superseded or deleted locally since the pull began.
     pub(super) gone: UnorderedDotSet,
+    /// The range tombstones that keys have got since the pull began, by head row. The owners may remove one before the pull ends,
+    /// while a stand-in still holds the versions that it deleted. Its clock has the dots of other keys too, so it cannot join `gone`.
+    pub(super) key_tombstones: BTreeMap<Bytes, Clock>,
     /// The dots of versions that this pull deleted because the peer appeared not to hold them.
     pub(crate) dropped: Clock,
     /// Whether this pull is verified to be complete: every version that it expected from the peer has arrived.
@@ -66,10 +69,17 @@ impl AntiEntropyPull {
             peer,
             had: local_clock,
             gone: UnorderedDotSet::default(),
+            key_tombstones: BTreeMap::new(),
             dropped: Clock::new(),
             is_proven: false,
             doubtful: Some(BTreeSet::new()),
         }
+    }
+
+    fn add_key_tombstone(&mut self, head: &[u8], tombstone: &Clock) {
+        // A clone would keep the whole message in memory.
+        let head = Bytes::copy_from_slice(head);
+        self.key_tombstones.entry(head).or_default().join(tombstone);
     }
 }
 
@@ -124,6 +134,9 @@ impl ActiveAntiEntropyPulls {
         for (pull, part) in self.0.iter_mut().zip(&mut split_part.0) {
             pull.gone.join(&part.gone.older);
             pull.gone.join(&part.gone.recent);
+            for (head, tombstone) in &part.key_tombstones {
+                pull.add_key_tombstone(head, tombstone);
+            }
             let both = pull.doubtful.take().zip(part.doubtful.take());
             pull.doubtful = both.map(|(mut own, more)| {
                 own.extend(more);
@@ -137,6 +150,13 @@ impl ActiveAntiEntropyPulls {
     /// Records versions that were removed here, or superseded before they arrived.
     pub(crate) fn record_superseded(&mut self, dots: &Clock) {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));
+    }
+
+    /// Records that the key with this head row has got a range tombstone.
+    pub(crate) fn record_key_tombstone(&mut self, head: &[u8], tombstone: &Clock) {
+        for pull in &mut self.0 {
+            pull.add_key_tombstone(head, tombstone);
+        }
     }
 
     /// Records that a pull deleted the local versions `dots` because its peer appeared not to hold them. `peer_clock` identifies the

@@ -10,7 +10,7 @@ use super::proof::ExpectedRows;
 use super::region_snapshot::RegionSyncSnapshot;
 use crate::base::id::Region;
 use crate::causality::{Clock, Dot, Version};
-use crate::model::{Fault, RowSource};
+use crate::model::{Fault, RowKey, RowSource};
 use crate::replica::Replica;
 
 /// A guard that keeps an anti-entropy pull registered with its region.
@@ -115,7 +115,12 @@ impl AntiEntropyPullGuard {
         let is_here = |dot: Dot| {
             cell.contains_dot(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot))
         };
-        let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
+        let head = RowKey::head_of(row).filter(|head| head != row);
+        let tombstone = head.and_then(|head| pull.key_tombstones.get(&head));
+        let is_gone = |dot: Dot| {
+            pull.gone.contains(dot) && !pull.dropped.contains(dot)
+                || tombstone.is_some_and(|it| it.contains(dot))
+        };
         Ok(dots.filter(|&dot| !is_here(dot) && !is_gone(dot)).collect())
     }
 }
