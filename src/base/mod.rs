@@ -14,6 +14,7 @@ pub mod limits;
 pub(crate) mod murmur;
 pub(crate) mod narrow_float;
 pub mod num;
+pub(crate) mod ongoing;
 pub mod rng;
 pub(crate) mod runbooks;
 pub(crate) mod scan_order;

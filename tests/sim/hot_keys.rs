@@ -337,7 +337,17 @@ fn a_busy_queue_is_strictly_serializable() {
     assert_eq!(Vec::from_iter(failed), [0u64; 0]);
 }
 
-async fn run_queue_under_faults(seed: u64) {
+/// Many tasks wait for the same round here, so the order in which they wake shows.
+#[test]
+fn a_seed_replays_the_same_history_of_a_busy_queue() {
+    for seed in 1..4 {
+        let [first, others @ ..] = [(); 4].map(|()| simulate(run_queue_under_faults(seed)));
+        assert!(others.iter().all(|it| *it == first), "seed {seed}");
+    }
+}
+
+/// Returns the number that each call got.
+async fn run_queue_under_faults(seed: u64) -> BTreeMap<String, Option<i64>> {
     let mut rng = Rng::new(seed);
     let mut config = Case::new(Shape::Strict, Keys::Anywhere, seed).draw(&mut rng);
     // A round does not wait for clients that are far away.
@@ -374,4 +384,5 @@ async fn run_queue_under_faults(seed: u64) {
     world.end();
     assert_eq!(Vec::from_iter(assertions::take()), [""; 0]);
     assert_eq!(world.oracle.lock().violations(), [""; 0]);
+    history.numbers.into_inner()
 }

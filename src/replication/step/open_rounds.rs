@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -23,6 +23,7 @@ use super::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
 use super::runner::is_commit_enough;
 use super::{StepEngine, entry};
 use crate::base::id::{Db, Region};
+use crate::base::ongoing::Ongoing;
 use crate::commands::core::session::Quorum;
 use crate::replication::shared::trace::Trace;
 use crate::replication::{CommandResult, Task};
@@ -104,8 +105,7 @@ struct RoundEntry {
     bytes: usize,
     /// Dropped when this many tasks have joined.
     enough: Option<(usize, oneshot::Sender<()>)>,
-    /// Dropped when the round ends.
-    running: watch::Sender<()>,
+    running: Ongoing,
 }
 
 /// The rounds of this runner, by number. A round is found through any of its keys.
@@ -170,7 +170,7 @@ impl OpenRounds {
             tasks: 0,
             bytes: 0,
             enough: None,
-            running: watch::Sender::new(()),
+            running: Ongoing::new(),
         };
         open.rounds.insert(step, entry);
         OpenRound { rounds: self, step }
@@ -193,9 +193,9 @@ impl OpenRounds {
     ) -> bool {
         let running = heads
             .iter()
-            .find_map(|head| Some(self.0.lock().rounds_on(head).next()?.1.running.subscribe()));
+            .find_map(|head| Some(self.0.lock().rounds_on(head).next()?.1.running.end()));
         match running {
-            Some(mut running) => timeout_at(deadline, running.changed()).await.is_ok(),
+            Some(running) => timeout_at(deadline, running.wait()).await.is_ok(),
             None => false,
         }
     }
@@ -287,12 +287,12 @@ impl OpenRound<'_> {
             }
             open.gathering = Some(self.step);
             let earlier = open.gathered.replace(self.step);
-            earlier.and_then(|it| Some(open.rounds.get(&it)?.running.subscribe()))
+            earlier.and_then(|it| Some(open.rounds.get(&it)?.running.end()))
         };
-        if let Some(mut earlier) = earlier {
+        if let Some(earlier) = earlier {
             let _ = timeout(
                 steps.participants.round_trips(&steps.core, 1),
-                earlier.changed(),
+                earlier.wait(),
             )
             .await;
         }
@@ -307,13 +307,13 @@ impl OpenRound<'_> {
     /// Waits for the rounds on the same keys that are older, or have begun.
     pub(super) async fn await_turn(&self, deadline: Instant) {
         loop {
-            let mut running = {
+            let running = {
                 let mut open = self.rounds.0.lock();
                 match open
                     .round_before(self.step)
                     .filter(|_| Instant::now() < deadline)
                 {
-                    Some(round) => round.running.subscribe(),
+                    Some(round) => round.running.end(),
                     None => {
                         open.rounds
                             .entry(self.step)
@@ -322,7 +322,7 @@ impl OpenRound<'_> {
                     }
                 }
             };
-            let _ = timeout_at(deadline, running.changed()).await;
+            let _ = timeout_at(deadline, running.wait()).await;
         }
     }
 

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::sync::watch;
 
 use crate::base::id::Region;
+use crate::base::ongoing::{End, Ongoing};
 use crate::model::KeySet;
 
 /// The maximum number of queued requests. Further deltas are refused, and anti-entropy repairs their rows.
@@ -31,7 +31,7 @@ pub(crate) struct ChangeQueues {
 
 /// The tail of a queue.
 struct QueueTail {
-    ended: watch::Receiver<()>,
+    ended: End,
     /// The keys of all requests that have entered the queue since it was last empty, used to detect whether a new request would
     /// overtake one of them. Set only in the queue of a whole region.
     keys: KeySet,
@@ -41,8 +41,8 @@ struct QueueTail {
 pub(crate) struct QueuePosition {
     all: Arc<ChangeQueues>,
     lines: SmallVec<[ChangeQueueKey; 1]>,
-    ahead: SmallVec<[watch::Receiver<()>; 1]>,
-    own: watch::Sender<()>,
+    ahead: SmallVec<[End; 1]>,
+    own: Ongoing,
 }
 
 impl ChangeQueues {
@@ -95,12 +95,12 @@ impl ChangeQueues {
         let mut lines: SmallVec<[ChangeQueueKey; 1]> = rows.map(|row| (region, row)).collect();
         lines.sort();
         lines.dedup();
-        let (own, ended) = watch::channel(());
+        let own = Ongoing::new();
         let mut last = self.last.lock();
         let enter = |line: &ChangeQueueKey| match last.get_mut(line) {
-            Some(last) => Some(std::mem::replace(&mut last.ended, ended.clone())),
+            Some(last) => Some(std::mem::replace(&mut last.ended, own.end())),
             None => {
-                let (ended, keys) = (ended.clone(), KeySet::default());
+                let (ended, keys) = (own.end(), KeySet::default());
                 last.insert(line.clone(), QueueTail { ended, keys });
                 None
             }
@@ -119,9 +119,8 @@ impl ChangeQueues {
 impl QueuePosition {
     /// Waits until the preceding requests have left the queues.
     pub(crate) async fn wait_for_turn(&mut self) {
-        while let Some(ahead) = self.ahead.last_mut() {
-            // Nothing is sent on the channel; the wait ends when the predecessor is dropped.
-            let _ = ahead.changed().await;
+        while let Some(ahead) = self.ahead.last() {
+            ahead.wait().await;
             self.ahead.pop();
         }
     }
@@ -129,9 +128,9 @@ impl QueuePosition {
 
 impl Drop for QueuePosition {
     fn drop(&mut self) {
-        let (own, mut last) = (self.own.subscribe(), self.all.last.lock());
+        let mut last = self.all.last.lock();
         for line in &self.lines {
-            let is_own = |tail: &QueueTail| tail.ended.same_channel(&own);
+            let is_own = |tail: &QueueTail| self.own.has_end(&tail.ended);
             if last.get(line).is_some_and(is_own) {
                 last.remove(line);
             }

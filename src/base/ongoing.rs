@@ -1,0 +1,39 @@
+//! Lets tasks wait for the end of an operation.
+//!
+//! They wake in a fixed order. Tokio's `watch` picks one at random, so that a seed would not fix a simulated run.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+/// An operation that ends when this is dropped.
+pub(crate) struct Ongoing(Arc<Semaphore>);
+
+/// The end of an [`Ongoing`] operation: a semaphore that has no permits, and is then closed.
+pub(crate) struct End(Arc<Semaphore>);
+
+impl Ongoing {
+    pub(crate) fn new() -> Ongoing {
+        Ongoing(Arc::new(Semaphore::new(0)))
+    }
+
+    pub(crate) fn end(&self) -> End {
+        End(self.0.clone())
+    }
+
+    pub(crate) fn has_end(&self, end: &End) -> bool {
+        Arc::ptr_eq(&self.0, &end.0)
+    }
+}
+
+impl Drop for Ongoing {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl End {
+    pub(crate) async fn wait(&self) {
+        drop(self.0.acquire().await);
+    }
+}
