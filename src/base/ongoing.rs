@@ -10,18 +10,18 @@ use tokio::sync::Semaphore;
 pub(crate) struct Ongoing(Arc<Semaphore>);
 
 /// The end of an [`Ongoing`] operation: a semaphore that has no permits, and is then closed.
-pub(crate) struct End(Arc<Semaphore>);
+pub(crate) struct Ending(Arc<Semaphore>);
 
 impl Ongoing {
     pub(crate) fn new() -> Ongoing {
         Ongoing(Arc::new(Semaphore::new(0)))
     }
 
-    pub(crate) fn end(&self) -> End {
-        End(self.0.clone())
+    pub(crate) fn end(&self) -> Ending {
+        Ending(self.0.clone())
     }
 
-    pub(crate) fn has_end(&self, end: &End) -> bool {
+    pub(crate) fn has_end(&self, end: &Ending) -> bool {
         Arc::ptr_eq(&self.0, &end.0)
     }
 }
@@ -32,7 +32,7 @@ impl Drop for Ongoing {
     }
 }
 
-impl End {
+impl Ending {
     pub(crate) async fn wait(&self) {
         drop(self.0.acquire().await);
     }

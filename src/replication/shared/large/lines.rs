@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::base::id::Region;
-use crate::base::ongoing::{End, Ongoing};
+use crate::base::ongoing::{Ending, Ongoing};
 use crate::model::KeySet;
 
 /// The maximum number of queued requests. Further deltas are refused, and anti-entropy repairs their rows.
@@ -31,7 +31,7 @@ pub(crate) struct ChangeQueues {
 
 /// The tail of a queue.
 struct QueueTail {
-    ended: End,
+    ended: Ending,
     /// The keys of all requests that have entered the queue since it was last empty, used to detect whether a new request would
     /// overtake one of them. Set only in the queue of a whole region.
     keys: KeySet,
@@ -41,7 +41,7 @@ struct QueueTail {
 pub(crate) struct QueuePosition {
     all: Arc<ChangeQueues>,
     lines: SmallVec<[ChangeQueueKey; 1]>,
-    ahead: SmallVec<[End; 1]>,
+    ahead: SmallVec<[Ending; 1]>,
     own: Ongoing,
 }
 
