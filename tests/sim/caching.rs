@@ -7,6 +7,7 @@
 //! nodes' polls for changed keys fail.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -191,6 +192,7 @@ fn run_seed(seed: u64, bug: Option<Bug>, tally: &Arc<Mutex<Tally>>) -> Vec<Strin
             bug,
             tally: tally.clone(),
             frozen: Mutex::default(),
+            connections: 0.into(),
         });
         let faults = async {
             let sources = nemesis::unleash(&world);
@@ -257,6 +259,7 @@ struct Run {
     tally: Arc<Mutex<Tally>>,
     /// For each key, the time until which clients must not write it.
     frozen: Mutex<BTreeMap<&'static str, Instant>>,
+    connections: AtomicU64,
 }
 
 impl Run {
@@ -302,7 +305,8 @@ impl Client {
             mode,
             prefixes,
             no_loop: run.world.below(2) == 0,
-            writer_number: (id << 32).into(),
+            // As on a real node, a new connection has a new number. A late write of the former one is another client's.
+            writer_number: (run.connections.fetch_add(1, Ordering::Relaxed) << 32).into(),
             redirect: None,
             redirect_broken: false.into(),
         };
@@ -447,6 +451,8 @@ impl Client {
         if KEYS.iter().any(|key| is_written(key) && run.is_frozen(key)) {
             return;
         }
+        let now = run.world.net.now_ms();
+        tracing::trace!("{now} ms: client {} sends {line} as {writer:?}", self.id);
         let reply = if keys.is_empty() {
             coordinator
                 .run_cluster_call(ClusterCall::Flush(Some(Db(0))), task, None.into())
