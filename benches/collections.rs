@@ -17,14 +17,11 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-#[path = "../tests/common/mod.rs"]
-mod common;
-
-use common::launch::Scratch;
-use common::place::coordinator;
-use common::ports::free_base;
-use common::program::binary;
-use common::wire::{Value, Wire, request};
+use support::launch::Scratch;
+use support::place::coordinator;
+use support::ports::free_base;
+use support::program::binary;
+use support::wire::{Value, Wire, request};
 
 /// Pipelined requests per round.
 const ROUND: usize = 16;

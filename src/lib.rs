@@ -1,12 +1,12 @@
 //! redynamo: a replacement for Redis with Sentinel, which partitions and repairs data like Amazon's Dynamo (SOSP 2007).
 //!
-//! This page introduces the modules in the order in which a request passes through them. `docs/architecture.md` describes the
-//! design, `docs/causality.md` is the specification, and `tests/tidy` enforces the layering.
+//! This crate holds the command line ([`cli`]) and the log ([`log`]), and re-exports the crates in the folders of `src/`.
+//! `docs/architecture.md` describes the design, and `docs/causality.md` is the specification.
 //!
 //! # A request
 //!
-//! A connection in [`server`] decodes a request with [`resp`], looks up the command in [`commands`], and passes commands on keys
-//! to the coordinator in [`replication`]. The coordinator finds the key's partition in [`ring`], and the node that coordinates it
+//! A connection in `server` decodes a request with [`resp`], looks up the command in [`commands`], and passes it to the
+//! [`executor`]. For a command on keys, [`replication`] finds the key's partition in [`ring`], and the node that coordinates it
 //! in [`cluster`]. If that is another node, the command is forwarded in a [`peer`] message. Otherwise [`replica`] opens a draft
 //! (uncommitted changes, see [`model`]), which the command, a pure function, reads and modifies. The changes are committed by
 //! [`storage`] and sent to the other owners. The reply is sent when a quorum of them has the changes.
@@ -20,53 +20,39 @@
 //! # Running a node
 //!
 //! [`node`] assembles a node: its handlers of peer requests and its background tasks. It accesses time, randomness, tasks and
-//! peers only through [`env`](mod@env), which has two implementations: [`runtime`] uses sockets, threads and signals, and `sim`
-//! runs whole clusters on one thread with faults chosen by a seed.
+//! peers only through [`env`](mod@env), which has two implementations: [`runtime`] uses sockets, threads and signals, and the
+//! simulator runs whole clusters on one thread with faults chosen by a seed.
 //!
 //! [`tls`] encrypts connections. [`rdb`] reads and writes Redis' snapshots. [`memory`] enforces `maxmemory`. `search` keeps
-//! the indexes of the `FT.*` commands.
-//!
-//! [`config`] declares every setting and [`metrics`] every metric. [`cli`] parses the command line and runs a local cluster,
-//! [`log`] writes log lines in Redis' format, `history` keeps notable events, and [`base`] holds the shared basics.
+//! the indexes of the `FT.*` commands. [`config`] declares every setting and [`metrics`] every metric.
 
-// Lets test harnesses that are also compiled into `tests/` refer to this crate as `redynamo`.
-// A seed fixes a simulated run only if time, chance, tasks and sockets come through `Env`. The modules that are exempt below are
-// not simulated, or have a simulated counterpart.
-#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
-
-#[cfg(test)]
-extern crate self as redynamo;
-
-pub mod base;
-pub mod causality;
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod cli;
-pub mod cluster;
-pub mod commands;
-pub mod config;
-pub mod coordinator;
-pub mod env;
-#[allow(clippy::disallowed_methods)]
-pub(crate) mod history;
-#[allow(clippy::disallowed_methods)]
 pub mod log;
-pub mod lua;
-pub mod memory;
-pub mod metrics;
-pub mod model;
-pub mod node;
-pub mod peer;
-pub mod rdb;
-pub mod replica;
-pub mod replication;
-pub mod resp;
-pub mod ring;
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod runtime;
-pub(crate) mod search;
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-pub(crate) mod server;
-#[allow(clippy::disallowed_methods)]
-pub mod storage;
-#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
-pub mod tls;
+
+pub use redynamo_base as base;
+pub use redynamo_base::{memory, metrics};
+pub use redynamo_causality as causality;
+pub use redynamo_cluster as cluster;
+pub use redynamo_commands as commands;
+pub use redynamo_config as config;
+pub use redynamo_executor as executor;
+pub use redynamo_lua as lua;
+pub use redynamo_model as model;
+pub use redynamo_node as node;
+pub use redynamo_peer as peer;
+pub use redynamo_peer::env;
+pub use redynamo_rdb as rdb;
+pub use redynamo_replica as replica;
+pub use redynamo_replication as replication;
+pub use redynamo_resp as resp;
+pub use redynamo_ring as ring;
+pub use redynamo_runtime as runtime;
+pub use redynamo_storage as storage;
+pub use redynamo_tls as tls;
+
+/// The name that [`executor`] had in 0.4.0.
+pub mod coordinator {
+    pub use redynamo_executor::{
+        Executor as Coordinator, blocking, export, pubsub, scripts, tracking,
+    };
+}

@@ -29,9 +29,9 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Layer, Registry, fmt as lines, reload};
 
-use crate::config::{Config, LogFormat, LogLevel};
-use crate::history::HISTORY;
 use quota::Quota;
+use redynamo_base::history::HISTORY;
+use redynamo_config::{Config, LogFormat, LogLevel};
 
 /// Changes the level of a running log.
 #[derive(Clone, Debug)]
@@ -108,6 +108,7 @@ fn targets(level: LogLevel) -> Targets {
     };
     Targets::new()
         .with_default(ours.min(LevelFilter::WARN))
+        // This is a prefix of the names of all our crates.
         .with_target(env!("CARGO_CRATE_NAME"), ours)
 }
 
@@ -129,8 +130,8 @@ impl MakeWriter<'_> for Output {
 
 /// Scripts can log anything, and imports and the lower levels may name keys.
 fn is_free_of_data(line: &Metadata<'_>) -> bool {
-    let module = line.target().split("::").nth(1);
-    *line.level() <= Level::INFO && !matches!(module, Some("lua" | "cli"))
+    let may_show_data = ["redynamo_lua", "redynamo::cli"];
+    *line.level() <= Level::INFO && !may_show_data.iter().any(|it| line.target().starts_with(it))
 }
 
 /// Keeps lines for `redynamo report`, which cannot read the standard output of a node. Each line comes in one write.
@@ -322,7 +323,7 @@ mod tests {
 
     #[test]
     fn config_set_warns_once_about_behaviour_that_differs_from_redis() {
-        let settings = crate::config::Sources::default().load().unwrap();
+        let settings = redynamo_config::Sources::default().load().unwrap();
         let lines = logged(LogFormat::Plain, LogLevel::Notice, |_| {
             settings
                 .set(&[("maxmemory", "100mb"), ("maxmemory-policy", "allkeys-lru")])

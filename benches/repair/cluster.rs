@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use super::common::launch::{Process, send_signal};
-use super::common::ports::free_ports;
-use super::common::program::{binary, locate};
-use super::common::wire::{Value, Wire, page, request};
+use support::launch::{Process, send_signal};
+use support::ports::free_ports;
+use support::program::{binary, locate};
+use support::wire::{Value, Wire, page, request};
 
 /// Writes in flight on each of the connections that load the rows.
 const PIPELINE: usize = 200;

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::cluster::{Cluster, fill, key_of};
-use super::common::wire::{Value, Wire, request};
+use support::wire::{Value, Wire, request};
 
 /// The interval between convergence checks.
 const LOOK: Duration = Duration::from_millis(250);

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::cluster::key_of;
-use super::common::wire::request;
+use support::wire::request;
 
 /// Connections to each node.
 const CONNECTIONS: u64 = 8;

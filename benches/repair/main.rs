@@ -21,9 +21,6 @@ mod foreground;
 mod heal;
 mod load;
 
-#[path = "../../tests/common/mod.rs"]
-mod common;
-
 #[derive(Clone)]
 struct Options {
     rows: u64,

@@ -25,7 +25,7 @@ pub type Decoded<T> = Result<T, DecodeError>;
 
 /// Appends `value` as LEB128: 7 bits a byte, least significant first, at most 10 bytes.
 #[inline]
-pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
+pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
     if value < 0x80 {
         return out.put_u8(value as u8);
     }
@@ -43,7 +43,7 @@ pub(crate) fn put_varint(out: &mut impl BufMut, mut value: u64) {
 
 /// Splits a variable-length integer of at most nine bytes off a slice.
 #[inline]
-pub(crate) fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+pub fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let mut value = 0;
     for (at, byte) in bytes.iter().enumerate().take(9) {
         value |= u64::from(byte & 0x7f) << (7 * at);
@@ -55,7 +55,7 @@ pub(crate) fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Appends a signed number, zigzag-coded so that small magnitudes stay short.
-pub(crate) fn put_signed(out: &mut impl BufMut, value: i64) {
+pub fn put_signed(out: &mut impl BufMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
@@ -66,7 +66,7 @@ pub fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
 }
 
 /// Formats `bytes` as lowercase hexadecimal digits.
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
+pub fn to_hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     digits
         .filter_map(|digit| char::from_digit(digit.into(), 16))
@@ -82,19 +82,19 @@ impl Reader {
         Reader(bytes)
     }
 
-    pub(crate) fn remaining(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.0.len()
     }
 
-    pub(crate) fn u8(&mut self) -> Decoded<u8> {
+    pub fn u8(&mut self) -> Decoded<u8> {
         self.0.try_get_u8().map_err(|_| DecodeError::Truncated)
     }
 
-    pub(crate) fn u16(&mut self) -> Decoded<u16> {
+    pub fn u16(&mut self) -> Decoded<u16> {
         self.0.try_get_u16().map_err(|_| DecodeError::Truncated)
     }
 
-    pub(crate) fn u32(&mut self) -> Decoded<u32> {
+    pub fn u32(&mut self) -> Decoded<u32> {
         self.0.try_get_u32().map_err(|_| DecodeError::Truncated)
     }
 
@@ -102,16 +102,16 @@ impl Reader {
         self.0.try_get_u64().map_err(|_| DecodeError::Truncated)
     }
 
-    pub(crate) fn u128(&mut self) -> Decoded<u128> {
+    pub fn u128(&mut self) -> Decoded<u128> {
         self.0.try_get_u128().map_err(|_| DecodeError::Truncated)
     }
 
-    pub(crate) fn i128(&mut self) -> Decoded<i128> {
+    pub fn i128(&mut self) -> Decoded<i128> {
         self.0.try_get_i128().map_err(|_| DecodeError::Truncated)
     }
 
     /// Reads a LEB128 number, and rejects more than 64 bits.
-    pub(crate) fn varint(&mut self) -> Decoded<u64> {
+    pub fn varint(&mut self) -> Decoded<u64> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -128,7 +128,7 @@ impl Reader {
     }
 
     /// Reads a zigzag-coded signed number.
-    pub(crate) fn signed(&mut self) -> Decoded<i64> {
+    pub fn signed(&mut self) -> Decoded<i64> {
         let raw = self.varint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
@@ -145,7 +145,7 @@ impl Reader {
 
     /// Reads a count, and then that many items.
     #[inline]
-    pub(crate) fn list<T, C: FromIterator<T>>(
+    pub fn list<T, C: FromIterator<T>>(
         &mut self,
         mut item: impl FnMut(&mut Reader) -> Decoded<T>,
     ) -> Decoded<C> {
@@ -171,7 +171,7 @@ impl Reader {
     }
 
     /// Takes all remaining bytes.
-    pub(crate) fn rest(&mut self) -> Bytes {
+    pub fn rest(&mut self) -> Bytes {
         self.0.split_off(0)
     }
 

@@ -9,7 +9,7 @@ pub fn crc64(text: &[u8]) -> u64 {
 }
 
 /// Continues the checksum `sum` over `text`.
-pub(crate) fn extend(sum: u64, text: &[u8]) -> u64 {
+pub fn extend(sum: u64, text: &[u8]) -> u64 {
     // The `crc` crate reverses the bits of an initial value, so they are reversed here first.
     let mut digest = CRC.digest_with_initial(sum.reverse_bits());
     digest.update(text);

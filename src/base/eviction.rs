@@ -2,7 +2,7 @@
 
 /// Which keys are evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EvictionOrder {
+pub enum EvictionOrder {
     /// Least recently used.
     Lru,
     /// Least frequently used.
@@ -16,15 +16,15 @@ pub(crate) enum EvictionOrder {
 
 /// A value of `maxmemory-policy` other than `noeviction`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EvictionPolicy {
-    pub(crate) order: EvictionOrder,
+pub struct EvictionPolicy {
+    pub order: EvictionOrder,
     /// Whether only keys with a TTL may be evicted.
-    pub(crate) is_volatile: bool,
+    pub is_volatile: bool,
 }
 
 impl EvictionPolicy {
     /// The policy of this name; `None` for `noeviction`.
-    pub(crate) fn named(name: &str) -> Option<EvictionPolicy> {
+    pub fn named(name: &str) -> Option<EvictionPolicy> {
         let (keys, order) = name.split_once('-')?;
         let order = match order {
             "lru" => EvictionOrder::Lru,
@@ -43,7 +43,7 @@ impl EvictionPolicy {
 
 /// The limit on a node's data size, as set by a nonzero `max-data`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MaxData {
+pub enum MaxData {
     Bytes(u64),
     /// A percentage of the disk's size.
     Percent(u64),
@@ -52,7 +52,7 @@ pub(crate) enum MaxData {
 impl MaxData {
     /// Parses a data size limit given as a number of bytes or a percentage, such as `80%`. Returns `None` for zero or invalid
     /// text.
-    pub(crate) fn parse(text: &str) -> Option<MaxData> {
+    pub fn parse(text: &str) -> Option<MaxData> {
         let positive = |digits: &str| digits.parse::<u64>().ok().filter(|it| *it > 0);
         match text.strip_suffix('%') {
             Some(percent) => positive(percent).map(MaxData::Percent),
@@ -61,7 +61,7 @@ impl MaxData {
     }
 
     /// Returns the limit in bytes, or `None` for a percentage of a disk that reports no size.
-    pub(crate) fn on_disk(self, size: u64) -> Option<u64> {
+    pub fn on_disk(self, size: u64) -> Option<u64> {
         match self {
             MaxData::Bytes(bytes) => Some(bytes),
             MaxData::Percent(percent) => (size > 0).then_some((size / 100).saturating_mul(percent)),
@@ -71,19 +71,19 @@ impl MaxData {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EvictionRules {
-    pub(crate) policy: Option<EvictionPolicy>,
-    pub(crate) max_data: Option<MaxData>,
+    pub policy: Option<EvictionPolicy>,
+    pub max_data: Option<MaxData>,
     /// `maxmemory-samples`: the number of keys sampled when choosing a key to evict.
-    pub(crate) samples: u64,
+    pub samples: u64,
     /// `lfu-log-factor`: the higher it is, the more accesses are needed to increment a key's LFU counter.
-    pub(crate) log_factor: u64,
+    pub log_factor: u64,
     /// `lfu-decay-time`; 0 for no decay.
-    pub(crate) decay_minutes: u64,
+    pub decay_minutes: u64,
 }
 
 impl EvictionRules {
     /// Returns whether an eviction policy or `max-data` is set, so that the size of the data must be monitored.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         self.policy.is_some() || self.max_data.is_some()
     }
 }

@@ -23,7 +23,7 @@ const DIGITS_OF_RANGE: i64 = 5_000;
 
 /// A number of extended precision, or an infinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Extended {
+pub struct Extended {
     negative: bool,
     magnitude: Magnitude,
 }
@@ -50,9 +50,9 @@ impl std::ops::Neg for Extended {
 }
 
 impl Extended {
-    pub(crate) const ZERO: Self = Self::positive(0, LEAST_EXPONENT);
+    pub const ZERO: Self = Self::positive(0, LEAST_EXPONENT);
     /// The largest finite number.
-    pub(crate) const MAX: Self = Self::positive(u64::MAX, GREATEST_EXPONENT);
+    pub const MAX: Self = Self::positive(u64::MAX, GREATEST_EXPONENT);
 
     const fn positive(mantissa: u64, exponent: i64) -> Self {
         Extended {
@@ -63,13 +63,13 @@ impl Extended {
 
     /// Returns whether `self < other`, from the sign of their difference. This is exact, because with subnormal numbers the
     /// difference of unequal values never rounds to zero.
-    pub(crate) fn is_below(self, other: Self) -> bool {
+    pub fn is_below(self, other: Self) -> bool {
         self.add(-other)
             .is_some_and(|it| it.negative && !it.is_zero())
     }
 
     /// Parses `text` like C's `strtold`, with correct rounding. Returns `None` for invalid text, spaces, overflow and underflow.
-    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+    pub fn parse(text: &[u8]) -> Option<Self> {
         let (negative, literal) = Literal::parse(text)?;
         let (mantissa, exponent) = match literal {
             Literal::Infinity => {
@@ -86,7 +86,7 @@ impl Extended {
     }
 
     /// Whether this is a number, not an infinity.
-    pub(crate) fn is_finite(self) -> bool {
+    pub fn is_finite(self) -> bool {
         self.magnitude != Magnitude::Infinite
     }
 
@@ -95,7 +95,7 @@ impl Extended {
         clippy::should_implement_trait,
         reason = "the operation can fail, since this type cannot represent NaN"
     )]
-    pub(crate) fn add(self, other: Self) -> Option<Self> {
+    pub fn add(self, other: Self) -> Option<Self> {
         use Magnitude::{Finite, Infinite};
         match (self.magnitude, other.magnitude) {
             (Infinite, Infinite) => (self.negative == other.negative).then_some(self),

@@ -13,7 +13,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// Like [`matches()`], but ignores ASCII case. As in Redis, escaped letters inside a class stay case-sensitive.
-pub(crate) fn matches_nocase(pattern: &[u8], text: &[u8]) -> bool {
+pub fn matches_nocase(pattern: &[u8], text: &[u8]) -> bool {
     search(pattern, text, Case::Ignored)
 }
 

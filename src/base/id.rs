@@ -22,7 +22,7 @@ pub struct Db(pub u8);
 
 impl Db {
     /// The internal database for cluster-wide metadata. Clients cannot select it.
-    pub(crate) const OWN: Db = Db(255);
+    pub const OWN: Db = Db(255);
 }
 
 /// The index of a range of hash slots, which is the unit of ownership.

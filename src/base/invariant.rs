@@ -3,9 +3,10 @@
 //! | macro | runs | is for |
 //! |---|---|---|
 //! | `enforce!` | always | cheap assertions that protect stored data; they must hold for data written by any release |
-//! | `check!` | once [`start_checking`] was called | all other assertions |
+//! | `check!` | unless [`stop_checking`] was called | all other assertions |
 //!
-//! Checks are enabled at run time, so that tests run the same build as production.
+//! Checks are switched at run time, so that tests run the same build as production. They start out on, so that no test can forget
+//! them; a node turns them off unless `check-invariants` is set.
 //!
 //! A panic would end only one task, and release its locks on inconsistent state. So a node [stops](stop_with) instead, and the
 //! simulator [collects](report_in_this_thread) the failures of its thread. Elsewhere, as in a unit test, a failure panics.
@@ -18,7 +19,7 @@ use std::panic::Location;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static IS_CHECKING: AtomicBool = AtomicBool::new(cfg!(any(test, debug_assertions)));
+static IS_CHECKING: AtomicBool = AtomicBool::new(true);
 static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 static STOP: OnceLock<fn(&Violation) -> !> = OnceLock::new();
 
@@ -30,29 +31,31 @@ thread_local! {
 #[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
 pub struct Violation {
     pub place: &'static Location<'static>,
-    pub(crate) message: String,
+    pub message: String,
 }
 
 /// Asserts an invariant. Unlike `check!`, it cannot be turned off. The message describes the violation.
+#[macro_export]
 macro_rules! enforce {
     ($holds:expr, $($message:tt)+) => {{
         let holds: bool = $holds;
         if !holds {
-            $crate::base::invariant::fail(format_args!($($message)+));
+            $crate::invariant::fail(format_args!($($message)+));
         }
     }};
 }
 
 /// Like `enforce!`, but evaluates the condition only while [`is_checking`].
+#[macro_export]
 macro_rules! check {
     ($($assertion:tt)+) => {
-        if $crate::base::invariant::is_checking() {
-            $crate::base::invariant::enforce!($($assertion)+);
+        if $crate::invariant::is_checking() {
+            $crate::invariant::enforce!($($assertion)+);
         }
     };
 }
 
-pub(crate) use {check, enforce};
+pub use {check, enforce};
 
 /// Whether the assertions that may be costly run.
 #[inline]
@@ -65,14 +68,19 @@ pub fn start_checking() {
     IS_CHECKING.store(true, Ordering::Relaxed);
 }
 
+/// Runs only `enforce!` from now on, in the whole process.
+pub fn stop_checking() {
+    IS_CHECKING.store(false, Ordering::Relaxed);
+}
+
 /// Sets how the process ends when an assertion fails. Only the first call has an effect.
-pub(crate) fn stop_with(stop: fn(&Violation) -> !) {
+pub fn stop_with(stop: fn(&Violation) -> !) {
     STOP.get_or_init(|| stop);
 }
 
 /// Whether the process is ending because an assertion failed. No thread may commit anything from then on.
 #[inline]
-pub(crate) fn has_failed() -> bool {
+pub fn has_failed() -> bool {
     HAS_FAILED.load(Ordering::Acquire)
 }
 

@@ -44,7 +44,7 @@ const INDEX: u8 = 0x80;
 
 impl Kind {
     /// Every kind of collection.
-    pub(crate) const COLLECTIONS: [Kind; 7] = [
+    pub const COLLECTIONS: [Kind; 7] = [
         Kind::Hash,
         Kind::Set,
         Kind::Zset,
@@ -74,7 +74,7 @@ impl Kind {
         all.find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    pub(crate) fn of_number(number: u8) -> Option<Kind> {
+    pub fn of_number(number: u8) -> Option<Kind> {
         [Kind::Text]
             .into_iter()
             .chain(Kind::COLLECTIONS)
@@ -88,25 +88,25 @@ impl Kind {
 }
 
 impl RowTag {
-    pub(crate) const HEAD: RowTag = RowTag(0);
+    pub const HEAD: RowTag = RowTag(0);
     /// A stream's metadata: its last id and consumer groups.
-    pub(crate) const STREAM_SIDE: RowTag = RowTag(6);
+    pub const STREAM_SIDE: RowTag = RowTag(6);
     /// The index of hash fields by expiry time.
-    pub(crate) const HASH_ENDS: RowTag = RowTag(INDEX | Kind::Hash as u8);
+    pub const HASH_ENDS: RowTag = RowTag(INDEX | Kind::Hash as u8);
     /// The index of sorted set members by score.
     pub const ZSET_INDEX: RowTag = RowTag(INDEX | Kind::Zset as u8);
     /// The index of a stream's pending entries by consumer.
-    pub(crate) const STREAM_PENDING: RowTag = RowTag(INDEX | Kind::Stream as u8);
+    pub const STREAM_PENDING: RowTag = RowTag(INDEX | Kind::Stream as u8);
     /// The tag of counter tombstones for elements of any collection type. They record which increments by other nodes an
     /// element's removal has cancelled.
-    pub(crate) const SEEN: RowTag = RowTag(INDEX | 7);
+    pub const SEEN: RowTag = RowTag(INDEX | 7);
 
     /// Returns the tag for `byte`, or `None` if it is unknown.
     pub fn of(byte: u8) -> Option<RowTag> {
         Some(RowTag(byte)).filter(|tag| tag.kind().is_some())
     }
 
-    pub(crate) const fn byte(self) -> u8 {
+    pub const fn byte(self) -> u8 {
         self.0
     }
 

@@ -8,7 +8,7 @@ const LANES: usize = 8;
 
 /// One `T` per thread slot (lane). A reader combines all of them.
 #[derive(Debug, Default)]
-pub(crate) struct Lanes<T>([Lane<T>; LANES]);
+pub struct Lanes<T>([Lane<T>; LANES]);
 
 /// One thread's slot, aligned to two cache lines because processors fetch them in pairs.
 #[derive(Debug, Default)]
@@ -24,12 +24,12 @@ thread_local! {
 
 impl<T> Lanes<T> {
     /// Returns the current thread's instance.
-    pub(crate) fn mine(&self) -> &T {
+    pub fn mine(&self) -> &T {
         let lane = MINE.get();
         &self.0.get(lane).unwrap_or_else(|| &self.0[choose()]).0
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &T> {
+    pub fn all(&self) -> impl Iterator<Item = &T> {
         self.0.iter().map(|lane| &lane.0)
     }
 }

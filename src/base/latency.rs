@@ -32,7 +32,7 @@ fn upper_bound(bucket: usize) -> Duration {
 
 /// A histogram that collects latencies until [`Latencies::take`] drains it.
 #[derive(Debug)]
-pub(crate) struct Latencies([AtomicU32; BUCKETS]);
+pub struct Latencies([AtomicU32; BUCKETS]);
 
 impl Default for Latencies {
     fn default() -> Self {
@@ -41,12 +41,12 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    pub(crate) fn note(&self, took: Duration) {
+    pub fn note(&self, took: Duration) {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts and resets them.
-    pub(crate) fn take(&self) -> BucketCounts {
+    pub fn take(&self) -> BucketCounts {
         let mut counts = BucketCounts::default();
         for (bucket, count) in self.0.iter().enumerate() {
             if count.load(Ordering::Relaxed) > 0 {
@@ -59,7 +59,7 @@ impl Latencies {
 
 /// The sample counts of a histogram's non-empty buckets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct BucketCounts {
+pub struct BucketCounts {
     buckets: Vec<(usize, u32)>,
     total: u64,
 }
@@ -71,7 +71,7 @@ impl BucketCounts {
     }
 
     /// The number of samples.
-    pub(crate) fn total(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.total
     }
 }
@@ -96,7 +96,7 @@ impl FromIterator<Duration> for BucketCounts {
 
 /// A latency histogram in which older samples weigh less.
 #[derive(Debug, Clone)]
-pub(crate) struct DecayingWindow {
+pub struct DecayingWindow {
     weights: Box<[f32; BUCKETS]>,
     total: f32,
 }
@@ -111,13 +111,13 @@ impl Default for DecayingWindow {
 }
 
 impl DecayingWindow {
-    pub(crate) fn note(&mut self, took: Duration) {
+    pub fn note(&mut self, took: Duration) {
         self.weights[bucket_of(took)] += 1.0;
         self.total += 1.0;
     }
 
     /// Adds a batch of samples.
-    pub(crate) fn add(&mut self, counts: &BucketCounts) {
+    pub fn add(&mut self, counts: &BucketCounts) {
         for (bucket, count) in &counts.buckets {
             self.weights[*bucket] += *count as f32;
         }
@@ -125,19 +125,19 @@ impl DecayingWindow {
     }
 
     /// Multiplies the weight of every sample by `part`.
-    pub(crate) fn fade(&mut self, part: f32) {
+    pub fn fade(&mut self, part: f32) {
         self.weights.iter_mut().for_each(|weight| *weight *= part);
         self.total = self.weights.iter().sum();
     }
 
     /// Returns the effective number of samples, in which older samples count for less than one.
-    pub(crate) fn weight(&self) -> f32 {
+    pub fn weight(&self) -> f32 {
         self.total
     }
 
     /// Returns the latency at the quantile `part` (0 to 1), or `None` without samples. Overestimates by less than a quarter, and
     /// never underestimates.
-    pub(crate) fn quantile(&self, part: f32) -> Option<Duration> {
+    pub fn quantile(&self, part: f32) -> Option<Duration> {
         if self.total < 0.5 {
             return None;
         }

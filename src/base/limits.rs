@@ -39,6 +39,7 @@
 //! | traces for a collector | 1,000 per batch | not sent |
 //! | slow log; error codes | `slowlog-max-len`; 128 | the oldest is dropped; counted together |
 
+use std::cell::Cell;
 use std::time::Duration;
 
 /// The maximum length of a client's key, in bytes. The stored row key adds a prefix and an element name, and above 65,535 bytes
@@ -46,18 +47,18 @@ use std::time::Duration;
 pub const MAX_KEY_BYTES: usize = 32 * 1024;
 
 /// The storage engine's limit on the length of an encoded row key, in bytes.
-pub(crate) const MAX_ROW_KEY_BYTES: usize = 65_535;
+pub const MAX_ROW_KEY_BYTES: usize = 65_535;
 
 /// The maximum length of a sorted set's member, in bytes. It is stored within its row, so it stays below the size at which values
 /// are kept out of messages and backup frames.
-pub(crate) const MAX_SCORED_MEMBER_BYTES: usize = 4_000_000;
+pub const MAX_SCORED_MEMBER_BYTES: usize = 4_000_000;
 
 /// Longest inline request, in bytes; Redis' PROTO_INLINE_MAX_SIZE.
 pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 
 /// The maximum number of arguments after authentication, as in Redis since 7.0. Nothing is allocated for arguments that have not
 /// arrived; those that have count towards `client-query-buffer-limit`.
-pub(crate) const MAX_ARGUMENTS: usize = i32::MAX as usize;
+pub const MAX_ARGUMENTS: usize = i32::MAX as usize;
 
 /// The maximum number of arguments before authentication, as in Redis (CVE-2021-32675).
 pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
@@ -66,46 +67,62 @@ pub const MAX_ARGUMENTS_UNAUTHENTICATED: usize = 10;
 pub const MAX_BULK_UNAUTHENTICATED: usize = 16_384;
 
 /// The maximum bytes of requests and replies that are buffered for an unauthenticated client.
-pub(crate) const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
+pub const MAX_BUFFERED_UNAUTHENTICATED: usize = 256 * 1024;
 
 /// Longest frame between nodes, in bytes, checked before anything is allocated.
-pub(crate) const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
+pub const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
 
 /// The limit in bytes on the result of APPEND or SETRANGE, and on the memory of LCS. It equals Redis' default
 /// `proto-max-bulk-len`; the setting itself limits only request arguments.
 pub const MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 
 /// The maximum nesting depth of a JSON document, as in Redis.
-pub(crate) const MAX_JSON_DEPTH: usize = 127;
+pub const MAX_JSON_DEPTH: usize = 127;
 
 /// The maximum number of JSON values that one command writes to a key. Each is held in memory as an uncommitted row.
-pub(crate) const MAX_JSON_VALUES: usize = 4 << 20;
+pub const MAX_JSON_VALUES: usize = 4 << 20;
 
 /// The maximum size of a Bloom filter, which an export holds in memory. Fits Redis' largest capacity at the default error rate.
-pub(crate) const MAX_BLOOM_BYTES: u64 = 2 << 30;
+pub const MAX_BLOOM_BYTES: u64 = 2 << 30;
 
 /// The maximum number of commands that a node coordinates or has forwarded at once. Further ones are refused without effect. Each
 /// client may pipeline many, and each takes a few hundred bytes besides its arguments.
-pub(crate) const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
+pub const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
 
 /// The maximum total argument bytes of commands in progress, excluding those that count against `max-in-flight`.
-pub(crate) const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
+pub const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
 
 /// The maximum number of changes that are still being replicated after their reply. Further ones are left to anti-entropy.
-pub(crate) const MAX_FAN_OUTS_BEHIND: usize = 65_536;
+pub const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 
 /// The maximum bytes of the changes that are still being replicated after their reply: see [`MAX_FAN_OUTS_BEHIND`].
-pub(crate) const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
+pub const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
 
 /// The maximum number of keys and elements that `SWAPDB` moves, since it holds them in memory and blocks other commands.
-pub(crate) const MAX_SWAPPED_ROWS: usize = 250_000;
+pub const MAX_SWAPPED_ROWS: usize = 250_000;
 
 /// The maximum bytes of names and values that `SWAPDB` moves.
-pub(crate) const MAX_SWAPPED_BYTES: usize = 256 * 1024 * 1024;
+pub const MAX_SWAPPED_BYTES: usize = 256 * 1024 * 1024;
 
 /// The maximum number of concurrent values that a client's write may leave in one row. Merges between replicas are not limited.
-pub(crate) const MAX_SIBLINGS: usize = 100;
+pub const MAX_SIBLINGS: usize = 100;
 
 /// How long a client may take to read one part of a streamed reply. While the reply is open, the store retains data that was
 /// deleted since it began.
-pub(crate) const PART_TAKEN_WITHIN: Duration = Duration::from_secs(60);
+pub const PART_TAKEN_WITHIN: Duration = Duration::from_secs(60);
+
+thread_local! {
+    static ARE_SHRUNK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes this thread's pages and thresholds small, so that a unit test crosses them with a few rows. `cfg!(test)` cannot do that
+/// for the crates below the one under test.
+pub fn shrink_in_this_thread() {
+    ARE_SHRUNK.set(true);
+}
+
+/// Whether this thread has called [`shrink_in_this_thread`].
+#[inline]
+pub fn are_shrunk() -> bool {
+    ARE_SHRUNK.get()
+}

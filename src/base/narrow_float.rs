@@ -2,7 +2,7 @@
 
 /// A floating-point format. The variants are named as in Redis' error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FloatFormat {
+pub enum FloatFormat {
     /// IEEE 754 half precision.
     F16,
     /// bfloat16: the upper 16 bits of a single-precision number.
@@ -15,7 +15,7 @@ pub(crate) enum FloatFormat {
 
 impl FloatFormat {
     /// Parses the value of the `FPHA` option of `JSON.SET`.
-    pub(crate) fn named(name: &[u8]) -> Option<FloatFormat> {
+    pub fn named(name: &[u8]) -> Option<FloatFormat> {
         match &name.to_ascii_uppercase()[..] {
             b"BF16" => Some(FloatFormat::BF16),
             b"FP16" => Some(FloatFormat::F16),
@@ -26,7 +26,7 @@ impl FloatFormat {
     }
 
     /// Rounds `value` to this format, and returns the shortest decimal that rounds to the same result; `None` on overflow.
-    pub(crate) fn shortest(self, value: f64) -> Option<f64> {
+    pub fn shortest(self, value: f64) -> Option<f64> {
         let exact = self.round(value)?;
         match self {
             FloatFormat::F32 => (exact as f32).to_string().parse().ok(),
@@ -43,7 +43,7 @@ impl FloatFormat {
     }
 
     /// Rounds `value` to this format; `None` on overflow.
-    pub(crate) fn round(self, value: f64) -> Option<f64> {
+    pub fn round(self, value: f64) -> Option<f64> {
         let (fraction_bits, max_exponent) = match self {
             FloatFormat::F16 => (10, 15),
             FloatFormat::BF16 => (7, 127),
@@ -57,7 +57,7 @@ impl FloatFormat {
     }
 
     /// Converts a bit pattern of this format to `f64`.
-    pub(crate) fn decode(self, bits: u64) -> f64 {
+    pub fn decode(self, bits: u64) -> f64 {
         match self {
             FloatFormat::F16 => {
                 let fraction = (bits & 0x3ff) as f64;

@@ -37,7 +37,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 
 /// Parses an unsigned integer, allowing leading zeros. Redis' `string2ull`, used for stream ids, also accepts spaces and signs
 /// and wraps negative numbers; that accident is not imitated.
-pub(crate) fn parse_u64(text: &[u8]) -> Option<u64> {
+pub fn parse_u64(text: &[u8]) -> Option<u64> {
     if text.is_empty() {
         None
     } else {
@@ -84,7 +84,7 @@ fn decimal(text: &[u8], is_zero: bool) -> Option<f64> {
 
 /// Parses a range bound like plain `strtod`, as Redis does: empty text is 0, leading spaces are allowed, overflow gives infinity
 /// and underflow 0. Rejects NaN and trailing characters.
-pub(crate) fn parse_loose_f64(text: &[u8]) -> Option<f64> {
+pub fn parse_loose_f64(text: &[u8]) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {
         return Some(0.0);
@@ -123,13 +123,13 @@ fn hexadecimal(mantissa: u128, exponent: i64) -> Option<f64> {
 
 /// A printed double: at most 32 bytes, on the stack.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct FloatText {
+pub struct FloatText {
     bytes: [u8; 32],
     len: usize,
 }
 
 impl FloatText {
-    pub(crate) fn as_bytes(&self) -> &[u8] {
+    pub fn as_bytes(&self) -> &[u8] {
         self.bytes.get(..self.len).unwrap_or_default()
     }
 
@@ -149,7 +149,7 @@ impl FloatText {
 /// Formats a double as Redis 7.2 formats scores: the fewest digits that round-trip, integers up to 2⁶² in full, and an exponent
 /// (`1e+100`, `1.5e-10`) only where that is much shorter. Redis' algorithm, Grisu2, prints extra digits for about one double in a
 /// thousand; this function does not.
-pub(crate) fn format_f64(value: f64) -> FloatText {
+pub fn format_f64(value: f64) -> FloatText {
     let mut text = FloatText::default();
     if value.is_nan() {
         text.push(b"nan");
@@ -228,12 +228,12 @@ fn place_point(digits: &[u8], scale: i32, text: &mut FloatText) {
 }
 
 /// A double in 17 significant digits, as C's `%.17g` prints it.
-pub(crate) fn format_17(value: f64) -> String {
+pub fn format_17(value: f64) -> String {
     format_significant(value, 17)
 }
 
 /// A double in this many significant digits, as C's `%g` prints it.
-pub(crate) fn format_significant(value: f64, precision: u8) -> String {
+pub fn format_significant(value: f64, precision: u8) -> String {
     if !value.is_finite() || value == 0.0 {
         return String::from_utf8_lossy(format_f64(value).as_bytes()).into_owned();
     }
@@ -252,13 +252,13 @@ pub(crate) fn format_significant(value: f64, precision: u8) -> String {
 }
 
 /// Formats a double in Redis' human-readable style: 17 decimal places without trailing zeros, and never `-0`.
-pub(crate) fn format_17_places(value: f64) -> String {
+pub fn format_17_places(value: f64) -> String {
     let text = trimmed(&format!("{value:.17}")).to_owned();
     if text == "-0" { "0".to_owned() } else { text }
 }
 
 /// Removes trailing zeros after a decimal point.
-pub(crate) fn trimmed(text: &str) -> &str {
+pub fn trimmed(text: &str) -> &str {
     if text.contains('.') {
         text.trim_end_matches('0').trim_end_matches('.')
     } else {
@@ -280,7 +280,7 @@ pub fn add_decimal(current: &[u8], increment: &[u8]) -> Result<Vec<u8>, FloatErr
 }
 
 /// Parses an extended-precision number by the rules of [`parse_f64`], with a wider range.
-pub(crate) fn parse_long_double(text: &[u8]) -> Option<Extended> {
+pub fn parse_long_double(text: &[u8]) -> Option<Extended> {
     if text.len() > MAX_FLOAT_TEXT {
         None
     } else {
@@ -289,7 +289,7 @@ pub(crate) fn parse_long_double(text: &[u8]) -> Option<Extended> {
 }
 
 /// Formats in Redis' human-readable style: 17 decimal places without trailing zeros, and never an exponent or `-0`.
-pub(crate) fn format_long_double(value: Extended) -> Vec<u8> {
+pub fn format_long_double(value: Extended) -> Vec<u8> {
     value.to_string().into_bytes()
 }
 

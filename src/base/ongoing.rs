@@ -7,21 +7,21 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// An operation that ends when this is dropped.
-pub(crate) struct Ongoing(Arc<Semaphore>);
+pub struct Ongoing(Arc<Semaphore>);
 
 /// The end of an [`Ongoing`] operation: a semaphore that has no permits, and is then closed.
-pub(crate) struct Ending(Arc<Semaphore>);
+pub struct Ending(Arc<Semaphore>);
 
 impl Ongoing {
-    pub(crate) fn new() -> Ongoing {
+    pub fn new() -> Ongoing {
         Ongoing(Arc::new(Semaphore::new(0)))
     }
 
-    pub(crate) fn end(&self) -> Ending {
+    pub fn end(&self) -> Ending {
         Ending(self.0.clone())
     }
 
-    pub(crate) fn has_end(&self, end: &Ending) -> bool {
+    pub fn has_end(&self, end: &Ending) -> bool {
         Arc::ptr_eq(&self.0, &end.0)
     }
 }
@@ -33,7 +33,7 @@ impl Drop for Ongoing {
 }
 
 impl Ending {
-    pub(crate) async fn wait(&self) {
+    pub async fn wait(&self) {
         drop(self.0.acquire().await);
     }
 }

@@ -15,26 +15,26 @@ const BUCKET_BITS: u32 = 31;
 
 /// The positions that a kind of scan visits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ScanOrder {
+pub struct ScanOrder {
     /// The number of bits that a position has below its bucket.
     low_bits: u32,
 }
 
 impl ScanOrder {
     /// Returns the order of positions that have this many bits.
-    pub(crate) const fn of_bits(bits: u32) -> ScanOrder {
+    pub const fn of_bits(bits: u32) -> ScanOrder {
         ScanOrder {
             low_bits: bits - BUCKET_BITS,
         }
     }
 
     /// Returns whether a page may end between two consecutive positions.
-    pub(crate) fn may_split(self, last: u64, next: u64) -> bool {
+    pub fn may_split(self, last: u64, next: u64) -> bool {
         last >> self.low_bits != next >> self.low_bits
     }
 
     /// Returns the cursor that resumes at `position`. `are_short` tells whether all members know short cursors.
-    pub(crate) fn cursor_at(self, position: u64, are_short: bool) -> u64 {
+    pub fn cursor_at(self, position: u64, are_short: bool) -> u64 {
         if are_short {
             position >> self.low_bits
         } else {
@@ -43,7 +43,7 @@ impl ScanOrder {
     }
 
     /// Returns the position at which `cursor` resumes.
-    pub(crate) fn position_of(self, cursor: u64, are_short: bool) -> u64 {
+    pub fn position_of(self, cursor: u64, are_short: bool) -> u64 {
         if are_short && cursor < 1 << BUCKET_BITS {
             cursor << self.low_bits
         } else {
@@ -53,7 +53,7 @@ impl ScanOrder {
 }
 
 /// Parses a cursor. None that a scan returns exceeds `i64::MAX`.
-pub(crate) fn parse_cursor(text: &[u8]) -> Result<u64, &'static str> {
+pub fn parse_cursor(text: &[u8]) -> Result<u64, &'static str> {
     parse_u64(text)
         .filter(|cursor| i64::try_from(*cursor).is_ok())
         .ok_or("ERR invalid cursor")

@@ -21,7 +21,7 @@ thread_local! {
 }
 
 /// Returns the bytes that `write` appends to an empty buffer. `expect` is an estimate of their size.
-pub(crate) fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+pub fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     if expect > LARGE {
         let mut piece = Vec::with_capacity(expect);
         write(&mut piece);
@@ -36,7 +36,7 @@ pub(crate) fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 
 /// Copies `bytes` into a buffer that is meant for short-lived data.
 #[inline]
-pub(crate) fn copy(bytes: &[u8]) -> Bytes {
+pub fn copy(bytes: &[u8]) -> Bytes {
     match bytes.len() {
         0 => Bytes::new(),
         1..=LARGE => SCRATCH.with_borrow_mut(|(_, block)| append(block, bytes)),

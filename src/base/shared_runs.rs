@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 type LastRun<T> = tokio::sync::Mutex<Option<(T, u64)>>;
 
 /// One check for each key runs at a time. All calls that arrive meanwhile share the next one.
-pub(crate) struct SharedRuns<K, T> {
+pub struct SharedRuns<K, T> {
     calls: AtomicU64,
     runs: Mutex<BTreeMap<K, Weak<LastRun<T>>>>,
 }
 
 impl<K: Ord, T: Clone> SharedRuns<K, T> {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         SharedRuns {
             calls: AtomicU64::new(0),
             runs: Mutex::default(),
@@ -24,7 +24,7 @@ impl<K: Ord, T: Clone> SharedRuns<K, T> {
     }
 
     /// Returns the result of a check for `key` that began after this call: that of another caller, or else of `check`.
-    pub(crate) async fn run(&self, key: K, check: impl Future<Output = T>) -> T {
+    pub async fn run(&self, key: K, check: impl Future<Output = T>) -> T {
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
         let last = self.last_run_of(key);
         let mut last = last.lock().await;

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 #[derive(Clone, Copy)]
-pub(crate) enum Tallied {
+pub enum Tallied {
     /// The bytes of rows and row keys that are copied into [scratch buffers](super::scratch).
     CopiedBytes,
     EncodedRows,
@@ -17,7 +17,7 @@ static COUNTS: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
 
 impl Tallied {
     #[inline]
-    pub(crate) fn add(self, count: usize) {
+    pub fn add(self, count: usize) {
         if IS_COUNTING.load(Relaxed) {
             COUNTS[self as usize].fetch_add(count, Relaxed);
         }

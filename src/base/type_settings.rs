@@ -6,19 +6,19 @@ use std::ops::RangeInclusive;
 pub struct TypeSettings {
     /// `stream-node-max-entries`: approximate trimming (`~`) removes entries in whole blocks of this size. 0 means that the block
     /// size is unlimited.
-    pub(crate) block: u64,
+    pub block: u64,
     /// The default deduplication window of a new stream.
-    pub(crate) window: IdempotencyWindow,
-    pub(crate) bloom: BloomDefaults,
+    pub window: IdempotencyWindow,
+    pub bloom: BloomDefaults,
 }
 
 /// The parameters of a new Bloom filter that its command does not give.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct BloomDefaults {
-    pub(crate) error: f64,
-    pub(crate) capacity: i64,
+pub struct BloomDefaults {
+    pub error: f64,
+    pub capacity: i64,
     /// 0 for a filter that does not grow.
-    pub(crate) expansion: i64,
+    pub expansion: i64,
 }
 
 /// The error rate is never NaN.
@@ -34,8 +34,8 @@ pub struct IdempotencyWindow {
 }
 
 impl IdempotencyWindow {
-    pub(crate) const SECONDS: RangeInclusive<u64> = 1..=86_400;
-    pub(crate) const SIZES: RangeInclusive<u64> = 1..=10_000;
+    pub const SECONDS: RangeInclusive<u64> = 1..=86_400;
+    pub const SIZES: RangeInclusive<u64> = 1..=10_000;
 }
 
 impl Default for IdempotencyWindow {

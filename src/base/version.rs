@@ -10,16 +10,16 @@ pub fn announce_7_2() {
 }
 
 /// Returns whether replies follow Redis 7.2 rather than 8.8.
-pub(crate) fn is_7_2() -> bool {
+pub fn is_7_2() -> bool {
     IS_7_2.load(Ordering::Relaxed)
 }
 
 /// The version as `INFO` shows it.
-pub(crate) fn redis_version() -> &'static str {
+pub fn redis_version() -> &'static str {
     if is_7_2() { "7.2.4" } else { "8.8.0" }
 }
 
 /// Returns the announced Redis version as a number, with one byte each for major, minor and patch.
-pub(crate) fn redis_version_number() -> u32 {
+pub fn redis_version_number() -> u32 {
     if is_7_2() { 0x0007_0204 } else { 0x0008_0800 }
 }

@@ -1,5 +1,8 @@
 //! Binary encodings derived from a list of fields. Fields are encoded in order, and an enum variant is prefixed with its number.
 
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
@@ -28,37 +31,38 @@ pub trait Wire: Sized {
 }
 
 /// Implements [`Wire`] for a struct or enum from its fields, or for any type from an encode and a decode expression.
+#[macro_export]
 macro_rules! wire {
     (struct $name:ident { $($field:ident),* }) => {
-        wire!($name, |it, out| { $($crate::base::wire::Wire::encode(&it.$field, out);)* },
-            |reader| $name { $($field: $crate::base::wire::Wire::decode(reader)?),* });
+        wire!($name, |it, out| { $($crate::wire::Wire::encode(&it.$field, out);)* },
+            |reader| $name { $($field: $crate::wire::Wire::decode(reader)?),* });
     };
     (enum $name:ident { $($number:literal => $variant:ident { $($field:ident),* },)* }) => {
         wire!($name, |it, out| match it {
             $($name::$variant { $($field),* } => {
                 bytes::BufMut::put_u8(out, $number);
-                $($crate::base::wire::Wire::encode($field, out);)*
+                $($crate::wire::Wire::encode($field, out);)*
             })*
         }, |reader| match reader.u8()? {
-            $($number => $name::$variant { $($field: $crate::base::wire::Wire::decode(reader)?),* },)*
-            _ => return Err($crate::base::codec::DecodeError::Unknown(stringify!($name))),
+            $($number => $name::$variant { $($field: $crate::wire::Wire::decode(reader)?),* },)*
+            _ => return Err($crate::codec::DecodeError::Unknown(stringify!($name))),
         });
     };
     ($name:ty, |$it:ident, $out:ident| $encode:expr, |$reader:ident| $decode:expr) => {
-        impl $crate::base::wire::Wire for $name {
+        impl $crate::wire::Wire for $name {
             fn encode(&self, $out: &mut bytes::BytesMut) {
                 let $it = self;
                 $encode
             }
 
-            fn decode($reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<Self> {
+            fn decode($reader: &mut $crate::codec::Reader) -> $crate::codec::Decoded<Self> {
                 let value = $decode;
                 Ok(value)
             }
         }
     };
 }
-pub(crate) use wire;
+pub use wire;
 
 wire!(bool, |it, out| out.put_u8((*it).into()), |reader| reader
     .u8()?
@@ -69,6 +73,12 @@ wire!(usize, |it, out| put_varint(out, *it as u64), |reader| {
     usize::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("size"))?
 });
 wire!(u128, |it, out| out.put_u128(*it), |reader| reader.u128()?);
+wire!(f64, |it, out| out.put_f64(*it), |reader| f64::from_bits(
+    reader.u64()?
+));
+wire!(NonZeroU64, |it, out| out.put_u64(it.get()), |reader| {
+    NonZeroU64::new(reader.u64()?).ok_or(DecodeError::Invalid("writer"))?
+});
 wire!(Bytes, |it, out| put_bytes(out, it), |reader| reader
     .bytes()?);
 wire!(Db, |it, out| out.put_u8(it.0), |reader| Db(reader.u8()?));
@@ -103,6 +113,16 @@ impl<T: Wire> Wire for Option<T> {
 
     fn decode(reader: &mut Reader) -> Decoded<Self> {
         bool::decode(reader)?.then(|| T::decode(reader)).transpose()
+    }
+}
+
+impl<T: Wire> Wire for Arc<T> {
+    fn encode(&self, out: &mut BytesMut) {
+        T::encode(self, out);
+    }
+
+    fn decode(reader: &mut Reader) -> Decoded<Self> {
+        T::decode(reader).map(Arc::new)
     }
 }
 

@@ -7,11 +7,11 @@ use std::fmt::Display;
 
 /// A message template with at most one `{}` placeholder.
 #[derive(Debug, Clone, Copy)]
-pub struct Wording(pub(crate) &'static str);
+pub struct Wording(pub &'static str);
 
 impl Wording {
     /// Returns the message with `detail` substituted for its `{}`, if it has one.
-    pub(crate) fn with(self, detail: impl Display) -> String {
+    pub fn with(self, detail: impl Display) -> String {
         match self.0.split_once("{}") {
             Some((before, after)) => format!("{before}{detail}{after}"),
             None => self.0.to_owned(),

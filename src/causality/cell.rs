@@ -12,9 +12,10 @@ use super::hlc::Stamp;
 use super::key_summary::KeySummary;
 use super::payload::Payload;
 use super::text::StringData;
-use crate::base::codec::{Decoded, Reader, put_varint, split_varint};
-use crate::base::id::ActorId;
-use crate::base::invariant::enforce;
+use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint, split_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::invariant::enforce;
+use redynamo_base::wire::wire;
 
 /// One version of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct Version {
 
 impl Version {
     /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
-    pub(crate) fn detached_from_receive_buffer(&self) -> Version {
+    pub fn detached_from_receive_buffer(&self) -> Version {
         let mut version = self.clone();
         if let Some(StringData::Whole(bytes)) = version.payload.value_data_mut()
             && bytes.len() < 64 << 10
@@ -58,9 +59,7 @@ pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
 }
 
 /// Returns the dot and the mutable data of each version that holds a value.
-pub(crate) fn value_data_by_dot(
-    versions: &mut [Version],
-) -> impl Iterator<Item = (Dot, &mut StringData)> {
+pub fn value_data_by_dot(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &mut StringData)> {
     versions
         .iter_mut()
         .filter_map(|version| Some((version.dot, version.payload.value_data_mut()?)))
@@ -106,9 +105,9 @@ pub struct DotComparison {
     /// replica.
     pub change: RowChange,
     /// The requester's dots that this replica has not seen. The requester may send their versions.
-    pub(crate) unseen: SmallVec<[Dot; 2]>,
+    pub unseen: SmallVec<[Dot; 2]>,
     /// For a head row, the digest of the key's other rows. If the replicas' digests differ, those rows must be compared.
-    pub(crate) digest: u128,
+    pub digest: u128,
 }
 
 impl Cell {
@@ -122,7 +121,7 @@ impl Cell {
 
     /// Merges several replicas' copies of a row, each given with its replica's clock. A version is kept unless one of the
     /// replicas has seen it superseded.
-    pub(crate) fn merge_copies(copies: &[(&Cell, KnownDots<'_>)]) -> Cell {
+    pub fn merge_copies(copies: &[(&Cell, KnownDots<'_>)]) -> Cell {
         let stays = |version: &&Version| {
             copies.iter().all(|(cell, known)| {
                 cell.is_visible(version.dot, *known) || !known.contains(version.dot)
@@ -138,7 +137,7 @@ impl Cell {
     }
 
     /// Prefetches the cell, which spans several CPU cache lines.
-    pub(crate) fn prefetch_cache_lines(&self) -> usize {
+    pub fn prefetch_cache_lines(&self) -> usize {
         let first = self.versions.first();
         let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
         seen ^ usize::from(self.summary.is_some())
@@ -150,16 +149,16 @@ impl Cell {
     }
 
     /// Returns the counts and digests of the key's collections, if this is the key's head row.
-    pub(crate) fn summary(&self) -> Option<&KeySummary> {
+    pub fn summary(&self) -> Option<&KeySummary> {
         self.summary.as_deref()
     }
 
     /// Returns the dots of the key's hidden rows that are not yet purged from the store.
-    pub(crate) fn unpurged_deleted_dots(&self) -> Option<&Clock> {
+    pub fn unpurged_deleted_dots(&self) -> Option<&Clock> {
         self.summary()?.hidden.as_ref()
     }
 
-    pub(crate) fn with_summary(&self, summary: KeySummary) -> Cell {
+    pub fn with_summary(&self, summary: KeySummary) -> Cell {
         let mut cell = Cell {
             versions: self.versions.clone(),
             summary: None,
@@ -174,7 +173,7 @@ impl Cell {
     }
 
     /// Returns the range tombstones in this cell, with their dots.
-    pub(crate) fn range_tombstones(&self) -> impl Iterator<Item = (Dot, &Clock)> {
+    pub fn range_tombstones(&self) -> impl Iterator<Item = (Dot, &Clock)> {
         self.versions
             .iter()
             .filter_map(|version| match &version.payload {
@@ -196,7 +195,7 @@ impl Cell {
     }
 
     /// Returns whether this head row records a deleted collection that still needs garbage collection.
-    pub(crate) fn needs_collection_cleanup(&self) -> bool {
+    pub fn needs_collection_cleanup(&self) -> bool {
         self.summary().is_some_and(|summary| summary.remembers) || self.tombstoned_dots().is_some()
     }
 
@@ -218,18 +217,16 @@ impl Cell {
             .filter_map(|it| it.payload.value_data())
     }
 
-    pub(crate) fn value_data_mut(&mut self) -> impl Iterator<Item = &mut StringData> {
+    pub fn value_data_mut(&mut self) -> impl Iterator<Item = &mut StringData> {
         self.dots_and_value_data_mut().map(|(_, text)| text)
     }
 
-    pub(crate) fn dots_and_value_data_mut(
-        &mut self,
-    ) -> impl Iterator<Item = (Dot, &mut StringData)> {
+    pub fn dots_and_value_data_mut(&mut self) -> impl Iterator<Item = (Dot, &mut StringData)> {
         value_data_by_dot(&mut self.versions)
     }
 
     /// Returns the data of version `dot`, if the cell has that version and it holds a value.
-    pub(crate) fn value_data_of(&self, dot: Dot) -> Option<&StringData> {
+    pub fn value_data_of(&self, dot: Dot) -> Option<&StringData> {
         let version = self.versions.iter().find(|version| version.dot == dot);
         version?.payload.value_data()
     }
@@ -374,7 +371,7 @@ impl Cell {
     }
 
     /// Encodes the cell for storage, including the key summary.
-    pub(crate) fn put_stored(&self, out: &mut impl BufMut) {
+    pub fn put_stored(&self, out: &mut impl BufMut) {
         enforce!(
             self.dots().is_sorted_by(|a, b| a < b),
             "the dots of a row are not in ascending order"
@@ -396,10 +393,7 @@ impl Cell {
 
     /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `to_bytes` copies or shares the value's bytes.
     #[inline(always)]
-    pub(crate) fn read_single_value(
-        stored: &[u8],
-        to_bytes: impl FnOnce(&[u8]) -> Bytes,
-    ) -> Option<Cell> {
+    pub fn read_single_value(stored: &[u8], to_bytes: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
         let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
         let (counter, rest) = split_varint(rest)?;
         let (stamp, rest) = rest.split_first_chunk()?;
@@ -430,6 +424,16 @@ impl FromIterator<Version> for Cell {
     }
 }
 
+wire!(
+    Cell,
+    |it, out| {
+        let mut stored = bytes::BytesMut::new();
+        it.put_stored(&mut stored);
+        put_bytes(out, &stored);
+    },
+    |reader| Cell::read_stored(&mut Reader::new(reader.bytes()?))?
+);
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -437,7 +441,7 @@ mod tests {
     use super::super::payload::tests::{any_dot, any_payload};
     use super::super::payload::{CounterShare, Value};
     use super::*;
-    use crate::base::id::ActorId;
+    use redynamo_base::id::ActorId;
 
     fn dot(counter: u64) -> Dot {
         Dot::new(ActorId(1), counter)

@@ -5,9 +5,10 @@ use bytes::BufMut;
 use smallvec::SmallVec;
 
 use super::dot::Dot;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::base::id::ActorId;
-use crate::base::invariant::{check, enforce};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::invariant::{check, enforce};
+use redynamo_base::wire::wire;
 
 /// Inclusive counter ranges in ascending order, neither adjacent nor overlapping.
 type Intervals = SmallVec<[(u64, u64); 1]>;
@@ -108,7 +109,7 @@ impl Clock {
     }
 
     /// Returns whether the clock contains any counter of `actor` in `first..=last`.
-    pub(crate) fn overlaps_interval(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
+    pub fn overlaps_interval(&self, actor: ActorId, (first, last): (u64, u64)) -> bool {
         let meets = |(low, high): &(u64, u64)| *low <= last && first <= *high;
         first <= last && self.intervals(actor).iter().any(meets)
     }
@@ -121,7 +122,7 @@ impl Clock {
     }
 
     /// Returns the total number of intervals, a measure of the clock's size.
-    pub(crate) fn interval_count(&self) -> usize {
+    pub fn interval_count(&self) -> usize {
         self.iter().map(|(_, intervals)| intervals.len()).sum()
     }
 
@@ -295,6 +296,8 @@ impl KnownDots<'_> {
 pub fn tombstone_hides_all(clock: &Clock, range_tombstone: &Clock) -> bool {
     range_tombstone.covers(clock)
 }
+
+wire!(Clock, |it, out| it.put(out), |reader| Clock::read(reader)?);
 
 #[cfg(test)]
 mod tests {

@@ -12,8 +12,8 @@ use super::clock::Clock;
 use super::counter::{CancelledIncrements, cancelled_by_replacing};
 use super::dot::{Dot, put_dots, read_dots};
 use super::payload::Payload;
-use crate::base::codec::{Decoded, Reader, to_hex};
-use crate::base::id::{ClusterId, Db};
+use redynamo_base::codec::{Decoded, Reader, to_hex};
+use redynamo_base::id::{ClusterId, Db};
 
 const FORMAT: u8 = 1;
 const FORMAT_OF_COLLECTION: u8 = 2;
@@ -154,7 +154,7 @@ fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::ActorId;
+    use redynamo_base::id::ActorId;
 
     fn sample() -> Context {
         let mut seen = CancelledIncrements::default();

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use super::cell::Version;
 use super::dot::Dot;
 use super::payload::{CounterShare, Payload};
-use crate::base::codec::{Decoded, Reader, put_varint};
+use redynamo_base::codec::{Decoded, Reader, put_varint};
 
 /// The increments that a write such as `SET` or `DEL` cancelled. For each counter share, identified by its first dot, this holds
 /// the latest version that the write saw: its dot's counter and its sum. The dot's actor is not stored, because all dots of a
@@ -103,7 +103,7 @@ pub fn counter_share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
 }
 
 /// Returns the per-actor counter sums that `version` overwrote or deleted, if any.
-pub(crate) fn cancelled_by_version(version: &Version) -> Option<&CancelledIncrements> {
+pub fn cancelled_by_version(version: &Version) -> Option<&CancelledIncrements> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,
         Payload::CounterTombstone(seen) => seen,
@@ -187,7 +187,7 @@ mod tests {
     use super::super::payload::Value;
     use super::super::payload::tests::any_dot;
     use super::*;
-    use crate::base::id::ActorId;
+    use redynamo_base::id::ActorId;
 
     fn dot(counter: u64) -> Dot {
         Dot::new(ActorId(1), counter)

@@ -4,8 +4,9 @@ use std::fmt;
 
 use bytes::BufMut;
 
-use crate::base::codec::{Decoded, Reader, put_varint};
-use crate::base::id::ActorId;
+use redynamo_base::codec::{Decoded, Reader, put_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::wire::wire;
 
 /// An actor and the sequence number of its change in a region. Counters start at 1 and are never
 /// issued twice.
@@ -40,12 +41,14 @@ impl fmt::Display for Dot {
 }
 
 /// Encodes the number of dots, then each dot.
-pub(crate) fn put_dots(out: &mut impl BufMut, dots: &[Dot]) {
+pub fn put_dots(out: &mut impl BufMut, dots: &[Dot]) {
     put_varint(out, dots.len() as u64);
     dots.iter().for_each(|dot| dot.put(out));
 }
 
 /// Decodes the output of [`put_dots`].
-pub(crate) fn read_dots<C: FromIterator<Dot>>(reader: &mut Reader) -> Decoded<C> {
+pub fn read_dots<C: FromIterator<Dot>>(reader: &mut Reader) -> Decoded<C> {
     reader.list(Dot::read)
 }
+
+wire!(struct Dot { actor, counter });

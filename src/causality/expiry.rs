@@ -8,7 +8,7 @@ use super::cell::Version;
 use super::dot::Dot;
 use super::hlc::Stamp;
 use super::payload::{Expiry, Payload, Value};
-use crate::base::id::ActorId;
+use redynamo_base::id::ActorId;
 
 /// An expiry time. A later deadline compares greater, and [`Deadline::Never`] is the greatest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ impl Deadline {
 
     /// Returns the write time up to which this deadline hides a row's `versions` once it has passed. That is the deadline itself,
     /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
-    pub(crate) fn expiry_cutoff_ms(self, versions: &[Version]) -> Option<u64> {
+    pub fn expiry_cutoff_ms(self, versions: &[Version]) -> Option<u64> {
         let ahead = versions
             .iter()
             .filter_map(|version| match &version.payload {
@@ -48,7 +48,7 @@ impl Deadline {
 
     /// Returns the [reach](Self::expiry_cutoff_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
     /// its millisecond, so a later write has a later stamp and stays visible.
-    pub(crate) fn expiry_cutoff_ms_if_passed(self, versions: &[Version], now: u64) -> Option<u64> {
+    pub fn expiry_cutoff_ms_if_passed(self, versions: &[Version], now: u64) -> Option<u64> {
         (self < Deadline::At(now)).then(|| self.expiry_cutoff_ms(versions))?
     }
 
@@ -60,13 +60,13 @@ impl Deadline {
 }
 
 /// A sentinel in `Expiry::generations` that makes the expiry apply to the whole key.
-pub(crate) const WHOLE_KEY: Dot = Dot {
+pub const WHOLE_KEY: Dot = Dot {
     actor: ActorId(0),
     counter: 0,
 };
 
 /// Returns the key-level deadline, which applies to collections and to counters without a base value.
-pub(crate) fn key_level_deadline(versions: &[Version]) -> Deadline {
+pub fn key_level_deadline(versions: &[Version]) -> Deadline {
     let binds =
         |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE_KEY);
     expiries(versions)
@@ -77,7 +77,7 @@ pub(crate) fn key_level_deadline(versions: &[Version]) -> Deadline {
 }
 
 /// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
-pub(crate) fn elements_expired_up_to_ms(head: &[Version], now: u64) -> Option<u64> {
+pub fn elements_expired_up_to_ms(head: &[Version], now: u64) -> Option<u64> {
     key_level_deadline(head).expiry_cutoff_ms_if_passed(head, now)
 }
 

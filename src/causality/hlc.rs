@@ -14,7 +14,7 @@ impl Stamp {
     }
 
     /// Returns the last stamp in millisecond `ms`.
-    pub(crate) fn last_in_ms(ms: u64) -> Stamp {
+    pub fn last_in_ms(ms: u64) -> Stamp {
         Stamp(Stamp::first_in_ms(ms).0 | 0xffff)
     }
 
@@ -41,7 +41,7 @@ pub struct Moment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a timestamp is {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
-    pub(crate) ahead_ms: u64,
+    pub ahead_ms: u64,
 }
 
 /// A node's hybrid logical clock. Concurrent threads receive distinct stamps.
@@ -70,7 +70,7 @@ impl Hlc {
     }
 
     /// Sets the clock back to wall time `now`.
-    pub(crate) fn rewind(&self, now: u64) {
+    pub fn rewind(&self, now: u64) {
         self.0.fetch_min(Stamp::first_in_ms(now).0, Relaxed);
     }
 

@@ -12,9 +12,9 @@ use smallvec::SmallVec;
 
 use super::clock::Clock;
 use super::dot::Dot;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::ActorId;
-use crate::base::kind::Kind;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::kind::Kind;
 
 /// A replica's counts and digests for the collections under one key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,9 +25,9 @@ pub struct KeySummary {
     pub hidden: Option<Clock>,
     /// Whether this replica has saved the sums of other actors' counter shares from a deleted collection of this key. If such an
     /// actor incremented concurrently, the saved sum shows how much the deletion cancelled.
-    pub(crate) remembers: bool,
+    pub remembers: bool,
     /// Identifies the region's range tombstone at the time this summary was computed; 0 if there was none.
-    pub(crate) under: u64,
+    pub under: u64,
 }
 
 /// Statistics for a key's rows of one data type. Excludes rows hidden by a range tombstone, and includes expired rows.
@@ -39,29 +39,29 @@ pub struct KindSummary {
     /// The number of elements, ignoring expiry.
     pub count: u64,
     /// The number of metadata rows, such as a stream's consumer groups.
-    pub(crate) side: u64,
+    pub side: u64,
     /// The number of rows that hold a counter share, or that record the total of a share which was overwritten or deleted.
-    pub(crate) shares: u64,
+    pub shares: u64,
     /// The number of elements that have their own expiry time.
-    pub(crate) ending: u64,
+    pub ending: u64,
     /// A lower bound on the elements' expiry times, in milliseconds since the epoch.
-    pub(crate) next_end: u64,
+    pub next_end: u64,
     /// No version was written after this time, in milliseconds since the epoch.
-    pub(crate) latest: u64,
+    pub latest: u64,
     /// The XOR of the hashes of all rows.
-    pub(crate) digest: u128,
+    pub digest: u128,
     /// For each actor, an upper bound on the dot counters in these rows.
-    pub(crate) highest: SmallVec<[(ActorId, u64); 1]>,
+    pub highest: SmallVec<[(ActorId, u64); 1]>,
     /// For a non-empty list, bounds on the positions of its elements.
-    pub(crate) bounds: Option<Arc<Bounds>>,
+    pub bounds: Option<Arc<Bounds>>,
 }
 
 /// Inclusive, possibly loose bounds on the positions of a list's elements. They let a pop find the head or tail without scanning
 /// deleted rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Bounds {
-    pub(crate) first: Bytes,
-    pub(crate) last: Bytes,
+pub struct Bounds {
+    pub first: Bytes,
+    pub last: Bytes,
 }
 
 /// Flag bits in the header of an encoded summary.
@@ -74,7 +74,7 @@ impl KeySummary {
     }
 
     /// Returns the summary of `kind`, creating it if necessary.
-    pub(crate) fn kind_summary_mut(&mut self, kind: Kind) -> &mut KindSummary {
+    pub fn kind_summary_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self.parts.iter().take_while(|it| it.kind < kind).count();
         if self.parts.get(at).is_none_or(|part| part.kind != kind) {
             self.parts.insert(at, KindSummary::new(kind));
@@ -149,7 +149,7 @@ impl KindSummary {
     /// Returns whether the collection may contain counters whose latest totals this node does not know: an actor other than
     /// `actor` wrote to it, or this node has lost data (`lost_dot_counter > 0`). A deletion must then record the amounts that it
     /// deletes, or a delayed increment, which carries its actor's running total, would restore them.
-    pub(crate) fn may_have_unseen_increments(
+    pub fn may_have_unseen_increments(
         &self,
         actor: Option<ActorId>,
         lost_dot_counter: u64,
@@ -159,7 +159,7 @@ impl KindSummary {
     }
 
     /// Returns whether the collection exists, ignoring expiry.
-    pub(crate) fn collection_exists(&self) -> bool {
+    pub fn collection_exists(&self) -> bool {
         self.count > 0 || self.side > 0
     }
 
@@ -190,7 +190,7 @@ impl KindSummary {
     }
 
     /// Returns whether `range_tombstone` covers every version that these rows can hold, given the region's `clock`.
-    pub(crate) fn is_covered_by(&self, range_tombstone: &Clock, clock: &Clock) -> bool {
+    pub fn is_covered_by(&self, range_tombstone: &Clock, clock: &Clock) -> bool {
         self.highest
             .iter()
             .all(|(actor, highest)| range_tombstone.covers_actor_up_to(clock, *actor, *highest))

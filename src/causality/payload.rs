@@ -10,7 +10,7 @@ use super::counter::CancelledIncrements;
 use super::dot::{Dot, put_dots, read_dots};
 use super::score::ScoreAfterIncrement;
 use super::text::StringData;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Payload {
@@ -44,11 +44,11 @@ impl Payload {
     }
 
     /// Returns the approximate size of the value's data ([`StringData::approx_bytes`]), or 0 for other payloads.
-    pub(crate) fn data_len(&self) -> usize {
+    pub fn data_len(&self) -> usize {
         self.value_data().map_or(0, StringData::approx_bytes)
     }
 
-    pub(crate) fn is_tombstone(&self) -> bool {
+    pub fn is_tombstone(&self) -> bool {
         matches!(
             self,
             Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
@@ -258,7 +258,7 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::ActorId;
+    use redynamo_base::id::ActorId;
 
     pub(crate) fn any_dot() -> impl Strategy<Value = Dot> {
         (0u64..4, 1u64..50).prop_map(|(actor, counter)| Dot::new(ActorId(actor), counter))

@@ -13,11 +13,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::Dot;
-use crate::base::id::ActorId;
+use redynamo_base::id::ActorId;
 
 /// The position of a list element: a path in a tree, which sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ListPosition(SmallVec<[PathComponent; 1]>);
+pub struct ListPosition(SmallVec<[PathComponent; 1]>);
 
 /// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ const OPEN_END_PLACE: i64 = 1 << 62;
 
 impl ListPosition {
     /// Returns a position between `left` and `right` for an element written with `dot`. `None` stands for that end of the list.
-    pub(crate) fn between(
+    pub fn between(
         left: Option<&ListPosition>,
         right: Option<&ListPosition>,
         dot: Dot,
@@ -115,7 +115,7 @@ impl ListPosition {
     }
 
     /// Encodes the position so that byte order equals list order.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.0.len() * 16);
         for step in &self.0 {
             put_sortable_int(&mut out, step.place);
@@ -126,7 +126,7 @@ impl ListPosition {
     }
 
     /// Decodes the output of [`ListPosition::encode`]. Returns `None` for invalid bytes.
-    pub(crate) fn decode(mut raw: &[u8]) -> Option<ListPosition> {
+    pub fn decode(mut raw: &[u8]) -> Option<ListPosition> {
         let mut steps = SmallVec::new();
         while !raw.is_empty() {
             let place = read_sortable_int(&mut raw)?;

@@ -19,12 +19,12 @@ pub struct ScoreAfterIncrement {
     /// The bits of the `f64` score.
     pub score: u64,
     /// A hash of the row's other dots at the time of the increment. The stored score is valid only while they are unchanged.
-    pub(crate) beside: u64,
+    pub beside: u64,
 }
 
 /// Hashes the dots of a sorted set member's versions other than `excluded`. The hash is used to detect that those versions have
 /// changed since a score was computed from them.
-pub(crate) fn hash_dots_except(versions: &[Version], excluded: Option<Dot>) -> u64 {
+pub fn hash_dots_except(versions: &[Version], excluded: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for Version { dot, .. } in versions
         .iter()
@@ -37,7 +37,7 @@ pub(crate) fn hash_dots_except(versions: &[Version], excluded: Option<Dot>) -> u
 }
 
 /// Computes a member's score from its versions. `base` is the winning ZADD value, if any.
-pub(crate) fn score_of(versions: &[Version], base: Option<f64>) -> f64 {
+pub fn score_of(versions: &[Version], base: Option<f64>) -> f64 {
     let mut shares = versions
         .iter()
         .filter_map(|version| Some((version.dot, counter_share_of(version)?.1.reached?)))
@@ -59,7 +59,7 @@ pub(crate) fn score_of(versions: &[Version], base: Option<f64>) -> f64 {
 
 /// Adds two scores where no error can be returned. Opposite infinities give 0, as in Redis' unions
 /// of sorted sets.
-pub(crate) fn add_scores(score: f64, more: f64) -> f64 {
+pub fn add_scores(score: f64, more: f64) -> f64 {
     let sum = score + more;
     if sum.is_nan() { 0.0 } else { sum }
 }
@@ -69,7 +69,7 @@ mod tests {
     use super::super::payload::{CounterShare, Payload, Value};
     use super::super::{Cell, Stamp};
     use super::*;
-    use crate::base::id::ActorId;
+    use redynamo_base::id::ActorId;
 
     fn share(actor: u64, counter: u64, sum: f64, reached: ScoreAfterIncrement) -> Version {
         let share = CounterShare {

@@ -20,7 +20,8 @@ use bytes::{BufMut, Bytes};
 use rpds::RedBlackTreeMapSync;
 
 use super::dot::Dot;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::wire::wire;
 
 /// The bytes of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,23 +73,23 @@ pub struct PagedString {
     pub id: u64,
     pub len: usize,
     /// Whether any of the value may be stored in page rows.
-    pub(crate) has_pages: bool,
+    pub has_pages: bool,
     /// Whether any of the value may be stored in sector rows, which hold small writes.
-    pub(crate) has_sectors: bool,
+    pub has_sectors: bool,
     /// Whether every byte of the value was explicitly written. If so, a missing range means corruption; otherwise it reads as
     /// zeros. Version 0.2 ignores and resets this flag.
-    pub(crate) is_dense: bool,
+    pub is_dense: bool,
     /// The ranges that are stored in blob files, sorted by offset.
-    pub(crate) extents: Vec<Extent>,
+    pub extents: Vec<Extent>,
 }
 
 /// A byte range of a large value that is stored as one blob file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub struct Extent {
     /// The offset within the value.
-    pub(crate) offset: usize,
-    pub(crate) len: usize,
-    pub(crate) blob: u64,
+    pub offset: usize,
+    pub len: usize,
+    pub blob: u64,
 }
 
 /// A value with uncommitted partial writes. Cloning is cheap, so a script can take a savepoint before each command.
@@ -163,7 +164,7 @@ impl StringData {
         }
     }
 
-    pub(crate) fn as_paged(&self) -> Option<&PagedString> {
+    pub fn as_paged(&self) -> Option<&PagedString> {
         match self.as_large()? {
             LargeString::Paged(paged) => Some(paged),
             _ => None,
@@ -171,7 +172,7 @@ impl StringData {
     }
 
     /// Returns whether [`StringData::read`] can read the value: it is inline or opened for reading.
-    pub(crate) fn is_directly_readable(&self) -> bool {
+    pub fn is_directly_readable(&self) -> bool {
         matches!(self.as_large(), None | Some(LargeString::Open(_)))
     }
 
@@ -348,7 +349,7 @@ impl EditedString {
     }
 
     /// Returns the writes that overlap `range`, sorted by offset.
-    pub(crate) fn writes_in(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Bytes)> {
+    pub fn writes_in(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Bytes)> {
         let before = self.writes.range(..range.start).next_back();
         let before = before.filter(|(at, bytes)| *at + bytes.len() > range.start);
         before
@@ -358,7 +359,7 @@ impl EditedString {
     }
 
     /// Converts the writes to a patch for other replicas.
-    pub(crate) fn to_patch(&self) -> Patch {
+    pub fn to_patch(&self) -> Patch {
         let write = |(at, bytes): (&usize, &Bytes)| (*at, bytes.clone().into());
         Patch {
             base: self.base.as_ref().map(|(dot, _)| *dot),
@@ -369,7 +370,7 @@ impl EditedString {
 }
 
 /// Copies the overlapping part of the write `(offset, bytes)` into `out`, which holds the value's bytes from `start` on.
-pub(crate) fn copy_overlap(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
+pub fn copy_overlap(out: &mut [u8], start: usize, (offset, bytes): (usize, &[u8])) {
     let from = start.max(offset);
     let to = (start + out.len()).min(offset + bytes.len());
     if from < to {
@@ -474,6 +475,14 @@ fn read_len(reader: &mut Reader) -> Decoded<usize> {
     let len = u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("length"))?;
     Ok(len as usize)
 }
+
+wire!(StringData, |it, out| it.put(out), |reader| {
+    let piece = StringData::decode(reader)?;
+    let is_piece = matches!(piece.as_large(), None | Some(LargeString::Lent(_)));
+    is_piece
+        .then_some(piece)
+        .ok_or(DecodeError::Invalid("piece"))?
+});
 
 #[cfg(test)]
 mod tests {

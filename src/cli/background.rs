@@ -11,9 +11,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use super::output::eprint_line;
-use crate::base::timeouts::cli::DAEMON_START_TIMEOUT;
-use crate::config::Config;
-use crate::runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
+use redynamo_base::timeouts::cli::DAEMON_START_TIMEOUT;
+use redynamo_config::Config;
+use redynamo_runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
 
 /// Spawns the node in the background if `daemonize` is set. Returns `None` if this process must run the node itself. `words` are
 /// the command-line arguments, and `stdin` is the text read from standard input.

@@ -8,9 +8,9 @@ use tokio::time::sleep;
 
 use super::client::{NodeClient, field, is_true, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
-use crate::commands::core::known_error::KnownError;
-use crate::node::{BackupCoverage, BackupStage};
-use crate::resp::Reply;
+use redynamo_commands::core::known_error::KnownError;
+use redynamo_node::{BackupCoverage, BackupStage};
+use redynamo_resp::Reply;
 
 /// How often to poll a node for completion.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

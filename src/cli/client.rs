@@ -10,11 +10,11 @@ use rustls::{ClientConnection, StreamOwned};
 
 use super::error_code::ErrorCode;
 use super::survey::{Entrance, Own};
-use crate::commands::core::session::DEFAULT_USER;
-use crate::resp::Reply;
-use crate::resp::client_side::{read_reply, write_command};
-pub use crate::resp::parts::{field, items};
-pub(crate) use crate::resp::parts::{int, text};
+use redynamo_commands::core::session::DEFAULT_USER;
+use redynamo_resp::Reply;
+use redynamo_resp::client_side::{read_reply, write_command};
+pub use redynamo_resp::parts::{field, items};
+pub(crate) use redynamo_resp::parts::{int, text};
 
 pub(crate) const BUFFER: usize = 64 << 10;
 /// The maximum length of a string in a reply to a subcommand.

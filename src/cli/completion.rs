@@ -8,7 +8,7 @@ use super::client::{NodeClient, field, int, is_true, items, text};
 use super::orders::CHECK_INTERVAL;
 use super::output::eprint_line;
 use super::survey::{Entrance, SurveyedNode, connect_to};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// The number of polls without progress after which waiting stops.
 const IDLE_CHECKS: u32 = 20;

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep};
 use super::client::{NodeClient, field, int, is_true, items, text};
 use super::orders::CHECK_INTERVAL;
 use super::survey::{Entrance, SurveyedNode, connect_to};
-use crate::base::timeouts::cli::MEMBER_DOWN_TIMEOUT;
-use crate::resp::Reply;
+use redynamo_base::timeouts::cli::MEMBER_DOWN_TIMEOUT;
+use redynamo_resp::Reply;
 
 /// Returns the node names that follow `verb` in a list of changes such as `["REMOVE a", "LEAVE b"]`.
 pub(super) fn nodes_to(verb: &str, changes: &Reply) -> Vec<String> {

@@ -59,9 +59,9 @@ pub(super) fn is_defined_already(text: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::errors::{NO_AUTH, SYNTAX, WRONG_TYPE};
-    use crate::commands::scripting::NO_SCRIPT;
-    use crate::memory::NO_MEMORY;
+    use redynamo_base::memory::NO_MEMORY;
+    use redynamo_commands::core::errors::{NO_AUTH, SYNTAX, WRONG_TYPE};
+    use redynamo_commands::scripting::NO_SCRIPT;
 
     #[test]
     fn error_code_is_the_whole_first_word() {

@@ -5,9 +5,9 @@ mod man_pages;
 
 use std::fmt::Write;
 
+use super::runbooks::RUNBOOKS;
 use super::{Invocation, Refusal, command, shown};
-use crate::base::runbooks::RUNBOOKS;
-use crate::config::{example, nearest_of, table};
+use redynamo_config::{example, nearest_of, table};
 
 pub(super) const USAGE: &str = "\
 redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]

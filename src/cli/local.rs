@@ -21,10 +21,10 @@ use super::Refusal;
 use super::ping::{is_serving, ping};
 use super::secrets::conceal;
 use super::survey::Entrance;
-use crate::base::timeouts::cli::{LOCAL_PING_TIMEOUT, LOCAL_START_TIMEOUT, LOCAL_STOP_TIMEOUT};
-use crate::config::{Config, Settings, Sources, join_port, without};
-use crate::tls::Tls;
-use crate::tls::authority::Authority;
+use redynamo_base::timeouts::cli::{LOCAL_PING_TIMEOUT, LOCAL_START_TIMEOUT, LOCAL_STOP_TIMEOUT};
+use redynamo_config::{Config, Settings, Sources, join_port, without};
+use redynamo_tls::Tls;
+use redynamo_tls::authority::Authority;
 
 /// How often a starting node is pinged.
 const ASK_EVERY: Duration = Duration::from_millis(50);
@@ -315,7 +315,7 @@ impl<'p> Cluster<'p> {
             .args(&node.arguments)
             .args(["--exit-with-stdin", "yes"]);
         for name in PLANNED {
-            if let Some(directive) = crate::config::find(name) {
+            if let Some(directive) = redynamo_config::find(name) {
                 command.env_remove(directive.variable());
             }
         }

@@ -4,8 +4,8 @@ use std::io::{Error, ErrorKind};
 
 use super::Refusal;
 use super::survey::Entrance;
-use crate::config::{Config, ConfigError, Origin};
-use crate::tls::certificate_refusal;
+use redynamo_config::{Config, ConfigError, Origin};
+use redynamo_tls::certificate_refusal;
 
 /// Formats a configuration error with a pointer to the help `topic`. Errors in a file keep Redis' format.
 pub(super) fn wrong_setting(error: &ConfigError, topic: &str) -> String {

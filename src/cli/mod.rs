@@ -1,7 +1,7 @@
 //! Parses the command line into an action and its settings.
 //!
 //! `redynamo [config-file] [--directive value ...]` is the syntax of redis-server. Values may look like flags, so clap passes
-//! these arguments unparsed to [`crate::config::Sources`], and handles only subcommands, help and version.
+//! these arguments unparsed to [`redynamo_config::Sources`], and handles only subcommands, help and version.
 
 pub mod background;
 mod backup;
@@ -18,6 +18,7 @@ pub(crate) mod orders;
 pub mod output;
 pub mod ping;
 mod report;
+mod runbooks;
 mod scrub;
 pub mod secrets;
 pub mod survey;
@@ -35,13 +36,22 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use tokio::runtime::{Builder, Runtime};
 
 use self::output::eprint_line;
-use crate::base::timeouts::cli::DEFAULT_WAIT;
-use crate::base::version::redis_version;
-use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
-use crate::config::{ConfigError, Settings, Sources};
-use crate::server::observe::survey::{doctor, status};
-use crate::storage::FORMAT_VERSION;
-use crate::tls::TlsError;
+use redynamo_base::program::{Program, VERSION};
+use redynamo_base::timeouts::cli::DEFAULT_WAIT;
+use redynamo_base::version::redis_version;
+use redynamo_config::{ConfigError, Settings, Sources};
+use redynamo_server::observe::survey::{doctor, status};
+use redynamo_storage::FORMAT_VERSION;
+use redynamo_tls::TlsError;
+
+/// The commit that the program was built from: see `build.rs`.
+const COMMIT: &str = env!("BUILT_FROM");
+
+/// What the lower crates show of this build.
+pub const PROGRAM: Program = Program {
+    commit: COMMIT,
+    runbooks: runbooks::RUNBOOKS,
+};
 
 /// The variable in which redis-cli looks for a password.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
@@ -385,7 +395,7 @@ async fn show_survey(view: SurveyView, entrance: &survey::Entrance) -> std::io::
         }
         return top::run(entrance).await.map(|()| true);
     }
-    let survey = survey::Survey::make(entrance).await?;
+    let survey = survey::take_survey(entrance).await?;
     let findings = doctor::findings(&survey);
     let text = match view {
         SurveyView::Doctor => format!("{}\n\n{}", survey.verdict(), doctor::text(&findings)),
@@ -397,9 +407,9 @@ async fn show_survey(view: SurveyView, entrance: &survey::Entrance) -> std::io::
     Ok(findings.iter().all(|it| it.grade != doctor::Grade::Bad))
 }
 
-static VERSION: LazyLock<String> = LazyLock::new(|| {
+static VERSION_LINE: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "v={OWN_VERSION} redis_version={} bits={} commit={OWN_COMMIT} data_format={FORMAT_VERSION}",
+        "v={VERSION} redis_version={} bits={} commit={COMMIT} data_format={FORMAT_VERSION}",
         redis_version(),
         usize::BITS
     )
@@ -408,7 +418,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 fn command() -> Command {
     Command::new("redynamo")
         .about(env!("CARGO_PKG_DESCRIPTION"))
-        .version(VERSION.as_str())
+        .version(VERSION_LINE.as_str())
         .disable_help_subcommand(true)
         .disable_version_flag(true)
         .override_usage(help::USAGE)

@@ -9,8 +9,8 @@ use super::error_code::ErrorCode;
 use super::mistakes::with_cure;
 use super::output::eprint_line;
 use super::survey::{Entrance, Own, connect, probed_info};
-use crate::resp::Reply;
-use crate::resp::client_side::not_a_reply;
+use redynamo_resp::Reply;
+use redynamo_resp::client_side::not_a_reply;
 
 /// Sends `PING` and returns the RESP reply line without CRLF, such as `+PONG`.
 pub fn ping(entrance: &Entrance, timeout: Duration) -> io::Result<String> {

@@ -10,10 +10,10 @@ use jiff::Timestamp;
 
 use super::client::{NodeClient, field, int, is_true, items, text};
 use super::output::{eprint_line, print_line};
-use super::survey::{Entrance, Survey, SurveyedNode, connect_to};
-use crate::config;
-use crate::resp::Reply;
-use crate::server::observe::survey::{doctor, status};
+use super::survey::{Entrance, SurveyedNode, connect_to, take_survey};
+use redynamo_config as config;
+use redynamo_resp::Reply;
+use redynamo_server::observe::survey::{doctor, status};
 
 /// More events than the nodes keep.
 const ALL_EVENTS: &str = "100000";
@@ -53,7 +53,7 @@ pub(super) async fn write(
     client: &mut NodeClient,
     path: Option<&str>,
 ) -> io::Result<()> {
-    let (survey, now) = (Survey::make(entrance).await?, Timestamp::now());
+    let (survey, now) = (take_survey(entrance).await?, Timestamp::now());
     let mut files = vec![
         ("status.txt".to_owned(), status::text(&survey)),
         (

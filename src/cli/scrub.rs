@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use super::client::{NodeClient, field, is_true, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
-use crate::resp::Reply;
-use crate::storage::DAMAGE_HELP;
+use redynamo_resp::Reply;
+use redynamo_storage::DAMAGE_HELP;
 
 /// How often to ask whether a node has finished.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use super::output::eprint_line;
-use crate::config::{HIDDEN_PREFIX, find};
+use redynamo_config::{HIDDEN_PREFIX, find};
 
 /// Returns the arguments with a placeholder for each secret, and the environment variables that hold the secrets.
 pub(crate) fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {

@@ -11,13 +11,13 @@ use tokio::task::spawn_blocking;
 
 use super::client::{NodeClient, STARTING, is_true, items, text};
 use super::mistakes::with_cure;
-use crate::base::timeouts::cli::NODE_REPLY_TIMEOUT;
-use crate::config::Config;
-use crate::peer::HandshakeRefusal;
-use crate::resp::Reply;
-use crate::server::observe::survey::NoReport;
-pub(crate) use crate::server::observe::survey::{Own, Survey, SurveyedNode};
-use crate::tls::{self, TlsError};
+use redynamo_base::timeouts::cli::NODE_REPLY_TIMEOUT;
+use redynamo_config::Config;
+use redynamo_peer::HandshakeRefusal;
+use redynamo_resp::Reply;
+use redynamo_server::observe::survey::NoReport;
+pub(crate) use redynamo_server::observe::survey::{Own, Survey, SurveyedNode};
+use redynamo_tls::{self as tls, TlsError};
 
 /// The `CONFIG GET` pattern for the settings that `redynamo doctor` compares between nodes.
 const SETTINGS: &str = "*";
@@ -75,41 +75,38 @@ impl Entrance {
     }
 }
 
-impl Survey {
-    /// Fetches the member list from the node at `entrance`, then queries each member.
-    ///
-    /// # Errors
-    /// Fails if the node at `entrance` does not respond.
-    pub(crate) async fn make(entrance: &Entrance) -> io::Result<Survey> {
-        let at = Instant::now();
-        let first = entrance.clone();
-        let (members, own) = spawn_blocking(move || {
-            report(&mut connect(&first)?).map_err(|error| named(&first, error))
-        })
-        .await??;
-        let own = &own;
-        let asked = items(&members).iter().map(|member| async move {
-            let node = SurveyedNode::of(member);
-            // The node that supplied the member list has already reported its status. Do not connect to it again: if it was
-            // reached through a tunnel, its announced address may be unreachable.
-            let own = if is_true(member, "myself") {
-                Ok(own.clone())
-            } else {
-                let (entrance, member) = (entrance.at(&node), node.clone());
-                let asked = spawn_blocking(move || ask(&entrance, &member)).await;
-                asked.map_err(io::Error::other).flatten()
-            };
-            let own = own.map_err(|error| match error.kind() {
-                STARTING => NoReport::Starting(error.to_string()),
-                io::ErrorKind::PermissionDenied => NoReport::Denied(error.to_string()),
-                _ => NoReport::Silent(error.to_string()),
-            });
-            SurveyedNode { own, ..node }
+/// Fetches the member list from the node at `entrance`, then queries each member.
+///
+/// # Errors
+/// Fails if the node at `entrance` does not respond.
+pub(crate) async fn take_survey(entrance: &Entrance) -> io::Result<Survey> {
+    let at = Instant::now();
+    let first = entrance.clone();
+    let (members, own) =
+        spawn_blocking(move || report(&mut connect(&first)?).map_err(|error| named(&first, error)))
+            .await??;
+    let own = &own;
+    let asked = items(&members).iter().map(|member| async move {
+        let node = SurveyedNode::of(member);
+        // The node that supplied the member list has already reported its status. Do not connect to it again: if it was
+        // reached through a tunnel, its announced address may be unreachable.
+        let own = if is_true(member, "myself") {
+            Ok(own.clone())
+        } else {
+            let (entrance, member) = (entrance.at(&node), node.clone());
+            let asked = spawn_blocking(move || ask(&entrance, &member)).await;
+            asked.map_err(io::Error::other).flatten()
+        };
+        let own = own.map_err(|error| match error.kind() {
+            STARTING => NoReport::Starting(error.to_string()),
+            io::ErrorKind::PermissionDenied => NoReport::Denied(error.to_string()),
+            _ => NoReport::Silent(error.to_string()),
         });
-        let mut nodes = join_all(asked).await;
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Survey { at, nodes })
-    }
+        SurveyedNode { own, ..node }
+    });
+    let mut nodes = join_all(asked).await;
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Survey { at, nodes })
 }
 
 /// Connects to the node that the user has named.

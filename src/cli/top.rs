@@ -15,9 +15,9 @@ use termion::raw::IntoRawMode;
 use termion::screen::IntoAlternateScreen;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::survey::{Entrance, Own, Survey};
-use crate::server::observe::survey::doctor::{Grade, findings};
-use crate::server::observe::survey::status::{bytes, contents, duration, line};
+use super::survey::{Entrance, Own, Survey, take_survey};
+use redynamo_server::observe::survey::doctor::{Grade, findings};
+use redynamo_server::observe::survey::status::{bytes, contents, duration, line};
 
 /// The polling intervals for the cluster and for the keyboard.
 const EVERY: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ async fn watch(entrance: &Entrance, mut terminal: Terminal<impl Backend>) -> io:
         terminal.draw(|frame| draw(frame, &screen))?;
         sleep_until(next).await;
         next = Instant::now() + EVERY;
-        screen.take(Survey::make(entrance).await);
+        screen.take(take_survey(entrance).await);
     }
 }
 
@@ -236,9 +236,57 @@ fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::observe::survey::NoReport;
-    use crate::server::observe::survey::doctor::tests::cluster;
     use ratatui::backend::TestBackend;
+    use redynamo_server::observe::survey::NoReport;
+    use redynamo_server::observe::survey::{Peer, SurveyedNode};
+    use std::collections::BTreeMap;
+    use std::time::Instant;
+
+    /// Returns the reports of three healthy nodes.
+    fn cluster() -> Survey {
+        let names = ["node-1", "node-2", "node-3"];
+        let pairs = |text: &str| {
+            let pairs = text.split(' ').filter_map(|pair| pair.split_once(':'));
+            pairs
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect::<BTreeMap<_, _>>()
+        };
+        let own = |name: &str| Own {
+            info: pairs(
+                "cluster_name:redynamo layout_version:1 layout_hash:ab partitions:256 replicas:3 ready:1 counted:1 \
+                 amnesiac:0 db0:keys=5,expires=0 db1:keys=0 keys_with_siblings:0 instantaneous_ops_per_sec:100 \
+                 foreground_p99_us:1500 storage_disk_bytes:2097152 disk_free_bytes:900 disk_size_bytes:1000 hints:0 \
+                 keys_readable:all keys_writable:all failures_tolerated:1 \
+                 maxclients:10000 open_files_limit:100000 oldest_unverified_seconds:5 redynamo_version:0.1.0",
+            ),
+            settings: pairs("write-quorum:2 max-clock-skew-ms:500"),
+            peers: names
+                .iter()
+                .filter(|other| **other != name)
+                .map(|other| Peer {
+                    name: (*other).to_owned(),
+                    live: true,
+                    ahead_ms: Some(3),
+                })
+                .collect(),
+            hot_keys: vec![("user:1".to_owned(), 40.0)],
+        };
+        let node = |name: &&str| SurveyedNode {
+            id: String::new(),
+            name: (*name).to_owned(),
+            tls_address: String::new(),
+            address: "127.0.0.1:1".to_owned(),
+            zone: "default".to_owned(),
+            weight: 1,
+            owned: 256,
+            opinion: "live".to_owned(),
+            own: Ok(own(name)),
+        };
+        Survey {
+            at: Instant::now(),
+            nodes: names.iter().map(node).collect(),
+        }
+    }
 
     fn drawn(screen: &Screen) -> String {
         let mut terminal = Terminal::new(TestBackend::new(140, 30)).unwrap();

@@ -34,9 +34,9 @@ use std::sync::Arc;
 
 use bytes::BufMut;
 
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{NodeId, Partition};
-use crate::ring::Layout;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_ring::Layout;
 
 /// The phase of a layout change that a member has reached. Its commands from earlier phases have all ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -74,7 +74,7 @@ pub struct LayoutParticipants {
 pub struct LayoutChangePlan {
     /// The layout that is being replaced.
     pub(crate) settled: Arc<Layout>,
-    /// The effective target layout: [`LayoutChange::next`], with [`crate::ring::replacements`] for regions whose owners were all
+    /// The effective target layout: [`LayoutChange::next`], with [`redynamo_ring::replacements`] for regions whose owners were all
     /// removed.
     pub next: Arc<Layout>,
     /// The partitions whose owners change.

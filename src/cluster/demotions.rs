@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::timeouts;
-use crate::base::wire::wire;
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts;
+use redynamo_base::wire::wire;
 
 /// Failures count as repeated if they follow each other within this time.
 const FAILURES_KEPT_MS: u64 = 2 * 3_600_000;
@@ -53,7 +53,7 @@ wire!(enum DemotionReason {
 
 impl DemotionReason {
     /// The reasons for which a node can be sick while it runs and serves clients.
-    pub(crate) const RUNNING_FAULTS: [DemotionReason; 4] = [
+    pub const RUNNING_FAULTS: [DemotionReason; 4] = [
         DemotionReason::Slow,
         DemotionReason::CutOff,
         DemotionReason::StalledDisk,
@@ -61,12 +61,12 @@ impl DemotionReason {
     ];
 
     /// Returns the name used in `INFO` and in metrics.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         self.name_and_description().0
     }
 
     /// Returns what happened to the node, to follow its name.
-    pub(crate) fn description(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         self.name_and_description().1
     }
 
@@ -109,20 +109,20 @@ wire!(enum DemotionPhase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Demotion {
     /// Greater than the number of every demotion that was known when this one was made.
-    pub(crate) number: u64,
+    pub number: u64,
     pub phase: DemotionPhase,
     pub reason: DemotionReason,
     /// How often the node has failed recently, including this time.
-    pub(crate) failures: u64,
+    pub failures: u64,
     /// The wall time of the demotion.
-    pub(crate) at_ms: u64,
+    pub at_ms: u64,
 }
 
 wire!(struct Demotion { number, phase, reason, failures, at_ms });
 
 impl Demotion {
     /// Returns the key by which owners are ordered: first those without a demotion, and last those that are sick.
-    pub(crate) fn owner_sort_key(demotion: Option<Demotion>) -> (bool, u64) {
+    pub fn owner_sort_key(demotion: Option<Demotion>) -> (bool, u64) {
         match demotion {
             Some(it) if it.phase != DemotionPhase::Lifted => {
                 (it.phase == DemotionPhase::Sick, it.number)
@@ -148,18 +148,18 @@ wire!(
 );
 
 impl Demotions {
-    pub(crate) fn get(&self, node: NodeId) -> Option<Demotion> {
+    pub fn get(&self, node: NodeId) -> Option<Demotion> {
         self.0.get(&node).copied()
     }
 
     /// Returns why `node` is sick, if it is.
-    pub(crate) fn active_demotion_reason(&self, node: NodeId) -> Option<DemotionReason> {
+    pub fn active_demotion_reason(&self, node: NodeId) -> Option<DemotionReason> {
         self.get(node)?.active_demotion_reason()
     }
 
     /// Returns whether a slow node lately recovered without its role, and another became slow instead. Then the load is too much
     /// for any node, and another change of coordinator would only add a pause.
-    pub(crate) fn slowness_follows_coordinator_role(
+    pub fn slowness_follows_coordinator_role(
         &self,
         now_ms: u64,
         failure_timeout: Duration,
@@ -180,7 +180,7 @@ impl Demotions {
     }
 
     /// Keeps the later state of each demotion.
-    pub(crate) fn merge(&mut self, other: &Demotions) {
+    pub fn merge(&mut self, other: &Demotions) {
         for (node, theirs) in &other.0 {
             let own = self.0.entry(*node).or_insert(*theirs);
             *own = (*own).max(*theirs);
@@ -188,12 +188,12 @@ impl Demotions {
     }
 
     /// Drops the demotions of nodes that are not members.
-    pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.0.retain(|node, _| is_member(*node));
     }
 
     /// Moves `nodes` behind all others, and keeps their order among themselves equal to the usual one.
-    pub(crate) fn demote(&mut self, nodes: &[NodeId], reason: DemotionReason, now_ms: u64) {
+    pub fn demote(&mut self, nodes: &[NodeId], reason: DemotionReason, now_ms: u64) {
         let latest = self.0.values().map(|it| it.number).max().unwrap_or(0);
         for node in nodes {
             let former = self.get(*node);
@@ -217,7 +217,7 @@ impl Demotions {
     }
 
     /// Moves the demotion of `node` on to `phase`, unless it is already further.
-    pub(crate) fn advance_to_phase(&mut self, node: NodeId, phase: DemotionPhase) {
+    pub fn advance_to_phase(&mut self, node: NodeId, phase: DemotionPhase) {
         if let Some(demotion) = self.0.get_mut(&node) {
             demotion.phase = demotion.phase.max(phase);
         }
@@ -230,9 +230,9 @@ pub struct HealthAssessment {
     /// Whether the sender uses much CPU time, which explains slow responses.
     pub is_busy: bool,
     /// How long the sender's writes have lately waited for its disk.
-    pub(crate) disk_wait_ms: u64,
+    pub disk_wait_ms: u64,
     /// The members that respond much more slowly to the sender than another member does.
-    pub(crate) slow: Vec<NodeId>,
+    pub slow: Vec<NodeId>,
     pub demotions: Demotions,
 }
 
@@ -243,7 +243,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::wire::Wire;
+    use redynamo_base::wire::Wire;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use bytes::BufMut;
 
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::NodeId;
-use crate::base::timeouts;
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts;
 
 /// The phi threshold at which a peer is down: a live peer is silent this long with a probability of 10^-8.
 const DOWN_PHI: f64 = 8.0;
@@ -81,7 +81,7 @@ impl Health {
 
 /// An error which suggests, but does not prove, that a peer is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SuspicionCause {
+pub enum SuspicionCause {
     /// A call was not answered, or the link broke.
     Unanswered,
     /// A call could not be sent.
@@ -121,17 +121,17 @@ impl PeerLiveness {
 pub struct PeerDiagnosis {
     pub verdict: PeerLiveness,
     /// The suspicion level: -log10 of the probability of the peer's silence, at most 99.
-    pub(crate) phi: f64,
+    pub phi: f64,
     /// The time since the peer's last reply; `None` if it never replied or refuses connections.
-    pub(crate) silence: Option<Duration>,
+    pub silence: Option<Duration>,
     /// The health that the peer last reported.
-    pub(crate) health: Health,
+    pub health: Health,
     /// How far the peer's clock is ahead of this node's; `None` if the peer never replied.
     pub ahead_ms: Option<i64>,
     /// The nodes that reported that they can reach the peer.
-    pub(crate) reached_by: Vec<NodeId>,
+    pub reached_by: Vec<NodeId>,
     /// The nodes that reported that they cannot reach the peer.
-    pub(crate) missed_by: Vec<NodeId>,
+    pub missed_by: Vec<NodeId>,
 }
 
 /// The failure detector's state for one peer.
@@ -168,7 +168,7 @@ struct Peer {
 
 /// Tracks the liveness of all peers.
 #[derive(Debug)]
-pub(crate) struct Detector {
+pub struct Detector {
     /// The longest silence before a peer is considered down.
     timeout: Duration,
     peers: BTreeMap<NodeId, Peer>,
@@ -176,7 +176,7 @@ pub(crate) struct Detector {
 
 impl Detector {
     /// Creates a detector that considers a peer down after at most `timeout` of silence.
-    pub(crate) fn new(timeout: Duration) -> Detector {
+    pub fn new(timeout: Duration) -> Detector {
         Detector {
             timeout,
             peers: BTreeMap::new(),
@@ -184,23 +184,23 @@ impl Detector {
     }
 
     /// Records a reply from `node` and the health that it reported.
-    pub(crate) fn note_health_reply(&mut self, node: NodeId, now: Duration, health: Health) {
+    pub fn note_health_reply(&mut self, node: NodeId, now: Duration, health: Health) {
         self.note_response(node, now);
         self.get_or_insert_peer(node).health = health;
     }
 
     /// Records the clock offset of `node`. Returns the previous offset.
-    pub(crate) fn replace_clock_offset_ms(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
+    pub fn replace_clock_offset_ms(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
         self.get_or_insert_peer(node).ahead_ms.replace(ahead_ms)
     }
 
     /// Returns the last measured clock offset of `node`.
-    pub(crate) fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
+    pub fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
         self.peers.get(&node).and_then(|peer| peer.ahead_ms)
     }
 
     /// Records that `node` replied to any request at `now`.
-    pub(crate) fn note_response(&mut self, node: NodeId, now: Duration) {
+    pub fn note_response(&mut self, node: NodeId, now: Duration) {
         let timeout = self.timeout;
         let peer = self.get_or_insert_peer(node);
         let interval = peer
@@ -221,13 +221,13 @@ impl Detector {
     }
 
     /// Resets the health and the clock offset of `node` after it has restarted.
-    pub(crate) fn note_restart(&mut self, node: NodeId) {
+    pub fn note_restart(&mut self, node: NodeId) {
         let peer = self.get_or_insert_peer(node);
         (peer.health, peer.ahead_ms) = (Health::default(), None);
     }
 
     /// Records which members `node` reported as unreachable. `unreachable` is `None` if its member list differs from this node's.
-    pub(crate) fn note_unavailable_reported_by(
+    pub fn note_unavailable_reported_by(
         &mut self,
         node: NodeId,
         now: Duration,
@@ -237,7 +237,7 @@ impl Detector {
     }
 
     /// Returns whether `witness` recently reported `node` as unreachable or not ready.
-    pub(crate) fn reports_unavailable(&self, witness: NodeId, node: NodeId, now: Duration) -> bool {
+    pub fn reports_unavailable(&self, witness: NodeId, node: NodeId, now: Duration) -> bool {
         let reported = self.peers.get(&witness).and_then(|it| it.misses.as_ref());
         reported.is_some_and(|(at, misses)| {
             now.saturating_sub(*at) <= self.timeout && misses.contains(&node)
@@ -247,7 +247,7 @@ impl Detector {
     /// Returns a live node among `candidates` that can relay messages to `node`, because it recently reported reaching `node`.
     /// Relaying lets all nodes keep the same coordinator when only one link is broken. If `node` refused a connection it has
     /// probably stopped, so reports count only if they arrived over two ping intervals later.
-    pub(crate) fn find_relay(
+    pub fn find_relay(
         &self,
         node: NodeId,
         now: Duration,
@@ -265,19 +265,13 @@ impl Detector {
     }
 
     /// Makes a ping to every peer due at once, to spread a state change.
-    pub(crate) fn make_pings_due(&mut self) {
+    pub fn make_pings_due(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.pinged = None);
     }
 
     /// Records a ping from `node`; `sees_me_live` is whether it considers this node live. This does not make `node` live, since
     /// it may be unreachable from here.
-    pub(crate) fn note_ping(
-        &mut self,
-        node: NodeId,
-        now: Duration,
-        health: Health,
-        sees_me_live: bool,
-    ) {
+    pub fn note_ping(&mut self, node: NodeId, now: Duration, health: Health, sees_me_live: bool) {
         let peer = self.get_or_insert_peer(node);
         if sees_me_live {
             peer.asked = Some(now);
@@ -288,18 +282,18 @@ impl Detector {
     }
 
     /// Returns whether a ping from `node`, no older than the failure timeout, said that `node` considers this node live.
-    pub(crate) fn sees_me_live(&self, node: NodeId, now: Duration) -> bool {
+    pub fn sees_me_live(&self, node: NodeId, now: Duration) -> bool {
         self.sees_me_live_until(node)
             .is_some_and(|expiry| now <= expiry)
     }
 
     /// Returns until when `node` is assumed to consider this node live: one failure timeout after it last said so.
-    pub(crate) fn sees_me_live_until(&self, node: NodeId) -> Option<Duration> {
+    pub fn sees_me_live_until(&self, node: NodeId) -> Option<Duration> {
         Some(self.peers.get(&node)?.asked? + self.timeout)
     }
 
     /// Returns whether `node` reported after `since` that it considers this node live.
-    pub(crate) fn saw_me_live_since(&self, node: NodeId, since: Duration) -> bool {
+    pub fn saw_me_live_since(&self, node: NodeId, since: Duration) -> bool {
         self.peers
             .get(&node)
             .and_then(|peer| peer.asked)
@@ -308,12 +302,7 @@ impl Detector {
 
     /// Returns whether `node`, which this node does not reach, has given a sign of life since: it pings, or a third node reaches it
     /// (`is_relayed`). The last signs of a node that has just died do not count.
-    pub(crate) fn is_alive_but_unreachable(
-        &self,
-        node: NodeId,
-        is_relayed: bool,
-        now: Duration,
-    ) -> bool {
+    pub fn is_alive_but_unreachable(&self, node: NodeId, is_relayed: bool, now: Duration) -> bool {
         let refused = self.peers.get(&node).and_then(|peer| peer.refused);
         let recently = now.saturating_sub(timeouts::node::recent_ping(self.timeout));
         // A ping that was sent before the refusal may be read after it.
@@ -327,7 +316,7 @@ impl Detector {
     /// Records a failed call to `node`.
     ///
     /// Returns whether this is the first failure since the last reply from `node`.
-    pub(crate) fn note_failure_and_check_first(
+    pub fn note_failure_and_check_first(
         &mut self,
         node: NodeId,
         now: Duration,
@@ -350,19 +339,19 @@ impl Detector {
     }
 
     /// Marks `node` as down at once, because it refused a connection or is unreachable.
-    pub(crate) fn mark_down(&mut self, node: NodeId, now: Duration) {
+    pub fn mark_down(&mut self, node: NodeId, now: Duration) {
         let peer = self.get_or_insert_peer(node);
         (peer.at, peer.tried) = (None, true);
         peer.refused.get_or_insert(now);
     }
 
     /// Returns whether the liveness of `node` is still undetermined after startup. `now` is the age of this detector.
-    pub(crate) fn is_liveness_unknown(&self, node: NodeId, now: Duration) -> bool {
+    pub fn is_liveness_unknown(&self, node: NodeId, now: Duration) -> bool {
         now < self.timeout && !self.peers.get(&node).is_some_and(|peer| peer.tried)
     }
 
     /// Records the report of `witness` on how long ago `node` last replied to it, if ever.
-    pub(crate) fn note_indirect_probe(
+    pub fn note_indirect_probe(
         &mut self,
         node: NodeId,
         witness: NodeId,
@@ -376,7 +365,7 @@ impl Detector {
     }
 
     /// Returns the nodes to ping at `now`, and the time until the next ping is due.
-    pub(crate) fn take_due_pings_and_next_wait(
+    pub fn take_due_pings_and_next_wait(
         &mut self,
         nodes: &[NodeId],
         now: Duration,
@@ -403,11 +392,7 @@ impl Detector {
     }
 
     /// Returns the down or suspect nodes that are due for an indirect probe through other peers.
-    pub(crate) fn take_due_indirect_probes(
-        &mut self,
-        nodes: &[NodeId],
-        now: Duration,
-    ) -> Vec<NodeId> {
+    pub fn take_due_indirect_probes(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
         let again = timeouts::node::probe_retry(self.timeout);
         let is_due = |detector: &Detector, node: &NodeId| {
             let probed = detector.peers.get(node).and_then(|peer| peer.probed);
@@ -424,7 +409,7 @@ impl Detector {
         due
     }
 
-    pub(crate) fn is_live(&self, node: NodeId, now: Duration) -> bool {
+    pub fn is_live(&self, node: NodeId, now: Duration) -> bool {
         self.time_since_reply(node, now)
             .is_some_and(|silence| silence <= self.timeout)
             && self.phi(node, now) < DOWN_PHI
@@ -437,12 +422,12 @@ impl Detector {
     }
 
     /// Returns the time since `node` last replied; `None` if it never did or is known to be down.
-    pub(crate) fn time_since_reply(&self, node: NodeId, now: Duration) -> Option<Duration> {
+    pub fn time_since_reply(&self, node: NodeId, now: Duration) -> Option<Duration> {
         Some(now.saturating_sub(self.peers.get(&node)?.at?))
     }
 
     /// Returns -log10 of the probability that a live `node` stays silent this long.
-    pub(crate) fn phi(&self, node: NodeId, now: Duration) -> f64 {
+    pub fn phi(&self, node: NodeId, now: Duration) -> f64 {
         let (Some(peer), Some(silence)) = (self.peers.get(&node), self.time_since_reply(node, now))
         else {
             return MAX_PHI;
@@ -452,7 +437,7 @@ impl Detector {
     }
 
     /// Returns the health that `node` last reported.
-    pub(crate) fn health(&self, node: NodeId) -> Health {
+    pub fn health(&self, node: NodeId) -> Health {
         self.peers
             .get(&node)
             .map(|peer| peer.health)
@@ -460,7 +445,7 @@ impl Detector {
     }
 
     /// Returns the status of `node`, with the evidence for it.
-    pub(crate) fn diagnosis(&self, node: NodeId, now: Duration) -> PeerDiagnosis {
+    pub fn diagnosis(&self, node: NodeId, now: Duration) -> PeerDiagnosis {
         let fresh =
             |at: Duration| now.saturating_sub(at) <= timeouts::node::probe_result(self.timeout);
         let (mut reached_by, mut missed_by) = (Vec::new(), Vec::new());
@@ -495,7 +480,7 @@ impl Detector {
     }
 
     /// Drops the state of a node that has left the cluster.
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub fn forget(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 

@@ -1,7 +1,7 @@
 //! Tests of the failure detector over hours of simulated time on seeded lossy networks.
 
 use super::*;
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 const NODE: NodeId = NodeId(1);
 const TIMEOUT: Duration = Duration::from_millis(2000);

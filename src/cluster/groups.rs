@@ -7,8 +7,8 @@ use smallvec::SmallVec;
 
 use super::member::SPREADS_COORDINATORS;
 use super::view::MemberStatus;
-use crate::base::id::{NodeId, Partition};
-use crate::ring::Ring;
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_ring::Ring;
 
 type Owners = SmallVec<[NodeId; 4]>;
 

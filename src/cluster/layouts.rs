@@ -11,11 +11,11 @@ use bytes::BufMut;
 
 use super::change::{LayoutChange, LayoutChangePhase, LayoutChangePlan, LayoutParticipants};
 use super::member::{Member, MemberState, Membership};
-use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{Db, NodeId, Partition};
-use crate::base::invariant::check;
-use crate::commands::core::known_error::KnownError;
-use crate::ring::{Layout, LayoutMember, Replicas, plan};
+use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{Db, NodeId, Partition};
+use redynamo_base::invariant::check;
+use redynamo_commands::core::known_error::KnownError;
+use redynamo_ring::{Layout, LayoutMember, Replicas, plan};
 
 /// Why a layout cannot be proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -343,7 +343,7 @@ impl Membership {
     }
 
     /// Returns whether all members write to both old and new owners, so that the new owners may start copying data.
-    pub(crate) fn is_in_joint_phase(&self) -> bool {
+    pub fn is_in_joint_phase(&self) -> bool {
         self.layout_change_plan().is_some_and(|(change, course)| {
             change.all_reached(LayoutChangePhase::Joint, &course.present)
         })
@@ -385,7 +385,7 @@ impl Membership {
     }
 
     /// Stages a member's departure: it hands off its data and leaves the cluster.
-    pub(crate) fn stage_departure(&mut self, id: NodeId) {
+    pub fn stage_departure(&mut self, id: NodeId) {
         self.record_staged_placement(id, None, true);
     }
 
@@ -417,7 +417,7 @@ impl Membership {
     }
 
     /// Stages a replication factor for one database; `None` removes the override.
-    pub(crate) fn stage_db_replication_factor(&mut self, db: Db, replicas: Option<u8>) {
+    pub fn stage_db_replication_factor(&mut self, db: Db, replicas: Option<u8>) {
         let staged = self.layouts.own_replicas.entry(db).or_default();
         *staged = (staged.0.saturating_add(1), replicas.unwrap_or(0));
     }
@@ -451,7 +451,7 @@ impl Membership {
     }
 
     /// Returns the partitions whose owners are changing.
-    pub(crate) fn changing_partitions(&self) -> Vec<Partition> {
+    pub fn changing_partitions(&self) -> Vec<Partition> {
         self.layout_change_plan()
             .map_or(Vec::new(), |(_, course)| course.changing)
     }
@@ -484,7 +484,7 @@ impl Membership {
     }
 
     /// Returns the staged replication factor, or else the current one.
-    pub(crate) fn staged_replication_factor(&self) -> u8 {
+    pub fn staged_replication_factor(&self) -> u8 {
         self.layouts.replicas.map_or_else(
             || self.latest_layout().replicas().default_factor(),
             |(_, replicas)| replicas,
@@ -492,7 +492,7 @@ impl Membership {
     }
 
     /// Returns a database's staged replication factor, or else its current one; `None` if it uses the cluster's.
-    pub(crate) fn staged_db_replication_factor(&self, db: Db) -> Option<u8> {
+    pub fn staged_db_replication_factor(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
             None => self.latest_db_replication_factor(db),
@@ -506,7 +506,7 @@ impl Membership {
     }
 
     /// Returns whether a layout edit, such as a new weight or zone, was ever staged for the member `id`.
-    pub(crate) fn has_staged_edit(&self, id: NodeId) -> bool {
+    pub fn has_staged_edit(&self, id: NodeId) -> bool {
         self.layouts.edits.contains_key(&id)
     }
 
@@ -548,7 +548,7 @@ impl Membership {
     }
 
     /// Plans the layout that results from applying the given staged changes to the latest layout. Removed members are excluded.
-    pub(crate) fn plan_layout(&self, edits: &[LayoutEditTarget]) -> Layout {
+    pub fn plan_layout(&self, edits: &[LayoutEditTarget]) -> Layout {
         let latest = self.latest_layout();
         let member = |member: &Member| {
             let place = if edits.contains(&LayoutEditTarget::Member(member.id)) {
@@ -603,7 +603,7 @@ impl Membership {
     }
 
     /// Discards the staged changes. Removed members stay removed.
-    pub(crate) fn discard_staged_edits(&mut self) {
+    pub fn discard_staged_edits(&mut self) {
         for subject in self.staged_edits() {
             match subject {
                 LayoutEditTarget::Member(id) => self.stage_placement(id, self.latest_placement(id)),

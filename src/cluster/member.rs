@@ -12,10 +12,10 @@ use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::layouts::Layouts;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{ClusterId, NodeId};
-use crate::config::join_port;
-use crate::ring::{Layout, Partitions};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{ClusterId, NodeId};
+use redynamo_config::join_port;
+use redynamo_ring::{Layout, Partitions};
 
 /// The membership encoding version. Format 1 lacks member lengths, features and states, 2 lacks layouts, and 3 lacks per-database
 /// replication factors. Formats 2 and 3 are written while they suffice, so that older versions can read them.
@@ -40,46 +40,46 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | SEARCH
     | SHORT_STEPS;
 
-/// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](crate::peer::FetchRequest::WriteBackup)).
-pub(crate) const BACKUP_CUT: u64 = 1 << 27;
+/// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](redynamo_peer::FetchRequest::WriteBackup)).
+pub const BACKUP_CUT: u64 = 1 << 27;
 
-/// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](crate::model::long_member), and an expiry that
-/// is stamped after its deadline. It also answers [`Coordinated`](crate::peer::ClusterRequest::Coordinated).
-pub(crate) const NEW_ROWS: u64 = 1 << 31;
+/// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](redynamo_model::long_member), and an expiry that
+/// is stamped after its deadline. It also answers [`Coordinated`](redynamo_peer::ClusterRequest::Coordinated).
+pub const NEW_ROWS: u64 = 1 << 31;
 
-/// Feature bit: the node knows the [short cursors](crate::base::scan_order) of scans.
+/// Feature bit: the node knows the [short cursors](redynamo_base::scan_order) of scans.
 pub(crate) const SHORT_CURSORS: u64 = 1 << 30;
 
 /// Feature bit: the node syncs steps that a power cut could split, and knows
-/// [`AcceptNumbered`](crate::peer::StepRequest::AcceptNumbered) and [`Sync`](crate::peer::StepRequest::Sync).
-pub(crate) const SYNCED_STEPS: u64 = 1 << 28;
+/// [`AcceptNumbered`](redynamo_peer::StepRequest::AcceptNumbered) and [`Sync`](redynamo_peer::StepRequest::Sync).
+pub const SYNCED_STEPS: u64 = 1 << 28;
 
-/// Feature bit: the node notes changes to watched keys, also as a follower ([`Watch`](crate::peer::StepRequest::Watch)).
+/// Feature bit: the node notes changes to watched keys, also as a follower ([`Watch`](redynamo_peer::StepRequest::Watch)).
 pub const WATCHES: u64 = 1 << 29;
 
-/// Feature bit: the node receives [`Messages`](crate::peer::ClientRequest::Messages), and publishes within a transaction's step.
-pub(crate) const NUMBERED_MESSAGES: u64 = 1 << 32;
+/// Feature bit: the node receives [`Messages`](redynamo_peer::ClientRequest::Messages), and publishes within a transaction's step.
+pub const NUMBERED_MESSAGES: u64 = 1 << 32;
 
 /// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers
-/// [`PreVote`](crate::peer::TermRequest::PreVote).
+/// [`PreVote`](redynamo_peer::TermRequest::PreVote).
 pub const DEMOTIONS: u64 = 1 << 33;
 
 /// Feature bit: the node evaluates a forwarded step that lists or counts the keys of a database.
-pub(crate) const LISTINGS: u64 = 1 << 34;
+pub const LISTINGS: u64 = 1 << 34;
 
-/// Feature bit: the node answers [`ScanRegions`](crate::peer::CommandRequest::ScanRegions).
+/// Feature bit: the node answers [`ScanRegions`](redynamo_peer::CommandRequest::ScanRegions).
 pub const SCANS_OF_REGIONS: u64 = 1 << 35;
 
 /// Feature bit: the node fences the internal database, which holds scripts and functions, like any other.
-pub(crate) const INTERNAL_STEPS: u64 = 1 << 36;
+pub const INTERNAL_STEPS: u64 = 1 << 36;
 
-/// Feature bit: the node answers [`Inspect`](crate::peer::ServerRequest::Inspect).
-pub(crate) const INSPECTIONS: u64 = 1 << 37;
+/// Feature bit: the node answers [`Inspect`](redynamo_peer::ServerRequest::Inspect).
+pub const INSPECTIONS: u64 = 1 << 37;
 
-/// Feature bit: the node keeps search indexes, and answers [`Search`](crate::peer::CommandRequest::Search).
-pub(crate) const SEARCH: u64 = 1 << 38;
+/// Feature bit: the node keeps search indexes, and answers [`Search`](redynamo_peer::CommandRequest::Search).
+pub const SEARCH: u64 = 1 << 38;
 
-/// Feature bit: the node knows [`LockAndReserve`](crate::peer::Action::LockAndReserve) and reads without locks, runs steps that are
+/// Feature bit: the node knows [`LockAndReserve`](redynamo_peer::Action::LockAndReserve) and reads without locks, runs steps that are
 /// passed to it, and knows batches that hold transactions or end early.
 pub const SHORT_STEPS: u64 = 1 << 39;
 
@@ -92,7 +92,7 @@ pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 pub const REQUIRED_FEATURES: u64 = 0x07a6_ffff;
 
 /// Returns whether a node with these feature bits has all the features required of a peer.
-pub(crate) fn has_required_features(features: u64) -> bool {
+pub fn has_required_features(features: u64) -> bool {
     features & REQUIRED_FEATURES == REQUIRED_FEATURES
 }
 
@@ -183,7 +183,7 @@ impl Member {
     }
 
     /// Decodes a member and the extension bytes that follow its fields.
-    pub(crate) fn read_with_extension(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
+    pub fn read_with_extension(reader: &mut Reader) -> Decoded<(Member, Bytes)> {
         let mut own = Reader::new(reader.bytes()?);
         let mut member = Member::read_base_fields(&mut own)?;
         member.features = own.varint()?;
@@ -257,12 +257,12 @@ impl Member {
     }
 
     /// Returns `host:cluster-port` without IPv6 brackets (`::1:7002`), as Redis does. Cluster clients split at the last colon.
-    pub(crate) fn redis_cluster_addr(&self) -> String {
+    pub fn redis_cluster_addr(&self) -> String {
         format!("{}:{}", self.host, self.cluster_port)
     }
 
     /// Returns the member with `port` set to its TLS or plaintext port; `None` if it has no such port.
-    pub(crate) fn with_tls_or_plaintext_port(&self, tls: bool) -> Option<Member> {
+    pub fn with_tls_or_plaintext_port(&self, tls: bool) -> Option<Member> {
         let has_port = if tls {
             self.tls_port != 0
         } else {
@@ -275,7 +275,7 @@ impl Member {
     }
 
     /// Returns `host:port`.
-    pub(crate) fn client_addr(&self) -> String {
+    pub fn client_addr(&self) -> String {
         join_port(&self.host, self.port)
     }
 }
@@ -348,7 +348,7 @@ impl Membership {
     }
 
     /// Whether `id` is a member that has not been removed.
-    pub(crate) fn is_current_member(&self, id: NodeId) -> bool {
+    pub fn is_current_member(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(Member::is_current_member)
     }
 
@@ -446,7 +446,7 @@ impl MembershipDigest {
     }
 
     /// Returns whether `other` has the same members but a different layout.
-    pub(crate) fn has_layout_mismatch(&self, other: &MembershipDigest) -> bool {
+    pub fn has_layout_mismatch(&self, other: &MembershipDigest) -> bool {
         self.members == other.members && self.layout != other.layout
     }
 }

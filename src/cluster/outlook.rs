@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use bytes::BufMut;
 use parking_lot::Mutex;
 
-use crate::base::codec::{Decoded, Reader, put_varint};
-use crate::base::id::NodeId;
+use redynamo_base::codec::{Decoded, Reader, put_varint};
+use redynamo_base::id::NodeId;
 
 /// The length of one period of samples of a peer's clock offset. Only the current and the previous period are used, because
 /// clocks drift.
@@ -21,7 +21,7 @@ const MAX_UNREACHABLE_MEMBERS: usize = 1 << 16;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PingReport {
     /// The node's monotonic clock: milliseconds since boot, including suspension.
-    pub(crate) uptime_ms: u64,
+    pub uptime_ms: u64,
     /// The members that the node cannot reach, or that report not being ready.
     pub misses: Vec<NodeId>,
 }
@@ -49,7 +49,7 @@ impl PingReport {
 /// gives a lower bound on that offset, and the largest bound is the most accurate. The estimate is never ahead of the peer's
 /// clock.
 #[derive(Debug, Default)]
-pub(crate) struct PeerUptimes(Mutex<BTreeMap<NodeId, OffsetBounds>>);
+pub struct PeerUptimes(Mutex<BTreeMap<NodeId, OffsetBounds>>);
 
 /// Lower bounds on a peer's clock offset, from the replies of the current and the previous minute.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +63,7 @@ struct OffsetBounds {
 
 impl PeerUptimes {
     /// Records a peer's clock reading `peer_uptime_ms`, received at local time `local_uptime_ms`.
-    pub(crate) fn record_uptime(&self, node: NodeId, peer_uptime_ms: u64, local_uptime_ms: u64) {
+    pub fn record_uptime(&self, node: NodeId, peer_uptime_ms: u64, local_uptime_ms: u64) {
         let ahead = peer_uptime_ms
             .cast_signed()
             .wrapping_sub(local_uptime_ms.cast_signed());
@@ -88,18 +88,14 @@ impl PeerUptimes {
 
     /// Marks the estimate of a peer's uptime clock as stale, since the peer may have rebooted. The estimate stays in use until
     /// the peer's next reply, because without one, commands forwarded on a new link could not be given a deadline.
-    pub(crate) fn mark_stale(&self, node: NodeId) {
+    pub fn mark_stale(&self, node: NodeId) {
         if let Some(sight) = self.0.lock().get_mut(&node) {
             sight.stale = true;
         }
     }
 
     /// Returns a lower bound on a peer's clock at local time `local_uptime_ms`; `None` without a sample.
-    pub(crate) fn peer_uptime_lower_bound_ms(
-        &self,
-        node: NodeId,
-        local_uptime_ms: u64,
-    ) -> Option<u64> {
+    pub fn peer_uptime_lower_bound_ms(&self, node: NodeId, local_uptime_ms: u64) -> Option<u64> {
         let sights = self.0.lock();
         let OffsetBounds { ahead, before, .. } = sights.get(&node)?;
         Some(

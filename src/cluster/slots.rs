@@ -9,24 +9,24 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::view::MemberStatus;
-use crate::base::id::{NodeId, Partition};
-use crate::ring::Ring;
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_ring::Ring;
 
 /// A range of hash slots and the node that serves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SlotRange {
-    pub(crate) first: u16,
+pub struct SlotRange {
+    pub first: u16,
     /// The last slot, inclusive.
-    pub(crate) last: u16,
-    pub(crate) node: NodeId,
+    pub last: u16,
+    pub node: NodeId,
 }
 
 /// The served hash slots in ascending order. Adjacent ranges of the same node are merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SlotMap {
-    pub(crate) ranges: Vec<SlotRange>,
+    pub ranges: Vec<SlotRange>,
     /// A hash of the ranges and of their nodes' addresses.
-    pub(crate) hash: u64,
+    pub hash: u64,
 }
 
 impl SlotMap {
@@ -63,7 +63,7 @@ impl SlotMap {
     }
 
     /// Returns the node that serves a slot.
-    pub(crate) fn node_of(&self, slot: u16) -> Option<NodeId> {
+    pub fn node_of(&self, slot: u16) -> Option<NodeId> {
         let at = self.ranges.partition_point(|range| range.last < slot);
         let range = self.ranges.get(at)?;
         (range.first <= slot).then_some(range.node)

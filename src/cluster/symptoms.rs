@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::timeouts;
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts;
 
 /// The number of pings from which a peer's usual delay is taken: six seconds with the default settings.
 const PINGS_KEPT: usize = 24;
@@ -17,7 +17,7 @@ const CPU_PERIOD: Duration = Duration::from_millis(500);
 
 /// How long each peer's recent pings took beyond its fastest one. Distance alone therefore makes no peer slow.
 #[derive(Debug, Default)]
-pub(crate) struct PingDelays(BTreeMap<NodeId, RoundTrips>);
+pub struct PingDelays(BTreeMap<NodeId, RoundTrips>);
 
 #[derive(Debug)]
 struct RoundTrips {
@@ -29,7 +29,7 @@ struct RoundTrips {
 impl PingDelays {
     /// Records a ping to `peer` that was `sent` then, and `took` this long. The delay of a peer that `is_busy` does not count. A ping
     /// does not wait for the peer's disk, but commands do, so `disk_delay` is added.
-    pub(crate) fn record_ping(
+    pub fn record_ping(
         &mut self,
         peer: NodeId,
         (took, is_busy): (Duration, bool),
@@ -57,7 +57,7 @@ impl PingDelays {
     }
 
     /// Returns those of `peers` that usually respond late, and much later than the promptest of them.
-    pub(crate) fn slow_among(&self, peers: &[NodeId], failure_timeout: Duration) -> Vec<NodeId> {
+    pub fn slow_among(&self, peers: &[NodeId], failure_timeout: Duration) -> Vec<NodeId> {
         let measured = |peer: &NodeId| Some((*peer, self.0.get(peer)?.median_delay()?));
         let delays: Vec<_> = peers.iter().filter_map(measured).collect();
         let least = delays.iter().map(|it| it.1).min().unwrap_or_default();
@@ -67,7 +67,7 @@ impl PingDelays {
     }
 
     /// Forgets the peers for which `keeps` is false. One that returns may do so from another place.
-    pub(crate) fn retain(&mut self, keeps: impl Fn(NodeId) -> bool) {
+    pub fn retain(&mut self, keeps: impl Fn(NodeId) -> bool) {
         self.0.retain(|peer, _| keeps(*peer));
     }
 }
@@ -85,7 +85,7 @@ impl RoundTrips {
 
 /// Tells a process that is slow because it has much to do from one that gets too little CPU time.
 #[derive(Debug, Default)]
-pub(crate) struct CpuUse {
+pub struct CpuUse {
     /// The time and the used CPU time when the current period began.
     began: (Duration, Duration),
     is_busy: bool,
@@ -93,7 +93,7 @@ pub(crate) struct CpuUse {
 
 impl CpuUse {
     /// Records that the process has `used` this much CPU time until `now`, and returns whether it is busy.
-    pub(crate) fn record_and_check_busy(&mut self, now: Duration, used: Duration) -> bool {
+    pub fn record_and_check_busy(&mut self, now: Duration, used: Duration) -> bool {
         let period = now.saturating_sub(self.began.0);
         if period >= CPU_PERIOD {
             let used_now = used.saturating_sub(self.began.1);
@@ -107,7 +107,7 @@ impl CpuUse {
 
 /// Measures for how long a condition has held without a break or a change.
 #[derive(Debug)]
-pub(crate) struct ConditionTimer<T>(Option<(T, Duration)>);
+pub struct ConditionTimer<T>(Option<(T, Duration)>);
 
 impl<T> Default for ConditionTimer<T> {
     fn default() -> Self {
@@ -117,11 +117,7 @@ impl<T> Default for ConditionTimer<T> {
 
 impl<T: PartialEq> ConditionTimer<T> {
     /// Records the condition's `state` at `now`. Returns for how long it has been the same, or `None` if it does not hold.
-    pub(crate) fn update_time_in_state(
-        &mut self,
-        state: Option<T>,
-        now: Duration,
-    ) -> Option<Duration> {
+    pub fn update_time_in_state(&mut self, state: Option<T>, now: Duration) -> Option<Duration> {
         self.0 = match (self.0.take(), state) {
             (Some((former, since)), Some(state)) if former == state => Some((state, since)),
             (_, state) => state.map(|state| (state, now)),
@@ -132,7 +128,7 @@ impl<T: PartialEq> ConditionTimer<T> {
 
 /// Returns whether a majority of the `members` have clocks that agree with each other but not with this node's. `ahead_ms` lists
 /// how far the peers' clocks are ahead. If all clocks disagree, none counts as wrong.
-pub(crate) fn is_clock_wrong(ahead_ms: &[i64], members: usize, limit_ms: u64) -> bool {
+pub fn is_clock_wrong(ahead_ms: &[i64], members: usize, limit_ms: u64) -> bool {
     let off = || ahead_ms.iter().filter(|it| it.unsigned_abs() > limit_ms);
     let agreeing_with = |first: &i64| {
         let agrees = |other: &&i64| *other >= first && other.abs_diff(*first) <= limit_ms;

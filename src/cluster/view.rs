@@ -12,8 +12,8 @@ use super::groups::{CoordinatorOrder, first_partitions_with_same_owners};
 use super::layouts::CurrentOwners;
 use super::member::{DEMOTIONS, Member};
 use super::slots::SlotMap;
-use crate::base::id::{Db, NodeId, Partition, Region};
-use crate::ring::Ring;
+use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_ring::Ring;
 
 /// A member's status as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct MemberStatus {
     /// The health that the member last reported.
     pub health: Health,
     /// If this node cannot reach the member: a relay node that reaches it and reports it ready.
-    pub(crate) via: Option<NodeId>,
+    pub via: Option<NodeId>,
     pub demotion: Option<Demotion>,
 }
 
@@ -46,19 +46,19 @@ impl MemberStatus {
 
 /// One of the N replica positions in a quorum, filled by an owner or a stand-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReplicaSlot {
-    pub(crate) node: NodeId,
+pub struct ReplicaSlot {
+    pub node: NodeId,
     /// The owner that `node` substitutes for; `None` if `node` fills the slot as an owner.
-    pub(crate) stands_in_for: Option<NodeId>,
+    pub stands_in_for: Option<NodeId>,
     /// Whether the node counts in quorums.
-    pub(crate) votes: bool,
+    pub votes: bool,
     /// The node's role in the quorum of the current owners, and in the second quorum that writes need during a layout change.
-    pub(crate) roles: [QuorumRole; 2],
+    pub roles: [QuorumRole; 2],
 }
 
 /// The role of a replica in the quorum of one owner set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum QuorumRole {
+pub enum QuorumRole {
     /// The node does not count in this quorum, either as an owner or as a stand-in.
     Neither,
     /// The node counts in this quorum in place of an owner.
@@ -85,7 +85,7 @@ impl ReplicaSlot {
     }
 
     /// Returns this replica slot with `node` as a stand-in for its owner.
-    pub(crate) fn with_stand_in(&self, node: NodeId) -> ReplicaSlot {
+    pub fn with_stand_in(&self, node: NodeId) -> ReplicaSlot {
         let owner = self.stands_in_for.unwrap_or(self.node);
         let roles = self.roles.map(|side| match side {
             QuorumRole::Neither => side,
@@ -101,7 +101,7 @@ impl ReplicaSlot {
 
     /// Returns whether this replica counts in a quorum: that of the current owners (`owner_set_index` 0), or the second one that
     /// writes need during a layout change (`owner_set_index` 1). `owners_only` excludes stand-ins.
-    pub(crate) fn counts_in_quorum(&self, owner_set_index: usize, owners_only: bool) -> bool {
+    pub fn counts_in_quorum(&self, owner_set_index: usize, owners_only: bool) -> bool {
         let role = self
             .roles
             .get(owner_set_index)
@@ -113,10 +113,10 @@ impl ReplicaSlot {
 
 /// The replicas that a command uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ReplicaSlots {
+pub struct ReplicaSlots {
     list: SmallVec<[ReplicaSlot; 4]>,
     /// The numbers of active and of pending owners. The second is 0 except during a layout change.
-    pub(crate) owners: [usize; 2],
+    pub owners: [usize; 2],
 }
 
 impl ReplicaSlots {
@@ -283,21 +283,21 @@ impl ClusterView {
     }
 
     /// The nodes that coordinate at least one partition.
-    pub(crate) fn coordinating_nodes(&self) -> BTreeSet<NodeId> {
+    pub fn coordinating_nodes(&self) -> BTreeSet<NodeId> {
         self.coordinators.iter().flatten().copied().collect()
     }
 
-    pub(crate) fn partitions(&self) -> impl Iterator<Item = Partition> + use<> {
+    pub fn partitions(&self) -> impl Iterator<Item = Partition> + use<> {
         self.ring.partitions().iter()
     }
 
     /// Returns the next hop to `node`: the node itself, or a relay if it is not directly reachable.
-    pub(crate) fn next_hop(&self, node: NodeId) -> NodeId {
+    pub fn next_hop(&self, node: NodeId) -> NodeId {
         self.nodes.get(&node).and_then(|it| it.via).unwrap_or(node)
     }
 
     /// Returns the live owners of `partition` other than this node.
-    pub(crate) fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let owners = self.ring.owners(partition).iter().copied();
         owners
             .filter(|id| *id != self.me && self.is_live(*id))
@@ -310,13 +310,13 @@ impl ClusterView {
 
     /// Returns the second set of owners that a region has during a layout change, or an empty list. A write needs a quorum in
     /// this set as well as among the current owners.
-    pub(crate) fn pending_owners(&self, region: Region) -> &[NodeId] {
+    pub fn pending_owners(&self, region: Region) -> &[NodeId] {
         let pending = self.epoch.pending_owners.get(&region.partition);
         pending.map_or(&[], |it| self.ring.owners_in_other_layout(region, it))
     }
 
     /// Returns a region's owners; during a layout change, both the old and the new ones.
-    pub(crate) fn joint_owners(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub fn joint_owners(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         union(self.ring.owners_of(region), self.pending_owners(region))
     }
 
@@ -326,14 +326,14 @@ impl ClusterView {
     }
 
     /// Returns a region's live owners except this node; during a layout change, both the old and the new ones.
-    pub(crate) fn live_joint_peers(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub fn live_joint_peers(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let mut holders = self.joint_owners(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
     /// Returns the owners of `partition` in any database; during a layout change, both the old and the new ones.
-    pub(crate) fn joint_partition_owners(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub fn joint_partition_owners(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
         let pending = self.epoch.pending_owners.get(&partition);
         union(self.ring.owners(partition), pending.map_or(&[], |it| it))
     }
@@ -341,7 +341,7 @@ impl ClusterView {
     /// Returns the replicas for a command in `region`: the live owners in order, then an available stand-in for each owner that
     /// is down or does not count in quorums (Dynamo paper §4.6). During a layout change both owner sets are included, and an
     /// owner from one may stand in for an owner from the other.
-    pub(crate) fn replica_slots(&self, region: Region) -> ReplicaSlots {
+    pub fn replica_slots(&self, region: Region) -> ReplicaSlots {
         let owners = self.ring.owners_of(region);
         let pending_owners = self.pending_owners(region);
         let mut replica_slots = ReplicaSlots {
@@ -372,11 +372,7 @@ impl ClusterView {
     }
 
     /// Returns every node that could accept a write for a region: the current replicas and the unused stand-ins.
-    pub(crate) fn write_candidates(
-        &self,
-        region: Region,
-        slots: &ReplicaSlots,
-    ) -> Vec<ReplicaSlot> {
+    pub fn write_candidates(&self, region: Region, slots: &ReplicaSlots) -> Vec<ReplicaSlot> {
         let sits = |node: NodeId| slots.iter().any(|slot| slot.node == node);
         let stand_ins = self.ring.stand_ins_of(region).iter();
         let others = stand_ins.filter(|node| self.counts_in_quorum(**node) && !sits(**node));
@@ -391,7 +387,7 @@ impl ClusterView {
 
     /// Finds a stand-in in the same zone as `owner`, and returns the owner's replica slot filled by it. The stand-in must count
     /// in quorums and satisfy `is_free`.
-    pub(crate) fn stand_in_from_same_zone(
+    pub fn stand_in_from_same_zone(
         &self,
         region: Region,
         owner: NodeId,
@@ -408,37 +404,37 @@ impl ClusterView {
     }
 
     /// Returns a node's zone from the layout, or its self-reported zone if it is not in the layout.
-    pub(crate) fn zone_of(&self, node: NodeId) -> &str {
+    pub fn zone_of(&self, node: NodeId) -> &str {
         match self.ring.layout().member(node) {
             Some(placed) => &placed.zone,
             None => self.nodes.get(&node).map_or("", |it| &it.member.zone),
         }
     }
 
-    pub(crate) fn zones_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<&str> {
+    pub fn zones_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> BTreeSet<&str> {
         nodes.into_iter().map(|node| self.zone_of(node)).collect()
     }
 
     /// Whether `node` is a member that has not been removed.
-    pub(crate) fn is_member(&self, node: NodeId) -> bool {
+    pub fn is_member(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
     /// A member's name, or the id of any other node.
-    pub(crate) fn name_or_id(&self, node: NodeId) -> String {
+    pub fn name_or_id(&self, node: NodeId) -> String {
         let status = self.nodes.get(&node);
         status.map_or_else(|| node.to_string(), |it| it.member.name.clone())
     }
 
     /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
-    pub(crate) fn supports(&self, node: NodeId, feature: u64) -> bool {
+    pub fn supports(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.member.features & feature != 0)
     }
 
     /// Whether all members announce a feature.
-    pub(crate) fn all_support(&self, feature: u64) -> bool {
+    pub fn all_support(&self, feature: u64) -> bool {
         self.nodes.keys().all(|node| self.supports(*node, feature))
     }
 
@@ -465,7 +461,7 @@ impl ClusterView {
     }
 
     /// Returns whether this node is the only replica of a region.
-    pub(crate) fn is_sole_replica(&self, region: Region) -> bool {
+    pub fn is_sole_replica(&self, region: Region) -> bool {
         match self.sole.get(usize::from(region.partition.0)).copied() {
             None | Some(0) => false,
             Some(u8::MAX) => true,
@@ -478,19 +474,19 @@ impl ClusterView {
     }
 
     /// Whether all members know the short cursors of scans.
-    pub(crate) fn all_support_short_cursors(&self) -> bool {
+    pub fn all_support_short_cursors(&self) -> bool {
         self.all_support(super::member::SHORT_CURSORS)
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
-    pub(crate) fn coordinator_order(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub fn coordinator_order(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let usual =
             CoordinatorOrder::new(&self.ring, &self.nodes).sort_owners(self.ring.owners_of(region));
         sort_demoted_last(usual, (&self.ring, region.partition), &self.nodes)
     }
 
     /// Returns whether all members take part in [demotions](super::demotions) and pre-votes.
-    pub(crate) fn all_support_demotions(&self) -> bool {
+    pub fn all_support_demotions(&self) -> bool {
         self.has_demotions
     }
 
@@ -504,34 +500,30 @@ impl ClusterView {
     }
 
     /// Returns whether `node` is reachable, has caught up, and has no fault that keeps it from coordinating.
-    pub(crate) fn can_coordinate(&self, node: NodeId) -> bool {
+    pub fn can_coordinate(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(MemberStatus::can_coordinate)
     }
 
     /// Returns whether a fit node other than `candidate` coordinates `partition`.
-    pub(crate) fn has_other_healthy_coordinator(
-        &self,
-        partition: Partition,
-        candidate: NodeId,
-    ) -> bool {
+    pub fn has_other_healthy_coordinator(&self, partition: Partition, candidate: NodeId) -> bool {
         let coordinator = self.coordinator(partition);
         coordinator.is_some_and(|node| node != candidate && self.can_coordinate(node))
     }
 
-    pub(crate) fn is_member_majority_live(&self) -> bool {
+    pub fn is_member_majority_live(&self) -> bool {
         self.nodes.values().filter(|it| it.live).count() > self.nodes.len() / 2
     }
 
     /// Returns whether `node` usually coordinates some partitions and other nodes the rest, so that its role spreads the load.
-    pub(crate) fn normally_coordinates_some_not_all(&self, node: NodeId) -> bool {
+    pub fn normally_coordinates_some_not_all(&self, node: NodeId) -> bool {
         (1..usize::from(self.ring.partitions().count()))
             .contains(&self.partitions_normally_coordinated(node))
     }
 
     /// Returns how many partitions a node coordinates when all nodes are ready and none is demoted.
-    pub(crate) fn partitions_normally_coordinated(&self, node: NodeId) -> usize {
+    pub fn partitions_normally_coordinated(&self, node: NodeId) -> usize {
         let succession = CoordinatorOrder::new(&self.ring, &self.nodes);
         let leads =
             |at: &Partition| succession.sort_owners(self.ring.owners(*at)).first() == Some(&node);
@@ -540,19 +532,19 @@ impl ClusterView {
 
     /// Returns the lowest-numbered partition with the same owners as `partition`. It identifies the group of partitions that
     /// share these owners.
-    pub(crate) fn first_partition_with_same_owners(&self, partition: Partition) -> Partition {
+    pub fn first_partition_with_same_owners(&self, partition: Partition) -> Partition {
         let group = self.epoch.groups.get(usize::from(partition.0));
         group.copied().unwrap_or(partition)
     }
 
     /// Returns a key that is equal only for regions with the same owners.
-    pub(crate) fn owner_set_key(&self, region: Region) -> (Partition, usize) {
+    pub fn owner_set_key(&self, region: Region) -> (Partition, usize) {
         let group = self.first_partition_with_same_owners(region.partition);
         (group, self.ring.owner_count(region))
     }
 
     /// Returns whether the nodes selected by `is_counted` are a majority of both the active and the pending owners of a region.
-    pub(crate) fn is_majority(&self, region: Region, is_counted: impl Fn(NodeId) -> bool) -> bool {
+    pub fn is_majority(&self, region: Region, is_counted: impl Fn(NodeId) -> bool) -> bool {
         let is_met = |owners: &[NodeId]| {
             owners.iter().filter(|it| is_counted(**it)).count() > owners.len() / 2
         };
@@ -562,12 +554,12 @@ impl ClusterView {
 
     /// Returns whether a majority of a region's owners is live and counts in quorums.
     #[inline]
-    pub(crate) fn has_live_majority(&self, region: Region) -> bool {
+    pub fn has_live_majority(&self, region: Region) -> bool {
         self.is_whole || self.is_majority(region, |node| self.counts_in_quorum(node))
     }
 
     /// Returns whether a majority of a region's owners is available, either directly or through a relay node.
-    pub(crate) fn has_live_or_relayed_majority(&self, region: Region) -> bool {
+    pub fn has_live_or_relayed_majority(&self, region: Region) -> bool {
         self.is_whole
             || self.is_majority(region, |node| {
                 self.counts_in_quorum(node) || self.next_hop(node) != node
@@ -575,12 +567,12 @@ impl ClusterView {
     }
 
     /// Whether this node reaches a member, directly or through another.
-    pub(crate) fn reaches_directly_or_by_relay(&self, node: NodeId) -> bool {
+    pub fn reaches_directly_or_by_relay(&self, node: NodeId) -> bool {
         node == self.me || self.is_live(self.next_hop(node))
     }
 
     /// Returns whether any node besides the owners could accept writes for a region.
-    pub(crate) fn has_stand_ins(&self, region: Region) -> bool {
+    pub fn has_stand_ins(&self, region: Region) -> bool {
         let is_new = |node| !self.ring.owners_of(region).contains(node);
         !self.ring.stand_ins_of(region).is_empty() || self.pending_owners(region).iter().any(is_new)
     }
@@ -591,7 +583,7 @@ impl ClusterView {
     }
 
     /// Returns whether this node is the only member.
-    pub(crate) fn is_sole_member(&self) -> bool {
+    pub fn is_sole_member(&self) -> bool {
         self.nodes.len() == 1
     }
 }
@@ -622,10 +614,10 @@ fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::Demotions;
-    use crate::cluster::member::MemberState;
-    use crate::ring::partition::Partitions;
-    use crate::ring::{LayoutMember, plan};
+    use crate::Demotions;
+    use crate::member::MemberState;
+    use redynamo_ring::partition::Partitions;
+    use redynamo_ring::{LayoutMember, plan};
 
     fn standing(id: u64, live: bool, votes: bool) -> (NodeId, MemberStatus) {
         let member = Member {

@@ -107,10 +107,10 @@ fn rows(title: &str, reasons: &'static [(&str, &str)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::session::ClientMode;
-    use crate::commands::harness::TestReplica;
-    use crate::commands::{by_full_name, everything};
-    use crate::resp::Reply;
+    use crate::core::session::ClientMode;
+    use crate::harness::TestReplica;
+    use crate::{by_full_name, everything};
+    use redynamo_resp::Reply;
 
     /// Names of all commands and subcommands of Redis 7.2, one a line, as in COMMAND INFO.
     const REDIS_7_2: &str = include_str!("redis_7_2.txt");
@@ -160,7 +160,7 @@ mod tests {
         let refused = everything()
             .filter(|spec| spec.summary.contains("refused") && spec.summary != SHOWS_REFUSALS);
         let unlisted = refused
-            .map(crate::commands::Spec::full_name)
+            .map(crate::Spec::full_name)
             .filter(|name| instead_of(name).is_empty());
         assert_eq!(unlisted.collect::<Vec<_>>(), Vec::<String>::new());
     }

@@ -4,7 +4,7 @@ mod test_cases;
 
 use self::test_cases::{CASES, COUNTERS, Z};
 use super::harness::TestReplica;
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 #[test]
 fn concurrent_commands_merge_as_documented_in_either_order() {

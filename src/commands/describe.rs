@@ -10,8 +10,8 @@ use super::core::modules::MODULES;
 use super::core::spec::{Flags, Keys, Spec};
 use super::docs::{access_of_call, all_docs, all_entries, commands, entry, named_docs};
 use super::table::{by_full_name, everything, lookup};
-use crate::base::glob;
-use crate::resp::Reply;
+use redynamo_base::glob;
+use redynamo_resp::Reply;
 
 /// Implements [`Host::describe_commands`](super::core::host::Host::describe_commands).
 pub fn run(query: CommandQuery, call: &Call) -> Answer {
@@ -81,7 +81,7 @@ fn list(call: &Call) -> Answer {
 }
 
 /// Resolves the command passed to `COMMAND GETKEYS`, and extracts its keys.
-fn keys(call: &Call) -> Result<(&'static Spec, Vec<Bytes>), crate::commands::CommandError> {
+fn keys(call: &Call) -> Result<(&'static Spec, Vec<Bytes>), crate::CommandError> {
     let args = call.cursor(2).rest();
     let spec = lookup(args).map_err(|_| "ERR Invalid command specified")?;
     if matches!(spec.keys, Keys::None) {

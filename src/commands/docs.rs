@@ -9,7 +9,7 @@ use super::all;
 use super::core::call::signed;
 use super::core::spec::{Combine, KeyByKey, KeySearch, Keys, Spec};
 use super::core::syntax::{Argument, ArgumentKind, parse};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// All commands, without subcommands, in the order of their names.
 pub fn commands() -> &'static [&'static Spec] {
@@ -263,7 +263,7 @@ fn typed(kind: &'static str, spec: Vec<(&'static str, Reply)>) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn command_info_entry_has_ten_fields() {

@@ -11,12 +11,12 @@ use super::core::call::Call;
 use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Spec};
-use crate::base::id::Db;
-use crate::base::kind::Kind;
-use crate::causality::Cell;
-use crate::causality::expiry::{Deadline, key_level_deadline};
-use crate::model::key_reader::kind_of_head;
-use crate::model::{Draft, KeyTransition, RowKey, View, VisibleRow};
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
+use redynamo_causality::Cell;
+use redynamo_causality::expiry::{Deadline, key_level_deadline};
+use redynamo_model::key_reader::kind_of_head;
+use redynamo_model::{Draft, KeyTransition, RowKey, View, VisibleRow};
 
 /// The flags of `notify-keyspace-events`: which events are published, and to which channels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -24,19 +24,19 @@ pub struct Classes(pub u32);
 
 impl Classes {
     /// `K`: publish to `__keyspace@<db>__:<key>`.
-    pub(crate) const KEYSPACE: Classes = Classes(1);
+    pub const KEYSPACE: Classes = Classes(1);
     /// `E`: publish to `__keyevent@<db>__:<event>`.
-    pub(crate) const KEYEVENT: Classes = Classes(1 << 1);
+    pub const KEYEVENT: Classes = Classes(1 << 1);
     /// `S`: publish to `__subkeyspace@<db>__:<key>`.
-    pub(crate) const SUBKEYSPACE: Classes = Classes(1 << 20);
+    pub const SUBKEYSPACE: Classes = Classes(1 << 20);
     /// `T`: publish to `__subkeyevent@<db>__:<event>`.
-    pub(crate) const SUBKEYEVENT: Classes = Classes(1 << 21);
+    pub const SUBKEYEVENT: Classes = Classes(1 << 21);
     /// `I`: to `__subkeyspaceitem@<db>__:<key>\n<field>`.
-    pub(crate) const SUBKEYSPACE_ITEM: Classes = Classes(1 << 22);
+    pub const SUBKEYSPACE_ITEM: Classes = Classes(1 << 22);
     /// `V`: publish to `__subkeyspaceevent@<db>__:<event>|<key>`.
-    pub(crate) const SUBKEYSPACE_EVENT: Classes = Classes(1 << 23);
+    pub const SUBKEYSPACE_EVENT: Classes = Classes(1 << 23);
     /// `g`: type-independent events, such as `del` and `expire`.
-    pub(crate) const GENERIC: Classes = Classes(1 << 2);
+    pub const GENERIC: Classes = Classes(1 << 2);
     /// `$`: string events.
     pub(crate) const STRING: Classes = Classes(1 << 3);
     /// `l`: list events.
@@ -54,7 +54,7 @@ impl Classes {
     /// `e`: evicted keys.
     const EVICTED: Classes = Classes(1 << 25);
     /// `t`: stream events.
-    pub(crate) const STREAM: Classes = Classes(1 << 9);
+    pub const STREAM: Classes = Classes(1 << 9);
     /// `n`: newly created keys.
     const NEW: Classes = Classes(1 << 10);
     /// `m`: reads of keys that do not exist.
@@ -103,12 +103,12 @@ impl Classes {
     }
 
     /// Whether `keymiss` is published.
-    pub(crate) const fn has_misses(self) -> bool {
+    pub const fn has_misses(self) -> bool {
         self.has(Classes::KEY_MISS) && self.any()
     }
 
     /// Whether subkey notifications are published.
-    pub(crate) const fn has_subkeys(self) -> bool {
+    pub const fn has_subkeys(self) -> bool {
         let channels = Classes::SUBKEYSPACE.0
             | Classes::SUBKEYEVENT.0
             | Classes::SUBKEYSPACE_ITEM.0
@@ -124,7 +124,7 @@ pub struct Event {
     pub db: Db,
     pub key: Bytes,
     /// The affected hash fields.
-    pub(crate) fields: Vec<Bytes>,
+    pub fields: Vec<Bytes>,
 }
 
 impl Event {
@@ -161,7 +161,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
 }
 
 /// Returns `keymiss` for each key of a read-only command that does not exist. As in Redis, `OBJECT`, `MEMORY` and `DEBUG` send none.
-pub(crate) fn of_misses(call: &Call, view: &mut View) -> Vec<Event> {
+pub fn of_misses(call: &Call, view: &mut View) -> Vec<Event> {
     let spec = call.spec;
     let is_inspection = !spec.container.is_empty() && spec.group != Group::Stream;
     if !spec.flags.has(Flags::READONLY) || is_inspection {
@@ -178,12 +178,12 @@ pub(crate) fn of_misses(call: &Call, view: &mut View) -> Vec<Event> {
 
 /// Returns whether a command may write rows without modifying the key in Redis' sense, such as `SADD` of an existing member. Such
 /// a write must not abort a transaction that watches the key.
-pub(crate) fn may_change_nothing(spec: &Spec) -> bool {
+pub fn may_change_nothing(spec: &Spec) -> bool {
     spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
 
 /// Returns whether a command wrote a key's rows without a change that `WATCH` detects, such as `SADD` of an existing member.
-pub(crate) fn has_changed_nothing(spec: &Spec, became: &KeyTransition, now: u64) -> bool {
+pub fn has_changed_nothing(spec: &Spec, became: &KeyTransition, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
         !super::stream::has_changed_entries(became)
     } else {
@@ -193,7 +193,7 @@ pub(crate) fn has_changed_nothing(spec: &Spec, became: &KeyTransition, now: u64)
 
 /// Returns the events for expired keys and hash fields deleted since the draft's last savepoint. Deleting the last field also
 /// yields `del`.
-pub(crate) fn of_reaping(draft: &Draft) -> Vec<Event> {
+pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
     for became in draft.working_set().changes_since_savepoint() {
@@ -365,7 +365,7 @@ fn own_events(call: &Call, became: &KeyTransition, now: u64) -> SmallVec<[Bytes;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::harness::TestReplica;
+    use crate::harness::TestReplica;
 
     /// Runs `before`, then returns the names of the events that `line` causes for the key `k`.
     fn events(before: &[&str], line: &str) -> Vec<Bytes> {

@@ -5,29 +5,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use redynamo::base::glob;
-use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
-use redynamo::base::kind::Kind;
-use redynamo::causality::context::{ContextKey, ContextSigner};
-use redynamo::causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
-use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
-use redynamo::commands::core::session::ClientMode;
-use redynamo::commands::core::spec::{ClusterCall, Handler};
-use redynamo::commands::events::{self, Event};
-use redynamo::commands::generic::swap::{SwapVolume, TakenKey};
-use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
-use redynamo::commands::scripting::{
+use redynamo_base::glob;
+use redynamo_base::id::{ActorId, ClusterId, Db, Partition, Region};
+use redynamo_base::kind::Kind;
+use redynamo_causality::context::{ContextKey, ContextSigner};
+use redynamo_causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
+use redynamo_commands::core::errors::DB_OUT_OF_RANGE;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_commands::core::spec::{ClusterCall, Handler};
+use redynamo_commands::events::{self, Event};
+use redynamo_commands::generic::swap::{SwapVolume, TakenKey};
+use redynamo_commands::script_host::verify::{forbidden, may_call, verify};
+use redynamo_commands::scripting::{
     NO_SCRIPT, NO_SCRIPT_TO_SHOW, Script, ScriptCall, ScriptingSubcommand,
 };
-use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
-use redynamo::lua::{self, Called, Program};
-use redynamo::model::key_reader::{RowPage, kind_of_head};
-use redynamo::model::{
+use redynamo_commands::{Call, CommandError, Prefixed, Session, resolve};
+use redynamo_lua::{self as lua, Called, Program};
+use redynamo_model::key_reader::{RowPage, kind_of_head};
+use redynamo_model::{
     Draft, DraftContext, Fault, KeyReader, ReplicaBacking, RowKey, RowSource, View, reindex,
     summarize,
 };
-use redynamo::resp::{Arguments, Reply, inline};
-use redynamo::ring::partition::Partitions;
+use redynamo_resp::{Arguments, Reply, inline};
+use redynamo_ring::partition::Partitions;
 
 use super::testing::FakeHost;
 
@@ -199,14 +199,14 @@ impl lua::ScriptHost for Plain<'_> {
 pub type News = (Db, Bytes, RowChange);
 
 /// An in-memory replica that holds all partitions.
-pub(crate) struct TestReplica {
-    pub(crate) backing: ReplicaBacking,
+pub struct TestReplica {
+    pub backing: ReplicaBacking,
     /// The actor id under which this replica writes.
-    pub(crate) actor: ActorId,
+    pub actor: ActorId,
     /// Wall time in milliseconds.
-    pub(crate) now: u64,
+    pub now: u64,
     /// The session of the only client.
-    pub(crate) session: Session,
+    pub session: Session,
     /// Serves the commands that access node state instead of data.
     host: FakeHost,
     /// Changes not yet sent to another replica.
@@ -218,8 +218,10 @@ pub(crate) struct TestReplica {
 }
 
 impl TestReplica {
-    pub(crate) fn new(actor: u64) -> TestReplica {
-        redynamo::base::invariant::start_checking();
+    pub fn new(actor: u64) -> TestReplica {
+        if cfg!(test) {
+            redynamo_base::limits::shrink_in_this_thread();
+        }
         TestReplica {
             actor: ActorId(actor),
             backing: ReplicaBacking::Owners,
@@ -238,16 +240,16 @@ impl TestReplica {
     }
 
     /// Runs a command in inline syntax.
-    pub(crate) fn run(&mut self, line: &str) -> Reply {
+    pub fn run(&mut self, line: &str) -> Reply {
         self.call(&inline::split(line.as_bytes()).expect("balanced quotes"))
     }
 
-    pub(crate) fn call(&mut self, args: &[Bytes]) -> Reply {
+    pub fn call(&mut self, args: &[Bytes]) -> Reply {
         self.answer(args).unwrap_or_else(CommandError::into_reply)
     }
 
     /// Runs a write command and returns its keyspace events.
-    pub(crate) fn events_of(&mut self, line: &str) -> Vec<Event> {
+    pub fn events_of(&mut self, line: &str) -> Vec<Event> {
         let args = inline::split(line.as_bytes()).expect("balanced quotes");
         let spec = resolve(&args).expect("a command");
         let Handler::Write(run) = spec.run else {
@@ -263,17 +265,17 @@ impl TestReplica {
     }
 
     /// Sends all unsent changes to `other`.
-    pub(crate) fn send_to(&mut self, other: &mut TestReplica) {
+    pub fn send_to(&mut self, other: &mut TestReplica) {
         other.receive(&self.news());
     }
 
     /// Returns the row changes made since the last call, for a test to deliver to another replica.
-    pub(crate) fn news(&mut self) -> Vec<News> {
+    pub fn news(&mut self) -> Vec<News> {
         std::mem::take(&mut self.untold)
     }
 
     /// Applies changes from another replica.
-    pub(crate) fn receive(&mut self, news: &[News]) {
+    pub fn receive(&mut self, news: &[News]) {
         for (db, row, change) in news.iter().cloned() {
             self.databases
                 .entry(db)
@@ -283,7 +285,7 @@ impl TestReplica {
     }
 
     /// Returns the stored versions of a key in the selected database.
-    pub(crate) fn cell(&mut self, key: &str) -> Arc<Cell> {
+    pub fn cell(&mut self, key: &str) -> Arc<Cell> {
         let row = RowKey::head(self.session.db, key.as_bytes());
         self.rows(self.session.db)
             .read_row(&row)
@@ -291,7 +293,7 @@ impl TestReplica {
     }
 
     /// Returns the causal clock of the selected database.
-    pub(crate) fn clock(&mut self) -> Clock {
+    pub fn clock(&mut self) -> Clock {
         self.rows(self.session.db).clock.clone()
     }
 
@@ -328,7 +330,7 @@ impl TestReplica {
     }
 
     /// Calls `run` with a read-only view of a database.
-    pub(crate) fn view<T>(&mut self, db: Db, run: impl FnOnce(&mut View) -> T) -> T {
+    pub fn view<T>(&mut self, db: Db, run: impl FnOnce(&mut View) -> T) -> T {
         let moment = Moment {
             now: self.now,
             stamp: self.stamps.last(),

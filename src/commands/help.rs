@@ -5,7 +5,7 @@ use super::core::call::Call;
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{Flags, Group, Handler, Spec};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// Declares the `HELP` subcommand of `container`, introduced in Redis version `since`.
 pub const fn spec(container: &'static str, group: Group, since: &'static str) -> Spec {
@@ -38,7 +38,7 @@ pub fn of(container: &Spec) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn help_has_two_lines_for_each_subcommand() {

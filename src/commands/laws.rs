@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::harness::{News, TestReplica};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum TestAction {

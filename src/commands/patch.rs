@@ -2,12 +2,12 @@
 
 /// Whether a collection's changes could be expressed as incremental commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum Patch {
+pub(crate) enum Patch {
     Written,
     Impossible,
 }
 
 /// Collects commands for a Redis replica.
-pub(in crate::commands) trait CommandSink {
+pub(crate) trait CommandSink {
     fn command(&mut self, words: &[&[u8]]);
 }

@@ -1,4 +1,4 @@
-//! The declarations of the `FT.*` commands. Their arguments can be understood only with the index, so `crate::search` parses them.
+//! The declarations of the `FT.*` commands. Their arguments can be understood only with the index, so `redynamo_search` parses them.
 
 use super::core::requests::SearchCommand;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Spec};

@@ -7,21 +7,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use bytes::{Bytes, BytesMut};
 
-use redynamo::base::glob;
-use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
-use redynamo::commands::core::facts::{
+use redynamo_base::glob;
+use redynamo_commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
+use redynamo_commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
     SlowEntry,
 };
-use redynamo::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
-use redynamo::commands::core::operator::HotkeysRequest;
-use redynamo::commands::core::session::{ClientMode, Session, Subscription};
-use redynamo::commands::core::spec::Handler;
-use redynamo::commands::dynamo::operate::OperatorRequest;
-use redynamo::commands::node::connection::WRONG_PASSWORD;
-use redynamo::commands::node::pubsub::News;
-use redynamo::commands::{Answer, Call, CommandError, Spec, acl, by_full_name, describe, resolve};
-use redynamo::resp::{Reply, encode};
+use redynamo_commands::core::host::{AclCommand, CommandQuery, Host, Pause};
+use redynamo_commands::core::operator::HotkeysRequest;
+use redynamo_commands::core::session::{ClientMode, Session, Subscription};
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::dynamo::operate::OperatorRequest;
+use redynamo_commands::node::connection::WRONG_PASSWORD;
+use redynamo_commands::node::pubsub::News;
+use redynamo_commands::{Answer, Call, CommandError, Spec, acl, by_full_name, describe, resolve};
+use redynamo_resp::{Reply, encode};
 
 /// Splits a command line at whitespace.
 pub fn args(command: &str) -> Vec<Bytes> {
@@ -33,25 +33,25 @@ pub fn args(command: &str) -> Vec<Bytes> {
 
 /// A fake node with a fixed clock, which records the requests that it receives.
 #[derive(Default)]
-pub(crate) struct FakeHost {
-    pub(crate) users: Users,
-    pub(crate) denials: DenialLog,
-    pub(crate) others: Vec<ClientFacts>,
-    pub(crate) facts: Facts,
-    pub(crate) cluster: ClusterFacts,
-    pub(crate) slow: Vec<SlowEntry>,
-    pub(crate) histograms: Vec<Histogram>,
-    pub(crate) latency: Vec<LatencyEvent>,
-    pub(crate) killed: Mutex<Vec<u64>>,
-    pub(crate) paused: Mutex<Option<Pause>>,
-    pub(crate) stopping: AtomicBool,
-    pub(crate) resets: AtomicUsize,
-    pub(crate) saves: AtomicUsize,
-    pub(crate) asked: Mutex<Option<OperatorRequest>>,
-    pub(crate) refuses: AtomicBool,
-    pub(crate) debug: &'static str,
-    pub(crate) monitor: Mutex<Option<u64>>,
-    pub(crate) subscribed: Mutex<BTreeSet<(Subscription, Bytes)>>,
+pub struct FakeHost {
+    pub users: Users,
+    pub denials: DenialLog,
+    pub others: Vec<ClientFacts>,
+    pub facts: Facts,
+    pub cluster: ClusterFacts,
+    pub slow: Vec<SlowEntry>,
+    pub histograms: Vec<Histogram>,
+    pub latency: Vec<LatencyEvent>,
+    pub killed: Mutex<Vec<u64>>,
+    pub paused: Mutex<Option<Pause>>,
+    pub stopping: AtomicBool,
+    pub resets: AtomicUsize,
+    pub saves: AtomicUsize,
+    pub asked: Mutex<Option<OperatorRequest>>,
+    pub refuses: AtomicBool,
+    pub debug: &'static str,
+    pub monitor: Mutex<Option<u64>>,
+    pub subscribed: Mutex<BTreeSet<(Subscription, Bytes)>>,
 }
 
 impl Host for FakeHost {
@@ -244,20 +244,20 @@ impl Host for FakeHost {
 }
 
 /// A connection to a [`FakeHost`].
-pub(crate) struct Bench {
-    pub(crate) host: FakeHost,
-    pub(crate) session: Session,
+pub struct Bench {
+    pub host: FakeHost,
+    pub session: Session,
 }
 
 impl Bench {
-    pub(crate) fn new() -> Bench {
+    pub fn new() -> Bench {
         Bench {
             host: FakeHost::default(),
             session: session(true),
         }
     }
 
-    pub(crate) fn with_password(password: &'static str) -> Bench {
+    pub fn with_password(password: &'static str) -> Bench {
         Bench {
             host: FakeHost {
                 users: Users::new(0, Some(PasswordHash::of(password.as_bytes()))),
@@ -268,15 +268,15 @@ impl Bench {
     }
 
     /// Runs `command` and returns the reply, encoded in the session's protocol.
-    pub(crate) fn run(&mut self, command: &str) -> String {
+    pub fn run(&mut self, command: &str) -> String {
         self.run_args(&args(command))
     }
 
-    pub(crate) fn check(&mut self, command: &str, expected: &str) {
+    pub fn check(&mut self, command: &str, expected: &str) {
         assert_eq!(self.run(command), expected, "{command}");
     }
 
-    pub(crate) fn check_args(&mut self, args: &[&str], expected: &str) {
+    pub fn check_args(&mut self, args: &[&str], expected: &str) {
         let args: Vec<Bytes> = args
             .iter()
             .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
@@ -285,7 +285,7 @@ impl Bench {
     }
 
     /// Runs a command and returns the encoded reply.
-    pub(crate) fn bytes(&mut self, args: &[Bytes]) -> Bytes {
+    pub fn bytes(&mut self, args: &[Bytes]) -> Bytes {
         let reply = self.answer(args).unwrap_or_else(CommandError::into_reply);
         let mut out = BytesMut::new();
         if self.session.wants_reply() {

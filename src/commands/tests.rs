@@ -8,7 +8,7 @@ use super::core::spec::{Flags, Handler, KeyByKey, Keys};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use super::harness::TestReplica;
 use super::*;
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// Formats a reply for assertions: strings and errors verbatim, integers as `(3)`, `nil`, and arrays in brackets.
 fn shown(reply: &Reply) -> String {
@@ -235,13 +235,13 @@ fn context_that_is_malformed_or_for_another_key_is_rejected() {
 #[test]
 fn dynamo_put_is_rejected_beyond_the_sibling_limit() {
     let mut replica = TestReplica::new(1);
-    for _ in 0..crate::base::limits::MAX_SIBLINGS {
+    for _ in 0..redynamo_base::limits::MAX_SIBLINGS {
         check(&mut replica, "DYNAMO PUT k - v", "OK");
     }
     assert!(shown(&replica.run("DYNAMO PUT k - v")).starts_with("ERR too many siblings"));
     assert_eq!(
         siblings(&replica.run("DYNAMO GET k"), "value").len(),
-        crate::base::limits::MAX_SIBLINGS
+        redynamo_base::limits::MAX_SIBLINGS
     );
     let seen = context(&mut replica, "k");
     check(&mut replica, &format!("DYNAMO PUT k {seen} v"), "OK");
@@ -384,7 +384,7 @@ fn dynamo_get_returns_counter_subtotals_and_a_context_for_missing_keys() {
 
 #[test]
 fn dynamo_with_reports_the_keys_of_the_wrapped_command() {
-    let args = |line: &str| crate::resp::inline::split(line.as_bytes()).unwrap();
+    let args = |line: &str| redynamo_resp::inline::split(line.as_bytes()).unwrap();
     for (line, keys) in [
         ("DYNAMO WITH R 2 GET k", &["k"][..]),
         ("DYNAMO.WITH W 3 R 1 MSET a 1 b 2", &["a", "b"]),

@@ -10,8 +10,8 @@ use super::core::handling::{InMulti, Mark};
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
-pub use crate::commands::core::session::{Multi, WatchedKey};
-use crate::resp::Reply;
+pub use crate::core::session::{Multi, WatchedKey};
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     command("DISCARD", "", Handler::Session(discard))
@@ -62,9 +62,9 @@ const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
 const CHEAP: Flags = ALWAYS.and(Flags::FAST).and(Flags::ALLOW_BUSY);
 
 /// The error of `EXEC` after a command failed to queue.
-pub(crate) const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
+pub const ABORTED: &str = "EXECABORT Transaction discarded because of previous errors.";
 /// Converts an error of `EXEC` itself to `EXECABORT`, which reports the transaction as discarded.
-pub(crate) fn aborted(why: CommandError) -> CommandError {
+pub fn aborted(why: CommandError) -> CommandError {
     match why {
         CommandError::Refused(text) | CommandError::Hindered(_, text) => {
             let why = text.strip_prefix("ERR ").unwrap_or(&text);
@@ -75,7 +75,7 @@ pub(crate) fn aborted(why: CommandError) -> CommandError {
 }
 
 /// The error for a command that is not allowed in a transaction.
-pub(crate) const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
+pub const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
 
 fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     if session.multi.is_some() {
@@ -112,7 +112,7 @@ fn watch(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn exec_and_discard_require_multi() {

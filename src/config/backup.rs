@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ureq::http::Uri;
+use http::Uri;
 
 use super::aws;
 use super::proxies::Proxies;
@@ -36,24 +36,24 @@ pub enum SharedLocation {
 pub struct BucketConfig {
     pub name: String,
     /// The prefix of all object keys: empty, or ending in a slash.
-    pub(crate) prefix: String,
+    pub prefix: String,
     /// The URL of the S3-compatible service.
     pub endpoint: String,
     /// The region that requests are signed for.
     pub region: String,
     /// Whether the bucket's name goes into the host name instead of the path.
-    pub(crate) virtual_host: bool,
-    pub(crate) access_key: Option<Secret>,
-    pub(crate) secret_key: Option<Secret>,
+    pub virtual_host: bool,
+    pub access_key: Option<Secret>,
+    pub secret_key: Option<Secret>,
     /// The token of temporary credentials.
-    pub(crate) session_token: Option<Secret>,
+    pub session_token: Option<Secret>,
     /// The source of temporary credentials, if no key is given.
-    pub(crate) role: Option<RoleSource>,
+    pub role: Option<RoleSource>,
     pub proxies: Proxies,
     /// Trusted certificate authorities; `None`: those of the system.
-    pub(crate) authority_file: Option<PathBuf>,
+    pub authority_file: Option<PathBuf>,
     /// Bytes in each part of an upload.
-    pub(crate) part_bytes: usize,
+    pub part_bytes: usize,
 }
 
 impl BackupConfig {

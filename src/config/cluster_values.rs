@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::base::wire::{Wire, wire};
+use redynamo_base::wire::{Wire, wire};
 
 /// A setting's name and its canonical text.
 pub type SettingText = (Bytes, Bytes);
@@ -14,7 +14,7 @@ pub type SettingText = (Bytes, Bytes);
 /// The latest change of one setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingRecord {
-    pub(crate) setting: SettingText,
+    pub setting: SettingText,
     /// The wall time in milliseconds, raised above all stamps known to the writing node, and that node's id as a tie-breaker.
     stamp: (u64, u64),
 }
@@ -23,7 +23,7 @@ wire!(struct SettingRecord { setting, stamp });
 
 /// A node's persistent copy of the cluster-wide settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClusterValues {
+pub struct ClusterValues {
     /// Sorted by name. Unknown settings from newer versions are kept and propagated.
     records: Vec<SettingRecord>,
     /// The value that the local configuration last gave each setting at startup, kept to detect an operator's edits at the next
@@ -36,17 +36,17 @@ pub(crate) struct ClusterValues {
 wire!(struct ClusterValues { records, declared, rewritten });
 
 impl ClusterValues {
-    pub(crate) fn records(&self) -> &[SettingRecord] {
+    pub fn records(&self) -> &[SettingRecord] {
         &self.records
     }
 
     /// Returns a hash of the records, for comparison between nodes.
-    pub(crate) fn digest(&self) -> u128 {
+    pub fn digest(&self) -> u128 {
         xxh3_128(&self.records.to_bytes())
     }
 
     /// Records new values of cluster-wide settings, stamped with the current time and the id of the writing `node`.
-    pub(crate) fn set(&mut self, settings: Vec<SettingText>, now_ms: u64, node: u64) {
+    pub fn set(&mut self, settings: Vec<SettingText>, now_ms: u64, node: u64) {
         let after = self.records.iter().map(|it| it.stamp.0.saturating_add(1));
         let stamp = (after.fold(now_ms, u64::max), node);
         let records = settings.into_iter();
@@ -54,10 +54,7 @@ impl ClusterValues {
     }
 
     /// Keeps the newer record of each setting, and returns the updated settings.
-    pub(crate) fn merge(
-        &mut self,
-        records: impl IntoIterator<Item = SettingRecord>,
-    ) -> Vec<SettingText> {
+    pub fn merge(&mut self, records: impl IntoIterator<Item = SettingRecord>) -> Vec<SettingText> {
         let mut new = Vec::new();
         for record in records {
             let setting = record.setting.clone();
@@ -73,20 +70,20 @@ impl ClusterValues {
     }
 
     /// Returns the cluster-wide value of a setting if it differs from `text`.
-    pub(crate) fn overriding(&self, (name, text): &SettingText) -> Option<&Bytes> {
+    pub fn overriding(&self, (name, text): &SettingText) -> Option<&Bytes> {
         let record = self.records.iter().find(|it| it.setting.0 == name)?;
         Some(&record.setting.1).filter(|set| *set != text)
     }
 
     /// Returns whether `setting` was added to or changed in this node's configuration since its previous start, other than by
     /// `CONFIG REWRITE`.
-    pub(crate) fn is_edited(&self, setting: &SettingText) -> bool {
+    pub fn is_edited(&self, setting: &SettingText) -> bool {
         let before = self.declared.as_ref();
         before.is_some_and(|it| !it.contains(setting)) && !self.rewritten.contains(setting)
     }
 
     /// Records the local configuration at startup. A removed value stays recorded, so adding it back does not count as an edit.
-    pub(crate) fn note_declared(&mut self, declared: &[SettingText]) {
+    pub fn note_declared(&mut self, declared: &[SettingText]) {
         let is_absent = |(name, _): &SettingText| declared.iter().all(|it| it.0 != name);
         self.rewritten.retain(is_absent);
         let noted = self.declared.get_or_insert_default();
@@ -95,7 +92,7 @@ impl ClusterValues {
     }
 
     /// Records that `CONFIG REWRITE` has written the cluster-wide values to the node's file.
-    pub(crate) fn note_rewritten(&mut self) {
+    pub fn note_rewritten(&mut self) {
         self.rewritten = self.records.iter().map(|it| it.setting.clone()).collect();
     }
 }

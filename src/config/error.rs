@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 /// The source of a configuration statement.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// A line of a configuration file, counted from 1.
     #[error("Reading the configuration file, at {path}:{line}")]
     File { path: PathBuf, line: usize },
@@ -26,9 +26,9 @@ pub(crate) enum Origin {
 /// An invalid configuration. It is printed in redis-server's format, so that existing log searches match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    pub(crate) origin: Origin,
+    pub origin: Origin,
     /// The offending statement as written; empty if no single statement is at fault.
-    pub(crate) statement: String,
+    pub statement: String,
     pub why: String,
 }
 
@@ -59,10 +59,7 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the entry of `known` with the smallest edit distance to `name`, if it is close enough to be a typo.
-pub(crate) fn nearest_of<'a>(
-    name: &str,
-    known: impl IntoIterator<Item = &'a str>,
-) -> Option<&'a str> {
+pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = (name.chars().count() / 3).clamp(1, 4);
     let letters = |word: &str| {
         let mut letters = word.as_bytes().to_vec();

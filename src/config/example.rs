@@ -22,7 +22,7 @@ const HEAD: &str = "\
 # include /etc/redynamo/conf.d/*.conf
 ";
 
-pub(crate) fn render() -> String {
+pub fn render() -> String {
     let mut text = HEAD.to_owned();
     for group in GROUPS {
         // Writing to a string cannot fail.
@@ -41,7 +41,7 @@ pub(crate) fn render() -> String {
 }
 
 /// Formats a directive's default value in configuration file syntax.
-pub(crate) fn default(directive: &Directive) -> String {
+pub fn default(directive: &Directive) -> String {
     let text = directive.kind.readable(directive.default);
     if directive.kind.takes_many() && !text.is_empty() {
         text
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn example_file_matches_the_settings_table() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("redynamo.conf");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../redynamo.conf");
         if std::fs::read_to_string(&path).unwrap_or_default() != render() {
             std::fs::write(&path, render()).unwrap();
             panic!("redynamo.conf was not up to date; it has been rewritten: review and commit it");

@@ -52,7 +52,7 @@ impl Config {
     }
 
     /// Returns the local URL of the Prometheus endpoint.
-    pub(crate) fn metrics_url(&self) -> Option<String> {
+    pub fn metrics_url(&self) -> Option<String> {
         let uses_tls = self.tls.admin_port == Requirement::Yes;
         let scheme = if uses_tls { "https" } else { "http" };
         let address = join_port(self.local_host(), self.admin_port?);
@@ -60,23 +60,23 @@ impl Config {
     }
 
     /// Returns the `host:port` for local clients: the standalone port, or the cluster-mode port if there is no other.
-    pub(crate) fn client_address(&self) -> String {
+    pub fn client_address(&self) -> String {
         join_port(self.local_host(), self.client_port())
     }
 
     /// Whether clients reach the node by TCP. If they do not, it has no port for peers either.
-    pub(crate) fn has_client_port(&self) -> bool {
+    pub fn has_client_port(&self) -> bool {
         self.client_port() != 0
     }
 
     /// Returns the main client port, or 0 if there is none.
-    pub(crate) fn client_port(&self) -> u16 {
+    pub fn client_port(&self) -> u16 {
         let port = self.port.or(self.tls.port).or(self.cluster_port);
         port.unwrap_or_default()
     }
 
     /// Returns the `host:port` for local TLS clients, if the node has a TLS port or requires TLS.
-    pub(crate) fn tls_address(&self) -> Option<String> {
+    pub fn tls_address(&self) -> Option<String> {
         let only_port = self
             .cluster_port
             .filter(|_| self.port.is_none() && self.tls.cluster_port == Requirement::Yes);
@@ -139,7 +139,7 @@ fn addresses(bind: &[Bind], port: u16) -> String {
 }
 
 /// Formats `host:port`, with an IPv6 address in brackets.
-pub(crate) fn join_port(host: &str, port: impl std::fmt::Display) -> String {
+pub fn join_port(host: &str, port: impl std::fmt::Display) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
     } else {

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use ureq::http::Uri;
+use http::Uri;
 
 use super::texts::Values;
 use super::types::Secret;

@@ -6,16 +6,16 @@ use super::texts::Values;
 
 /// The files that Redis reads at its start, relative to `dir`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RedisFiles {
-    pub(crate) rdb: PathBuf,
+pub struct RedisFiles {
+    pub rdb: PathBuf,
     /// The manifest of a multi-part AOF.
-    pub(crate) manifest: PathBuf,
+    pub manifest: PathBuf,
     /// The AOF of a Redis before 7.0.
-    pub(crate) single_aof: PathBuf,
+    pub single_aof: PathBuf,
     /// Whether the AOF is loaded instead of the RDB file.
-    pub(crate) uses_aof: bool,
+    pub uses_aof: bool,
     /// Whether an AOF with a truncated last command is accepted.
-    pub(crate) accepts_truncated: bool,
+    pub accepts_truncated: bool,
 }
 
 impl RedisFiles {

@@ -8,7 +8,7 @@ use super::types::Secret;
 
 /// A service that issues the credentials of a role.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum RoleSource {
+pub enum RoleSource {
     /// The AWS Security Token Service (STS), which issues credentials in exchange for a Kubernetes service account token.
     WebIdentity {
         /// The URL of STS.

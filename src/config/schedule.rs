@@ -13,12 +13,12 @@ pub struct Schedule(Box<Cron>);
 
 impl Schedule {
     /// Returns the first scheduled time after `second`.
-    pub(crate) fn after(&self, second: u64) -> Option<u64> {
+    pub fn after(&self, second: u64) -> Option<u64> {
         to_second(self.0.find_next_occurrence(&to_utc(second)?, false).ok()?)
     }
 
     /// Returns the last scheduled time before `second`.
-    pub(crate) fn before(&self, second: u64) -> Option<u64> {
+    pub fn before(&self, second: u64) -> Option<u64> {
         let time = self.0.find_previous_occurrence(&to_utc(second)?, false);
         to_second(time.ok()?)
     }

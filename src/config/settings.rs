@@ -16,8 +16,8 @@ use super::typed::Config;
 use super::users::FileUsers;
 use super::value::{SettingKind, read_path};
 use super::{rewrite, statement, users};
-use crate::base::glob;
-use crate::commands::acl::{Declared, User};
+use redynamo_base::glob;
+use redynamo_commands::acl::{Declared, User};
 
 /// Called with the new snapshot after each change.
 type Watcher = Box<dyn Fn(&Config) + Send + Sync>;
@@ -77,7 +77,7 @@ impl Settings {
     }
 
     /// Returns the absolute path of the configuration file, or `None` if the node was started without one.
-    pub(crate) fn file(&self) -> Option<&Path> {
+    pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 
@@ -87,7 +87,7 @@ impl Settings {
     }
 
     /// Returns the `rename-command` pairs of old and new name. An empty new name disables the command.
-    pub(crate) fn renamed_commands(&self) -> &[(String, String)] {
+    pub fn renamed_commands(&self) -> &[(String, String)] {
         &self.renamed
     }
 
@@ -99,7 +99,7 @@ impl Settings {
     /// Returns an ACL user from the configuration, parsed as if `acl-pubsub-default` were `allchannels`; `None` if that setting
     /// is given explicitly. Startup uses this to recognize a user whose rules are unchanged and only the default differs, since
     /// an edited user would overwrite the cluster's copy.
-    pub(crate) fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
+    pub fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
         self.users.with_all_channels.as_ref()?.get(name)
     }
 
@@ -145,7 +145,7 @@ impl Settings {
     }
 
     /// Like [`Settings::set`], but `accept` may reject the new configuration. Once it is accepted, the change cannot fail.
-    pub(crate) fn set_if<N: AsRef<[u8]>, V: AsRef<[u8]>>(
+    pub fn set_if<N: AsRef<[u8]>, V: AsRef<[u8]>>(
         &self,
         pairs: &[(N, V)],
         accept: impl FnOnce(&Config) -> Result<(), String>,
@@ -190,7 +190,7 @@ impl Settings {
     }
 
     /// Returns the current value of each cluster-wide setting.
-    pub(crate) fn cluster_texts(&self) -> BTreeMap<String, String> {
+    pub fn cluster_texts(&self) -> BTreeMap<String, String> {
         let values = self.values.lock();
         let shared = table::all().filter(|it| it.scope == SettingScope::Cluster);
         shared
@@ -238,7 +238,7 @@ impl Settings {
 
     /// Implements `CONFIG REWRITE`: writes the settings that differ from their defaults to the node's configuration file, keeping
     /// its comments and order. On failure, returns the error reply for the client.
-    pub(crate) fn rewrite(&self, users: &Declared) -> Result<(), String> {
+    pub fn rewrite(&self, users: &Declared) -> Result<(), String> {
         let Some(path) = self.file() else {
             return Err("ERR The server is running without a config file".to_owned());
         };

@@ -30,7 +30,7 @@ pub struct Sources {
 
 impl Sources {
     /// Loads settings from the environment and flags alone.
-    pub(crate) fn load_flags(
+    pub fn load_flags(
         environment: &[(String, String)],
         flags: &[String],
     ) -> Result<Settings, ConfigError> {
@@ -92,7 +92,7 @@ fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
 }
 
 /// `arguments` without the flags for the directives in `names`.
-pub(crate) fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, ConfigError> {
+pub fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, ConfigError> {
     let directive = |name: &str| table::find(name).map_or("", |directive| directive.name);
     let mut left = Vec::new();
     for statement in flags(arguments)? {

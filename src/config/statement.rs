@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{ConfigError, Origin};
 use super::{table, words};
-use crate::base::glob;
+use redynamo_base::glob;
 
 /// The maximum nesting of `include`, so that a file that includes itself fails instead of hanging.
 const MAX_INCLUDE_DEPTH: usize = 16;

@@ -9,40 +9,40 @@ use Mutability::{Fixed, Live, Protected};
 #[derive(Clone, Copy, Debug)]
 pub struct Directive {
     pub name: &'static str,
-    pub(crate) alias: Option<&'static str>,
+    pub alias: Option<&'static str>,
     pub kind: SettingKind,
     /// The default value, as `CONFIG GET` prints it.
-    pub(crate) default: &'static str,
+    pub default: &'static str,
     /// Whether `CONFIG SET` may change the setting.
     pub change: Mutability,
     /// Which nodes `CONFIG SET` changes.
     pub scope: SettingScope,
     /// Whether the setting is implemented, ignored or refused.
-    pub(crate) meaning: Meaning,
+    pub meaning: Meaning,
     /// A one-line description, or the reason why the directive is refused.
-    pub(crate) doc: &'static str,
+    pub doc: &'static str,
     /// Whether `CONFIG GET` returns the setting only by its exact name, not by pattern.
     pub hidden: bool,
     /// Whether the value is a secret that is never shown. An implemented secret may also be read from the file named by
     /// `NAME-file`.
-    pub(crate) concealed: bool,
+    pub concealed: bool,
     /// Whether repeated statements in one configuration source accumulate. A later source replaces the list.
     pub(crate) accumulates: bool,
     /// Whether a statement without arguments stands for the empty value.
     pub(crate) may_be_bare: bool,
     /// Whether `CONFIG SET` parses the value as one argument instead of splitting it at spaces.
-    pub(crate) unsplit: bool,
+    pub unsplit: bool,
     /// Whether the slow log and `MONITOR` hide the setting's value, although `CONFIG GET` shows it.
-    pub(crate) redacted: bool,
+    pub redacted: bool,
     /// The number of arguments per line written by `CONFIG REWRITE`; `None` for a single line.
     pub(crate) words_per_line: Option<usize>,
     /// The component to update when the setting changes.
-    pub(crate) reload: Reload,
+    pub reload: Reload,
 }
 
 /// The part of a running node that is updated when a setting changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reload {
+pub enum Reload {
     /// No specific update: the setting is read on each use, or applied by `configure` in `server/cluster_settings.rs`.
     General,
     /// The store's sync policy.
@@ -81,7 +81,7 @@ pub enum SettingScope {
 
 /// Whether a setting is implemented, ignored or refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Meaning {
+pub enum Meaning {
     /// Implemented as documented.
     Ours,
     /// A Redis directive without effect. It is accepted, returned by `CONFIG GET`, and logged once.
@@ -93,7 +93,7 @@ pub(crate) enum Meaning {
 /// A section of related settings in the example file and man page.
 #[derive(Debug)]
 pub struct SettingGroup {
-    pub(crate) title: &'static str,
+    pub title: &'static str,
     pub rows: &'static [Directive],
 }
 
@@ -161,7 +161,7 @@ impl Directive {
     }
 
     /// Returns the name of the setting's environment variable.
-    pub(crate) fn variable(&self) -> String {
+    pub fn variable(&self) -> String {
         format!("{}{}", super::ENVIRONMENT_PREFIX, variable_part(self.name))
     }
 }
@@ -182,7 +182,7 @@ pub fn all() -> impl Iterator<Item = &'static Directive> {
 }
 
 /// Looks up a directive by name or alias, ignoring case.
-pub(crate) fn find(name: &str) -> Option<&'static Directive> {
+pub fn find(name: &str) -> Option<&'static Directive> {
     let is = |known: &str| known.eq_ignore_ascii_case(name);
     all().find(|directive| is(directive.name) || directive.alias.is_some_and(is))
 }

@@ -1,4 +1,4 @@
-//! The settings of TLS, typed. Their files are read by [`crate::tls`], and only if some port uses TLS.
+//! The settings of TLS, typed. Their files are read by [`redynamo_tls`], and only if some port uses TLS.
 
 use std::path::PathBuf;
 
@@ -21,11 +21,11 @@ pub enum Requirement {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyFiles {
     /// The certificate, followed by its chain.
-    pub(crate) certificate: PathBuf,
+    pub certificate: PathBuf,
     /// The private key, which may be in the certificate's file.
     pub key: PathBuf,
     /// The passphrase of the private key.
-    pub(crate) password: Option<Secret>,
+    pub password: Option<Secret>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,9 +35,9 @@ pub struct TlsConfig {
     /// TLS between nodes.
     pub cluster: Requirement,
     /// Whether TLS is required on the port for Redis Cluster clients.
-    pub(crate) cluster_port: Requirement,
+    pub cluster_port: Requirement,
     /// Whether clients of `sentinel-port` speak TLS.
-    pub(crate) sentinel_port: Requirement,
+    pub sentinel_port: Requirement,
     /// TLS on the admin port.
     pub admin_port: Requirement,
     /// The certificate that this node presents.
@@ -45,23 +45,23 @@ pub struct TlsConfig {
     /// The certificate for outgoing connections, if it differs from the server certificate.
     pub client: Option<KeyFiles>,
     /// A file of trusted authorities.
-    pub(crate) authority_file: Option<PathBuf>,
+    pub authority_file: Option<PathBuf>,
     /// A directory of trusted CA certificates.
-    pub(crate) authority_dir: Option<PathBuf>,
+    pub authority_dir: Option<PathBuf>,
     /// Whether clients must present a certificate.
-    pub(crate) auth_clients: Requirement,
+    pub auth_clients: Requirement,
     /// Whether a client is logged in as the ACL user named by its certificate's common name.
-    pub(crate) user_by_name: bool,
+    pub user_by_name: bool,
     /// The allowed TLS versions, in OpenSSL syntax.
-    pub(crate) protocols: String,
+    pub protocols: String,
     /// The TLS 1.3 cipher suites, in OpenSSL syntax.
-    pub(crate) ciphersuites: String,
+    pub ciphersuites: String,
     /// The TLS 1.2 cipher suites, in OpenSSL syntax.
-    pub(crate) ciphers: String,
+    pub ciphers: String,
     /// Whether the server's cipher order takes precedence over the client's.
-    pub(crate) prefer_server_ciphers: bool,
+    pub prefer_server_ciphers: bool,
     /// How many sessions of clients can be resumed, and for how many seconds.
-    pub(crate) session_cache: Option<(usize, u64)>,
+    pub session_cache: Option<(usize, u64)>,
 }
 
 impl TlsConfig {
@@ -113,14 +113,14 @@ impl TlsConfig {
     }
 
     /// Whether any port speaks TLS.
-    pub(crate) fn is_used(&self) -> bool {
+    pub fn is_used(&self) -> bool {
         self.serves_clients()
             || self.cluster != Requirement::No
             || self.admin_port != Requirement::No
     }
 
     /// Returns whether peer or client certificates are verified, which requires a CA.
-    pub(crate) fn needs_authority(&self) -> bool {
+    pub fn needs_authority(&self) -> bool {
         self.cluster != Requirement::No
             || (self.serves_clients() && self.auth_clients != Requirement::No)
     }

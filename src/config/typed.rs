@@ -12,9 +12,9 @@ use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
 use super::value::read_path;
-use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
-use crate::base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
-use crate::model::compact::{CompactLimits, ListpackLimits};
+use redynamo_base::eviction::{EvictionPolicy, EvictionRules, MaxData};
+use redynamo_base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
+use redynamo_model::compact::{CompactLimits, ListpackLimits};
 
 /// The peer port of a node whose `port` is Redis' 6379.
 pub(super) const DEFAULT_PEER_PORT: u16 = 6379 + PEER_PORT_OFFSET;
@@ -27,54 +27,54 @@ const LOOPBACK: &str = "127.0.0.1 -::1";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// Addresses for clients and for the admin port.
-    pub(crate) bind: Vec<Bind>,
+    pub bind: Vec<Bind>,
     /// The port for standalone (non-cluster) clients; `None` if it is disabled.
     pub port: Option<u16>,
     /// Port of cluster mode; `None`: not served.
-    pub(crate) cluster_port: Option<u16>,
+    pub cluster_port: Option<u16>,
     /// The path of the Unix socket for clients.
-    pub(crate) unix_socket: Option<PathBuf>,
-    pub(crate) unix_socket_mode: Option<u32>,
+    pub unix_socket: Option<PathBuf>,
+    pub unix_socket_mode: Option<u32>,
     /// The port that serves only Sentinel clients.
-    pub(crate) sentinel_port: Option<u16>,
-    pub(crate) sentinel_password: Option<Secret>,
+    pub sentinel_port: Option<u16>,
+    pub sentinel_password: Option<Secret>,
     /// The master names reported to Sentinel clients.
-    pub(crate) sentinel_names: Vec<String>,
+    pub sentinel_names: Vec<String>,
     /// The addresses on which to listen for peers.
-    pub(crate) peer_bind: Vec<Bind>,
+    pub peer_bind: Vec<Bind>,
     pub peer_port: u16,
     /// Port for /metrics, /health and /ready; `None`: not served.
     pub admin_port: Option<u16>,
     /// Whether `admin-port` was set explicitly, which makes a failure to bind it fatal.
-    pub(crate) needs_admin_port: bool,
-    pub(crate) console: bool,
+    pub needs_admin_port: bool,
+    pub console: bool,
     /// The address announced for this node; `None`: detected automatically.
-    pub(crate) announce_ip: Option<String>,
+    pub announce_ip: Option<String>,
     /// The port announced to cluster clients; `None`: `cluster_port`.
-    pub(crate) announce_port: Option<u16>,
+    pub announce_port: Option<u16>,
     /// Connections that the kernel may hold before they are accepted.
-    pub(crate) tcp_backlog: u32,
+    pub tcp_backlog: u32,
     /// Whether metrics are shown under redis_exporter's names as well.
-    pub(crate) metrics_redis_compat: bool,
+    pub metrics_redis_compat: bool,
     /// The idle time after which TCP keepalive probes are sent to a client.
-    pub(crate) tcp_keepalive: Option<Duration>,
+    pub tcp_keepalive: Option<Duration>,
     /// Idleness after which a client is disconnected.
     pub timeout: Option<Duration>,
     /// Peer addresses of nodes to join, `host:port`.
-    pub(crate) join: Vec<String>,
+    pub join: Vec<String>,
     /// Whether creating a cluster requires a majority of the `join` nodes to report that they belong to no cluster.
-    pub(crate) found_by_majority: bool,
+    pub found_by_majority: bool,
     /// Whether joining a cluster that holds data is only staged, until an operator commits the layout change.
-    pub(crate) join_staged: bool,
-    pub(crate) node_name: String,
+    pub join_staged: bool,
+    pub node_name: String,
     /// Peers with a different cluster name are rejected.
-    pub(crate) cluster_name: String,
+    pub cluster_name: String,
     /// The secret with which nodes authenticate each other.
-    pub(crate) cluster_secret: Option<Secret>,
+    pub cluster_secret: Option<Secret>,
     /// A second cluster secret that is also accepted, so that the secret can be rotated.
-    pub(crate) alternate_secret: Option<Secret>,
+    pub alternate_secret: Option<Secret>,
     /// This node's failure zone.
-    pub(crate) zone: String,
+    pub zone: String,
     /// This node's share of the data, relative to the weights of other nodes.
     pub weight: u32,
     /// The number of partitions; a power of two.
@@ -84,124 +84,124 @@ pub struct Config {
     /// How long a peer may be unresponsive before it is considered dead.
     pub failure_timeout: Duration,
     /// By how much another node's clock may be ahead.
-    pub(crate) max_clock_skew: Duration,
+    pub max_clock_skew: Duration,
     /// The replication factor, N.
     pub replicas: u8,
     pub read_quorum: u8,
     pub write_quorum: u8,
     /// The number of zones that must acknowledge a write.
-    pub(crate) write_zones: u8,
-    pub(crate) read_leases: bool,
+    pub write_zones: u8,
+    pub read_leases: bool,
     /// Whether to spread coordination over all nodes, by making each partition's first owner its coordinator
     /// (`spread-coordinators`).
-    pub(crate) spread_coordinators: bool,
+    pub spread_coordinators: bool,
     /// Per-database quorums as (database, R, W), sorted by database.
     pub database_quorums: Vec<(u8, u8, u8)>,
     /// The databases with strict quorums, in which stand-ins do not count.
-    pub(crate) strict_databases: StrictDatabases,
+    pub strict_databases: StrictDatabases,
     /// Directory of the data, absolute.
     pub dir: PathBuf,
     /// When writes are forced to disk.
-    pub(crate) fsync: Fsync,
+    pub fsync: Fsync,
     /// The free disk space, in bytes, that the node requires to accept writes other than deletions; 0 for no limit.
-    pub(crate) disk_free_min: u64,
+    pub disk_free_min: u64,
     /// How long a disk write may make no progress before it counts as hung; `None`: no limit.
-    pub(crate) disk_stall_timeout: Option<Duration>,
+    pub disk_stall_timeout: Option<Duration>,
     /// The time between two scrubs; none if they run only on request.
-    pub(crate) scrub_interval: Option<Duration>,
+    pub scrub_interval: Option<Duration>,
     /// The memory limit of the process, in bytes; `None`: derived from the machine's memory.
-    pub(crate) maxmemory: Option<u64>,
+    pub maxmemory: Option<u64>,
     /// The memory for large requests and replies, in bytes; `None`: chosen automatically.
-    pub(crate) max_in_flight: Option<u64>,
+    pub max_in_flight: Option<u64>,
     /// Databases that SELECT can choose from.
     pub databases: u32,
     /// The Redis data files that a new node loads at its first start.
-    pub(crate) redis_files: RedisFiles,
+    pub redis_files: RedisFiles,
     pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
-    pub(crate) background_throttle: bool,
+    pub background_throttle: bool,
     /// The p99 command latency above which background work is throttled; `None`: chosen automatically.
-    pub(crate) background_limit: Option<Duration>,
+    pub background_limit: Option<Duration>,
     /// The minimum rate of throttled background work, in bytes per second.
-    pub(crate) background_floor: u64,
+    pub background_floor: u64,
     /// The period within which anti-entropy compares each partition with all its other owners.
     pub sync_interval: Duration,
     /// The maximum bytes stored for hinted handoff.
     pub hint_limit: u64,
     /// Clients that may be connected at once.
-    pub(crate) maxclients: u32,
+    pub maxclients: u32,
     /// Longest argument of a request, in bytes.
-    pub(crate) proto_max_bulk_len: u64,
+    pub proto_max_bulk_len: u64,
     /// The maximum bytes of buffered requests per client.
-    pub(crate) client_query_buffer_limit: u64,
+    pub client_query_buffer_limit: u64,
     /// The output buffer limits of normal clients.
-    pub(crate) output_limit: OutputLimit,
+    pub output_limit: OutputLimit,
     /// The output buffer limits of subscribers.
-    pub(crate) pubsub_output_limit: OutputLimit,
+    pub pubsub_output_limit: OutputLimit,
     /// The flags of `notify-keyspace-events`.
-    pub(crate) keyspace_events: String,
+    pub keyspace_events: String,
     /// Milliseconds that a script may run before other clients get `BUSY`; 0: never.
-    pub(crate) busy_reply_threshold: u64,
+    pub busy_reply_threshold: u64,
     /// Milliseconds after which a script is ended; 0: never.
-    pub(crate) script_timeout_ms: u64,
+    pub script_timeout_ms: u64,
     /// The maximum keys tracked for client-side caching; 0: no limit.
-    pub(crate) tracked_keys: usize,
+    pub tracked_keys: usize,
     /// Whether expensive internal assertions are enabled.
     pub check_invariants: bool,
     /// Whether `redis-version` is 7.2.
-    pub(crate) announces_7_2: bool,
+    pub announces_7_2: bool,
     /// How long a stopping node waits for its clients to move to other nodes.
-    pub(crate) shutdown_timeout: Duration,
+    pub shutdown_timeout: Duration,
     /// The slow log threshold; `None`: disabled.
-    pub(crate) slowlog_slower_than: Option<Duration>,
+    pub slowlog_slower_than: Option<Duration>,
     /// Whether the slow log keeps the traces of its commands.
-    pub(crate) slowlog_trace: bool,
+    pub slowlog_trace: bool,
     /// `host:port` of the trace collector.
-    pub(crate) trace_collector: Option<String>,
+    pub trace_collector: Option<String>,
     /// One in this many commands is traced and sent to the collector.
-    pub(crate) trace_one_in: u64,
+    pub trace_one_in: u64,
     /// How many commands the slow log keeps.
-    pub(crate) slowlog_max_len: usize,
-    pub(crate) type_settings: TypeSettings,
+    pub slowlog_max_len: usize,
+    pub type_settings: TypeSettings,
     /// The sizes up to which collections report a compact encoding, such as listpack.
-    pub(crate) compact_limits: CompactLimits,
+    pub compact_limits: CompactLimits,
     /// When keys are evicted, and which.
-    pub(crate) eviction: EvictionRules,
-    pub(crate) maxmemory_policy: String,
+    pub eviction: EvictionRules,
+    pub maxmemory_policy: String,
     /// The latency monitor threshold in milliseconds; 0: disabled.
-    pub(crate) latency_threshold_ms: u64,
+    pub latency_threshold_ms: u64,
     /// Whether per-command latencies are reported.
-    pub(crate) latency_tracking: bool,
+    pub latency_tracking: bool,
     /// The latency percentiles to report, separated by spaces.
-    pub(crate) latency_percentiles: String,
+    pub latency_percentiles: String,
     /// Whether only local clients are served when no password is set.
-    pub(crate) protected_mode: bool,
+    pub protected_mode: bool,
     /// The password with which clients authenticate as the user `default`.
-    pub(crate) requirepass: Option<Secret>,
+    pub requirepass: Option<Secret>,
     /// Which ports speak TLS, and how.
     pub tls: TlsConfig,
-    pub(crate) acl_file: Option<PathBuf>,
+    pub acl_file: Option<PathBuf>,
     /// Whether a new user may use all channels.
-    pub(crate) acl_all_channels: bool,
+    pub acl_all_channels: bool,
     /// How many entries ACL LOG keeps.
-    pub(crate) acl_log_max_len: usize,
+    pub acl_log_max_len: usize,
     /// How long a client may take to log in; `None`: for ever.
-    pub(crate) login_timeout: Option<Duration>,
+    pub login_timeout: Option<Duration>,
     /// The maximum number of unauthenticated connections.
-    pub(crate) maxclients_unauthenticated: usize,
+    pub maxclients_unauthenticated: usize,
     pub log_level: LogLevel,
     /// File to log to; `None`: standard output.
     pub log_file: Option<PathBuf>,
-    pub(crate) log_format: LogFormat,
-    pub(crate) pid_file: Option<PathBuf>,
+    pub log_format: LogFormat,
+    pub pid_file: Option<PathBuf>,
     /// The process supervisor to notify when the node is ready.
-    pub(crate) supervised: Supervised,
+    pub supervised: Supervised,
     /// Threads that serve clients and peers; `None`: one for every two cores.
-    pub(crate) io_threads: Option<usize>,
+    pub io_threads: Option<usize>,
     /// Run in the background.
-    pub(crate) daemonize: bool,
+    pub daemonize: bool,
     /// Stop when the standard input closes.
-    pub(crate) exit_with_stdin: bool,
+    pub exit_with_stdin: bool,
     /// One-line warnings about settings that behave differently than in Redis.
     pub doubts: Vec<String>,
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 /// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Bind {
+pub struct Bind {
     /// An IP address or host name. The wildcards `*` and `::*` are stored as `0.0.0.0` and `::`.
-    pub(crate) host: String,
+    pub host: String,
     /// Whether the node starts even if the address is unavailable.
-    pub(crate) optional: bool,
+    pub optional: bool,
 }
 
 impl Bind {
@@ -30,7 +30,7 @@ impl Bind {
         }
     }
 
-    pub(crate) fn is_loopback(&self) -> bool {
+    pub fn is_loopback(&self) -> bool {
         is_loopback(&self.host)
     }
 }
@@ -57,7 +57,7 @@ impl fmt::Debug for Secret {
 
 /// When writes are forced to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fsync {
+pub enum Fsync {
     /// Before a write is acknowledged.
     Always,
     /// Once a second.
@@ -103,7 +103,7 @@ impl LogLevel {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LogFormat {
+pub enum LogFormat {
     /// Redis' log format.
     Plain,
     /// One JSON object per line.
@@ -124,7 +124,7 @@ impl LogFormat {
 
 /// The process supervisor to notify when the node is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Supervised {
+pub enum Supervised {
     No,
     /// systemd, through `NOTIFY_SOCKET`.
     Systemd,
@@ -147,13 +147,13 @@ impl Supervised {
 
 /// The output buffer limits of one client class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OutputLimit {
+pub struct OutputLimit {
     /// Bytes at which the client is disconnected at once; 0: none.
-    pub(crate) hard: u64,
+    pub hard: u64,
     /// The buffer size in bytes that disconnects a client if it is exceeded for `soft_for`; 0: no limit.
-    pub(crate) soft: u64,
+    pub soft: u64,
     /// How long the output buffer may exceed `soft`.
-    pub(crate) soft_for: Duration,
+    pub soft_for: Duration,
 }
 
 /// The databases with strict quorums, in which stand-ins do not count.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::error::{ConfigError, Origin};
 use super::statement::{self, Statement};
 use super::{Config, rewrite, words};
-use crate::commands::acl::{Declared, User, is_word};
+use redynamo_commands::acl::{Declared, User, is_word};
 
 /// The users that a node's files declare at its start.
 pub(super) struct FileUsers {
@@ -64,7 +64,7 @@ fn declare(users: &mut Declared, words: &[Bytes], all_channels: bool) -> Result<
 }
 
 /// Reads an ACL file. The error lists each invalid line with its cause.
-pub(crate) fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
+pub fn read_file(path: &Path, all_channels: bool) -> Result<Declared, String> {
     let file = path.display().to_string();
     let bytes = std::fs::read(path)
         .map_err(|error| format!("Error loading ACLs, opening file '{file}': {error}"))?;
@@ -111,7 +111,7 @@ pub fn parse(bytes: &[u8], file: &str, all_channels: bool) -> Result<Declared, S
 }
 
 /// Replaces an ACL file atomically.
-pub(crate) fn write_file(path: &Path, users: &Declared) -> Result<(), String> {
+pub fn write_file(path: &Path, users: &Declared) -> Result<(), String> {
     let mut content = lines(users)?.join(&b'\n');
     content.push(b'\n');
     rewrite::replace(path, &content).map_err(|error| format!("{}: {error}", path.display()))

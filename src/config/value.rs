@@ -2,7 +2,7 @@
 //! compare them.
 
 use super::special::WordsParser;
-use crate::base::num;
+use redynamo_base::num;
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl SettingKind {
     }
 
     /// Formats a byte size with the largest unit that divides it. Other values are returned unchanged.
-    pub(crate) fn readable(&self, text: &str) -> String {
+    pub fn readable(&self, text: &str) -> String {
         let SettingKind::Bytes { .. } = self else {
             return text.to_owned();
         };

@@ -10,7 +10,7 @@ use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::writer::OptionalWriter;
 
-use crate::metrics;
+use redynamo_base::metrics;
 
 /// The maximum number of lines per call site in each `WITHIN` window.
 const MOST: u32 = 50;

@@ -19,10 +19,10 @@ use super::values::{arguments, from_reply, most_taken, number, strings, to_reply
 use super::{
     Called, OUTGROWN, Overseer, Program, Raised, ScriptHost, ScriptInput, bits, msgpack, structs,
 };
-use crate::base::sha1::sha1_hex;
-use crate::base::version;
-use crate::memory::{Growth, HEADROOM};
-use crate::resp::{Protocol, Reply};
+use redynamo_base::memory::{Growth, HEADROOM};
+use redynamo_base::sha1::sha1_hex;
+use redynamo_base::version;
+use redynamo_resp::{Protocol, Reply};
 
 /// The memory limit of an interpreter, in bytes. Beyond it, the script fails with "not enough memory".
 const MEMORY: usize = if cfg!(test) { 32 } else { 512 } * 1024 * 1024;
@@ -70,7 +70,7 @@ pub fn check(program: &Program) -> Result<(), String> {
 ///
 /// # Errors
 /// Returns Redis' error message if the library is invalid or `overseer` reports a timeout.
-pub(crate) fn load(
+pub fn load(
     program: &Program,
     overseer: Arc<dyn Overseer>,
 ) -> Result<Vec<super::functions::Function>, String> {

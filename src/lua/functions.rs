@@ -4,8 +4,8 @@ use bytes::Bytes;
 use mlua::{Table, Value};
 
 use super::program::{Permissions, Program};
-use crate::base::sha1::sha1_hex;
-use crate::resp::inline;
+use redynamo_base::sha1::sha1_hex;
+use redynamo_resp::inline;
 
 /// A function registered by a library.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ const BAD_NAME: &str = "ERR Library names can only contain letters, numbers, or 
 ///
 /// # Errors
 /// Returns Redis' error message if the shebang line is invalid.
-pub(crate) fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
+pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
     if !text.starts_with(b"#!") {
         return Err("ERR Missing library metadata".into());
     }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
-use crate::base::rng::Rng;
-use crate::resp::{Arguments, Reply};
+use redynamo_base::rng::Rng;
+use redynamo_resp::{Arguments, Reply};
 
 /// The default number of inputs per test.
 const USUAL: u64 = 5_000;

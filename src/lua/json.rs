@@ -11,7 +11,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 use super::number::put_number;
 use super::parameters::{expected, string, whole};
 use super::{Failure, is_too_long, library, values};
-use crate::base::num::parse_f64;
+use redynamo_base::num::parse_f64;
 
 /// The `cjson` options that a script can change. They last until the script ends.
 #[derive(Debug, Clone, Copy)]

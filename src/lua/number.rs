@@ -1,6 +1,6 @@
 //! Formats numbers like C's `%.14g`, as Lua and its libraries do.
 
-use crate::base::num::trimmed;
+use redynamo_base::num::trimmed;
 
 /// Appends the finite number `value` with at most `digits` significant digits.
 pub(super) fn put_number(value: f64, digits: usize, out: &mut Vec<u8>) {

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 
-use crate::base::sha1::sha1_hex;
-use crate::resp::inline;
+use redynamo_base::sha1::sha1_hex;
+use redynamo_resp::inline;
 
 /// The flags that control what a script may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Permissions {
     /// Whether the script declares its flags in a shebang line, which makes the checks stricter.
-    pub(crate) declared: bool,
+    pub declared: bool,
     pub no_writes: bool,
-    pub(crate) allow_oom: bool,
-    pub(crate) no_cluster: bool,
+    pub allow_oom: bool,
+    pub no_cluster: bool,
     pub(crate) allow_cross_slot: bool,
 }
 
@@ -71,7 +71,7 @@ impl Program {
     }
 
     /// Copies the text, so that keeping the program does not keep the client's buffer alive.
-    pub(crate) fn owned(self) -> Program {
+    pub fn owned(self) -> Program {
         Program {
             text: Bytes::copy_from_slice(&self.text),
             ..self

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 
 use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
-use crate::resp::{Arguments, Reply};
+use redynamo_resp::{Arguments, Reply};
 
 /// A script host that echoes a command's arguments, or returns a fixed reply for a few command names.
 struct Echo;
@@ -97,7 +97,7 @@ fn a_script_reads_keys_and_argv_calls_commands_and_returns_values() {
 
 #[test]
 fn script_errors_include_the_sha_and_line_number() {
-    let name = |text: &str| crate::base::sha1::sha1_hex(text.as_bytes());
+    let name = |text: &str| redynamo_base::sha1::sha1_hex(text.as_bytes());
     for (text, said, line) in [
         ("return redis.call('fail')", "WRONGTYPE no", 1),
         ("\n\nerror('mine')", "ERR user_script:3: mine", 3),

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
 
-use crate::base::num::{format_f64, parse_f64};
-use crate::memory::{HEADROOM, NoHeadroom};
-use crate::resp::reply::MAX_DEPTH;
-use crate::resp::{Arguments, Protocol, Reply};
+use redynamo_base::memory::{HEADROOM, NoHeadroom};
+use redynamo_base::num::{format_f64, parse_f64};
+use redynamo_resp::reply::MAX_DEPTH;
+use redynamo_resp::{Arguments, Protocol, Reply};
 
 /// The maximum number of values in a script's result. It bounds the expansion of cyclic tables.
 const MAX_VALUES: usize = 1_000_000;

@@ -5,7 +5,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListpackLimits {
     /// The maximum number of elements.
-    pub(crate) entries: u64,
+    pub entries: u64,
     /// The maximum length of a member, field or value, in bytes.
     pub value: usize,
 }
@@ -13,12 +13,12 @@ pub struct ListpackLimits {
 /// Redis' `*-max-listpack-*` and `set-max-intset-entries`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactLimits {
-    pub(crate) hash: ListpackLimits,
+    pub hash: ListpackLimits,
     /// The limits for sets with non-integer members.
     pub set: ListpackLimits,
     /// The maximum number of members in an integer set.
-    pub(crate) intset: u64,
-    pub(crate) zset: ListpackLimits,
+    pub intset: u64,
+    pub zset: ListpackLimits,
 }
 
 impl Default for CompactLimits {

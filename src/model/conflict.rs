@@ -3,9 +3,9 @@
 
 use super::delta::{Delta, only_increments_counter};
 use super::visible::VisibleRow;
-use crate::causality::counter::{cancelled_by_versions, counter_share_of};
-use crate::causality::expiry::latest_deadline;
-use crate::causality::{Cell, Dot, Payload, RowChange, Version};
+use redynamo_causality::counter::{cancelled_by_versions, counter_share_of};
+use redynamo_causality::expiry::latest_deadline;
+use redynamo_causality::{Cell, Dot, Payload, RowChange, Version};
 
 /// Whether the versions that a command wrote are still live, were replaced, or conflict with a concurrent write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +22,7 @@ impl Delta {
     /// Returns whether `cell`, after `change` was applied, has a version visible at `now` (Unix milliseconds) that the command
     /// had not seen. Increments do not conflict with each other, and an expiry conflicts only with a change that sets or removes
     /// values.
-    pub(crate) fn has_concurrent_version(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
+    pub fn has_concurrent_version(&self, change: &RowChange, cell: &Cell, now: u64) -> bool {
         let known = |dot: Dot| {
             change.new.iter().any(|version| version.dot == dot) || self.kept.contains(&dot)
         };

@@ -4,10 +4,10 @@
 use bytes::{BufMut, Bytes};
 
 use super::{KeySet, RowKey};
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{Db, Partition, Region};
-use crate::causality::dot::{put_dots, read_dots};
-use crate::causality::{Clock, Dot, Payload, RowChange, StringData, Version};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_causality::dot::{put_dots, read_dots};
+use redynamo_causality::{Clock, Dot, Payload, RowChange, StringData, Version};
 
 /// Changes of one region, applied together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Delta {
 
     /// Returns whether the delta contains only counter increments. Increments commute, so after a conflict such a write is kept,
     /// and only its reply to the client is recomputed.
-    pub(crate) fn has_only_increments(&self) -> bool {
+    pub fn has_only_increments(&self) -> bool {
         self.clear.is_none()
             && !self.rows.is_empty()
             && self
@@ -65,10 +65,7 @@ impl Delta {
     /// Returns the counter rows that a replica with `clock` must fetch because it may have missed increments. If the delta's
     /// command read a version that is not in `clock`, these are all rows that the delta increments; otherwise there are none.
     /// Without the fetch, a later `INCR` on that replica could repeat an earlier reply.
-    pub(crate) fn counter_rows_to_fetch(
-        &self,
-        clock: &Clock,
-    ) -> impl Iterator<Item = &Bytes> + use<'_> {
+    pub fn counter_rows_to_fetch(&self, clock: &Clock) -> impl Iterator<Item = &Bytes> + use<'_> {
         let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) {
             &[][..]
         } else {
@@ -81,14 +78,14 @@ impl Delta {
 
     /// Returns whether `dot`, which this delta supersedes, was issued by the delta's own command, as when a transaction writes a
     /// key twice.
-    pub(crate) fn has_issued_dot(&self, dot: Dot) -> bool {
+    pub fn has_issued_dot(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
     /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
     /// version has this dot.
-    pub(crate) fn dot_of_flush_or_empty_delta(&self) -> Option<Dot> {
+    pub fn dot_of_flush_or_empty_delta(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
@@ -107,7 +104,7 @@ impl Delta {
     }
 
     /// Returns the new values that are not inline, each with its row key and dot.
-    pub(crate) fn large_values(&self) -> impl Iterator<Item = (&Bytes, Dot, &StringData)> + Clone {
+    pub fn large_values(&self) -> impl Iterator<Item = (&Bytes, Dot, &StringData)> + Clone {
         self.rows.iter().flat_map(|(row, change)| {
             change.new.iter().filter_map(move |version| {
                 let text = version.payload.value_data()?;
@@ -171,13 +168,13 @@ pub(super) fn only_increments_counter(change: &RowChange) -> bool {
 }
 
 /// Encodes the database (1 byte) and the partition (2 bytes).
-pub(crate) fn put_region(region: Region, out: &mut impl BufMut) {
+pub fn put_region(region: Region, out: &mut impl BufMut) {
     out.put_u8(region.db.0);
     out.put_u16(region.partition.0);
 }
 
 /// Decodes the output of [`put_region`]. The caller must check that the partition exists.
-pub(crate) fn read_region(reader: &mut Reader) -> Decoded<Region> {
+pub fn read_region(reader: &mut Reader) -> Decoded<Region> {
     Ok(Region {
         db: Db(reader.u8()?),
         partition: Partition(reader.u16()?),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::key_reader::kind_of_head;
-use crate::base::kind::Kind;
-use crate::causality::Cell;
-use crate::causality::expiry::{Deadline, key_level_deadline};
+use redynamo_base::kind::Kind;
+use redynamo_causality::Cell;
+use redynamo_causality::expiry::{Deadline, key_level_deadline};
 
 /// Changed rows of a collection, each as it was before its first change.
 pub type FormerRows = BTreeMap<Bytes, Arc<Cell>>;

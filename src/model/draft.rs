@@ -21,10 +21,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-pub(crate) use self::collections::EAGER_COUNTER_DELETE_MAX_ROWS;
+pub use self::collections::eager_counter_delete_max_rows;
 use self::key_changes::KeyChanges;
-pub(crate) use self::regions::{DraftScope, RegionChanges};
-pub(crate) use self::working_set::{KeyTransition, WorkingSet};
+pub(crate) use self::regions::DraftScope;
+pub use self::regions::RegionChanges;
+pub use self::working_set::KeyTransition;
+pub(crate) use self::working_set::WorkingSet;
 use super::delta::Delta;
 use super::image::VisibleValues;
 use super::key_reader::{KeyReader, KindSummaries};
@@ -34,20 +36,20 @@ use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{ClusterWideFeatures, Fault, KeyUsage, RowSource, UNISSUED_DOT_MESSAGE};
 use super::visible::VisibleRow;
-use crate::base::id::{ActorId, Db, Region};
-use crate::base::invariant::{self, check};
-use crate::base::kind::Kind;
-use crate::base::type_settings::TypeSettings;
-use crate::causality::context::{Context, ContextError, ContextSigner};
-use crate::causality::counter::{
+use redynamo_base::id::{ActorId, Db, Region};
+use redynamo_base::invariant::{self, check};
+use redynamo_base::kind::Kind;
+use redynamo_base::type_settings::TypeSettings;
+use redynamo_causality::context::{Context, ContextError, ContextSigner};
+use redynamo_causality::counter::{
     CancelledIncrements, cancelled_by_replacing, cancelled_by_version, cancelled_by_versions,
     counter_share_of,
 };
-use crate::causality::expiry::{self, Deadline};
-use crate::causality::{
+use redynamo_causality::expiry::{self, Deadline};
+use redynamo_causality::{
     Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, StringData, Value, Version,
 };
-use crate::ring::partition::Partitions;
+use redynamo_ring::partition::Partitions;
 
 /// The region, time and dot counter that a draft starts from.
 #[derive(Debug, Clone, Copy)]
@@ -161,7 +163,7 @@ impl ChangedRow {
     }
 
     /// Returns whether the change discarded a counter's increments, as SET or DEL does.
-    pub(crate) fn cancels_increments(&self) -> bool {
+    pub fn cancels_increments(&self) -> bool {
         let goes_on = |name| has_counter_share(&self.after, name);
         let before = self.before.versions().iter();
         let taken = before.filter(|version| self.superseded.contains(&version.dot));
@@ -171,7 +173,7 @@ impl ChangedRow {
     }
 
     /// Returns the dots of the versions that the change left in place.
-    pub(crate) fn surviving_dots(&self) -> impl Iterator<Item = Dot> + '_ {
+    pub fn surviving_dots(&self) -> impl Iterator<Item = Dot> + '_ {
         self.before
             .dots()
             .filter(|dot| self.after.contains_dot(*dot))
@@ -198,24 +200,24 @@ impl<'a> Draft<'a> {
         &self.scope
     }
 
-    pub(crate) fn working_set(&self) -> &WorkingSet {
+    pub fn working_set(&self) -> &WorkingSet {
         &self.rows
     }
 
     /// Returns whether the command's effect depends on a row that it read. This is true of all writes except a plain `SET`, and a
     /// `DYNAMO.PUT` or `DYNAMO.DEL` with a context.
-    pub(crate) fn depends_on_reads(&self) -> bool {
+    pub fn depends_on_reads(&self) -> bool {
         self.has_read
     }
 
     /// Returns whether a client's context contained a dot of this node's actor that the node has no record of issuing. If so, the
     /// node may have lost writes: see rule 6 (amnesia).
-    pub(crate) fn client_sent_unissued_dot(&self) -> bool {
+    pub fn client_sent_unissued_dot(&self) -> bool {
         self.names_unissued
     }
 
     /// Verifies and decodes the causal context that a client sent for `key`.
-    pub(crate) fn verify_causal_context(
+    pub fn verify_causal_context(
         &self,
         key: &[u8],
         signed_hex: &[u8],
@@ -232,7 +234,7 @@ impl<'a> Draft<'a> {
         Ok(Context { clear, ..context }.sign_and_encode(self.sealer, self.db(), key))
     }
 
-    pub(crate) fn db(&self) -> Db {
+    pub fn db(&self) -> Db {
         self.scope.context().region.db
     }
 
@@ -241,12 +243,12 @@ impl<'a> Draft<'a> {
         self.scope.context().moment.now
     }
 
-    pub(crate) fn type_settings(&self) -> TypeSettings {
+    pub fn type_settings(&self) -> TypeSettings {
         self.row_source.type_settings()
     }
 
     /// Sets a restored key's idle time or access frequency, as reported by `OBJECT IDLETIME` and `OBJECT FREQ`.
-    pub(crate) fn restore_access_stats(
+    pub fn restore_access_stats(
         &self,
         key: &[u8],
         idle_seconds: Option<u64>,
@@ -264,7 +266,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the state from which the draft writes the region of `key`.
-    pub(crate) fn draft_context_of_key(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
+    pub fn draft_context_of_key(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
         self.editor().draft_context_for(key)
     }
 
@@ -283,7 +285,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
-    pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
+    pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         self.has_read = true;
         let now = self.now();
         let row = self.load_head_row(key)?;
@@ -302,7 +304,7 @@ impl<'a> Draft<'a> {
 
     /// Returns the committed head row of `key`, ignoring the draft's changes. Unlike other reads, this does not make the command
     /// [conditional](Self::depends_on_reads).
-    pub(crate) fn stored_head(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+    pub fn stored_head(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let row = RowKey::head(self.db(), key);
         self.row_source.read_row(&row)
     }
@@ -324,12 +326,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Like [`Draft::set`], but also accepts a large value that is opened for reading.
-    pub(crate) fn set_string_data(
-        &mut self,
-        key: &[u8],
-        data: StringData,
-        ttl: Ttl,
-    ) -> Result<(), Fault> {
+    pub fn set_string_data(&mut self, key: &[u8], data: StringData, ttl: Ttl) -> Result<(), Fault> {
         self.has_read |= ttl == Ttl::Keep;
         let at = self.editor().find_or_load_head(key)?;
         let carried = match (ttl, self.rows.row_at(at).more) {
@@ -342,7 +339,7 @@ impl<'a> Draft<'a> {
 
     /// Replaces the string that the command read with `data`, and keeps its time to live, as APPEND does. Its siblings are kept:
     /// they may be acknowledged writes, and `data` was not derived from them.
-    pub(crate) fn replace_winning_value(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
+    pub fn replace_winning_value(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
         self.replace_winning_data(key, data.into())
     }
 
@@ -403,7 +400,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Writes a string that supersedes exactly the versions in `context`. Other versions remain as siblings.
-    pub(crate) fn put_with_context(
+    pub fn put_with_context(
         &mut self,
         key: &[u8],
         data: Bytes,
@@ -418,11 +415,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Removes exactly the versions in `context`, and returns whether the key still exists.
-    pub(crate) fn remove_with_context(
-        &mut self,
-        key: &[u8],
-        context: &Context,
-    ) -> Result<bool, Fault> {
+    pub fn remove_with_context(&mut self, key: &[u8], context: &Context) -> Result<bool, Fault> {
         self.check_dots_issued(key, context)?;
         self.editor().delete_elements_covered_by(key, context)?;
         let mut row = self.edit_head_row(key)?;

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::id::{ClusterId, Db, Partition};
-use crate::base::num::parse_i64;
-use crate::causality::context::ContextKey;
-use crate::causality::{Clock, Stamp};
-use crate::model::key_reader::RowPage;
+use crate::key_reader::RowPage;
+use redynamo_base::id::{ClusterId, Db, Partition};
+use redynamo_base::num::parse_i64;
+use redynamo_causality::context::ContextKey;
+use redynamo_causality::{Clock, Stamp};
 
 const NOW: u64 = 1_000;
 

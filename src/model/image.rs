@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use super::visible::VisibleRow;
-use crate::causality::Cell;
-use crate::causality::expiry::Deadline;
+use redynamo_causality::Cell;
+use redynamo_causality::expiry::Deadline;
 
 /// The visible values of a key with their deadlines. A counter is flattened to its number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VisibleValues {
     /// The value that a plain read returns.
-    pub(crate) winner: (Bytes, Deadline),
+    pub winner: (Bytes, Deadline),
     /// The values that are concurrent with `winner`.
     pub siblings: Vec<(Bytes, Deadline)>,
 }

@@ -7,14 +7,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::draft::RegionChanges;
 use super::text::load_without_memory_budget;
 use super::{ChangedRow, Delta, Fault, RowKey};
-use crate::base::codec::{DecodeError, Reader, put_bytes};
-use crate::base::id::{ActorId, Db, Partition, Region, Term};
-use crate::base::wire::wire;
-use crate::causality::cell::value_data_by_dot;
-use crate::causality::text::{LargeString, Loan};
-use crate::causality::{Clock, Dot, StringData};
-use crate::ring::Token;
-use crate::ring::partition::Partitions;
+use redynamo_base::codec::{DecodeError, Reader, put_bytes};
+use redynamo_base::id::{ActorId, Db, Partition, Region, Term};
+use redynamo_base::wire::wire;
+use redynamo_causality::cell::value_data_by_dot;
+use redynamo_causality::text::{LargeString, Loan};
+use redynamo_causality::{Clock, Dot, StringData};
+use redynamo_ring::Token;
+use redynamo_ring::partition::Partitions;
 
 /// Identifies a key's lock by database and key hash. Keys with equal hashes share a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,7 +33,7 @@ impl KeyId {
         Some(KeyId(Db(*row.first()?), RowKey::token_of(row)?))
     }
 
-    pub(crate) fn region(self, partitions: Partitions) -> Region {
+    pub fn region(self, partitions: Partitions) -> Region {
         Region {
             db: self.0,
             partition: partitions.of_token(self.1),
@@ -55,7 +55,7 @@ pub struct IntentPart {
 impl IntentPart {
     /// Returns whether this part needs a majority of its region's owners to commit. A part written to a sloppy quorum does not,
     /// and has no term: see rule 20 (sloppy parts).
-    pub(crate) fn needs_majority(&self) -> bool {
+    pub fn needs_majority(&self) -> bool {
         self.term != Term::NONE
     }
 }
@@ -101,16 +101,16 @@ impl Intent {
 
     /// Returns whether other nodes store or apply other parts of the step, so that losing this intent alone would split it. See
     /// rule 23 (power cuts).
-    pub(crate) fn needs_fsync(&self) -> bool {
+    pub fn needs_fsync(&self) -> bool {
         !self.elsewhere.is_empty() || !self.id.needs_majority()
     }
 
-    pub(crate) fn has_pubsub_messages(&self) -> bool {
+    pub fn has_pubsub_messages(&self) -> bool {
         self.replies.starts_with(&MESSAGES_MARKER.to_be_bytes())
     }
 
     /// Splits [`Intent::replies`] into the step's messages and the replies proper.
-    pub(crate) fn pubsub_messages_and_replies(&self) -> (Option<Bytes>, Bytes) {
+    pub fn pubsub_messages_and_replies(&self) -> (Option<Bytes>, Bytes) {
         let mut reader = Reader::new(self.replies.clone());
         match (reader.u64(), reader.bytes()) {
             (Ok(MESSAGES_MARKER), Ok(messages)) => (Some(messages), reader.rest()),
@@ -171,24 +171,24 @@ impl Intent {
 const MESSAGES_MARKER: u64 = u64::MAX;
 
 /// Begins [`Intent::replies`] with the encoded messages that the step publishes.
-pub(crate) fn put_pubsub_messages(replies: &mut BytesMut, messages: &[u8]) {
+pub fn put_pubsub_messages(replies: &mut BytesMut, messages: &[u8]) {
     replies.put_u64(MESSAGES_MARKER);
     put_bytes(replies, messages);
 }
 
 /// Returns the reply that an intent stores for one attempt of a forwarded write.
-pub(crate) fn reply_for_attempt(replies: &Bytes, attempt_id: u64) -> Option<Bytes> {
+pub fn reply_for_attempt(replies: &Bytes, attempt_id: u64) -> Option<Bytes> {
     replies_by_attempt(replies).find_map(|(number, reply)| (number == attempt_id).then_some(reply))
 }
 
 /// Returns the replies that an intent stores, each with the number of its attempt.
-pub(crate) fn replies_by_attempt(replies: &Bytes) -> impl Iterator<Item = (u64, Bytes)> + use<> {
+pub fn replies_by_attempt(replies: &Bytes) -> impl Iterator<Item = (u64, Bytes)> + use<> {
     let mut reader = Reader::new(replies.clone());
     std::iter::from_fn(move || Some((reader.u64().ok()?, reader.bytes().ok()?)))
 }
 
 /// Creates a placeholder for a large value of `len` bytes that is kept outside the delta under the id `loan_id`.
-pub(crate) fn value_placeholder(loan_id: u64, len: usize) -> StringData {
+pub fn value_placeholder(loan_id: u64, len: usize) -> StringData {
     LargeString::Lent(Loan {
         number: loan_id,
         len,
@@ -214,7 +214,7 @@ pub fn replace_value_data(
 /// otherwise issue a dot, but each part of a step needs one as its id, and `WAIT` needs one to tell from a replica's clock
 /// whether it has applied the deletion. A patch needs one too: a replica may drop the patch, and must still know that the part
 /// committed.
-pub(crate) fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
+pub fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut RegionChanges) {
     *counter += u64::from(changed.is_empty());
     let needs_marker = |row: &&mut ChangedRow| {
         row.made.is_empty() || row.after.value_data().any(|it| it.as_patch().is_some())
@@ -227,7 +227,7 @@ pub(crate) fn ensure_changes_have_dot(actor: ActorId, (changed, counter): &mut R
 }
 
 /// Issues all dots up to `last` as superseded ones, so that a reservation leaves no gap in the clocks. A part without rows cannot.
-pub(crate) fn use_dots_up_to(last: Dot, (changed, counter): &mut RegionChanges) {
+pub fn use_dots_up_to(last: Dot, (changed, counter): &mut RegionChanges) {
     if let Some(row) = changed.first_mut() {
         let unused = (*counter + 1..=last.counter).map(|counter| Dot::new(last.actor, counter));
         row.made.extend(unused.clone());
@@ -237,7 +237,7 @@ pub(crate) fn use_dots_up_to(last: Dot, (changed, counter): &mut RegionChanges) 
 }
 
 /// Builds the delta for a step's changed rows in one region. `first_dot` is the first dot that the step issued there.
-pub(crate) fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]) -> Delta {
+pub fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]) -> Delta {
     let is_own = |dot: &Dot| dot.actor == first_dot.actor && dot.counter >= first_dot.counter;
     let has_unused =
         changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));
@@ -276,16 +276,7 @@ pub struct DotSource {
     pub clock: Clock,
 }
 
-wire!(struct Dot { actor, counter });
-wire!(Clock, |it, out| it.put(out), |reader| Clock::read(reader)?);
 wire!(struct IntentPart { region, term, dot });
 wire!(struct Intent { id, further, elsewhere, replies, pieces });
 wire!(struct Fence { term, kept });
 wire!(struct DotSource { last, forgot, clock });
-wire!(StringData, |it, out| it.put(out), |reader| {
-    let piece = StringData::decode(reader)?;
-    let is_piece = matches!(piece.as_large(), None | Some(LargeString::Lent(_)));
-    is_piece
-        .then_some(piece)
-        .ok_or(DecodeError::Invalid("piece"))?
-});

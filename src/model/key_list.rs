@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::base::glob;
-use crate::base::id::Db;
-use crate::base::kind::Kind;
+use redynamo_base::glob;
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
 
 /// Keys with their tokens in token order, and the token at which the next page starts.
 pub type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
@@ -12,24 +12,24 @@ pub type KeyPage = (Vec<(u64, Bytes)>, Option<u64>);
 /// Selects the keys of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyFilter {
-    pub(crate) db: Db,
+    pub db: Db,
     pattern: Option<Bytes>,
-    pub(crate) kind: Option<Kind>,
+    pub kind: Option<Kind>,
 }
 
 /// Asks for a page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageRequest {
-    pub(crate) filter: KeyFilter,
+    pub filter: KeyFilter,
     /// The token at which the page starts.
-    pub(crate) from: u64,
+    pub from: u64,
     /// The approximate number of keys. A page may have fewer even if more follow.
-    pub(crate) count: usize,
+    pub count: usize,
 }
 
 impl KeyFilter {
     /// Selects all keys of a database, or those of one type.
-    pub(crate) fn by_kind(db: Db, kind: Option<Kind>) -> KeyFilter {
+    pub fn by_kind(db: Db, kind: Option<Kind>) -> KeyFilter {
         KeyFilter {
             db,
             pattern: None,
@@ -38,7 +38,7 @@ impl KeyFilter {
     }
 
     /// Selects the keys whose names match a glob pattern.
-    pub(crate) fn matching(db: Db, pattern: &Bytes) -> KeyFilter {
+    pub fn matching(db: Db, pattern: &Bytes) -> KeyFilter {
         KeyFilter {
             db,
             pattern: (!glob::is_everything(pattern)).then(|| pattern.clone()),
@@ -46,7 +46,7 @@ impl KeyFilter {
         }
     }
 
-    pub(crate) fn matches_name(&self, key: &[u8]) -> bool {
+    pub fn matches_name(&self, key: &[u8]) -> bool {
         let pattern = self.pattern.as_ref();
         pattern.is_none_or(|pattern| glob::matches(pattern, key))
     }

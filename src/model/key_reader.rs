@@ -15,15 +15,15 @@ use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{Fault, KeyedCellIter, View};
 use super::visible::VisibleRow;
-use crate::base::kind::{Kind, RowRole, RowTag};
-use crate::causality::expiry::{Deadline, elements_expired_up_to_ms, key_level_deadline};
-use crate::causality::{Cell, KindSummary, Payload, Version};
+use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_causality::expiry::{Deadline, elements_expired_up_to_ms, key_level_deadline};
+use redynamo_causality::{Cell, KindSummary, Payload, Version};
 
 /// The default number of rows per page. Most collections fit in one page.
 pub const PAGE_ROWS: usize = 256;
 
 /// An element within this distance of either end of its collection is found by scanning, without a rank lookup.
-pub(crate) const MAX_ROWS_SCANNED_FROM_END: u64 = 32;
+pub const MAX_ROWS_SCANNED_FROM_END: u64 = 32;
 
 /// The data types that a key holds at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct CollectionInfo {
     /// The number of elements.
     pub count: u64,
     /// Elements written at or before this time have expired with the key, and are not counted.
-    pub(crate) hidden_until: Option<u64>,
+    pub hidden_until: Option<u64>,
 }
 
 impl KeyContents {
@@ -79,7 +79,7 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
 }
 
 /// Returns a key's last write time, in milliseconds since the epoch.
-pub(crate) fn last_write_ms(head: &Cell) -> Option<u64> {
+pub fn last_write_ms(head: &Cell) -> Option<u64> {
     let parts = summaries_of(head).iter();
     let versions = head.versions().iter().map(|version| version.stamp.ms());
     versions.chain(parts.map(|part| part.latest)).max()
@@ -100,13 +100,13 @@ pub(crate) fn is_expired_key(head: &Cell, now: u64) -> bool {
 
 /// Returns whether a stored key has expired or may have expired fields.
 #[inline]
-pub(crate) fn may_have_expired_data(head: &Cell, now: u64) -> bool {
+pub fn may_have_expired_data(head: &Cell, now: u64) -> bool {
     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
     is_expired_key(head, now) || summaries_of(head).iter().any(is_due)
 }
 
 /// Returns the earliest deadline of a key or its fields, according to the head row.
-pub(crate) fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
+pub fn earliest_deadline(head: &Cell, now: u64) -> Option<u64> {
     let text = VisibleRow::of(head, now).and_then(|visible| visible.deadline().ms());
     let Some(summary) = head.summary() else {
         return text;
@@ -178,21 +178,21 @@ pub type ElementPage = (Vec<Element>, Option<Bytes>);
 /// A collection row that is being copied to another key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedElement {
-    pub(crate) tag: RowTag,
+    pub tag: RowTag,
     /// The encoded member, field or list position.
     pub name: Bytes,
     /// The element's visible values, including siblings.
-    pub(crate) image: VisibleValues,
+    pub image: VisibleValues,
 }
 
 /// A key's summaries, one per data type.
-pub(crate) type KindSummaries = SmallVec<[KindSummary; 1]>;
+pub type KindSummaries = SmallVec<[KindSummary; 1]>;
 
 /// A key's head row with the summaries of its collections.
 pub struct HeadWithSummaries {
     pub head: Arc<Cell>,
     /// The collection summaries including a draft's uncommitted changes. If `None`, the summary stored in the head row applies.
-    pub(crate) changed: Option<KindSummaries>,
+    pub changed: Option<KindSummaries>,
 }
 
 impl HeadWithSummaries {
@@ -614,7 +614,7 @@ pub type RowPage = (Vec<KeyedCell>, Option<Bytes>);
 pub type KeyedCell = (Bytes, Arc<Cell>);
 
 /// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
-pub(crate) fn unexpired_cell(
+pub fn unexpired_cell(
     mut cell: Arc<Cell>,
     collection: CollectionInfo,
     now: u64,
@@ -643,7 +643,7 @@ impl View<'_> {
     }
 
     /// Iterates in descending order over a snapshot of the collection's rows with `tag` in `span`.
-    pub(crate) fn iter_elements_rev(
+    pub fn iter_elements_rev(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,

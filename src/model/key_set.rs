@@ -4,8 +4,8 @@ use bytes::BufMut;
 use smallvec::{SmallVec, smallvec};
 
 use super::row::RowKey;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::ring::slot::Token;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
+use redynamo_ring::slot::Token;
 
 /// The maximum number of hash ranges in a key set that is sent or merged. A larger set collapses into one covering range.
 const MAX_RANGES: usize = 8_192;
@@ -30,12 +30,12 @@ impl KeySet {
     }
 
     /// Returns whether the set contains the key that `row` belongs to.
-    pub(crate) fn contains_key_of_row(&self, row: &[u8]) -> bool {
+    pub fn contains_key_of_row(&self, row: &[u8]) -> bool {
         RowKey::token_of(row)
             .is_none_or(|token| self.overlaps_token_range((token.raw(), token.raw())))
     }
 
-    pub(crate) fn overlaps(&self, other: &KeySet) -> bool {
+    pub fn overlaps(&self, other: &KeySet) -> bool {
         if self.ranges.len() > other.ranges.len() {
             return other.overlaps(self);
         }
@@ -60,7 +60,7 @@ impl KeySet {
     }
 
     /// Returns a superset that is small enough to send to a peer.
-    pub(crate) fn bounded_superset(self) -> KeySet {
+    pub fn bounded_superset(self) -> KeySet {
         match self.ranges[..] {
             [(first, _), .., (_, last)] if self.ranges.len() > MAX_RANGES => KeySet {
                 ranges: smallvec![(first, last)],

@@ -13,9 +13,9 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use super::name::HASH_BYTES;
 use super::score::SCORE_BYTES;
 use super::{Element, RowKey};
-use crate::base::kind::{Kind, RowTag};
-use crate::base::limits::MAX_ROW_KEY_BYTES;
-use crate::causality::{Cell, StringData};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::limits::MAX_ROW_KEY_BYTES;
+use redynamo_causality::{Cell, StringData};
 
 /// The length of what precedes the member in a name: its hash, or in the index its score.
 const PREFIX_BYTES: usize = HASH_BYTES;
@@ -57,7 +57,7 @@ pub(crate) fn restore_member_in_score_cell(cell: &mut Cell, member: &[u8]) {
 }
 
 /// Returns the member that is attached to a cell of a sorted set, if it has one.
-pub(crate) fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
+pub fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
     let mut values = cell.value_data().map(StringData::inline_bytes);
     let value = values.find(|value| value.len() > SCORE_BYTES)?;
     Some(value.slice(SCORE_BYTES..))
@@ -65,7 +65,7 @@ pub(crate) fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
 
 /// Converts a row of any collection to an element. A long member moves from the value back into the name.
 #[inline]
-pub(crate) fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
+pub fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     let mut name = RowKey::element_of(row);
     if name.len() == PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN
         && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_sorted_set_tag(tag))

@@ -4,12 +4,12 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::scan_order::ScanOrder;
+use redynamo_base::scan_order::ScanOrder;
 
 /// The length of the hash prefix of an element name.
 pub(crate) const HASH_BYTES: usize = 8;
 
-pub(crate) const ORDER: ScanOrder = ScanOrder::of_bits(63);
+pub const ORDER: ScanOrder = ScanOrder::of_bits(63);
 
 /// Prefixes a member or field with its hash, which has 63 bits.
 pub fn with_hash_prefix(member: &[u8]) -> Bytes {
@@ -20,11 +20,11 @@ pub fn with_hash_prefix(member: &[u8]) -> Bytes {
 }
 
 /// Returns the hash prefix of an element name.
-pub(crate) fn hash_prefix(name: &[u8]) -> u64 {
+pub fn hash_prefix(name: &[u8]) -> u64 {
     name.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw))
 }
 
 /// Strips the hash prefix from an element name.
-pub(crate) fn strip_hash_prefix(name: &Bytes) -> Bytes {
+pub fn strip_hash_prefix(name: &Bytes) -> Bytes {
     name.slice(HASH_BYTES.min(name.len())..)
 }

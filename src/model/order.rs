@@ -5,12 +5,12 @@
 //! an overwrite can use a synthetic one that also encodes the insertion position: see [`dot_keeping_insertion_order`]. Older nodes treat
 //! it like any other generation.
 
-use crate::base::id::ActorId;
-use crate::base::rng::Rng;
-use crate::causality::{Cell, Dot, Payload, Stamp, Version};
+use redynamo_base::id::ActorId;
+use redynamo_base::rng::Rng;
+use redynamo_causality::{Cell, Dot, Payload, Stamp, Version};
 
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
-pub(crate) const MAX_ORDERED_ELEMENTS: u64 = 512;
+pub const MAX_ORDERED_ELEMENTS: u64 = 512;
 
 /// The counter bit that marks a synthetic dot, which encodes an element's insertion order. Real counters never reach it.
 const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
@@ -28,7 +28,7 @@ pub(crate) fn dot_keeping_insertion_order(cell: &Cell, next_dot: Dot) -> Option<
 }
 
 /// Sorts rows by insertion order, or by last write time if several actors inserted them.
-pub(crate) fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
+pub fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
     let first = |row: &T| first_insertion(cell(row));
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
     // Dot counters give the insertion order only if one actor inserted all rows. Otherwise sort by the last write time.

@@ -10,15 +10,15 @@ use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use super::visible::VisibleRow;
-use crate::causality::Cell;
+use redynamo_causality::Cell;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
-pub(crate) fn holds_element(cell: &Cell) -> bool {
+pub fn holds_element(cell: &Cell) -> bool {
     VisibleRow::of(cell, 0).is_some()
 }
 
 /// Calls `visit` with the rows in `[from, to)` that hold an element, in order, until it returns `Break`.
-pub(crate) fn scan_elements(
+pub fn scan_elements(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
@@ -48,10 +48,7 @@ fn scan_elements_paged(
 }
 
 /// Returns the rank of `row` by scanning the rows before it.
-pub(crate) fn rank_by_scan(
-    row_source: &mut (impl RowSource + ?Sized),
-    row: &Bytes,
-) -> Result<u64, Fault> {
+pub fn rank_by_scan(row_source: &mut (impl RowSource + ?Sized), row: &Bytes) -> Result<u64, Fault> {
     let Some((first, _)) = RowKey::collection_bounds(row) else {
         return Ok(0);
     };
@@ -64,7 +61,7 @@ pub(crate) fn rank_by_scan(
 }
 
 /// Finds the row at a given rank by scanning.
-pub(crate) fn row_at_rank_by_scan(
+pub fn row_at_rank_by_scan(
     row_source: &mut (impl RowSource + ?Sized),
     row_prefix: &Bytes,
     rank: u64,
@@ -76,7 +73,7 @@ pub(crate) fn row_at_rank_by_scan(
 }
 
 /// Returns the row at offset `skipped` within `[from, to)`.
-pub(crate) fn nth_row(
+pub fn nth_row(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
     to: &Bytes,
@@ -114,11 +111,11 @@ impl RankedRows {
     }
 
     /// Counts the rows that sort before `row`.
-    pub(crate) fn rank(&self, row: &Bytes) -> u64 {
+    pub fn rank(&self, row: &Bytes) -> u64 {
         self.0.partition_point(|other| other < row) as u64
     }
 
-    pub(crate) fn at_rank(&self, rank: u64) -> Option<&Bytes> {
+    pub fn at_rank(&self, rank: u64) -> Option<&Bytes> {
         self.0.get(usize::try_from(rank).ok()?)
     }
 

@@ -10,8 +10,8 @@ use super::key_reader::PAGE_ROWS;
 use super::row::RowKey;
 use super::summarize::{TouchedRow, element_key_of_index_row, index_row_of, without_tombstoned};
 use super::view::{Fault, RowSource};
-use crate::base::kind::{RowRole, RowTag};
-use crate::causality::{Cell, Clock};
+use redynamo_base::kind::{RowRole, RowTag};
+use redynamo_causality::{Cell, Clock};
 
 /// Rows to write. An empty cell deletes its row.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
@@ -50,7 +50,7 @@ pub fn index_updates_for_key(
 
 /// Checks an index row against its element, and returns the row changes that repair it. The result is empty if `row` is correct
 /// or is not an index row.
-pub(crate) fn repairs_for_index_row(
+pub fn repairs_for_index_row(
     row_source: &mut impl RowSource,
     row: &Bytes,
     range_tombstone: Option<&Clock>,

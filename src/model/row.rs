@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::base::id::{Db, Region};
-use crate::base::kind::RowTag;
-use crate::base::scratch::carve;
-use crate::ring::partition::Partitions;
-use crate::ring::slot::Token;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::kind::RowTag;
+use redynamo_base::scratch::carve;
+use redynamo_ring::partition::Partitions;
+use redynamo_ring::slot::Token;
 
 /// A decoded row key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,14 +29,14 @@ impl RowKey {
     }
 
     /// Like [`RowKey::head`], for a caller that already has the key's token.
-    pub(crate) fn head_with_token(db: Db, token: Token, key: &[u8]) -> Bytes {
+    pub fn head_with_token(db: Db, token: Token, key: &[u8]) -> Bytes {
         carve(key.len() + 16, |out| {
             Self::put_head_with_token(db, token, key, out)
         })
     }
 
     /// Appends the encoded key of a head row.
-    pub(crate) fn put_head_with_token(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
+    pub fn put_head_with_token(db: Db, token: Token, key: &[u8], out: &mut impl BufMut) {
         let mut prefix = [db.0; 9];
         prefix[1..].copy_from_slice(&token.raw().to_be_bytes());
         out.put_slice(&prefix);
@@ -54,7 +54,7 @@ impl RowKey {
     }
 
     /// Encodes the row key for `tag` and `element` under the key whose head row is `head`.
-    pub(crate) fn element(head: &[u8], tag: RowTag, element: &[u8]) -> Bytes {
+    pub fn element(head: &[u8], tag: RowTag, element: &[u8]) -> Bytes {
         let key = head.split_last().map(|(_, key)| key).unwrap_or_default();
         carve(head.len() + element.len(), |out| {
             out.put_slice(key);
@@ -65,19 +65,19 @@ impl RowKey {
 
     /// Returns the prefix (key and row type) shared by all rows of this row's collection or index, which is also their lower
     /// bound. Returns `None` for an invalid row key.
-    pub(crate) fn collection_prefix(row: &[u8]) -> Option<&[u8]> {
+    pub fn collection_prefix(row: &[u8]) -> Option<&[u8]> {
         row.get(..=Self::tag_offset(row)?)
     }
 
     /// Returns the half-open range of all rows in this row's collection or index. `None` for an invalid row key.
-    pub(crate) fn collection_bounds(row: &Bytes) -> Option<(Bytes, Bytes)> {
+    pub fn collection_bounds(row: &Bytes) -> Option<(Bytes, Bytes)> {
         let first = row.slice(..=Self::tag_offset(row)?);
         let end = with_last_byte(&first, first.last()?.saturating_add(1));
         Some((first, end))
     }
 
     /// Returns the exclusive upper bound of the rows with `tag` under the key whose head row is `head`.
-    pub(crate) fn tag_upper_bound(head: &[u8], tag: RowTag) -> Bytes {
+    pub fn tag_upper_bound(head: &[u8], tag: RowTag) -> Bytes {
         with_last_byte(head, tag.byte().saturating_add(1))
     }
 
@@ -107,7 +107,7 @@ impl RowKey {
     }
 
     /// Returns whether `row` is the head row of `key`, in any database.
-    pub(crate) fn is_head_of(row: &[u8], key: &[u8]) -> bool {
+    pub fn is_head_of(row: &[u8], key: &[u8]) -> bool {
         let named = Self::key_byte_range(row).filter(|at| row.get(at.clone()) == Some(key));
         named.is_some_and(|at| row.get(at.end..) == Some(&[RowTag::HEAD.byte()]))
     }
@@ -125,7 +125,7 @@ impl RowKey {
     }
 
     /// Returns the element name in a row key.
-    pub(crate) fn element_of(row: &Bytes) -> Bytes {
+    pub fn element_of(row: &Bytes) -> Bytes {
         Self::tag_offset(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))
     }
 
@@ -162,7 +162,7 @@ impl RowKey {
 }
 
 /// Returns the first row key after `row`.
-pub(crate) fn next_row_key(row: &[u8]) -> Bytes {
+pub fn next_row_key(row: &[u8]) -> Bytes {
     // Allocate the exact size, to avoid another allocation on `push` and on the conversion to `Bytes`.
     let mut next = Vec::with_capacity(row.len() + 1);
     next.extend_from_slice(row);
@@ -183,7 +183,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::kind::Kind;
+    use redynamo_base::kind::Kind;
 
     proptest! {
         #[test]

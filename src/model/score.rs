@@ -5,10 +5,10 @@
 use bytes::Bytes;
 
 use super::visible::VisibleRow;
-use crate::causality::score::score_of;
+use redynamo_causality::score::score_of;
 
 /// The length of an encoded score, both as a sort key and as a value.
-pub(crate) const SCORE_BYTES: usize = 8;
+pub const SCORE_BYTES: usize = 8;
 
 /// Maps a score to a number that sorts as the score does.
 pub fn to_sort_key(score: f64) -> u64 {
@@ -21,7 +21,7 @@ pub fn to_sort_key(score: f64) -> u64 {
 }
 
 /// Converts a sort key back to its score; the inverse of [`to_sort_key`].
-pub(crate) fn from_sort_key(sort_key: u64) -> f64 {
+pub fn from_sort_key(sort_key: u64) -> f64 {
     f64::from_bits(if sort_key >> 63 == 1 {
         sort_key & !(1 << 63)
     } else {

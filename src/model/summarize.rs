@@ -14,16 +14,16 @@ use super::name::{HASH_BYTES, with_hash_prefix};
 use super::row::RowKey;
 use super::score::{SCORE_BYTES, to_sort_key};
 use super::visible::VisibleRow;
-use crate::base::invariant::check;
-use crate::base::kind::{Kind, RowRole, RowTag};
-use crate::causality::counter::{CancelledIncrements, cancelled_by_version, counter_share_of};
-use crate::causality::key_summary::{KeySummary, KindSummary};
-use crate::causality::{Cell, Clock, Dot, Payload, StringData, Value, Version};
+use redynamo_base::invariant::check;
+use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_causality::counter::{CancelledIncrements, cancelled_by_version, counter_share_of};
+use redynamo_causality::key_summary::{KeySummary, KindSummary};
+use redynamo_causality::{Cell, Clock, Dot, Payload, StringData, Value, Version};
 
 /// A collection row before and after a change, excluding versions that a range tombstone already hid.
 #[derive(Debug, Clone)]
 pub struct TouchedRow {
-    pub(crate) tag: RowTag,
+    pub tag: RowTag,
     pub row: Bytes,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
@@ -155,7 +155,7 @@ pub fn index_row_of(head: &[u8], tag: RowTag, row: &[u8], cell: &Cell) -> Option
 }
 
 /// The first byte in the row name of a pending stream entry. The consumer group and the entry id follow.
-pub(crate) const PENDING_ROW: u8 = 3;
+pub const PENDING_ROW: u8 = 3;
 
 /// The length of a stream entry id.
 const ID_BYTES: usize = 16;
@@ -177,7 +177,7 @@ fn pel_index_to_entry_name(index: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Appends a name with a 16-bit length prefix. A name too long for the prefix would not fit in a row key either.
-pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, name: &[u8]) {
+pub fn put_length_prefixed(out: &mut Vec<u8>, name: &[u8]) {
     out.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend(name);
 }

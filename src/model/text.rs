@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
-use crate::causality::text::{
+use redynamo_base::memory::{Budget, COUNTED_FROM};
+use redynamo_causality::text::{
     EditedString, LargeString, StringReadError, TextSource, copy_overlap,
 };
-use crate::causality::{Cell, StringData};
-use crate::memory::{Budget, COUNTED_FROM};
+use redynamo_causality::{Cell, StringData};
 
 /// Thresholds, in bytes or rows, above which values and messages are handled in parts. No format depends on them, so nodes need
 /// not agree, and the simulator uses tiny ones.
@@ -48,10 +48,7 @@ impl Default for SizeThresholds {
 }
 
 /// Splits `range` into consecutive ranges of at most `chunk_bytes` bytes.
-pub(crate) fn split_range(
-    range: Range<usize>,
-    chunk_bytes: usize,
-) -> impl Iterator<Item = Range<usize>> {
+pub fn split_range(range: Range<usize>, chunk_bytes: usize) -> impl Iterator<Item = Range<usize>> {
     let end = range.end;
     range
         .step_by(chunk_bytes)
@@ -181,7 +178,7 @@ pub(crate) fn read_into_buffer(
 }
 
 /// Loads all bytes of an inline or opened value without charging the memory budget, for work that must not be refused.
-pub(crate) fn load_without_memory_budget(text: &StringData) -> Result<Bytes, Fault> {
+pub fn load_without_memory_budget(text: &StringData) -> Result<Bytes, Fault> {
     if let StringData::Whole(bytes) = text {
         return Ok(bytes.clone());
     }

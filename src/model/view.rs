@@ -14,14 +14,15 @@ use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, SizeThresholds};
 use super::visible::VisibleRow;
-use crate::base::id::{Db, Region};
-use crate::base::kind::Kind;
-use crate::base::type_settings::TypeSettings;
-use crate::causality::context::{Context, ContextSigner};
-use crate::causality::expiry::Deadline;
-use crate::causality::text::{PagedString, StringReadError};
-use crate::causality::{Cell, Clock, Moment, StringData};
-use crate::memory::{Budget, NO_MEMORY, NoHeadroom};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::memory::{Budget, NO_MEMORY, NoHeadroom};
+use redynamo_base::store_error::StoreError;
+use redynamo_base::type_settings::TypeSettings;
+use redynamo_causality::context::{Context, ContextSigner};
+use redynamo_causality::expiry::Deadline;
+use redynamo_causality::text::{PagedString, StringReadError};
+use redynamo_causality::{Cell, Clock, Moment, StringData};
 
 /// Why rows could not be read or changed, through no fault of the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -64,6 +65,12 @@ impl From<StringReadError> for Fault {
     }
 }
 
+impl From<StoreError> for Fault {
+    fn from(error: StoreError) -> Fault {
+        Fault::Store(error.to_string())
+    }
+}
+
 impl From<NoHeadroom> for Fault {
     fn from(_: NoHeadroom) -> Fault {
         Fault::NoMemory
@@ -71,7 +78,7 @@ impl From<NoHeadroom> for Fault {
 }
 
 /// The error message for refusing writes after a peer or client referred to a dot that this node has not issued.
-pub(crate) const UNISSUED_DOT_MESSAGE: &str =
+pub const UNISSUED_DOT_MESSAGE: &str =
     "a request refers to a write by this node that is missing from its disk";
 
 const NO_PAGES: &str = "internal error: this row source cannot read the pages of a large value";
@@ -231,9 +238,9 @@ fn read_all_pages(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterWideFeatures {
     /// The short cursors of scans.
-    pub(crate) short_cursors: bool,
+    pub short_cursors: bool,
     /// Long members of sorted sets, and expiries that are stamped after their deadline.
-    pub(crate) new_rows: bool,
+    pub new_rows: bool,
 }
 
 impl Default for ClusterWideFeatures {
@@ -249,18 +256,18 @@ impl Default for ClusterWideFeatures {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeyUsage {
     /// The last access time, in milliseconds since the epoch, rounded down.
-    pub(crate) last_ms: Option<u64>,
+    pub last_ms: Option<u64>,
     /// The logarithmic LFU access counter, as in Redis; `None` if access frequencies are not tracked.
-    pub(crate) frequency: Option<u8>,
+    pub frequency: Option<u8>,
     /// Whether `RESTORE` set the access time. If so, it is used even though the restore wrote the key more recently.
-    pub(crate) backdated: bool,
+    pub backdated: bool,
     /// Reads up to this time may have gone unrecorded.
-    pub(crate) unknown_until_ms: u64,
+    pub unknown_until_ms: u64,
 }
 
 impl KeyUsage {
     /// Returns the key's last access time, given its last write time.
-    pub(crate) fn last_access_ms(&self, written_ms: u64) -> u64 {
+    pub fn last_access_ms(&self, written_ms: u64) -> u64 {
         let counts = |last: &u64| self.backdated || *last > written_ms;
         self.last_ms.filter(counts).unwrap_or(written_ms)
     }
@@ -300,11 +307,11 @@ impl<'a> View<'a> {
     }
 
     /// Returns the signed causal context for a client that has read one row of a collection.
-    pub(crate) fn signed_row_causal_context(&self, row: &[u8], cell: &Cell) -> String {
+    pub fn signed_row_causal_context(&self, row: &[u8], cell: &Cell) -> String {
         Context::from_versions(cell.versions()).sign_and_encode(self.sealer, self.db, row)
     }
 
-    pub(crate) fn db(&self) -> Db {
+    pub fn db(&self) -> Db {
         self.db
     }
 
@@ -321,7 +328,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns whether the view has read a key with expired data that is not deleted yet.
-    pub(crate) fn has_read_expired_key(&self) -> bool {
+    pub fn has_read_expired_key(&self) -> bool {
         self.has_met_expired
     }
 
@@ -340,7 +347,7 @@ impl<'a> View<'a> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
+    pub fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
         let cell = self.cell(key)?;
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
@@ -360,7 +367,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the expiry of `key`, or `None` if the key does not exist.
-    pub(crate) fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
+    pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
         let cell = self.cell(key)?;
         let text = VisibleRow::of(&cell, self.now()).map(|visible| visible.deadline());
         if cell.summary().is_none() {

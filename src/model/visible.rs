@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::score;
-use crate::base::num::parse_i64;
-use crate::causality::counter::{cancelled_by_versions, counter_share_of, net_total};
-use crate::causality::expiry::{Deadline, latest_deadline, value_deadline};
-use crate::causality::{Cell, Payload, StringData, Value, Version};
+use redynamo_base::num::parse_i64;
+use redynamo_causality::counter::{cancelled_by_versions, counter_share_of, net_total};
+use redynamo_causality::expiry::{Deadline, latest_deadline, value_deadline};
+use redynamo_causality::{Cell, Payload, StringData, Value, Version};
 
 /// The visible state of an existing key or element.
 #[derive(Debug, Clone)]
@@ -86,7 +86,6 @@ impl<'a> VisibleRow<'a> {
     }
 
     /// Returns the sum of the live counter increments, or `None` if there are none.
-    #[cfg(test)]
     pub fn sum_of_increments(&self) -> Option<i128> {
         self.shares
     }
@@ -112,7 +111,7 @@ impl<'a> VisibleRow<'a> {
     }
 
     /// Returns the value as an integer, without formatting it as a string first.
-    pub(crate) fn integer(&self) -> Option<i64> {
+    pub fn integer(&self) -> Option<i64> {
         match (self.winner, self.shares) {
             (Some((_, value)), None) => parse_i64(value.data.inline_bytes()),
             (None, shares) => i64::try_from(shares.unwrap_or(0)).ok(),
@@ -124,7 +123,7 @@ impl<'a> VisibleRow<'a> {
     }
 
     /// Returns the expiry of the value that a plain read sees.
-    pub(crate) fn deadline(&self) -> Deadline {
+    pub fn deadline(&self) -> Deadline {
         match self.winner {
             Some((version, value)) => value_deadline(version, value, self.row),
             None => latest_deadline(self.row),
@@ -132,7 +131,7 @@ impl<'a> VisibleRow<'a> {
     }
 
     /// Returns the expiry of one of the row's values.
-    pub(crate) fn deadline_of(&self, version: &Version, value: &Value) -> Deadline {
+    pub fn deadline_of(&self, version: &Version, value: &Value) -> Deadline {
         value_deadline(version, value, self.row)
     }
 }

@@ -29,9 +29,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-pub(crate) use self::backup_error::BackupError;
+pub use self::backup_error::BackupError;
+pub use self::inventory::BackupCoverage;
+pub(crate) use self::inventory::BackupInventory;
 pub(super) use self::inventory::read_catalog;
-pub(crate) use self::inventory::{BackupCoverage, BackupInventory};
 use self::job::BackupJob;
 pub use self::job::BackupTrigger;
 pub(crate) use self::listing::Listing;
@@ -39,13 +40,13 @@ use self::site::BackupSite;
 use super::handoff::Handoff;
 use super::membership::Members;
 use super::shared::NodeCore;
-use crate::commands::core::operator::RestoredNames;
-use crate::config::BackupConfig;
-use crate::env::blocking;
-use crate::history::log_event;
-use crate::storage::backup::catalog::DATA_SUFFIX;
-use crate::storage::backup::{BackupReader, FramePosition};
-use crate::storage::{Change, Space};
+use redynamo_base::history::log_event;
+use redynamo_commands::core::operator::RestoredNames;
+use redynamo_config::BackupConfig;
+use redynamo_peer::env::blocking;
+use redynamo_storage::backup::catalog::DATA_SUFFIX;
+use redynamo_storage::backup::{BackupReader, FramePosition};
+use redynamo_storage::{Change, Space};
 
 type BackupResult<T> = Result<T, BackupError>;
 
@@ -70,46 +71,46 @@ pub trait BackupHost: Send + Sync {
 
 /// The results of this node's most recent backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LastBackup {
+pub struct LastBackup {
     /// When the last verified backup began, in milliseconds since the Unix epoch.
-    pub(crate) good_ms: Option<u64>,
+    pub good_ms: Option<u64>,
     /// Whether the latest backup since the node started has failed.
-    pub(crate) failed: bool,
+    pub failed: bool,
     /// Whether the latest backup is incomplete because too many nodes were down. Rewriting this node's file would not help.
-    pub(crate) incomplete: bool,
+    pub incomplete: bool,
 }
 
 /// The status of the running or most recent backup or restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupStatus {
-    pub(crate) stage: BackupStage,
-    pub(crate) name: String,
+    pub stage: BackupStage,
+    pub name: String,
     /// The start time, in milliseconds since the Unix epoch.
-    pub(crate) began_ms: u64,
+    pub began_ms: u64,
     /// The end time, or 0 while the operation is running.
-    pub(crate) ended_ms: u64,
+    pub ended_ms: u64,
     /// The id of the cut that this node writes or has written.
-    pub(crate) cut: Option<u64>,
+    pub cut: Option<u64>,
     /// The number of regions processed.
-    pub(crate) regions: u64,
+    pub regions: u64,
     /// The number of rows processed.
-    pub(crate) rows: u64,
+    pub rows: u64,
     /// Keys restored as new writes.
-    pub(crate) keys_written: u64,
+    pub keys_written: u64,
     /// Keys skipped because they already exist.
-    pub(crate) keys_existing: u64,
+    pub keys_existing: u64,
     /// Keys skipped because they have expired, or one of the backup files records their deletion.
-    pub(crate) keys_ended: u64,
+    pub keys_ended: u64,
     /// The result of restoring ACL users.
-    pub(crate) users: RestoredNames,
+    pub users: RestoredNames,
     /// The result of restoring function libraries as new writes.
-    pub(crate) libraries: RestoredNames,
-    pub(crate) indexes: RestoredNames,
+    pub libraries: RestoredNames,
+    pub indexes: RestoredNames,
     /// The result of restoring cluster-wide settings.
-    pub(crate) settings: RestoredNames,
+    pub settings: RestoredNames,
     pub error: Option<String>,
     /// Damaged files that a partial restore left out.
-    pub(crate) skipped: Vec<String>,
+    pub skipped: Vec<String>,
     /// The completeness of the backup after this node wrote its file, or when the restore began.
     pub coverage: BackupCoverage,
 }
@@ -150,7 +151,7 @@ impl BackupStage {
     }
 
     /// Returns the name shown in status replies.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             BackupStage::None => "none",
             BackupStage::Snapshotting => "snapshotting",
@@ -210,12 +211,12 @@ impl Backups {
         self.backup.lock().clone()
     }
 
-    pub(crate) fn last_backup(&self) -> LastBackup {
+    pub fn last_backup(&self) -> LastBackup {
         *self.last_backup_mutex().lock()
     }
 
     /// Records a backup attempt. `success_started_ms` is its start time if it succeeded, and `None` if it failed.
-    pub(crate) fn note_backup_result(&self, success_started_ms: Option<u64>) {
+    pub fn note_backup_result(&self, success_started_ms: Option<u64>) {
         let mut last = self.last_backup_mutex().lock();
         *last = LastBackup {
             good_ms: success_started_ms.or(last.good_ms),

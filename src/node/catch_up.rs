@@ -24,15 +24,15 @@ use super::membership::Members;
 use super::shared::NodeCore;
 use super::verify::SyncSchedule;
 use super::watch::Liveness;
-use crate::base::id::{ActorId, NodeId, Partition, Region};
-use crate::cluster::ClusterView;
-use crate::env::blocking;
-use crate::replica::AcceptedWrites;
-use crate::replication::leadership::term::GrantedTerm;
-use crate::replication::repair::sync::SyncError;
-use crate::replication::shared::quorum::min_overlapping_owners;
-use crate::replication::shared::throttle::WorkPriority;
-use crate::replication::step::takeover;
+use redynamo_base::id::{ActorId, NodeId, Partition, Region};
+use redynamo_cluster::ClusterView;
+use redynamo_peer::env::blocking;
+use redynamo_replica::AcceptedWrites;
+use redynamo_replication::leadership::term::GrantedTerm;
+use redynamo_replication::repair::sync::SyncError;
+use redynamo_replication::shared::quorum::min_overlapping_owners;
+use redynamo_replication::shared::throttle::WorkPriority;
+use redynamo_replication::step::takeover;
 
 /// How long the catch-up loop waits before it retries or checks for new work.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -247,7 +247,7 @@ impl CatchUp {
                 }
                 if !self.is_recovered()
                     && !takeover::try_copy_fences_and_intents(
-                        self.core.coordinator.step_engine(),
+                        self.core.executor.step_engine(),
                         peer,
                         &partitions,
                     )
@@ -352,11 +352,11 @@ impl CatchUp {
         {
             return;
         }
-        let (coordinator, peers) = (
-            &self.core.coordinator,
+        let (executor, peers) = (
+            &self.core.executor,
             self.core.live_peers_except(self.core.me),
         );
-        if !coordinator
+        if !executor
             .terms()
             .try_recover_granted_terms(&peers, &self.owned_or_pending_partitions())
             .await
@@ -453,7 +453,7 @@ impl CatchUp {
             let sets = [view.ring.owners_of(region), view.pending_owners(region)];
             let mut mine = sets.into_iter().filter(|owners| owners.contains(&view.me));
             mine.any(|owners| {
-                let write = self.core.coordinator.guaranteed_copies(owners.len(), write);
+                let write = self.core.executor.guaranteed_copies(owners.len(), write);
                 let need = min_overlapping_owners(owners.len(), write).min(owners.len() - 1);
                 test(region, owners, need)
             })
@@ -515,7 +515,7 @@ impl CatchUp {
 
     /// Whether this node has caught up as far as possible, and counts in quorums. This can be true without the node being ready:
     /// while a member is down, peers may be unable to confirm that this node's actor id is safe to reuse.
-    pub(crate) fn is_caught_up_as_far_as_possible(&self) -> bool {
+    pub fn is_caught_up_as_far_as_possible(&self) -> bool {
         let view = self.core.view();
         self.core.is_ready()
             || view.nodes.values().any(|standing| !standing.live)
@@ -532,7 +532,7 @@ impl CatchUp {
             others.all(|id| !view.reaches_directly_or_by_relay(*id))
         };
         let has_returned = self.was_ready.load(Ordering::Relaxed) && view.is_member_majority_live();
-        let leases = self.core.coordinator.given_leases();
+        let leases = self.core.executor.given_leases();
         let is_whole = self.is_recovered()
             && behind.iter().all(|at| has_returned && is_orphaned(at))
             && !leases.may_have_pre_restart_leases();

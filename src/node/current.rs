@@ -41,11 +41,11 @@ impl CurrentNode {
     }
 
     /// Calls `react` at once, and again whenever the view may have changed, even across replacements of the node. Never returns.
-    pub(crate) async fn watch_view_forever(&self, react: impl Fn(&Node)) {
+    pub async fn watch_view_forever(&self, react: impl Fn(&Node)) {
         loop {
             let replaced = self.replaced.notified();
             let node = self.get();
-            let changed = node.coordinator.view_or_authority_changed();
+            let changed = node.executor.view_or_authority_changed();
             react(&node);
             tokio::select! {
                 biased;

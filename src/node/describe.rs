@@ -6,20 +6,20 @@ use std::sync::{Arc, Weak};
 use futures_util::future::join_all;
 
 use super::Node;
-use crate::base::id::NodeId;
-use crate::cluster::ClusterView;
-use crate::peer::{ClusterRequest, Request, Response};
-use crate::resp::Reply;
+use redynamo_base::id::NodeId;
+use redynamo_cluster::ClusterView;
+use redynamo_peer::{ClusterRequest, Request, Response};
+use redynamo_resp::Reply;
 
 /// The source of a node's status report, implemented by the server.
-pub(crate) trait StatusSource: Send + Sync {
+pub trait StatusSource: Send + Sync {
     /// Returns the node's current status.
     fn build_status_report(&self) -> Reply;
 }
 
 /// Why a member's status is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum StatusFetchError {
+pub enum StatusFetchError {
     /// The member is considered down, and was not asked.
     #[error("the node is unreachable")]
     Unreached,
@@ -30,7 +30,7 @@ pub(crate) enum StatusFetchError {
 
 impl Node {
     /// Sets the source of this node's status report. Only the first call has an effect.
-    pub(crate) fn set_status_source(&self, source: Weak<dyn StatusSource>) {
+    pub fn set_status_source(&self, source: Weak<dyn StatusSource>) {
         let _ = self.described_by.set(source);
     }
 
@@ -41,10 +41,8 @@ impl Node {
     }
 
     /// Requests the status of every member, and returns the results by node id.
-    pub(crate) async fn fetch_status_reports(
-        &self,
-    ) -> BTreeMap<String, Result<Reply, StatusFetchError>> {
-        let view = self.coordinator.view().load_full();
+    pub async fn fetch_status_reports(&self) -> BTreeMap<String, Result<Reply, StatusFetchError>> {
+        let view = self.executor.view().load_full();
         let ids = view.nodes.keys();
         let asked =
             ids.map(|id| async { (id.to_string(), self.fetch_status_report(&view, *id).await) });

@@ -5,9 +5,9 @@
 
 use std::collections::VecDeque;
 
-use crate::base::codec::Reader;
-use crate::cluster::Membership;
-use crate::storage::{Change, Space, Store};
+use redynamo_base::codec::Reader;
+use redynamo_cluster::Membership;
+use redynamo_storage::{Change, Space, Store};
 
 /// The key in [`Space::Node`] of the addresses, one per line.
 const KEY: &[u8] = b"former addresses";

@@ -17,10 +17,10 @@ use super::leadership::{Failover, FailoverError, Leadership};
 use super::membership::Members;
 use super::shared::NodeCore;
 use super::watch::Liveness;
-use crate::base::id::NodeId;
-use crate::cluster::{MembershipDigest, PingReport, SuspicionCause};
-use crate::env::CallError;
-use crate::peer::{ClusterRequest, Request, Response};
+use redynamo_base::id::NodeId;
+use redynamo_cluster::{MembershipDigest, PingReport, SuspicionCause};
+use redynamo_peer::env::CallError;
+use redynamo_peer::{ClusterRequest, Request, Response};
 
 /// Pings the other members, and acts on their answers.
 pub struct Gossip {
@@ -73,7 +73,7 @@ impl Gossip {
 
     /// Sends extra pings when read leases need renewal.
     pub(super) async fn read_lease_renewal_loop(self: Arc<Self>) {
-        let leases = self.core.coordinator.leases();
+        let leases = self.core.executor.leases();
         while !self.core.is_stopping() {
             let limit = self.core.options.failure_timeout;
             if timeout(limit, leases.await_renewal_request()).await.is_ok() {
@@ -83,7 +83,7 @@ impl Gossip {
     }
 
     fn renew_read_leases(self: &Arc<Self>) {
-        let leases = self.core.coordinator.leases();
+        let leases = self.core.executor.leases();
         for peer in self.core.live_peers_except(self.core.me) {
             if !leases.build_request(peer).terms.is_empty() {
                 self.core.spawn(self.clone().ping(peer));
@@ -92,7 +92,7 @@ impl Gossip {
     }
 
     /// Pings every member once to exchange health states, and waits for the responses or their timeouts.
-    pub(crate) async fn ping_all(self: &Arc<Self>) {
+    pub async fn ping_all(self: &Arc<Self>) {
         self.members.refresh_view(false);
         let peers = self.core.peer_ids().into_iter();
         join_all(peers.map(|id| self.clone().ping(id))).await;
@@ -107,7 +107,7 @@ impl Gossip {
 
     /// Pings a member to exchange health states and request read leases.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
-        let leases = self.core.coordinator.leases().build_request(peer);
+        let leases = self.core.executor.leases().build_request(peer);
         let digest = self.members.digest();
         let outlook = Some(self.build_ping_report());
         let assessment = self.leadership.assessment_to_send(peer);
@@ -135,7 +135,7 @@ impl Gossip {
                     self.leadership
                         .note_assessment(peer, assessment, round_trip);
                 }
-                leased.inspect(|it| self.core.coordinator.leases().record_grants(&leases, it));
+                leased.inspect(|it| self.core.executor.leases().record_grants(&leases, it));
                 self.liveness
                     .detector()
                     .note_health_reply(peer, self.liveness.now(), health);
@@ -174,7 +174,7 @@ impl Gossip {
         peer_digest: &MembershipDigest,
     ) {
         let PingReport { uptime_ms, misses } = report;
-        let uptimes = self.core.coordinator.peer_uptimes();
+        let uptimes = self.core.executor.peer_uptimes();
         uptimes.record_uptime(peer, uptime_ms, self.core.env.uptime_ms());
         // Trust the peer's list of unavailable members only if both nodes have the same membership.
         let misses = (peer_digest.members == self.members.digest().members).then_some(misses);
@@ -240,13 +240,13 @@ impl Gossip {
     }
 
     /// Returns the peers that agree on the membership but have a different layout.
-    pub(crate) fn peers_with_other_layout(&self) -> Vec<NodeId> {
+    pub fn peers_with_other_layout(&self) -> Vec<NodeId> {
         self.disputed.lock().iter().copied().collect()
     }
 
     /// Records a new link to `peer` as evidence that it is live. Its health arrives with the next ping.
     pub fn note_link_up(&self, peer: NodeId) {
-        self.core.coordinator.peer_uptimes().mark_stale(peer);
+        self.core.executor.peer_uptimes().mark_stale(peer);
         self.liveness
             .detector()
             .note_response(peer, self.liveness.now());
@@ -254,7 +254,7 @@ impl Gossip {
     }
 
     /// Records that a link to `peer` broke. The peer may still be live, so it is pinged at once.
-    pub(crate) fn note_link_broken(&self, peer: NodeId) {
+    pub fn note_link_broken(&self, peer: NodeId) {
         self.liveness.mark_suspect(peer, SuspicionCause::Unanswered);
     }
 

@@ -12,15 +12,15 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::NodeCore;
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts;
-use crate::cluster::ClusterView;
-use crate::env::CallError;
-use crate::metrics;
-use crate::model::Delta;
-use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
-use crate::replica::Replica;
-use crate::replication::shared::throttle::WorkPriority;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics;
+use redynamo_base::timeouts;
+use redynamo_cluster::ClusterView;
+use redynamo_model::Delta;
+use redynamo_peer::env::CallError;
+use redynamo_peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
+use redynamo_replica::Replica;
+use redynamo_replication::shared::throttle::WorkPriority;
 
 /// The interval between checks for data to hand off.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -101,7 +101,7 @@ impl Handoff {
     }
 
     /// Waits until all hints for live owners are delivered, and returns the number of remaining hints.
-    pub(crate) async fn drain_hints_and_count_remaining(&self) -> u64 {
+    pub async fn drain_hints_and_count_remaining(&self) -> u64 {
         let (core, hints) = (&self.core, self.core.replica().hints());
         let is_done = || {
             let mut owners = hints.stats().into_iter();
@@ -158,13 +158,13 @@ impl Handoff {
             .into_iter()
             .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
             .collect();
-        let coordinator = &self.core.coordinator;
-        let time_limit = timeouts::node::hint_delivery(coordinator.peer_timeout());
+        let executor = &self.core.executor;
+        let time_limit = timeouts::node::hint_delivery(executor.peer_timeout());
         let arrived = sent.into_iter().map(|(number, region, calls)| async move {
             // `calls` is empty if this node has become the region's only owner. The hint then counts as delivered, since this
             // node has already applied its delta.
             let answers =
-                coordinator.with_extendable_timeout(Some(region), time_limit, join_all(calls));
+                executor.with_extendable_timeout(Some(region), time_limit, join_all(calls));
             let is_stored = answers.await.ok()?.iter().all(is_delta_stored);
             is_stored.then_some(number)
         });
@@ -194,7 +194,7 @@ impl Handoff {
         to.into_iter()
             .map(|peer| {
                 self.core
-                    .coordinator
+                    .executor
                     .transfers()
                     .call_peer_chunked_if_large(peer, &request)
             })
@@ -255,7 +255,7 @@ impl Handoff {
             // region.
             return Duration::ZERO;
         }
-        let slice = self.core.coordinator.background_throttle().current_rate();
+        let slice = self.core.executor.background_throttle().current_rate();
         if slice.foreground.is_some() && !self.core.partitions_where(ClusterView::owns).is_empty() {
             (drop_time * DROP_PAUSE_FACTOR).min(MAX_DROP_PAUSE)
         } else {
@@ -342,7 +342,7 @@ impl Handoff {
         let owners = view.joint_owners(region);
         let live = live_incarnations(&view, &owners);
         let votes = live.keys().filter(|id| view.counts_in_quorum(**id)).count();
-        let need = usize::from(self.core.coordinator.quorums().configured_w(region.db))
+        let need = usize::from(self.core.executor.quorums().configured_w(region.db))
             .clamp(1, owners.len().max(1));
         (votes >= need).then_some(live)
     }
@@ -354,7 +354,7 @@ impl Handoff {
         progress: &mut HandoffProgress,
     ) {
         let time_limit =
-            timeouts::node::region_pull(self.core.coordinator.peer_timeout(), progress.timeouts);
+            timeouts::node::region_pull(self.core.executor.peer_timeout(), progress.timeouts);
         let began = Instant::now();
         let left = owner_incarnations
             .iter()
@@ -371,7 +371,7 @@ impl Handoff {
 
     /// Asks every other live owner to pull a region from this node. Returns whether all succeeded.
     pub(super) async fn ask_owners_to_pull(&self, region: Region) -> bool {
-        let view = self.core.coordinator.view().load_full();
+        let view = self.core.executor.view().load_full();
         let mut live = live_incarnations(&view, view.ring.owners_of(region));
         live.remove(&self.core.me);
         // Give the owners the longest pull timeout at once. A normal handoff reaches it by doubling the timeout on each retry,
@@ -395,7 +395,7 @@ impl Handoff {
         {
             return Response::Refused(PeerRefusal::NotOwner(region));
         }
-        let syncs = self.core.coordinator.anti_entropy_puller();
+        let syncs = self.core.executor.anti_entropy_puller();
         match syncs.sync_region(from, region, WorkPriority::Repair).await {
             Ok(_) => Response::Done,
             Err(error) => Response::Refused(PeerRefusal::failed(error)),

@@ -1,5 +1,5 @@
 //! This node's role in layout changes: it reports its progress, pulls its new partitions, and proposes the changes that operators
-//! request (see [`crate::cluster::change`]).
+//! request (see [`redynamo_cluster::change`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,15 +12,17 @@ use tokio::time::{Instant, sleep, timeout};
 use super::membership::Members;
 use super::shared::NodeCore;
 use super::watch::Liveness;
-use crate::base::id::{Db, NodeId, Partition};
-use crate::base::timeouts;
-use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{LayoutEditTarget, Member, MemberState, Membership, Placement, ProposalError};
-use crate::metrics;
-use crate::replication::repair::sync::{PullResult, SyncVolume};
-use crate::replication::shared::throttle::WorkPriority;
-use crate::replication::step::takeover;
-use crate::ring::Layout;
+use redynamo_base::id::{Db, NodeId, Partition};
+use redynamo_base::metrics;
+use redynamo_base::timeouts;
+use redynamo_cluster::view::OwnershipEpoch;
+use redynamo_cluster::{
+    LayoutEditTarget, Member, MemberState, Membership, Placement, ProposalError,
+};
+use redynamo_replication::repair::sync::{PullResult, SyncVolume};
+use redynamo_replication::shared::throttle::WorkPriority;
+use redynamo_replication::step::takeover;
+use redynamo_ring::Layout;
 
 /// The interval at which a layout change in progress is checked or retried, unless a notification arrives sooner.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,13 +96,13 @@ pub enum LayoutRequest {
 
 /// This node's transfer progress in the latest layout change that assigned it new partitions.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LayoutTransfer {
+pub struct LayoutTransfer {
     /// The version of the target layout; 0 before the first transfer.
-    pub(crate) version: u64,
+    pub version: u64,
     /// The number of partitions pulled completely.
-    pub(crate) partitions: usize,
+    pub partitions: usize,
     /// The amount of data received, including that of unfinished partitions.
-    pub(crate) brought: SyncVolume,
+    pub brought: SyncVolume,
 }
 
 impl LayoutTransfer {
@@ -220,10 +222,10 @@ impl LayoutChanges {
     /// Whether a client command needs this node to stay a member. Peers accept two-phase commit requests only from members, and only
     /// members receive the progress reports that extend the timeout of a long operation.
     fn has_commands_blocking_leave(&self) -> bool {
-        let coordinator = &self.core.coordinator;
-        coordinator.step_engine().is_driving_two_phase_commit()
-            || coordinator.in_flight_budget().shares() > 0
-                && coordinator
+        let executor = &self.core.executor;
+        executor.step_engine().is_driving_two_phase_commit()
+            || executor.in_flight_budget().shares() > 0
+                && executor
                     .progress_tracker()
                     .extended_deadline(None)
                     .is_some()
@@ -231,7 +233,7 @@ impl LayoutChanges {
 
     /// Waits until no client command is in progress, for at most the peer timeout.
     async fn drain_client_commands(&self) {
-        let finished = self.core.coordinator.in_flight_budget().until_unused();
+        let finished = self.core.executor.in_flight_budget().until_unused();
         let _ = timeout(self.core.options.peer_timeout, finished).await;
     }
 
@@ -374,17 +376,16 @@ impl LayoutChanges {
 
     /// Pulls the intents and rows of partitions from an owner, and the terms that it has granted.
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> PullResult {
-        let coordinator = &self.core.coordinator;
-        let syncs = coordinator.anti_entropy_puller();
+        let executor = &self.core.executor;
+        let syncs = executor.anti_entropy_puller();
         let has_intents =
-            takeover::try_copy_fences_and_intents(coordinator.step_engine(), owner, partitions)
-                .await;
+            takeover::try_copy_fences_and_intents(executor.step_engine(), owner, partitions).await;
         let mut pulled = syncs
             .sync_with(owner, partitions, WorkPriority::Repair)
             .await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
-            let terms = coordinator.terms();
+            let terms = executor.terms();
             pulled.votes = terms.adopt_peer_terms_if_voting(owner, partitions).await == Some(true);
         }
         pulled
@@ -476,7 +477,7 @@ impl LayoutChanges {
     }
 
     /// Discards the staged changes.
-    pub(crate) fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
+    pub fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
         self.update_membership(|next| {
             next.discard_staged_edits();
             Ok(())
@@ -623,7 +624,7 @@ impl LayoutChanges {
     }
 
     /// Returns the progress of this node's latest partition transfer.
-    pub(crate) fn transfer_progress(&self) -> LayoutTransfer {
+    pub fn transfer_progress(&self) -> LayoutTransfer {
         *self.transfer.lock()
     }
 

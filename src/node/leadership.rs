@@ -1,4 +1,4 @@
-//! Decides when a node is [demoted](crate::cluster::demotions), and when this node has recovered. See rule 25 (leadership).
+//! Decides when a node is [demoted](redynamo_cluster::demotions), and when this node has recovered. See rule 25 (leadership).
 //!
 //! A node judges its own links, disk and clock. Whether it is unreachable or slow, a majority of the members judges.
 
@@ -11,16 +11,16 @@ use tokio::time::{Instant, sleep};
 
 use super::shared::NodeCore;
 use super::watch::Liveness;
-use crate::base::id::{NodeId, Partition};
-use crate::base::timeouts;
-use crate::cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
-use crate::cluster::{
+use redynamo_base::history::log_event;
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_base::metrics;
+use redynamo_base::timeouts;
+use redynamo_cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
+use redynamo_cluster::{
     ClusterView, DEMOTIONS, Demotion, DemotionPhase, DemotionReason, Demotions, Detector,
     HealthAssessment,
 };
-use crate::history::log_event;
-use crate::metrics;
-use crate::storage::CommitTicket;
+use redynamo_storage::CommitTicket;
 
 /// This node's part in choosing the coordinators.
 pub struct Leadership {
@@ -61,11 +61,11 @@ struct LeadershipState {
 
 /// The latest change of a coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CoordinatorChange {
+pub struct CoordinatorChange {
     /// The wall time of the change.
-    pub(crate) at_ms: u64,
+    pub at_ms: u64,
     /// The old and the new coordinator, and the cause.
-    pub(crate) text: String,
+    pub text: String,
 }
 
 /// An operator's request to move coordination.
@@ -201,7 +201,7 @@ impl Leadership {
         let since = std::mem::replace(&mut state.bulk_checked, now);
         let due = since + timeouts::node::slowest_transfer(bytes);
         state.bulk_due = state.bulk_due.max(due);
-        let progress = self.core.coordinator.progress_tracker();
+        let progress = self.core.executor.progress_tracker();
         now < state.bulk_due && progress.extended_deadline(None).is_some()
     }
 
@@ -314,7 +314,7 @@ impl Leadership {
         self.state.lock().last_change = Some(CoordinatorChange { at_ms, text });
     }
 
-    pub(crate) fn last_coordinator_change(&self) -> Option<CoordinatorChange> {
+    pub fn last_coordinator_change(&self) -> Option<CoordinatorChange> {
         self.state.lock().last_change.clone()
     }
 }

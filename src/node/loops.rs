@@ -8,12 +8,12 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::shared::NodeCore;
-use crate::base::id::Region;
-use crate::model::Fault;
-use crate::peer::{LargeRequest, Request};
-use crate::replica::{AcceptedWrites, Replica};
-use crate::replication::shared::throttle::INTERVAL;
-use crate::storage::MAX_PAGE_BYTES;
+use redynamo_base::id::Region;
+use redynamo_model::Fault;
+use redynamo_peer::{LargeRequest, Request};
+use redynamo_replica::{AcceptedWrites, Replica};
+use redynamo_replication::shared::throttle::INTERVAL;
+use redynamo_storage::max_page_bytes;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to check for blocked clients whose keys have data.
@@ -46,22 +46,22 @@ impl PeriodicJobs {
     }
 
     /// Starts or stops deleting expired keys. Readers do not see them either way.
-    pub(crate) fn set_active_expiry(&self, enabled: bool) {
+    pub fn set_active_expiry(&self, enabled: bool) {
         self.reaping.store(enabled, Ordering::Relaxed);
     }
 
     /// Deletes expired keys periodically. While more are waiting, it pauses only a millisecond between batches.
     pub(super) async fn expiry_loop(self: Arc<Self>) {
-        let coordinator = &self.core.coordinator;
+        let executor = &self.core.executor;
         while !self.core.is_stopping() {
-            coordinator.reaper().record_restarted_or_left_nodes();
+            executor.reaper().record_restarted_or_left_nodes();
             let is_behind = self
                 .core
                 .replica()
                 .write_acceptance()
                 .accepts(AcceptedWrites::Removals)
                 && self.reaping.load(Ordering::Relaxed)
-                && coordinator
+                && executor
                     .reaper()
                     .reap_batch_and_check_for_more(self.core.options.max_skew)
                     .await;
@@ -101,7 +101,7 @@ impl PeriodicJobs {
 
     /// Keeps a purge from queueing deletions faster than they are stored. A full queue would refuse the writes of clients.
     async fn wait_for_commit_queue(&self) -> Result<(), Fault> {
-        if self.core.replica().committer().bytes_pending() >= MAX_PAGE_BYTES {
+        if self.core.replica().committer().bytes_pending() >= max_page_bytes() {
             self.core.wait_for_commits().await?;
         }
         Ok(())
@@ -150,7 +150,7 @@ impl PeriodicJobs {
             self.purge_deleted_elements_of_key(region, head).await?;
         }
         if !ended.is_empty() && remove_tombstones {
-            let tombstones = self.core.coordinator.tombstone_cleaner();
+            let tombstones = self.core.executor.tombstone_cleaner();
             tombstones
                 .reconcile_deleted_counters(region, &ended)
                 .await?;
@@ -205,7 +205,7 @@ impl PeriodicJobs {
     pub(super) async fn background_throttle_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(INTERVAL).await;
-            self.core.coordinator.background_throttle().recompute_rate();
+            self.core.executor.background_throttle().recompute_rate();
         }
     }
 
@@ -233,17 +233,13 @@ impl PeriodicJobs {
 
     /// Reports the regions in which large commands or transfers are progressing, so that peers extend their timeouts.
     pub(super) async fn report_long_work_progress_loop(self: Arc<Self>) {
-        let coordinator = &self.core.coordinator;
+        let executor = &self.core.executor;
         while !self.core.is_stopping() {
-            let regions = coordinator
-                .progress_tracker()
-                .await_regions_to_report()
-                .await;
+            let regions = executor.progress_tracker().await_regions_to_report().await;
             let request = Request::Large(LargeRequest::Progress(regions));
-            let view = coordinator.view().load();
+            let view = executor.view().load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
-            for node in others.filter(|node| coordinator.transfers().can_peer_fetch_chunks(**node))
-            {
+            for node in others.filter(|node| executor.transfers().can_peer_fetch_chunks(**node)) {
                 drop(self.core.env.call(*node, &request));
             }
         }
@@ -252,11 +248,7 @@ impl PeriodicJobs {
     pub(super) async fn repair_blocked_client_queues_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(WAITER_REPAIR_INTERVAL).await;
-            self.core
-                .coordinator
-                .waiters()
-                .recheck_blocked_clients()
-                .await;
+            self.core.executor.waiters().recheck_blocked_clients().await;
         }
     }
 
@@ -297,8 +289,8 @@ impl PeriodicJobs {
                 .is_ok()
         {
             turn = turn.wrapping_add(1);
-            self.core.coordinator.long_replies().remove_idle_replies();
-            self.core.coordinator.transfers().remove_idle_transfers();
+            self.core.executor.long_replies().remove_idle_replies();
+            self.core.executor.transfers().remove_idle_transfers();
             let tidy = turn.is_multiple_of(ITERATIONS_PER_CHECKPOINT);
             let done = self.core.run_blocking_on_replica(move |replica| {
                 replica.run_maintenance()?;
@@ -306,7 +298,7 @@ impl PeriodicJobs {
                     let _ = replica.checkpoints().write();
                     replica.store().run_maintenance()?;
                 }
-                Ok::<(), crate::storage::StoreError>(())
+                Ok::<(), redynamo_storage::StoreError>(())
             });
             if let Some(Err(error)) = done.await {
                 tracing::warn!("background maintenance of the store failed: {error}");

@@ -17,14 +17,14 @@ use super::former_addresses::FormerAddresses;
 use super::leadership::Leadership;
 use super::shared::NodeCore;
 use super::watch::Liveness;
-use crate::base::id::{NodeId, Partition};
-use crate::base::timeouts;
-use crate::cluster::view::{MemberStatus, OwnershipEpoch};
-use crate::cluster::{ClusterView, Demotions, Health, Member, Membership, MembershipDigest};
-use crate::history::log_event;
-use crate::metrics;
-use crate::peer::{ClusterRequest, HandshakeRefusal, Request, Response};
-use crate::storage::{Change, Space};
+use redynamo_base::history::log_event;
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_base::metrics;
+use redynamo_base::timeouts;
+use redynamo_cluster::view::{MemberStatus, OwnershipEpoch};
+use redynamo_cluster::{ClusterView, Demotions, Health, Member, Membership, MembershipDigest};
+use redynamo_peer::{ClusterRequest, HandshakeRefusal, Request, Response};
+use redynamo_storage::{Change, Space};
 
 /// The key in [`Space::Node`] under which the membership is stored.
 pub const MEMBERSHIP_KEY: &[u8] = b"membership";
@@ -210,7 +210,7 @@ impl Members {
     }
 
     /// Sets this node's previous incarnation as read from disk; 0 on the first start.
-    pub(crate) fn set_previous_incarnation(&self, last_incarnation: u64) {
+    pub fn set_previous_incarnation(&self, last_incarnation: u64) {
         self.last_incarnation
             .store(last_incarnation, Ordering::Relaxed);
     }
@@ -422,8 +422,8 @@ impl Members {
     /// Re-evaluates the liveness and health of all members, and replaces the cluster view if anything changed.
     pub(super) fn refresh_view(&self, members_changed: bool) {
         let membership = self.membership.lock();
-        let coordinator = &self.core.coordinator;
-        let old = coordinator.view().load_full();
+        let executor = &self.core.executor;
+        let old = executor.view().load_full();
         let demotions = self
             .leadership
             .update_demotions(&self.liveness.detector(), self.liveness.now());
@@ -481,15 +481,15 @@ impl Members {
         let mut ids = old.nodes.keys();
         let is_missed = ids.any(|id| serves(&old, id) && !serves(&view, id));
         self.update_terms_on_view_change(&old, &view);
-        coordinator.step_engine().on_view_change(&old, &view);
-        coordinator.leases().on_view_change(&old, &view);
-        coordinator.set_view(view);
+        executor.step_engine().on_view_change(&old, &view);
+        executor.leases().on_view_change(&old, &view);
+        executor.set_view(view);
         if is_missed || is_reranked {
             // Ping at once, to tell peers which members are demoted, and which this node cannot reach. Otherwise they may keep
             // sending it commands to relay to those members.
             self.liveness.ping_now();
         }
-        coordinator.waiters().queues().notify_coordinator_change();
+        executor.waiters().queues().notify_coordinator_change();
     }
 
     /// Requires a catch-up for partitions that this node begins to coordinate or own, since it may have missed their writes.
@@ -647,7 +647,7 @@ impl Members {
         past.is_empty()
             && !self
                 .core
-                .coordinator
+                .executor
                 .given_leases()
                 .may_have_unexpired_leases()
     }

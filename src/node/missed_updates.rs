@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Node;
-use crate::base::id::{NodeId, Region};
-use crate::metrics::{self, Cause};
-use crate::model::Delta;
-use crate::replication::repair::sync::SyncError;
-use crate::replication::shared::row_queries::split_into_batches;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics::{self, Cause};
+use redynamo_model::Delta;
+use redynamo_replication::repair::sync::SyncError;
+use redynamo_replication::shared::row_queries::split_into_batches;
 
 /// The maximum number of requests for rows in flight.
 const MAX_CONCURRENT_FETCHES: usize = 256;
@@ -81,7 +81,7 @@ impl Node {
 
     /// With a request for each row, the fetches would fall behind a client that writes many rows in each command.
     async fn try_fetch_missed_rows(&self, from: NodeId, region: Region, rows: &[Bytes]) -> bool {
-        let puller = self.coordinator.anti_entropy_puller();
+        let puller = self.executor.anti_entropy_puller();
         let merged = if rows.len() > 1 {
             let batch = puller.sync_row_batch(from, region, rows);
             self.fetch_in_turn(region, batch).await
@@ -109,11 +109,11 @@ impl Node {
         region: Region,
         fetch: impl Future<Output = Result<T, SyncError>>,
     ) -> Option<T> {
-        let (coordinator, time) = (&self.coordinator, self.options.peer_timeout);
+        let (executor, time) = (&self.executor, self.options.peer_timeout);
         let waiting = self.missed_updates.places.acquire();
-        let waiting = coordinator.with_extendable_timeout(Some(region), time, waiting);
+        let waiting = executor.with_extendable_timeout(Some(region), time, waiting);
         let _place = waiting.await.ok()?;
-        let fetching = coordinator.with_extendable_timeout(Some(region), time, fetch);
+        let fetching = executor.with_extendable_timeout(Some(region), time, fetch);
         let fetched = fetching.await.ok()?;
         if let Err(error) = &fetched {
             tracing::debug!(%error, "could not fetch a missed row from another node");

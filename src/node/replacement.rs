@@ -5,15 +5,15 @@
 //! damaged owner reports itself as not ready, which is how the others know of it.
 
 use super::Node;
-use crate::base::id::{Db, NodeId, Region};
-use crate::causality::Clock;
-use crate::cluster::{ClusterView, Membership};
-use crate::peer::{Request, Response, SyncRequest};
-use crate::ring::Ring;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_causality::Clock;
+use redynamo_cluster::{ClusterView, Membership};
+use redynamo_peer::{Request, Response, SyncRequest};
+use redynamo_ring::Ring;
 
 /// Why a damaged store is kept.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ReplacementRefusal {
+pub enum ReplacementRefusal {
     /// The layout gives some keys no other owner.
     #[error("this node is the only owner of some keys")]
     SoleOwner,
@@ -30,10 +30,7 @@ pub(crate) enum ReplacementRefusal {
 }
 
 /// Checks that every region that `me` owns has another owner.
-pub(crate) fn check_not_sole_owner(
-    membership: &Membership,
-    me: NodeId,
-) -> Result<(), ReplacementRefusal> {
+pub fn check_not_sole_owner(membership: &Membership, me: NodeId) -> Result<(), ReplacementRefusal> {
     let ring = Ring::new(membership.current_owners().layout);
     let is_other = |id: &NodeId| *id != me && membership.is_current_member(*id);
     let mut dbs = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
@@ -55,7 +52,7 @@ impl Node {
     /// `damage_blocks_reads` means that the damage makes reads fail, so peers cannot sync from this store. The store may then be
     /// replaced in two cases: undamaged owners have all its data; or every write reached a second node, and this node has the
     /// lowest id of the damaged owners.
-    pub(crate) async fn check_store_replaceable(
+    pub async fn check_store_replaceable(
         &self,
         damage_blocks_reads: bool,
     ) -> Result<(), ReplacementRefusal> {
@@ -63,7 +60,7 @@ impl Node {
         // Exchange health states first. If two nodes are damaged, at least one then knows of the other, so they do not both
         // discard their stores at once.
         self.gossip.ping_all().await;
-        let view = self.coordinator.view().load_full();
+        let view = self.executor.view().load_full();
         let mut awaited = co_owners(&view);
         awaited.retain(|id| {
             !(is_ready_voter(&view, *id) || view.counts_in_quorum(*id) && *id > self.me)
@@ -87,7 +84,7 @@ impl Node {
             }
             let has_second_copy = trusts_quorums
                 && !sources.is_empty()
-                && self.coordinator.quorums().configured_w(region.db) > 1;
+                && self.executor.quorums().configured_w(region.db) > 1;
             if !has_second_copy && !self.peers_cover_own_clock(&sources, region).await {
                 return Err(ReplacementRefusal::OnlyCopy(region));
             }
@@ -95,7 +92,7 @@ impl Node {
         // Check the other owners' health again: one may meanwhile have found its own store damaged, and be relying on this node's
         // copy of the data.
         self.gossip.ping_all().await;
-        let now = self.coordinator.view().load();
+        let now = self.executor.view().load();
         let state = |view: &ClusterView, id| (view.counts_in_quorum(id), is_ready_voter(view, id));
         let has_changed = |id: &NodeId| state(&now, *id) != state(&view, *id);
         match co_owners(&now).into_iter().find(has_changed) {
@@ -105,8 +102,8 @@ impl Node {
     }
 
     /// Whether there are other owners, and all of them are ready.
-    pub(crate) fn are_other_owners_ready(&self) -> bool {
-        let view = self.coordinator.view().load();
+    pub fn are_other_owners_ready(&self) -> bool {
+        let view = self.executor.view().load();
         co_owners(&view).iter().all(|id| is_ready_voter(&view, *id))
             && check_not_sole_owner(&self.membership(), self.me).is_ok()
     }

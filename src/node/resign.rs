@@ -9,8 +9,8 @@ use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
-use crate::base::timeouts;
-use crate::peer::{PendingResponse, Response};
+use redynamo_base::timeouts;
+use redynamo_peer::{PendingResponse, Response};
 
 /// After this long without a forwarded command, none is assumed to be in flight.
 const FORWARDING_QUIET_PERIOD: Duration = Duration::from_millis(50);
@@ -32,7 +32,7 @@ impl Resignation {
 
 impl Node {
     /// Hands coordination over to peers where possible. This node then forwards new commands to them.
-    pub(crate) async fn resign_as_coordinator(self: &Arc<Self>) {
+    pub async fn resign_as_coordinator(self: &Arc<Self>) {
         self.resignation.given.store(true, Ordering::Relaxed);
         self.gossip.ping_all().await;
     }

@@ -10,21 +10,21 @@ use tokio::time::timeout;
 
 use super::NodeOptions;
 use super::resign::Resignation;
-use crate::base::id::{NodeId, Partition, Region};
-use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
-use crate::coordinator::Coordinator;
-use crate::env::{Env, blocking};
-use crate::peer::{Request, Response};
-use crate::replica::{AcceptedWrites, Replica};
-use crate::replication::leadership::term::HeldTerms;
-use crate::replication::repair::sync::PullResult;
-use crate::replication::shared::throttle::WorkPriority;
-use crate::storage::{Space, StoreError};
+use redynamo_base::id::{NodeId, Partition, Region};
+use redynamo_cluster::{ClusterView, FreeSpaceLevel, Health};
+use redynamo_executor::Executor;
+use redynamo_peer::env::{Env, blocking};
+use redynamo_peer::{Request, Response};
+use redynamo_replica::{AcceptedWrites, Replica};
+use redynamo_replication::leadership::term::HeldTerms;
+use redynamo_replication::repair::sync::PullResult;
+use redynamo_replication::shared::throttle::WorkPriority;
+use redynamo_storage::{Space, StoreError};
 
 /// The state that every part of a node may use, and the signals by which they wake each other.
 pub struct NodeCore {
     pub me: NodeId,
-    pub coordinator: Arc<Coordinator>,
+    pub executor: Arc<Executor>,
     pub(super) env: Arc<dyn Env>,
     pub(super) options: NodeOptions,
     /// Wakes the catch-up task when this node may need to catch up with its peers.
@@ -44,14 +44,14 @@ pub struct NodeCore {
 impl NodeCore {
     pub(super) fn new(
         me: NodeId,
-        coordinator: Coordinator,
+        executor: Executor,
         env: Arc<dyn Env>,
         options: NodeOptions,
         ready: bool,
     ) -> Arc<NodeCore> {
         Arc::new(NodeCore {
             me,
-            coordinator: Arc::new(coordinator),
+            executor: Arc::new(executor),
             env,
             options,
             catch_up_due: Notify::new(),
@@ -78,7 +78,7 @@ impl NodeCore {
     }
 
     /// Marks this node as not ready after it has missed writes, so that it catches up before it coordinates again.
-    pub(crate) fn request_catch_up(&self) {
+    pub fn request_catch_up(&self) {
         if !self.view().is_sole_member() {
             self.mark_not_caught_up();
             self.catch_up_due.notify_one();
@@ -90,7 +90,7 @@ impl NodeCore {
         self.stopping.store(true, Ordering::Relaxed);
         self.catch_up_due.notify_one();
         self.handed_off.notify_waiters();
-        self.coordinator.searcher().wake_upkeep();
+        self.executor.searcher().wake_upkeep();
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -98,15 +98,15 @@ impl NodeCore {
     }
 
     pub fn replica(&self) -> &Arc<Replica> {
-        self.coordinator.replica()
+        self.executor.replica()
     }
 
     pub(super) fn view(&self) -> Guard<Arc<ClusterView>> {
-        self.coordinator.view().load()
+        self.executor.view().load()
     }
 
     pub(super) fn terms(&self) -> &HeldTerms {
-        self.coordinator.terms()
+        self.executor.terms()
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -129,10 +129,10 @@ impl NodeCore {
     }
 
     /// Waits for a condition that changes only with the view, or when `event` notifies its waiters.
-    pub(crate) async fn wait_until(&self, event: &Notify, is_met: impl Fn() -> bool) {
+    pub async fn wait_until(&self, event: &Notify, is_met: impl Fn() -> bool) {
         loop {
             let notified = event.notified();
-            let changed = self.coordinator.view_or_authority_changed();
+            let changed = self.executor.view_or_authority_changed();
             if is_met() {
                 return;
             }
@@ -154,7 +154,7 @@ impl NodeCore {
 
     /// Waits until the background throttle admits this much repair work.
     pub(super) async fn pace_repair(&self, rows: usize, bytes: usize) {
-        let throttle = self.coordinator.background_throttle();
+        let throttle = self.executor.background_throttle();
         throttle
             .acquire_rows(WorkPriority::Repair, rows, bytes)
             .await;
@@ -168,7 +168,7 @@ impl NodeCore {
         priority: WorkPriority,
     ) -> PullResult {
         let pulled = self
-            .coordinator
+            .executor
             .anti_entropy_puller()
             .sync_with(peer, partitions, priority)
             .await;
@@ -196,7 +196,7 @@ impl NodeCore {
     }
 
     /// Reads a big-endian number from [`Space::Node`]; `None` if it is missing or unreadable.
-    pub(crate) fn read_metadata_u64(&self, key: &[u8]) -> Option<u64> {
+    pub fn read_metadata_u64(&self, key: &[u8]) -> Option<u64> {
         let raw = self.replica().store().get(Space::Node, key).ok()??;
         raw.first_chunk().copied().map(u64::from_be_bytes)
     }
@@ -237,7 +237,7 @@ impl NodeCore {
     }
 
     /// Whether this node has handed coordination over to peers in order to shut down.
-    pub(crate) fn has_resigned(&self) -> bool {
+    pub fn has_resigned(&self) -> bool {
         self.resignation.has_resigned()
     }
 

@@ -10,9 +10,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
-use crate::base::id::{NodeId, Partition};
-use crate::cluster::{FreeSpaceLevel, Health};
-use crate::replication::shared::throttle::WorkPriority;
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_cluster::{FreeSpaceLevel, Health};
+use redynamo_replication::shared::throttle::WorkPriority;
 
 /// How many times per anti-entropy period the scheduler checks for comparisons that are due.
 const CHECKS_PER_PERIOD: u32 = 8;
@@ -55,13 +55,13 @@ pub struct SyncStatus {
     /// The number of (partition, peer) pairs not compared within two anti-entropy periods.
     pub overdue: usize,
     /// The number of (partition, live peer) pairs not compared within two anti-entropy periods.
-    pub(crate) overdue_live: usize,
+    pub overdue_live: usize,
     /// The least recently compared (partition, peer) pair; `None` if this node shares no partition.
     pub oldest: Option<SyncAge>,
     /// The least recently compared (partition, peer) pair whose peer is live.
     pub oldest_live: Option<SyncAge>,
     /// The peer of the running anti-entropy comparison, and the number of partitions being compared.
-    pub(crate) running: Option<(NodeId, usize)>,
+    pub running: Option<(NodeId, usize)>,
     /// The number of (partition, peer) comparisons that an operator has requested and that are still pending.
     pub wanted: usize,
 }

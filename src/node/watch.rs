@@ -9,11 +9,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
-use crate::base::id::NodeId;
-use crate::base::timeouts;
-use crate::cluster::{Detector, Health, PeerDiagnosis, SuspicionCause};
-use crate::env::{CallError, Env};
-use crate::peer::{ClusterRequest, Request, Response};
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts;
+use redynamo_cluster::{Detector, Health, PeerDiagnosis, SuspicionCause};
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{ClusterRequest, Request, Response};
 
 /// The number of peers that are asked whether they can reach a member that does not respond to this node.
 const INDIRECT_PROBE_PEERS: usize = 3;
@@ -264,7 +264,7 @@ impl Liveness {
     }
 
     /// Waits for a condition that depends only on the view and on the pings received.
-    pub(crate) async fn wait_until(&self, is_met: impl Fn() -> bool) {
+    pub async fn wait_until(&self, is_met: impl Fn() -> bool) {
         self.core.wait_until(&self.watch.pinged, is_met).await;
     }
 

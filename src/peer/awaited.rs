@@ -3,24 +3,24 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{Codec, FieldFormat, Trailing, read_if};
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::Db;
-use crate::base::kind::Kind;
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
 
 /// What a blocked client waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AwaitedKeys {
     /// The client's id among the blocked clients of its node.
-    pub(crate) waiter: u64,
+    pub waiter: u64,
     pub db: Db,
     /// The client waits for any of these keys.
     pub keys: Vec<Bytes>,
     /// The type that a key must have to wake the client; `None` wakes it on any change.
     pub kind: Option<Kind>,
     /// Whether the client is already in the keys' wait queues, and is blocking again after it was woken.
-    pub(crate) again: bool,
+    pub again: bool,
     /// A hash of what the blocked command waits for. If one client finds no data, others with the same hash need not be woken.
-    pub(crate) question: Option<u128>,
+    pub question: Option<u128>,
 }
 
 const AGAIN: u8 = 1;

@@ -5,9 +5,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::codec::{Codec, codec, messages};
 use super::services::APPLY;
 use super::{Request, Response};
-use crate::base::codec::{DecodeError, Decoded, Reader};
-use crate::base::id::Term;
-use crate::cluster::FEATURES;
+use redynamo_base::codec::{DecodeError, Decoded, Reader};
+use redynamo_base::id::Term;
+use redynamo_cluster::FEATURES;
 
 /// A sequence of encoded [`DeltaRequest::Apply`](super::DeltaRequest::Apply) requests, each prefixed with its length and indexed
 /// from 0.
@@ -16,7 +16,7 @@ pub struct ChangeBatch(pub(super) Bytes);
 
 /// A [`ChangeBatch`] that is being filled.
 #[derive(Debug, Default)]
-pub(crate) struct BatchWriter {
+pub struct BatchWriter {
     encoded: BytesMut,
     count: u32,
 }
@@ -50,7 +50,7 @@ messages! {
 
 impl BatchWriter {
     /// Appends a change, and returns its index in the batch.
-    pub(crate) fn push(&mut self, change: &Request) -> u32 {
+    pub fn push(&mut self, change: &Request) -> u32 {
         let out = &mut self.encoded;
         if out.is_empty() {
             out.reserve(4096);
@@ -65,11 +65,11 @@ impl BatchWriter {
     }
 
     /// Returns the encoded size of the batch.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    pub(crate) fn finish(self) -> ChangeBatch {
+    pub fn finish(self) -> ChangeBatch {
         ChangeBatch(self.encoded.freeze())
     }
 }
@@ -90,7 +90,7 @@ impl ChangeBatch {
 
 impl Acknowledgement {
     /// Returns the result of the batched change at this index, or `None` if it was stored normally.
-    pub(crate) fn exception_at(&self, number: u32) -> Option<AckException> {
+    pub fn exception_at(&self, number: u32) -> Option<AckException> {
         if number >= self.count {
             return Some(AckException::Refused);
         }
@@ -120,7 +120,7 @@ impl Codec for Acknowledgement {
 impl AckException {
     /// Converts a replica's response to one delta into an entry of the batch's acknowledgement. Returns `None` for plain success,
     /// which the acknowledgement does not list.
-    pub(crate) fn from_response(response: &Response) -> Option<AckException> {
+    pub fn from_response(response: &Response) -> Option<AckException> {
         match response {
             Response::Done => None,
             Response::Deposed(term) => Some(AckException::Deposed(*term)),
@@ -136,9 +136,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::id::{Db, NodeId, Partition, Region};
-    use crate::model::Delta;
-    use crate::peer::DeltaRequest;
+    use crate::DeltaRequest;
+    use redynamo_base::id::{Db, NodeId, Partition, Region};
+    use redynamo_model::Delta;
 
     fn batch(count: u16) -> ChangeBatch {
         let mut writer = BatchWriter::default();

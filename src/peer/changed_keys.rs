@@ -1,10 +1,9 @@
 //! Invalidations for client-side caching: the changed keys that a coordinator sends to other nodes.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
-use crate::base::codec::DecodeError;
-use crate::base::wire::wire;
-use crate::commands::core::caching::WriterId;
+use redynamo_base::wire::wire;
+use redynamo_commands::core::caching::WriterId;
 
 /// The names of keys that changed together, for invalidating client-side caches. Their database is not recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,15 +17,12 @@ pub struct ChangedKeys {
 #[derive(Debug, Clone)]
 pub struct KeyLogPage {
     /// A digest of the responder's routing state: which nodes are live, and which are coordinators.
-    pub(crate) routing: u64,
+    pub routing: u64,
     /// The log entries after the requested position. `None` if any key may have changed.
     pub changes: Option<Vec<ChangedKeys>>,
     /// The log position from which the next request should read.
     pub next: u64,
 }
 
-wire!(WriterId, |it, out| out.put_u64(it.get()), |reader| {
-    WriterId::new(reader.u64()?).ok_or(DecodeError::Invalid("writer"))?
-});
 wire!(struct ChangedKeys { keys, writer });
 wire!(struct KeyLogPage { routing, changes, next });

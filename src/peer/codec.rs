@@ -5,8 +5,8 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::base::wire::Wire;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
+use redynamo_base::wire::Wire;
 
 /// The wire encoding of a message or of one of its fields.
 pub(super) trait Codec: Sized {
@@ -33,15 +33,15 @@ pub(super) trait FieldFormat<T> {
 /// Implements [`Codec`] from a list of fields, or from an encoding and a decoding expression. The form `Name for Type` instead
 /// declares `Name` as an alternative encoding ([`FieldFormat`]) of `Type`.
 macro_rules! codec {
-    (@call $method:ident $args:tt) => { $crate::peer::codec::Codec::$method $args };
+    (@call $method:ident $args:tt) => { $crate::codec::Codec::$method $args };
     (@call $method:ident $args:tt $format:ty) => {
-        <$format as $crate::peer::codec::FieldFormat<_>>::$method $args
+        <$format as $crate::codec::FieldFormat<_>>::$method $args
     };
     (struct $name:ident { $($field:ident $(as $format:ty)?),* }) => {
-        $crate::peer::codec::codec!(
+        $crate::codec::codec!(
             $name,
-            |it, out| { $($crate::peer::codec::codec!(@call put(&it.$field, out) $($format)?);)* },
-            |reader| $name { $($field: $crate::peer::codec::codec!(@call read(reader) $($format)?)?),* }
+            |it, out| { $($crate::codec::codec!(@call put(&it.$field, out) $($format)?);)* },
+            |reader| $name { $($field: $crate::codec::codec!(@call read(reader) $($format)?)?),* }
         );
     };
     (enum $name:ident: $label:literal {
@@ -49,32 +49,32 @@ macro_rules! codec {
             $({ $($field:ident $(as $format:ty)?),* })?
             $(( $($item:ident $(as $item_format:ty)?),* ))?,)*
     } $(irregular($put:expr, $read:expr) { $($irregular:literal)* })?) => {
-        $crate::peer::codec::codec!(
+        $crate::codec::codec!(
             $name,
             |it, out| match it {
                 $($name::$variant $({ $($field),* })? $(( $($item),* ))? => {
                     bytes::BufMut::put_u8(out, $number);
-                    $($($crate::peer::codec::codec!(@call put($field, out) $($format)?);)*)?
-                    $($($crate::peer::codec::codec!(@call put($item, out) $($item_format)?);)*)?
+                    $($($crate::codec::codec!(@call put($field, out) $($format)?);)*)?
+                    $($($crate::codec::codec!(@call put($item, out) $($item_format)?);)*)?
                 })*
                 $(irregular => $put(irregular, out),)?
             },
-            |reader| $crate::peer::codec::Variants::read_variant(reader.u8()?, reader)?
+            |reader| $crate::codec::Variants::read_variant(reader.u8()?, reader)?
         );
 
-        impl $crate::peer::codec::Variants for $name {
+        impl $crate::codec::Variants for $name {
             fn has_number(number: u8) -> bool {
                 [$($number,)* $($($irregular,)*)?].contains(&number)
             }
 
-            fn read_variant(number: u8, reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<Self> {
+            fn read_variant(number: u8, reader: &mut ::redynamo_base::codec::Reader) -> ::redynamo_base::codec::Decoded<Self> {
                 match number {
                     $($number => Ok($name::$variant
-                        $({ $($field: $crate::peer::codec::codec!(@call read(reader) $($format)?)?),* })?
-                        $(( $($crate::peer::codec::codec!(@call read(reader) $($item_format)?)?),* ))?
+                        $({ $($field: $crate::codec::codec!(@call read(reader) $($format)?)?),* })?
+                        $(( $($crate::codec::codec!(@call read(reader) $($item_format)?)?),* ))?
                     ),)*
                     $($($irregular)|* => $read(number, reader),)?
-                    _ => Err($crate::base::codec::DecodeError::Unknown($label)),
+                    _ => Err(::redynamo_base::codec::DecodeError::Unknown($label)),
                 }
             }
         }
@@ -82,25 +82,25 @@ macro_rules! codec {
     ($format:ident for $type:ty, |$it:ident, $out:ident| $put:expr, |$reader:ident| $read:expr) => {
         struct $format;
 
-        impl $crate::peer::codec::FieldFormat<$type> for $format {
+        impl $crate::codec::FieldFormat<$type> for $format {
             fn put($it: &$type, $out: &mut bytes::BytesMut) {
                 $put
             }
 
-            fn read($reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<$type> {
+            fn read($reader: &mut ::redynamo_base::codec::Reader) -> ::redynamo_base::codec::Decoded<$type> {
                 let value = $read;
                 Ok(value)
             }
         }
     };
     ($type:ty, |$it:ident, $out:ident| $put:expr, |$reader:ident| $read:expr) => {
-        impl $crate::peer::codec::Codec for $type {
+        impl $crate::codec::Codec for $type {
             fn put(&self, $out: &mut bytes::BytesMut) {
                 let $it = self;
                 $put
             }
 
-            fn read($reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<Self> {
+            fn read($reader: &mut ::redynamo_base::codec::Reader) -> ::redynamo_base::codec::Decoded<Self> {
                 let value = $read;
                 Ok(value)
             }
@@ -137,7 +137,7 @@ macro_rules! messages {
             $($(#[$doc])* $variant $({ $($(#[$field_doc])* $field: $type),* })? $(( $($item_type),* ))?,)*
             $($($(#[$other_doc])* $other $fields,)*)?
         }
-        $crate::peer::codec::codec!(enum $name: $label {
+        $crate::codec::codec!(enum $name: $label {
             $($number => $variant $({ $($field $(as $format)?),* })? $(( $($item $(as $item_format)?),* ))?,)*
         } $(irregular($put, $read) { $($($other_number)+)* })?);
     };

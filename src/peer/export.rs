@@ -4,10 +4,10 @@
 use bytes::BufMut;
 
 use super::codec::{codec, messages};
-use crate::base::codec::DecodeError;
-use crate::base::id::{Partition, Region};
-use crate::causality::Clock;
-use crate::rdb::write::RdbVersion;
+use redynamo_base::codec::DecodeError;
+use redynamo_base::id::{Partition, Region};
+use redynamo_causality::Clock;
+use redynamo_rdb::write::RdbVersion;
 
 /// The data that an export requests from one coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]

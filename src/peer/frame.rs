@@ -4,8 +4,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::codec::DecodeError;
-use crate::base::limits::MAX_FRAME_BYTES;
+use redynamo_base::codec::DecodeError;
+use redynamo_base::limits::MAX_FRAME_BYTES;
 
 /// Bytes before the body.
 const HEADER_BYTES: usize = 16;

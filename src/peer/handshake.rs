@@ -21,10 +21,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{Codec, codec, read_if};
 use super::objection::HandshakeRefusal;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{ClusterId, NodeId};
-use crate::cluster::{Member, Membership, has_required_features};
-use crate::commands::acl::UserRecord;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{ClusterId, NodeId};
+use redynamo_cluster::{Member, Membership, has_required_features};
+use redynamo_commands::acl::UserRecord;
 
 /// The peer protocol version. Nodes whose versions differ by at most one interoperate, using the features that both have. Raise
 /// it when compatibility with the version before the previous one ends.
@@ -32,7 +32,7 @@ pub const VERSION: u16 = 2;
 
 const MAGIC: u32 = 0x5244_594e; // "RDYN"
 
-pub(crate) const NONCE_BYTES: usize = 16;
+pub const NONCE_BYTES: usize = 16;
 
 /// A proof of knowing the secret.
 pub type Proof = [u8; 32];
@@ -205,7 +205,7 @@ impl<const N: usize> Codec for [u8; N] {
 
 impl Hello {
     /// Returns the reason to refuse the dialler, if its version, cluster name or cluster id is incompatible.
-    pub(crate) fn refusal_reason(
+    pub fn refusal_reason(
         &self,
         cluster_name: &str,
         cluster: Option<ClusterId>,
@@ -232,7 +232,7 @@ impl Hello {
 
     /// Whether the dialler belongs to a different cluster with the same cluster name, and expects a member called `name` at this
     /// address.
-    pub(crate) fn is_from_same_name_cluster(
+    pub fn is_from_same_name_cluster(
         &self,
         cluster_name: &str,
         cluster: ClusterId,
@@ -261,7 +261,7 @@ pub fn check_sender(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{FEATURES, MemberState};
+    use redynamo_cluster::{FEATURES, MemberState};
 
     fn hello() -> Hello {
         let member = Member {
@@ -294,14 +294,14 @@ mod tests {
 
     fn membership() -> Membership {
         let member = hello().member;
-        let partitions = crate::ring::Partitions::new(16).unwrap();
+        let partitions = redynamo_ring::Partitions::new(16).unwrap();
         Membership {
             cluster: ClusterId(9),
             key: [1; 32],
             partitions,
             replicas: 3,
             members: [(member.id, member)].into(),
-            layouts: crate::cluster::Layouts::default(),
+            layouts: redynamo_cluster::Layouts::default(),
         }
     }
 

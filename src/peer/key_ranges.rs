@@ -5,10 +5,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{Codec, codec, put_all};
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::limits::MAX_ROW_KEY_BYTES;
-use crate::causality::dot::{put_dots, read_dots};
-use crate::replica::{
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::limits::MAX_ROW_KEY_BYTES;
+use redynamo_causality::dot::{put_dots, read_dots};
+use redynamo_replica::{
     HeldVersions, KeyRange, PartialResponseEnd, RangeContents, RangeDifferences, RangeHashes,
 };
 

@@ -1,7 +1,7 @@
 //! The encoding of published messages and of subscription queries.
 
 use super::codec::codec;
-use crate::commands::node::pubsub::{Listening, News};
+use redynamo_commands::node::pubsub::{Listening, News};
 
 codec!(struct News { shard, channel, message });
 codec!(enum Listening: "question about subscribers" {
@@ -15,8 +15,8 @@ mod tests {
     use bytes::BytesMut;
 
     use super::*;
-    use crate::base::codec::Reader;
-    use crate::peer::codec::Codec;
+    use crate::codec::Codec;
+    use redynamo_base::codec::Reader;
 
     #[test]
     fn published_messages_and_subscription_queries_round_trip() {

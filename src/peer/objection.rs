@@ -3,8 +3,8 @@
 //! An objection is sent as text. The dialler acts on [`HandshakeRefusal::OtherCluster`], and shows the others to the operator.
 
 use super::handshake::VERSION;
-use crate::base::id::NodeId;
-use crate::base::wording::Wording;
+use redynamo_base::id::NodeId;
+use redynamo_base::wording::Wording;
 
 const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
 

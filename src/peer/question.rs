@@ -5,11 +5,11 @@ use smallvec::SmallVec;
 
 use super::Request;
 use super::codec::codec;
-use crate::base::id::Region;
-use crate::causality::Dot;
-use crate::causality::cell::DotComparison;
-use crate::causality::dot::{put_dots, read_dots};
-use crate::peer::SyncRequest;
+use crate::SyncRequest;
+use redynamo_base::id::Region;
+use redynamo_causality::Dot;
+use redynamo_causality::cell::DotComparison;
+use redynamo_causality::dot::{put_dots, read_dots};
 
 /// One entry of a [`SyncRequest::Rows`] batch.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub struct RowQuestion {
 
 impl RowQuestion {
     /// Converts this entry into a request for a single row.
-    pub(crate) fn into_single_request(self) -> Request {
+    pub fn into_single_request(self) -> Request {
         let RowQuestion { region, row, dots } = self;
         Request::Sync(SyncRequest::Row { region, row, dots })
     }

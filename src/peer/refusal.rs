@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use crate::base::id::{Db, Partition, Region};
+use redynamo_base::id::{Db, Partition, Region};
 
 /// Why a peer's request was not executed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -127,7 +127,7 @@ mod tests {
     use bytes::BytesMut;
 
     use super::*;
-    use crate::peer::Response;
+    use crate::Response;
 
     #[test]
     fn peer_refusals_are_encoded_as_in_earlier_releases() {

@@ -8,19 +8,19 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use super::codec::{Codec, Trailing, codec, messages};
 use super::key_ranges::{put_findings, read_findings};
 use super::{Acknowledgement, DataUsageReport, KeyLogPage, PeerRefusal, StepResponse};
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::causality::Dot;
-use crate::causality::cell::DotComparison;
-use crate::causality::text::Loan;
-use crate::cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
-use crate::commands::acl::UserRecord;
-use crate::commands::core::outcome::CommandOutcome;
-use crate::config::SettingRecord;
-use crate::replica::{HeldVersions, KeyCounts, RangeDifferences, RegionSyncSnapshot};
-use crate::resp::{Reply, ReplyShape};
-use crate::storage::backup::FramePosition;
-use crate::storage::backup::catalog::CatalogEntry;
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::{NodeId, Partition, Region, Term};
+use redynamo_causality::Dot;
+use redynamo_causality::cell::DotComparison;
+use redynamo_causality::text::Loan;
+use redynamo_cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
+use redynamo_commands::acl::UserRecord;
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_config::SettingRecord;
+use redynamo_replica::{HeldVersions, KeyCounts, RangeDifferences, RegionSyncSnapshot};
+use redynamo_resp::{Reply, ReplyShape};
+use redynamo_storage::backup::FramePosition;
+use redynamo_storage::backup::catalog::CatalogEntry;
 
 /// Read leases that an owner has given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,7 +89,7 @@ messages! {
         /// A reply of name-value pairs whose values are fetched separately. Each entry has the name, the value's RESP type, and
         /// the id with which to fetch the value.
         22 => Named(replies: Vec<(Reply, ReplyShape, u64)>),
-        /// The requested regions were flushed. Lists the [dot](crate::model::Delta::dot_of_flush_or_empty_delta) of each region's flush, for
+        /// The requested regions were flushed. Lists the [dot](redynamo_model::Delta::dot_of_flush_or_empty_delta) of each region's flush, for
         /// `WAIT`.
         32 => Cleared(dots: Vec<(Region, Dot)>),
         /// One page of a key scan.
@@ -197,16 +197,16 @@ impl From<Reply> for Response {
 pub type PendingResponse = BoxFuture<'static, Response>;
 
 /// Responds without waiting.
-pub(crate) fn respond_now(response: Response) -> PendingResponse {
+pub fn respond_now(response: Response) -> PendingResponse {
     ready(response).boxed()
 }
 
 /// Refuses a request without waiting.
-pub(crate) fn refuse(why: PeerRefusal) -> PendingResponse {
+pub fn refuse(why: PeerRefusal) -> PendingResponse {
     respond_now(Response::Refused(why))
 }
 
 /// The response to a request whose work failed.
-pub(crate) fn failure_response(error: impl Display) -> Response {
+pub fn failure_response(error: impl Display) -> Response {
     Response::Refused(PeerRefusal::failed(error))
 }

@@ -3,8 +3,8 @@
 use bytes::{BufMut, BytesMut};
 
 use super::codec::Codec;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
-use crate::commands::scripting::Notice;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes};
+use redynamo_commands::scripting::Notice;
 
 impl Codec for Notice {
     fn put(&self, out: &mut BytesMut) {

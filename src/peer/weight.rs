@@ -4,11 +4,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::services::put_execute;
 use super::{Request, Response};
-use crate::base::codec::put_varint;
-use crate::base::id::Region;
-use crate::model::{Delta, KeySet};
-use crate::peer::{CommandRequest, DeltaRequest, SyncRequest};
-use crate::replica::row_and_byte_counts;
+use crate::{CommandRequest, DeltaRequest, SyncRequest};
+use redynamo_base::codec::put_varint;
+use redynamo_base::id::Region;
+use redynamo_model::{Delta, KeySet};
+use redynamo_replica::row_and_byte_counts;
 
 /// The overhead counted per argument, since many short arguments are slow to process too.
 const ARGUMENT_BYTES: usize = 16;
@@ -24,7 +24,7 @@ impl Request {
         }
     }
 
-    pub(crate) fn delta_mut(&mut self) -> Option<&mut Delta> {
+    pub fn delta_mut(&mut self) -> Option<&mut Delta> {
         match self {
             Request::Delta(
                 DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
@@ -34,7 +34,7 @@ impl Request {
     }
 
     /// Returns the single region whose lock the request needs. Returns `None` for forwarded commands, which take their own locks.
-    pub(crate) fn region(&self) -> Option<Region> {
+    pub fn region(&self) -> Option<Region> {
         match self {
             Request::Sync(
                 SyncRequest::Row { region, .. }

@@ -22,38 +22,38 @@ const CHUNK_BYTES: usize = 128 << 10;
 
 /// The parameters of a scalable Bloom filter, without its bit arrays.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct BloomHeader {
-    pub(crate) scaling: BloomScaling,
+pub struct BloomHeader {
+    pub scaling: BloomScaling,
     /// The sub-filters, oldest first.
-    pub(crate) layers: Vec<BloomLayer>,
+    pub layers: Vec<BloomLayer>,
 }
 
 /// What a filter does when it is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct BloomScaling {
+pub struct BloomScaling {
     /// The filter's option bits, as RedisBloom stores them.
-    pub(crate) options: u32,
+    pub options: u32,
     /// The factor by which each new sub-filter's capacity exceeds that of the previous one.
-    pub(crate) expansion: u32,
+    pub expansion: u32,
 }
 
 /// One fixed-size sub-filter (layer) of a scalable Bloom filter.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct BloomLayer {
+pub struct BloomLayer {
     /// The size of the bit array.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// The number of items added.
-    pub(crate) items: u64,
+    pub items: u64,
     /// The false-positive rate at full capacity.
-    pub(crate) error: f64,
+    pub error: f64,
     /// Filter bits per item, derived from the false-positive rate.
-    pub(crate) bits_per_item: f64,
+    pub bits_per_item: f64,
     /// How many bits an item sets.
-    pub(crate) hashes: u32,
+    pub hashes: u32,
     /// The number of items for which the layer is sized.
-    pub(crate) capacity: u64,
+    pub capacity: u64,
     /// If not 0, only this many bits of each hash are used.
-    pub(crate) hash_bits: u8,
+    pub hash_bits: u8,
 }
 
 impl BloomScaling {
@@ -62,7 +62,7 @@ impl BloomScaling {
     const FIXED: u32 = 8;
 
     /// Creates the options that RedisBloom uses for new filters.
-    pub(crate) fn new(expansion: u32, is_fixed: bool) -> BloomScaling {
+    pub fn new(expansion: u32, is_fixed: bool) -> BloomScaling {
         let fixed = if is_fixed { Self::FIXED } else { 0 };
         BloomScaling {
             options: Self::UNROUNDED | Self::WIDE_HASH | fixed,
@@ -71,7 +71,7 @@ impl BloomScaling {
     }
 
     /// Returns whether a full filter rejects items instead of growing.
-    pub(crate) fn is_fixed(self) -> bool {
+    pub fn is_fixed(self) -> bool {
         self.options & Self::FIXED != 0
     }
 
@@ -83,7 +83,7 @@ impl BloomScaling {
 
 impl BloomLayer {
     /// Creates an empty layer. Returns `None` for invalid parameters.
-    pub(crate) fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
+    pub fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
         // The constant is (ln 2)², rounded so that the sizes match RedisBloom's.
         let bits_per_item = -error.ln() / 0.480_453_013_918_201;
         let bits = (capacity as f64 * bits_per_item) as u64;
@@ -100,7 +100,7 @@ impl BloomLayer {
     }
 
     /// Returns the number of bits that the layer uses.
-    pub(crate) fn modulus(&self) -> u64 {
+    pub fn modulus(&self) -> u64 {
         if self.hash_bits == 0 {
             self.bytes * 8
         } else {
@@ -131,12 +131,12 @@ fn hashes_for(bits_per_item: f64) -> u32 {
 
 impl BloomHeader {
     /// Sums the value that `figure` returns for each sub-filter.
-    pub(crate) fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
+    pub fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
         self.layers.iter().map(figure).fold(0, u64::saturating_add)
     }
 
     /// Encodes the header as the first chunk of `BF.SCANDUMP`.
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u64_le(self.total(|layer| layer.items));
         out.put_u32_le(self.layers.len() as u32);
@@ -156,7 +156,7 @@ impl BloomHeader {
     }
 
     /// Decodes and validates a Bloom filter header, the first chunk of `BF.SCANDUMP`.
-    pub(crate) fn decode(chunk: &[u8]) -> Option<BloomHeader> {
+    pub fn decode(chunk: &[u8]) -> Option<BloomHeader> {
         // `parse` skips derived fields such as the item and layer counts. Verify them by encoding the header again and comparing
         // the bytes.
         Self::parse(chunk)

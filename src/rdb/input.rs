@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use bytes::Bytes;
 
 use super::{RdbError, Result, lzf};
-use crate::base::crc64;
-use crate::base::limits::MAX_STRING_BYTES;
+use redynamo_base::crc64;
+use redynamo_base::limits::MAX_STRING_BYTES;
 
 /// The maximum number of bytes to allocate for a declared length before the data is read.
 const TRUSTED: u64 = 1 << 20;
@@ -151,7 +151,7 @@ impl<R: Read> Input<R> {
 }
 
 /// Reads the RDB string at offset `at`, and returns it with its end offset.
-pub(crate) fn read_string(payload: &[u8], at: usize) -> Option<(Bytes, usize)> {
+pub fn read_string(payload: &[u8], at: usize) -> Option<(Bytes, usize)> {
     let mut input = Input::new(payload.get(at..)?, MAX_STRING_BYTES as u64);
     Some((input.string().ok()?, at + input.position as usize))
 }

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use super::input::Input;
 use super::{RdbError, Result};
-use crate::base::limits::MAX_JSON_DEPTH;
-use crate::base::narrow_float::FloatFormat;
+use redynamo_base::limits::MAX_JSON_DEPTH;
+use redynamo_base::narrow_float::FloatFormat;
 
 const DAMAGED: RdbError = RdbError::Damaged("JSON document");
 

@@ -33,7 +33,7 @@ pub(super) fn id_of(name: &str, version: u64) -> u64 {
 }
 
 #[derive(PartialEq)]
-pub(crate) enum ModuleField {
+pub enum ModuleField {
     Integer(u64),
     Double(f64),
     Text(Bytes),

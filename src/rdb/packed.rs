@@ -4,7 +4,7 @@ use bytes::{Buf, Bytes};
 
 use super::input::decimal;
 use super::{RdbError, Result};
-use crate::base::num::parse_i64;
+use redynamo_base::num::parse_i64;
 
 const END: u8 = 0xFF;
 

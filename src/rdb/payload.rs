@@ -4,12 +4,12 @@ use super::input::Input;
 use super::reader::KEY_METADATA;
 use super::value::Value;
 use super::{Dialect, Item, RdbError, Result, Type, foreign};
-use crate::base::crc64::crc64;
-use crate::base::limits::MAX_STRING_BYTES;
+use redynamo_base::crc64::crc64;
+use redynamo_base::limits::MAX_STRING_BYTES;
 
 /// An incremental decoder for a value in `DUMP` format.
-pub(crate) struct DumpPayload<'a> {
-    pub(crate) kind: Type,
+pub struct DumpPayload<'a> {
+    pub kind: Type,
     input: Input<&'a [u8]>,
     value: Value,
 }
@@ -17,7 +17,7 @@ pub(crate) struct DumpPayload<'a> {
 impl<'a> DumpPayload<'a> {
     /// Checks the RDB version and checksum at the end of a `DUMP` payload. Returns the payload without this trailer, and the
     /// version. Fails only with [`RdbError::Version`] or [`RdbError::Checksum`].
-    pub(crate) fn verify(payload: &[u8]) -> Result<(&[u8], u16)> {
+    pub fn verify(payload: &[u8]) -> Result<(&[u8], u16)> {
         let (summed, sum) = payload.split_last_chunk().ok_or(RdbError::Checksum)?;
         let (body, version) = summed.split_last_chunk().ok_or(RdbError::Checksum)?;
         let version = u16::from_le_bytes(*version);
@@ -30,7 +30,7 @@ impl<'a> DumpPayload<'a> {
     }
 
     /// Verifies a payload and reads its type. Bytes after the value are ignored, as Redis ignores them.
-    pub(crate) fn open(payload: &'a [u8]) -> Result<DumpPayload<'a>> {
+    pub fn open(payload: &'a [u8]) -> Result<DumpPayload<'a>> {
         let (body, version) = DumpPayload::verify(payload)?;
         let dialect = Dialect::of(version)?;
         let mut input = Input::new(body, MAX_STRING_BYTES.max(body.len()) as u64);
@@ -43,7 +43,7 @@ impl<'a> DumpPayload<'a> {
         Ok(DumpPayload { kind, input, value })
     }
 
-    pub(crate) fn next_item(&mut self) -> Result<Option<Item>> {
+    pub fn next_item(&mut self) -> Result<Option<Item>> {
         self.value.next(&mut self.input, u64::MAX)
     }
 }

@@ -29,7 +29,7 @@ const END: u8 = 255;
 const PART: u64 = 1 << 20;
 
 /// Returns whether a file that begins with these bytes is a snapshot.
-pub(crate) fn is_snapshot(start: &[u8]) -> bool {
+pub fn is_snapshot(start: &[u8]) -> bool {
     start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
 }
 
@@ -39,7 +39,7 @@ pub struct SnapshotKey {
     pub name: Bytes,
     pub kind: Type,
     /// The expiry time, in Unix milliseconds.
-    pub(crate) expires: Option<u64>,
+    pub expires: Option<u64>,
 }
 
 /// A top-level record of a snapshot.
@@ -110,7 +110,7 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// Returns the next item of the current key's value.
-    pub(crate) fn next_item(&mut self) -> Result<Option<Item>> {
+    pub fn next_item(&mut self) -> Result<Option<Item>> {
         self.value.next(&mut self.input, PART)
     }
 

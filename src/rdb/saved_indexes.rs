@@ -13,23 +13,23 @@ use bytes::Bytes;
 
 use super::ModuleField;
 
-pub(crate) const SEARCH_MODULE: &str = "ft_index0";
+pub const SEARCH_MODULE: &str = "ft_index0";
 
 // The types of fields.
-pub(crate) const TEXT: u64 = 1;
-pub(crate) const NUMERIC: u64 = 2;
-pub(crate) const GEO: u64 = 4;
-pub(crate) const TAG: u64 = 8;
-pub(crate) const VECTOR: u64 = 16;
+pub const TEXT: u64 = 1;
+pub const NUMERIC: u64 = 2;
+pub const GEO: u64 = 4;
+pub const TAG: u64 = 8;
+pub const VECTOR: u64 = 16;
 const GEOSHAPE: u64 = 32;
 
 // The flags of an index.
-pub(crate) const HAS_STOP_WORDS: u64 = 0x8;
-pub(crate) const MANY_TEXT_FIELDS: u64 = 0x80;
+pub const HAS_STOP_WORDS: u64 = 0x8;
+pub const MANY_TEXT_FIELDS: u64 = 0x80;
 const HAS_SYNONYMS: u64 = 0x100;
 const TEMPORARY: u64 = 0x200;
 /// Options with the flags that they clear.
-pub(crate) const SAVINGS: [(&str, u64); 4] = [
+pub const SAVINGS: [(&str, u64); 4] = [
     ("NOFREQS", 0x10),
     ("NOFIELDS", 0x2),
     ("NOOFFSETS", 0x41),
@@ -38,7 +38,7 @@ pub(crate) const SAVINGS: [(&str, u64); 4] = [
 
 const PHONETIC: u64 = 0x8;
 /// The options of a field, in an order that Redis accepts, with their flags and the types that have them.
-pub(crate) const FIELD_OPTIONS: [(&str, u64, u64); 7] = [
+pub const FIELD_OPTIONS: [(&str, u64, u64); 7] = [
     ("NOSTEM", 0x2, TEXT),
     ("WITHSUFFIXTRIE", 0x40, TEXT | TAG),
     ("INDEXEMPTY", 0x100, TEXT | TAG),
@@ -49,16 +49,16 @@ pub(crate) const FIELD_OPTIONS: [(&str, u64, u64); 7] = [
 ];
 
 // The algorithms of vector fields.
-pub(crate) const FLAT: u64 = 0;
-pub(crate) const HNSW: u64 = 1;
+pub const FLAT: u64 = 0;
+pub const HNSW: u64 = 1;
 const TIERED: u64 = 2;
 const VAMANA: u64 = 3;
 
 // These are saved as their positions.
-pub(crate) const SAVED_COMPONENTS: &[&str] =
+pub const SAVED_COMPONENTS: &[&str] =
     &["FLOAT32", "FLOAT64", "BFLOAT16", "FLOAT16", "INT8", "UINT8"];
-pub(crate) const SAVED_METRICS: &[&str] = &["L2", "IP", "COSINE"];
-pub(crate) const SAVED_LANGUAGES: &[&str] = &[
+pub const SAVED_METRICS: &[&str] = &["L2", "IP", "COSINE"];
+pub const SAVED_LANGUAGES: &[&str] = &[
     "english",
     "arabic",
     "basque",
@@ -93,18 +93,15 @@ pub(crate) const SAVED_LANGUAGES: &[&str] = &[
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedIndex {
-    pub(crate) name: Bytes,
+    pub name: Bytes,
     /// The arguments of `FT.CREATE` after the name.
-    pub(crate) arguments: Vec<Bytes>,
-    pub(crate) aliases: Vec<Bytes>,
-    pub(crate) has_synonyms: bool,
+    pub arguments: Vec<Bytes>,
+    pub aliases: Vec<Bytes>,
+    pub has_synonyms: bool,
 }
 
 /// Returns the indexes of a record, and describes the rest of it if that cannot be read.
-pub(crate) fn read_indexes(
-    fields: &[ModuleField],
-    version: u64,
-) -> (Vec<SavedIndex>, Option<String>) {
+pub fn read_indexes(fields: &[ModuleField], version: u64) -> (Vec<SavedIndex>, Option<String>) {
     let mut reader = SavedIndexReader {
         fields: fields.iter(),
         version,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::input::Input;
 use super::packed::{Encoding, Packed};
 use super::{Item, RdbError, Result, StreamId};
-use crate::base::type_settings::IdempotencyWindow;
+use redynamo_base::type_settings::IdempotencyWindow;
 
 const DAMAGED: RdbError = RdbError::Damaged("stream");
 

@@ -8,8 +8,8 @@ use super::input::{Input, Text};
 use super::packed::{Encoding, Packed};
 use super::stream::Stream;
 use super::{Dialect, Item, RdbError, Result, Type, bloom, foreign, json_text, module};
-use crate::base::kind::Kind;
-use crate::base::num::parse_loose_f64;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_loose_f64;
 
 /// The layout of each item of a collection.
 #[derive(Clone, Copy)]

@@ -9,13 +9,13 @@ mod stream;
 
 use bytes::{BufMut, Bytes};
 
-pub(crate) use self::module_values::put_module_record;
-pub(crate) use self::stream::{
+pub use self::module_values::put_module_record;
+pub use self::stream::{
     ConsumerState, Delivery, GroupState, STREAM_WITHOUT_COUNTERS, StreamState, StreamWriter,
 };
 use super::reader::{AUX, EXPIRY_MS, FUNCTION, SELECT};
-use crate::base::crc64::crc64;
-use crate::base::kind::Kind;
+use redynamo_base::crc64::crc64;
+use redynamo_base::kind::Kind;
 
 const STRING: u8 = 0;
 const LIST: u8 = 1;
@@ -26,10 +26,10 @@ const VALKEY_EXPIRING_HASH: u8 = 22;
 const EXPIRING_HASH: u8 = 24;
 
 /// The last record of a file. The checksum follows it.
-pub(crate) const END: u8 = 255;
+pub const END: u8 = 255;
 
 /// Redis refuses a hash with a field that expires later than this.
-pub(crate) const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
+pub const LATEST_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 
 /// The RDB versions that can be written. The discriminant is sent between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -56,14 +56,14 @@ pub enum RdbVersion {
 
 impl RdbVersion {
     /// The names of all versions, for messages.
-    pub(crate) const NAMES: &str = "9, 10, 11, 12, 14, 80 or 80.1";
+    pub const NAMES: &str = "9, 10, 11, 12, 14, 80 or 80.1";
 
     const ALL: [RdbVersion; 7] = {
         use RdbVersion::*;
         [Redis5, Redis7, Redis72, Redis74, Redis88, Valkey9, Valkey91]
     };
 
-    pub(crate) fn from_number(number: u64) -> Option<RdbVersion> {
+    pub fn from_number(number: u64) -> Option<RdbVersion> {
         Self::ALL.into_iter().find(|it| *it as u64 == number)
     }
 
@@ -97,11 +97,11 @@ impl RdbVersion {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct EncodedValue {
+pub struct EncodedValue {
     /// The oldest RDB version that supports this value's encoding.
-    pub(crate) version: RdbVersion,
+    pub version: RdbVersion,
     /// Whether the value has a listpack that Redis 8.8 and Valkey 9.1 misread.
-    pub(crate) has_legacy_listpack: bool,
+    pub has_legacy_listpack: bool,
     encoding: u8,
     /// The length prefix, which is known only after encoding. It is stored separately to avoid moving a large body.
     prefix: Vec<u8>,
@@ -121,27 +121,22 @@ impl EncodedValue {
         }
     }
 
-    pub(crate) fn string(text: Bytes) -> EncodedValue {
+    pub fn string(text: Bytes) -> EncodedValue {
         EncodedValue::new(STRING, RdbVersion::Redis5, text.len() as u64, text)
     }
 
-    pub(crate) fn as_string(&self) -> Option<&Bytes> {
+    pub fn as_string(&self) -> Option<&Bytes> {
         (self.encoding == STRING).then_some(&self.body)
     }
 
     /// Returns the value as `DUMP` returns it.
-    pub(crate) fn payload(&self) -> Bytes {
+    pub fn payload(&self) -> Bytes {
         let value = [&[self.encoding], &self.prefix[..], &self.body].concat();
         seal(value, self.version)
     }
 
     /// Appends the header of a key's RDB record to `out`. Returns the value's body, which the caller must write next.
-    pub(crate) fn put_record(
-        self,
-        out: &mut Vec<u8>,
-        key: &[u8],
-        expires_ms: Option<u64>,
-    ) -> Bytes {
+    pub fn put_record(self, out: &mut Vec<u8>, key: &[u8], expires_ms: Option<u64>) -> Bytes {
         if let Some(ms) = expires_ms {
             out.push(EXPIRY_MS);
             out.put_u64_le(ms);
@@ -155,7 +150,7 @@ impl EncodedValue {
 
 /// Encodes a list, set, sorted set or hash, element by element.
 #[derive(Debug, Default)]
-pub(crate) struct CollectionWriter {
+pub struct CollectionWriter {
     count: u64,
     body: Vec<u8>,
     /// The encoded length and the expiry of each hash field. One expiring field changes the encoding of all fields.
@@ -164,19 +159,19 @@ pub(crate) struct CollectionWriter {
 
 impl CollectionWriter {
     /// Adds an element of a list or a member of a set.
-    pub(crate) fn element(&mut self, element: &[u8]) {
+    pub fn element(&mut self, element: &[u8]) {
         self.count += 1;
         put_string(&mut self.body, element);
     }
 
     /// Adds a member of a sorted set.
-    pub(crate) fn scored(&mut self, member: &[u8], score: f64) {
+    pub fn scored(&mut self, member: &[u8], score: f64) {
         self.element(member);
         self.body.put_f64_le(score);
     }
 
     /// Adds a field of a hash.
-    pub(crate) fn field(&mut self, name: &[u8], value: &[u8], expires_ms: Option<u64>) {
+    pub fn field(&mut self, name: &[u8], value: &[u8], expires_ms: Option<u64>) {
         let start = self.body.len();
         self.element(name);
         put_string(&mut self.body, value);
@@ -185,12 +180,12 @@ impl CollectionWriter {
     }
 
     /// Returns how many fields expire.
-    pub(crate) fn expiring_fields(&self) -> u64 {
+    pub fn expiring_fields(&self) -> u64 {
         self.fields.iter().filter_map(|(_, at)| *at).count() as u64
     }
 
     /// Returns the encoded collection. Field expiries are dropped if version `newest` does not support them.
-    pub(crate) fn finish(self, kind: Kind, newest: RdbVersion) -> EncodedValue {
+    pub fn finish(self, kind: Kind, newest: RdbVersion) -> EncodedValue {
         let earliest = self.fields.iter().filter_map(|(_, expiry)| *expiry).min();
         let encoding = match (kind, earliest) {
             (Kind::List, _) => LIST,
@@ -241,7 +236,7 @@ impl CollectionWriter {
 }
 
 /// Libraries as `FUNCTION DUMP` returns them.
-pub(crate) fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
+pub fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
     let mut out = Vec::new();
     libraries
         .into_iter()
@@ -250,7 +245,7 @@ pub(crate) fn functions_payload<'a>(libraries: impl IntoIterator<Item = &'a Byte
 }
 
 /// Appends the first bytes of a file.
-pub(crate) fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
+pub fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
     let magic = if version >= RdbVersion::Valkey9 {
         "VALKEY080".to_owned()
     } else {
@@ -260,20 +255,20 @@ pub(crate) fn put_header(out: &mut Vec<u8>, version: RdbVersion) {
 }
 
 /// Appends an auxiliary field, such as `redis-ver`.
-pub(crate) fn put_aux(out: &mut Vec<u8>, name: &str, value: &str) {
+pub fn put_aux(out: &mut Vec<u8>, name: &str, value: &str) {
     out.push(AUX);
     put_string(out, name.as_bytes());
     put_string(out, value.as_bytes());
 }
 
 /// Appends a library of functions.
-pub(crate) fn put_library(out: &mut Vec<u8>, code: &[u8]) {
+pub fn put_library(out: &mut Vec<u8>, code: &[u8]) {
     out.push(FUNCTION);
     put_string(out, code);
 }
 
 /// Appends a `SELECTDB` record, which sets the database number for the keys that follow.
-pub(crate) fn put_database(out: &mut Vec<u8>, db: u8) {
+pub fn put_database(out: &mut Vec<u8>, db: u8) {
     out.push(SELECT);
     put_length(out, db.into());
 }

@@ -33,26 +33,26 @@ use super::pages::{PageChanges, may_be_paged};
 use super::region::{RegionState, merkle_hash_change, merkle_leaf_of};
 use super::stamps::HybridTimestampSource;
 use super::{Applied, Replica};
-use crate::base::id::Region;
-use crate::base::invariant::{self, check, enforce};
-use crate::base::kind::{Kind, RowRole, RowTag};
-use crate::causality::{Cell, Clock, Dot, KnownDots, RowChange, Version};
-use crate::metrics;
-use crate::model::draft::ChangedRow;
-use crate::model::intent::KeyId;
-use crate::model::summarize::added_tombstone_union;
-use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
-use crate::replica::cache::row_cache::RowCache;
-use crate::replica::change_log::ChangeLog;
-use crate::replica::observer::ObserverSlot;
-use crate::replica::region_table::RegionTable;
-use crate::replica::{
+use crate::cache::row_cache::RowCache;
+use crate::change_log::ChangeLog;
+use crate::observer::ObserverSlot;
+use crate::region_table::RegionTable;
+use crate::{
     ChangeTrackers, Hints, Identity, LargeValueStore, LongWorkRegistry, RemoteWriteCounts,
     RowReader, Watches, WriteAcceptance,
 };
-use crate::ring::partition::Partitions;
-use crate::ring::slot::Token;
-use crate::storage::{Change, CommitTicket, Committer, Space};
+use redynamo_base::id::Region;
+use redynamo_base::invariant::{self, check, enforce};
+use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_base::metrics;
+use redynamo_causality::{Cell, Clock, Dot, KnownDots, RowChange, Version};
+use redynamo_model::draft::ChangedRow;
+use redynamo_model::intent::KeyId;
+use redynamo_model::summarize::added_tombstone_union;
+use redynamo_model::{Delta, Fault, RowKey, RowSource, reindex};
+use redynamo_ring::partition::Partitions;
+use redynamo_ring::slot::Token;
+use redynamo_storage::{Change, CommitTicket, Committer, Space};
 
 /// A row's state before and after the change being applied.
 pub(super) struct RowUpdate {

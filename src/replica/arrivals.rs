@@ -6,14 +6,14 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::model::RowKey;
-use crate::ring::Token;
+use redynamo_model::RowKey;
+use redynamo_ring::Token;
 
 /// Collection elements received from peers are counted per group of keys. This many high bits of a key's token select its group:
 /// the 14 bits of the hash slot, plus two.
 const KEY_GROUP_BITS: u32 = 16;
 
-pub(crate) struct RemoteWriteCounts(Box<[AtomicU32]>);
+pub struct RemoteWriteCounts(Box<[AtomicU32]>);
 
 impl RemoteWriteCounts {
     pub(super) fn new() -> RemoteWriteCounts {
@@ -31,7 +31,7 @@ impl RemoteWriteCounts {
     }
 
     /// Returns a number that changes whenever an element of one of these keys arrives from another node.
-    pub(crate) fn count_for_keys(&self, keys: &[Token]) -> u32 {
+    pub fn count_for_keys(&self, keys: &[Token]) -> u32 {
         let counts = keys.iter().filter_map(|token| self.counter_of(*token));
         counts.fold(0, |sum, count| {
             sum.wrapping_add(count.load(Ordering::SeqCst))

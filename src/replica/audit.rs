@@ -1,4 +1,4 @@
-//! The audit: [invariant checks](crate::base::invariant) that read stored rows back and compare them with the in-memory state.
+//! The audit: [invariant checks](redynamo_base::invariant) that read stored rows back and compare them with the in-memory state.
 //!
 //! The audit finds a wrong count or digest soon after the change that caused it, long before a restart or anti-entropy would.
 //! Each run reads a bounded number of rows from the least recently audited regions, and skips larger regions. It reads without a
@@ -12,14 +12,14 @@ use bytes::Bytes;
 use super::Replica;
 use super::cache::row_cache::copy_and_decode_cell;
 use super::region::{AuditStatus, KeyCounts, RegionState, row_hash};
-use crate::base::id::Region;
-use crate::base::invariant::check;
-use crate::base::kind::RowRole;
-use crate::causality::{Cell, KeySummary, KindSummary};
-use crate::model::summarize::{add_row_to_summary, index_row_of};
-use crate::model::{Fault, RowKey};
-use crate::replica::read::row_bounds;
-use crate::storage::{CommitTicket, Space};
+use crate::read::row_bounds;
+use redynamo_base::id::Region;
+use redynamo_base::invariant::check;
+use redynamo_base::kind::RowRole;
+use redynamo_causality::{Cell, KeySummary, KindSummary};
+use redynamo_model::summarize::{add_row_to_summary, index_row_of};
+use redynamo_model::{Fault, RowKey};
+use redynamo_storage::{CommitTicket, Space};
 
 /// An audit run ends after this many rows, and skips any region that has more.
 const MAX_AUDITED_ROWS: usize = 2_000;

@@ -15,20 +15,20 @@ use parking_lot::Mutex;
 
 use super::apply::RowUpdate;
 use super::{AcceptedWrites, Replica, WriteAcceptance};
-use crate::base::id::{Db, Partition, Region};
-use crate::base::kind::Kind;
-use crate::base::wire::{Wire, wire};
-use crate::causality::Cell;
-use crate::model::{Fault, RowKey};
-use crate::storage::{Change, Space, Store, StoreError};
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::wire::{Wire, wire};
+use redynamo_causality::Cell;
+use redynamo_model::{Fault, RowKey};
+use redynamo_storage::{Change, Space, Store, StoreError};
 
 /// As in Redis, no other database has search indexes.
-pub(crate) const INDEXED_DB: Db = Db(0);
+pub const INDEXED_DB: Db = Db(0);
 
 const PREFIXES: &[u8] = b"P";
 const CURSOR: &[u8] = b"C";
 
-pub(crate) enum LoggedChange {
+pub enum LoggedChange {
     Key {
         key: Bytes,
         /// The latest stamp among the changed elements, or 0.
@@ -40,7 +40,7 @@ pub(crate) enum LoggedChange {
 
 wire!(enum LoggedChange { 1 => Key { key, stamp }, 2 => Cleared { partition }, });
 
-pub(crate) struct ChangeLog {
+pub struct ChangeLog {
     intake: Arc<WriteAcceptance>,
     is_active: AtomicBool,
     /// Whether the store has had an index before this start.
@@ -91,16 +91,16 @@ impl ChangeLog {
     }
 
     #[inline]
-    pub(crate) fn is_active(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.is_active.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn was_used(&self) -> bool {
+    pub fn was_used(&self) -> bool {
         self.was_used
     }
 
     /// Sets the prefixes of the keys whose changes are logged.
-    pub(crate) fn set_prefixes(&self, prefixes: Vec<Bytes>) -> Result<(), Fault> {
+    pub fn set_prefixes(&self, prefixes: Vec<Bytes>) -> Result<(), Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         let mut state = self.state.lock();
         self.intake.submit(
@@ -188,12 +188,12 @@ impl ChangeLog {
         Ok(())
     }
 
-    pub(crate) fn unread(&self) -> Range<u64> {
+    pub fn unread(&self) -> Range<u64> {
         self.state.lock().unread.clone()
     }
 
     /// Returns the unread entries before `end` with their positions. The caller must have committed them.
-    pub(crate) fn entries_before(
+    pub fn entries_before(
         &self,
         store: &dyn Store,
         end: u64,
@@ -206,7 +206,7 @@ impl ChangeLog {
         rows.map(|row| Ok(row.and_then(|(name, raw)| Ok((position_in(&name), decode(raw)?)))?))
     }
 
-    pub(crate) fn discard_before(&self, end: u64) -> Result<(), Fault> {
+    pub fn discard_before(&self, end: u64) -> Result<(), Fault> {
         let read = (self.unread().start..end)
             .map(|position| Change::remove(Space::Search, entry_row(position)));
         self.intake.submit(
@@ -219,12 +219,12 @@ impl ChangeLog {
 }
 
 impl Replica {
-    pub(crate) fn change_log(&self) -> &ChangeLog {
+    pub fn change_log(&self) -> &ChangeLog {
         &self.change_log
     }
 
     /// Waits for the writes to a region that are under way, and stores them. A scan then finds all that the log lacks.
-    pub(crate) fn store_begun_writes(&self, region: Region) {
+    pub fn store_begun_writes(&self, region: Region) {
         if self.regions.read(region, |state| state.last) > self.committer.committed() {
             self.committer.commit_pending();
         }

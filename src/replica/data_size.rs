@@ -3,16 +3,16 @@
 //! Unlike the file size, the data size drops as soon as a key is deleted, and is equal on all replicas. The size of elements that
 //! a range tombstone hides is unknown until they are purged, so each is assumed to have the average size.
 
-use crate::base::kind::{Kind, RowRole};
-use crate::causality::{Cell, Payload};
-use crate::model::RowKey;
+use redynamo_base::kind::{Kind, RowRole};
+use redynamo_causality::{Cell, Payload};
+use redynamo_model::RowKey;
 
 /// The approximate overhead of a version: its dot, timestamp and length fields.
 const VERSION_BYTES: usize = 18;
 
 /// The size totals of a region's rows, or a change in those totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct DataSize {
+pub struct DataSize {
     /// Bytes of the visible head rows.
     head_bytes: i64,
     /// The number of visible element rows, according to the key summaries.
@@ -71,7 +71,7 @@ impl DataSize {
     }
 
     #[inline]
-    pub(crate) fn add(&mut self, change: &DataSize) {
+    pub fn add(&mut self, change: &DataSize) {
         self.head_bytes += change.head_bytes;
         self.visible_elements += change.visible_elements;
         self.stored_elements += change.stored_elements;
@@ -85,7 +85,7 @@ impl DataSize {
     }
 
     /// Bytes of the visible rows.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.estimate_bytes_with_elements(self.head_bytes, self.visible_elements)
     }
 

@@ -6,9 +6,9 @@
 //! leased counters after an unclean stop, and the dots of a former actor count as foreign.
 
 use super::region::RegionState;
-use crate::causality::counter::CancelledIncrements;
-use crate::causality::{Cell, Clock, Dot, KnownDots, Payload, Version};
-use crate::model::Delta;
+use redynamo_causality::counter::CancelledIncrements;
+use redynamo_causality::{Cell, Clock, Dot, KnownDots, Payload, Version};
+use redynamo_model::Delta;
 
 /// Returns whether a delta contains a dot of this node that the node never issued.
 pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool {

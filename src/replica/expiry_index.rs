@@ -11,12 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::invariant::check;
-use crate::causality::expiry::{key_level_deadline, latest_deadline};
-use crate::causality::{Cell, KeySummary};
-use crate::model::VisibleRow;
-use crate::ring::slot::Token;
-use crate::storage::tree::LEAVES;
+use redynamo_base::invariant::check;
+use redynamo_causality::expiry::{key_level_deadline, latest_deadline};
+use redynamo_causality::{Cell, KeySummary};
+use redynamo_model::VisibleRow;
+use redynamo_ring::slot::Token;
+use redynamo_storage::tree::LEAVES;
 
 /// The approximate memory usage of one index entry.
 pub(crate) const DEADLINE_BYTES: u64 = 32;
@@ -69,10 +69,10 @@ type MovedDeadline = (Token, Option<u64>, Option<u64>);
 
 /// The number of expiring keys and the sum of their deadlines, for the mean TTL.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ExpirySum {
-    pub(crate) keys: u64,
+pub struct ExpirySum {
+    pub keys: u64,
     /// The sum of the deadlines, in milliseconds since the epoch.
-    pub(crate) ms: u128,
+    pub ms: u128,
 }
 
 impl ExpiryIndex {

@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 
 use super::intake::{AcceptedWrites, WriteAcceptance};
 use super::read::break_if;
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{NodeId, Partition};
-use crate::base::invariant::check;
-use crate::metrics;
-use crate::model::delta::read_region;
-use crate::model::{Delta, Fault};
-use crate::ring::partition::Partitions;
-use crate::storage::{Change, CommitTicket, Space, Store, StoreError};
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::{NodeId, Partition};
+use redynamo_base::invariant::check;
+use redynamo_base::metrics;
+use redynamo_model::delta::read_region;
+use redynamo_model::{Delta, Fault};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{Change, CommitTicket, Space, Store, StoreError};
 
 /// The maximum size in bytes of a delta that is kept as a hint.
 const MAX_HINT_BYTES: usize = 1 << 20;
@@ -37,13 +37,13 @@ pub struct HintStats {
     /// The stored size of the hints.
     pub bytes: u64,
     /// The arrival time of the oldest hint, in milliseconds since the epoch; 0 if there is none.
-    pub(crate) oldest_ms: u64,
+    pub oldest_ms: u64,
     /// The number of hints not written since startup because the size limit was reached.
-    pub(crate) skipped: u64,
+    pub skipped: u64,
 }
 
 /// A stored hint: its sequence number, arrival time in milliseconds since the epoch, and delta.
-pub(crate) type Hint = (u64, u64, Delta);
+pub type Hint = (u64, u64, Delta);
 
 /// An encoded hint that is not stored yet.
 pub(super) struct NewHint {
@@ -142,7 +142,7 @@ impl Hints {
 
     /// Stores a hint for `owner` with a delta that this node wrote itself while standing in for that owner. May be called from
     /// the callback with which a commit replicates its delta.
-    pub(crate) fn store_for_own_write(
+    pub fn store_for_own_write(
         &self,
         owner: NodeId,
         delta: &Delta,
@@ -154,7 +154,7 @@ impl Hints {
 
     /// Reads about `limit_bytes` of `owner`'s hints from the store, in order, starting after sequence number `after`. Returns at
     /// least one hint if any remains.
-    pub(crate) fn read_after(
+    pub fn read_after(
         &self,
         owner: NodeId,
         after: Option<u64>,
@@ -202,7 +202,7 @@ impl Hints {
     }
 
     /// Returns whether any hint belongs to this partition.
-    pub(crate) fn has_hints_for_partition(&self, partition: Partition) -> bool {
+    pub fn has_hints_for_partition(&self, partition: Partition) -> bool {
         let counts = &self.inner.lock().partitions;
         matches!(counts.get(usize::from(partition.0)), Some(1..))
     }

@@ -33,12 +33,12 @@ use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::region::RegionState;
-use crate::base::codec::{DecodeError, Decoded, Reader};
-use crate::base::id::ActorId;
-use crate::base::invariant::enforce;
-use crate::model::Fault;
-use crate::model::view::UNISSUED_DOT_MESSAGE;
-use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
+use redynamo_base::codec::{DecodeError, Decoded, Reader};
+use redynamo_base::id::ActorId;
+use redynamo_base::invariant::enforce;
+use redynamo_model::Fault;
+use redynamo_model::view::UNISSUED_DOT_MESSAGE;
+use redynamo_storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 
 /// The number of dots per region that one disk sync reserves in advance. A busy region uses a few hundred thousand per second.
 const DOTS_PER_LEASE: u64 = 1 << 22;
@@ -88,15 +88,15 @@ pub(crate) struct StartupConditions {
 
 /// The state of the current actor, from startup or its creation until shutdown or its replacement.
 #[derive(Debug)]
-pub(crate) struct ActorIncarnation {
-    pub(crate) actor: ActorId,
+pub struct ActorIncarnation {
+    pub actor: ActorId,
     /// In every region, the dots issued after this startup have counters above this value, so that no dot is issued twice.
-    pub(crate) floor: u64,
+    pub floor: u64,
     /// The inclusive range of dot counters that this node skipped when it started after a crash; empty if the end is below the
     /// start. A dot of this actor in the range can exist only if the disk was rolled back.
-    pub(crate) skipped: (u64, u64),
+    pub skipped: (u64, u64),
     /// A number unique to this opening of the store. It is the initial incarnation number of every region.
-    pub(crate) nonce: u64,
+    pub nonce: u64,
     ceiling: AtomicU64,
     proven: AtomicBool,
     doubted: AtomicBool,
@@ -180,7 +180,7 @@ impl Identity {
         self.incarnation.load()
     }
 
-    pub(crate) fn actor(&self) -> ActorId {
+    pub fn actor(&self) -> ActorId {
         self.incarnation().actor
     }
 
@@ -215,7 +215,7 @@ impl Identity {
     }
 
     /// Waits until the actor may issue dots: its id is new or confirmed by peers, and there is no sign of a disk rollback.
-    pub(crate) async fn wait_until_actor_usable(&self) {
+    pub async fn wait_until_actor_usable(&self) {
         loop {
             let trusted = self.trusted.notified();
             if self.is_actor_confirmed() && !self.is_actor_suspended() {
@@ -482,7 +482,7 @@ fn corruption_error(error: &DecodeError) -> StoreError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::MemoryStore;
+    use redynamo_storage::MemoryStore;
 
     fn given(fresh: u64) -> StartupConditions {
         StartupConditions {

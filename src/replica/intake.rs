@@ -12,9 +12,9 @@ use arc_swap::ArcSwapOption;
 use smallvec::SmallVec;
 
 use super::region::RegionState;
-use crate::model::draft::ChangedRow;
-use crate::model::{Fault, VisibleRow};
-use crate::storage::{Change, CommitTicket, Committer};
+use redynamo_model::draft::ChangedRow;
+use redynamo_model::{Fault, VisibleRow};
+use redynamo_storage::{Change, CommitTicket, Committer};
 
 /// Which changes a replica accepts, depending on its free disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -79,12 +79,12 @@ impl WriteAcceptance {
     }
 
     /// Returns whether the replica accepts at least the kinds of changes that `required` allows.
-    pub(crate) fn accepts(&self, required: AcceptedWrites) -> bool {
+    pub fn accepts(&self, required: AcceptedWrites) -> bool {
         self.check_accepts(required).is_ok()
     }
 
     /// Fails unless the replica accepts all kinds of writes and is not about to restrict them.
-    pub(crate) fn check_accepts_all_writes(&self) -> Result<(), Fault> {
+    pub fn check_accepts_all_writes(&self) -> Result<(), Fault> {
         self.check_accepts(AcceptedWrites::All)
     }
 
@@ -109,7 +109,7 @@ impl WriteAcceptance {
 
     /// Fails if the store has failed, or if the replica currently restricts writes more tightly than the level `required`.
     #[inline]
-    pub(crate) fn check_accepts(&self, required: AcceptedWrites) -> Result<(), Fault> {
+    pub fn check_accepts(&self, required: AcceptedWrites) -> Result<(), Fault> {
         self.check_operational()?;
         match self.write_restriction() {
             Some(held) if held.0 > required => Err(Fault::NoWrites(held.1.clone())),

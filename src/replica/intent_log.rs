@@ -10,15 +10,15 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::{AcceptedWrites, LargeValueStore, TermTable, WriteAcceptance};
-use crate::base::codec::DecodeError;
-use crate::base::id::{Partition, Region, Term};
-use crate::base::wire::Wire;
-use crate::model::Fault;
-use crate::model::intent::{Fence, Intent, IntentPart};
-use crate::storage::{Change, CommitTicket, DamagedPart, Space, Store, StoreError};
+use redynamo_base::codec::DecodeError;
+use redynamo_base::id::{Partition, Region, Term};
+use redynamo_base::wire::Wire;
+use redynamo_model::Fault;
+use redynamo_model::intent::{Fence, Intent, IntentPart};
+use redynamo_storage::{Change, CommitTicket, DamagedPart, Space, Store, StoreError};
 
 /// The range of row keys in [`Space::Node`] under which fences and intents are stored.
-pub(crate) const STEP_KEYS: std::ops::Range<&[u8]> = FENCE_PREFIX..b"stepj";
+pub const STEP_KEYS: std::ops::Range<&[u8]> = FENCE_PREFIX..b"stepj";
 const FENCE_PREFIX: &[u8] = b"stepf";
 const INTENT_PREFIX: &[u8] = b"stepi";
 
@@ -94,7 +94,7 @@ impl IntentLog {
     }
 
     /// Stores a new coordinator's fences and the intents that they accept, unless a later term is known.
-    pub(crate) fn accept_fences_and_intents(
+    pub fn accept_fences_and_intents(
         &self,
         fences: Vec<(Region, Fence)>,
         intents: Vec<Intent>,
@@ -141,7 +141,7 @@ impl IntentLog {
     }
 
     /// Returns the blobs of all intents that are known to be damaged.
-    pub(crate) fn damaged_blobs(&self) -> Vec<DamagedPart> {
+    pub fn damaged_blobs(&self) -> Vec<DamagedPart> {
         if self.pages.known_damage().failed_reads() == 0 {
             return Vec::new();
         }
@@ -168,7 +168,7 @@ impl IntentLog {
     }
 
     /// Returns the region's latest locally stored fence.
-    pub(crate) fn fence(&self, region: Region) -> Option<Fence> {
+    pub fn fence(&self, region: Region) -> Option<Fence> {
         self.state.lock().fences.get(&region).cloned()
     }
 

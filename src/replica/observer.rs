@@ -8,14 +8,14 @@ use parking_lot::RwLock;
 
 use super::Replica;
 use super::apply::RowUpdate;
-use crate::base::id::{Db, Region};
-use crate::causality::Cell;
+use redynamo_base::id::{Db, Region};
+use redynamo_causality::Cell;
 
 /// A row's key, and its cell before and after a change.
-pub(crate) type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
+pub type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
 
 /// Observes changes to client databases. It is called while the keys are locked, so any later read sees the change.
-pub(crate) trait RowObserver: Send + Sync {
+pub trait RowObserver: Send + Sync {
     /// Called before rows of a region gain or lose versions.
     fn before_rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
 
@@ -62,7 +62,7 @@ impl ObserverSlot {
 }
 
 impl Replica {
-    pub(crate) fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
+    pub fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
         let mut slot = self.observer.observer.write();
         self.observer
             .is_set

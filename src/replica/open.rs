@@ -22,12 +22,12 @@ use super::region::{RegionState, merkle_leaf_of};
 use super::region_table::RegionTable;
 use super::stamps::HybridTimestampSource;
 use super::terms::TermTable;
-use crate::base::id::{ActorId, Db, Partition, Region};
-use crate::causality::context::ContextSigner;
-use crate::causality::{Cell, Clock, Stamp};
-use crate::model::{Fault, RowKey, RowSource, SizeThresholds};
-use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, replay_notes};
+use redynamo_base::id::{ActorId, Db, Partition, Region};
+use redynamo_causality::context::ContextSigner;
+use redynamo_causality::{Cell, Clock, Stamp};
+use redynamo_model::{Fault, RowKey, RowSource, SizeThresholds};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{Committer, Space, Store, StoreError, SyncPolicy, replay_notes};
 
 /// The startup scan checks the size of the expiry indexes after every this many rows.
 const ROWS_UNTIL_SPILL: u64 = 1 << 16;

@@ -2,9 +2,9 @@
 //! rule 7 (terms).
 
 use super::{Commit, Replica};
-use crate::base::id::Region;
-use crate::causality::Dot;
-use crate::model::{ConflictStatus, Delta, Draft, Fault, KeySet, RowSource};
+use redynamo_base::id::Region;
+use redynamo_causality::Dot;
+use redynamo_model::{ConflictStatus, Delta, Draft, Fault, KeySet, RowSource};
 
 impl Replica {
     /// Returns whether the versions that `earlier_attempt` wrote are intact, replaced or in conflict at `now` (Unix milliseconds). If the
@@ -28,7 +28,7 @@ impl Replica {
     }
 
     /// Returns an upper bound on the dots that this node's actor has issued in a region.
-    pub(crate) fn last_issued_dot(&self, region: Region) -> Result<Dot, Fault> {
+    pub fn last_issued_dot(&self, region: Region) -> Result<Dot, Fault> {
         let state = self
             .regions
             .lock_existing_for_keys(region, &KeySet::default)?;
@@ -40,7 +40,7 @@ impl Replica {
     }
 
     /// Returns whether another actor's change may have reached a region since this node issued `dot`.
-    pub(crate) fn has_remote_changes_since(&self, region: Region, dot: Dot) -> bool {
+    pub fn has_remote_changes_since(&self, region: Region, dot: Dot) -> bool {
         self.regions
             .lock_existing_ignoring_reservation(region)
             .is_none_or(|state| state.has_remote_changes_since(dot))

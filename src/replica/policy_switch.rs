@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::identity::Identity;
-use crate::storage::{Committer, StoreError, SyncPolicy};
+use redynamo_storage::{Committer, StoreError, SyncPolicy};
 
 /// Changes the fsync policy at run time. A switch away from `always` takes effect only once the `MARK` file records that
 /// acknowledged writes may be unsynced. Otherwise the node could lose writes in a power failure without noticing.

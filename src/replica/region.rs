@@ -19,69 +19,69 @@ use super::expiry_index::{ExpiryIndex, head_deadline};
 use super::identity::ActorIncarnation;
 use super::long_work::{InterruptReason, WorkMeter};
 use super::sync::in_flight::ActiveAntiEntropyPulls;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::base::id::{ActorId, Partition, Region};
-use crate::base::invariant::{check, enforce};
-use crate::base::tally::Tallied;
-use crate::causality::{
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
+use redynamo_base::id::{ActorId, Partition, Region};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_base::tally::Tallied;
+use redynamo_causality::{
     Cell, Clock, Dot, KeySummary, KnownDots, Moment, Payload, RowChange, Version,
 };
-use crate::model::delta::put_region;
-use crate::model::key_reader::{earliest_deadline, kind_of_head};
-use crate::model::{DraftContext, Fault, KeySet, ReplicaBacking, VisibleRow};
-use crate::ring::partition::Partitions;
-use crate::ring::slot::Token;
-use crate::storage::tree::LEAVES;
-use crate::storage::{Change, CommitTicket, HashTree, Space};
+use redynamo_model::delta::put_region;
+use redynamo_model::key_reader::{earliest_deadline, kind_of_head};
+use redynamo_model::{DraftContext, Fault, KeySet, ReplicaBacking, VisibleRow};
+use redynamo_ring::partition::Partitions;
+use redynamo_ring::slot::Token;
+use redynamo_storage::tree::LEAVES;
+use redynamo_storage::{Change, CommitTicket, HashTree, Space};
 
 /// A region's in-memory state, apart from its rows.
 #[derive(Debug, Default)]
-pub(crate) struct RegionState {
+pub struct RegionState {
     /// The dots that this replica has seen in the region.
-    pub(crate) clock: Clock,
+    pub clock: Clock,
     /// The region's range tombstone: the dots that a flush superseded. It is kept until the clock covers it and the hidden rows
     /// are purged. See rule 2 (range tombstones).
-    pub(crate) clear: Option<Clock>,
+    pub clear: Option<Clock>,
     /// Set while rows hidden by the range tombstone remain to be purged. Once this ticket is committed, all those rows have
     /// reached the store, where the purge can find them.
     pub(crate) hidden_until: Option<CommitTicket>,
     /// The actor that issues dots here; `None` in a record of the old format.
-    pub(crate) actor: Option<ActorId>,
+    pub actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
-    pub(crate) counter: u64,
+    pub counter: u64,
     /// The value of `counter` when another actor's change last arrived. It shows whether such a change may have arrived since a
     /// given local write.
-    pub(crate) learned: u64,
+    pub learned: u64,
     /// This node must not add to its counter shares whose first dot is at or below this dot counter: peers may hold later sums of
     /// them, which this node lost in a crash or dropped. See rule 3 (counters).
-    pub(crate) forgot: u64,
+    pub forgot: u64,
     /// The inclusive range of dot counters that the node skipped at startup after a crash.
     skipped: (u64, u64),
     /// Changes when the region is dropped, wiped, rolled back or reopened, which invalidates any sync in progress. See rule 1
     /// (clock join).
-    pub(crate) incarnation: u64,
+    pub incarnation: u64,
     /// The Merkle tree of the visible rows.
-    pub(crate) tree: HashTree,
+    pub tree: HashTree,
     /// Counts of the visible keys. `next_deadline` is filled in only by [`RegionState::key_counts`].
     counts: KeyCounts,
-    pub(crate) size: DataSize,
+    pub size: DataSize,
     pub(crate) expiry_index: ExpiryIndex,
     /// Whether the clock or dot counter has changed since the region was last checkpointed.
-    pub(crate) noted: bool,
+    pub noted: bool,
     /// A hash of the region's range tombstone; 0 if there is none. Each key summary stores the hash that was current when it was
     /// computed, so a mismatch shows that it may still count rows that the tombstone has deleted.
-    pub(crate) under: u64,
+    pub under: u64,
     /// Rows of collections that the store may not have yet.
-    pub(crate) pending: RefCell<PendingRows>,
+    pub pending: RefCell<PendingRows>,
     pub(super) audited: AuditStatus,
     /// Cached row counts for finding an element by rank in a large collection. They are built by the first such read, hence the
     /// `RefCell`.
-    pub(crate) ranks: RefCell<RankIndex>,
+    pub ranks: RefCell<RankIndex>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
-    pub(crate) last: CommitTicket,
+    pub last: CommitTicket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
-    pub(crate) ended: BTreeSet<Bytes>,
+    pub ended: BTreeSet<Bytes>,
     /// Whether the list of keys that await tombstone cleanup was trimmed to save memory, and must be reloaded from the store.
     pub(crate) has_unlisted: bool,
     /// The anti-entropy pulls of this region that are in progress.
@@ -90,12 +90,12 @@ pub(crate) struct RegionState {
     pub(crate) has_pages: bool,
     /// The Merkle leaves whose rows may refer to blobs.
     pub(crate) blob_leaves: BTreeSet<usize>,
-    pub(crate) checkpoint: CheckpointState,
+    pub checkpoint: CheckpointState,
     /// Whether a read error interrupted a recount. The region then gets no checkpoint, so that the next start scans it.
     pub(crate) is_miscounted: bool,
     /// The number of rows processed and the memory used by the operation that holds the region's lock.
     pub(super) effort: WorkMeter,
-    /// A [reservation](crate::replica::long_work) splits the region's state in two: one for the reserved keys, and one for all
+    /// A [reservation](crate::long_work) splits the region's state in two: one for the reserved keys, and one for all
     /// others. This field says which of the two this is; `None` if no keys are reserved.
     pub(super) fence: Option<ReservedKeys>,
 }
@@ -156,7 +156,7 @@ impl KeyCounts {
 }
 
 impl RegionState {
-    pub(crate) fn new(incarnation: &ActorIncarnation) -> Self {
+    pub fn new(incarnation: &ActorIncarnation) -> Self {
         RegionState {
             incarnation: incarnation.nonce,
             skipped: incarnation.skipped,
@@ -223,7 +223,7 @@ impl RegionState {
     }
 
     /// Returns whether another actor's change may have arrived since this node issued `dot`.
-    pub(crate) fn has_remote_changes_since(&self, dot: Dot) -> bool {
+    pub fn has_remote_changes_since(&self, dot: Dot) -> bool {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
@@ -237,7 +237,7 @@ impl RegionState {
     }
 
     /// Returns the region's clock together with the dots that range tombstones hide from a row.
-    pub(crate) fn known_dots<'a>(&'a self, range_tombstone: Option<&'a Clock>) -> KnownDots<'a> {
+    pub fn known_dots<'a>(&'a self, range_tombstone: Option<&'a Clock>) -> KnownDots<'a> {
         let clock = &self.clock;
         KnownDots {
             clock,
@@ -435,7 +435,7 @@ impl RegionState {
         self.checkpoint = self.checkpoint.max(split_part.checkpoint);
     }
 
-    pub(crate) fn key_counts(&self) -> KeyCounts {
+    pub fn key_counts(&self) -> KeyCounts {
         KeyCounts {
             next_deadline: self.expiry_index.earliest_deadline().unwrap_or(0),
             ..self.counts
@@ -503,7 +503,7 @@ impl RegionState {
     }
 
     /// Returns the change that stores the region's record.
-    pub(crate) fn to_store_change(&self, region: Region) -> Change {
+    pub fn to_store_change(&self, region: Region) -> Change {
         Change::put(Space::Clocks, region_record_key(region), self.to_record())
     }
 
@@ -684,8 +684,8 @@ pub(crate) fn key_count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::payload::Value;
-    use crate::causality::{Stamp, Version};
+    use redynamo_causality::payload::Value;
+    use redynamo_causality::{Stamp, Version};
 
     /// Returns a row with `values` concurrent string values.
     fn row(values: u64) -> Cell {

@@ -12,11 +12,11 @@ use super::long_work::{
     AccessRequest, ExpectedDuration, InterruptReason, LongWorkRegistry, RegionAccess,
 };
 use super::region::RegionState;
-use crate::base::id::{Db, Partition, Region};
-use crate::base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
-use crate::model::{Fault, KeySet};
-use crate::ring::partition::Partitions;
-use crate::storage::Store;
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
+use redynamo_model::{Fault, KeySet};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::Store;
 
 /// Returns the error text for a region's waiters if a script has held the region for too long.
 pub type BusyScriptCheck = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;

@@ -1,7 +1,7 @@
 //! The replica's hybrid logical clock, and how far peers may advance it.
 
-use crate::causality::{Hlc, Moment, Stamp};
-use crate::model::Delta;
+use redynamo_causality::{Hlc, Moment, Stamp};
+use redynamo_model::Delta;
 
 /// How much further than a peer's clock the stamps may be ahead of a command's time, which was read before the command waited.
 const LEEWAY_MS: u64 = 10_000;
@@ -42,7 +42,7 @@ impl HybridTimestampSource {
     pub(crate) fn observe(&self, delta: &Delta, now: u64) {
         for version in delta.rows.iter().flat_map(|(_, change)| &change.new) {
             if let Err(ahead) = self.hlc.observe(version.stamp, now, self.max_skew_ms) {
-                crate::metrics::CLOCK_SKEW_REJECTED.increment();
+                redynamo_base::metrics::CLOCK_SKEW_REJECTED.increment();
                 tracing::debug!(%ahead, "a peer's timestamp was ignored because it is too far in the future");
             }
         }

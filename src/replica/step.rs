@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A step never waits long while it holds a lock, so steps cannot deadlock. Each restart first locks all regions accessed so far,
-//! so restarts are finite. A long step over a few regions gets a [reservation](crate::replica::long_work) in each.
+//! so restarts are finite. A long step over a few regions gets a [reservation](crate::long_work) in each.
 
 mod held;
 mod proposed;
@@ -20,22 +20,20 @@ use self::held::HeldRegions;
 use super::apply::RegionDraft;
 use super::long_work::{InterruptReason, ROW_BYTES};
 use super::{AcceptedWrites, AccessRequest, ExpectedDuration, Replica};
-use crate::base::id::{Db, Partition, Region};
-use crate::base::invariant::enforce;
-use crate::causality::Dot;
-use crate::causality::context::ContextSigner;
-use crate::model::draft::RegionChanges;
-use crate::model::intent::KeyId;
-use crate::model::{Draft, DraftContext, Fault, KeySet, ReplicaBacking, View};
-use crate::replica::apply::RowWriter;
-use crate::replica::cache::row_cache::RowCache;
-use crate::replica::region_table::RegionTable;
-use crate::replica::stamps::HybridTimestampSource;
-use crate::replica::{
-    Identity, LargeValueStore, LongWorkRegistry, RowReader, WriteAcceptance, view_of,
-};
-use crate::ring::partition::Partitions;
-use crate::storage::{CommitTicket, Committer};
+use crate::apply::RowWriter;
+use crate::cache::row_cache::RowCache;
+use crate::region_table::RegionTable;
+use crate::stamps::HybridTimestampSource;
+use crate::{Identity, LargeValueStore, LongWorkRegistry, RowReader, WriteAcceptance, view_of};
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::invariant::enforce;
+use redynamo_causality::Dot;
+use redynamo_causality::context::ContextSigner;
+use redynamo_model::draft::RegionChanges;
+use redynamo_model::intent::KeyId;
+use redynamo_model::{Draft, DraftContext, Fault, KeySet, ReplicaBacking, View};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{CommitTicket, Committer};
 
 /// The maximum number of regions in which a long-running step exchanges its region locks for key reservations. With more regions
 /// it keeps the locks, because making the reservations would take too long.
@@ -44,32 +42,32 @@ const MAX_RESERVED_REGIONS: usize = 8;
 const MAX_UNDECLARED_REGIONS: u32 = 4;
 
 /// The regions and keys that a step declares before it runs.
-pub(crate) struct StepScope<'a> {
+pub struct StepScope<'a> {
     /// The initially selected database.
-    pub(crate) db: Db,
+    pub db: Db,
     /// The number of databases that the step may select.
-    pub(crate) databases: u16,
+    pub databases: u16,
     /// The regions of the declared keys.
-    pub(crate) regions: BTreeSet<Region>,
+    pub regions: BTreeSet<Region>,
     /// The keys that the step declares, and how long it is expected to run.
-    pub(crate) demand: AccessRequest<'a>,
+    pub demand: AccessRequest<'a>,
     /// Returns the wall time. Called after the declared regions are locked.
-    pub(crate) now: &'a dyn Fn() -> u64,
+    pub now: &'a dyn Fn() -> u64,
 }
 
 /// A step that is applied in memory and queued for the disk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StepCommit {
+pub struct StepCommit {
     /// One of the regions that the step changed, and the last dot that it issued there. One suffices, since all regions are
     /// committed in the same batch.
-    pub(crate) last: (Region, Dot),
-    /// Pass this to [`Committer::wait`](crate::storage::Committer::wait) to wait until the step is stored.
-    pub(crate) ticket: CommitTicket,
-    pub(crate) has_flushed: bool,
+    pub last: (Region, Dot),
+    /// Pass this to [`Committer::wait`](redynamo_storage::Committer::wait) to wait until the step is stored.
+    pub ticket: CommitTicket,
+    pub has_flushed: bool,
 }
 
 /// Evaluates steps over the rows of several regions.
-pub(crate) struct StepEvaluator<'a> {
+pub struct StepEvaluator<'a> {
     reader: RowReader<'a>,
     apply_path: RowWriter<'a>,
     committer: &'a Committer,
@@ -85,7 +83,7 @@ pub(crate) struct StepEvaluator<'a> {
 }
 
 impl Replica {
-    pub(crate) fn evaluator(&self) -> StepEvaluator<'_> {
+    pub fn evaluator(&self) -> StepEvaluator<'_> {
         StepEvaluator {
             reader: self.reader(),
             apply_path: self.row_writer(),
@@ -105,7 +103,7 @@ impl Replica {
 
 impl StepEvaluator<'_> {
     /// Runs `read` on an atomic view of a database, in which it may read keys of any region. `read` may be called more than once.
-    pub(crate) fn run_read_only_step<T, E: From<Fault>>(
+    pub fn run_read_only_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut read: impl FnMut(&mut View) -> Result<T, E>,
@@ -118,7 +116,7 @@ impl StepEvaluator<'_> {
 
     /// Runs `change` over a draft of any keys, and commits the result atomically. `change` may be restarted, and only its last
     /// draft is committed.
-    pub(crate) fn run_and_commit_step<T, E: From<Fault>>(
+    pub fn run_and_commit_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,

@@ -10,18 +10,18 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::apply::RowUpdate;
-use crate::base::id::{Db, Partition, Region};
-use crate::base::kind::RowTag;
-use crate::model::dirty::DirtyKey;
-use crate::model::summarize::added_tombstones;
-use crate::model::{Fault, RowKey, RowSource};
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::kind::RowTag;
+use redynamo_model::dirty::DirtyKey;
+use redynamo_model::summarize::added_tombstones;
+use redynamo_model::{Fault, RowKey, RowSource};
 
 /// The memory overhead of a recorded key or row, in addition to its name and data.
 const ENTRY_BYTES: usize = 200;
 
 /// The registry of a replica's change recorders.
 #[derive(Default)]
-pub(crate) struct ChangeTrackers {
+pub struct ChangeTrackers {
     any: AtomicBool,
     all: Mutex<Vec<Weak<ChangeTracker>>>,
 }
@@ -64,7 +64,7 @@ impl ChangeTrackers {
     }
 
     /// Starts recording the changes of some partitions, using up to `max_bytes` bytes.
-    pub(crate) fn open(&self, partitions: &[Partition], max_bytes: usize) -> Arc<ChangeTracker> {
+    pub fn open(&self, partitions: &[Partition], max_bytes: usize) -> Arc<ChangeTracker> {
         let tap = Arc::new(ChangeTracker {
             partitions: partitions.iter().copied().collect(),
             limit: max_bytes,
@@ -138,7 +138,7 @@ impl ChangeTrackers {
 
 impl ChangeTracker {
     /// Returns the regions in which something has changed.
-    pub(crate) fn dirty_regions(&self) -> Result<Vec<Region>, ChangeTrackerError> {
+    pub fn dirty_regions(&self) -> Result<Vec<Region>, ChangeTrackerError> {
         self.with_changes(|noted| noted.regions.keys().copied().collect())
     }
 

@@ -8,17 +8,17 @@ use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, RwLock};
 
 use super::intake::{AcceptedWrites, WriteAcceptance};
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{NodeId, Partition, Term};
-use crate::base::invariant::{check, enforce};
-use crate::model::Fault;
-use crate::ring::partition::Partitions;
-use crate::storage::{Change, CommitTicket, Space, Store, StoreError};
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_model::Fault;
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{Change, CommitTicket, Space, Store, StoreError};
 
 /// The key prefix of stored terms in [`Space::Node`]; the partition number follows.
 const PREFIX: &[u8] = b"term";
 const PREFIX_END: &[u8] = b"tern";
-pub(crate) const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..PREFIX_END;
+pub const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..PREFIX_END;
 
 /// The latest term of every partition.
 pub struct TermTable {

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::id::{ClusterId, Db, NodeId, Partition, Term};
-use crate::base::kind::Kind;
-use crate::causality::context::{Context, ContextKey};
-use crate::causality::expiry::Deadline;
-use crate::causality::{Clock, Payload, RowChange, Version};
-use crate::model::{ConflictStatus, RowKey, Ttl, VisibleRow};
-use crate::storage::tree::LEAVES;
-use crate::storage::{Change, Durability, MemoryStore, Space};
+use redynamo_base::id::{ClusterId, Db, NodeId, Partition, Term};
+use redynamo_base::kind::Kind;
+use redynamo_causality::context::{Context, ContextKey};
+use redynamo_causality::expiry::Deadline;
+use redynamo_causality::{Clock, Payload, RowChange, Version};
+use redynamo_model::{ConflictStatus, RowKey, Ttl, VisibleRow};
+use redynamo_storage::tree::LEAVES;
+use redynamo_storage::{Change, Durability, MemoryStore, Space};
 
 pub(super) const REGION: Region = Region {
     db: Db(0),
@@ -34,6 +34,7 @@ fn sealer() -> ContextSigner {
 }
 
 pub(super) fn options(fresh: u64) -> Options {
+    redynamo_base::limits::shrink_in_this_thread();
     Options {
         databases: 1,
         partitions: Partitions::new(1).unwrap(),
@@ -777,7 +778,7 @@ fn key_with_siblings_expires_only_when_the_last_sibling_expires() {
     let (mut sibling, _) = outgoing.unwrap();
     // Backdate the sibling, so that the version that expires first is the visible one.
     sibling.rows[0].1.new[0].stamp =
-        crate::causality::Stamp::first_in_ms(earlier.stamp.ms().saturating_sub(1));
+        redynamo_causality::Stamp::first_in_ms(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();
     assert_eq!(
         here.reclaimer().expired_keys(REGION, 15_000, 9).unwrap(),

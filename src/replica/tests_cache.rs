@@ -2,7 +2,7 @@
 
 use super::collections::{add, members, remove, sweep};
 use super::*;
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 #[test]
 fn cached_collection_needs_no_store_reads_after_many_adds_and_removes() {

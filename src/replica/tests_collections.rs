@@ -6,15 +6,15 @@ use std::ops::ControlFlow;
 
 use self::ranks::check_ranks;
 use super::*;
-use crate::base::kind::{Kind, RowRole, RowTag};
-use crate::base::rng::Rng;
-use crate::causality::{KeySummary, KnownDots};
-use crate::model::key_reader::PAGE_ROWS;
-use crate::model::name::with_hash_prefix;
-use crate::model::summarize::index_row_of;
-use crate::model::{Element, ElementRange, KeyReader, rank};
-use crate::storage::HashTree;
-use crate::storage::tree::LEAVES;
+use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_base::rng::Rng;
+use redynamo_causality::{KeySummary, KnownDots};
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::name::with_hash_prefix;
+use redynamo_model::summarize::index_row_of;
+use redynamo_model::{Element, ElementRange, KeyReader, rank};
+use redynamo_storage::HashTree;
+use redynamo_storage::tree::LEAVES;
 
 const SET: Kind = Kind::Set;
 
@@ -546,7 +546,7 @@ impl World {
                 .recompute_summary(&row(key), &head, &head, &[])
                 .unwrap();
             let facts = |summary: &KeySummary| {
-                let of = |part: &crate::causality::KindSummary| {
+                let of = |part: &redynamo_causality::KindSummary| {
                     (
                         part.kind,
                         part.rows,

@@ -3,8 +3,8 @@
 
 use super::collections::{World, sweep};
 use super::*;
-use crate::causality::counter::counter_share_of;
-use crate::model::KeyReader;
+use redynamo_causality::counter::counter_share_of;
+use redynamo_model::KeyReader;
 
 const KEY: &[u8] = b"a";
 /// The number of hash fields. It exceeds `WALKED`, so deleting the hash writes its counter tombstones later instead of at once.

@@ -1,10 +1,10 @@
 //! Tests when an actor may issue dots, and how a node detects that it has lost data.
 
 use super::*;
-use crate::causality::DotComparison;
-use crate::causality::counter::CancelledIncrements;
-use crate::causality::{CounterShare, Expiry, Value};
-use crate::storage::{Fingerprint, StoreError};
+use redynamo_causality::DotComparison;
+use redynamo_causality::counter::CancelledIncrements;
+use redynamo_causality::{CounterShare, Expiry, Value};
+use redynamo_storage::{Fingerprint, StoreError};
 
 fn unissued(replica: &Replica) -> Dot {
     let counter = replica

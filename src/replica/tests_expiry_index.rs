@@ -1,7 +1,7 @@
 //! Tests the expiry index against a scan of all rows.
 
 use super::*;
-use crate::replica::cache::row_cache::copy_and_decode_cell;
+use crate::cache::row_cache::copy_and_decode_cell;
 
 /// An operation on one key or on the whole replica.
 #[derive(Debug, Clone, Copy)]
@@ -252,7 +252,7 @@ fn expiry_index_returns_only_expired_keys_up_to_the_limit() {
 #[test]
 fn expiry_index_tracks_two_keys_with_the_same_token_and_deadline() {
     let mut ends = super::super::expiry_index::ExpiryIndex::default();
-    let token = crate::ring::slot::Token::MAX;
+    let token = redynamo_ring::slot::Token::MAX;
     ends.update_deadline(token, None, Some(5));
     ends.update_deadline(token, None, Some(5));
     ends.update_deadline(token, Some(5), Some(9));

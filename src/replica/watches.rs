@@ -15,21 +15,21 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Replica;
-use crate::base::id::Region;
-use crate::base::kind::Kind;
-use crate::base::wire::wire;
-use crate::causality::dot::put_dots;
-use crate::causality::{Cell, Clock, Dot, KeySummary, Payload};
-use crate::model::KeySet;
-use crate::model::intent::KeyId;
-use crate::model::key_reader::kind_of_head;
-use crate::ring::partition::Partitions;
+use redynamo_base::id::Region;
+use redynamo_base::kind::Kind;
+use redynamo_base::wire::wire;
+use redynamo_causality::dot::put_dots;
+use redynamo_causality::{Cell, Clock, Dot, KeySummary, Payload};
+use redynamo_model::KeySet;
+use redynamo_model::intent::KeyId;
+use redynamo_model::key_reader::kind_of_head;
+use redynamo_ring::partition::Partitions;
 
 /// After this many new watches, those that no client needs any more are removed.
 const WATCHES_PER_SWEEP: usize = 3_500;
 
 /// The offsets of the watched keys.
-pub(crate) struct Watches {
+pub struct Watches {
     partitions: Partitions,
     any: AtomicBool,
     table: Mutex<Table>,
@@ -79,7 +79,7 @@ pub struct RegionWatches {
 wire!(struct RegionWatches { region, checked, watches });
 
 /// Returns what `WATCH` compares of a key; empty if the key is absent and has no offset.
-pub(crate) fn fingerprint(cell: &Cell, now: u64, offset: u128) -> Bytes {
+pub fn fingerprint(cell: &Cell, now: u64, offset: u128) -> Bytes {
     let hash = fingerprint_hash(cell, now, offset);
     hash.map_or_else(Bytes::new, |it| Bytes::copy_from_slice(&it.to_be_bytes()))
 }
@@ -128,12 +128,12 @@ impl Watches {
     }
 
     #[inline]
-    pub(crate) fn any_active(&self) -> bool {
+    pub fn any_active(&self) -> bool {
         self.any.load(Ordering::SeqCst)
     }
 
     /// Returns a key's offset, if it is watched.
-    pub(crate) fn digest_offset(&self, key: KeyId) -> Option<u128> {
+    pub fn digest_offset(&self, key: KeyId) -> Option<u128> {
         self.with_watch(key, |watch| {
             Some(watch.as_ref().filter(|it| it.is_valid())?.offset)
         })
@@ -141,7 +141,7 @@ impl Watches {
 
     /// Watches a key whose head row is `cell`, and returns its offset. That is `new_offset` unless the key is watched already.
     /// The caller holds the key's lock.
-    pub(crate) fn watch_and_get_digest_offset(
+    pub fn watch_and_get_digest_offset(
         &self,
         key: KeyId,
         cell: &Cell,
@@ -170,7 +170,7 @@ impl Watches {
 
     /// Changes a key's offset to cancel a change of its digest that `WATCH` must not see. A second call with the same value
     /// undoes the first.
-    pub(crate) fn xor_digest_offset(&self, head: &[u8], digest_change: u128) {
+    pub fn xor_digest_offset(&self, head: &[u8], digest_change: u128) {
         if let Some(key) = KeyId::of_row(head) {
             self.with_watch(key, |watch| {
                 watch.iter_mut().for_each(|it| it.offset ^= digest_change)
@@ -243,13 +243,13 @@ impl Watches {
         }
     }
 
-    pub(crate) fn any_in(&self, region: Region) -> bool {
+    pub fn any_in(&self, region: Region) -> bool {
         let table = self.table.lock();
         table.regions.get(&region).is_some_and(|it| !it.is_empty())
     }
 
     /// Counts the writes that a peer has checked as checked, for those of its watches that this replica has too.
-    pub(crate) fn merge_writes_checked_by_peer(&self, theirs: &RegionWatches) {
+    pub fn merge_writes_checked_by_peer(&self, theirs: &RegionWatches) {
         let mut table = self.table.lock();
         let Some(watches) = table.regions.get_mut(&theirs.region) else {
             return;
@@ -266,7 +266,7 @@ impl Watches {
     }
 
     /// Returns whether enough watches have begun for a sweep. If so, the caller must call [`Watches::end_sweep`].
-    pub(crate) fn begin_sweep_if_due(&self) -> bool {
+    pub fn begin_sweep_if_due(&self) -> bool {
         let table = &mut *self.table.lock();
         // With many watches in use, sweep less often, so that the cost per watch stays constant.
         let due_at = table.count_after_sweep + WATCHES_PER_SWEEP.max(table.count_after_sweep);
@@ -280,7 +280,7 @@ impl Watches {
     }
 
     /// Removes the watches that began before the sweep did and are not `in_use`.
-    pub(crate) fn end_sweep(&self, in_use: &HashSet<KeyId>) {
+    pub fn end_sweep(&self, in_use: &HashSet<KeyId>) {
         let table = &mut *self.table.lock();
         for watches in table.regions.values_mut() {
             watches.retain(|key, watch| watch.is_recent || in_use.contains(key));
@@ -313,16 +313,12 @@ impl Watches {
 }
 
 impl Replica {
-    pub(crate) fn watches(&self) -> &Watches {
+    pub fn watches(&self) -> &Watches {
         &self.watches
     }
 
     /// Returns this replica's watches in a region for another owner, if it has any.
-    pub(crate) fn watches_in(
-        &self,
-        region: Region,
-        only_key: Option<KeyId>,
-    ) -> Option<RegionWatches> {
+    pub fn watches_in(&self, region: Region, only_key: Option<KeyId>) -> Option<RegionWatches> {
         if !self.watches.any_active() || !self.can_lock_promptly(region) {
             return None;
         }
@@ -345,7 +341,7 @@ impl Replica {
     }
 
     /// Copies another owner's watches. Returns whether all their keys now have a valid watch here.
-    pub(crate) fn try_adopt_peer_watches(&self, theirs: &RegionWatches) -> bool {
+    pub fn try_adopt_peer_watches(&self, theirs: &RegionWatches) -> bool {
         if !self.can_lock_promptly(theirs.region) {
             return false;
         }

@@ -22,7 +22,7 @@ use futures_util::future::FutureExt;
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
-use super::CoordinatorCore;
+use super::Replicator;
 use super::leadership::term::{HeldTerms, LargeWriteGuard};
 use super::shared::change_stream::{ChangeStreams, DeliveryReceipt, DeliveryState, PeerCallFuture};
 use super::shared::large::LargeTransfers;
@@ -30,16 +30,16 @@ use super::shared::peer_latency::PeerLatencies;
 use super::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::invariant::check;
-use crate::base::timeouts::replication::STAND_IN_AFTER;
-use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
-use crate::env::CallError;
-use crate::memory::{Budget, COUNTED_FROM, Share};
-use crate::metrics;
-use crate::model::Delta;
-use crate::peer::{AckException, DeltaRequest, Request};
-use crate::storage::{CommitTicket, CommitWait};
+use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::invariant::check;
+use redynamo_base::memory::{Budget, COUNTED_FROM, Share};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::STAND_IN_AFTER;
+use redynamo_cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use redynamo_model::Delta;
+use redynamo_peer::env::CallError;
+use redynamo_peer::{AckException, DeltaRequest, Request};
+use redynamo_storage::{CommitTicket, CommitWait};
 
 /// The maximum number of rows in a delta that is batched with others for replication. A larger delta is sent separately, so that
 /// it does not delay the batch.
@@ -71,7 +71,7 @@ enum AckPoll {
 
 /// The term and flags with which a delta is sent.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::replication) struct SendOptions {
+pub(crate) struct SendOptions {
     /// The coordinator's term, if it holds one.
     pub(crate) term: Option<Term>,
     /// Whether stand-ins check a conditional write for conflicting versions. Their rows are often stale, so they never check in a
@@ -90,7 +90,7 @@ impl SendOptions {
 }
 
 /// The state of replicating one delta.
-pub(in crate::replication) struct FanOut {
+pub(crate) struct FanOut {
     delta: Delta,
     /// Large deltas are excluded from the peers' latency statistics.
     is_large: bool,
@@ -119,7 +119,7 @@ pub(in crate::replication) struct FanOut {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum FanOutResult {
+pub(crate) enum FanOutResult {
     /// A quorum has stored the delta.
     Enough,
     /// A replica reported a later term or a conflict.
@@ -129,8 +129,8 @@ pub(in crate::replication) enum FanOutResult {
 }
 
 /// Sends the deltas of writes to owners and stand-ins.
-pub(in crate::replication) struct Replicator {
-    core: Arc<CoordinatorCore>,
+pub(crate) struct DeltaSender {
+    core: Arc<Replicator>,
     terms: Arc<HeldTerms>,
     streams: Arc<ChangeStreams>,
     transfers: Arc<LargeTransfers>,
@@ -138,16 +138,16 @@ pub(in crate::replication) struct Replicator {
     behind: Arc<Budget>,
 }
 
-impl Replicator {
-    pub(crate) fn new(
-        core: &Arc<CoordinatorCore>,
+impl DeltaSender {
+    pub fn new(
+        core: &Arc<Replicator>,
         terms: &Arc<HeldTerms>,
         streams: &Arc<ChangeStreams>,
         transfers: &Arc<LargeTransfers>,
         peer_latencies: &Arc<PeerLatencies>,
         backlog_budget: &Arc<Budget>,
     ) -> Arc<Self> {
-        Arc::new(Replicator {
+        Arc::new(DeltaSender {
             core: core.clone(),
             terms: terms.clone(),
             streams: streams.clone(),
@@ -376,7 +376,7 @@ impl FanOut {
     /// Waits until a quorum has stored the delta, or a replica reports a later term or a conflict.
     pub(crate) async fn await_acks(
         &mut self,
-        replicator: &Replicator,
+        replicator: &DeltaSender,
         need: RequiredQuorum,
         mut deadline: Instant,
     ) -> FanOutResult {
@@ -436,7 +436,7 @@ impl FanOut {
     /// only if it is already complete; waiting for it is left to the task that sends the batch of deltas.
     fn poll_next_ack(
         &mut self,
-        replicator: &Replicator,
+        replicator: &DeltaSender,
         awaits_local_commit: bool,
         context: &mut Context<'_>,
     ) -> AckPoll {
@@ -469,7 +469,7 @@ impl FanOut {
         polled
     }
 
-    fn stand_in_hedge_deadline(&mut self, replicator: &Replicator) -> Instant {
+    fn stand_in_hedge_deadline(&mut self, replicator: &DeltaSender) -> Instant {
         let peers = self.pending.iter();
         let peers = peers.filter(|(_, expected)| !matches!(expected, AckSource::Committed(..)));
         let late = peers.map(|(it, _)| replicator.peer_latencies.stand_in_fallback_delay(it.node));
@@ -496,7 +496,7 @@ impl FanOut {
     /// reached.
     fn check_zone_shortfall_and_hint(
         &mut self,
-        replicator: &Replicator,
+        replicator: &DeltaSender,
         need: RequiredQuorum,
     ) -> bool {
         let view = replicator.core.view.load();
@@ -526,7 +526,11 @@ impl FanOut {
     }
 
     /// Returns the error that describes the missed quorum.
-    pub(super) fn quorum_error(&self, replicator: &Replicator, need: RequiredQuorum) -> WriteError {
+    pub(super) fn quorum_error(
+        &self,
+        replicator: &DeltaSender,
+        need: RequiredQuorum,
+    ) -> WriteError {
         let view = replicator.core.view.load();
         let lacks = need.zone_shortfall(&view, self.delta.region, &self.stored);
         let (have, need) = (self.ack_count(0, need.strict), need.replicas);
@@ -586,7 +590,7 @@ impl FanOut {
     }
 
     /// Sends the delta to a stand-in, as a hint for `owner`.
-    fn send_hint(&mut self, replicator: &Replicator, slot: ReplicaSlot, owner: NodeId) {
+    fn send_hint(&mut self, replicator: &DeltaSender, slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Delta(DeltaRequest::Keep {
             owner,
@@ -601,7 +605,7 @@ impl FanOut {
     }
 
     /// Handles the response of the replica at index `pending_index` of `pending`.
-    fn handle_ack(&mut self, replicator: &Replicator, pending_index: usize, ack: Ack) {
+    fn handle_ack(&mut self, replicator: &DeltaSender, pending_index: usize, ack: Ack) {
         let (slot, expected) = self.pending.remove(pending_index);
         let node = slot.node;
         check!(
@@ -641,7 +645,7 @@ impl FanOut {
     }
 
     /// Sends the delta to a stand-in for each replica that has not responded. Late responses still count.
-    fn hedge_with_stand_ins(&mut self, replicator: &Replicator) {
+    fn hedge_with_stand_ins(&mut self, replicator: &DeltaSender) {
         self.hurried = true;
         let me = replicator.core.view.load().me;
         let pending = self.pending.iter().map(|(slot, _)| *slot);
@@ -652,7 +656,7 @@ impl FanOut {
     }
 
     /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
-    fn send_to_next_stand_in(&mut self, replicator: &Replicator, slot: ReplicaSlot) {
+    fn send_to_next_stand_in(&mut self, replicator: &DeltaSender, slot: ReplicaSlot) {
         if self.replaced.contains(&slot.node) {
             return;
         }

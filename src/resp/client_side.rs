@@ -13,7 +13,7 @@ use redis_protocol::resp3::types::{FrameKind, RangeFrame};
 use smallvec::SmallVec;
 
 use super::{Reply, ReplyShape};
-use crate::base::num::parse_i64;
+use redynamo_base::num::parse_i64;
 
 const MAX_DEPTH: usize = 16;
 /// The maximum line length, and the maximum allocation for a declared length before its data arrives.
@@ -21,7 +21,7 @@ const MAX_LINE_BYTES: usize = 64 << 20;
 /// A command above this size is written argument by argument, to avoid copying it into a buffer.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
-pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
+pub fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
     let frames = words.iter().copied().map(BorrowedFrame::BulkString);
     let frames: SmallVec<[_; 8]> = frames.collect();
     let encoded = extend_encode_borrowed(out, &BorrowedFrame::Array(&frames), false);
@@ -31,7 +31,7 @@ pub(crate) fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
     );
 }
 
-pub(crate) fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
+pub fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
     let words: SmallVec<[&[u8]; 8]> = words.iter().map(AsRef::as_ref).collect();
     if words.iter().map(|word| word.len()).sum::<usize>() > MAX_COPIED_BYTES {
         return stream_command(out, words.iter().map(|word| (word.len() as u64, *word)));
@@ -42,7 +42,7 @@ pub(crate) fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) ->
 }
 
 /// Writes a command whose arguments are streamed from readers, each given with its length.
-pub(crate) fn stream_command(
+pub fn stream_command(
     out: &mut impl Write,
     words: impl ExactSizeIterator<Item = (u64, impl Read)>,
 ) -> io::Result<()> {
@@ -56,7 +56,7 @@ pub(crate) fn stream_command(
 }
 
 /// Reads one reply in RESP2 or RESP3, and no byte beyond it. A string may have up to `longest` bytes.
-pub(crate) fn read_reply(input: &mut impl BufRead, longest: usize) -> io::Result<Reply> {
+pub fn read_reply(input: &mut impl BufRead, longest: usize) -> io::Result<Reply> {
     read_nested(input, longest, MAX_DEPTH)
 }
 
@@ -113,7 +113,7 @@ fn decode_value(frame: Bytes) -> io::Result<Reply> {
 }
 
 /// Returns the error for bytes that are not the expected reply.
-pub(crate) fn not_a_reply() -> Error {
+pub fn not_a_reply() -> Error {
     Error::new(
         ErrorKind::InvalidData,
         "the reply is not from a redynamo node",
@@ -123,8 +123,8 @@ pub(crate) fn not_a_reply() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::parts::{field, int, items, text};
-    use crate::resp::{Protocol, encode};
+    use crate::parts::{field, int, items, text};
+    use crate::{Protocol, encode};
 
     #[test]
     fn encoded_replies_are_parsed_and_truncated_or_malformed_ones_are_rejected() {

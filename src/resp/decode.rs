@@ -13,13 +13,13 @@ mod counting;
 
 use self::counting::Counting;
 use super::inline;
-use crate::base::limits::{
-    MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES,
-};
-use crate::base::num::parse_i64;
-use crate::memory::{Budget, COUNTED_FROM, NO_MEMORY};
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr2;
+use redynamo_base::limits::{
+    MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES,
+};
+use redynamo_base::memory::{Budget, COUNTED_FROM, NO_MEMORY};
+use redynamo_base::num::parse_i64;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -152,12 +152,12 @@ impl Decoder {
     }
 
     /// Changes the limits from the next header on, after AUTH, RESET or CONFIG SET.
-    pub(crate) fn set_limits(&mut self, limits: Limits) {
+    pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
     /// Sets the memory budget to which large requests are charged.
-    pub(crate) fn set_budget(&mut self, budget: Arc<Budget>) {
+    pub fn set_budget(&mut self, budget: Arc<Budget>) {
         self.counting.budget = budget;
     }
 
@@ -196,7 +196,7 @@ impl Decoder {
     /// Fast path: decodes the next request if it is small and complete. Leaves all other input, including errors, to
     /// [`Decoder::decode`].
     #[inline]
-    pub(crate) fn decode_ordinary(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
+    pub fn decode_ordinary(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
         if self.missing > 0 || self.failed.is_some() || self.counting.is_refused() {
             return None;
         }

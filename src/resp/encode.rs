@@ -4,9 +4,9 @@
 
 use super::long::ReplyShape;
 use super::reply::{MAX_DEPTH, Reply, TOO_DEEP};
-use crate::base::num::format_f64;
 use bytes::{BufMut, BytesMut};
 use memchr::memchr2;
+use redynamo_base::num::format_f64;
 
 /// A client's protocol version: RESP2 until it sends `HELLO 3`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use self::resume::Resume;
 use super::encode::{Protocol, encode, encode_head, encode_pair};
 use super::reply::Reply;
-use crate::memory::{HEADROOM, NoHeadroom};
+use redynamo_base::memory::{HEADROOM, NoHeadroom};
 
 /// The kind of aggregate that a reply's elements form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,12 +77,12 @@ pub struct ReplyInterrupted(pub String);
 
 impl ReplyShape {
     /// Appends the header for `count` items.
-    pub(crate) fn put_head(self, count: u64, protocol: Protocol, out: &mut BytesMut) {
+    pub fn put_head(self, count: u64, protocol: Protocol, out: &mut BytesMut) {
         encode_head(self, count, protocol, out);
     }
 
     /// Encodes an item. `left` is the remaining count, including this item.
-    pub(crate) fn put_item(self, item: &Reply, left: u64, protocol: Protocol, out: &mut BytesMut) {
+    pub fn put_item(self, item: &Reply, left: u64, protocol: Protocol, out: &mut BytesMut) {
         if let (ReplyShape::Bulk, Reply::Bulk(piece)) = (self, item) {
             out.extend_from_slice(piece);
             let is_last = left == piece.len() as u64;
@@ -149,7 +149,7 @@ impl Long {
     }
 
     /// Returns a reply whose items are not counted yet: `count` is called when the reply is written.
-    pub(crate) fn counted(
+    pub fn counted(
         shape: ReplyShape,
         count: impl FnOnce() -> u64 + Send + 'static,
         items: impl Iterator<Item = Reply> + Send + 'static,
@@ -165,7 +165,7 @@ impl Long {
     }
 
     /// Creates a reply of `count` items that starts with `first` and fetches the rest with `more`.
-    pub(crate) fn elsewhere(
+    pub fn elsewhere(
         shape: ReplyShape,
         count: u64,
         first: Vec<Reply>,
@@ -197,12 +197,12 @@ impl Long {
     }
 
     /// Returns whether some elements must be fetched from another node.
-    pub(crate) fn is_elsewhere(&self) -> bool {
+    pub fn is_elsewhere(&self) -> bool {
         self.rest.lock().more.is_some()
     }
 
     /// Returns the number of unread elements. Counting them may take as long as reading them.
-    pub(crate) fn left(&self) -> u64 {
+    pub fn left(&self) -> u64 {
         let mut rest = self.rest.lock();
         if let Some(count) = rest.count.take() {
             rest.left = count();
@@ -290,7 +290,7 @@ impl Long {
     }
 
     /// Supplies the next elements. An empty list means that there are no more.
-    pub(crate) fn bring(&self, more: Vec<Reply>) {
+    pub fn bring(&self, more: Vec<Reply>) {
         let mut rest = self.rest.lock();
         if more.is_empty() {
             rest.more = None;

@@ -3,7 +3,7 @@
 use super::Reply;
 
 /// Returns a scalar reply as text, or an empty string for other replies.
-pub(crate) fn text(reply: &Reply) -> String {
+pub fn text(reply: &Reply) -> String {
     match reply {
         Reply::Simple(text) | Reply::Bulk(text) => String::from_utf8_lossy(text).into_owned(),
         Reply::Int(number) => number.to_string(),
@@ -31,7 +31,7 @@ pub fn items(reply: &Reply) -> &[Reply] {
     }
 }
 
-pub(crate) fn int(reply: &Reply) -> Option<i64> {
+pub fn int(reply: &Reply) -> Option<i64> {
     if let Reply::Int(number) = reply {
         Some(*number)
     } else {

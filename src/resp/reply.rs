@@ -4,12 +4,13 @@
 //! the client's node converts it to RESP2 or RESP3. The type tags of that encoding never change.
 
 use super::long::Long;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
-use crate::memory::NoHeadroom;
 use bytes::{BufMut, Bytes, BytesMut};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
+use redynamo_base::memory::NoHeadroom;
+use redynamo_base::wire::wire;
 
 /// The maximum nesting depth of a reply. Deeper items are replaced by an error.
-pub(crate) const MAX_DEPTH: usize = 32;
+pub const MAX_DEPTH: usize = 32;
 
 /// The error that replaces an item nested too deeply.
 pub(super) const TOO_DEEP: &[u8] = b"ERR reply is nested too deep";
@@ -105,7 +106,7 @@ impl Reply {
         Reply::Map(pairs.into_iter().map(named).collect())
     }
 
-    pub(crate) fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
+    pub fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
         Reply::ByProtocol(Box::new([resp2, resp3]))
     }
 
@@ -118,7 +119,7 @@ impl Reply {
     }
 
     /// Returns whether this is a map-like reply ([`Reply::Named`]) with a streamed value.
-    pub(crate) fn has_long(&self) -> bool {
+    pub fn has_long(&self) -> bool {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }
 
@@ -454,3 +455,5 @@ pub(super) mod tests {
         assert!(frame.as_ptr_range().contains(&bytes.as_ptr()));
     }
 }
+
+wire!(Reply, |it, out| it.put(out), |reader| Reply::read(reader)?);

@@ -2,7 +2,7 @@
 //! intentional, and old layouts must stay readable.
 
 use super::*;
-use crate::base::id::{NodeId, Partition};
+use redynamo_base::id::{NodeId, Partition};
 
 fn layout(
     nodes: &[(u64, u32, &str)],

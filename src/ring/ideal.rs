@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use super::layout::LayoutMember;
 use super::partition::Partitions;
-use crate::base::id::NodeId;
+use redynamo_base::id::NodeId;
 
 /// A non-negative, fractional number of partition replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,11 +14,11 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::ideal::{IdealLoads, Share};
 use super::partition::Partitions;
 use super::replicas::Replicas;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
 
 /// The maximum replication factor. Dynamo typically used 3, and more than 5 brings no benefit.
-pub(crate) const MAX_REPLICAS: u8 = 16;
+pub const MAX_REPLICAS: u8 = 16;
 
 /// The maximum number of members. Each partition's preference list has an entry per member, so with 16,384 partitions this limits
 /// the lists to 131 MB. For comparison, Amazon Dynamo's largest clusters had a few hundred nodes.
@@ -58,7 +58,7 @@ pub struct NodeShare {
     /// The number of partitions that the node owns.
     pub owned: u64,
     /// The number of partitions whose owner list starts with this node.
-    pub(crate) coordinated: u64,
+    pub coordinated: u64,
 }
 
 /// The assignment of a partition, or one database's part of it, to a new owner.
@@ -136,17 +136,14 @@ impl Layout {
     }
 
     /// Returns each database that overrides the replication factor in either layout, preceded by `None` for all other databases.
-    pub(crate) fn replication_classes(
-        &self,
-        other: &Layout,
-    ) -> impl Iterator<Item = Option<Db>> + use<> {
+    pub fn replication_classes(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
         let mut own: BTreeSet<Db> = self.replicas.overrides().keys().copied().collect();
         own.extend(other.replicas.overrides().keys());
         [None].into_iter().chain(own.into_iter().map(Some))
     }
 
     /// Counts the partitions in which `node` owns the data of `db`; `None` means a database with the default replication factor.
-    pub(crate) fn owned_partition_count(&self, node: NodeId, db: Option<Db>) -> u64 {
+    pub fn owned_partition_count(&self, node: NodeId, db: Option<Db>) -> u64 {
         self.partitions
             .iter()
             .filter(|at| self.owners_of(region_of(db, *at)).contains(&node))
@@ -154,7 +151,7 @@ impl Layout {
     }
 
     /// Returns the partitions in which some database has a different set of owners in `next`.
-    pub(crate) fn changed_partitions<'a>(
+    pub fn changed_partitions<'a>(
         &'a self,
         next: &'a Layout,
     ) -> impl Iterator<Item = Partition> + 'a {
@@ -171,7 +168,7 @@ impl Layout {
 
     /// Returns the layout in effect during the transition to `next`. Partitions in `kept` retain their current owners, and the
     /// rest use those of `next`. It has the members of both layouts.
-    pub(crate) fn transitional(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
+    pub fn transitional(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
         let members = self.members.iter().chain(&next.members);
         let members: BTreeMap<_, _> = members.map(|it| (it.id, it.clone())).collect();
         let owners = self.partitions.iter().map(|at| {
@@ -198,7 +195,7 @@ impl Layout {
     }
 
     /// Returns the nodes that become owners of `partition`, in at least one database, when `next` replaces this layout.
-    pub(crate) fn new_owners(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
+    pub fn new_owners(&self, partition: Partition, next: &Layout) -> BTreeSet<NodeId> {
         self.replication_classes(next)
             .flat_map(|db| self.moves_in(region_of(db, partition), next))
             .map(|(_, to)| to)

@@ -4,7 +4,7 @@
 use std::ops::{Range, RangeInclusive};
 
 use super::slot::{SLOT_BITS, SLOTS, Slot, Token};
-use crate::base::id::Partition;
+use redynamo_base::id::Partition;
 
 /// How many partitions a cluster has: a power of two from 1 to 16384.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -12,11 +12,11 @@ pub struct Partitions(u16);
 
 impl Partitions {
     /// Returns the first token after a partition, as a number; `None` for the last partition.
-    pub(crate) fn token_after(self, partition: Partition) -> Option<u64> {
+    pub fn token_after(self, partition: Partition) -> Option<u64> {
         Some(self.tokens(partition)?.end().next()?.raw())
     }
 
-    pub(crate) const ONE: Partitions = Partitions(1);
+    pub const ONE: Partitions = Partitions(1);
 
     /// Returns `None` unless `count` is a power of two up to 16384.
     pub fn new(count: u16) -> Option<Partitions> {
@@ -32,7 +32,7 @@ impl Partitions {
         (0..self.0).map(Partition)
     }
 
-    pub(crate) fn of_slot(self, slot: Slot) -> Partition {
+    pub fn of_slot(self, slot: Slot) -> Partition {
         Partition(slot.number() >> self.slot_bits())
     }
 

@@ -43,7 +43,7 @@ use super::ideal::{IdealLoads, Share, Zone};
 use super::layout::{Layout, LayoutMember, MAX_REPLICAS};
 use super::partition::Partitions;
 use super::replicas::Replicas;
-use crate::base::id::{NodeId, Partition};
+use redynamo_base::id::{NodeId, Partition};
 
 /// Owners of each partition, in ring order.
 type Owners = Vec<Vec<NodeId>>;

@@ -8,11 +8,11 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::layout::Layout;
 use super::partition::Partitions;
-use crate::base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
 
 /// A member's role for a region or partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum MemberRole {
+pub enum MemberRole {
     /// One of the N nodes that store the data.
     Owner,
     /// Accepts writes in place of an unreachable owner.
@@ -87,7 +87,7 @@ impl Ring {
 
     /// Returns the databases that override the replication factor in the current or the next layout. All other databases have the
     /// same owners.
-    pub(crate) fn dbs_with_own_n(&self) -> &[Db] {
+    pub fn dbs_with_own_n(&self) -> &[Db] {
         &self.dbs_with_own_n
     }
 
@@ -108,11 +108,7 @@ impl Ring {
 
     /// During a layout change, returns a region's owners in the layout that its partition is not currently using. `others` lists
     /// the partition's owners in that layout; the result is its first N nodes, with N taken from that layout.
-    pub(crate) fn owners_in_other_layout<'a>(
-        &self,
-        region: Region,
-        others: &'a [NodeId],
-    ) -> &'a [NodeId] {
+    pub fn owners_in_other_layout<'a>(&self, region: Region, others: &'a [NodeId]) -> &'a [NodeId] {
         self.first_n_owners(region, others, true)
     }
 
@@ -126,21 +122,21 @@ impl Ring {
     }
 
     /// Returns the stand-ins of a region, in order. A node that owns other regions of its partition comes first.
-    pub(crate) fn stand_ins_of(&self, region: Region) -> &[NodeId] {
+    pub fn stand_ins_of(&self, region: Region) -> &[NodeId] {
         self.preference_list(region.partition)
             .get(self.owner_count(region)..)
             .unwrap_or(&[])
     }
 
     /// Returns the non-owners of `partition`, in the order in which they stand in for owners.
-    pub(crate) fn stand_ins(&self, partition: Partition) -> &[NodeId] {
+    pub fn stand_ins(&self, partition: Partition) -> &[NodeId] {
         self.preference_list(partition)
             .get(self.owners(partition).len()..)
             .unwrap_or(&[])
     }
 
     /// Returns a region's preference list with each member's role.
-    pub(crate) fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, MemberRole)> {
+    pub fn roles(&self, region: Region) -> impl Iterator<Item = (NodeId, MemberRole)> {
         let owners = self.owner_count(region);
         let role = move |at| {
             if at < owners {

@@ -5,11 +5,11 @@
 
 use super::layout::Layout;
 use super::preference::preference_lists;
-use crate::base::id::NodeId;
+use redynamo_base::id::NodeId;
 
 impl Layout {
     /// Returns whether some region has no owner among the remaining nodes.
-    pub(crate) fn has_ownerless_region(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
+    pub fn has_ownerless_region(&self, is_left: impl Fn(NodeId) -> bool) -> bool {
         let least = usize::from(self.replicas.min_factor());
         self.owners
             .iter()
@@ -19,7 +19,7 @@ impl Layout {
     /// Returns this layout with new owners for each partition in which a region has lost all its owners. Surviving members
     /// (`is_left`) are chosen in preference list order; if they are too few, removed members fill the list. Returns `None` if no
     /// survivor has non-zero weight.
-    pub(crate) fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
+    pub fn with_replacements(&self, is_left: impl Fn(NodeId) -> bool) -> Option<Layout> {
         let may_own = |id: &NodeId| self.member(*id).is_some_and(|member| member.weight > 0);
         if !self.members.iter().any(|m| m.weight > 0 && is_left(m.id)) {
             return None;
@@ -47,7 +47,7 @@ impl Layout {
     }
 
     /// Returns a copy of this layout with the version and parent of `next`, to replace `next`.
-    pub(crate) fn with_version_of(&self, next: &Layout) -> Layout {
+    pub fn with_version_of(&self, next: &Layout) -> Layout {
         Layout {
             version: next.version,
             parent: next.parent,
@@ -62,7 +62,7 @@ mod tests {
 
     use super::super::{LayoutMember, Partitions, Replicas, plan};
     use super::*;
-    use crate::base::id::{Db, Region};
+    use redynamo_base::id::{Db, Region};
 
     fn layout(nodes: u64, replicas: impl Into<Replicas>) -> Layout {
         let member = |id| LayoutMember {

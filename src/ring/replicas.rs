@@ -17,8 +17,8 @@ use std::collections::BTreeMap;
 
 use bytes::BufMut;
 
-use crate::base::codec::{Decoded, Reader, put_varint};
-use crate::base::id::Db;
+use redynamo_base::codec::{Decoded, Reader, put_varint};
+use redynamo_base::id::Db;
 
 /// The default replication factor, with per-database overrides.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -44,7 +44,7 @@ impl Replicas {
 
     /// Returns the replication factors that were set for individual databases. They do not follow changes of the default, even if
     /// they currently equal it.
-    pub(crate) fn overrides(&self) -> &BTreeMap<Db, u8> {
+    pub fn overrides(&self) -> &BTreeMap<Db, u8> {
         &self.own
     }
 
@@ -68,7 +68,7 @@ impl Replicas {
     }
 
     /// Sets the default replication factor.
-    pub(crate) fn set_default(&mut self, replicas: u8) {
+    pub fn set_default(&mut self, replicas: u8) {
         self.all = replicas;
     }
 
@@ -81,7 +81,7 @@ impl Replicas {
     }
 
     /// Formats the overrides as `database=N` pairs, such as `5=2,7=1`.
-    pub(crate) fn format_overrides(&self) -> String {
+    pub fn format_overrides(&self) -> String {
         let own = self.own.iter().map(|(db, n)| format!("{}={n}", db.0));
         own.collect::<Vec<_>>().join(",")
     }

@@ -7,8 +7,8 @@ use memchr::memchr;
 use redis_protocol::redis_keyslot;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::scan_order::ScanOrder;
-use crate::base::tally::Tallied;
+use redynamo_base::scan_order::ScanOrder;
+use redynamo_base::tally::Tallied;
 
 /// How many slots there are, as in Redis Cluster.
 pub const SLOTS: u16 = 1 << SLOT_BITS;
@@ -50,7 +50,7 @@ pub struct Token(u64);
 impl Token {
     pub const MAX: Token = Token((1 << (SLOT_BITS + HASH_BITS)) - 1);
 
-    pub(crate) const ORDER: ScanOrder = ScanOrder::of_bits(SLOT_BITS + HASH_BITS);
+    pub const ORDER: ScanOrder = ScanOrder::of_bits(SLOT_BITS + HASH_BITS);
 
     /// Returns the token of `key`: its slot, then a hash of the whole key. A hash tag determines only the slot.
     pub fn of(key: &[u8]) -> Token {
@@ -60,12 +60,12 @@ impl Token {
     }
 
     /// Returns the lowest token of `slot`.
-    pub(crate) fn first_of(slot: Slot) -> Token {
+    pub fn first_of(slot: Slot) -> Token {
         Token(u64::from(slot.0) << HASH_BITS)
     }
 
     /// Returns the highest token of `slot`.
-    pub(crate) fn last_of(slot: Slot) -> Token {
+    pub fn last_of(slot: Slot) -> Token {
         Token(Token::first_of(slot).0 | ((1 << HASH_BITS) - 1))
     }
 
@@ -91,7 +91,7 @@ impl Token {
 
 /// Returns the part of `key` that determines its slot (Redis Cluster specification, "Hash tags"): the bytes between the first `{`
 /// and the next `}`, or the whole key if that tag is missing or empty.
-pub(crate) fn hashtag(key: &[u8]) -> &[u8] {
+pub fn hashtag(key: &[u8]) -> &[u8] {
     // Most keys are short and have no hash tag. Scanning two overlapping 16-byte blocks for `{` is faster than memchr.
     let has_brace = |block: &[u8; 16]| block.iter().fold(false, |has, byte| has | (*byte == b'{'));
     if let (..=32, Some(first), Some(last)) = (key.len(), key.first_chunk(), key.last_chunk())

@@ -1,12 +1,12 @@
-//! Exits the process immediately when an [assertion](crate::base::invariant) fails.
+//! Exits the process immediately when an [assertion](redynamo_base::invariant) fails.
 //!
 //! The failing thread does not unwind, so it keeps its locks and nothing can catch the failure. A clean shutdown is skipped,
 //! since it could persist corrupt in-memory clocks. The next start recovers as after a crash.
 
 use std::io::{Write, stderr};
 
-use crate::base::invariant::{self, Violation};
-use crate::config::Config;
+use redynamo_base::invariant::{self, Violation};
+use redynamo_config::Config;
 
 /// `EX_SOFTWARE` of sysexits.h: an internal error.
 const EXIT_CODE: i32 = 70;
@@ -14,8 +14,8 @@ const EXIT_CODE: i32 = 70;
 /// Turns on the assertions that the settings ask for, and makes any failure stop the process.
 pub(super) fn set_up(config: &Config) {
     invariant::stop_with(stop);
-    if config.check_invariants {
-        invariant::start_checking();
+    if !config.check_invariants && !cfg!(debug_assertions) {
+        invariant::stop_checking();
     }
 }
 

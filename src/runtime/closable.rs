@@ -11,7 +11,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
 use super::wait_group::{WaitGroup, WaitToken};
-use crate::storage::{
+use redynamo_storage::{
     Batch, Blobs, Damage, Durability, Fingerprint, KeyspaceSnapshot, RangeResult, RowIterator,
     Space, StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor,
 };
@@ -194,7 +194,7 @@ impl Store for ClosableStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Change, MemoryStore};
+    use redynamo_storage::{Change, MemoryStore};
     use std::ops::ControlFlow;
 
     #[test]

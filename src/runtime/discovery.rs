@@ -15,10 +15,10 @@ use super::meeting::{
 };
 use super::peers::answer_without_cluster;
 use super::sockets::Listeners;
-use crate::base::timeouts::server::{DIAL_TIMEOUT, IDENTIFY_TIMEOUT};
-use crate::cluster::{Member, Membership};
-use crate::config::Config;
-use crate::node::{CurrentNode, Node};
+use redynamo_base::timeouts::server::{DIAL_TIMEOUT, IDENTIFY_TIMEOUT};
+use redynamo_cluster::{Member, Membership};
+use redynamo_config::Config;
+use redynamo_node::{CurrentNode, Node};
 
 /// The pause before a joining node tries its seed addresses again.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
@@ -214,7 +214,7 @@ pub(crate) async fn member_search_loop(
             search_missing_members(&introduction, &node).await;
             searched = Instant::now();
         }
-        if node.coordinator.view().load().is_sole_member()
+        if node.executor.view().load().is_sole_member()
             && let Some(me) = node.own_member()
             && let Some(claim) =
                 find_other_cluster(&seeds.others, &introduction, &node.membership(), &me).await

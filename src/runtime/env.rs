@@ -8,10 +8,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::links::Links;
-use crate::base::id::NodeId;
-use crate::env::{CallError, Env};
-use crate::peer::{Request, Response};
-use crate::server::observe::system;
+use redynamo_base::id::NodeId;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{Request, Response};
+use redynamo_server::observe::system;
 
 /// How long a Tokio worker thread that is about to block waits for another thread to take over its tasks.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);

@@ -12,11 +12,11 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use super::StartError;
-use crate::commands::Session;
-use crate::config::{Config, Requirement, Sources};
-use crate::server::Server;
-use crate::storage::format;
-use crate::tls::Stream;
+use redynamo_commands::Session;
+use redynamo_config::{Config, Requirement, Sources};
+use redynamo_server::Server;
+use redynamo_storage::format;
+use redynamo_tls::Stream;
 
 /// The blocking import function, supplied by the `cli` module.
 pub type LoadFile = fn(&FirstLoad, LocalConnector) -> Result<(), StartError>;
@@ -26,9 +26,9 @@ pub type LoadFile = fn(&FirstLoad, LocalConnector) -> Result<(), StartError>;
 pub struct FirstLoad {
     /// The file, or the manifest of a multi-part AOF.
     pub path: PathBuf,
-    pub(crate) is_aof: bool,
+    pub is_aof: bool,
     /// The value of `aof-load-truncated`.
-    pub(crate) accepts_truncated: bool,
+    pub accepts_truncated: bool,
     /// The importer's state directory.
     pub state: PathBuf,
 }

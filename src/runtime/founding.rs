@@ -20,10 +20,10 @@ use tokio::sync::SetOnce;
 use super::keeper::OpenStore;
 use super::meeting::HandshakeContext;
 use super::{StartError, shut_down};
-use crate::cluster::Membership;
-use crate::config::Config;
-use crate::node::{CurrentNode, Node};
-use crate::storage::{Change, Durability, Space, Store, StoreError, format};
+use redynamo_cluster::Membership;
+use redynamo_config::Config;
+use redynamo_node::{CurrentNode, Node};
+use redynamo_storage::{Change, Durability, Space, Store, StoreError, format};
 
 /// The key in [`Space::Node`] for the address of another cluster that claims this node as a member.
 const RIVAL_KEY: &[u8] = b"rival";
@@ -204,7 +204,7 @@ impl HandshakeContext {
     /// too, logs a warning and never returns.
     pub(crate) async fn wait_for_cluster_claim(&self, current: &CurrentNode) -> ClusterClaim {
         let claim = self.claims.0.wait().await.clone();
-        if current.get().coordinator.view().load().is_sole_member() {
+        if current.get().executor.view().load().is_sole_member() {
             return claim;
         }
         tracing::warn!(

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use super::write_limits::Watchdog;
-use crate::base::timeouts::server::ORDERLY_EXIT_TIMEOUT;
-use crate::config::Settings;
-use crate::node::CurrentNode;
-use crate::server::observe::system::Process;
-use crate::storage::{Committer, SyncPolicy};
+use redynamo_base::timeouts::server::ORDERLY_EXIT_TIMEOUT;
+use redynamo_config::Settings;
+use redynamo_node::CurrentNode;
+use redynamo_server::observe::system::Process;
+use redynamo_storage::{Committer, SyncPolicy};
 
 /// How often the watchdog checks for a stall.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -95,7 +95,7 @@ impl DiskWatchdog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{Change, MemoryStore, Space};
+    use redynamo_storage::{Change, MemoryStore, Space};
 
     #[test]
     fn the_disk_counts_as_stalled_while_a_pending_commit_or_fsync_makes_no_progress() {

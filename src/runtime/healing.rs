@@ -18,17 +18,17 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::{NODE_ID_KEY, StartError};
-use crate::base::codec::Reader;
-use crate::base::id::NodeId;
-use crate::cluster::Membership;
-use crate::config::Config;
-use crate::history::log_event;
-use crate::metrics;
-use crate::node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_not_sole_owner};
-use crate::replica::{AcceptedWrites, STEP_KEYS, TERM_KEYS};
-use crate::server::Server;
-use crate::storage::capacity::DiskCapacity;
-use crate::storage::{Batch, Change, DAMAGE_HELP, Space, StoreError, StoreFileVerifier, aside};
+use redynamo_base::codec::Reader;
+use redynamo_base::history::log_event;
+use redynamo_base::id::NodeId;
+use redynamo_base::metrics;
+use redynamo_cluster::Membership;
+use redynamo_config::Config;
+use redynamo_node::{MEMBERSHIP_KEY, Node, ReplacementRefusal, check_not_sole_owner};
+use redynamo_replica::{AcceptedWrites, STEP_KEYS, TERM_KEYS};
+use redynamo_server::Server;
+use redynamo_storage::capacity::DiskCapacity;
+use redynamo_storage::{Batch, Change, DAMAGE_HELP, Space, StoreError, StoreFileVerifier, aside};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum wait before replacing a damaged store. It gives this node time to notice a peer that is also replacing its store,
@@ -182,7 +182,7 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     let replica = node.replica();
     // Delete the damaged store only once peers have refilled the new one. A node whose peers were all removed ends its recovery
     // without fetching data, so the damaged store may be the only copy.
-    if !replica.identity().is_amnesiac() && !node.coordinator.view().load().is_sole_member() {
+    if !replica.identity().is_amnesiac() && !node.executor.view().load().is_sole_member() {
         replica.committer().sync().map_err(io::Error::other)?;
         aside::remove_damaged_stores(dir)?;
         log_event!(
@@ -203,7 +203,7 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
 /// and fences are omitted, because they change often and are relearned from peers: see rule 6 (amnesia). Blocks.
 fn update_recovery_file(node: &Node, dir: &Path) -> io::Result<()> {
     let copy = aside::read_node_rows(dir);
-    if copy.is_none() && node.coordinator.view().load().is_sole_member() {
+    if copy.is_none() && node.executor.view().load().is_sole_member() {
         return Ok(());
     }
     let mut rows = Batch::new();

@@ -1,4 +1,4 @@
-//! Keeps the node's [history](crate::history) across restarts.
+//! Keeps the node's [history](redynamo_base::history) across restarts.
 //!
 //! The file lies beside the store, so that it outlasts a store that fails or is replaced. A thread of its own writes it, so that
 //! nothing waits for that.
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::history::HISTORY;
+use redynamo_base::history::HISTORY;
 
 const FILE_NAME: &str = "history.jsonl";
 /// Events come in bursts, which then share a write.

@@ -28,18 +28,20 @@ use super::links::Links;
 use super::wait_group::WaitGroup;
 use super::write_limits::{DiskNeeds, IndexMemory, format_megabytes};
 use super::{StartError, node_options, open_replica, open_store, start_commit_threads};
-use crate::base::id::ActorId;
-use crate::base::timeouts::server::{DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT};
-use crate::cluster::Membership;
-use crate::config::{Config, Settings};
-use crate::history::log_event;
-use crate::metrics;
-use crate::node::{CurrentNode, DiskMeasurement, Node};
-use crate::replica::{AcceptedWrites, Replica};
-use crate::server::observe::system::now_ms;
-use crate::server::{DiskSpace, Server};
-use crate::storage::capacity::DiskCapacity;
-use crate::storage::{Store, StoreError, StoreUsage};
+use redynamo_base::history::log_event;
+use redynamo_base::id::ActorId;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::server::{
+    DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT,
+};
+use redynamo_cluster::Membership;
+use redynamo_config::{Config, Settings};
+use redynamo_node::{CurrentNode, DiskMeasurement, Node};
+use redynamo_replica::{AcceptedWrites, Replica};
+use redynamo_server::observe::system::now_ms;
+use redynamo_server::{DiskSpace, Server};
+use redynamo_storage::capacity::DiskCapacity;
+use redynamo_storage::{Store, StoreError, StoreUsage};
 
 /// How often the store and the free disk space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -24,19 +24,19 @@ use super::meeting::{
 };
 use super::outbox::Outbox;
 use super::protection::{self, LinkPolicy, Protection};
-use crate::base::id::NodeId;
-use crate::base::timeouts::server::{
+use redynamo_base::id::NodeId;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::server::{
     FIRST_ATTEMPTS_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENCE_TIMEOUT,
 };
-use crate::cluster::{FEATURES, Member};
-use crate::env::CallError;
-use crate::metrics;
-use crate::node::{CurrentNode, Node};
-use crate::peer::frame::take_frame;
-use crate::peer::{
+use redynamo_cluster::{FEATURES, Member};
+use redynamo_node::{CurrentNode, Node};
+use redynamo_peer::env::CallError;
+use redynamo_peer::frame::take_frame;
+use redynamo_peer::{
     ClusterRequest, DeltaRequest, LargeRequest, Request, Response, StepRequest, SyncRequest,
 };
-use crate::tls::Stream;
+use redynamo_tls::Stream;
 
 /// The maximum bytes of queued requests per peer. Further requests fail as if the peer were down.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -175,7 +175,7 @@ impl Links {
 
     fn start_missing_links(&self, current: &CurrentNode, introduction: &HandshakeContext) {
         let node = current.get();
-        for id in node.coordinator.view().load().nodes.keys() {
+        for id in node.executor.view().load().nodes.keys() {
             if *id != node.me && !self.links.contains_key(id) {
                 let link = Arc::new(Link::default());
                 self.links.insert(*id, link.clone());
@@ -302,7 +302,7 @@ impl Link {
         let mut logged = String::new();
         loop {
             let node = current.get();
-            let peer = match node.coordinator.view().load().nodes.get(&id) {
+            let peer = match node.executor.view().load().nodes.get(&id) {
                 Some(standing) => standing.member.clone(),
                 None => return,
             };
@@ -555,7 +555,7 @@ impl Target<'_> {
     }
 }
 
-pub(super) fn invalid_data_error(error: crate::base::codec::DecodeError) -> io::Error {
+pub(super) fn invalid_data_error(error: redynamo_base::codec::DecodeError) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, error)
 }
 

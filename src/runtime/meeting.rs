@@ -13,20 +13,20 @@ use tokio::time::timeout;
 use super::founding::{Claims, ClusterClaim};
 use super::links::invalid_data_error;
 use super::protection::{LinkPolicy, Protection};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::timeouts::server::{IDENTIFY_TIMEOUT, OPTIONAL_TLS_TIMEOUT};
-use crate::cluster::{Member, Membership, has_required_features};
-use crate::commands::acl::UserRecord;
-use crate::config::Requirement;
-use crate::node::{AdmitOutcome, Node};
-use crate::peer::HandshakeRefusal;
-use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::handshake::{
+use redynamo_base::id::{ClusterId, NodeId};
+use redynamo_base::timeouts::server::{IDENTIFY_TIMEOUT, OPTIONAL_TLS_TIMEOUT};
+use redynamo_cluster::{Member, Membership, has_required_features};
+use redynamo_commands::acl::UserRecord;
+use redynamo_config::Requirement;
+use redynamo_node::{AdmitOutcome, Node};
+use redynamo_peer::HandshakeRefusal;
+use redynamo_peer::frame::{put_frame, take_frame};
+use redynamo_peer::handshake::{
     HandshakeStep, Hello, LinkSecret, NONCE_BYTES, Prover, VERSION, check_sender,
 };
-use crate::server::Server;
-use crate::server::readiness::LinkFailures;
-use crate::tls::Stream;
+use redynamo_server::Server;
+use redynamo_server::readiness::LinkFailures;
+use redynamo_tls::Stream;
 
 /// The maximum size of a handshake message, enough for a thousand members.
 const MAX_STEP_BYTES: usize = 1 << 20;
@@ -213,7 +213,7 @@ fn tls_error_to_refusal(error: Error) -> Error {
     match cause {
         Some(why) => permission_error(&format!(
             "TLS failed ({}): both sides need tls-cluster, and must trust each other's certificate authority",
-            crate::tls::describe(why)
+            redynamo_tls::describe(why)
         )),
         None => error,
     }
@@ -345,7 +345,7 @@ pub(crate) async fn accept_handshake(
     };
     let membership = node.membership();
     let is_member = membership.members.contains_key(&member.id);
-    let access = node.coordinator.access_control().filter(|_| is_joining);
+    let access = node.executor.access_control().filter(|_| is_joining);
     let users = access.map(|access| access.all_users().records());
     for record in users.unwrap_or_default() {
         send(stream, &HandshakeStep::User(record)).await?;

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
-use crate::peer::frame::put_frame;
+use redynamo_peer::frame::put_frame;
 
 /// The size at which a batch of outgoing frames is full.
 const BATCH_BYTES: usize = 128 << 10;
@@ -63,7 +63,7 @@ mod tests {
     use bytes::BufMut;
 
     use super::*;
-    use crate::peer::frame::take_frame;
+    use redynamo_peer::frame::take_frame;
 
     #[test]
     fn urgent_frame_is_sent_first_only_if_the_queued_frames_exceed_one_batch() {

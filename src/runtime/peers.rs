@@ -22,14 +22,14 @@ use super::meeting::{
 };
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
-use crate::base::id::NodeId;
-use crate::base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT, PEER_TIME_SLICE};
-use crate::memory::HEADROOM;
-use crate::metrics;
-use crate::node::{CurrentNode, Node};
-use crate::peer::frame::take_frame;
-use crate::peer::{Request, Response};
-use crate::tls::{Party, Refused, Stream};
+use redynamo_base::id::NodeId;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT, PEER_TIME_SLICE};
+use redynamo_node::{CurrentNode, Node};
+use redynamo_peer::frame::take_frame;
+use redynamo_peer::{Request, Response};
+use redynamo_tls::{Party, Refused, Stream};
 
 /// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
 const MAX_HANDSHAKES: usize = 64;

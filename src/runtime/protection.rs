@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::base::timeouts::server::OUTDATED_LINK_GRACE;
-use crate::config::{Requirement, Secret, Settings};
-use crate::peer::handshake::LinkSecret;
-use crate::tls::Tls;
+use redynamo_base::timeouts::server::OUTDATED_LINK_GRACE;
+use redynamo_config::{Requirement, Secret, Settings};
+use redynamo_peer::handshake::LinkSecret;
+use redynamo_tls::Tls;
 
 /// How often a link is checked against the TLS and secret settings.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(500);

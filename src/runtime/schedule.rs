@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::cluster::BACKUP_CUT;
-use crate::history::log_event;
-use crate::node::{BackupStage, BackupTrigger, Node};
-use crate::server::Server;
-use crate::server::observe::system::now_ms;
-use crate::storage::backup::catalog::{is_scheduled, scheduled_name};
+use redynamo_base::history::log_event;
+use redynamo_cluster::BACKUP_CUT;
+use redynamo_node::{BackupStage, BackupTrigger, Node};
+use redynamo_server::Server;
+use redynamo_server::observe::system::now_ms;
+use redynamo_storage::backup::catalog::{is_scheduled, scheduled_name};
 
 const TICK: Duration = Duration::from_millis(250);
 /// How long `DYNAMO.BACKUP` keeps showing the previous result before a scheduled backup starts, for clients that poll it.
@@ -59,7 +59,7 @@ pub(super) async fn run_backup_schedule(server: Arc<Server>) {
 
 /// Returns how many seconds after the scheduled time it is this node's turn.
 fn start_delay_seconds(node: &Node) -> u64 {
-    let view = node.coordinator.view().load();
+    let view = node.executor.view().load();
     if !view.all_support(BACKUP_CUT) {
         return 0;
     }

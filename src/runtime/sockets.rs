@@ -13,10 +13,10 @@ use super::links::Links;
 use super::meeting::HandshakeContext;
 use super::peers::accept_peers;
 use super::unix_socket::SocketFile;
-use crate::config::{Bind, Config};
-use crate::node::CurrentNode;
-use crate::server::listener::{ClientPort, Listener};
-use crate::server::{Server, admin};
+use redynamo_config::{Bind, Config};
+use redynamo_node::CurrentNode;
+use redynamo_server::listener::{ClientPort, Listener};
+use redynamo_server::{Server, admin};
 
 pub(crate) struct Listeners {
     clients: Vec<(Listener, ClientPort)>,

@@ -6,20 +6,20 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use crate::config::Supervised;
+use redynamo_config::Supervised;
 
 /// The variable in which systemd names its socket: a path, or `@` and an abstract name.
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// The environment variable that marks a daemonized child, whose parent reads its standard error.
-pub(crate) const STARTER_VARIABLE: &str = "_REDYNAMO_STARTER";
+pub const STARTER_VARIABLE: &str = "_REDYNAMO_STARTER";
 
 /// The line that a daemonized node writes to standard error when it is ready.
-pub(crate) const READY: &str = "ready";
+pub const READY: &str = "ready";
 
 /// The recipient of readiness notifications.
 #[derive(Debug)]
-pub(crate) enum Supervisor {
+pub enum Supervisor {
     Nobody,
     /// systemd, or a compatible supervisor.
     Systemd(SocketAddr),
@@ -29,7 +29,7 @@ pub(crate) enum Supervisor {
 
 impl Supervisor {
     /// Detects the supervisor from the `supervised` setting and the environment.
-    pub(crate) fn detect(supervised: Supervised) -> Supervisor {
+    pub fn detect(supervised: Supervised) -> Supervisor {
         match Supervisor::from_setting(supervised, std::env::var_os(SOCKET_VARIABLE).as_deref()) {
             Supervisor::Nobody if std::env::var_os(STARTER_VARIABLE).is_some() => {
                 Supervisor::Starter
@@ -54,7 +54,7 @@ impl Supervisor {
         }
     }
 
-    pub(crate) fn is_systemd(&self) -> bool {
+    pub fn is_systemd(&self) -> bool {
         matches!(self, Supervisor::Systemd(_))
     }
 

@@ -1,16 +1,16 @@
 //! An empty in-memory node that backs the server during startup, so that status commands work. It never serves keys; see
-//! [`crate::server::starting`].
+//! [`redynamo_server::starting`].
 
 use std::sync::Arc;
 
 use super::env::{TokioEnv, random};
 use super::{StartError, build_replica, node_options, own_member};
-use crate::base::id::ClusterId;
-use crate::cluster::{Layouts, Membership};
-use crate::config::Config;
-use crate::node::Node;
-use crate::ring::Partitions;
-use crate::storage::{MemoryStore, Store};
+use redynamo_base::id::ClusterId;
+use redynamo_cluster::{Layouts, Membership};
+use redynamo_config::Config;
+use redynamo_node::Node;
+use redynamo_ring::Partitions;
+use redynamo_storage::{MemoryStore, Store};
 
 /// Creates the placeholder node that is used during startup.
 pub(crate) fn placeholder_node(

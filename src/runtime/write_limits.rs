@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use crate::memory::index_limit;
-use crate::replica::AcceptedWrites;
-use crate::storage::StoreUsage;
+use redynamo_base::memory::index_limit;
+use redynamo_replica::AcceptedWrites;
+use redynamo_storage::StoreUsage;
 
 /// The watchdog counts at most this much stall time between two checks, so that a process that was suspended is not considered
 /// hung.

@@ -12,7 +12,7 @@ use super::reducer::Reducer;
 use super::refusals::{OptionValues, bad_arguments, over_limit, quoted};
 use super::search_request::{MAX_COLUMNS, property, read_page};
 use super::{Allowance, SearchResult};
-use crate::commands::core::call::Cursor;
+use redynamo_commands::core::call::Cursor;
 
 pub(super) enum Stage {
     Apply(Expression, Bytes),

@@ -2,13 +2,13 @@
 
 use super::SearchResult;
 use super::refusals::over_limit;
-use crate::memory::{Growth, HEADROOM};
+use redynamo_base::memory::{Growth, HEADROOM};
 
 const MAX_KEPT_BYTES: usize = 512 << 20;
 /// The units of work between two looks at the clock. A unit takes up to a few microseconds.
 const WORK_PER_CHECK: usize = 1_024;
 
-pub(crate) struct Allowance<'a> {
+pub struct Allowance<'a> {
     must_end: &'a dyn Fn() -> bool,
     unchecked_work: usize,
     kept_bytes: usize,
@@ -16,7 +16,7 @@ pub(crate) struct Allowance<'a> {
 }
 
 impl<'a> Allowance<'a> {
-    pub(crate) fn new(must_end: &'a dyn Fn() -> bool) -> Self {
+    pub fn new(must_end: &'a dyn Fn() -> bool) -> Self {
         Allowance {
             must_end,
             unchecked_work: 0,

@@ -7,7 +7,7 @@ use super::index::row_names::last_number;
 use super::query::{Clause, Scope, Terms};
 use super::words::STEM_MARK;
 use super::{Allowance, SearchResult};
-use crate::commands::geo::score_ranges_around;
+use redynamo_commands::geo::score_ranges_around;
 
 const FIRST_LIMIT: usize = 64;
 /// Beyond this many candidates, all records are read in order, which takes no memory.

@@ -7,21 +7,21 @@ use bytes::Bytes;
 use super::SearchResult;
 use super::datum::{Datum, ResultRow};
 use super::refusals::{quoted, text_of};
-use crate::base::id::Region;
-use crate::base::kind::Kind;
-use crate::commands::json::{Json, JsonPath};
-use crate::memory::HEADROOM;
-use crate::model::key_reader::earliest_deadline;
-use crate::model::name::{strip_hash_prefix, with_hash_prefix};
-use crate::model::order::sort_by_insertion;
-use crate::model::{CollectionInfo, Fault, KeyReader, KeySet, View};
-use crate::replica::{AccessRequest, ExpectedDuration, INDEXED_DB, Replica, fingerprint};
-use crate::ring::slot::Token;
+use redynamo_base::id::Region;
+use redynamo_base::kind::Kind;
+use redynamo_base::memory::HEADROOM;
+use redynamo_commands::json::{Json, JsonPath};
+use redynamo_model::key_reader::earliest_deadline;
+use redynamo_model::name::{strip_hash_prefix, with_hash_prefix};
+use redynamo_model::order::sort_by_insertion;
+use redynamo_model::{CollectionInfo, Fault, KeyReader, KeySet, View};
+use redynamo_replica::{AccessRequest, ExpectedDuration, INDEXED_DB, Replica, fingerprint};
+use redynamo_ring::slot::Token;
 
 /// A field of a hash, or a path in a JSON document.
 #[derive(Clone)]
-pub(crate) struct Attribute {
-    pub(crate) path: Bytes,
+pub struct Attribute {
+    pub path: Bytes,
     parsed: Option<Arc<JsonPath>>,
 }
 

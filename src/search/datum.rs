@@ -4,13 +4,13 @@ use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes};
 
-use crate::base::codec::DecodeError;
-use crate::base::num::{format_significant, parse_f64};
-use crate::base::wire::wire;
-use crate::resp::Reply;
+use redynamo_base::codec::DecodeError;
+use redynamo_base::num::{format_significant, parse_f64};
+use redynamo_base::wire::wire;
+use redynamo_resp::Reply;
 
 #[derive(Debug, Clone)]
-pub(crate) enum Datum {
+pub enum Datum {
     Null,
     Number(f64),
     Text(Bytes),
@@ -19,7 +19,7 @@ pub(crate) enum Datum {
 }
 
 /// Values with their names, in the order of the reply.
-pub(crate) type ResultRow = Vec<(Bytes, Datum)>;
+pub type ResultRow = Vec<(Bytes, Datum)>;
 
 pub(super) fn column<'a>(row: &'a ResultRow, name: &[u8]) -> Option<&'a Datum> {
     row.iter().find(|it| it.0 == name).map(|it| &it.1)
@@ -87,7 +87,7 @@ impl Datum {
         }
     }
 
-    pub(crate) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         2 * size_of::<Datum>()
             + match self {
                 Datum::Text(text) => text.len(),
@@ -139,9 +139,6 @@ impl PartialEq for Datum {
 
 impl Eq for Datum {}
 
-wire!(f64, |it, out| out.put_f64(*it), |reader| f64::from_bits(
-    reader.u64()?
-));
 wire!(
     Datum,
     |it, out| {

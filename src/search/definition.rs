@@ -10,10 +10,10 @@ use super::refusals::{
 };
 use super::vector::{COMPONENT_TYPES, METRICS, VectorSpace};
 use super::words::{ENGLISH, Language, STOP_WORDS, lowercase, term_of};
-use crate::base::kind::Kind;
-use crate::base::wire::Wire;
-use crate::commands::CommandError;
-use crate::commands::core::call::{Cursor, is_one_of, keyword};
+use redynamo_base::kind::Kind;
+use redynamo_base::wire::Wire;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::call::{Cursor, is_one_of, keyword};
 
 const MAX_DEFINITION_BYTES: usize = 128 << 10;
 const MAX_FIELDS: usize = 1_024;
@@ -49,31 +49,31 @@ const TUNING: &[&str] = &[
     "REDUCE",
 ];
 
-pub(crate) struct IndexDefinition {
+pub struct IndexDefinition {
     /// The encoded arguments. Indexes with equal definitions have equal contents, so this also identifies the index.
-    pub(crate) encoded: Bytes,
-    pub(crate) name: Bytes,
-    pub(crate) kind: Kind,
-    pub(crate) prefixes: Vec<Bytes>,
-    pub(crate) language: Language,
-    pub(crate) language_field: Option<Attribute>,
-    pub(crate) score: f64,
-    pub(crate) score_field: Option<Attribute>,
+    pub encoded: Bytes,
+    pub name: Bytes,
+    pub kind: Kind,
+    pub prefixes: Vec<Bytes>,
+    pub language: Language,
+    pub language_field: Option<Attribute>,
+    pub score: f64,
+    pub score_field: Option<Attribute>,
     /// Sorted; `None` for the default list.
-    pub(crate) stop_words: Option<Vec<String>>,
+    pub stop_words: Option<Vec<String>>,
     /// Options with which Redis saves memory, and which change nothing here.
-    pub(crate) options: Vec<String>,
-    pub(crate) fields: Vec<SchemaField>,
+    pub options: Vec<String>,
+    pub fields: Vec<SchemaField>,
 }
 
-pub(crate) struct SchemaField {
-    pub(crate) name: Bytes,
-    pub(crate) attribute: Attribute,
-    pub(crate) kind: FieldType,
-    pub(crate) flags: Vec<&'static str>,
+pub struct SchemaField {
+    pub name: Bytes,
+    pub attribute: Attribute,
+    pub kind: FieldType,
+    pub flags: Vec<&'static str>,
 }
 
-pub(crate) enum FieldType {
+pub enum FieldType {
     Text {
         weight: f64,
         bit: u64,
@@ -91,13 +91,13 @@ pub(crate) enum FieldType {
 }
 
 impl IndexDefinition {
-    pub(crate) fn decode(encoded: &[u8]) -> SearchResult<IndexDefinition> {
+    pub fn decode(encoded: &[u8]) -> SearchResult<IndexDefinition> {
         let args = Vec::from_bytes(Bytes::copy_from_slice(encoded));
         Self::parse(&args.map_err(|_| "ERR the definition of the index cannot be read")?)
     }
 
     /// Parses a whole `FT.CREATE` command.
-    pub(crate) fn parse(args: &[Bytes]) -> SearchResult<IndexDefinition> {
+    pub fn parse(args: &[Bytes]) -> SearchResult<IndexDefinition> {
         if args.iter().map(|it| it.len() + 1).sum::<usize>() > MAX_DEFINITION_BYTES {
             return Err(over_limit(
                 "The size of the definition in bytes",
@@ -331,7 +331,7 @@ fn read_vector_type(rest: &mut Cursor) -> SearchResult<FieldType> {
 }
 
 impl SchemaField {
-    pub(crate) fn has(&self, flag: &str) -> bool {
+    pub fn has(&self, flag: &str) -> bool {
         self.flags.contains(&flag)
     }
 
@@ -353,7 +353,7 @@ impl SchemaField {
 }
 
 impl FieldType {
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             FieldType::Text { .. } => "TEXT",
             FieldType::Tag { .. } => "TAG",

@@ -12,8 +12,8 @@ use super::query::tokens::{between_quotes, name_after, number_length, unescape};
 use super::refusals::{over_limit, quoted, text_of, unsupported};
 use super::words::lowercase;
 use super::{Allowance, SearchResult};
-use crate::commands::CommandError;
-use crate::commands::geo::Point;
+use redynamo_commands::CommandError;
+use redynamo_commands::geo::Point;
 
 const MAX_DEPTH: usize = 32;
 

@@ -8,10 +8,10 @@ use super::replies::status_map;
 use super::shard::ShardAnswer;
 use super::vector::{COMPONENT_TYPES, METRICS};
 use super::words::ENGLISH;
-use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
-use crate::commands::core::call::int_reply;
-use crate::resp::Reply;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_i64;
+use redynamo_commands::core::call::int_reply;
+use redynamo_resp::Reply;
 
 /// Figures about Redis' structures in memory, which do not exist here. Clients expect the names.
 const ALWAYS_ZERO: [&str; 12] = [
@@ -29,7 +29,7 @@ const ALWAYS_ZERO: [&str; 12] = [
     "offset_bits_per_record_avg",
 ];
 
-pub(crate) fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16) -> Reply {
+pub fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16) -> Reply {
     let texts = |texts: &[String]| Reply::array(texts.iter().cloned().map(Reply::bulk));
     let (failed_key, cause) = answer.last_failure.unwrap_or(("N/A".into(), "N/A".into()));
     let errors = status_map([

@@ -11,13 +11,13 @@ use super::definition::{FieldType, IndexDefinition, SchemaField};
 use super::refusals::{quoted, text_of};
 use super::vector::VectorSpace;
 use super::words::{Language, MIN_STEMMED_BYTES, STEM_MARK, lowercase, split_words, term_of};
-use crate::base::codec::{put_bytes, put_varint, split_varint};
-use crate::base::num::parse_f64;
-use crate::base::wire::wire;
-use crate::commands::CommandError;
-use crate::commands::geo::Point;
-use crate::commands::json::Json;
-use crate::replica::Replica;
+use redynamo_base::codec::{put_bytes, put_varint, split_varint};
+use redynamo_base::num::parse_f64;
+use redynamo_base::wire::wire;
+use redynamo_commands::CommandError;
+use redynamo_commands::geo::Point;
+use redynamo_commands::json::Json;
+use redynamo_replica::Replica;
 
 /// The limits for the indexed fields of one document, whose rows are held in memory and written in one batch.
 const MAX_BYTES: usize = 8 << 20;

@@ -6,7 +6,7 @@ use super::indexed::{Record, Word};
 use super::query::{Clause, Probe, Proximity, Scope, Terms, Weighted};
 use super::refusals::over_limit;
 use super::{Allowance, SearchResult};
-use crate::commands::geo::Point;
+use redynamo_commands::geo::Point;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Scorer {

@@ -6,7 +6,7 @@ use super::SearchResult;
 use super::datum::{Datum, ResultRow, column, compare_sort_keys};
 use super::refusals::{OptionValues, bad_arguments, keyword_of, unknown_argument, unsupported};
 use super::search_request::property;
-use crate::commands::core::call::Cursor;
+use redynamo_commands::core::call::Cursor;
 
 pub(super) struct Reducer {
     pub(super) name: Bytes,

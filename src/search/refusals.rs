@@ -6,9 +6,9 @@ use std::fmt::Display;
 use bytes::Bytes;
 
 use super::SearchResult;
-use crate::base::num::parse_f64;
-use crate::commands::CommandError;
-use crate::commands::core::call::{Cursor, int_as};
+use redynamo_base::num::parse_f64;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::call::{Cursor, int_as};
 
 /// Each byte that is not UTF-8 becomes its own character for private use, so that different binary tags stay different.
 pub(super) fn text_of(bytes: &[u8]) -> Cow<'_, str> {
@@ -28,24 +28,24 @@ pub(super) fn text_of(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Returns the start of a client's text, in a form that fits the one line of an error.
-pub(crate) fn quoted(bytes: impl AsRef<[u8]>) -> String {
+pub fn quoted(bytes: impl AsRef<[u8]>) -> String {
     let bytes = bytes.as_ref();
     text_of(&bytes[..bytes.len().min(200)]).replace(char::is_control, " ")
 }
 
-pub(crate) fn unsupported(what: impl Display) -> CommandError {
+pub fn unsupported(what: impl Display) -> CommandError {
     format!("ERR {what} is not supported by redynamo's search").into()
 }
 
-pub(crate) fn over_limit(what: &str, limit: usize) -> CommandError {
+pub fn over_limit(what: &str, limit: usize) -> CommandError {
     format!("SEARCH_LIMIT_OVER {what} exceeds maximum of {limit}").into()
 }
 
-pub(crate) fn no_such_index(name: &[u8]) -> CommandError {
+pub fn no_such_index(name: &[u8]) -> CommandError {
     format!("SEARCH_INDEX_NOT_FOUND Index not found: {}", quoted(name)).into()
 }
 
-pub(crate) fn unknown_argument(argument: &[u8]) -> CommandError {
+pub fn unknown_argument(argument: &[u8]) -> CommandError {
     format!(
         "SEARCH_ARG_UNRECOGNIZED Unknown argument `{}`",
         quoted(argument)
@@ -58,7 +58,7 @@ pub(super) fn bad_arguments(option: &str, problem: impl Display) -> CommandError
 }
 
 /// Reads the values of an option.
-pub(crate) trait OptionValues<'a> {
+pub trait OptionValues<'a> {
     fn value(&mut self, option: &str) -> SearchResult<&'a Bytes>;
     /// Reads a count, and then that many values.
     fn list(&mut self, option: &str) -> SearchResult<&'a [Bytes]>;

@@ -5,9 +5,9 @@ use super::matcher::Scorer;
 use super::search_request::{SCORE_COLUMN, SearchRequest};
 use super::shard::{SearchHit, ShardAnswer};
 use super::{Allowance, SearchResult};
-use crate::base::num::format_17;
-use crate::commands::core::call::int_reply;
-use crate::resp::Reply;
+use redynamo_base::num::format_17;
+use redynamo_commands::core::call::int_reply;
+use redynamo_resp::Reply;
 
 /// Returns the number of matches, and the page of them that was asked for.
 fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec<SearchHit>) {
@@ -80,7 +80,7 @@ fn results_reply(total: usize, results: Vec<ResultParts>) -> Reply {
     Reply::by_protocol(flat, nested)
 }
 
-pub(crate) fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Reply {
+pub fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Reply {
     let ((total, hits), options) = (merge(request, answer), &request.options);
     let parts = |hit: SearchHit| {
         let sort_key = || match &hit.sort_key {
@@ -105,7 +105,7 @@ pub(crate) fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Repl
 }
 
 /// Runs the stages of an aggregation. Returns its rows, and their number before any `LIMIT`.
-pub(crate) fn aggregate_rows(
+pub fn aggregate_rows(
     request: &SearchRequest,
     answer: ShardAnswer,
     allowance: &mut Allowance,
@@ -118,6 +118,6 @@ pub(crate) fn aggregate_rows(
     Ok((total, rows))
 }
 
-pub(crate) fn aggregate_reply(total: usize, rows: &[ResultRow]) -> Reply {
+pub fn aggregate_reply(total: usize, rows: &[ResultRow]) -> Reply {
     results_reply(total, rows.iter().map(|row| vec![row_part(row)]).collect())
 }

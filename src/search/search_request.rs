@@ -15,8 +15,8 @@ use super::refusals::{
     OptionValues, keyword_of, over_limit, quoted, unknown_argument, unsupported,
 };
 use super::words::Language;
-use crate::base::kind::Kind;
-use crate::commands::core::call::{Cursor, int_as, is_one_of, keyword};
+use redynamo_base::kind::Kind;
+use redynamo_commands::core::call::{Cursor, int_as, is_one_of, keyword};
 
 const MAX_RESULTS: usize = 1_000_000;
 /// The most values in a result, and the most stages of an aggregation.
@@ -50,12 +50,12 @@ pub(super) enum Origin {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct CursorOptions {
-    pub(crate) count: usize,
-    pub(crate) idle_ms: usize,
+pub struct CursorOptions {
+    pub count: usize,
+    pub idle_ms: usize,
 }
 
-pub(crate) struct SearchRequest {
+pub struct SearchRequest {
     pub(super) query: ParsedQuery,
     pub(super) options: RequestOptions,
     pub(super) columns: Vec<Column>,
@@ -241,15 +241,12 @@ impl SearchRequest {
         })
     }
 
-    pub(crate) fn cursor(&self) -> Option<CursorOptions> {
+    pub fn cursor(&self) -> Option<CursorOptions> {
         self.options.cursor
     }
 
     /// Parses a whole `FT.SEARCH` command.
-    pub(crate) fn of_search(
-        index: &IndexDefinition,
-        args: &[Bytes],
-    ) -> SearchResult<SearchRequest> {
+    pub fn of_search(index: &IndexDefinition, args: &[Bytes]) -> SearchResult<SearchRequest> {
         let (mut options, mut rest) = (
             RequestOptions::new(index),
             Cursor::over(args.get(2..).unwrap_or_default()),
@@ -331,10 +328,7 @@ impl SearchRequest {
     }
 
     /// Parses a whole `FT.AGGREGATE` command.
-    pub(crate) fn of_aggregate(
-        index: &IndexDefinition,
-        args: &[Bytes],
-    ) -> SearchResult<SearchRequest> {
+    pub fn of_aggregate(index: &IndexDefinition, args: &[Bytes]) -> SearchResult<SearchRequest> {
         let (mut options, mut rest) = (
             RequestOptions::new(index),
             Cursor::over(args.get(2..).unwrap_or_default()),

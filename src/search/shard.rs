@@ -15,14 +15,14 @@ use super::matcher::{Matcher, Scoring};
 use super::query::{Probe, Scope, Weighted};
 use super::search_request::{Column, Origin, SearchRequest};
 use super::{Allowance, IndexDefinition, SearchResult};
-use crate::base::id::Partition;
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::base::wire::{Wire, wire};
-use crate::model::score::{from_sort_key, to_sort_key};
+use redynamo_base::id::Partition;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_base::wire::{Wire, wire};
+use redynamo_model::score::{from_sort_key, to_sort_key};
 
 #[derive(Default)]
-pub(crate) struct SearchHit {
-    pub(crate) key: Bytes,
+pub struct SearchHit {
+    pub key: Bytes,
     written: (u64, u64),
     pub(super) score: f64,
     /// From the vector of a search for nearest neighbours.
@@ -32,13 +32,13 @@ pub(crate) struct SearchHit {
 }
 
 #[derive(Default)]
-pub(crate) struct ShardAnswer {
-    pub(crate) hits: Vec<SearchHit>,
+pub struct ShardAnswer {
+    pub hits: Vec<SearchHit>,
     /// The number of matches, or for `FT.INFO` of documents.
     pub(super) total: u64,
     pub(super) best_score: f64,
     /// Whether a document ceased to match while it was being returned. It is left out, so the page may be short.
-    pub(crate) has_lost_hits: bool,
+    pub has_lost_hits: bool,
     pub(super) failures: u64,
     pub(super) last_failure: Option<(Bytes, Bytes)>,
     pub(super) unbuilt_partitions: usize,
@@ -49,7 +49,7 @@ wire!(struct SearchHit { key, written, score, distance, sort_key, row });
 wire!(struct ShardAnswer { hits, total, best_score, has_lost_hits, failures, last_failure, unbuilt_partitions, different_words });
 
 impl ShardAnswer {
-    pub(crate) fn add(&mut self, other: ShardAnswer) {
+    pub fn add(&mut self, other: ShardAnswer) {
         self.hits.extend(other.hits);
         self.total += other.total;
         self.best_score = self.best_score.max(other.best_score);
@@ -80,19 +80,19 @@ impl SearchHit {
     }
 }
 
-pub(crate) struct Shard<'a> {
-    pub(crate) index: IndexSnapshot<'a>,
+pub struct Shard<'a> {
+    pub index: IndexSnapshot<'a>,
     /// In ascending order.
-    pub(crate) partitions: &'a [Partition],
-    pub(crate) now: u64,
+    pub partitions: &'a [Partition],
+    pub now: u64,
 }
 
 impl Shard<'_> {
-    pub(crate) fn definition(&self) -> &IndexDefinition {
+    pub fn definition(&self) -> &IndexDefinition {
         &self.index.definition
     }
 
-    pub(crate) fn statistics(&self) -> SearchResult<ShardAnswer> {
+    pub fn statistics(&self) -> SearchResult<ShardAnswer> {
         let (index, names) = (&self.index, self.index.names);
         let count = |have_failed| {
             self.partitions
@@ -117,7 +117,7 @@ impl Shard<'_> {
     }
 
     /// Returns the keys of the indexed documents.
-    pub(crate) fn keys(&self, allowance: &mut Allowance) -> SearchResult<ShardAnswer> {
+    pub fn keys(&self, allowance: &mut Allowance) -> SearchResult<ShardAnswer> {
         let mut answer = ShardAnswer::default();
         for id in self.partitions.iter().flat_map(|it| self.index.ids_in(*it)) {
             if let Some(Record {
@@ -131,11 +131,7 @@ impl Shard<'_> {
     }
 
     /// Returns the tags of a field, in the place of keys.
-    pub(crate) fn tags(
-        &self,
-        field: &[u8],
-        allowance: &mut Allowance,
-    ) -> SearchResult<ShardAnswer> {
+    pub fn tags(&self, field: &[u8], allowance: &mut Allowance) -> SearchResult<ShardAnswer> {
         let field = self
             .index
             .definition
@@ -157,7 +153,7 @@ impl Shard<'_> {
         Ok(answer)
     }
 
-    pub(crate) fn search(
+    pub fn search(
         &self,
         request: &SearchRequest,
         allowance: &mut Allowance,

@@ -3,24 +3,24 @@
 
 use wide::f32x8;
 
-use crate::base::narrow_float::FloatFormat;
+use redynamo_base::narrow_float::FloatFormat;
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum ComponentType {
+pub enum ComponentType {
     Float(FloatFormat),
     Int8,
     Uint8,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum DistanceMetric {
+pub enum DistanceMetric {
     /// The square of the Euclidean distance.
     L2,
     InnerProduct,
     Cosine,
 }
 
-pub(crate) const COMPONENT_TYPES: [(&str, ComponentType); 6] = [
+pub const COMPONENT_TYPES: [(&str, ComponentType); 6] = [
     ("FLOAT32", ComponentType::Float(FloatFormat::F32)),
     ("FLOAT64", ComponentType::Float(FloatFormat::F64)),
     ("BFLOAT16", ComponentType::Float(FloatFormat::BF16)),
@@ -29,22 +29,22 @@ pub(crate) const COMPONENT_TYPES: [(&str, ComponentType); 6] = [
     ("UINT8", ComponentType::Uint8),
 ];
 
-pub(crate) const METRICS: [(&str, DistanceMetric); 3] = [
+pub const METRICS: [(&str, DistanceMetric); 3] = [
     ("L2", DistanceMetric::L2),
     ("IP", DistanceMetric::InnerProduct),
     ("COSINE", DistanceMetric::Cosine),
 ];
 
 #[derive(Clone, Copy)]
-pub(crate) struct VectorSpace {
-    pub(crate) component: ComponentType,
-    pub(crate) dimensions: usize,
-    pub(crate) metric: DistanceMetric,
+pub struct VectorSpace {
+    pub component: ComponentType,
+    pub dimensions: usize,
+    pub metric: DistanceMetric,
 }
 
 impl VectorSpace {
     /// Returns the size of a vector as a client sends it.
-    pub(crate) fn blob_bytes(self) -> usize {
+    pub fn blob_bytes(self) -> usize {
         self.dimensions
             * match self.component {
                 ComponentType::Float(FloatFormat::F64) => 8,

@@ -19,7 +19,7 @@ pub(super) const STOP_WORDS: [&str; 33] = [
 ];
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) struct Language(pub(crate) &'static str, Algorithm);
+pub struct Language(pub &'static str, Algorithm);
 
 pub(super) const ENGLISH: Language = Language("english", Algorithm::English);
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::{Server, inspect};
-use crate::base::id::{Db, NodeId};
-use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
-use crate::commands::{Call, CommandError, Session};
-use crate::coordinator::access::AccessControl;
-use crate::peer::{Response, ServerRequest};
-use crate::storage::{CommitTicket, StoreError};
+use redynamo_base::id::{Db, NodeId};
+use redynamo_commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
+use redynamo_commands::{Call, CommandError, Session};
+use redynamo_executor::access::AccessControl;
+use redynamo_peer::{Response, ServerRequest};
+use redynamo_storage::{CommitTicket, StoreError};
 
 impl Server {
     /// Checks that the client may run this command in `db`.

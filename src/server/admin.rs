@@ -13,10 +13,10 @@ use super::Server;
 use super::console::{self, HttpClient};
 use super::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
 use super::readiness::Unready;
-use crate::base::timeouts::replication::READY_TIMEOUT;
-use crate::base::timeouts::server::{ACCEPT_BACKOFF, ADMIN_REQUEST_TIMEOUT};
-use crate::env::blocking;
-use crate::tls::Party;
+use redynamo_base::timeouts::replication::READY_TIMEOUT;
+use redynamo_base::timeouts::server::{ACCEPT_BACKOFF, ADMIN_REQUEST_TIMEOUT};
+use redynamo_peer::env::blocking;
+use redynamo_tls::Party;
 
 /// The maximum number of concurrent requests. Others wait in the listener's backlog.
 const AT_ONCE: usize = 64;
@@ -24,7 +24,7 @@ const AT_ONCE: usize = 64;
 const LINGER_BYTES: u64 = 64 * 1024;
 
 /// Serves the admin port for as long as the listener lives.
-pub(crate) async fn serve(listener: TcpListener, server: Arc<Server>) {
+pub async fn serve(listener: TcpListener, server: Arc<Server>) {
     let places = Arc::new(Semaphore::new(AT_ONCE));
     while let Ok(place) = places.clone().acquire_owned().await {
         match listener.accept().await {
@@ -132,7 +132,7 @@ impl Server {
             return verdict(self.health());
         }
         let server = self.clone();
-        match blocking(&**self.node().coordinator.env(), move || server.metrics()).await {
+        match blocking(&**self.node().executor.env(), move || server.metrics()).await {
             Some(page) => (Status::Ok, page),
             None => verdict(Err(Unready::Stopping)),
         }
@@ -149,7 +149,7 @@ fn verdict(result: Result<(), Unready>) -> (Status, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{server, server_among, server_and_store};
+    use crate::testing::{server, server_among, server_and_store};
     use tokio::io::duplex;
 
     /// Sends `parts` in order, and returns the response.
@@ -232,7 +232,7 @@ mod tests {
                 .ends_with("\r\n\r\nok\n")
         );
         store.fail_writes("no space left");
-        crate::server::testing::run(&server, "set k v");
+        crate::testing::run(&server, "set k v");
         server.node().replica().committer().commit_pending();
         for (path, code) in [("/ready", "503"), ("/health", "200")] {
             let answer = ask(&server, &[&format!("GET {path} HTTP/1.0\r\n\r\n")]).await;

@@ -9,14 +9,14 @@ use super::Server;
 use super::observe::system::now_ms;
 use super::operate::int;
 use super::saves::SaveOrder;
-use crate::commands::CommandError;
-use crate::commands::core::operator::RestoredNames;
-use crate::commands::core::session::ClientMode;
-use crate::config::{BackupConfig, Config};
-use crate::node::{BackupHost, Node};
-use crate::replication::CommandResult;
-use crate::replication::step::scanner::ScanScope;
-use crate::resp::Reply;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::operator::RestoredNames;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_config::{BackupConfig, Config};
+use redynamo_node::{BackupHost, Node};
+use redynamo_replication::CommandResult;
+use redynamo_replication::step::scanner::ScanScope;
+use redynamo_resp::Reply;
 
 impl Server {
     /// Returns the disk space that a backup must leave free: 25 % more than client writes do, so that it fails first.
@@ -42,7 +42,7 @@ impl Server {
             reserve: self.disk_reserve(),
             last_sync_s: self.sampler.synced_s(synced_s),
         })?;
-        Ok(node.coordinator.spawn_detached(async move {
+        Ok(node.executor.spawn_detached(async move {
             match saving.await {
                 Ok(()) => Reply::ok().into(),
                 Err(why) => Reply::error(format!("ERR the file was not saved: {why}")).into(),

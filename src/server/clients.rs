@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
 use super::tracking::Mailbox;
-use crate::base::timeouts::server::{BUFFER_IDLE_TIMEOUT, CROWDED_BATCH_HOLD, LARGE_BATCH_HOLD};
-use crate::commands::{Session, Spec};
-use crate::config::{Config, OutputLimit};
-use crate::memory::{Budget, HEADROOM, STEP, Turnstile, max_clients};
+use redynamo_base::memory::{Budget, HEADROOM, STEP, Turnstile, max_clients};
+use redynamo_base::timeouts::server::{BUFFER_IDLE_TIMEOUT, CROWDED_BATCH_HOLD, LARGE_BATCH_HOLD};
+use redynamo_commands::{Session, Spec};
+use redynamo_config::{Config, OutputLimit};
 
 /// Connections use smaller buffers when `maxmemory` divided by the number of clients is below this size, which is eight times a
 /// busy client's buffers.
@@ -22,7 +22,7 @@ const CROWDED_BYTES: usize = 512 << 10;
 /// This many clients are admitted even without free memory, so that an operator can connect.
 const ALWAYS_ADMITTED: usize = 128;
 
-pub(crate) struct Clients {
+pub struct Clients {
     entries: DashMap<u64, Arc<Client>>,
     /// The number of clients, cached because every batch reads it under `maxmemory` and `DashMap::len` locks all shards.
     count: AtomicUsize,
@@ -78,13 +78,13 @@ pub struct ClientState {
     /// The bytes of incomplete requests.
     pub(crate) query_buffer: usize,
     /// The bytes of replies that the client has not read.
-    pub(crate) output: usize,
+    pub output: usize,
     /// The peak size of the output buffer, in bytes.
     pub(crate) output_peak: usize,
     /// Set while the client is blocked.
     pub(crate) unblock: Option<Unblock>,
     /// The replication progress, if the client is a Redis replica.
-    pub(crate) progress: Option<Box<FollowerProgress>>,
+    pub progress: Option<Box<FollowerProgress>>,
 }
 
 /// Tracks how long a client's output buffer has exceeded its soft limit.
@@ -156,7 +156,7 @@ impl Clients {
 
     /// Returns the current maximum number of clients. While memory is exhausted, a new client is admitted only if fewer than
     /// [`ALWAYS_ADMITTED`] are connected.
-    pub(crate) fn limit(&self, config: &Config) -> usize {
+    pub fn limit(&self, config: &Config) -> usize {
         let most = max_clients(config.maxmemory, config.maxclients);
         if HEADROOM.is_exhausted() {
             most.min(self.len().max(ALWAYS_ADMITTED))
@@ -179,12 +179,12 @@ impl Clients {
         }
     }
 
-    pub(crate) fn next_id(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Registers a connection by its session's id.
-    pub(crate) fn add(&self, session: Session) -> Arc<Client> {
+    pub fn add(&self, session: Session) -> Arc<Client> {
         let (id, now) = (session.id, Instant::now());
         let state = ClientState {
             session,
@@ -212,7 +212,7 @@ impl Clients {
         client
     }
 
-    pub(crate) fn remove(&self, id: u64) {
+    pub fn remove(&self, id: u64) {
         if self.entries.remove(&id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
             self.note_change();
@@ -247,7 +247,7 @@ impl Clients {
     }
 
     /// Closes the connections with these ids. As in Redis, the next command no longer lists or counts them.
-    pub(crate) fn kill(&self, ids: &[u64]) {
+    pub fn kill(&self, ids: &[u64]) {
         for &id in ids {
             if let Some(client) = self.get(id) {
                 client.kill.notify_one();
@@ -256,16 +256,16 @@ impl Clients {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn get(&self, id: u64) -> Option<Arc<Client>> {
+    pub fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.entries.get(&id).map(|entry| entry.value().clone())
     }
 
     /// Returns all clients, ordered by id.
-    pub(crate) fn all(&self) -> Vec<Arc<Client>> {
+    pub fn all(&self) -> Vec<Arc<Client>> {
         let mut all: Vec<_> = self
             .entries
             .iter()

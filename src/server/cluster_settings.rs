@@ -17,18 +17,18 @@ use super::observe::spans::Spans;
 use super::observe::spikes::Spikes;
 use super::observe::system::now_ms;
 use super::spreading::{ask_peers, sync_store};
-use crate::base::id::Db;
-use crate::base::timeouts::server::SETTINGS_SYNC_TIMEOUT;
-use crate::base::wire::Wire;
-use crate::commands::core::operator::RestoredNames;
-use crate::commands::events::Classes;
-use crate::config::table::Directive;
-use crate::config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
-use crate::history::log_event;
-use crate::node::{CurrentNode, Node};
-use crate::peer::{Response, ServerRequest};
-use crate::replication::shared::throttle::ThrottleSettings;
-use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
+use redynamo_base::history::log_event;
+use redynamo_base::id::Db;
+use redynamo_base::timeouts::server::SETTINGS_SYNC_TIMEOUT;
+use redynamo_base::wire::Wire;
+use redynamo_commands::core::operator::RestoredNames;
+use redynamo_commands::events::Classes;
+use redynamo_config::table::Directive;
+use redynamo_config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
+use redynamo_node::{CurrentNode, Node};
+use redynamo_peer::{Response, ServerRequest};
+use redynamo_replication::shared::throttle::ThrottleSettings;
+use redynamo_storage::{Change, Space, Store, StoreError, SyncPolicy};
 
 /// The storage key of the settings in [`Space::Node`].
 const KEY: &[u8] = b"cluster-settings";
@@ -75,7 +75,7 @@ impl ClusterSettings {
         set: impl FnOnce() -> Result<Vec<&'static str>, String>,
     ) -> Result<(), String> {
         let mut values = self.values.lock();
-        for directive in set()?.into_iter().filter_map(crate::config::find) {
+        for directive in set()?.into_iter().filter_map(redynamo_config::find) {
             self.apply_change(directive);
         }
         self.record_settings(&mut values, pairs);
@@ -90,7 +90,7 @@ impl ClusterSettings {
     }
 
     fn replicas(&self) -> String {
-        let view = self.current.get().coordinator.view().load_full();
+        let view = self.current.get().executor.view().load_full();
         view.ring.layout().replicas().of(Db(0)).to_string()
     }
 
@@ -103,7 +103,7 @@ impl ClusterSettings {
     ) -> RestoredNames {
         let has_same_replicas = settings.remove(REPLICAS) == Some(self.replicas());
         let is_foreign = |(name, _): &SettingText| {
-            let directive = str::from_utf8(name).ok().and_then(crate::config::find);
+            let directive = str::from_utf8(name).ok().and_then(redynamo_config::find);
             !has_same_replicas && directive.is_some_and(|it| matches!(it.reload, Reload::Quorums))
         };
         let mut values = self.values.lock();
@@ -168,7 +168,7 @@ impl ClusterSettings {
     /// Applies a changed setting to the running components.
     fn apply(&self, reload: Reload, config: &Config) {
         let node = self.current.get();
-        let (replica, quorums) = (node.replica(), node.coordinator.quorums());
+        let (replica, quorums) = (node.replica(), node.executor.quorums());
         match reload {
             Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
             Reload::Quorums => quorums.set_r_and_w(
@@ -336,27 +336,25 @@ impl ClusterSettings {
 
 /// Applies the runtime-changeable settings that are not constructor options to `node`. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
-    let coordinator = &node.coordinator;
-    coordinator
-        .background_throttle()
-        .set_settings(rules(config));
-    coordinator
+    let executor = &node.executor;
+    executor.background_throttle().set_settings(rules(config));
+    executor
         .quorums()
         .set_required_write_zones(config.write_zones);
-    let tracking = coordinator.tracking();
+    let tracking = executor.tracking();
     tracking.table().set_max_keys(config.tracked_keys);
-    coordinator.leases().set_enabled(config.read_leases);
-    coordinator.given_leases().set_enabled(config.read_leases);
+    executor.leases().set_enabled(config.read_leases);
+    executor.given_leases().set_enabled(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);
     apply_shares(&memory_shares(config), node);
-    let (scripts, cache) = (coordinator.scripts().running(), node.replica().row_cache());
+    let (scripts, cache) = (executor.scripts().running(), node.replica().row_cache());
     scripts.set_busy_threshold(config.busy_reply_threshold);
     scripts.set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
     cache.set_type_settings(config.type_settings);
     cache.set_compact_encoding_limits(config.compact_limits);
     let classes = Classes::of(&config.keyspace_events);
-    coordinator.publisher().set_event_classes(classes);
+    executor.publisher().set_event_classes(classes);
 }
 
 /// The settings of the background throttle.
@@ -370,7 +368,7 @@ fn rules(config: &Config) -> ThrottleSettings {
     }
 }
 
-pub(crate) fn sync_policy(fsync: Fsync) -> SyncPolicy {
+pub fn sync_policy(fsync: Fsync) -> SyncPolicy {
     match fsync {
         Fsync::Always => SyncPolicy::Always,
         Fsync::EverySecond => SyncPolicy::EverySec,

@@ -46,23 +46,23 @@ use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
 use super::scripts::script_for_pipeline;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::host::Pause;
-use crate::commands::core::requester::Requester;
-use crate::commands::core::session::ClientMode;
-use crate::commands::core::spec::Handler;
-use crate::commands::{Call, CommandError, Session, Spec};
-use crate::config::Requirement;
-use crate::coordinator::blocking::waiting::found_no_data;
-use crate::memory::NO_MEMORY;
-use crate::metrics;
-use crate::node::Node;
-use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::{Trace, sorted_formatted_events};
-use crate::replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand, Task};
-use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
-use crate::storage::{CommitTicket, StoreError};
-use crate::tls::Stream;
+use redynamo_base::memory::NO_MEMORY;
+use redynamo_base::metrics;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::host::Pause;
+use redynamo_commands::core::requester::Requester;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::{Call, CommandError, Session, Spec};
+use redynamo_config::Requirement;
+use redynamo_executor::blocking::waiting::found_no_data;
+use redynamo_node::Node;
+use redynamo_replication::routing::pipeline::Pipeline;
+use redynamo_replication::shared::trace::{Trace, sorted_formatted_events};
+use redynamo_replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand, Task};
+use redynamo_resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
+use redynamo_storage::{CommitTicket, StoreError};
+use redynamo_tls::Stream;
 
 /// Replies of a pipeline are written when they reach this size, not only at its end.
 const FLUSH_BYTES: usize = 256 * 1024;
@@ -174,7 +174,7 @@ impl Server {
             waiting: Vec::new(),
             pipeline: Pipeline::default(),
             wrote: ConnectionWrites::default(),
-            is_alone: self.node().coordinator.view().load().is_sole_member(),
+            is_alone: self.node().executor.view().load().is_sole_member(),
             queue: Vec::new(),
             was_moved: false,
             slot_refresh: SlotRefresh::default(),
@@ -334,7 +334,7 @@ impl Connection {
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
         let mut began = Instant::now();
-        if self.session.requester.is_none() && !node.coordinator.view().load().is_sole_member() {
+        if self.session.requester.is_none() && !node.executor.view().load().is_sole_member() {
             self.session.requester = Some(Requester::default());
         }
         let requester = self.session.requester.clone();
@@ -354,7 +354,7 @@ impl Connection {
                         return Err(End::Gone);
                     }
                     if request.args.len() >= MANY_ARGUMENTS {
-                        node.coordinator.env().step_aside();
+                        node.executor.env().step_aside();
                     }
                     if matches!(request.called, Ok(spec) if spec.has(Mark::ReportsRole)) {
                         Box::pin(self.detect_discovery(&request.args, stream)).await;
@@ -505,7 +505,7 @@ impl Connection {
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
-        self.is_alone = node.coordinator.view().load().is_sole_member();
+        self.is_alone = node.executor.view().load().is_sole_member();
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
         let may_wait = waiting::may_wait(&self.session, spec, &args);
@@ -627,7 +627,7 @@ impl Connection {
             self.server.spikes.ran(spec, took);
             if matches!(spec.run, Handler::Read(_) | Handler::Write(_)) {
                 let node = self.server.current.load();
-                node.coordinator.record_latency(took, &reply);
+                node.executor.record_latency(took, &reply);
             }
             self.server.stats.looked_up(spec, &reply);
         }
@@ -640,7 +640,7 @@ impl Connection {
         }
         let steps = || {
             running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
-                sorted_formatted_events(&self.server.node().coordinator, trace)
+                sorted_formatted_events(&self.server.node().executor, trace)
             })
         };
         if let Some(held) = running.held {
@@ -691,11 +691,10 @@ impl Connection {
             }
             .boxed()
         };
-        let results = Box::pin(self.pipeline.run(
-            &node.coordinator,
-            session.mode,
-            Some(&run_asking),
-        ))
+        let results = Box::pin(
+            self.pipeline
+                .run(&node.executor, session.mode, Some(&run_asking)),
+        )
         .await;
         let (mut waiting, now) = (std::mem::take(&mut self.waiting), Instant::now());
         for (finished, running) in results.into_iter().zip(waiting.drain(..)) {
@@ -774,7 +773,7 @@ impl Server {
         let began = Instant::now();
         let committed = node.replica().committer().wait(ticket).await;
         // One latency sample covers the batch, since all its writes waited for the same commit.
-        node.coordinator
+        node.executor
             .background_throttle()
             .record_latency(began.elapsed());
         self.spikes.note("commit", began.elapsed());

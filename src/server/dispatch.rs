@@ -10,32 +10,32 @@ use tokio::time::{sleep, timeout};
 use super::Server;
 use super::inspect::start_inspection;
 use super::shared_state::SharedChange;
-use crate::base::num::parse_u64;
-use crate::base::timeouts::server::UNBLOCK;
-use crate::commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
-use crate::commands::core::handling::{InMulti, Mark};
-use crate::commands::core::host::{Host, Pause, PauseScope};
-use crate::commands::core::requests::SearchCommand;
-use crate::commands::core::session::{ClientMode, Quorum};
-use crate::commands::core::spec::{ClusterCall, Flags, Handler};
-use crate::commands::node::debug;
-use crate::commands::transactions::{WatchedKey, aborted};
-use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
-use crate::coordinator::Coordinator;
-use crate::memory::{HEADROOM, NoHeadroom};
-use crate::node::Node;
-use crate::replica::INDEXED_DB;
-use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::trace::{Trace, await_result_and_trace_events, events_to_reply};
-use crate::replication::{CommandResult, ConnectionWrites, StartedCommand, Task};
-use crate::resp::{Arguments, Reply};
+use redynamo_base::memory::{HEADROOM, NoHeadroom};
+use redynamo_base::num::parse_u64;
+use redynamo_base::timeouts::server::UNBLOCK;
+use redynamo_commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
+use redynamo_commands::core::handling::{InMulti, Mark};
+use redynamo_commands::core::host::{Host, Pause, PauseScope};
+use redynamo_commands::core::requests::SearchCommand;
+use redynamo_commands::core::session::{ClientMode, Quorum};
+use redynamo_commands::core::spec::{ClusterCall, Flags, Handler};
+use redynamo_commands::node::debug;
+use redynamo_commands::transactions::{WatchedKey, aborted};
+use redynamo_commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
+use redynamo_executor::Executor;
+use redynamo_node::Node;
+use redynamo_replica::INDEXED_DB;
+use redynamo_replication::routing::pipeline::Pipeline;
+use redynamo_replication::shared::trace::{Trace, await_result_and_trace_events, events_to_reply};
+use redynamo_replication::{CommandResult, ConnectionWrites, StartedCommand, Task};
+use redynamo_resp::{Arguments, Reply};
 
 impl Server {
     /// Looks up the command or subcommand without checking its arity. Renamed commands get their
     /// original names back in `args`.
     pub(crate) fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
         match &self.renames {
-            None => crate::commands::lookup(args),
+            None => redynamo_commands::lookup(args),
             Some(renames) => renames.lookup(args),
         }
     }
@@ -102,10 +102,7 @@ impl Server {
             self.track(node, session, &call, session.quorum);
         }
         let task = script.map_or_else(|| task_of(session, spec, args, session.quorum), |it| *it);
-        (
-            pipeline.queue_or_run_now(&node.coordinator, task),
-            Some(spec),
-        )
+        (pipeline.queue_or_run_now(&node.executor, task), Some(spec))
     }
 
     pub(super) fn start_admitted(
@@ -126,7 +123,7 @@ impl Server {
         }
         match spec.run {
             Handler::Read(_) | Handler::Write(_) => {
-                node.coordinator.start(task_of(session, spec, args, quorum))
+                node.executor.start(task_of(session, spec, args, quorum))
             }
             Handler::Session(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
@@ -152,7 +149,7 @@ impl Server {
                 Ok(ClusterCall::Status) => self.start_status(node),
                 Ok(ClusterCall::Inspect(asked)) => start_inspection(self, session, asked),
                 Ok(ClusterCall::Migrate(migration)) => self.start_migrate(
-                    &node.coordinator,
+                    &node.executor,
                     Task::new(spec, args, session.db, quorum),
                     *migration,
                 ),
@@ -163,12 +160,9 @@ impl Server {
                     let drops_indexes =
                         matches!(asked, ClusterCall::Flush(None | Some(INDEXED_DB)));
                     let task = task_of(session, spec, args, quorum);
-                    let started = node.coordinator.start_cluster_call(
-                        session.mode,
-                        asked,
-                        task,
-                        wrote.clone(),
-                    );
+                    let started =
+                        node.executor
+                            .start_cluster_call(session.mode, asked, task, wrote.clone());
                     if drops_indexes {
                         then_drop_indexes(node, started)
                     } else {
@@ -230,7 +224,7 @@ impl Server {
                 if let Some(change) = change {
                     server.shared.share(change).await;
                 }
-                node.coordinator.await_finished(spread).await
+                node.executor.await_finished(spread).await
             }));
         }
         if let Some(change) = change {
@@ -287,13 +281,13 @@ impl Server {
             return self.start_admitted(node, session, spec, args, quorum, wrote);
         }
         let trace = Trace::current_or_new();
-        let coordinator = node.coordinator.clone();
+        let executor = node.executor.clone();
         let (started, ()) = trace.start_command_in_trace(|| {
             let started = self.start_admitted(node, session, spec, args, quorum, wrote);
             (started, ())
         });
         StartedCommand::Later(Box::pin(async move {
-            explain(&coordinator, &trace, started).await
+            explain(&executor, &trace, started).await
         }))
     }
 }
@@ -308,11 +302,11 @@ fn task_of(session: &Session, spec: &'static Spec, args: Arguments, quorum: Quor
 
 /// A command's reply together with its trace.
 async fn explain(
-    coordinator: &Arc<Coordinator>,
+    executor: &Arc<Executor>,
     trace: &Trace,
     started: StartedCommand,
 ) -> CommandResult {
-    let (finished, steps) = await_result_and_trace_events(coordinator, trace, started).await;
+    let (finished, steps) = await_result_and_trace_events(executor, trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
     // The confirmations of a `SUBSCRIBE` must count as one value of the map.
     let traced = match finished.reply {
@@ -333,12 +327,12 @@ fn start_search(
     command: SearchCommand,
     task: Task,
 ) -> StartedCommand {
-    let (coordinator, session) = (
-        node.coordinator.clone(),
+    let (executor, session) = (
+        node.executor.clone(),
         session.restricted().map(|_| session.clone()),
     );
-    StartedCommand::Later(node.coordinator.spawn_detached(async move {
-        coordinator
+    StartedCommand::Later(node.executor.spawn_detached(async move {
+        executor
             .searcher()
             .run(
                 command,
@@ -351,22 +345,22 @@ fn start_search(
 
 /// Lets a flush drop the search indexes too.
 fn then_drop_indexes(node: &Node, flush: StartedCommand) -> StartedCommand {
-    let coordinator = node.coordinator.clone();
-    StartedCommand::Later(node.coordinator.spawn_detached(async move {
-        let flushed = coordinator.await_finished(flush).await;
-        coordinator.searcher().drop_indexes_after(flushed).await
+    let executor = node.executor.clone();
+    StartedCommand::Later(node.executor.spawn_detached(async move {
+        let flushed = executor.await_finished(flush).await;
+        executor.searcher().drop_indexes_after(flushed).await
     }))
 }
 
 /// `WATCH`: reads the state of the keys, and stores it in the session.
 fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> StartedCommand {
-    let (coordinator, db, quorum) = (node.coordinator.clone(), session.db, session.quorum);
+    let (executor, db, quorum) = (node.executor.clone(), session.db, session.quorum);
     let watched = session.watched.get_or_insert_default().clone();
     StartedCommand::Later(Box::pin(async move {
         let in_db = |known: &WatchedKey| (known.db == db).then(|| known.key.clone());
         let known: HashSet<Bytes> = watched.lock().iter().filter_map(in_db).collect();
         let keys: Vec<Bytes> = keys.into_iter().filter(|it| !known.contains(it)).collect();
-        match coordinator
+        match executor
             .fetch_watched_key_fingerprints(db, quorum, &keys)
             .await
         {
@@ -395,8 +389,8 @@ fn done(reply: Reply) -> StartedCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::EXPIRED_KEYS;
-    use crate::server::testing::{run, server, server_and_store};
+    use crate::testing::{run, server, server_and_store};
+    use redynamo_base::metrics::EXPIRED_KEYS;
 
     /// No background expiry runs in this test, so only the write can detect the expired key.
     #[test]
@@ -461,7 +455,7 @@ mod tests {
         assert!(pause.until_ms >= before + 100_000, "{pause:?}");
         for name in ["PING", "GET", "CLIENT"] {
             assert!(
-                pause.holds(crate::commands::find(name.as_bytes()).unwrap()),
+                pause.holds(redynamo_commands::find(name.as_bytes()).unwrap()),
                 "{name}"
             );
         }

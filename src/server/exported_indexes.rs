@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::base::kind::Kind;
-use crate::base::num::parse_u64;
-use crate::coordinator::Coordinator;
-use crate::rdb::ModuleField;
-use crate::rdb::saved_indexes::{
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_u64;
+use redynamo_executor::Executor;
+use redynamo_rdb::ModuleField;
+use redynamo_rdb::saved_indexes::{
     FIELD_OPTIONS, FLAT, GEO, HAS_STOP_WORDS, HNSW, MANY_TEXT_FIELDS, NUMERIC, SAVED_COMPONENTS,
     SAVED_LANGUAGES, SAVED_METRICS, SAVINGS, SEARCH_MODULE, SavedIndex, TAG, TEXT, VECTOR,
     read_indexes,
 };
-use crate::rdb::write::put_module_record;
-use crate::resp::encode_command;
-use crate::search::IndexDefinition;
-use crate::search::definition::{FieldType, SchemaField};
-use crate::search::vector::{COMPONENT_TYPES, METRICS, VectorSpace};
+use redynamo_rdb::write::put_module_record;
+use redynamo_resp::encode_command;
+use redynamo_search::IndexDefinition;
+use redynamo_search::definition::{FieldType, SchemaField};
+use redynamo_search::vector::{COMPONENT_TYPES, METRICS, VectorSpace};
 
 /// The oldest encoding that holds every kind of field.
 const ENCODING: u64 = 21;
@@ -37,8 +37,8 @@ const OMITS_EMPTY_VALUES: u64 = 0x8_0000;
 pub(super) struct ExportedIndexes(Vec<ModuleField>);
 
 impl ExportedIndexes {
-    pub(super) async fn read(coordinator: &Arc<Coordinator>) -> Option<ExportedIndexes> {
-        let catalog = coordinator.searcher().read_catalog().await.ok()?;
+    pub(super) async fn read(executor: &Arc<Executor>) -> Option<ExportedIndexes> {
+        let catalog = executor.searcher().read_catalog().await.ok()?;
         let (mut record, definitions) = (ExportedIndexes::default(), catalog.definitions());
         if !definitions.is_empty() {
             record.integers([definitions.len() as u64]);

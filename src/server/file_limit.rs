@@ -10,7 +10,7 @@ const NODE_DESCRIPTORS: u64 = 4096;
 const LEAST_OWN: u64 = 1536;
 
 /// Raises the limit of open files for `clients`, as far as permitted. Returns how many clients fit.
-pub(crate) fn allow(clients: u32) -> u32 {
+pub fn allow(clients: u32) -> u32 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let needed = u64::from(clients) + NODE_DESCRIPTORS;
     let allowed = maximum.map_or(needed, |maximum| maximum.min(needed));

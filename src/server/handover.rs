@@ -19,16 +19,16 @@ use tokio::time::{Duration, timeout};
 
 use super::clients::{Client, ClientState, Clients};
 use super::observe::system::now_ms;
-use crate::base::timeouts::server::{LAST_REPLIES_TIMEOUT, REDIRECT_GRACE, handover_timeout};
-use crate::cluster::Member;
-use crate::commands::Session;
-use crate::commands::core::session::{ClientMode, Notices};
-use crate::config::Settings;
-use crate::node::{CurrentNode, Node};
-use crate::resp::Reply;
+use redynamo_base::timeouts::server::{LAST_REPLIES_TIMEOUT, REDIRECT_GRACE, handover_timeout};
+use redynamo_cluster::Member;
+use redynamo_commands::Session;
+use redynamo_commands::core::session::{ClientMode, Notices};
+use redynamo_config::Settings;
+use redynamo_node::{CurrentNode, Node};
+use redynamo_resp::Reply;
 
 /// Moves clients to other nodes before a shutdown.
-pub(crate) struct Handover {
+pub struct Handover {
     current: CurrentNode,
     settings: Arc<Settings>,
     clients: Arc<Clients>,
@@ -74,7 +74,7 @@ impl Handover {
     }
 
     /// Hands the node's work over to other nodes, and answers the commands that have started. `SHUTDOWN NOW` skips both.
-    pub(crate) async fn hand_over(&self) {
+    pub async fn hand_over(&self) {
         if self.hurried.load(Ordering::Relaxed) {
             return;
         }
@@ -175,14 +175,14 @@ impl Handover {
 
     /// Returns whether all slots are assigned to other nodes.
     fn answers_for_no_slot(&self) -> bool {
-        let view = self.current.get().coordinator.view().load_full();
+        let view = self.current.get().executor.view().load_full();
         !view.slots.ranges.is_empty() && view.slots.ranges.iter().all(|range| range.node != view.me)
     }
 
     /// `host:port` of the node to which a client should move, if any. Clients are spread over the
     /// nodes.
     fn successor(&self, client: &Session) -> Option<String> {
-        let view = self.current.get().coordinator.view().load_full();
+        let view = self.current.get().executor.view().load_full();
         let own = &view.nodes.get(&view.me)?.member;
         let port = own
             .with_tls_or_plaintext_port(client.tls)
@@ -229,7 +229,7 @@ fn is_redis_py(client: &Session) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::server_among;
+    use crate::testing::server_among;
 
     #[test]
     fn redirect_addresses_use_the_ipv6_notation_of_the_client_library_or_are_omitted() {

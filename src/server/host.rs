@@ -7,19 +7,19 @@ use bytes::Bytes;
 use super::clients::Client;
 use super::observe::{facts, system};
 use super::{Server, file_limit};
-use crate::commands::core::facts::{
+use redynamo_base::memory::max_clients;
+use redynamo_commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
     SlowEntry,
 };
-use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
-use crate::commands::core::operator::HotkeysRequest;
-use crate::commands::core::session::{ClientMode, Subscription};
-use crate::commands::dynamo::operate::OperatorRequest;
-use crate::commands::node::pubsub::News;
-use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
-use crate::coordinator::tracking::InvalidationDelay;
-use crate::memory::max_clients;
-use crate::resp::Reply;
+use redynamo_commands::core::host::{AclCommand, CommandQuery, Host, Pause};
+use redynamo_commands::core::operator::HotkeysRequest;
+use redynamo_commands::core::session::{ClientMode, Subscription};
+use redynamo_commands::dynamo::operate::OperatorRequest;
+use redynamo_commands::node::pubsub::News;
+use redynamo_commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
+use redynamo_executor::tracking::InvalidationDelay;
+use redynamo_resp::Reply;
 
 /// The memory of a connection excluding its buffers: session, registry entry and task.
 const CONNECTION_BYTES: u64 = 2048;
@@ -152,12 +152,12 @@ impl Host for Server {
     }
 
     fn publish(&self, news: News) -> usize {
-        self.node().coordinator.publisher().publish(news)
+        self.node().executor.publisher().publish(news)
     }
 
     fn receivers_elsewhere(&self, news: &News) -> usize {
         let node = self.current.load();
-        node.coordinator.publisher().count_remote_subscribers(news)
+        node.executor.publisher().count_remote_subscribers(news)
     }
 
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {
@@ -204,7 +204,7 @@ impl Host for Server {
 
     fn reset_stats(&self) {
         self.stats.reset();
-        crate::metrics::reset();
+        redynamo_base::metrics::reset();
         self.sampler.samples().restart_peaks();
     }
 
@@ -328,10 +328,10 @@ pub(super) fn client_facts(client: &Client) -> ClientFacts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::find;
-    use crate::replication::shared::throttle::ThrottleReason;
-    use crate::server::testing::{run, server, server_and_store};
-    use crate::storage::SyncPolicy;
+    use crate::testing::{run, server, server_and_store};
+    use redynamo_commands::find;
+    use redynamo_replication::shared::throttle::ThrottleReason;
+    use redynamo_storage::SyncPolicy;
 
     fn set(server: &Server, name: &'static str, value: &'static str) -> Result<(), String> {
         server.config_set(&[(
@@ -374,24 +374,21 @@ mod tests {
     #[test]
     fn config_set_applies_to_running_components() {
         let server = server();
-        let coordinator = server.node().coordinator.clone();
+        let executor = server.node().executor.clone();
         set(&server, "appendfsync", "always").unwrap();
-        assert_eq!(
-            coordinator.replica().committer().policy(),
-            SyncPolicy::Always
-        );
+        assert_eq!(executor.replica().committer().policy(), SyncPolicy::Always);
         set(&server, "write-quorum", "3").unwrap();
         assert_eq!(
             (
-                coordinator.quorums().min_configured_w(&[]),
+                executor.quorums().min_configured_w(&[]),
                 server.settings.config().read_quorum
             ),
             (3, 2)
         );
         set(&server, "background-throttle", "no").unwrap();
-        coordinator.background_throttle().recompute_rate();
+        executor.background_throttle().recompute_rate();
         assert_eq!(
-            coordinator.background_throttle().current_rate().reason,
+            executor.background_throttle().current_rate().reason,
             ThrottleReason::Unlimited
         );
         set(&server, "slowlog-max-len", "0").unwrap();
@@ -406,7 +403,7 @@ mod tests {
         assert_eq!(server.slow_commands_len(), 0);
         assert!(set(&server, "write-quorum", "4").is_err());
         assert_eq!(
-            coordinator.quorums().min_configured_w(&[]),
+            executor.quorums().min_configured_w(&[]),
             3,
             "what is refused changes nothing"
         );
@@ -418,9 +415,9 @@ mod tests {
         let write_of = |db: u8| {
             server
                 .node()
-                .coordinator
+                .executor
                 .quorums()
-                .configured_w(crate::base::id::Db(db))
+                .configured_w(redynamo_base::id::Db(db))
         };
         set(&server, "database-quorum", "3 1 3").unwrap();
         assert_eq!((write_of(3), write_of(2)), (3, 2));

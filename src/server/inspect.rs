@@ -11,19 +11,19 @@ use tokio::time::{sleep, timeout};
 use super::Server;
 use super::observe::survey::overview;
 use super::operate::{self, hot_keys, name_of, slow_with_steps};
-use crate::base::id::{NodeId, Region};
-use crate::base::kind::Kind;
-use crate::base::timeouts::server::{SIBLINGS_CALL_SLICE, SIBLINGS_PAGE_TIMEOUT};
-use crate::cluster::INSPECTIONS;
-use crate::commands::core::operator::Inspection;
-use crate::commands::{Call, Session};
-use crate::env::blocking;
-use crate::history::{self, HISTORY, HistoryEvent, HistoryKind};
-use crate::peer::{InspectRequest, Request, Response, ServerRequest};
-use crate::replica::{SIBLINGS_PER_PAGE, SiblingPlace};
-use crate::replication::{CommandResult, StartedCommand};
-use crate::resp::parts::{field, int, items, text};
-use crate::resp::{Arguments, Reply};
+use redynamo_base::history::{self, HISTORY, HistoryEvent, HistoryKind};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::timeouts::server::{SIBLINGS_CALL_SLICE, SIBLINGS_PAGE_TIMEOUT};
+use redynamo_cluster::INSPECTIONS;
+use redynamo_commands::core::operator::Inspection;
+use redynamo_commands::{Call, Session};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{InspectRequest, Request, Response, ServerRequest};
+use redynamo_replica::{SIBLINGS_PER_PAGE, SiblingPlace};
+use redynamo_replication::{CommandResult, StartedCommand};
+use redynamo_resp::parts::{field, int, items, text};
+use redynamo_resp::{Arguments, Reply};
 
 const SLOW_ENTRIES_PER_NODE: usize = 20;
 const WRITER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -108,7 +108,7 @@ pub(super) async fn answer(server: &Server, request: InspectRequest) -> Reply {
 async fn ask(server: &Server, id: NodeId, request: InspectRequest) -> Result<Reply, NoAnswer> {
     let node = server.node();
     let (name, is_live, knows_request) = {
-        let view = node.coordinator.view().load();
+        let view = node.executor.view().load();
         (
             name_of(&view, id),
             view.is_live(id),
@@ -123,7 +123,7 @@ async fn ask(server: &Server, id: NodeId, request: InspectRequest) -> Result<Rep
         _ => node.options().peer_timeout,
     };
     let call = node
-        .coordinator
+        .executor
         .env()
         .call(id, &Request::Server(ServerRequest::Inspect { request }));
     drop(node);
@@ -191,7 +191,7 @@ async fn activity(server: &Server) -> Reply {
 }
 
 async fn report(server: Arc<Server>) -> Reply {
-    let env = server.node().coordinator.env().clone();
+    let env = server.node().executor.env().clone();
     let metrics = blocking(&*env, move || server.metrics())
         .await
         .unwrap_or_default();
@@ -224,13 +224,7 @@ async fn siblings(
             {
                 break;
             }
-            let Some(node) = server
-                .node()
-                .coordinator
-                .view()
-                .load()
-                .coordinator(partition)
-            else {
+            let Some(node) = server.node().executor.view().load().coordinator(partition) else {
                 return CommandResult::too_few_replicas("no replica of a partition is reachable");
             };
             let page = match ask(
@@ -267,7 +261,7 @@ async fn siblings(
 
 async fn local_siblings(server: &Server, region: Region, from: u64, in_collections: bool) -> Reply {
     let node = server.node();
-    let (replica, env) = (node.replica().clone(), node.coordinator.env());
+    let (replica, env) = (node.replica().clone(), node.executor.env());
     if !replica.is_valid_region(region) {
         return Reply::error("ERR DB index is out of range");
     }
@@ -311,7 +305,7 @@ pub(super) async fn announce_writers(server: Arc<Server>) {
         let mut due = Vec::new();
         {
             let node = server.node();
-            let (actor, view) = (node.replica().actor().0, node.coordinator.view().load());
+            let (actor, view) = (node.replica().actor().0, node.executor.view().load());
             HISTORY.record_writer(actor, name_of(&view, view.me));
             for (id, it) in view
                 .nodes

@@ -1,4 +1,4 @@
-//! Handles an operator's requests to show or change the cluster layout: see [`crate::commands::dynamo::layout`].
+//! Handles an operator's requests to show or change the cluster layout: see [`redynamo_commands::dynamo::layout`].
 //!
 //! Partition sizes are estimated from this node's data, assuming that all partitions are equally large.
 
@@ -8,14 +8,14 @@ use std::time::Duration;
 use super::observe::survey::status::{count_of_copies, count_of_nodes};
 use super::operate::{find_member, int, millis, name_of, names, node_or_nil};
 use super::removal_loss::{RemovalLoss, removal_loss};
-use crate::base::id::{Db, NodeId, Partition};
-use crate::cluster::{ClusterView, LayoutEditTarget, Member, Membership};
-use crate::commands::core::errors::DB_OUT_OF_RANGE;
-use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
-use crate::node::{LayoutError, LayoutRequest, Node};
-use crate::replication::routing::availability::FaultTolerance;
-use crate::resp::Reply;
-use crate::ring::Layout;
+use redynamo_base::id::{Db, NodeId, Partition};
+use redynamo_cluster::{ClusterView, LayoutEditTarget, Member, Membership};
+use redynamo_commands::core::errors::DB_OUT_OF_RANGE;
+use redynamo_commands::dynamo::layout::{LayoutEdit, OfLayout};
+use redynamo_node::{LayoutError, LayoutRequest, Node};
+use redynamo_replication::routing::availability::FaultTolerance;
+use redynamo_resp::Reply;
+use redynamo_ring::Layout;
 
 pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, String> {
     let error = |why: LayoutError| format!("ERR {why}");
@@ -25,7 +25,7 @@ pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, S
         OfLayout::Plan(change) => plan(node, change.as_ref()),
         OfLayout::Transfers => Ok(transfers(node)),
         OfLayout::Change(change, commits) => {
-            let before = node.coordinator.view().load_full();
+            let before = node.executor.view().load_full();
             let done = node
                 .layout
                 .stage_edit(&resolve_names(node, change)?, *commits);
@@ -84,7 +84,7 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, Stri
 /// Returns the current layout, the change in progress and the staged changes.
 fn layout(node: &Node) -> Reply {
     let members = node.membership();
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let settled = members.active_layout();
     let nodes = members.current_members().map(|member| {
         let (place, share) = (settled.member(member.id), settled.share(member.id));
@@ -133,7 +133,7 @@ fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
 
 /// Reports the data that a layout edit would move. If `change` is `None`, uses the running or else the staged layout change.
 fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let (members, subjects) = match change {
         Some(change) => node
             .layout
@@ -193,7 +193,7 @@ fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         None => [Reply::Nil, Reply::Nil, Reply::Nil],
     };
     let bytes_moved = moves.iter().map(|one| bytes.of(one.db)).sum();
-    let [now, then] = [&settled, &next].map(|it| node.coordinator.fault_tolerance_of(it));
+    let [now, then] = [&settled, &next].map(|it| node.executor.fault_tolerance_of(it));
     let is_weaker = then.nodes < now.nodes || now.survives_zone && !then.survives_zone;
     Ok(Reply::map([
         ("version", int(next.version())),
@@ -233,7 +233,7 @@ fn sloppy_warning(node: &Node, settled: &Layout, next: &Layout) -> Reply {
     let numbers: Vec<String> = (0..node.options().databases)
         .map(|db| Db(db as u8))
         .filter(|db| !has_stand_ins(settled, *db) && has_stand_ins(next, *db))
-        .filter(|db| !node.coordinator.quorums().is_strict(*db))
+        .filter(|db| !node.executor.quorums().is_strict(*db))
         .map(|db| db.0.to_string())
         .collect();
     if numbers.is_empty() {
@@ -249,7 +249,7 @@ fn sloppy_warning(node: &Node, settled: &Layout, next: &Layout) -> Reply {
 /// Reports a layout change's data transfers: the progress of each new owner, and how much this node has pulled.
 fn transfers(node: &Node) -> Reply {
     let members = node.membership();
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let own = node.layout.transfer_progress();
     let elapsed = node.layout.transfer_elapsed().unwrap_or_default();
     let took = elapsed.as_secs_f64().max(0.001);

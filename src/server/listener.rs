@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Server;
 use super::starting::LOADING;
-use crate::base::timeouts::server::{
+use redynamo_base::timeouts::server::{
     ACCEPT_BACKOFF, CLIENT_SLOT_WAIT, CLOSING_IDLE_TIMEOUT, CLOSING_TIMEOUT,
 };
-use crate::commands::Session;
-use crate::commands::acl::Credential;
-use crate::commands::core::session::ClientMode;
-use crate::config::{Config, Requirement};
-use crate::tls::{Party, Stream};
+use redynamo_commands::Session;
+use redynamo_commands::acl::Credential;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_config::{Config, Requirement};
+use redynamo_tls::{Party, Stream};
 
 const TOO_MANY: &str = "ERR max number of clients reached";
 
@@ -124,7 +124,7 @@ impl Server {
     /// In a cluster, a client's id begins with 20 bits of its node's. Behind a load balancer, an id that is passed to `CLIENT KILL`,
     /// `UNBLOCK` or `TRACKING REDIRECT` may reach another node, where it must not name an unrelated client.
     pub(super) fn next_client_id(&self) -> u64 {
-        let view = self.node().coordinator.view().load_full();
+        let view = self.node().executor.view().load_full();
         let node = if view.is_sole_member() {
             0
         } else {
@@ -191,7 +191,7 @@ impl Server {
         if is_sentinel {
             session.become_sentinel(config.sentinel_password.is_some());
         }
-        session.slots_seen = Some(self.node().coordinator.view().load().slots.hash);
+        session.slots_seen = Some(self.node().executor.view().load().slots.hash);
         if mode == ClientMode::Cluster {
             self.slots.note(&self.node());
         }

@@ -13,11 +13,11 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::clients::Clients;
 use super::starting::LOADING;
 use super::users::Accounts;
-use crate::base::timeouts::server::LOGIN_GRACE;
-use crate::commands::acl::{Credential, Denial, DenialReason, PasswordHash};
-use crate::commands::node::connection::WRONG_PASSWORD;
-use crate::commands::{Call, CommandError, Session};
-use crate::config::Settings;
+use redynamo_base::timeouts::server::LOGIN_GRACE;
+use redynamo_commands::acl::{Credential, Denial, DenialReason, PasswordHash};
+use redynamo_commands::node::connection::WRONG_PASSWORD;
+use redynamo_commands::{Call, CommandError, Session};
+use redynamo_config::Settings;
 
 /// The number of failed logins per host and user before throttling starts. Each further failure adds [`DELAY_STEP`] to every
 /// login of that pair, even a successful one, since otherwise the delay would reveal a wrong password.
@@ -106,7 +106,7 @@ impl LoginLimits {
 }
 
 /// Authenticates clients, and closes connections that do not authenticate in time.
-pub(crate) struct Logins {
+pub struct Logins {
     settings: Arc<Settings>,
     clients: Arc<Clients>,
     accounts: Arc<Accounts>,
@@ -180,7 +180,7 @@ impl Logins {
     }
 
     /// Ends connections that do not log in, for as long as the node runs.
-    pub(crate) async fn watch_logins(self: Arc<Self>) {
+    pub async fn watch_logins(self: Arc<Self>) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let config = self.settings.config();

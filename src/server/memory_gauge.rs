@@ -1,4 +1,4 @@
-//! Memory measurements for the [memory limit](crate::memory), cheap enough for every batch of requests.
+//! Memory measurements for the [memory limit](redynamo_base::memory), cheap enough for every batch of requests.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::time::Instant;
 use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 
 use super::observe::system;
-use crate::memory::{HEADROOM, MemoryGauge};
+use redynamo_base::memory::{HEADROOM, MemoryGauge};
 
 /// Measures the memory of this process.
 pub(super) const GAUGE: MemoryGauge = MemoryGauge {

@@ -1,4 +1,4 @@
-//! Applies the [shares of memory](crate::memory) to a node, and shrinks the row cache when the process grows.
+//! Applies the [shares of memory](redynamo_base::memory) to a node, and shrinks the row cache when the process grows.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use tokio::time::sleep;
 use super::Server;
 use super::memory_gauge::GAUGE;
 use super::observe::system;
-use crate::config::Config;
-use crate::env::blocking;
-use crate::memory::{HEADROOM, MemoryShares};
-use crate::node::Node;
+use redynamo_base::memory::{HEADROOM, MemoryShares};
+use redynamo_config::Config;
+use redynamo_node::Node;
+use redynamo_peer::env::blocking;
 
 /// The memory per client that the row cache leaves free, since idle clients may become active faster than the cache can shrink.
 const WAKING_BYTES: u64 = 3 << 10;
@@ -21,7 +21,7 @@ const SETTLE_INTERVAL: Duration = Duration::from_secs(5);
 const SETTLED_BYTES: u64 = 1 << 20;
 
 /// Returns the division of memory for these settings on this machine.
-pub(crate) fn memory_shares(config: &Config) -> MemoryShares {
+pub fn memory_shares(config: &Config) -> MemoryShares {
     let total = system::total_memory();
     MemoryShares::within(total, config.maxmemory, config.max_in_flight)
 }
@@ -35,13 +35,13 @@ pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
         .set_limit(shares.in_flight);
     replica.committer().set_capped_queue_limit(shares.commits);
     node.evictor.set_stats_memory_limit(shares.key_stats);
-    node.coordinator
+    node.executor
         .set_byte_limits(shares.commands, shares.deltas, shares.scripts);
 }
 
 impl Server {
     /// Keeps the process within its memory, for as long as it runs.
-    pub(crate) async fn watch_memory(self: Arc<Self>) {
+    pub async fn watch_memory(self: Arc<Self>) {
         let total = system::total_memory();
         let shares = || {
             let config = self.settings.config();
@@ -54,7 +54,7 @@ impl Server {
             HEADROOM.set_limit(shares.ceiling(&opened), GAUGE);
             self.clients.buffers().set_limit(shares.client_buffers);
             let node = self.node();
-            let env = node.coordinator.env().clone();
+            let env = node.executor.env().clone();
             let for_clients = self.clients.len() as u64 * WAKING_BYTES;
             blocking(&*env, move || fit(&node, &shares, for_clients)).await;
             if measured_at.elapsed() >= SETTLE_INTERVAL {

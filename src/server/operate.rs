@@ -12,15 +12,15 @@ use super::layouts::answer_of_layout;
 use super::observe::hot::HotKeys;
 use super::observe::slow::SlowLog;
 use super::observe::system::now_ms;
-use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::view::MemberStatus;
-use crate::cluster::{ClusterView, Member, Membership, PeerDiagnosis, Placement};
-use crate::commands::dynamo::operate::{FailoverRequest, OperatorRequest, SyncScope};
-use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupError, BackupTrigger, Failover, FailoverError, Node, SyncAge};
-use crate::replica::HintStats;
-use crate::replication::shared::trace::events_to_reply;
-use crate::resp::Reply;
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_base::metrics::REPAIRED_ROWS;
+use redynamo_cluster::view::MemberStatus;
+use redynamo_cluster::{ClusterView, Member, Membership, PeerDiagnosis, Placement};
+use redynamo_commands::dynamo::operate::{FailoverRequest, OperatorRequest, SyncScope};
+use redynamo_node::{BackupError, BackupTrigger, Failover, FailoverError, Node, SyncAge};
+use redynamo_replica::HintStats;
+use redynamo_replication::shared::trace::events_to_reply;
+use redynamo_resp::Reply;
 
 impl Server {
     pub(super) fn answer_operator(&self, asked: &OperatorRequest) -> Result<Reply, String> {
@@ -55,7 +55,7 @@ impl Server {
     }
 
     fn fail_over(&self, node: &Node, asked: &FailoverRequest) -> Result<Reply, String> {
-        let view = node.coordinator.view().load_full();
+        let view = node.executor.view().load_full();
         let moved = match asked {
             FailoverRequest::From(called) => Ok(Failover::From(member_called(&view, called)?)),
             FailoverRequest::To(called) => Ok(Failover::To(member_called(&view, called)?)),
@@ -94,7 +94,7 @@ pub(super) fn find_member<'a>(
 }
 
 pub(super) fn nodes(node: &Node) -> Reply {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let members = node.membership();
     let opinions = BTreeMap::from_iter(node.liveness.peer_diagnoses());
     Reply::array(view.nodes.values().map(|standing| {
@@ -115,7 +115,7 @@ fn local_only_fields(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
     let own = |reply: Reply| if myself { reply } else { Reply::Nil };
     let own_bool = |yes: bool| own(Reply::Bool(yes));
 
-    let (replica, ring) = (node.replica(), node.coordinator.view().load().ring.clone());
+    let (replica, ring) = (node.replica(), node.executor.view().load().ring.clone());
     let hash = format!("{:032x}", ring.layout().hash());
     let intake = replica.write_acceptance();
     [
@@ -127,7 +127,7 @@ fn local_only_fields(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
 }
 
 fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
-    let pace = node.coordinator.peer_latencies().for_peer(id);
+    let pace = node.executor.peer_latencies().for_peer(id);
     let same = !node.gossip.peers_with_other_layout().contains(&id);
     [
         ("mean-us", micros(pace.mean())),
@@ -138,7 +138,7 @@ fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
 
 /// The hints that this node keeps, by owner.
 fn hints(node: &Node) -> Reply {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let stats = node.replica().hints().stats();
     let sum = |of: fn(&HintStats) -> u64| int(stats.values().map(of).sum());
     let now = now_ms();
@@ -167,7 +167,7 @@ pub(super) fn oldest_hint_ms<'a>(stats: impl Iterator<Item = &'a HintStats>) -> 
 }
 
 fn sync_status(node: &Node) -> Reply {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let status = node.sync_schedule.sync_status();
     let pairs = node.sync_schedule.sync_ages();
     let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
@@ -195,7 +195,7 @@ fn sync_status(node: &Node) -> Reply {
 
 /// Reports when anti-entropy last compared this node's replica of `partition` with each other owner.
 fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     if !view.owns(partition) {
         return Err(format!("ERR this node owns no partition {}", partition.0));
     }
@@ -207,7 +207,7 @@ fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
 
 /// Schedules immediate anti-entropy, and returns the number of (partition, peer) pairs to compare.
 fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let (partition, peer) = match scope {
         SyncScope::All => (None, None),
         SyncScope::Partition(partition) if view.owns(*partition) => (Some(*partition), None),
@@ -223,7 +223,7 @@ fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
 
 /// Returns the current rate limit of background work, and the reason for it.
 fn background_reply(node: &Node) -> Reply {
-    let throttle = node.coordinator.background_throttle();
+    let throttle = node.executor.background_throttle();
     let slice = throttle.current_rate();
     Reply::map([
         ("bytes-per-second", int(slice.bytes_per_s)),
@@ -236,7 +236,7 @@ fn background_reply(node: &Node) -> Reply {
 }
 
 fn terms(node: &Node, which: Option<Partition>) -> Result<Reply, String> {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let partitions = view.ring.partitions();
     let count = partitions.count();
     if let Some(Partition(at)) = which.filter(|at| at.0 >= count) {
@@ -251,7 +251,7 @@ fn terms(node: &Node, which: Option<Partition>) -> Result<Reply, String> {
 fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
     let term = Some(node.replica().terms().latest(partition)).filter(|term| *term != Term::NONE);
     let coordinator = view.coordinator(partition);
-    let is_settled = node.coordinator.terms().is_authoritative(partition);
+    let is_settled = node.executor.terms().is_authoritative(partition);
     let owners = view.ring.owners(partition).iter().copied();
     Reply::map([
         ("partition", Reply::Int(partition.0.into())),
@@ -406,8 +406,8 @@ fn age(since_ms: u64, now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::Reply::{Bool, Int};
-    use crate::server::testing::{run, server, server_among};
+    use crate::testing::{run, server, server_among};
+    use redynamo_resp::Reply::{Bool, Int};
 
     fn field(map: &Reply, name: &str) -> Reply {
         let Reply::Map(pairs) = map else {
@@ -497,9 +497,9 @@ mod tests {
         assert_eq!(field(&none, "owners"), Reply::Array(vec![]));
         let region = server
             .node()
-            .coordinator
-            .region_of(crate::base::id::Db(0), b"k");
-        let kept = crate::model::Delta::new(region);
+            .executor
+            .region_of(redynamo_base::id::Db(0), b"k");
+        let kept = redynamo_model::Delta::new(region);
         for at in [1_000, 2_000] {
             server
                 .node()

@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::observe::system::now_ms;
-use crate::base::timeouts::server::PAUSE_CLOCK_CHECK;
-use crate::commands::core::host::Pause;
+use redynamo_base::timeouts::server::PAUSE_CLOCK_CHECK;
+use redynamo_commands::core::host::Pause;
 
 /// The latest pause, and the clients that wait for its end.
 #[derive(Default)]
@@ -76,7 +76,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::commands::core::host::PauseScope;
+    use redynamo_commands::core::host::PauseScope;
 
     #[tokio::test(start_paused = true)]
     async fn ending_a_client_pause_wakes_waiting_clients_immediately() {

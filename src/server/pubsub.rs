@@ -21,17 +21,17 @@ use tokio::sync::Notify;
 
 use super::clients::{Client, Unread};
 use super::observe::monitor;
-use crate::base::glob;
-use crate::base::id::Db;
-use crate::commands::core::session::{ClientMode, Subscription};
-use crate::commands::node::pubsub::{Listening, News};
-use crate::commands::{Call, Session};
-use crate::config::{OutputLimit, Settings};
-use crate::coordinator::pubsub::publish::LocalSubscribers;
-use crate::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
-use crate::memory::{HEADROOM, STEP};
-use crate::peer::Topic;
-use crate::resp::Reply;
+use redynamo_base::glob;
+use redynamo_base::id::Db;
+use redynamo_base::memory::{HEADROOM, STEP};
+use redynamo_commands::core::session::{ClientMode, Subscription};
+use redynamo_commands::node::pubsub::{Listening, News};
+use redynamo_commands::{Call, Session};
+use redynamo_config::{OutputLimit, Settings};
+use redynamo_executor::pubsub::publish::LocalSubscribers;
+use redynamo_executor::pubsub::subscriber_counts::{SubscriberCounts, topic};
+use redynamo_peer::Topic;
+use redynamo_resp::Reply;
 
 /// The memory overhead of a queued message.
 const MESSAGE_BYTES: usize = 64;
@@ -518,8 +518,8 @@ fn weight(message: &Reply) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Sources;
-    use crate::server::clients::Clients;
+    use crate::clients::Clients;
+    use redynamo_config::Sources;
 
     struct Stage {
         pubsub: PubSub,

@@ -19,23 +19,23 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::Server;
 use super::migrate::{TRIES, Transfer};
-use crate::base::id::Db;
-use crate::commands::core::call::int_reply;
-use crate::commands::core::errors::Answer;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::questions::Questions;
-use crate::commands::core::requests::{Listening, Migration};
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{ClusterCall, Flags, Handler, Spec};
-use crate::commands::generic::listing::keys_in_slot;
-use crate::commands::{Call, Prefixed, Session};
-use crate::coordinator::migrate::DumpedKey;
-use crate::memory::HEADROOM;
-use crate::model::{Draft, KeyReader};
-use crate::node::Node;
-use crate::replication::{CommandResult, Task};
-use crate::resp::{Arguments, Reply};
+use redynamo_base::id::Db;
+use redynamo_base::memory::HEADROOM;
+use redynamo_commands::core::call::int_reply;
+use redynamo_commands::core::errors::Answer;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::questions::Questions;
+use redynamo_commands::core::requests::{Listening, Migration};
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::{ClusterCall, Flags, Handler, Spec};
+use redynamo_commands::generic::listing::keys_in_slot;
+use redynamo_commands::{Call, Prefixed, Session};
+use redynamo_executor::migrate::DumpedKey;
+use redynamo_model::{Draft, KeyReader};
+use redynamo_node::Node;
+use redynamo_replication::{CommandResult, Task};
+use redynamo_resp::{Arguments, Reply};
 
 /// A step whose questions differ each time, as when they depend on the time, is refused after this many evaluations.
 const MAX_EVALUATIONS: usize = 1_000;
@@ -136,16 +136,14 @@ impl Server {
                 ..State::default()
             }),
         });
-        let coordinator = &node.coordinator;
+        let executor = &node.executor;
         task.require_local_evaluation(questions.clone());
         for _ in 0..MAX_EVALUATIONS {
             if !task.allows_retry(false) {
                 return CommandResult::client_disconnected();
             }
-            let finished = coordinator
-                .await_finished(
-                    coordinator.start_atomic_cross_slot_task(task.clone(), session.mode),
-                )
+            let finished = executor
+                .await_finished(executor.start_atomic_cross_slot_task(task.clone(), session.mode))
                 .await;
             let (is_open, sends) = (
                 finished.needs_other_regions(),
@@ -210,7 +208,7 @@ impl NodeQuestions {
             ..
         }: Question,
     ) -> Known {
-        let (server, coordinator) = (&self.server, &self.node.coordinator);
+        let (server, executor) = (&self.server, &self.node.executor);
         let Some(OpenMigration {
             migration,
             dumps,
@@ -225,7 +223,7 @@ impl NodeQuestions {
                 Quorum::PLAIN,
                 &None.into(),
             );
-            let reply = coordinator
+            let reply = executor
                 .await_finished(started)
                 .await
                 .fetch_whole_reply()
@@ -248,7 +246,7 @@ impl NodeQuestions {
             .into_iter()
             .partition(|it| earlier.keys.contains(&it.key));
         let (task, keeps) = (Task::new(spec, args, db, Quorum::PLAIN), migration.copy);
-        let (reply, sent) = Transfer::new(server, coordinator, task, *migration)
+        let (reply, sent) = Transfer::new(server, executor, task, *migration)
             .send_only(new, resent)
             .await;
         earlier.keys.extend(sent.iter().cloned());
@@ -347,13 +345,13 @@ impl Questions for NodeQuestions {
     }
 
     fn answer(&self, call: &Call, draft: &mut Draft) -> Answer {
-        let (coordinator, session) = (&self.node.coordinator, self.session_in(draft.db()));
+        let (executor, session) = (&self.node.executor, self.session_in(draft.db()));
         match call.spec.run {
             Handler::Node(run) if call.spec.has(Mark::Pure) => run(call, &session, &*self.server),
             Handler::Prefix(options) => {
                 let (asked, mut state) =
                     (Prefixed::parse(call, options)?.quorum, self.state.lock());
-                state.wanted = coordinator.quorums().stricter_of(
+                state.wanted = executor.quorums().stricter_of(
                     draft.db(),
                     state.wanted,
                     asked.or(state.wanted),
@@ -366,7 +364,7 @@ impl Questions for NodeQuestions {
             }
             Handler::Cluster(parse) => match parse(call, &session)? {
                 // Locks and queues decide by these numbers, so they must be of the same moment as the keys.
-                ClusterCall::Listening(asked @ Listening::Numbers { .. }) => Ok(coordinator
+                ClusterCall::Listening(asked @ Listening::Numbers { .. }) => Ok(executor
                     .publisher()
                     .numsub_from_cached_counts(&asked, session.mode)),
                 ClusterCall::CountInSlot(slot) => Ok(int_reply(

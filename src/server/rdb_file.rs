@@ -5,13 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::exported_indexes::ExportedIndexes;
-use crate::base::crc64;
-use crate::base::version::redis_version;
-use crate::commands::node::follow::Follower;
-use crate::commands::node::info::OWN_VERSION;
-use crate::coordinator::Coordinator;
-use crate::coordinator::export::{Export, ExportError, ExportReadPass, ExportSummary};
-use crate::rdb::write::{END, RdbVersion, put_aux, put_header, put_library};
+use redynamo_base::crc64;
+use redynamo_base::program::VERSION;
+use redynamo_base::version::redis_version;
+use redynamo_commands::node::follow::Follower;
+use redynamo_executor::Executor;
+use redynamo_executor::export::{Export, ExportError, ExportReadPass, ExportSummary};
+use redynamo_rdb::write::{END, RdbVersion, put_aux, put_header, put_library};
 
 /// An RDB file that is read in pieces.
 pub(super) struct RdbFile<'a> {
@@ -29,13 +29,13 @@ pub(super) struct RdbFile<'a> {
 impl<'a> RdbFile<'a> {
     /// Measures the snapshot, and chooses the RDB version.
     pub(super) async fn of(
-        coordinator: &Arc<Coordinator>,
+        executor: &Arc<Executor>,
         export: &'a Export,
         wants: Follower,
     ) -> Result<RdbFile<'a>, ExportError> {
-        let libraries = coordinator.libraries().library_codes(coordinator).await;
+        let libraries = executor.libraries().library_codes(executor).await;
         let libraries = libraries.ok_or(ExportError::NoFunctions)?;
-        let indexes = ExportedIndexes::read(coordinator).await;
+        let indexes = ExportedIndexes::read(executor).await;
         let indexes = indexes.ok_or(ExportError::NoIndexes)?;
         let mut summary = export.total_snapshot_summary().await?;
         let wanted = if wants.without_functions {
@@ -47,7 +47,7 @@ impl<'a> RdbFile<'a> {
             summary.version = summary.version.max(RdbVersion::Redis7);
         }
         summary.version = wants.version.unwrap_or(summary.version);
-        let mut preamble = preamble(&mut summary, wanted, coordinator.env().now_ms());
+        let mut preamble = preamble(&mut summary, wanted, executor.env().now_ms());
         if !wants.without_keys {
             indexes.put_record(&mut preamble);
         }
@@ -87,7 +87,7 @@ fn preamble(summary: &mut ExportSummary, libraries: &[Bytes], now_ms: u64) -> Ve
     let mut out = Vec::new();
     put_header(&mut out, summary.version);
     put_aux(&mut out, "redis-ver", redis_version());
-    put_aux(&mut out, "redynamo-ver", OWN_VERSION);
+    put_aux(&mut out, "redynamo-ver", VERSION);
     put_aux(&mut out, "ctime", &(now_ms / 1000).to_string());
     if summary.version < RdbVersion::Redis7 {
         summary.dropped_libraries = libraries.len() as u64;

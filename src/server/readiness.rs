@@ -8,30 +8,30 @@ use parking_lot::Mutex;
 
 use super::Server;
 use super::observe::facts::{flag, or_empty};
-use crate::base::id::NodeId;
-use crate::base::timeouts::replication::PROBE_WAIT;
-use crate::cluster::view::MemberStatus;
-use crate::cluster::{FreeSpaceLevel, Health, LayoutEditTarget, MemberState};
-use crate::node::Node;
-use crate::replication::routing::availability::{Availability, KeyspaceCoverage};
-use crate::replication::{CommandResult, StartedCommand};
-use crate::resp::Reply;
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts::replication::PROBE_WAIT;
+use redynamo_cluster::view::MemberStatus;
+use redynamo_cluster::{FreeSpaceLevel, Health, LayoutEditTarget, MemberState};
+use redynamo_node::Node;
+use redynamo_replication::routing::availability::{Availability, KeyspaceCoverage};
+use redynamo_replication::{CommandResult, StartedCommand};
+use redynamo_resp::Reply;
 
 /// The logged reasons why this node cannot join its cluster or connect to a peer.
 #[derive(Default)]
-pub(crate) struct LinkFailures {
+pub struct LinkFailures {
     joining: Mutex<Option<String>>,
     refusals: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl LinkFailures {
     /// Records why this node has no cluster yet; `None` once it has one.
-    pub(crate) fn set_joining(&self, why: Option<&str>) {
+    pub fn set_joining(&self, why: Option<&str>) {
         *self.joining.lock() = why.map(one_line);
     }
 
     /// Records why the latest handshake with a member was refused; `None` clears the reason.
-    pub(crate) fn set_refusal(&self, member: NodeId, why: Option<&str>) {
+    pub fn set_refusal(&self, member: NodeId, why: Option<&str>) {
         match why {
             Some(why) => self.refusals.lock().insert(member, one_line(why)),
             None => self.refusals.lock().remove(&member),
@@ -76,16 +76,14 @@ impl Server {
     /// Checks that this node can serve commands. A node without usable data or disk passes if it can forward them.
     pub fn health(&self) -> Result<(), Unready> {
         let node = self.node();
-        self.check_serving(&node, node.coordinator.availability(node.health()))
+        self.check_serving(&node, node.executor.availability(node.health()))
     }
 
     /// Like [`Server::health`], after sending a command to each coordinator and waiting up to `limit` for the replies.
     pub(super) async fn probed_health(&self, limit: Duration) -> Result<(), Unready> {
         let node = self.node();
         if !self.is_starting() && !node.has_resigned() {
-            node.coordinator
-                .probe_coordinators(node.health(), limit)
-                .await;
+            node.executor.probe_coordinators(node.health(), limit).await;
         }
         self.health()
     }
@@ -133,7 +131,7 @@ impl Server {
         if let Some(ailing) = self.ailing(node, |standing| standing.live) {
             return Err(Unready::OtherNodes(ailing));
         }
-        let (members, view) = (node.membership(), node.coordinator.view().load());
+        let (members, view) = (node.membership(), node.executor.view().load());
         let is_about_to_join = !node.options().joins_staged
             && members.latest_placement(node.me).is_none()
             && (members
@@ -164,7 +162,7 @@ impl Server {
                 _ => (!health.votes).then(|| format!("{name} is recovering its data")),
             }
         };
-        let view = node.coordinator.view().load();
+        let view = node.executor.view().load();
         let members = view.nodes.values().filter(|it| chosen(it));
         let mut all: Vec<String> = members.filter_map(describe).collect();
         all.sort();
@@ -174,15 +172,15 @@ impl Server {
     /// Returns the `INFO` fields for readiness and availability, which the command line reads.
     pub(super) fn readiness_facts(&self) -> Vec<(&'static str, String)> {
         let node = self.node();
-        let available = node.coordinator.availability(node.health());
+        let available = node.executor.availability(node.health());
         let not_serving = or_empty(self.check_serving(&node, available).err());
         let pending = or_empty(self.check_restarted(&node, available).err());
         let mut facts = vec![("not_serving", not_serving), ("restart_pending", pending)];
         if !self.is_starting() {
-            let weak = node.coordinator.weak_quorum_databases();
+            let weak = node.executor.weak_quorum_databases();
             let weak = Vec::from_iter(weak.iter().map(|db| db.0.to_string()));
             let tolerated = available.failures_tolerated;
-            let is_full = node.coordinator.write_credit().is_data_limit_reached();
+            let is_full = node.executor.write_credit().is_data_limit_reached();
             let writable = if is_full {
                 KeyspaceCoverage::No
             } else {
@@ -207,7 +205,7 @@ impl Server {
 
 /// A peer that is new may take over as coordinator once it has caught up. One that returns is demoted, and does not.
 fn check_no_peer_is_arriving(node: &Node) -> Result<(), Unready> {
-    let view = node.coordinator.view().load();
+    let view = node.executor.view().load();
     let is_arriving = |it: &&MemberStatus| {
         it.member.id != view.me
             && it.demotion.is_none()
@@ -229,9 +227,9 @@ fn check_no_peer_is_arriving(node: &Node) -> Result<(), Unready> {
 }
 
 fn check_probes(node: &Node) -> Result<(), Unready> {
-    let mut failed = node.coordinator.probe_errors_despite_quorum(node.health());
+    let mut failed = node.executor.probe_errors_despite_quorum(node.health());
     failed.pop_first().map_or(Ok(()), |(coordinator, why)| {
-        let view = node.coordinator.view().load();
+        let view = node.executor.view().load();
         let name = view.nodes.get(&coordinator).map(|it| &it.member.name);
         let name = name.map(|it| one_line(it)).unwrap_or_default();
         Err(Unready::Probe(name, one_line(&why)))

@@ -1,8 +1,8 @@
 //! Which acknowledged writes may be lost when dead members are removed.
 
-use crate::base::id::{Db, NodeId, Region};
-use crate::cluster::{ClusterView, Member, Membership};
-use crate::node::Node;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_cluster::{ClusterView, Member, Membership};
+use redynamo_node::Node;
 
 /// The possible data loss from removing members, under this node's write quorums.
 #[derive(Default)]
@@ -38,7 +38,7 @@ pub(super) fn removal_loss(
             let owners = view.ring.layout().owners_of(Region { db, partition });
             if owners.iter().any(is_removed) {
                 let quorum =
-                    usize::from(node.coordinator.quorums().configured_w(db)).min(owners.len());
+                    usize::from(node.executor.quorums().configured_w(db)).min(owners.len());
                 at_risk |= owners.iter().filter(has_no_copy).count() >= quorum;
                 lost |= owners.iter().all(is_removed);
             }

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use crate::commands::core::errors::unknown_command;
-use crate::commands::inner_at;
-use crate::commands::{Call, CommandError, Spec, find, lookup};
-use crate::resp::Arguments;
+use redynamo_commands::core::errors::unknown_command;
+use redynamo_commands::inner_at;
+use redynamo_commands::{Call, CommandError, Spec, find, lookup};
+use redynamo_resp::Arguments;
 
 /// Maps a lowercase name to the original command name, or to `None` if the name is disabled.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -81,8 +81,8 @@ fn lower(name: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::Reply;
-    use crate::server::testing::{run, server_and_store};
+    use crate::testing::{run, server_and_store};
+    use redynamo_resp::Reply;
 
     fn of(pairs: &[(&str, &str)]) -> Result<Option<Renames>, String> {
         let pairs: Vec<_> = pairs

@@ -11,13 +11,13 @@ use tokio::task::spawn_blocking;
 use super::observe::system::wall;
 use super::rdb_file::RdbFile;
 use super::spreading::sync_store;
-use crate::commands::CommandError;
-use crate::commands::core::facts::SaveFacts;
-use crate::commands::node::follow::Follower;
-use crate::coordinator::export::{Export, ExportError};
-use crate::node::Node;
-use crate::replication::step::scanner::ScanScope;
-use crate::storage::capacity::DiskCapacity;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::facts::SaveFacts;
+use redynamo_commands::node::follow::Follower;
+use redynamo_executor::export::{Export, ExportError};
+use redynamo_node::Node;
+use redynamo_replication::step::scanner::ScanScope;
+use redynamo_storage::capacity::DiskCapacity;
 
 const IN_PROGRESS: &str = "ERR Background save already in progress";
 
@@ -98,7 +98,7 @@ impl SaveOrder {
             snapshot_only: true,
             ..Follower::default()
         };
-        let export = Export::begin(&self.node.coordinator, self.scope, &wants).await?;
+        let export = Export::begin(&self.node.executor, self.scope, &wants).await?;
         let mut partial = self.path.clone();
         partial.as_mut_os_string().push(".partial");
         let written = tokio::select! {
@@ -119,7 +119,7 @@ impl SaveOrder {
     }
 
     async fn write(&self, export: &Export, wants: Follower, to: &Path) -> Result<(), SaveError> {
-        let mut source = RdbFile::of(&self.node.coordinator, export, wants).await?;
+        let mut source = RdbFile::of(&self.node.executor, export, wants).await?;
         let to = to.to_owned();
         let creating = on_disk(move || Ok((File::create(&to)?, DiskCapacity::measure(&to)?)));
         let (mut file, disk) = creating.await?;

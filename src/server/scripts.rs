@@ -6,19 +6,19 @@ use bytes::Bytes;
 
 use super::Server;
 use super::tracking::lists_reads;
-use crate::commands::core::errors::check_key_length;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::Handler;
-use crate::commands::script_host::verify::{forbidden, may_call, verify};
-use crate::commands::scripting::ScriptCall;
-use crate::commands::{Call, CommandError, Session, Spec};
-use crate::coordinator::scripts::read_keys;
-use crate::coordinator::scripts::script::{self, ResolvedScript};
-use crate::lua::{self, Called, ScriptHost};
-use crate::node::Node;
-use crate::replication::shared::running_scripts;
-use crate::replication::{CommandResult, StartedCommand, Task};
-use crate::resp::{Arguments, Reply};
+use redynamo_commands::core::errors::check_key_length;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::script_host::verify::{forbidden, may_call, verify};
+use redynamo_commands::scripting::ScriptCall;
+use redynamo_commands::{Call, CommandError, Session, Spec};
+use redynamo_executor::scripts::read_keys;
+use redynamo_executor::scripts::script::{self, ResolvedScript};
+use redynamo_lua::{self as lua, Called, ScriptHost};
+use redynamo_node::Node;
+use redynamo_replication::shared::running_scripts;
+use redynamo_replication::{CommandResult, StartedCommand, Task};
+use redynamo_resp::{Arguments, Reply};
 
 /// A client's call of a script or function, with everything needed to run it.
 struct Calling {
@@ -39,9 +39,9 @@ impl Server {
         args: Arguments,
         quorum: Quorum,
     ) -> StartedCommand {
-        let catalog = node.coordinator.script_catalog();
+        let catalog = node.executor.script_catalog();
         let known = catalog.resolve_locally(&called.script);
-        let (script, coordinator) = (called.script.clone(), node.coordinator.clone());
+        let (script, executor) = (called.script.clone(), node.executor.clone());
         let (server, node) = (self.clone(), node.clone());
         let calling = move |found| Calling {
             server,
@@ -57,7 +57,7 @@ impl Server {
             Err(None) => {
                 let session = session.clone();
                 StartedCommand::Later(Box::pin(async move {
-                    match coordinator.script_catalog().find_script(&script).await {
+                    match executor.script_catalog().find_script(&script).await {
                         Ok(found) => calling(found).run(session).await,
                         Err(refused) => refused.into(),
                     }
@@ -79,7 +79,7 @@ impl Server {
         let Some(called) = run(&Call { spec, args }).ok().filter(|it| !it.read_only) else {
             return false;
         };
-        let catalog = node.coordinator.script_catalog();
+        let catalog = node.executor.script_catalog();
         let found = catalog.find_script(&called.script).await.ok();
         !found.is_some_and(|found| found.permissions.no_writes)
     }
@@ -93,7 +93,7 @@ impl Server {
         called: ScriptCall,
         args: &Arguments,
     ) -> Result<Arguments, Reply> {
-        let catalog = node.coordinator.script_catalog();
+        let catalog = node.executor.script_catalog();
         let found = catalog.find_script(&called.script).await?;
         let (server, node, args) = (self.clone(), node.clone(), args.clone());
         let calling = Calling {
@@ -137,7 +137,7 @@ pub(super) fn script_for_pipeline(
         server: server.clone(),
         node: node.clone(),
         found: node
-            .coordinator
+            .executor
             .script_catalog()
             .resolve_locally(&called.script)
             .ok()?,
@@ -181,16 +181,16 @@ impl Calling {
 
     async fn run(self, session: Session) -> CommandResult {
         let node = self.node.clone();
-        node.coordinator.await_finished(self.start(&session)).await
+        node.executor.await_finished(self.start(&session)).await
     }
 
     fn start(self, session: &Session) -> StartedCommand {
         if let Some(refused) = self.refusal(session) {
             return StartedCommand::Done(refused.into());
         }
-        let coordinator = self.node.coordinator.clone();
+        let executor = self.node.executor.clone();
         let place = match self.keys().first() {
-            None if self.quorum.report || !coordinator.view().load().is_sole_member() => {
+            None if self.quorum.report || !executor.view().load().is_sole_member() => {
                 match self.first_key(session) {
                     Ok(place) => place,
                     Err(reply) => return StartedCommand::Done(reply.into()),
@@ -199,20 +199,19 @@ impl Calling {
             first => first.cloned(),
         };
         let place = place.unwrap_or_default();
-        let started = match coordinator
-            .start_atomic_cross_slot_task(self.task(session, &place), session.mode)
-        {
-            StartedCommand::Done(finished) if !finished.needs_other_regions() => {
-                return StartedCommand::Done(self.for_client(session, finished));
-            }
-            StartedCommand::Committed(finished, ticket) => {
-                return StartedCommand::Committed(self.for_client(session, finished), ticket);
-            }
-            started => started,
-        };
+        let started =
+            match executor.start_atomic_cross_slot_task(self.task(session, &place), session.mode) {
+                StartedCommand::Done(finished) if !finished.needs_other_regions() => {
+                    return StartedCommand::Done(self.for_client(session, finished));
+                }
+                StartedCommand::Committed(finished, ticket) => {
+                    return StartedCommand::Committed(self.for_client(session, finished), ticket);
+                }
+                started => started,
+            };
         let session = session.clone();
         StartedCommand::Later(Box::pin(async move {
-            let mut finished = coordinator.await_finished(started).await;
+            let mut finished = executor.await_finished(started).await;
             if finished.needs_other_regions() {
                 let task = self.task(&session, &place);
                 finished =
@@ -246,10 +245,10 @@ impl Calling {
     fn begin(&self) -> running_scripts::RunGuard {
         let (program, function) = (&self.found.program, &self.found.function);
         let name = function.as_ref().unwrap_or(&program.sha).clone();
-        let coordinator = &self.node.coordinator;
+        let executor = &self.node.executor;
         let given = self.args.get(2..).unwrap_or_default();
-        let running = coordinator.scripts().running();
-        running.register_script_run(coordinator.env(), name, given, function.is_some())
+        let running = executor.scripts().running();
+        running.register_script_run(executor.env(), name, given, function.is_some())
     }
 
     /// Builds the task that runs the script. `place` is the key by which the task is routed.
@@ -265,7 +264,7 @@ impl Calling {
             (keys, rest),
         );
         // This node has just confirmed or withdrawn its finding that the data is too large; the coordinator's may be outdated.
-        let credit = self.node.coordinator.write_credit();
+        let credit = self.node.executor.write_credit();
         if self.found.permissions.allow_oom
             || credit.is_throttling_writes() && !credit.is_data_limit_reached()
         {

@@ -11,17 +11,17 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::observe::facts::{flag, or_empty};
-use crate::base::timeouts::server::SCRUB_FLUSH_TIMEOUT;
-use crate::config::Settings;
-use crate::env::blocking;
-use crate::metrics;
-use crate::model::Fault;
-use crate::node::{CurrentNode, Node, ReplacementRefusal};
-use crate::replica::AcceptedWrites;
-use crate::replication::CommandResult;
-use crate::replication::repair::large_values::ValueScrubScope;
-use crate::resp::Reply;
-use crate::storage::{Change, DamagedPart, Space, StoreFileVerifier};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::server::SCRUB_FLUSH_TIMEOUT;
+use redynamo_config::Settings;
+use redynamo_model::Fault;
+use redynamo_node::{CurrentNode, Node, ReplacementRefusal};
+use redynamo_peer::env::blocking;
+use redynamo_replica::AcceptedWrites;
+use redynamo_replication::CommandResult;
+use redynamo_replication::repair::large_values::ValueScrubScope;
+use redynamo_resp::Reply;
+use redynamo_storage::{Change, DamagedPart, Space, StoreFileVerifier};
 
 /// The key in [`Space::Node`] that stores the start of the scrub interval, so that restarts do not postpone a scrub.
 const SINCE_KEY: &[u8] = b"scrubbed";
@@ -56,7 +56,7 @@ impl State {
 }
 
 /// The state of scrubs, which read the store's files to find corruption. It is kept when a damaged store is replaced.
-pub(crate) struct Scrubs {
+pub struct Scrubs {
     current: CurrentNode,
     settings: Arc<Settings>,
     state: Mutex<State>,
@@ -75,19 +75,18 @@ impl Scrubs {
     }
 
     /// Records why a damaged store cannot be replaced yet. Returns true if no reason was recorded before.
-    pub(crate) fn set_kept(&self, kept: Option<ReplacementRefusal>) -> bool {
+    pub fn set_kept(&self, kept: Option<ReplacementRefusal>) -> bool {
         std::mem::replace(&mut self.state.lock().kept, kept).is_none()
     }
 
     /// Runs scrubs for as long as the process does.
-    pub(crate) async fn scrub_loop(self: Arc<Self>) {
+    pub async fn scrub_loop(self: Arc<Self>) {
         let mut since_ms = interval_start(&self.current.get());
         let mut not_before = Instant::now();
         loop {
             let _ = timeout(CHECK_INTERVAL, self.requested.notified()).await;
             let node = self.current.get();
-            let age =
-                Duration::from_millis(node.coordinator.env().now_ms().saturating_sub(since_ms));
+            let age = Duration::from_millis(node.executor.env().now_ms().saturating_sub(since_ms));
             let interval = self.settings.config().scrub_interval;
             let is_due = interval.is_some_and(|it| age >= it)
                 || node.replica().known_damage().has(&DamagedPart::SomeTable);
@@ -108,7 +107,7 @@ impl Scrubs {
     }
 
     /// Repairs the damaged values that reads have detected, for as long as the process runs.
-    pub(crate) async fn repair_loop(self: Arc<Self>) {
+    pub async fn repair_loop(self: Arc<Self>) {
         let (mut pause, mut last) = (RETRY.0, Instant::now());
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -119,7 +118,7 @@ impl Scrubs {
             } else if damaged.is_empty() || last.elapsed() < pause {
                 continue;
             }
-            let scrubber = node.coordinator.value_scrubber();
+            let scrubber = node.executor.value_scrubber();
             let repaired = scrubber
                 .verify_and_repair_values(ValueScrubScope::Damaged)
                 .await;
@@ -150,11 +149,11 @@ impl Scrubs {
             // replaces the whole store, including those values.
             return Ok(());
         }
-        let scrubber = node.coordinator.value_scrubber();
+        let scrubber = node.executor.value_scrubber();
         for region in node.replica().regions().collect::<Vec<_>>() {
             let replica = node.replica().clone();
             let verify = move || replica.checkpoints().verify_and_repair_region(region);
-            let verified = blocking(&**node.coordinator.env(), verify).await;
+            let verified = blocking(&**node.executor.env(), verify).await;
             let bytes = verified.ok_or(Fault::Stopped)??;
             scrubber.record_bytes_and_throttle(bytes).await;
         }
@@ -164,12 +163,12 @@ impl Scrubs {
         // Forget which repairs have failed, so that the repair loop rechecks all damaged values soon and clears the damage
         // records of those that were replaced.
         self.state.lock().unrepaired.clear();
-        let checked = node.coordinator.searcher().scrub_indexes().await;
+        let checked = node.executor.searcher().scrub_indexes().await;
         checked.map_err(|cause| Fault::Store(CommandResult::from(cause).error_text()))
     }
 
     async fn check_files(&self, node: &Node) -> Result<(), Fault> {
-        let (env, damage) = (&**node.coordinator.env(), node.replica().known_damage());
+        let (env, damage) = (&**node.executor.env(), node.replica().known_damage());
         let mut unconfirmed = damage.parts();
         unconfirmed.retain(|part, _| !matches!(part, DamagedPart::Value(_)));
         let dir = self.settings.config().dir.clone();
@@ -184,7 +183,7 @@ impl Scrubs {
             node.replica().write_acceptance().check_operational()?;
             match step {
                 Some(Ok(bytes)) => {
-                    node.coordinator
+                    node.executor
                         .value_scrubber()
                         .record_bytes_and_throttle(bytes)
                         .await
@@ -272,18 +271,18 @@ async fn flush_wal(node: &Node) {
         store.begin_flush();
         store.await_flushes(SCRUB_FLUSH_TIMEOUT);
     };
-    blocking(&**node.coordinator.env(), flush).await;
+    blocking(&**node.executor.env(), flush).await;
 }
 
 fn interval_start(node: &Node) -> u64 {
     let past = node
         .read_metadata_u64(SINCE_KEY)
-        .filter(|ms| *ms <= node.coordinator.env().now_ms());
+        .filter(|ms| *ms <= node.executor.env().now_ms());
     past.unwrap_or_else(|| restart_interval(node))
 }
 
 fn restart_interval(node: &Node) -> u64 {
-    let now_ms = node.coordinator.env().now_ms();
+    let now_ms = node.executor.env().now_ms();
     let change = Change::put(Space::Node, SINCE_KEY, now_ms.to_be_bytes().to_vec());
     // Ignore a failure to store the time: it affects only when the first scrub after a restart runs.
     let _ = node.replica().committer().submit([change], &[]);

@@ -21,13 +21,13 @@ use tokio::time::sleep;
 use self::topology::{Subject, Topology};
 use super::clients::Clients;
 use super::pubsub::PubSub;
-use crate::base::id::NodeId;
-use crate::cluster::{ClusterView, Demotion, Member};
-use crate::commands::Session;
-use crate::commands::core::facts::{ReportedRole, SentinelFacts, SentinelNode};
-use crate::commands::core::session::{ClientMode, Discovery};
-use crate::config::Settings;
-use crate::node::CurrentNode;
+use redynamo_base::id::NodeId;
+use redynamo_cluster::{ClusterView, Demotion, Member};
+use redynamo_commands::Session;
+use redynamo_commands::core::facts::{ReportedRole, SentinelFacts, SentinelNode};
+use redynamo_commands::core::session::{ClientMode, Discovery};
+use redynamo_config::Settings;
+use redynamo_node::CurrentNode;
 
 /// How often to check for changes that Sentinel clients must be notified of.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,7 +71,7 @@ impl Sentinel {
     /// The cluster as a Sentinel client sees it.
     pub(super) fn facts(&self, session: &Session) -> SentinelFacts {
         let (config, node) = (self.settings.config(), self.current.get());
-        let view = node.coordinator.view().load();
+        let view = node.executor.view().load();
         let master = self.master(&view, session.tls).map(|member| member.id);
         let nodes = view.nodes.values().filter_map(|standing| {
             let member = standing.member.with_tls_or_plaintext_port(session.tls)?;
@@ -126,7 +126,7 @@ impl Sentinel {
 
     pub(super) fn has_quorum(&self) -> bool {
         let node = self.current.get();
-        node.coordinator
+        node.executor
             .unfenced_writer()
             .is_any_write_quorum_reachable()
     }
@@ -147,7 +147,7 @@ impl Sentinel {
         if !self.reports_roles_to(session) {
             return ReportedRole::Master;
         }
-        let view = self.current.get().coordinator.view().load_full();
+        let view = self.current.get().executor.view().load_full();
         match self.master(&view, session.tls) {
             Some(master) if master.id != view.me => ReportedRole::Replica {
                 host: self.host_for(session, &master).to_owned(),
@@ -169,7 +169,7 @@ impl Sentinel {
         let mut announced = [(false, None, false), (true, None, false)];
         let mut seen = Weak::new();
         loop {
-            let view = self.current.get().coordinator.view().load_full();
+            let view = self.current.get().executor.view().load_full();
             if !std::mem::replace(&mut seen, Arc::downgrade(&view)).ptr_eq(&seen) {
                 self.record_down_times(&view);
                 if !self.has_quorum() {

@@ -16,14 +16,14 @@ use super::pause::PauseGate;
 use super::pubsub::PubSub;
 use super::spreading::{ask_peers, live_peers};
 use super::users::Accounts;
-use crate::base::id::NodeId;
-use crate::commands::core::host::{Pause, PauseScope};
-use crate::coordinator::pubsub::publish::LocalSubscribers;
-use crate::node::CurrentNode;
-use crate::peer::{Response, ServerRequest};
-use crate::replication::StartedCommand;
-use crate::resp::Reply;
-use crate::storage::{Store, StoreError};
+use redynamo_base::id::NodeId;
+use redynamo_commands::core::host::{Pause, PauseScope};
+use redynamo_executor::pubsub::publish::LocalSubscribers;
+use redynamo_node::CurrentNode;
+use redynamo_peer::{Response, ServerRequest};
+use redynamo_replication::StartedCommand;
+use redynamo_resp::Reply;
+use redynamo_storage::{Store, StoreError};
 
 /// How often nodes compare their settings and subscribers.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
@@ -37,7 +37,7 @@ pub(super) enum SharedChange {
 }
 
 /// Replicates ACL users, cluster-wide settings, subscriber counts and `CLIENT PAUSE` between this node and its peers.
-pub(crate) struct SharedState {
+pub struct SharedState {
     current: CurrentNode,
     accounts: Arc<Accounts>,
     cluster_settings: Arc<ClusterSettings>,
@@ -63,14 +63,14 @@ impl SharedState {
     }
 
     /// Loads the stored users and settings. Call it before [`super::Server::switch_to`], which applies the settings to the node.
-    pub(crate) fn read(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub fn read(&self, store: &dyn Store) -> Result<(), StoreError> {
         self.cluster_settings.read_settings(store)?;
         self.accounts.read_users(store)
     }
 
     /// At startup, exchanges users, settings and subscriber counts with the peers, and then applies any edits made to this node's
     /// configuration files.
-    pub(crate) async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
         let (users, ..) = tokio::join!(
             self.accounts.take_up_users(store),
             self.cluster_settings.take_up_settings(),
@@ -87,7 +87,7 @@ impl SharedState {
             sleep(COMPARE_EVERY).await;
             self.pubsub
                 .cluster_subscriber_counts()
-                .prune_lost_peers(&self.current.get().coordinator.view().load());
+                .prune_lost_peers(&self.current.get().executor.view().load());
             tokio::join!(
                 self.cluster_settings.exchange_settings(Vec::new()),
                 self.send_subscribers()
@@ -102,12 +102,11 @@ impl SharedState {
         reply: Reply,
     ) -> StartedCommand {
         let (this, node) = (self.clone(), self.current.get());
-        if node.coordinator.view().load().is_sole_member()
-            && !matches!(change, SharedChange::Settings)
+        if node.executor.view().load().is_sole_member() && !matches!(change, SharedChange::Settings)
         {
             return StartedCommand::Done(reply.into());
         }
-        StartedCommand::Later(node.coordinator.spawn_detached(async move {
+        StartedCommand::Later(node.executor.spawn_detached(async move {
             this.share(change).await;
             reply.into()
         }))
@@ -169,7 +168,7 @@ impl SharedState {
     }
 
     async fn send_subscribers_to(&self, peer: NodeId) {
-        let env = self.current.get().coordinator.env().clone();
+        let env = self.current.get().executor.env().clone();
         let time_limit = self.current.get().options().peer_timeout;
         let sending = self
             .pubsub

@@ -13,13 +13,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::clients::Clients;
 use super::observe::facts;
 use super::observe::system::now_ms;
-use crate::base::timeouts::server::STABLE_SLOTS_TIMEOUT;
-use crate::commands::Session;
-use crate::commands::core::facts::ClusterFacts;
-use crate::commands::core::session::{ClientMode, Notices};
-use crate::commands::node::cluster_moves::notice;
-use crate::node::{CurrentNode, Node};
-use crate::resp::Reply;
+use redynamo_base::timeouts::server::STABLE_SLOTS_TIMEOUT;
+use redynamo_commands::Session;
+use redynamo_commands::core::facts::ClusterFacts;
+use redynamo_commands::core::session::{ClientMode, Notices};
+use redynamo_commands::node::cluster_moves::notice;
+use redynamo_node::{CurrentNode, Node};
+use redynamo_resp::Reply;
 
 /// The number of recent slot maps that are kept. A client with an older map gets a `MOVED` instead of a notification.
 const KEPT: usize = 16;
@@ -51,7 +51,7 @@ impl Slots {
     pub(crate) fn note(&self, node: &Node) -> bool {
         let mut kept = self.recent.lock();
         let latest = kept.back();
-        if latest.is_some_and(|latest| latest.hash == node.coordinator.view().load().slots.hash) {
+        if latest.is_some_and(|latest| latest.hash == node.executor.view().load().slots.hash) {
             return false;
         }
         let current = Arc::new(facts::cluster(node));

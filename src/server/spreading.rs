@@ -3,14 +3,14 @@
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::base::id::NodeId;
-use crate::env::blocking;
-use crate::node::{CurrentNode, Node};
-use crate::peer::{Request, Response, ServerRequest};
-use crate::storage::StoreError;
+use redynamo_base::id::NodeId;
+use redynamo_node::{CurrentNode, Node};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{Request, Response, ServerRequest};
+use redynamo_storage::StoreError;
 
 pub(super) fn live_peers(current: &CurrentNode) -> Vec<NodeId> {
-    let view = current.get().coordinator.view().load_full();
+    let view = current.get().executor.view().load_full();
     let is_live_peer = |id: &NodeId| *id != view.me && view.is_live(*id);
     view.nodes.keys().copied().filter(is_live_peer).collect()
 }
@@ -20,7 +20,7 @@ pub(super) async fn ask_peers(current: &CurrentNode, request: ServerRequest) -> 
     let request = Request::Server(request);
     let calls = live_peers(current).into_iter().map(|peer| {
         let node = current.get();
-        let call = node.coordinator.env().call(peer, &request);
+        let call = node.executor.env().call(peer, &request);
         timeout(node.options().peer_timeout, call)
     });
     let answers = join_all(calls).await;
@@ -31,7 +31,7 @@ pub(super) async fn ask_peers(current: &CurrentNode, request: ServerRequest) -> 
 pub(super) fn sync_store(
     node: &Node,
 ) -> impl Future<Output = Option<Result<(), StoreError>>> + use<> {
-    let env = node.coordinator.env().clone();
+    let env = node.executor.env().clone();
     let committer = node.replica().committer().clone();
     async move {
         match committer.wait(committer.last_submitted()).await {

@@ -13,18 +13,18 @@ use tokio::time::timeout;
 
 use super::Server;
 use super::observe::sampler::Samples;
-use crate::base::timeouts::server::STARTUP_WAIT;
-use crate::commands::acl::{Credential, Login};
-use crate::commands::core::handling::Mark;
-use crate::commands::core::session::DEFAULT_USER;
-use crate::commands::core::spec::{Flags, Group, Handler};
-use crate::commands::{Call, CommandError, Session, Spec};
+use redynamo_base::timeouts::server::STARTUP_WAIT;
+use redynamo_commands::acl::{Credential, Login};
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::session::DEFAULT_USER;
+use redynamo_commands::core::spec::{Flags, Group, Handler};
+use redynamo_commands::{Call, CommandError, Session, Spec};
 
 pub(super) const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 
 impl Server {
     /// Makes commands fail with `LOADING` until [`Server::open`].
-    pub(crate) fn keep_closed(&self) {
+    pub fn keep_closed(&self) {
         self.starting.store(true, Ordering::Relaxed);
     }
 
@@ -36,7 +36,7 @@ impl Server {
     }
 
     /// Returns whether the node is still loading its data or joining its cluster.
-    pub(crate) fn is_starting(&self) -> bool {
+    pub fn is_starting(&self) -> bool {
         self.starting.load(Ordering::Acquire)
     }
 
@@ -107,8 +107,8 @@ fn needs_no_node(spec: &Spec) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::resp::Reply;
-    use crate::server::testing::{run, server};
+    use crate::testing::{run, server};
+    use redynamo_resp::Reply;
 
     #[test]
     fn a_starting_node_replies_loading_except_to_setup_and_info_commands() {

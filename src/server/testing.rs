@@ -9,19 +9,19 @@ use tokio::sync::Notify;
 
 use super::Server;
 use super::rename::Renames;
-use crate::base::id::{ActorId, ClusterId, NodeId};
-use crate::causality::context::{ContextKey, ContextSigner};
-use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
-use crate::commands::Session;
-use crate::config::Sources;
-use crate::env::{CallError, Env};
-use crate::node::{CurrentNode, Node, NodeOptions};
-use crate::peer::{Request, Response};
-use crate::replica::{Options, Replica};
-use crate::replication::StartedCommand;
-use crate::resp::Reply;
-use crate::ring::Partitions;
-use crate::storage::{MemoryStore, SyncPolicy};
+use redynamo_base::id::{ActorId, ClusterId, NodeId};
+use redynamo_causality::context::{ContextKey, ContextSigner};
+use redynamo_cluster::{FEATURES, Layouts, Member, MemberState, Membership};
+use redynamo_commands::Session;
+use redynamo_config::Sources;
+use redynamo_node::{CurrentNode, Node, NodeOptions};
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{Request, Response};
+use redynamo_replica::{Options, Replica};
+use redynamo_replication::StartedCommand;
+use redynamo_resp::Reply;
+use redynamo_ring::Partitions;
+use redynamo_storage::{MemoryStore, SyncPolicy};
 
 /// An environment in which no peer is reachable.
 struct Nowhere;
@@ -129,13 +129,13 @@ pub(crate) fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<Memo
     )
 }
 
-pub(crate) fn server() -> Arc<Server> {
+pub fn server() -> Arc<Server> {
     server_and_store("").0
 }
 
 /// Runs a local command and records its statistics, without waiting for its commit.
 pub fn run(server: &Arc<Server>, command: &str) -> Reply {
-    let mut args: crate::resp::Arguments = command
+    let mut args: redynamo_resp::Arguments = command
         .split(' ')
         .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
         .collect();

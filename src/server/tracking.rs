@@ -1,4 +1,4 @@
-//! The server's side of [client-side caching](crate::coordinator::tracking): registers clients and the keys that they read, and
+//! The server's side of [client-side caching](redynamo_executor::tracking): registers clients and the keys that they read, and
 //! queues invalidations for their connections.
 
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 
 use super::Server;
 use super::clients::Client;
-use crate::commands::core::caching::TrackingOptions;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Handler};
-use crate::commands::{Call, Session};
-use crate::coordinator::tracking::{Invalidation, InvalidationDelay, InvalidationQueue};
-use crate::node::Node;
-use crate::replication::StartedCommand;
-use crate::resp::{Protocol, Reply};
+use redynamo_commands::core::caching::TrackingOptions;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::{Flags, Handler};
+use redynamo_commands::{Call, Session};
+use redynamo_executor::tracking::{Invalidation, InvalidationDelay, InvalidationQueue};
+use redynamo_node::Node;
+use redynamo_replication::StartedCommand;
+use redynamo_resp::{Protocol, Reply};
 
 /// The invalidations queued for a connection. They are encoded only when written, since the protocol may change until then.
 #[derive(Default)]
@@ -103,7 +103,7 @@ impl Server {
                 .enable(id, options.clone(), self.delivery(client, options.clone()));
         }
         let table = self.tracking.clone();
-        let tracking = self.node().coordinator.tracking().clone();
+        let tracking = self.node().executor.tracking().clone();
         StartedCommand::Later(Box::pin(async move {
             tracking.await_all_peers_polled().await;
             if is_new {
@@ -148,9 +148,9 @@ impl Server {
         } else if quorum.writer.is_none() {
             // A remote coordinator's invalidation may arrive after the reply, so invalidate locally: the client must see its own
             // write.
-            let (coordinator, view) = (&node.coordinator, node.coordinator.view().load());
+            let (executor, view) = (&node.executor, node.executor.view().load());
             let elsewhere = call.keys().filter(|key| {
-                view.coordinator(coordinator.region_of(session.db, key).partition) != Some(view.me)
+                view.coordinator(executor.region_of(session.db, key).partition) != Some(view.me)
             });
             table.invalidate_for(id, elsewhere);
         }

@@ -25,21 +25,21 @@ use super::host::client_facts;
 use super::observe::system::now_ms;
 use super::pubsub::PubSub;
 use super::spreading::{live_peers, sync_store};
-use crate::base::codec::{Decoded, Reader, put_bytes};
-use crate::base::id::NodeId;
-use crate::commands::Session;
-use crate::commands::acl::{
+use redynamo_base::codec::{Decoded, Reader, put_bytes};
+use redynamo_base::id::NodeId;
+use redynamo_base::metrics;
+use redynamo_commands::Session;
+use redynamo_commands::acl::{
     CallSite, Declared, Denial, DenialLog, NO_FILE, PasswordHash, User, UserRecord, Users,
 };
-use crate::commands::core::facts::ClientFacts;
-use crate::commands::core::session::{DEFAULT_USER, Subscription};
-use crate::config::{self, Config, Settings};
-use crate::metrics;
-use crate::node::CurrentNode;
-use crate::peer::{ClientRequest, Request, Response};
-use crate::replication::{CommandResult, StartedCommand};
-use crate::resp::Reply;
-use crate::storage::{Change, CommitTicket, Durability, Space, Store, StoreError};
+use redynamo_commands::core::facts::ClientFacts;
+use redynamo_commands::core::session::{DEFAULT_USER, Subscription};
+use redynamo_config::{self as config, Config, Settings};
+use redynamo_node::CurrentNode;
+use redynamo_peer::{ClientRequest, Request, Response};
+use redynamo_replication::{CommandResult, StartedCommand};
+use redynamo_resp::Reply;
+use redynamo_storage::{Change, CommitTicket, Durability, Space, Store, StoreError};
 
 /// Keys in [`Space::Node`]: the key range of ACL user records, and the digests of the configured users and of `requirepass`.
 const RECORDS: (&[u8], &[u8]) = (b"user:", b"user;");
@@ -56,7 +56,7 @@ fn requirepass(config: &Config) -> Option<PasswordHash> {
 }
 
 /// Durably stores the ACL users that this node received when it joined a cluster.
-pub(crate) fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<(), StoreError> {
+pub fn store_joined(store: &dyn Store, records: &[UserRecord]) -> Result<(), StoreError> {
     if records.is_empty() {
         Ok(())
     } else {
@@ -100,7 +100,7 @@ impl Accounts {
             clients: clients.clone(),
             pubsub: pubsub.clone(),
             users: Users::new(
-                current.load().coordinator.env().random(),
+                current.load().executor.env().random(),
                 requirepass(&settings.config()),
             ),
             users_changed: watch::Sender::new(()),
@@ -119,13 +119,7 @@ impl Accounts {
     }
 
     fn has_peers(&self) -> bool {
-        !self
-            .current
-            .get()
-            .coordinator
-            .view()
-            .load()
-            .is_sole_member()
+        !self.current.get().executor.view().load().is_sole_member()
     }
 
     /// Returns what `CONFIG GET requirepass` shows in a cluster, where another node may have set it; `None` on a single node.
@@ -283,7 +277,7 @@ impl Accounts {
     /// Holds back the reply to a command that changed users until the change is on this disk and at all live nodes.
     pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> StartedCommand {
         let this = self.clone();
-        StartedCommand::Later(self.current.get().coordinator.spawn_detached(async move {
+        StartedCommand::Later(self.current.get().executor.spawn_detached(async move {
             this.spread_users()
                 .await
                 .map_or_else(CommandResult::unknown_outcome, |()| reply.into())
@@ -308,7 +302,7 @@ impl Accounts {
     /// Sends a request, merges the user records in the response, and returns the peer's digest.
     async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
         let time_limit = self.current.get().options().peer_timeout;
-        let call = self.current.get().coordinator.env().call(peer, request);
+        let call = self.current.get().executor.env().call(peer, request);
         let Ok(Ok(Response::Users { records, digest })) = timeout(time_limit, call).await else {
             return None;
         };

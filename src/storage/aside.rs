@@ -18,14 +18,14 @@ use bytes::{Bytes, BytesMut};
 
 use super::format::{STORE_FILES, ignore_not_found, parse_file_names, replace_file, sync_dir};
 use super::{Batch, Change, segment};
-use crate::metrics;
+use redynamo_base::metrics;
 
 pub(super) const NODE_FILE: &str = "NODE";
 const NODE_TEMP_FILE: &str = "NODE.new";
 const REPLACEMENT_REQUEST: &str = "damaged.new";
 const REASON_FILE: &str = "WHY";
 /// The directory that holds damaged stores after they are replaced.
-pub(crate) const DAMAGED_DIR: &str = "damaged";
+pub const DAMAGED_DIR: &str = "damaged";
 const PREFIX: &str = "store-";
 
 /// Replaces the `NODE` file, a spare copy of the node's metadata rows.
@@ -57,7 +57,7 @@ pub fn request_replacement(dir: &Path, why: &str) -> io::Result<()> {
 }
 
 /// Returns whether the store will be moved to `damaged/` when it is next opened.
-pub(crate) fn is_replacement_requested(dir: &Path) -> bool {
+pub fn is_replacement_requested(dir: &Path) -> bool {
     dir.join(REPLACEMENT_REQUEST).join(REASON_FILE).is_file()
 }
 
@@ -93,7 +93,7 @@ pub fn truncate_damaged_stores(dir: &Path) -> io::Result<()> {
 }
 
 /// Deletes the stores in `damaged/`.
-pub(crate) fn remove_damaged_stores(dir: &Path) -> io::Result<()> {
+pub fn remove_damaged_stores(dir: &Path) -> io::Result<()> {
     for number in damaged_store_numbers(dir)? {
         fs::remove_dir_all(damaged_store_path(dir, number))?;
     }

@@ -2,20 +2,15 @@
 //!
 //! All operations block on disk or network I/O.
 
-mod bucket;
-pub(crate) mod catalog;
+pub mod catalog;
 mod directory;
 mod file;
-mod s3;
 
 use std::fmt::Display;
 use std::io::{self, Read, Write};
 
-pub(crate) use self::bucket::Bucket;
-pub(crate) use self::directory::BackupDirectory;
-pub(crate) use self::file::{
-    BackupReader, BackupWriter, FileSummary, FramePosition, corruption_error,
-};
+pub use self::directory::BackupDirectory;
+pub use self::file::{BackupReader, BackupWriter, FileSummary, FramePosition, corruption_error};
 
 /// A directory or a bucket. It holds backups by name, and each backup is a flat set of files.
 pub trait Location: Display + Send + Sync {

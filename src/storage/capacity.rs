@@ -14,16 +14,16 @@ const MIN_FILE_BYTES: u64 = 256 << 10;
 
 /// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct DiskCapacity {
+pub struct DiskCapacity {
     /// Bytes that this process may still write.
-    pub(crate) free: u64,
+    pub free: u64,
     /// The total size of the disk in bytes.
-    pub(crate) size: u64,
+    pub size: u64,
 }
 
 impl DiskCapacity {
     /// Measures the disk that holds `path`, or will once it is created.
-    pub(crate) fn measure(path: &Path) -> io::Result<DiskCapacity> {
+    pub fn measure(path: &Path) -> io::Result<DiskCapacity> {
         let there = path
             .ancestors()
             .find(|path| path.exists())

@@ -38,8 +38,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::waiters::Waiters;
 use super::{Batch, Change, Durability, StagedBatch, Store, StoreError, notes};
-use crate::base::invariant::{self, enforce};
-use crate::base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
+use redynamo_base::invariant::{self, enforce};
+use redynamo_base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
 
 /// The queue size above which [`Committer::is_queue_over_limit`] is true: about two seconds of writes on a degraded 30 MB/s disk.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
@@ -75,13 +75,13 @@ pub struct CommitTicket(pub u64);
 
 /// Cumulative commit counters, for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Totals {
+pub struct Totals {
     /// Batches written.
-    pub(crate) batches: u64,
+    pub batches: u64,
     /// Changes written, excluding those overwritten within the same batch.
-    pub(crate) changes: u64,
+    pub changes: u64,
     /// The number of disk syncs, whether requested separately or as part of writing a batch.
-    pub(crate) syncs: u64,
+    pub syncs: u64,
 }
 
 /// The group commit queue in front of a store. Cheap to clone; all clones share one queue.
@@ -185,11 +185,7 @@ impl Committer {
 
     /// Like [`submit`](Self::submit), for a batch large enough to stall other writers. Blocks until the batch is staged and
     /// committed after all earlier submissions. A commit error is returned when the caller waits for the ticket.
-    pub(crate) fn commit_large(
-        &self,
-        mut batch: Batch,
-        note: &[u8],
-    ) -> Result<CommitTicket, StoreError> {
+    pub fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<CommitTicket, StoreError> {
         keep_last_change_per_row(&mut batch);
         // Memtable insertion is faster in key order.
         batch.sort_by(|a, b| a.key.cmp(&b.key));
@@ -221,7 +217,7 @@ impl Committer {
     /// Queues a checkpoint of region clocks (`changes`), and in the same batch deletes a bounded number of the logged clock
     /// updates numbered below `before`. Returns true with the ticket if more remain; call again after the next commit. `before`
     /// must be obtained from [`current_batch`](Self::current_batch) *before* the clocks are read.
-    pub(crate) fn checkpoint(
+    pub fn checkpoint(
         &self,
         changes: impl IntoIterator<Item = Change>,
         before: u64,
@@ -244,7 +240,7 @@ impl Committer {
 
     /// Returns the sequence number of the next record in the log of clock updates. Updates submitted earlier are logged under at
     /// most this number, and later ones under at least this number.
-    pub(crate) fn current_batch(&self) -> u64 {
+    pub fn current_batch(&self) -> u64 {
         self.0.queue.lock().next_batch
     }
 
@@ -254,7 +250,7 @@ impl Committer {
     }
 
     /// Returns the last ticket synced to disk.
-    pub(crate) fn synced(&self) -> CommitTicket {
+    pub fn synced(&self) -> CommitTicket {
         CommitTicket(self.0.synced.reached())
     }
 
@@ -270,7 +266,7 @@ impl Committer {
     }
 
     /// The polling form of [`wait`](Self::wait).
-    pub(crate) fn poll_committed(
+    pub fn poll_committed(
         &self,
         ticket: CommitTicket,
         wait: &mut CommitWait,
@@ -280,7 +276,7 @@ impl Committer {
     }
 
     /// Waits until `ticket` is synced to disk. Under [`SyncPolicy::No`] this requires a call to [`sync`](Self::sync).
-    pub(crate) async fn wait_synced(&self, ticket: CommitTicket) -> Result<(), StoreError> {
+    pub async fn wait_synced(&self, ticket: CommitTicket) -> Result<(), StoreError> {
         self.wait_for(&self.0.synced, ticket).await
     }
 
@@ -355,33 +351,33 @@ impl Committer {
     }
 
     /// Stops all commits as if a write had failed. Used when the caller detects a hung write.
-    pub(crate) fn halt(&self, why: &str) {
+    pub fn halt(&self, why: &str) {
         self.0.fail(StoreError::Failed(why.into()));
     }
 
     /// Returns the committed end position of the log of clock updates. If [`current_batch`](Self::current_batch) is lower after
     /// reopening, the store has lost committed data.
-    pub(crate) fn committed_batch(&self) -> u64 {
+    pub fn committed_batch(&self) -> u64 {
         self.0.committed_batch.load(Ordering::Acquire)
     }
 
     /// Bytes submitted and not committed yet.
-    pub(crate) fn bytes_pending(&self) -> usize {
+    pub fn bytes_pending(&self) -> usize {
         self.0.pending_bytes.load(Ordering::Relaxed)
     }
 
     /// Notes that this node begins to receive or store a large value or batch, behind which other work may wait.
-    pub(crate) fn add_bulk_bytes(&self, bytes: usize) {
+    pub fn add_bulk_bytes(&self, bytes: usize) {
         self.0.bulk_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns the size of the large values and batches begun since the last call.
-    pub(crate) fn take_bulk_bytes(&self) -> usize {
+    pub fn take_bulk_bytes(&self) -> usize {
         self.0.bulk_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Returns whether the queue is so large that callers should refuse new writes. The committer does not enforce this limit.
-    pub(crate) fn is_queue_over_limit(&self) -> bool {
+    pub fn is_queue_over_limit(&self) -> bool {
         self.bytes_pending() > self.0.limit_bytes.load(Ordering::Relaxed)
     }
 
@@ -391,7 +387,7 @@ impl Committer {
     }
 
     /// Sets the queue size above which callers should refuse new writes, capped at the default.
-    pub(crate) fn set_capped_queue_limit(&self, bytes: usize) {
+    pub fn set_capped_queue_limit(&self, bytes: usize) {
         self.set_queue_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
@@ -400,7 +396,7 @@ impl Committer {
     }
 
     /// Changes the policy from the next batch on.
-    pub(crate) fn set_policy(&self, policy: SyncPolicy) {
+    pub fn set_policy(&self, policy: SyncPolicy) {
         self.0.policy.store(policy as u8, Ordering::Relaxed);
         // Wake the commit thread. The sync policy determines whether that thread or the waiting callers write the queued changes,
         // so after a switch they could be left unwritten.
@@ -413,7 +409,7 @@ impl Committer {
         self.0.leads.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn totals(&self) -> Totals {
+    pub fn totals(&self) -> Totals {
         let [batches, changes, syncs] = self.0.totals.each_ref().map(|n| n.load(Ordering::Relaxed));
         Totals {
             batches,
@@ -481,7 +477,7 @@ impl Committer {
 
 /// The state that a task keeps between polls while it waits for a commit.
 #[derive(Default)]
-pub(crate) struct CommitWait {
+pub struct CommitWait {
     /// Whether the task has already yielded once, which lets other tasks add their writes to the same commit. With 50
     /// connections, four or five then share a commit.
     let_others_go_first: bool,

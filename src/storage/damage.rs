@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::StoreError;
-use crate::metrics;
+use redynamo_base::metrics;
 
 /// The command that shows operators the runbook for corrupt data.
-pub(crate) const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
+pub const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
 
 /// A file or value in a store that is corrupt or missing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +55,7 @@ impl Damage {
     }
 
     /// Makes a damaged blob count as a file that the whole store depends on.
-    pub(crate) fn extend_to_store(&self, part: &DamagedPart) {
+    pub fn extend_to_store(&self, part: &DamagedPart) {
         let mut parts = self.parts.lock();
         if let (DamagedPart::Value(id), Some(what)) = (part, parts.get(part).cloned()) {
             parts.insert(DamagedPart::File(format!("{id:016x}").into()), what);
@@ -77,21 +77,21 @@ impl Damage {
     }
 
     /// Returns the error message of the first damaged file.
-    pub(crate) fn first_file_error(&self) -> Option<String> {
+    pub fn first_file_error(&self) -> Option<String> {
         let parts = self.parts.lock();
         let (part, what) = parts.first_key_value()?;
         matches!(part, DamagedPart::File(_)).then(|| what.clone())
     }
 
     /// Returns whether the damage affects the whole store rather than individual values.
-    pub(crate) fn affects_whole_store(&self) -> bool {
+    pub fn affects_whole_store(&self) -> bool {
         let parts = self.parts.lock();
         let first = parts.keys().next();
         first.is_some_and(|part| !matches!(part, DamagedPart::Value(_)))
     }
 
     /// Returns the number of reads that failed on damaged data.
-    pub(crate) fn failed_reads(&self) -> u64 {
+    pub fn failed_reads(&self) -> u64 {
         self.failed_reads.load(Ordering::Relaxed)
     }
 
@@ -100,12 +100,12 @@ impl Damage {
         self.is_refilling.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_refilling(&self, is_refilling: bool) {
+    pub fn set_refilling(&self, is_refilling: bool) {
         self.is_refilling.store(is_refilling, Ordering::Relaxed);
     }
 
     /// Whether the write-ahead log ended with a frame that was written in full and is unreadable. It may have been acknowledged.
-    pub(crate) fn has_lost_wal_tail(&self) -> bool {
+    pub fn has_lost_wal_tail(&self) -> bool {
         self.has_lost_end.load(Ordering::Relaxed)
     }
 

@@ -53,7 +53,7 @@ use super::{
     RowResult, Space, StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor, aside,
     check_key,
 };
-use crate::base::timeouts::storage::{
+use redynamo_base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
 };
 

@@ -21,7 +21,7 @@ const STEP_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct BadFile {
     pub path: PathBuf,
-    pub(crate) source: io::Error,
+    pub source: io::Error,
 }
 
 impl Display for BadFile {
@@ -86,7 +86,7 @@ impl StoreFileVerifier {
     }
 
     /// Appends the first damaged file in `dir` to an error message that lacks a file name.
-    pub(crate) fn message_with_damaged_file(dir: &Path, what: impl Display) -> String {
+    pub fn message_with_damaged_file(dir: &Path, what: impl Display) -> String {
         let mut bad = StoreFileVerifier::start(dir).filter_map(Result::err);
         let first = bad.find(BadFile::is_damaged);
         first.map_or_else(|| what.to_string(), |bad| format!("{what} ({bad})"))

@@ -35,7 +35,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::damage::is_data_loss;
 use super::file_check::{BadFile, check_small_file};
 use super::{Damage, Space, StoreError, aside};
-use crate::base::codec::Reader;
+use redynamo_base::codec::Reader;
 
 /// The data format that this version writes. Increment it for any on-disk change that an older version would misread.
 pub const FORMAT_VERSION: u32 = 5;
@@ -56,7 +56,7 @@ const BLOBS: &str = "blobs";
 /// The first format with pages and blobs.
 const PAGES_FORMAT: u32 = 4;
 /// The subdirectory for backups.
-pub(crate) const BACKUPS: &str = "backups";
+pub const BACKUPS: &str = "backups";
 /// The store's file and directory names. If one exists without the `FORMAT` file, the data directory's creation was interrupted,
 /// or it is damaged or belongs to another program.
 const CONTENT_FILES: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
@@ -108,7 +108,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    pub(crate) fn damaged(dir: &Path, what: impl Into<String>) -> Self {
+    pub fn damaged(dir: &Path, what: impl Into<String>) -> Self {
         OpenError::Damaged {
             dir: dir.to_owned(),
             what: what.into(),
@@ -329,7 +329,7 @@ impl DataDir {
 
 /// Marks the data directory as not yet fully created, so that the next open discards the store and creates an empty one. Backups
 /// are kept.
-pub(crate) fn mark_for_recreation(path: &Path) -> Result<(), OpenError> {
+pub fn mark_for_recreation(path: &Path) -> Result<(), OpenError> {
     let note = path.join(FORMAT_NEW);
     write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
@@ -344,13 +344,13 @@ pub(crate) fn mark_for_recreation(path: &Path) -> Result<(), OpenError> {
 /// Marks the open, empty store at `path` as being loaded, so that an interrupted load is never served. Until [`finish_load`],
 /// reopening discards the store, and earlier releases refuse to open it. Returns a directory for temporary files, which is
 /// deleted when the load is finished or discarded.
-pub(crate) fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
+pub fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
     rename_synced(path, FORMAT, FORMAT_LOADING)?;
     Ok(path.join(LOAD_STATE))
 }
 
 /// Commits the data written since [`begin_load`]. The store must already be synced.
-pub(crate) fn finish_load(path: &Path) -> Result<(), OpenError> {
+pub fn finish_load(path: &Path) -> Result<(), OpenError> {
     remove_dir(&path.join(LOAD_STATE))?;
     rename_synced(path, FORMAT_LOADING, FORMAT)
 }

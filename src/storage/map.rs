@@ -14,15 +14,15 @@ const CACHE_AND_BUFFER_BYTES: u64 = 8 << 20;
 const MIN_INGEST_ROWS: usize = 4096;
 
 /// A persistent sorted map. A crash preserves a prefix of the changes, at least up to the last [`DiskMap::sync`]. Keys have
-/// between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
-pub(crate) struct DiskMap {
+/// between 1 and [`redynamo_base::limits::MAX_ROW_KEY_BYTES`] bytes.
+pub struct DiskMap {
     rows: Keyspace,
     db: Database,
 }
 
 impl DiskMap {
     /// Opens or creates the map in `dir`.
-    pub(crate) fn open(dir: &Path) -> io::Result<DiskMap> {
+    pub fn open(dir: &Path) -> io::Result<DiskMap> {
         let builder = Database::builder(dir)
             .cache_size(CACHE_AND_BUFFER_BYTES)
             .worker_threads(1)
@@ -42,16 +42,16 @@ impl DiskMap {
         })
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
+    pub fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         Ok(self.rows.get(key).map_err(to_io_error)?.map(Bytes::from))
     }
 
-    pub(crate) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    pub fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         self.rows.insert(key, value).map_err(to_io_error)
     }
 
     /// Sets many keys. Written as one sorted table, they avoid the write buffer, where each costs several cache misses.
-    pub(crate) fn put_all(&self, mut rows: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+    pub fn put_all(&self, mut rows: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
         if rows.len() < MIN_INGEST_ROWS {
             return rows
                 .iter()
@@ -68,12 +68,12 @@ impl DiskMap {
             .map_err(to_io_error)
     }
 
-    pub(crate) fn remove(&self, key: &[u8]) -> io::Result<()> {
+    pub fn remove(&self, key: &[u8]) -> io::Result<()> {
         self.rows.remove(key).map_err(to_io_error)
     }
 
     /// Returns the entries in `[from, to)` from a snapshot.
-    pub(crate) fn range(
+    pub fn range(
         &self,
         from: &[u8],
         to: &[u8],
@@ -86,12 +86,12 @@ impl DiskMap {
     }
 
     /// Makes all changes survive a process crash.
-    pub(crate) fn flush(&self) -> io::Result<()> {
+    pub fn flush(&self) -> io::Result<()> {
         self.db.persist(PersistMode::Buffer).map_err(to_io_error)
     }
 
     /// Makes all changes survive a crash of the machine.
-    pub(crate) fn sync(&self) -> io::Result<()> {
+    pub fn sync(&self) -> io::Result<()> {
         self.db.persist(PersistMode::SyncData).map_err(to_io_error)
     }
 }

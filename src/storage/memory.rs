@@ -95,8 +95,7 @@ impl MemoryStore {
     }
 
     /// Makes all writes and syncs fail, as on a full or broken disk. Reads still succeed.
-    #[cfg(test)]
-    pub(crate) fn fail_writes(&self, reason: &str) {
+    pub fn fail_writes(&self, reason: &str) {
         self.faults.write().writes_fail = Some(reason.into());
     }
 

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::memtable::Row;
 use super::{Change, Space};
-use crate::base::codec::{DecodeError, Decoded, Reader};
+use redynamo_base::codec::{DecodeError, Decoded, Reader};
 
 const SEGMENT_MAGIC: [u8; 8] = *b"redynamJ";
 const SEGMENT_VERSION: u32 = 1;

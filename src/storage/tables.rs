@@ -46,7 +46,7 @@ use super::{
     Damage, DamagedPart, MAX_ROW_KEY_BYTES, RESERVED_KEY, RowResult, Space, StoreError,
     StoreFileVerifier, StoreUsage,
 };
-use crate::base::codec::Reader;
+use redynamo_base::codec::Reader;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 

@@ -12,7 +12,7 @@
 /// The number of leaves, which determines how precisely differences are located.
 pub const LEAVES: usize = 1024;
 
-pub(crate) const BRANCHES: usize = 32;
+pub const BRANCHES: usize = 32;
 
 pub const LEAVES_PER_BRANCH: usize = LEAVES / BRANCHES;
 
@@ -47,7 +47,7 @@ impl HashTree {
     }
 
     /// XORs another tree into this one.
-    pub(crate) fn xor_with(&mut self, other: &HashTree) {
+    pub fn xor_with(&mut self, other: &HashTree) {
         let leaves = other.0.iter().flat_map(|it| it.leaves.as_flattened());
         for (leaf, hash) in leaves.enumerate() {
             self.xor_into_leaf(leaf, *hash);
@@ -55,7 +55,7 @@ impl HashTree {
     }
 
     /// Prefetches into the CPU cache the hashes that an update of `leaf` changes.
-    pub(crate) fn prefetch(&self, leaf: usize) -> u128 {
+    pub fn prefetch(&self, leaf: usize) -> u128 {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
         self.0.as_ref().map_or(0, |levels| {
@@ -64,12 +64,12 @@ impl HashTree {
     }
 
     /// Returns the hash of all rows; 0 if there are none.
-    pub(crate) fn root(&self) -> u128 {
+    pub fn root(&self) -> u128 {
         self.0.as_ref().map_or(0, |levels| levels.root)
     }
 
     /// Returns the hashes of the root's children.
-    pub(crate) fn branches(&self) -> Hashes {
+    pub fn branches(&self) -> Hashes {
         self.0.as_ref().map_or([0; BRANCHES], |it| it.branches)
     }
 
@@ -84,8 +84,8 @@ impl HashTree {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::rng::Rng;
     use proptest::prelude::*;
+    use redynamo_base::rng::Rng;
     use std::collections::BTreeSet;
 
     type Row = (usize, u128);

@@ -40,7 +40,7 @@ use super::format::{OpenError, parse_file_names, sync_dir};
 use super::memtable::Memtable;
 use super::segment::{self, HEADER_BYTES, Header};
 use super::staged;
-use crate::metrics;
+use redynamo_base::metrics;
 
 /// The size of the buffers in which frames are encoded. A larger frame gets its own buffer.
 const BLOCK_BYTES: usize = 1024 * 1024;

@@ -13,7 +13,7 @@ use webpki::KeyUsage;
 
 use super::trust::Trust;
 use super::{Party, TlsError, defect, files, suites};
-use crate::config::{KeyFiles, Requirement, TlsConfig};
+use redynamo_config::{KeyFiles, Requirement, TlsConfig};
 
 /// The rustls configurations of a node, one for each kind of connection.
 pub(crate) struct Contexts {
@@ -70,7 +70,7 @@ impl Contexts {
 
 /// Returns the client configuration of subcommands like `redynamo status`. Given a node's own settings, it trusts that node's
 /// certificate too.
-pub(crate) fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
+pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
     let mut trusted = files::authorities(config)?;
     if let Some(own) = &config.server {
         trusted.extend(files::certificates(&own.certificate)?.into_iter().take(1));
@@ -87,7 +87,7 @@ pub(crate) fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, 
 
 /// Builds the client configuration for `redynamo import`. With an explicit CA, the host name is not checked, as in Redis. The
 /// system's CAs issue certificates to anyone, so with them the host name must match.
-pub(crate) fn for_source(
+pub fn for_source(
     authority: Option<&Path>,
     own: Option<&KeyFiles>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
@@ -99,9 +99,7 @@ pub(crate) fn for_source(
 }
 
 /// Returns the client configuration for HTTPS: the server's certificate must name its host.
-pub(crate) fn for_https(
-    trusted: Vec<CertificateDer<'static>>,
-) -> Result<Arc<ClientConfig>, TlsError> {
+pub fn for_https(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<ClientConfig>, TlsError> {
     for_other_service(Trust::new(trusted).checking_name(), None)
 }
 

@@ -91,7 +91,7 @@ pub fn describe(error: &Error) -> String {
 }
 
 /// Returns why the peer's certificate was rejected, if that caused `error`.
-pub(crate) fn certificate_refusal(error: &io::Error) -> Option<String> {
+pub fn certificate_refusal(error: &io::Error) -> Option<String> {
     let error: &Error = error.get_ref()?.downcast_ref()?;
     matches!(error, Error::InvalidCertificate(_)).then(|| describe(error))
 }

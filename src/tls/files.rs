@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::TlsError;
 use super::trust::public_key;
-use crate::config::{KeyFiles, Secret, TlsConfig, decode};
+use redynamo_config::{KeyFiles, Secret, TlsConfig, decode};
 
 pub(crate) fn wrong(path: &Path, why: impl Display) -> TlsError {
     TlsError(format!("{}: {why}", path.display()))

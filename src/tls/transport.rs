@@ -22,11 +22,11 @@ pub enum Stream {
 }
 
 impl Stream {
-    pub(crate) fn is_tls(&self) -> bool {
+    pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
-    pub(crate) fn socket(&self) -> io::Result<&TcpStream> {
+    pub fn socket(&self) -> io::Result<&TcpStream> {
         match self {
             Stream::Plain(socket) => Ok(socket),
             Stream::Unix(_) => Err(ErrorKind::Unsupported.into()),
@@ -35,7 +35,7 @@ impl Stream {
     }
 
     /// Returns the common name in the peer's certificate, if it presented one.
-    pub(crate) fn common_name(&self) -> Option<Vec<u8>> {
+    pub fn common_name(&self) -> Option<Vec<u8>> {
         let Stream::Tls(stream) = self else {
             return None;
         };
@@ -43,7 +43,7 @@ impl Stream {
     }
 
     /// Returns the channel binding (RFC 9266), which is unique to this TLS session and known to both ends. Empty without TLS.
-    pub(crate) fn channel_binding(&self) -> io::Result<Vec<u8>> {
+    pub fn channel_binding(&self) -> io::Result<Vec<u8>> {
         const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
         let Stream::Tls(stream) = self else {
             return Ok(Vec::new());
@@ -62,7 +62,7 @@ impl Stream {
     }
 
     /// Returns whether the other side has closed its sending side, even if some of its bytes are unread.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         let ready = match self {
             Stream::Plain(socket) => socket.ready(Interest::READABLE).now_or_never(),
             Stream::Unix(socket) => socket.ready(Interest::READABLE).now_or_never(),
@@ -72,7 +72,7 @@ impl Stream {
     }
 
     /// Writes as much as can be written without waiting.
-    pub(crate) fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+    pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Plain(socket) => socket.try_write(bytes),
             Stream::Unix(socket) => socket.try_write(bytes),

@@ -18,9 +18,9 @@ from typing import Any, Self
 PATIENCE = 60
 # The database of a cluster in which locks and counters are exact.
 STRICT = 9
-DEFAULTS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "common", "defaults.conf")
+DEFAULTS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "support", "defaults.conf")
 # Connections go out from ports above these, and may hold that of a node that is away for a moment.
-# The Rust tests, which may run at the same time, use other ranges: see tests/common/ports.rs.
+# The Rust tests, which may run at the same time, use other ranges: see tests/support/ports.rs.
 LOWEST, HIGHEST = 8000, 10000
 
 AnyPath = str | pathlib.Path

@@ -1,6 +1,6 @@
 //! The command line: exit codes, output streams and `redynamo local`.
 
-mod support {
+mod program {
     use std::io::Write;
     use std::process::{Output, Stdio};
 
@@ -23,10 +23,10 @@ mod support {
     }
 }
 
-use support::{redynamo, text};
+use program::{redynamo, text};
 
-use crate::common::launch::{holds_within, send_signal};
 use crate::process::{TIMEOUT, signal};
+use support::launch::{holds_within, send_signal};
 
 #[test]
 fn version_and_help_go_to_standard_output() {
@@ -506,8 +506,8 @@ mod real_local {
     use redynamo::cli::survey::Entrance;
 
     use super::pid_of;
-    use crate::common::launch::Process;
     use crate::process::{TIMEOUT, eventually, signal};
+    use support::launch::Process;
 
     /// A `redynamo local` process. Dropping it stops the process and its nodes.
     struct Local {

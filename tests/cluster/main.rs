@@ -80,7 +80,4 @@ mod watch;
 mod whole_scripts;
 mod wiped;
 
-#[path = "../common/mod.rs"]
-mod common;
-
-use common::{injection, place, ports, wire};
+use support::{injection, place, ports, wire};

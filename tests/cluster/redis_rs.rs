@@ -10,9 +10,9 @@ use redis::{
 };
 use tempfile::TempDir;
 
-use super::common::launch::{Process, holds_within, send_signal};
 use super::ports::free_base;
 use super::process::{TIMEOUT, eventually, program, signal};
+use support::launch::{Process, holds_within, send_signal};
 
 /// The name of the node that joins during a test.
 const JOINED: &str = "joined";

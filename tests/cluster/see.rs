@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tempfile::NamedTempFile;
 
-use super::common::launch::Process;
 use super::process::{Cluster, TIMEOUT, eventually, program, signal};
 use super::wire::{Value, Wire};
+use support::launch::Process;
 
 /// Commands that the log test skips: they block, close the connection, stop the node, or log a backup name.
 const LEFT_OUT: [&str; 14] = [

@@ -13,9 +13,6 @@ mod differences;
 mod documented;
 mod everyday;
 mod fuzz;
-#[path = "../../src/commands/harness.rs"]
-#[allow(dead_code)]
-mod harness;
 mod newer;
 mod newer_play;
 mod random;
@@ -23,18 +20,12 @@ mod script;
 mod servers;
 mod sessions;
 mod tables;
-#[path = "../../src/commands/testing.rs"]
-#[allow(dead_code)]
-mod testing;
 mod wire;
 
-#[path = "../common/mod.rs"]
-mod common;
-
 use bytes::{Bytes, BytesMut};
-use harness::TestReplica;
 use redynamo::commands::transactions::Multi;
 use redynamo::resp::{Protocol, Reply, encode};
+use support::harness::TestReplica;
 
 use script::{Compared, Line, Script};
 use servers::{AS_7_2, Server};

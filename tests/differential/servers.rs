@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use redynamo::resp::Protocol;
 
-use super::common::launch::Scratch;
-use super::common::ports::free_ports;
-use super::common::program::{program, redis_server};
 use super::wire::Connection;
+use support::launch::Scratch;
+use support::ports::free_ports;
+use support::program::{program, redis_server};
 
 /// Makes redynamo emulate Redis 7.2, so that `XINFO` and Lua scripts can be compared with Redis 7.
 pub const AS_7_2: &[&str] = &["--redis-version", "7.2"];

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use redynamo::resp::Protocol;
 
-use super::common::wire::{Wire, request};
+use support::wire::{Wire, request};
 
 pub struct Connection(Wire);
 

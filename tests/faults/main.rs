@@ -40,10 +40,7 @@ mod service;
 mod sickness;
 mod users;
 
-#[path = "../common/mod.rs"]
-mod common;
-
-use common::{injection, list_append, place, program, wire};
+use support::{injection, list_append, place, program, wire};
 
 /// Parses an environment variable as a number.
 fn number(name: &str) -> Option<u64> {

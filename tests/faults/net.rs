@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::arena::{tool, tool_with};
-use super::common::launch::Process;
+use support::launch::Process;
 
 /// The client port of every node.
 pub const PORT: u16 = 6379;

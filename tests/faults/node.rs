@@ -7,10 +7,10 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use super::arena::tool;
-use super::common::launch::{NO_LIMIT, Process, holds_within, send_signal, threads_are};
 use super::net::{ADMIN_PORT, PEER_PORT, PORT, address, ip};
 use super::program::{binary, locate, with_test_settings};
 use super::wire::{Wire, page};
+use support::launch::{NO_LIMIT, Process, holds_within, send_signal, threads_are};
 
 /// The default of `disk-stall-timeout`.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(30);

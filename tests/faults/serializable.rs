@@ -1,5 +1,5 @@
-//! Transactions, scripts and commands of real processes are strictly serializable. See `tests/common/list_append`
-//! and `tests/common/single_keys`.
+//! Transactions, scripts and commands of real processes are strictly serializable. See `tests/support/list_append`
+//! and `tests/support/single_keys`.
 //!
 //! Three-node clusters use the defaults, and five-node clusters use strict quorums. Each round has its own keys and history,
 //! logged in `clients.log`. `REDYNAMO_SEED` repeats a fault sequence, and `REDYNAMO_SOAK_MINUTES` sets the duration of each long

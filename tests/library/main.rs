@@ -15,6 +15,3 @@ mod metrics;
 mod module_types;
 mod resp;
 mod storage_kill;
-
-#[path = "../common/mod.rs"]
-mod common;

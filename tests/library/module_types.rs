@@ -6,7 +6,7 @@ mod merging;
 use bytes::Bytes;
 use redynamo::resp::Reply;
 
-use crate::fuzz::harness::TestReplica;
+use support::harness::TestReplica;
 
 fn call(replica: &mut TestReplica, words: &[&[u8]]) -> Reply {
     replica.now += 1;

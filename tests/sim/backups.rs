@@ -14,8 +14,8 @@ use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use redynamo::base::id::{Db, NodeId};
 use redynamo::commands::node::follow::Follower;
-use redynamo::coordinator::export::{Export, ExportError};
 use redynamo::env::CallError;
+use redynamo::executor::export::{Export, ExportError};
 use redynamo::peer::{Action, FeedStep, FetchRequest, Request, Response, StepRequest, SyncRequest};
 use redynamo::replication::step::scanner::ScanScope;
 use redynamo::resp::Reply;
@@ -431,7 +431,7 @@ fn abandoned_exports_give_way_30_seconds_after_their_last_keepalive() {
         let (node, wants) = (world.node(1).unwrap().0, Follower::default());
         lose_requests_to_close(&world);
         let abandon = |_| async {
-            let export = Export::begin(&node.coordinator, ScanScope::Everywhere, &wants);
+            let export = Export::begin(&node.executor, ScanScope::Everywhere, &wants);
             let export = export.await.unwrap();
             let keepalives = export.send_keepalives_until_error();
             assert!(timeout(Duration::from_secs(3), keepalives).await.is_err());

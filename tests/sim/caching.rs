@@ -21,10 +21,10 @@ use redynamo::commands::core::caching::{TrackingMode, TrackingOptions, WriterId}
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
-use redynamo::coordinator::Coordinator;
-use redynamo::coordinator::scripts::{read_keys, script};
-use redynamo::coordinator::tracking::{Invalidation, InvalidationDelay, TrackingTable};
 use redynamo::env::{CallError, Env};
+use redynamo::executor::Executor;
+use redynamo::executor::scripts::{read_keys, script};
+use redynamo::executor::tracking::{Invalidation, InvalidationDelay, TrackingTable};
 use redynamo::lua::Program;
 use redynamo::node::NodeOptions;
 use redynamo::peer::{ClientRequest, Request, Response};
@@ -105,7 +105,7 @@ fn no_client_side_cache_keeps_a_stale_value() {
 fn a_noloop_client_learns_promptly_that_its_write_expired_before_it_was_stored() {
     simulate(async {
         let world = started(config(3, 3, 1), 1).await;
-        let coordinator = world.node(0).unwrap().0.coordinator.clone();
+        let executor = world.node(0).unwrap().0.executor.clone();
         let options = Arc::new(TrackingOptions {
             mode: TrackingMode::Broadcast,
             prefixes: [Bytes::from("k")].into(),
@@ -114,9 +114,9 @@ fn a_noloop_client_learns_promptly_that_its_write_expired_before_it_was_stored()
             redirect: None,
             redirect_broken: false.into(),
         });
-        let (table, (sender, received)) = (coordinator.tracking().table(), mpsc::channel());
+        let (table, (sender, received)) = (executor.tracking().table(), mpsc::channel());
         table.enable(1, options.clone(), move |it| drop(sender.send(it)));
-        coordinator.tracking().await_all_peers_polled().await;
+        executor.tracking().await_all_peers_polled().await;
         table.discard_invalidations(1);
         table.delay_invalidations(1, InvalidationDelay::Nothing);
         (0..3).for_each(|at| world.set_slow_disk(at, true));
@@ -126,7 +126,7 @@ fn a_noloop_client_learns_promptly_that_its_write_expired_before_it_was_stored()
                 ..Quorum::PLAIN
             };
             let task = task_of(&format!("SET {key} 1 PX 1"), quorum);
-            assert_eq!(coordinator.run(task).await.reply, Reply::ok());
+            assert_eq!(executor.run(task).await.reply, Reply::ok());
             sleep(Duration::from_millis(200)).await;
             let names_key =
                 |it| matches!(it, Invalidation::Keys(keys) if keys.iter().any(|it| *it == key));
@@ -268,7 +268,7 @@ impl Run {
         let at = number % self.world.len();
         while Instant::now() < self.end {
             if let Some((node, env)) = self.world.node(at).filter(|_| self.world.serves(at)) {
-                let client = Client::new(self.clone(), node.coordinator.clone(), number as u64);
+                let client = Client::new(self.clone(), node.executor.clone(), number as u64);
                 let (open, closed) = oneshot::channel::<()>();
                 env.spawn(client.work().map(move |()| drop(open)).boxed());
                 let _ = closed.await;
@@ -288,7 +288,7 @@ impl Run {
 /// A caching client, together with the server-side tracking state of its connection.
 struct Client {
     run: Arc<Run>,
-    coordinator: Arc<Coordinator>,
+    executor: Arc<Executor>,
     table: Arc<TrackingTable>,
     id: u64,
     options: Arc<TrackingOptions>,
@@ -296,7 +296,7 @@ struct Client {
 }
 
 impl Client {
-    fn new(run: Arc<Run>, coordinator: Arc<Coordinator>, id: u64) -> Client {
+    fn new(run: Arc<Run>, executor: Arc<Executor>, id: u64) -> Client {
         let (mode, prefixes) = match run.world.below(4) {
             0 => (TrackingMode::Broadcast, KEYS.map(Bytes::from).into()),
             _ => (TrackingMode::Reads, [].into()),
@@ -310,11 +310,11 @@ impl Client {
             redirect: None,
             redirect_broken: false.into(),
         };
-        let table = coordinator.tracking().table();
+        let table = executor.tracking().table();
         table.set_max_keys(if run.world.below(8) == 0 { 3 } else { 0 });
         Client {
             run,
-            coordinator,
+            executor,
             table,
             id,
             options: Arc::new(options),
@@ -335,7 +335,7 @@ impl Client {
                     Invalidation::All => tally.by_all += std::mem::take(&mut *cache).len() as u64,
                 }
             });
-        self.coordinator.tracking().await_all_peers_polled().await;
+        self.executor.tracking().await_all_peers_polled().await;
         self.table.discard_invalidations(self.id);
         self.table
             .delay_invalidations(self.id, InvalidationDelay::Nothing);
@@ -370,7 +370,7 @@ impl Client {
         } else {
             let is_late = run.bug == Some(Bug::RememberedAfterRead);
             table.track_keys(*id, (remembers && !is_late).then_some(&name));
-            let reply = value_at(&self.coordinator, key).await;
+            let reply = value_at(&self.executor, key).await;
             self.await_connection().await;
             table.track_keys(*id, (remembers && is_late).then_some(&name));
             reply
@@ -395,10 +395,10 @@ impl Client {
         );
         script::enable_read_key_reporting(&mut task);
         let started = self
-            .coordinator
+            .executor
             .start_atomic_cross_slot_task(task, ClientMode::Standalone);
         let result = self
-            .coordinator
+            .executor
             .await_finished(started)
             .await
             .fetch_whole_reply()
@@ -420,7 +420,7 @@ impl Client {
     async fn write(&self, key: &'static str) {
         let Client {
             run,
-            coordinator,
+            executor,
             options,
             ..
         } = self;
@@ -454,12 +454,12 @@ impl Client {
         let now = run.world.net.now_ms();
         tracing::trace!("{now} ms: client {} sends {line} as {writer:?}", self.id);
         let reply = if keys.is_empty() {
-            coordinator
+            executor
                 .run_cluster_call(ClusterCall::Flush(Some(Db(0))), task, None.into())
                 .await
                 .reply
         } else {
-            coordinator.run(task).await.reply
+            executor.run(task).await.reply
         };
         tracing::trace!(
             "{} ms: client {}: {line}: {reply:?}",
@@ -480,9 +480,7 @@ impl Client {
         let other = world
             .node(world.below(world.len() as u64) as usize)
             .filter(|_| world.config.is_calm());
-        let asked = other.map_or(self.coordinator.clone(), |(node, _)| {
-            node.coordinator.clone()
-        });
+        let asked = other.map_or(self.executor.clone(), |(node, _)| node.executor.clone());
         let value = value_at(&asked, key).await;
         if value.is_error() || value == cached {
             self.run.tally.lock().hits += u64::from(value == cached);
@@ -526,7 +524,7 @@ fn read_of(key: &str) -> String {
     }
 }
 
-async fn value_at(coordinator: &Arc<Coordinator>, key: &str) -> Reply {
+async fn value_at(executor: &Arc<Executor>, key: &str) -> Reply {
     let task = task_of(&read_of(key), Quorum::PLAIN);
-    coordinator.run(task).await.reply.into_whole()
+    executor.run(task).await.reply.into_whole()
 }

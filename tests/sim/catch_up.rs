@@ -47,7 +47,7 @@ fn put_everywhere(world: &World, at: usize) {
 /// Partitions that a node coordinates.
 fn coordinated(world: &World, at: usize) -> Vec<Partition> {
     let (node, _) = world.node(at).unwrap();
-    let view = node.coordinator.view().load();
+    let view = node.executor.view().load();
     view.ring
         .partitions()
         .iter()
@@ -73,7 +73,7 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
                 .node(at)
                 .unwrap()
                 .0
-                .coordinator
+                .executor
                 .background_throttle()
                 .set_settings(slow)
         });
@@ -87,7 +87,7 @@ fn a_new_coordinator_catches_up_quickly_despite_the_repair_throttle() {
             mine.len() > before[at - 1].len()
                 && mine
                     .iter()
-                    .all(|partition| node.coordinator.terms().is_authoritative(*partition))
+                    .all(|partition| node.executor.terms().is_authoritative(*partition))
         };
         while !(is_authoritative(1) && is_authoritative(2)) {
             assert!(began.elapsed() < Duration::from_secs(300), "not settled");
@@ -144,7 +144,7 @@ fn a_non_owner_coordinator_reads_from_the_sole_owner_even_if_w_exceeds_n() {
                     .node(at)
                     .unwrap()
                     .0
-                    .coordinator
+                    .executor
                     .terms()
                     .peers_needed_for_takeover(
                         Region {
@@ -174,7 +174,7 @@ async fn starts_and_counts_only_when_it_hears_others(world: &World, at: usize) {
             .node(at)
             .unwrap()
             .0
-            .coordinator
+            .executor
             .view()
             .load()
             .counts_in_quorum(world.id(at))
@@ -267,7 +267,7 @@ fn a_wiped_owner_whose_co_owner_was_removed_joins_quorums_only_after_asking_all_
         let counts = || {
             cluster
                 .node(emptied)
-                .coordinator
+                .executor
                 .view()
                 .load()
                 .counts_in_quorum(id)
@@ -296,7 +296,7 @@ fn a_lost_request_holds_up_neither_catch_up_nor_listings_beside_endless_large_wo
         let busy = world.node(1).unwrap().0;
         tokio::spawn(async move {
             loop {
-                busy.coordinator
+                busy.executor
                     .progress_tracker()
                     .record_local_progress(Region {
                         db: Db(0),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use redynamo::base::id::{Db, Partition};
 use redynamo::commands::core::session::{ClientMode, Quorum};
-use redynamo::coordinator::scripts::script;
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
@@ -163,9 +163,9 @@ fn a_contested_script_runs_again_unless_it_counted_or_built_on_a_value() {
                 &Bytes::new(),
                 (&keys, &[]),
             );
-            let coordinator = cluster.node(0).coordinator.clone();
-            let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
-            let reply = coordinator.await_finished(started).await.reply;
+            let executor = cluster.node(0).executor.clone();
+            let started = executor.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+            let reply = executor.await_finished(started).await.reply;
             assert!(!reply.is_error(), "{source}: {reply:?}");
             assert_siblings(&cluster, values).await;
             cluster.world.end();
@@ -193,7 +193,7 @@ fn a_large_write_stays_reported_as_in_progress_while_it_is_retried_after_a_confl
                 Ok(reply) => break reply,
                 Err(_) => told.push(
                     first
-                        .coordinator
+                        .executor
                         .terms()
                         .partitions_with_large_writes(&[partition])
                         .len(),

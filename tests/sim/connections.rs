@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use redynamo::base::id::Db;
 use redynamo::commands::core::requester::Requester;
 use redynamo::commands::core::session::{ClientMode, Quorum};
-use redynamo::coordinator::Coordinator;
 use redynamo::env::Env;
+use redynamo::executor::Executor;
 use redynamo::node::Failover;
 use redynamo::peer::{CommandRequest, Request as PeerRequest};
 use redynamo::replication::routing::pipeline::Pipeline;
@@ -249,15 +249,15 @@ impl Run {
 impl SimConnection {
     /// Runs commands at the node, as a connection runs the requests of one read.
     fn start_pipeline(&self, tasks: Vec<Task>) -> oneshot::Receiver<Vec<CommandResult>> {
-        let (coordinator, flaw) = (self.node.coordinator.clone(), self.flaw);
+        let (executor, flaw) = (self.node.executor.clone(), self.flaw);
         let (tell, told) = oneshot::channel();
         self.env.spawn(Box::pin(async move {
             let _ = tell.send(if flaw == Some(Flaw::KeysRunApart) {
-                run_apart(&coordinator, tasks).await
+                run_apart(&executor, tasks).await
             } else if flaw == Some(Flaw::CoordinatorsRunApart) {
-                run_in_order(&coordinator, tasks, ClientMode::Cluster).await
+                run_in_order(&executor, tasks, ClientMode::Cluster).await
             } else {
-                run_in_order(&coordinator, tasks, ClientMode::Standalone).await
+                run_in_order(&executor, tasks, ClientMode::Standalone).await
             });
         }));
         told
@@ -265,20 +265,20 @@ impl SimConnection {
 }
 
 pub async fn run_in_order(
-    coordinator: &Arc<Coordinator>,
+    executor: &Arc<Executor>,
     tasks: Vec<Task>,
     mode: ClientMode,
 ) -> Vec<CommandResult> {
     let mut pipeline = Pipeline::default();
     let at_once = tasks
         .into_iter()
-        .filter_map(|it| pipeline.queue_or_run_now(coordinator, it));
+        .filter_map(|it| pipeline.queue_or_run_now(executor, it));
     let mut results: Vec<CommandResult> = at_once.collect();
-    results.extend(pipeline.run(coordinator, mode, None).await);
+    results.extend(pipeline.run(executor, mode, None).await);
     results
 }
 
-async fn run_apart(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<CommandResult> {
+async fn run_apart(executor: &Arc<Executor>, tasks: Vec<Task>) -> Vec<CommandResult> {
     let (mut results, mut running, mut keys) = (Vec::new(), Vec::new(), Vec::new());
     for task in tasks {
         if keys.contains(&task.args[1]) {
@@ -286,7 +286,7 @@ async fn run_apart(coordinator: &Arc<Coordinator>, tasks: Vec<Task>) -> Vec<Comm
             keys.clear();
         }
         keys.push(task.args[1].clone());
-        running.push(coordinator.run(task));
+        running.push(executor.run(task));
     }
     results.extend(join_all(running).await);
     results
@@ -329,7 +329,7 @@ pub fn task_of(command: Command) -> Task {
 fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
     simulate(async {
         let cluster = Cluster::ordinary(config(3, 3, 1), 1).await;
-        let (watcher, quorum) = (cluster.node(2).coordinator.clone(), Quorum::default());
+        let (watcher, quorum) = (cluster.node(2).executor.clone(), Quorum::default());
         let keys = ["quiet", "written"].map(Bytes::from);
         let watched = watcher
             .fetch_watched_key_fingerprints(Db(0), quorum, &keys)
@@ -354,10 +354,7 @@ fn a_watch_survives_a_failover_to_an_owner_that_missed_writes_to_other_keys() {
 
 /// Watches a key through node 2 just after writing it, and checks after `pause` that `EXEC` aborts only if it was written again.
 async fn check_watch(world: &World, key: String, pause: Duration) {
-    let (watcher, quorum) = (
-        world.node(2).unwrap().0.coordinator.clone(),
-        Quorum::default(),
-    );
+    let (watcher, quorum) = (world.node(2).unwrap().0.executor.clone(), Quorum::default());
     let write =
         async |line: &str| assert!(!send(world, 2, &line.replace('#', &key)).await.is_error());
     write("SADD # kept").await;
@@ -439,7 +436,7 @@ fn a_watch_survives_a_coordinator_that_dies_at_any_moment() {
             let (world, quorum) = (&one_region(seed).await, Quorum::default());
             let death = Instant::now() + Duration::from_millis(300 + world.below(200));
             let client = async |client: usize| {
-                let node = world.node(1 + client % 2).unwrap().0.coordinator.clone();
+                let node = world.node(1 + client % 2).unwrap().0.executor.clone();
                 for job in (0..).take_while(|_| Instant::now() < death) {
                     let key = [Bytes::from(format!("{seed}:{client}:{job}"))];
                     let watching = node.fetch_watched_key_fingerprints(Db(0), quorum, &key);

@@ -25,10 +25,10 @@ fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
         let cluster = Cluster::of(config, 1).await;
         sleep(Duration::from_secs(3)).await;
         let old = cluster.node(0);
-        old.coordinator.quorums().set_strict(|_| strict);
+        old.executor.quorums().set_strict(|_| strict);
         cluster.depose_unnoticed();
         cluster.write_only_at(1..4, "SET new v");
-        assert!(old.coordinator.terms().is_authoritative(Partition(0)));
+        assert!(old.executor.terms().is_authoritative(Partition(0)));
         let answer = cluster.ask(0, SLOPPY, words).await;
         let after = cluster.ask(0, SLOPPY, "GET new").await;
         cluster.world.end();
@@ -45,7 +45,7 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
         for place in 0..3 {
             cluster
                 .node(place)
-                .coordinator
+                .executor
                 .quorums()
                 .set_strict(|_| strict);
         }

@@ -12,8 +12,8 @@ use futures_util::future::{FutureExt, join, join_all};
 use redynamo::base::id::{Db, NodeId};
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::config::StrictDatabases;
-use redynamo::coordinator::scripts::script;
 use redynamo::env::{CallError, Env};
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::node::Failover;
 use redynamo::peer::{Action, Request, Response, StepRequest, StepResponse};
@@ -70,9 +70,9 @@ pub fn script_task(text: &str, keys: &[&str], args: &[Bytes]) -> Task {
 
 pub async fn eval(world: &World, at: usize, text: &str, keys: &[&str]) -> Reply {
     let task = script_task(text, keys, &[]);
-    let coordinator = world.node(at).unwrap().0.coordinator.clone();
-    let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
-    coordinator.await_finished(started).await.reply
+    let executor = world.node(at).unwrap().0.executor.clone();
+    let started = executor.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+    executor.await_finished(started).await.reply
 }
 
 pub fn intercept(
@@ -492,7 +492,7 @@ fn a_pipeline_is_synced_only_if_one_of_its_commands_spans_intents() {
             let tasks =
                 [format!("SET {a} 1"), format!("SET {b} 1"), last].map(|it| task_of(words(&it)));
             let results = run_in_order(
-                &world.node(0).unwrap().0.coordinator,
+                &world.node(0).unwrap().0.executor,
                 tasks.into(),
                 ClientMode::Standalone,
             )
@@ -554,7 +554,7 @@ fn read_after_a_handover(padding: usize) {
             &[&first, &source, &target],
             &[vec![0; padding].into()],
         );
-        let runner = world.node(0).unwrap().0.coordinator.clone();
+        let runner = world.node(0).unwrap().0.executor.clone();
         let started = runner.start_atomic_cross_slot_task(task, ClientMode::Standalone);
         let (copied, read) = join(runner.await_finished(started), other_client).await;
         *world.net.interceptor.lock() = None;

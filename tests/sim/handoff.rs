@@ -46,7 +46,7 @@ fn hints(world: &World) -> u64 {
 fn outside(world: &World) -> usize {
     let of = |at: usize| {
         let node = node(world, at);
-        let view = node.coordinator.view().load_full();
+        let view = node.executor.view().load_full();
         node.replica()
             .reclaimer()
             .unowned_regions(|region| view.owns_region(region))
@@ -85,7 +85,7 @@ fn hints_reach_their_owners_and_are_then_dropped_on_a_lossy_network() {
             let keys: Vec<String> = keys_of(&world, away).take(30).collect();
             world.crash(away, Crash::Kill);
             while node(&world, other)
-                .coordinator
+                .executor
                 .view()
                 .load()
                 .is_live(world.id(away))

@@ -122,7 +122,7 @@ fn a_former_coordinator_forwards_a_flush_without_claiming_a_term() {
         let before = term();
         for &other in &world.owners(partition)[1..] {
             assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
-            let other = world.node(other).unwrap().0.coordinator.clone();
+            let other = world.node(other).unwrap().0.executor.clone();
             let cleared = other
                 .database_flusher()
                 .clear_here(&[Region { db, partition }], None)

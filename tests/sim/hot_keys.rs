@@ -194,11 +194,11 @@ async fn run_at(world: &World, at: usize, task: Task) -> Option<CommandResult> {
     let (tell, told) = oneshot::channel();
     env.spawn(Box::pin(async move {
         let started = node
-            .coordinator
+            .executor
             .start_atomic_cross_slot_task(task, ClientMode::Standalone);
         drop(
             tell.send(
-                node.coordinator
+                node.executor
                     .await_finished(started)
                     .await
                     .fetch_whole_reply()

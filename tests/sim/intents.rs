@@ -359,7 +359,7 @@ async fn arrives_after_its_repetition(rig: &Rig) -> bool {
         rig.world.node(1).unwrap().0,
     );
     sender
-        .coordinator
+        .executor
         .env()
         .call(rig.world.id(0), &request)
         .await
@@ -384,7 +384,7 @@ fn the_first_attempt_of_a_write_is_refused_after_the_retry_even_if_w_equals_n() 
                 .node(at)
                 .unwrap()
                 .0
-                .coordinator
+                .executor
                 .quorums()
                 .set_r_and_w(2, 3, &[])
         });
@@ -478,7 +478,7 @@ fn concurrent_large_commands_do_not_make_a_wait_for_an_in_doubt_commit_endless()
             .node(at)
             .unwrap()
             .0
-            .coordinator
+            .executor
             .progress_tracker()
             .begin(region);
         // Two of the transactions contend for the lock on `c` before they wait for `b`.
@@ -717,7 +717,7 @@ fn a_lease_holder_delays_reads_of_an_acknowledged_write_that_it_has_not_applied(
         };
         let before = holder.replica().clock(region);
         assert_eq!(rig.say(1, "SET {a}2 new").await, Reply::ok());
-        while !holder.coordinator.leases().has_lease_quorum(region) {
+        while !holder.executor.leases().has_lease_quorum(region) {
             assert_eq!(rig.say(0, "GET a").await, Reply::bulk("old"));
             sleep(MOMENT / 100).await;
         }

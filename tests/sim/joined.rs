@@ -13,8 +13,8 @@ use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::CommandOutcome;
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::config::StrictDatabases;
-use redynamo::coordinator::scripts::script;
 use redynamo::env::{CallError, Env};
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest};
 use redynamo::replication::CommandResult;
@@ -91,11 +91,11 @@ impl Queue {
             &keys[0],
             (&keys, &args),
         );
-        let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
+        let (executor, (tell, told)) = (node.executor.clone(), oneshot::channel());
         drop(node);
         env.spawn(Box::pin(async move {
-            let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
-            drop(tell.send(coordinator.await_finished(started).await));
+            let started = executor.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+            drop(tell.send(executor.await_finished(started).await));
         }));
         told.await.ok()
     }

@@ -70,8 +70,8 @@ async fn write_large(world: Arc<World>, command: &'static str, key: String) -> R
 
 async fn run(world: Arc<World>, args: Arguments) -> Reply {
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
-    let coordinator = world.node(0).unwrap().0.coordinator.clone();
-    coordinator.run(task).await.reply
+    let executor = world.node(0).unwrap().0.executor.clone();
+    executor.run(task).await.reply
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         let (world, key, small) = slow_cluster_of(config(4, 3, 8), 0).await;
         let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));
         let node = world.node(1).unwrap().0;
-        let region = node.coordinator.region_of(Db(0), key.as_bytes());
+        let region = node.executor.region_of(Db(0), key.as_bytes());
         while node.replica().key_counts(region).keys == 0 {
             sleep(Duration::from_millis(10)).await;
         }
@@ -130,7 +130,7 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         }
         assert_eq!(large.await.unwrap(), Reply::Nil);
         world.rests(Duration::from_secs(600)).await.unwrap();
-        let view = node.coordinator.view().load();
+        let view = node.executor.view().load();
         assert_ne!(view.coordinator(region.partition), Some(world.id(1)));
         world.end();
     });
@@ -149,7 +149,7 @@ fn a_large_command_is_acknowledged_while_the_original_coordinator_rejoins() {
             run(asked, args).await
         });
         let node = world.node(0).unwrap().0;
-        let region = node.coordinator.region_of(Db(0), key.as_bytes());
+        let region = node.executor.region_of(Db(0), key.as_bytes());
         let has_it = |at| world.node(at).unwrap().0.replica().key_counts(region).keys > 0;
         while !has_it(0) && !has_it(2) {
             sleep(Duration::from_millis(10)).await;
@@ -205,7 +205,7 @@ fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
             .node(2)
             .unwrap()
             .0
-            .coordinator
+            .executor
             .region_of(Db(0), key.as_bytes());
         let node = world.node(2).unwrap().0;
         // An owner acknowledges a step's intent, and applies it when the outcome arrives, at most one network delay later.
@@ -225,10 +225,10 @@ fn a_replica_catches_up_on_a_large_value_that_is_continuously_modified() {
 fn a_takeover_does_not_wait_for_a_large_write_of_a_deposed_coordinator() {
     simulate(async {
         let (world, key, _) = slow_cluster_of(unfenced(4, 4, 8), 0).await;
-        let coordinator = world.node(1).unwrap().0.coordinator.clone();
-        let partition = coordinator.region_of(Db(0), key.as_bytes()).partition;
+        let executor = world.node(1).unwrap().0.executor.clone();
+        let partition = executor.region_of(Db(0), key.as_bytes()).partition;
         let is_waited_for = || {
-            !coordinator
+            !executor
                 .terms()
                 .partitions_with_large_writes(&[partition])
                 .is_empty()
@@ -275,7 +275,7 @@ async fn hand_over_to_leave(world: &Arc<World>) {
         .unwrap();
     // Once the node owns no partition, no layout change waits for its commands.
     let has_handed_over = || {
-        let view = leaving.coordinator.view().load();
+        let view = leaving.executor.view().load();
         !view.epoch.is_changing() && view.ring.partitions().iter().all(|at| !view.owns(at))
     };
     while !has_handed_over() {
@@ -291,7 +291,7 @@ fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
         let large = tokio::spawn(set_large(world.clone(), key));
         assert_eq!(large.await.unwrap(), Reply::ok());
         sleep(Duration::from_secs(30)).await;
-        let view = world.node(1).unwrap().0.coordinator.view().load_full();
+        let view = world.node(1).unwrap().0.executor.view().load_full();
         assert!(
             !view.nodes.contains_key(&world.id(0)),
             "it leaves afterwards"
@@ -381,7 +381,7 @@ fn a_repair_never_leaves_a_replica_without_a_value_that_is_being_edited() {
             let watching = async {
                 loop {
                     for (node, _) in (0..3).filter_map(|at| world.node(at)) {
-                        let region = node.coordinator.region_of(Db(0), key.as_bytes());
+                        let region = node.executor.region_of(Db(0), key.as_bytes());
                         assert_eq!(node.replica().key_counts(region).keys, 1, "seed {seed}");
                     }
                     sleep(Duration::from_millis(1)).await;

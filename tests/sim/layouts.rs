@@ -527,7 +527,7 @@ fn a_non_owner_coordinator_reads_from_a_sole_owner_that_has_just_restarted() {
                             .partitions
                             .of_key(format!("key:{key}").as_bytes()),
                     };
-                    let view = node(&world, 0).coordinator.view().load_full();
+                    let view = node(&world, 0).executor.view().load_full();
                     let elsewhere = view.coordinator(region.partition)
                         != view.ring.owners_of(region).first().copied();
                     match send(&world, 0, &asked(key)).await {

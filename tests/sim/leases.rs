@@ -29,11 +29,7 @@ async fn leased(config: SimConfig, plant: Option<Plant>, ms: u64) -> Cluster {
 }
 
 fn holds(cluster: &Cluster) -> bool {
-    cluster
-        .node(0)
-        .coordinator
-        .leases()
-        .has_lease_quorum(REGION)
+    cluster.node(0).executor.leases().has_lease_quorum(REGION)
 }
 
 async fn holds_after_reads(cluster: &Cluster, ms: u64) -> bool {
@@ -78,7 +74,7 @@ fn a_read_under_leases_contacts_no_peer_and_is_reported_as_leased() {
             ..SLOPPY
         };
         assert!(!reported(&cluster, all).await.contains(&says_leased));
-        cluster.node(0).coordinator.leases().set_enabled(false);
+        cluster.node(0).executor.leases().set_enabled(false);
         assert!(!reported(&cluster, SLOPPY).await.contains(&says_leased));
         cluster.world.end();
     });
@@ -139,7 +135,7 @@ fn a_takeover_waits_for_lease_expiry_only_if_the_holder_is_unreachable() {
             if is_cut_off {
                 cut_off_the_coordinator(&cluster);
             }
-            let (began, terms) = (Instant::now(), cluster.node(1).coordinator.terms().clone());
+            let (began, terms) = (Instant::now(), cluster.node(1).executor.terms().clone());
             assert_eq!(terms.claim_terms(&[Partition(0)]).await.len(), 1);
             assert!(!holds(&cluster));
             cluster.world.end();
@@ -155,10 +151,7 @@ fn a_takeover_waits_for_lease_expiry_only_if_the_holder_is_unreachable() {
 fn a_coordinator_syncs_from_a_restarted_owner_before_asking_it_for_a_read_lease() {
     simulate(async {
         let cluster = leased(config(3, 3, 1), None, 100).await;
-        let (leases, owner) = (
-            cluster.node(0).coordinator.leases().clone(),
-            cluster.node(1),
-        );
+        let (leases, owner) = (cluster.node(0).executor.leases().clone(), cluster.node(1));
         let is_asked = || !leases.build_request(owner.me).terms.is_empty();
         assert!(is_asked());
         let life = || cluster.node(0).membership().members[&owner.me].incarnation;

@@ -14,8 +14,8 @@ use redynamo::commands::core::outcome::CommandOutcome;
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
-use redynamo::coordinator::scripts::script;
 use redynamo::env::Env;
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
@@ -66,16 +66,14 @@ async fn count_tokens(run: &Run, at: usize, moves: bool, is_step: bool) -> Optio
         let args = Arguments::from_iter(["KEYS".into(), pattern.clone()]);
         Task::new(resolve(&args).unwrap(), args, db, quorum)
     };
-    let (coordinator, (tell, told)) = (connection.node.coordinator.clone(), oneshot::channel());
+    let (executor, (tell, told)) = (connection.node.executor.clone(), oneshot::channel());
     connection.env.spawn(Box::pin(async move {
         let finished = if moves || is_step {
-            coordinator
-                .await_finished(
-                    coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone),
-                )
+            executor
+                .await_finished(executor.start_atomic_cross_slot_task(task, ClientMode::Standalone))
                 .await
         } else {
-            coordinator
+            executor
                 .run_cluster_call(ClusterCall::Keys(pattern), task, None.into())
                 .await
         };

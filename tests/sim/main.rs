@@ -74,14 +74,11 @@ mod wear;
 mod whole_steps;
 mod zones;
 
-#[path = "../common/mod.rs"]
-mod common;
-
 use std::future::Future;
 
 use campaign::{choice, run_all, run_all_as, run_seed, shrink, tell};
-use common::{list_append, single_keys, wire};
 use simulator::{Choice, Plant, run};
+use support::{list_append, single_keys, wire};
 
 /// How many seeds a plain `cargo test` runs.
 const SEEDS: u64 = 100;

@@ -32,7 +32,7 @@ fn verdict(world: &World, by: usize, about: usize) -> PeerLiveness {
 
 fn lives(world: &World, by: usize, about: usize) -> bool {
     node(world, by)
-        .coordinator
+        .executor
         .view()
         .load()
         .is_live(world.id(about))
@@ -180,7 +180,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
                 .contains("no member")
         );
         sleep(Duration::from_secs(2)).await;
-        let views = (0..3).map(|at| node(&world, at).coordinator.view().load_full());
+        let views = (0..3).map(|at| node(&world, at).executor.view().load_full());
         assert!(
             views
                 .into_iter()
@@ -208,7 +208,7 @@ fn a_removed_member_is_notified_and_never_readmitted() {
         }
         assert!(
             !node(&world, 1)
-                .coordinator
+                .executor
                 .view()
                 .load()
                 .nodes

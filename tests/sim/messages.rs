@@ -109,10 +109,10 @@ async fn count_and_publish(world: &World, at: usize, keys: &[String], text: Stri
     commands.push(transaction::encode_publish_call(message(text)));
     let in_database = commands.iter().map(|args| (Db(0), args));
     let task = transaction::build_exec_task(Db(0), Quorum::PLAIN, &[], in_database);
-    let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
+    let (executor, (tell, told)) = (node.executor.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
-        let _ = tell.send(coordinator.await_finished(started).await.reply);
+        let started = executor.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+        let _ = tell.send(executor.await_finished(started).await.reply);
     }));
     match told.await.ok()? {
         Reply::Array(replies) => match replies[0] {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::Quorum;
-use redynamo::coordinator::scripts::script;
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::peer::{CommandRequest, Request, Response};
 use redynamo::resp::Reply;
@@ -28,7 +28,7 @@ fn a_script_error_is_not_mistaken_for_a_coordinator_timeout() {
         let quorum = Quorum::default();
         let given = (&keys[..], &[OWN.into()][..]);
         let task = script::build_eval_task(Db(0), quorum, &program, false, None, &keys[0], given);
-        let finished = world.node(0).unwrap().0.coordinator.run(task).await;
+        let finished = world.node(0).unwrap().0.executor.run(task).await;
         assert_eq!(finished.reply, Reply::error(OWN));
         assert_eq!(finished.outcome, CommandOutcome::Done);
         assert!(

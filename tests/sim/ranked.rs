@@ -48,7 +48,7 @@ impl Cluster {
 
     pub async fn in_world(world: Arc<World>) -> Cluster {
         let nodes = world.config.nodes;
-        let view = world.node(0).unwrap().0.coordinator.view().load_full();
+        let view = world.node(0).unwrap().0.executor.view().load_full();
         let list = view.ring.preference_list(Partition(0)).to_vec();
         let order: Vec<usize> = list
             .iter()
@@ -57,7 +57,7 @@ impl Cluster {
         let cluster = Cluster { world, order };
         while !cluster
             .node(0)
-            .coordinator
+            .executor
             .terms()
             .is_authoritative(Partition(0))
         {
@@ -121,7 +121,7 @@ impl Cluster {
         for _ in 0..2_000 {
             if self
                 .node(by)
-                .coordinator
+                .executor
                 .view()
                 .load()
                 .coordinator(Partition(0))
@@ -156,7 +156,7 @@ impl Cluster {
             partition: Partition(0),
         };
         let node = self.node(places.start);
-        let now = node.coordinator.env().now_ms();
+        let now = node.executor.env().now_ms();
         let change = |draft: &mut Draft| write(&Call { spec, args: &args }, draft);
         let told = Some(|delta, _| delta);
         let (_, commit) = node.replica().update(region, now, change, told).unwrap();

@@ -118,7 +118,7 @@ fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
             assert_eq!(cluster.ask(0, STRICT, "SET k old").await, Reply::ok());
             sleep(Duration::from_secs(2)).await;
             cluster.write_only_at(1..3, "DEL k");
-            let terms = cluster.node(0).coordinator.terms().clone();
+            let terms = cluster.node(0).executor.terms().clone();
             terms.revoke_authority(Partition(0));
             let read = cluster.ask(0, STRICT, "GET k").await;
             cluster.world.end();
@@ -159,10 +159,10 @@ fn answers_although_a_removed_write_arrives(
             let late = cluster.write_only_at(1..3, removed);
             cluster.write_only_at(1..3, removal);
             let node = cluster.node(0);
-            node.coordinator.terms().revoke_authority(Partition(0));
+            node.executor.terms().revoke_authority(Partition(0));
             let arrives = async {
                 sleep(Duration::from_millis(pause)).await;
-                let now = node.coordinator.env().now_ms();
+                let now = node.executor.env().now_ms();
                 node.replica().apply(&late, now, false).unwrap();
             };
             let (told, ()) = tokio::join!(cluster.ask(0, quorum, command), arrives);

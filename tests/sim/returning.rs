@@ -16,7 +16,7 @@ const LONG: Duration = Duration::from_secs(30);
 /// Returns node 0's latest terms for the partitions that node 0 or node 1 normally coordinates.
 fn terms_of_others(world: &Arc<World>) -> Vec<(Partition, Term)> {
     let node = world.node(0).unwrap().0;
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let others = view
         .ring
         .partitions()

@@ -87,7 +87,7 @@ fn a_burst_of_scans_asks_the_other_owners_as_often_as_two_scans() {
             .node(0)
             .unwrap()
             .0
-            .coordinator
+            .executor
             .leases()
             .set_enabled(false);
         let count = async || items(&items(&send(&world, 0, LISTINGS[0]).await)[1]).len();

@@ -103,7 +103,7 @@ pub async fn send(world: &World, at: usize, words: &str) -> Reply {
 
 /// Keys `k0`, `k1` … of which node `at` is an owner.
 pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
-    let view = world.node(at).unwrap().0.coordinator.view().load_full();
+    let view = world.node(at).unwrap().0.executor.view().load_full();
     let partitions = world.config.partitions;
     let id = world.id(at);
     (0..1_000_000).map(|n| format!("k{n}")).filter(move |key| {
@@ -115,7 +115,7 @@ pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
 
 /// Keys `k0`, `k1` … that node `at` coordinates when all nodes are up.
 pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> {
-    let view = world.node(at).unwrap().0.coordinator.view().load_full();
+    let view = world.node(at).unwrap().0.executor.view().load_full();
     let partitions = world.config.partitions;
     let id = world.id(at);
     keys_of(world, at)
@@ -124,15 +124,15 @@ pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> 
 
 /// Runs a command, and returns the messages of its trace.
 pub async fn explained(world: &World, at: usize, words: &str) -> Vec<String> {
-    let coordinator = world.node(at).unwrap().0.coordinator.clone();
+    let executor = world.node(at).unwrap().0.executor.clone();
     let args: Arguments = words
         .split(' ')
         .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
         .collect();
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let trace = Trace::begin();
-    let (started, ()) = trace.start_command_in_trace(|| (coordinator.start(task), ()));
-    let (_, steps) = await_result_and_trace_events(&coordinator, &trace, started).await;
+    let (started, ()) = trace.start_command_in_trace(|| (executor.start(task), ()));
+    let (_, steps) = await_result_and_trace_events(&executor, &trace, started).await;
     steps.into_iter().map(|step| step.what).collect()
 }
 
@@ -402,7 +402,7 @@ fn scans_and_flushes_right_after_failover_cover_all_acknowledged_keys() {
                     .node(at)
                     .unwrap()
                     .0
-                    .coordinator
+                    .executor
                     .terms()
                     .is_authoritative(Partition(0))
             );
@@ -428,7 +428,7 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
         .node(0)
         .unwrap()
         .0
-        .coordinator
+        .executor
         .view()
         .load_full()
         .ring
@@ -444,7 +444,7 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
         .node(second)
         .unwrap()
         .0
-        .coordinator
+        .executor
         .view()
         .load()
         .coordinator(Partition(0))
@@ -459,7 +459,7 @@ async fn taken_over_without_a_write(seed: u64) -> (Arc<World>, usize) {
 /// reaches only the peer that also lacks them.
 async fn forgetful(seed: u64) -> (Arc<World>, usize) {
     let world = started(config(3, 3, 1), seed).await;
-    let view = world.node(0).unwrap().0.coordinator.view().load_full();
+    let view = world.node(0).unwrap().0.executor.view().load_full();
     let coordinator = view.coordinator(Partition(0)).unwrap();
     let at = (0..3).find(|at| world.id(*at) == coordinator).unwrap();
     let (near, far) = ((at + 1) % 3, (at + 2) % 3);

@@ -482,7 +482,7 @@ impl Clients<'_> {
 async fn make_coordinator(world: &World, at: usize) -> Result<(), String> {
     let (node, _) = world.node(at).ok_or_else(|| format!("node {at} is down"))?;
     wait_for(|| {
-        let view = node.coordinator.view().load_full();
+        let view = node.executor.view().load_full();
         if world
             .config
             .partitions
@@ -740,7 +740,7 @@ fn a_node_that_does_not_coordinate_lists_no_fewer_keys_than_were_acknowledged() 
     simulate(async {
         let world = with_write_applied_only_at_coordinator(3).await;
         let key = coordinated_by(&world, 0).next().unwrap();
-        let asker = world.node(1).unwrap().0.coordinator.clone();
+        let asker = world.node(1).unwrap().0.executor.clone();
         let region = asker.region_of(Db(0), key.as_bytes());
         world.crash(0, Crash::Kill);
         let scan = CommandRequest::Scan {

@@ -1,5 +1,5 @@
 //! Commands, transactions and scripts are strictly serializable wherever quorums consist of owners only. See
-//! `tests/common/list_append` and `tests/common/single_keys`.
+//! `tests/support/list_append` and `tests/support/single_keys`.
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` replays one, and prints its configuration and
 //! history. `REDYNAMO_LOG=1` adds the nodes' logs, and `REDYNAMO_SHRINK=1` first removes the faults that the failure does not
@@ -21,9 +21,9 @@ use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::resolve;
 use redynamo::commands::transactions::WatchedKey;
 use redynamo::config::StrictDatabases;
-use redynamo::coordinator::Coordinator;
-use redynamo::coordinator::scripts::script;
 use redynamo::env::Env;
+use redynamo::executor::Executor;
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::node::{Node, NodeOptions};
 use redynamo::replication::shared::transaction;
@@ -449,7 +449,7 @@ impl Run {
         if !self.has_leases {
             // Disable leases on every connect, since a restart enables them again.
             for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
-                node.coordinator.leases().set_enabled(false);
+                node.executor.leases().set_enabled(false);
             }
         }
         let serving = world.node(at).filter(|_| world.serves(at));
@@ -494,11 +494,11 @@ impl Connection for SimConnection {
         if !self.is_open() {
             return Err(Outcome::NotDone("the connection is closed".into()));
         }
-        let (coordinator, keys) = (self.node.coordinator.clone(), self.keys);
+        let (executor, keys) = (self.node.executor.clone(), self.keys);
         let mut watched = std::mem::take(&mut self.watched);
         let (tell, told) = oneshot::channel();
         self.env.spawn(Box::pin(async move {
-            let finished = serve(&coordinator, keys, &mut watched, request).await;
+            let finished = serve(&executor, keys, &mut watched, request).await;
             if let Some(reply) = received(finished).await {
                 let _ = tell.send((reply, watched));
             }
@@ -525,7 +525,7 @@ pub async fn received(finished: CommandResult) -> Option<Result<Value, Outcome>>
 
 /// Executes a request as the real server would.
 async fn serve(
-    coordinator: &Arc<Coordinator>,
+    executor: &Arc<Executor>,
     spread: Keys,
     watched: &mut Vec<WatchedKey>,
     request: Request,
@@ -534,10 +534,10 @@ async fn serve(
     let task = match request {
         Request::Command(_) => {
             let task = task_of(request, spread, &[]);
-            return coordinator.await_finished(coordinator.start(task)).await;
+            return executor.await_finished(executor.start(task)).await;
         }
         Request::Watch { db, key } => {
-            match coordinator
+            match executor
                 .fetch_watched_key_fingerprints(Db(db), quorum, &[key.into()])
                 .await
             {
@@ -549,10 +549,10 @@ async fn serve(
         request => task_of(request, spread, &std::mem::take(watched)),
     };
     let started = match spread {
-        Keys::Anywhere => coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone),
-        Keys::OneSlot => coordinator.start(task),
+        Keys::Anywhere => executor.start_atomic_cross_slot_task(task, ClientMode::Standalone),
+        Keys::OneSlot => executor.start(task),
     };
-    coordinator.await_finished(started).await
+    executor.await_finished(started).await
 }
 
 pub fn task_of(request: Request, spread: Keys, watched: &[WatchedKey]) -> Task {

@@ -176,13 +176,7 @@ fn the_checker_finds_a_count_that_repeats_or_goes_back() {
 }
 
 fn coordinators(world: &World, observer: usize) -> Vec<Option<NodeId>> {
-    let view = world
-        .node(observer)
-        .unwrap()
-        .0
-        .coordinator
-        .view()
-        .load_full();
+    let view = world.node(observer).unwrap().0.executor.view().load_full();
     let partitions = view.ring.partitions().iter();
     partitions.map(|at| view.coordinator(at)).collect()
 }
@@ -518,7 +512,7 @@ fn locks_broken_by_a_fast_clock(config: SimConfig) -> (usize, Option<DemotionRea
         for key in &keys {
             broken += usize::from(send(&world, 1, &format!("EXISTS {key}")).await != Reply::Int(1));
         }
-        let view = world.node(1).unwrap().0.coordinator.view().load_full();
+        let view = world.node(1).unwrap().0.executor.view().load_full();
         let fault = view.active_demotion_reason(world.id(0));
         world.end();
         (broken, fault)
@@ -574,7 +568,7 @@ fn a_node_never_takes_its_role_back_where_one_node_coordinates_all_keys() {
     simulate(async {
         let world = in_use(Shape::Three.config(), 1).await;
         assert_eq!(time_to_return(&world).await, None);
-        let view = world.node(2).unwrap().0.coordinator.view().load_full();
+        let view = world.node(2).unwrap().0.executor.view().load_full();
         assert_eq!(
             view.demotion(world.id(0)).unwrap().phase,
             DemotionPhase::Recovered
@@ -664,7 +658,7 @@ fn refuse_connection(world: &World, from: usize, to: usize) {
 /// Returns the faults that nodes 0 to 2 ascribe to themselves.
 fn own_faults(world: &World) -> Vec<DemotionReason> {
     let fault = |at| {
-        let view = world.node(at).unwrap().0.coordinator.view().load_full();
+        let view = world.node(at).unwrap().0.executor.view().load_full();
         view.active_demotion_reason(view.me)
     };
     (0..3).filter_map(fault).collect()

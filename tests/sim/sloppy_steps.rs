@@ -81,10 +81,10 @@ pub async fn exec_with_reply(
         &[],
         commands.iter().map(|args| (Db(0), args)),
     );
-    let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
+    let (executor, (tell, told)) = (node.executor.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_atomic_cross_slot_task(task, ClientMode::Standalone);
-        let finished = coordinator.await_finished(started).await;
+        let started = executor.start_atomic_cross_slot_task(task, ClientMode::Standalone);
+        let finished = executor.await_finished(started).await;
         let _ = tell.send((finished.outcome, finished.reply));
     }));
     told.await.ok()

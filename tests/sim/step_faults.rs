@@ -158,7 +158,7 @@ impl StepFaults {
         let sender = (0..world.len()).find(|at| world.id(*at) == from);
         if let Some((node, _)) = sender.and_then(|at| world.node(at)) {
             self.is_replaying.store(true, SeqCst);
-            drop(node.coordinator.env().call(to, &request));
+            drop(node.executor.env().call(to, &request));
             self.is_replaying.store(false, SeqCst);
         }
     }
@@ -223,7 +223,7 @@ fn pick<T: Copy>(world: &World, choices: &[T]) -> T {
 /// Returns the coordinator and the owners of a random partition, as a random node sees them.
 fn pick_coordinator(world: &World) -> Option<(usize, Vec<NodeId>)> {
     let (node, _) = world.node(world.below(world.len() as u64) as usize)?;
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let partition = Partition(world.below(world.config.partitions.count().into()) as u16);
     let coordinator = view.coordinator(partition)?;
     let at = (0..world.len()).find(|at| world.id(*at) == coordinator)?;

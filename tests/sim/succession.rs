@@ -142,7 +142,7 @@ fn a_term_claimed_during_an_ownership_change_needs_the_new_owners_too() {
             cluster.part(1, 3, Some(Cut::Refuse));
             sleep(Duration::from_secs(10)).await;
             let second = cluster.node(1);
-            let terms = second.coordinator.terms();
+            let terms = second.executor.terms();
             assert!(!terms.is_authoritative(REGION.partition), "seed {seed}");
             cluster.part(1, 3, None);
             sleep(Duration::from_secs(10)).await;

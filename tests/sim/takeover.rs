@@ -728,7 +728,7 @@ fn dynamo_with_report_lists_the_replicas_used_even_for_forwarded_commands() {
 fn an_overloaded_node_refuses_commands_without_side_effects() {
     simulate(async {
         let cluster = Cluster::start(3, 6).await;
-        let load = cluster.node(0).coordinator.in_flight_budget().clone();
+        let load = cluster.node(0).executor.in_flight_budget().clone();
         let busy: Vec<_> = std::iter::from_fn(|| load.enter(0)).collect();
         for (place, words) in [(0, "SET k 1"), (0, "DYNAMO.WITH R 2 GET k"), (1, "SET k 1")] {
             let told = cluster.ask(place, SLOPPY, words).await;

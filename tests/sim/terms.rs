@@ -110,7 +110,7 @@ async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> boo
 fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
     cluster
         .node(by)
-        .coordinator
+        .executor
         .view()
         .load()
         .counts_in_quorum(cluster.world.id(cluster.order[other]))
@@ -294,7 +294,7 @@ fn a_sync_completes_although_thousands_of_its_rows_arrive_from_elsewhere() {
         sleep(Duration::from_millis(100)).await;
         cluster.part(0, 2, None);
         let owner = cluster.node(2);
-        let puller = owner.coordinator.anti_entropy_puller();
+        let puller = owner.executor.anti_entropy_puller();
         let pull = |place: usize| {
             let peer = cluster.world.id(cluster.order[place]);
             puller.sync_with(peer, &[Partition(0)], WorkPriority::CatchUp)
@@ -385,24 +385,17 @@ fn a_database_flush_first_syncs_a_partition_that_briefly_had_another_coordinator
                 other.replica().apply(&delta, 0, false).unwrap();
             }
 
-            first.coordinator.terms().revoke_authority(pulled.partition);
+            first.executor.terms().revoke_authority(pulled.partition);
             let claim_again = async {
                 first
                     .replica()
                     .terms()
                     .adopt_term_if_newer(lost.partition, theirs)
                     .unwrap();
-                first
-                    .coordinator
-                    .terms()
-                    .claim_terms(&[lost.partition])
-                    .await
+                first.executor.terms().claim_terms(&[lost.partition]).await
             };
             let regions = [lost, pulled];
-            let flush = first
-                .coordinator
-                .database_flusher()
-                .clear_here(&regions, None);
+            let flush = first.executor.database_flusher().clear_here(&regions, None);
             assert_eq!(tokio::join!(biased; flush, claim_again).0.err(), None);
             sleep(Duration::from_secs(5)).await;
             assert_eq!(send(&world, 1, &format!("GET {key}")).await, Reply::Nil);

@@ -65,7 +65,7 @@ async fn execute<const N: usize>(
     );
     let (tell, told) = oneshot::channel();
     env.spawn(Box::pin(async move {
-        let _ = tell.send(node.coordinator.run(task).await.reply);
+        let _ = tell.send(node.executor.run(task).await.reply);
     }));
     timeout(Duration::from_secs(20), told).await.ok()?.ok()
 }

@@ -34,7 +34,7 @@ fn task(db: u8, words: &str) -> Task {
 async fn counts(node: &Node, writes: &ConnectionWrites) -> [Reply; 2] {
     let (local, replicas, timeout_ms) = (0, 1, 3_000);
     let ask = |call| {
-        node.coordinator
+        node.executor
             .run_cluster_call(call, task(0, "WAIT 1 3000"), writes.clone())
     };
     let stored = ask(ClusterCall::Wait {
@@ -88,11 +88,11 @@ fn miss_writes(config: &SimConfig) {
                     // Flush through another node, which learns of the range tombstone from the coordinator's response.
                     let (other, call) = (cluster.node(1), ClusterCall::Flush(Some(Db(db))));
                     other
-                        .coordinator
+                        .executor
                         .run_cluster_call(call, task(db, words), writes.clone())
                         .await
                 } else {
-                    node.coordinator.run(task(db, words)).await
+                    node.executor.run(task(db, words)).await
                 };
                 assert!(!finished.reply.is_error(), "{finished:?}");
                 writes.record(&finished.wrote, false);
@@ -112,7 +112,7 @@ fn miss_writes(config: &SimConfig) {
             );
             let behind = cluster.node(2);
             behind
-                .coordinator
+                .executor
                 .anti_entropy_puller()
                 .sync_with(node.me, &[Partition(0)], WorkPriority::CatchUp)
                 .await;
@@ -133,7 +133,7 @@ fn counts_after_an_aborted_step(is_owner_down: bool) -> [Reply; 2] {
         let [a, b] = [0, 1].map(|at| coordinated_by(&world, at).next().unwrap());
         let (node, mut writes) = (world.node(0).unwrap().0, ConnectionWrites::default());
         let mut write = async || {
-            let finished = node.coordinator.run(task(0, &format!("INCR {a}"))).await;
+            let finished = node.executor.run(task(0, &format!("INCR {a}"))).await;
             writes.record(&finished.wrote, false);
             finished.wrote.last().unwrap().1.counter
         };

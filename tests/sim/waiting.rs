@@ -12,13 +12,7 @@ use super::simulate;
 
 /// The node that coordinates `key`, as node `seen_by` sees it.
 fn coordinator(world: &World, seen_by: usize, key: &str) -> usize {
-    let view = world
-        .node(seen_by)
-        .unwrap()
-        .0
-        .coordinator
-        .view()
-        .load_full();
+    let view = world.node(seen_by).unwrap().0.executor.view().load_full();
     let id = view
         .coordinator(world.config.partitions.of_key(key.as_bytes()))
         .unwrap();

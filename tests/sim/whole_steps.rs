@@ -8,7 +8,7 @@ use futures_util::future::{join, join_all};
 use redynamo::base::id::{Db, Region};
 use redynamo::commands::core::caching::WriterId;
 use redynamo::commands::core::session::{ClientMode, Quorum};
-use redynamo::coordinator::scripts::script;
+use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
@@ -192,15 +192,15 @@ fn a_script_and_a_client_both_succeed_in_writing_a_key_that_the_script_did_not_d
             &declared[0],
             (&declared, &[busy.clone().into()]),
         );
-        let coordinator = world.node(0).unwrap().0.coordinator.clone();
+        let executor = world.node(0).unwrap().0.executor.clone();
         for round in 0..20 {
             let running =
-                coordinator.start_atomic_cross_slot_task(task.clone(), ClientMode::Standalone);
+                executor.start_atomic_cross_slot_task(task.clone(), ClientMode::Standalone);
             let writing = async {
                 sleep(Duration::from_millis(round % 5)).await;
                 send(world, 1, &format!("SET {busy} client")).await
             };
-            let (ran, written) = join(coordinator.await_finished(running), writing).await;
+            let (ran, written) = join(executor.await_finished(running), writing).await;
             assert_eq!((ran.reply, written), (Reply::ok(), Reply::ok()));
         }
         world.end();
@@ -252,7 +252,7 @@ fn a_flush_request_sent_to_a_non_coordinator_succeeds() {
         });
         let (regions, asked) = (
             Vec::from_iter(regions),
-            world.node(1).unwrap().0.coordinator.clone(),
+            world.node(1).unwrap().0.executor.clone(),
         );
         assert_eq!(
             asked
@@ -321,7 +321,7 @@ fn an_expired_key_does_not_reappear_on_a_node_whose_clock_is_behind() {
                 .node(0)
                 .unwrap()
                 .0
-                .coordinator
+                .executor
                 .leases()
                 .set_enabled(has_leases);
             let tag = coordinated_by(&world, 0).next().unwrap();
@@ -367,20 +367,20 @@ fn a_coordinator_whose_disk_fails_during_a_write_loses_its_read_leases() {
         simulate(async move {
             let world = &cluster(3).await;
             let (node, _) = world.node(0).unwrap();
-            let region = node.coordinator.region_of(Db(0), b"k");
+            let region = node.executor.region_of(Db(0), b"k");
             assert_eq!(send(world, 0, "INCR k").await, Reply::Int(1));
             for _ in 0..10 {
                 send(world, 0, "GET k").await;
                 sleep(Duration::from_millis(20)).await;
             }
-            assert!(node.coordinator.leases().has_lease_quorum(region));
+            assert!(node.executor.leases().has_lease_quorum(region));
             let failing = async {
                 sleep(Duration::from_millis(after_ms)).await;
                 world.break_disk(0);
                 while !node.replica().committer().has_failed() {
                     sleep(Duration::from_millis(1)).await;
                 }
-                assert!(!node.coordinator.leases().has_lease_quorum(region));
+                assert!(!node.executor.leases().has_lease_quorum(region));
             };
             let counting = async {
                 for _ in 0..10 {
@@ -452,7 +452,7 @@ fn commands_stay_atomic_while_a_cluster_shrinks_to_one_node() {
                         }
                     }
                     rounds_alone +=
-                        usize::from(node.coordinator.view().load().is_sole_member_and_owner());
+                        usize::from(node.executor.view().load().is_sole_member_and_owner());
                 }
                 counts
             };

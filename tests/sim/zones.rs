@@ -23,7 +23,7 @@ async fn two_zones(asked: u8) -> Arc<World> {
             .node(at)
             .unwrap()
             .0
-            .coordinator
+            .executor
             .quorums()
             .set_required_write_zones(asked)
     });
@@ -79,7 +79,7 @@ fn a_two_zone_write_is_refused_without_effect_if_only_one_zone_is_reachable() {
                 .node(*at)
                 .unwrap()
                 .0
-                .coordinator
+                .executor
                 .quorums()
                 .set_required_write_zones(1)
         });

@@ -22,7 +22,7 @@ const COMPOSED: &[(&str, &str)] = &[
 ];
 
 /// Structs in those fields that are plain records, and may have public fields.
-const RECORDS: &[&str] = &["Client", "CoordinatorCore", "DiskSpace"];
+const RECORDS: &[&str] = &["Client", "Replicator", "DiskSpace"];
 
 /// The declaration of a type, or an inherent `impl` block.
 struct Item<'a> {

@@ -3,5 +3,5 @@
 pub mod cli;
 pub mod node;
 pub mod replication;
-pub(crate) mod server;
+pub mod server;
 pub mod storage;

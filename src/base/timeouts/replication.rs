@@ -4,11 +4,11 @@ use std::time::Duration;
 
 /// A time limit in sixteenths of the peer timeout.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PeerTimeouts(u32);
+pub struct PeerTimeouts(u32);
 
 impl PeerTimeouts {
     #[inline]
-    pub(crate) fn of(self, peer_timeout: Duration) -> Duration {
+    pub fn of(self, peer_timeout: Duration) -> Duration {
         peer_timeout * self.0 / 16
     }
 }
@@ -25,166 +25,166 @@ const fn times(count: u32) -> PeerTimeouts {
 
 /// For this long after the set of live nodes or owners changes, the cluster view may still be settling. A command that cannot run
 /// therefore waits for a newer view instead of failing.
-pub(crate) const FRESH_VIEW: PeerTimeouts = QUARTER;
+pub const FRESH_VIEW: PeerTimeouts = QUARTER;
 /// This long before its deadline, a write stops waiting for the node's actor id to be verified, without which it cannot be
 /// assigned dots.
-pub(crate) const DOTS_MARGIN: PeerTimeouts = QUARTER;
+pub const DOTS_MARGIN: PeerTimeouts = QUARTER;
 /// This long before its deadline, a write stops waiting for enough replicas or for its coordinator to catch up.
-pub(crate) const TAKEOVER_MARGIN: PeerTimeouts = HALF;
+pub const TAKEOVER_MARGIN: PeerTimeouts = HALF;
 /// A write retries a failed coordinator takeover only if at least this much time remains before its deadline.
-pub(crate) const RETRY_MARGIN: PeerTimeouts = EIGHTH;
+pub const RETRY_MARGIN: PeerTimeouts = EIGHTH;
 /// How long a write waits for other replicas to respond when it asks for their versions of its rows, or for the terms of those
 /// versions.
-pub(crate) const READ_BEFORE_WRITE: PeerTimeouts = HALF;
+pub const READ_BEFORE_WRITE: PeerTimeouts = HALF;
 /// How long `WATCH` waits for the other owners to take a copy. The node that forwarded it waits for a whole `peer_timeout`.
-pub(crate) const WATCH_COPY: PeerTimeouts = HALF;
+pub const WATCH_COPY: PeerTimeouts = HALF;
 /// The longest wait for an owner before a stand-in receives the delta.
-pub(crate) const STAND_IN_AFTER: PeerTimeouts = HALF;
+pub const STAND_IN_AFTER: PeerTimeouts = HALF;
 /// How long replication continues after the client has received `UNKNOWN`.
-pub(crate) const ABANDONED_WRITE: PeerTimeouts = times(10);
+pub const ABANDONED_WRITE: PeerTimeouts = times(10);
 /// The minimum time that a read waits for a slow peer before it also asks another (a hedged read). A shorter wait would gain
 /// little, since the second request takes about this long.
-pub(crate) const LEAST_HEDGE: Duration = Duration::from_millis(1);
+pub const LEAST_HEDGE: Duration = Duration::from_millis(1);
 /// How long writes wait for eviction to free space. Disk space is freed only by compaction, which may take ten seconds to begin.
-pub(crate) const CREDIT_WAIT: Duration = Duration::from_secs(15);
+pub const CREDIT_WAIT: Duration = Duration::from_secs(15);
 /// How long `WAITAOF` without a timeout waits for this node's disk.
-pub(crate) const LOCAL_SYNC: PeerTimeouts = times(10);
+pub const LOCAL_SYNC: PeerTimeouts = times(10);
 /// The longest pause before `WAIT` polls the replicas again.
-pub(crate) const WAIT_POLL: Duration = Duration::from_millis(20);
+pub const WAIT_POLL: Duration = Duration::from_millis(20);
 
 // Time limits of coordinator changes
 
 /// How long a would-be coordinator waits for the owners to grant it a term.
-pub(crate) const CLAIM: PeerTimeouts = HALF;
+pub const CLAIM: PeerTimeouts = HALF;
 /// How long a node that requests a term still waits for a peer whose vote it does not need.
-pub(crate) const CLAIM_GRACE: PeerTimeouts = EIGHTH;
+pub const CLAIM_GRACE: PeerTimeouts = EIGHTH;
 /// The initial backoff when two nodes compete for a term. It doubles with each attempt, and has jitter.
-pub(crate) const CLAIM_BACKOFF: Duration = Duration::from_millis(5);
+pub const CLAIM_BACKOFF: Duration = Duration::from_millis(5);
 /// How often a new coordinator asks its predecessor whether large writes are still in progress.
-pub(crate) const HANDOVER_POLL: Duration = Duration::from_millis(10);
+pub const HANDOVER_POLL: Duration = Duration::from_millis(10);
 /// The maximum time that a new coordinator waits for its predecessor's large writes to finish. A limit is needed because the
 /// predecessor may not know that it was replaced, and keep writing.
-pub(crate) const HANDOVER: Duration = Duration::from_secs(300);
+pub const HANDOVER: Duration = Duration::from_secs(300);
 
 // Time limits of atomic commits (steps)
 
 /// How long `FLUSHDB`, `FLUSHALL` or `SWAPDB` waits for its locks, which may need a coordinator takeover in every database.
-pub(crate) const LOCK_ALL: PeerTimeouts = times(15);
+pub const LOCK_ALL: PeerTimeouts = times(15);
 /// How long owners keep the reply to a forwarded write, in case it is resent: twice the command timeout, [`STEP`].
-pub(crate) const REPLIES_KEPT: PeerTimeouts = times(10);
+pub const REPLIES_KEPT: PeerTimeouts = times(10);
 /// How long a node tries to learn whether a step committed: the command timeout, [`STEP`], minus one peer timeout for a failed
 /// call.
-pub(crate) const OUTCOME: PeerTimeouts = times(4);
+pub const OUTCOME: PeerTimeouts = times(4);
 /// How long a command waits for key locks, a coordinator takeover or the outcome of its commit.
-pub(crate) const STEP: PeerTimeouts = times(5);
+pub const STEP: PeerTimeouts = times(5);
 /// The pause before an undecided step is checked again.
-pub(crate) const STEP_POLL: Duration = Duration::from_millis(20);
+pub const STEP_POLL: Duration = Duration::from_millis(20);
 /// How often a scan or search checks whether the steps that were being committed when it began are applied.
-pub(crate) const COMMIT_POLL: Duration = Duration::from_millis(1);
+pub const COMMIT_POLL: Duration = Duration::from_millis(1);
 /// The longest time for which a node computes the answer to one search.
-pub(crate) const SEARCH_QUERY: Duration = Duration::from_secs(60);
+pub const SEARCH_QUERY: Duration = Duration::from_secs(60);
 /// How often a search checks whether a partition has another coordinator.
-pub(crate) const SEARCH_RETRY: Duration = Duration::from_millis(50);
+pub const SEARCH_RETRY: Duration = Duration::from_millis(50);
 /// A forwarded command times out this much earlier on its coordinator than on the forwarding node, to leave time for the reply.
-pub(crate) const REPLY_MARGIN: PeerTimeouts = HALF;
+pub const REPLY_MARGIN: PeerTimeouts = HALF;
 /// How long a peer's request waits for this node to finish taking over as coordinator.
-pub(crate) const FENCE_FOR_PEER: PeerTimeouts = HALF;
+pub const FENCE_FOR_PEER: PeerTimeouts = HALF;
 /// A command that has waited this long for its key locks gets priority over transactions that span coordinators.
-pub(crate) const URGENT_AFTER: PeerTimeouts = QUARTER;
+pub const URGENT_AFTER: PeerTimeouts = QUARTER;
 /// A script that takes longer than this shares no round with other commands.
-pub(crate) const SHARED_SCRIPT: Duration = Duration::from_millis(2);
+pub const SHARED_SCRIPT: Duration = Duration::from_millis(2);
 /// After this long, a round with scripts leaves its remaining commands to the next. Other threads may be blocked on its regions.
-pub(crate) const ROUND_SLICE: Duration = Duration::from_millis(50);
+pub const ROUND_SLICE: Duration = Duration::from_millis(50);
 /// The least pause between two probes of a coordinator, and how long the result of one counts.
-pub(crate) const PROBE_PAUSE: Duration = Duration::from_millis(200);
-pub(crate) const PROBE_KEPT: Duration = Duration::from_secs(1);
+pub const PROBE_PAUSE: Duration = Duration::from_millis(200);
+pub const PROBE_KEPT: Duration = Duration::from_secs(1);
 /// A probe that is unanswered for this long has failed.
-pub(crate) const PROBE: PeerTimeouts = HALF;
+pub const PROBE: PeerTimeouts = HALF;
 /// How long `DYNAMO.READY` waits for probes: longer than [`PROBE`] by default, and shorter than the command line waits.
-pub(crate) const PROBE_WAIT: Duration = Duration::from_millis(1_200);
+pub const PROBE_WAIT: Duration = Duration::from_millis(1_200);
 /// How long `/ready` waits for probes. Kubernetes waits one second for the page.
-pub(crate) const READY_TIMEOUT: Duration = Duration::from_millis(500);
+pub const READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A batch of pipelined commands that is refused only after this long is not tried again in parts.
-pub(crate) const SLOW_REFUSAL: PeerTimeouts = HALF;
+pub const SLOW_REFUSAL: PeerTimeouts = HALF;
 /// How long an owner that has missed an intent holds back later ones, while their coordinator syncs the missed step.
-pub(crate) const SYNC_AFTER_GAP: PeerTimeouts = QUARTER;
+pub const SYNC_AFTER_GAP: PeerTimeouts = QUARTER;
 /// How long the sync that precedes a step's hints may wait, so that many steps share it.
-pub(crate) const SYNC_BEFORE_HINTS: Duration = Duration::from_millis(50);
+pub const SYNC_BEFORE_HINTS: Duration = Duration::from_millis(50);
 
 /// The longest interval between liveness checks of a node that a distributed transaction is waiting for.
-pub(crate) const LIVENESS_CHECK: PeerTimeouts = EIGHTH;
+pub const LIVENESS_CHECK: PeerTimeouts = EIGHTH;
 /// The timeout of a request whose receiver has to call other nodes.
-pub(crate) const NESTED_CALL: PeerTimeouts = times(2);
+pub const NESTED_CALL: PeerTimeouts = times(2);
 /// After an attempt at a database-wide command such as `FLUSHDB` is aborted, how long it keeps retrying without a reachable
 /// majority of owners. An overloaded owner may be marked as down only briefly.
-pub(crate) const STALLED_OWNERS: PeerTimeouts = times(2);
+pub const STALLED_OWNERS: PeerTimeouts = times(2);
 /// How long a node that reaches the owners retries a command whose coordinator does not, and would refuse it or use stand-ins.
-pub(crate) const AWAIT_SUCCESSOR: PeerTimeouts = times(3);
+pub const AWAIT_SUCCESSOR: PeerTimeouts = times(3);
 /// How long a step may keep fetching remote rows and re-evaluating. A script that picks new keys each time would never end.
-pub(crate) const REMOTE_READS: PeerTimeouts = times(120);
+pub const REMOTE_READS: PeerTimeouts = times(120);
 
 // Time limits of scans, flushes and repair
 
 /// How long a coordinator may take for one page of keys.
-pub(crate) const SCAN_PAGE: PeerTimeouts = times(5);
+pub const SCAN_PAGE: PeerTimeouts = times(5);
 /// The timeout of a request that asks a peer to delete all keys of some regions.
-pub(crate) const CLEAR_CALL: PeerTimeouts = PeerTimeouts(CLEAR_START.0 + CLEAR.0);
+pub const CLEAR_CALL: PeerTimeouts = PeerTimeouts(CLEAR_START.0 + CLEAR.0);
 /// A node must begin deleting keys within this time of a `FLUSHDB` or `FLUSHALL`.
-pub(crate) const CLEAR_START: PeerTimeouts = times(5);
+pub const CLEAR_START: PeerTimeouts = times(5);
 /// How long `FLUSHDB` or `FLUSHALL` may take to empty regions. The limit is generous because owners acknowledge a flush only
 /// after all earlier writes, and a late reply is better than `UNKNOWN`.
-pub(crate) const CLEAR: PeerTimeouts = times(15);
+pub const CLEAR: PeerTimeouts = times(15);
 /// The initial delay before `FLUSHDB` or `FLUSHALL` resends a failed request.
-pub(crate) const CLEAR_BACKOFF: PeerTimeouts = PeerTimeouts(1);
+pub const CLEAR_BACKOFF: PeerTimeouts = PeerTimeouts(1);
 /// The timeout of an anti-entropy request, and the longest time that a command waits for this node to catch up.
-pub(crate) const PULL: PeerTimeouts = times(5);
+pub const PULL: PeerTimeouts = times(5);
 /// The cluster counts as fully repaired once all members have been up for this long and no stand-in is known to hold data.
-pub(crate) const HEALED_AFTER: Duration = Duration::from_secs(30);
+pub const HEALED_AFTER: Duration = Duration::from_secs(30);
 
 // Time limits of scripts and blocking commands
 
 /// A script that runs for this long counts as slow, and hands its thread's other tasks to other threads so that it does not stall
 /// them.
-pub(crate) const SLOW_SCRIPT: Duration = Duration::from_millis(5);
+pub const SLOW_SCRIPT: Duration = Duration::from_millis(5);
 /// The maximum age of the cached function libraries.
-pub(crate) const LIBRARIES_CACHED: Duration = Duration::from_secs(1);
+pub const LIBRARIES_CACHED: Duration = Duration::from_secs(1);
 /// The time limit for running a Lua function library's top-level code, which registers its functions.
-pub(crate) const LIBRARY_LOAD: Duration = Duration::from_millis(500);
+pub const LIBRARY_LOAD: Duration = Duration::from_millis(500);
 /// How long a woken client may take to retry its blocking command before the next client is woken. It is also the longest that a
 /// write delays its reply for the clients that it wakes.
-pub(crate) const BLOCKED_TURN: Duration = Duration::from_millis(250);
+pub const BLOCKED_TURN: Duration = Duration::from_millis(250);
 /// The initial and maximum backoff before a blocked client registers again in the wait queues of its keys.
-pub(crate) const MIN_REQUEUE_BACKOFF: Duration = Duration::from_millis(20);
-pub(crate) const MAX_REQUEUE_BACKOFF: Duration = Duration::from_millis(640);
+pub const MIN_REQUEUE_BACKOFF: Duration = Duration::from_millis(20);
+pub const MAX_REQUEUE_BACKOFF: Duration = Duration::from_millis(640);
 
 // Time limits of pub/sub, `MONITOR` and client-side caching
 
 /// The pause before messages that a peer has not confirmed are sent again.
-pub(crate) const RESEND_MESSAGES: Duration = Duration::from_millis(100);
+pub const RESEND_MESSAGES: Duration = Duration::from_millis(100);
 /// The longest that a write on a single node waits for an earlier one to publish its messages.
-pub(crate) const PUBLISH_TURN: Duration = Duration::from_millis(100);
+pub const PUBLISH_TURN: Duration = Duration::from_millis(100);
 /// The longest that a response to a peer is delayed so that earlier `MONITOR` lines reach that peer first.
-pub(crate) const MONITOR_LINES: PeerTimeouts = QUARTER;
+pub const MONITOR_LINES: PeerTimeouts = QUARTER;
 /// How long a client that enables tracking waits until this node has polled each peer for changed keys.
-pub(crate) const FIRST_POLLS: PeerTimeouts = times(2);
+pub const FIRST_POLLS: PeerTimeouts = times(2);
 /// How long a peer's long poll for changed keys (client-side caching) is held open when there are none.
-pub(crate) const LONG_POLL: PeerTimeouts = QUARTER;
+pub const LONG_POLL: PeerTimeouts = QUARTER;
 /// How long `FLUSHDB` or `FLUSHALL` delays client-side cache invalidations, to send one instead of one per region.
-pub(crate) const FLUSH_INVALIDATION: PeerTimeouts = QUARTER;
+pub const FLUSH_INVALIDATION: PeerTimeouts = QUARTER;
 /// How long the log of changed keys (client-side caching) is kept after a peer last polled it.
-pub(crate) const KEY_LOG_KEPT: PeerTimeouts = times(4);
+pub const KEY_LOG_KEPT: PeerTimeouts = times(4);
 /// A key that is still stored this long after its expiry shows that the background deletion of expired keys is behind.
-pub(crate) const REAPER_OVERDUE: PeerTimeouts = times(4);
+pub const REAPER_OVERDUE: PeerTimeouts = times(4);
 /// The interval of background maintenance for client-side caching, and the pause before a failed poll of a peer is retried.
-pub(crate) const TRACKING_PAUSE: Duration = Duration::from_millis(100);
+pub const TRACKING_PAUSE: Duration = Duration::from_millis(100);
 /// The longest wait for locks that may be part of a deadlock.
-pub(crate) const UNORDERED_LOCK: PeerTimeouts = EIGHTH;
+pub const UNORDERED_LOCK: PeerTimeouts = EIGHTH;
 /// The time within which repeated contention marks a key as hot.
-pub(crate) const CONTENTION_WINDOW: Duration = Duration::from_millis(500);
+pub const CONTENTION_WINDOW: Duration = Duration::from_millis(500);
 /// How long the tasks on a hot key are passed to another runner.
-pub(crate) const SHARED_RUNNER: Duration = Duration::from_secs(15);
+pub const SHARED_RUNNER: Duration = Duration::from_secs(15);
 /// How long reads may go before a step that has locked their keys. Its client gets `UNKNOWN` no sooner than [`STEP_POLL`] after that
 /// lock, and its next read must then wait for the outcome. A takeover that finds the step waits as long.
-pub(crate) const READS_PASS_LOCK: Duration = Duration::from_millis(15);
+pub const READS_PASS_LOCK: Duration = Duration::from_millis(15);
 /// The longest that a round on hot keys waits for the clients of the round before.
-pub(crate) const AWAIT_CLIENTS: Duration = Duration::from_millis(10);
+pub const AWAIT_CLIENTS: Duration = Duration::from_millis(10);

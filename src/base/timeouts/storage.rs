@@ -3,47 +3,47 @@
 use std::time::Duration;
 
 /// How often a task that waits for keys reserved by a long command wakes up to check whether it should stop waiting.
-pub(crate) const LONG_WORK_RECHECK: Duration = Duration::from_millis(100);
+pub const LONG_WORK_RECHECK: Duration = Duration::from_millis(100);
 
 /// The longest time for which a region's lock is normally held; a script may hold it longer. A thread that has waited this long
 /// for the lock lets the runtime move its other tasks to another thread.
-pub(crate) const USUAL_LOCK_HOLD: Duration = Duration::from_millis(20);
+pub const USUAL_LOCK_HOLD: Duration = Duration::from_millis(20);
 
 /// The timeout for taking a lock out of order, which could deadlock. It is long enough for a simple command to release the lock.
-pub(crate) const OUT_OF_ORDER_LOCK_WAIT: Duration = Duration::from_micros(100);
+pub const OUT_OF_ORDER_LOCK_WAIT: Duration = Duration::from_micros(100);
 
 /// How often `Committer::run_sync_loop` syncs under `SyncPolicy::EverySec`.
-pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+pub const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the commit thread leaves a queued write for the waiting caller's thread to commit, before committing it itself.
-pub(crate) const COMMIT_DELAY: Duration = Duration::from_millis(5);
+pub const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
 /// How often the compaction thread checks whether tables need merging.
-pub(crate) const MERGE_INTERVAL: Duration = Duration::from_millis(500);
+pub const MERGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The store is considered idle if no WAL segment has filled up for this long.
-pub(crate) const STORE_IDLE_AFTER: Duration = Duration::from_secs(10);
+pub const STORE_IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// How often the flush thread checks whether compaction has caught up.
-pub(crate) const FLUSH_RECHECK: Duration = Duration::from_millis(50);
+pub const FLUSH_RECHECK: Duration = Duration::from_millis(50);
 
 /// The backoff before each retry of an S3 request.
-pub(crate) const S3_BACKOFF_MS: [u64; 5] = [100, 300, 900, 2_000, 4_000];
+pub const S3_BACKOFF_MS: [u64; 5] = [100, 300, 900, 2_000, 4_000];
 
 /// The timeout of one S3 request, and the validity period of its signature.
-pub(crate) const S3_REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
+pub const S3_REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 
-pub(crate) const S3_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub const S3_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) const S3_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+pub const S3_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The timeout for the EC2 instance metadata service. It is short because the service does not exist outside EC2.
-pub(crate) const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
+pub const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(crate) const CREDENTIAL_SERVICE_TIMEOUT: Duration = Duration::from_secs(20);
+pub const CREDENTIAL_SERVICE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the old credentials are used after a renewal has failed.
-pub(crate) const CREDENTIAL_RENEWAL_PAUSE: Duration = Duration::from_secs(30);
+pub const CREDENTIAL_RENEWAL_PAUSE: Duration = Duration::from_secs(30);
 
 /// How long a very large write batch waits for pending memtable flushes before it is written regardless.
-pub(crate) const STAGED_FLUSH_WAIT: Duration = Duration::from_secs(10);
+pub const STAGED_FLUSH_WAIT: Duration = Duration::from_secs(10);

@@ -7,7 +7,7 @@ use clap::Command;
 
 use super::{LOGIN, topics, usage};
 use crate::cli::command;
-use crate::config::{Directive, SettingKind, table};
+use redynamo_config::{Directive, SettingKind, table};
 
 /// Each completion script forms the string `FIRST:PREVIOUS` from the first argument and the one before the cursor, and offers the
 /// words of the first pattern that matches it. Flags are offered once a dash is typed, and file names if nothing else fits.

@@ -4,8 +4,8 @@ use clap::Command;
 
 use super::{EXAMPLES, LOGIN, usage};
 use crate::cli::command;
-use crate::commands::node::info::OWN_VERSION;
-use crate::config::{Mutability, example, table};
+use redynamo_base::program::VERSION;
+use redynamo_config::{Mutability, example, table};
 
 const DESCRIPTION: &str = "Without a subcommand, redynamo runs a node: a server that speaks the protocol of Redis and keeps each key on the disks of \
 several nodes. It takes the command line of redis-server. SIGTERM stops it cleanly.";
@@ -88,9 +88,7 @@ impl Roff {
     fn new(name: &str, section: u8, about: &str) -> Roff {
         let title = name.to_uppercase();
         let mut page = Roff(String::new());
-        page.request(&format!(
-            "TH {title} {section} \"\" \"redynamo {OWN_VERSION}\""
-        ));
+        page.request(&format!("TH {title} {section} \"\" \"redynamo {VERSION}\""));
         // Turn off hyphenation, which could split a flag's name across lines.
         page.request("nh");
         page.request("ad l");

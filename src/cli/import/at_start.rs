@@ -21,9 +21,9 @@ use super::state::Table;
 use super::summary;
 use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
-use crate::rdb::RdbError;
-use crate::runtime::StartError;
-use crate::runtime::first_load::{FirstLoad, LocalConnector};
+use redynamo_rdb::RdbError;
+use redynamo_runtime::StartError;
+use redynamo_runtime::first_load::{FirstLoad, LocalConnector};
 
 enum LoadError {
     Import(ImportError),

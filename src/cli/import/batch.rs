@@ -8,8 +8,8 @@ use smallvec::{SmallVec, smallvec};
 
 use super::state::{NEVER, Name};
 use super::wire::Args;
-use crate::resp::client_side::{stream_command, write_command};
-use crate::ring::slot::hashtag;
+use redynamo_resp::client_side::{stream_command, write_command};
+use redynamo_ring::slot::hashtag;
 
 pub(crate) struct TargetCommand {
     pub(crate) db: u8,

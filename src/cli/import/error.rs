@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::rdb;
+use redynamo_rdb as rdb;
 
 pub type Result<T, E = ImportError> = std::result::Result<T, E>;
 

@@ -11,10 +11,10 @@ use super::error::Result;
 use super::job::now;
 use super::state::{NEVER, Name, Table};
 use super::wire::{Args, args, find_option};
-use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
 use crate::cli::client::{int, items, text};
-use crate::resp::Reply;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
 
 /// Added to expiry times during an AOF replay, so that no key expires before the replay ends. It is about 1,100 years in ms,
 /// which keeps the result below the limit of 2^46 for a hash field's expiry.

@@ -19,7 +19,7 @@ use super::source::Primary;
 use super::spool::Spool;
 use super::state::{Phase, Table};
 use super::wire::{BUFFER, Commands};
-use crate::rdb;
+use redynamo_rdb as rdb;
 
 /// The pause that lets changes accumulate, since each batch costs an fsync of the import state.
 const GATHER: Duration = Duration::from_millis(10);

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::base::kind::Kind;
-use crate::base::num::parse_u64;
-use crate::commands::core::spec::{Group, Handler};
-use crate::commands::{Call, resolve};
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_u64;
+use redynamo_commands::core::spec::{Group, Handler};
+use redynamo_commands::{Call, resolve};
 
 pub(crate) struct Footprint {
     /// The database and name of each key that the command writes, followed by those that it only reads.

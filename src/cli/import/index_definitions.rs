@@ -10,10 +10,10 @@ use super::state::{Name, Table};
 use super::wire::{Args, args, bulk, one_line};
 use crate::cli::client::field;
 use crate::cli::error_code::{is_defined_already, is_missing_index};
-use crate::rdb::saved_indexes::SavedIndex;
-use crate::replication::CommandResult;
-use crate::resp::Reply;
-use crate::search::IndexDefinition;
+use redynamo_rdb::saved_indexes::SavedIndex;
+use redynamo_replication::CommandResult;
+use redynamo_resp::Reply;
+use redynamo_search::IndexDefinition;
 
 /// Sets an index or alias apart from the libraries in the import state. Their names have no spaces.
 pub(crate) const INDEX_MARK: &[u8] = b"index ";

@@ -11,8 +11,8 @@ use flate2::read::MultiGzDecoder;
 
 use super::error::{ImportError, Result};
 use super::wire::BUFFER;
-use crate::rdb;
-use crate::resp::inline;
+use redynamo_rdb as rdb;
+use redynamo_resp::inline;
 
 pub(crate) type Contents = BufReader<Box<dyn Read>>;
 

@@ -11,7 +11,7 @@ use super::error::{ImportError, Result};
 use super::options::{Import, Origin};
 use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
-use crate::runtime::first_load::LocalConnector;
+use redynamo_runtime::first_load::LocalConnector;
 
 /// The pause between two attempts.
 pub(crate) const PAUSE: Duration = Duration::from_millis(200);

@@ -7,10 +7,10 @@ use super::error::Result;
 use super::ownership::KeyClaim;
 use super::state::{Name, Table};
 use super::wire::{Args, args, one_line};
-use crate::base::id::Db;
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::rdb::{DumpPayload, read_string};
-use crate::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_rdb::{DumpPayload, read_string};
+use redynamo_resp::Reply;
 
 /// The reserved database number under which the import state records function libraries.
 pub(crate) const LIBRARIES: u8 = Db::OWN.0;

@@ -13,7 +13,7 @@ use super::progress::{ImportProgress, ImportStage};
 use super::source::Primary;
 use super::spool::Spool;
 use super::wire::{BUFFER, Connection, SILENCE, is_timeout, one_line};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// How often the applied replication offset is acknowledged to the source.
 const ACK_EVERY: Duration = Duration::from_millis(100);

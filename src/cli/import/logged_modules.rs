@@ -4,7 +4,7 @@
 //! copies the key again, and the import of a file names it in the summary.
 
 use super::wire::{Args, RedisVersion, args, find_option};
-use crate::commands::json::arguments::{PathReach, narrowed};
+use redynamo_commands::json::arguments::{PathReach, narrowed};
 
 const EMPTIED: &str = "a document that JSON.DEL emptied was kept, as before Redis 8";
 const LOOSE_PATH: &str = "a JSON path with several matches or an escape, which Redis before 8.8 may have read differently";

@@ -4,7 +4,7 @@
 //! - `IDMP` and `IDMPAUTO` are logged with the assigned entry id. A duplicate, which added no entry, keeps its `*`.
 
 use super::wire::{Args, args};
-use crate::commands::stream::automatic_name;
+use redynamo_commands::stream::automatic_name;
 
 /// Converts a logged `XADD` or `XTRIM` into equivalent commands that a client may send.
 pub(crate) fn as_client_commands(command: Args) -> Vec<Args> {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Command;
 
-use crate::base::glob;
-use crate::base::kind::Kind;
 use crate::cli::survey::Entrance;
 use crate::cli::url::{URL_FORM, parse_url};
 use crate::cli::{Refusal, help, take_flag, take_value, with_raw_words};
-use crate::config::KeyFiles;
-use crate::tls;
+use redynamo_base::glob;
+use redynamo_base::kind::Kind;
+use redynamo_config::KeyFiles;
+use redynamo_tls as tls;
 
 const HELP: &str = "\
 SOURCE is one of:

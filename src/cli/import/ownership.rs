@@ -11,9 +11,9 @@ use super::options::Policy;
 use super::state::{Checkpoint, NEVER, Name, Note, Phase, Table};
 use super::target::ImportTarget;
 use super::wire::{args, bulk};
-use crate::base::limits::MAX_KEY_BYTES;
 use crate::cli::client::{field, items};
-use crate::resp::Reply;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_resp::Reply;
 
 /// The reason reported for a key omitted by `--skip`. This text is stored in the import state.
 pub(crate) const KEPT: &str = "already in the target, and kept";

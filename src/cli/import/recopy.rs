@@ -13,7 +13,7 @@ use super::spool::Spool;
 use super::state::{NEVER, Name, Note, Table};
 use super::wire::{Args, args, bulk};
 use crate::cli::client::{int, items, text};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// The number of keys fetched per pipeline. The source has to buffer their values.
 const PAGE: usize = 64;

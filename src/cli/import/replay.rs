@@ -23,8 +23,8 @@ use super::source::Primary;
 use super::state::{NEVER, Name, Note, Phase, Table};
 use super::values::LONG_VALUE;
 use super::wire::{Args, Commands, args, find_option, one_line};
-use crate::base::num::parse_u64;
-use crate::rdb;
+use redynamo_base::num::parse_u64;
+use redynamo_rdb as rdb;
 
 /// Redis does not log the window that its settings give a new stream.
 const NEW_STREAMS: &str =

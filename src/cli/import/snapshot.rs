@@ -13,9 +13,9 @@ use super::progress::ImportStage;
 use super::state::{Name, Table};
 use super::values::{IncomingValue, pending_ids};
 use super::wire::{args, parse_version};
-use crate::base::kind::Kind;
-use crate::base::num::parse_u64;
-use crate::rdb::{self, SnapshotKey, SnapshotReader, SnapshotRecord, Type};
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_u64;
+use redynamo_rdb::{self as rdb, SnapshotKey, SnapshotReader, SnapshotRecord, Type};
 
 const CHECKPOINT_EVERY: Duration = Duration::from_millis(500);
 

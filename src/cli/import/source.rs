@@ -12,9 +12,9 @@ use super::wire::{
 use crate::cli::client::{items, text};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
-use crate::config::join_port;
-use crate::resp::Reply;
-use crate::ring::Slot;
+use redynamo_config::join_port;
+use redynamo_resp::Reply;
+use redynamo_ring::Slot;
 
 type Slots = Vec<RangeInclusive<i64>>;
 

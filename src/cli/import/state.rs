@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::rdb::StreamId;
-use crate::storage::map::DiskMap;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_rdb::StreamId;
+use redynamo_storage::map::DiskMap;
 
 /// A deadline or offset that is never reached.
 pub(crate) const NEVER: u64 = u64::MAX;

@@ -9,13 +9,13 @@ use super::batch::{TargetCommand, Unit, queued, runs, schedule, write_lane};
 use super::error::{ImportError, Result};
 use super::job::Job;
 use super::wire::{Args, Connection, args, bulk, describe, info_field, log_in, one_line};
-use crate::base::limits::MAX_STRING_BYTES;
 use crate::cli::client::{field, int, is_true, items, text};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::{Entrance, SurveyedNode};
-use crate::resp::Reply;
-use crate::ring::Partitions;
-use crate::runtime::first_load::LocalConnector;
+use redynamo_base::limits::MAX_STRING_BYTES;
+use redynamo_resp::Reply;
+use redynamo_ring::Partitions;
+use redynamo_runtime::first_load::LocalConnector;
 
 /// Connections per target node. A node serves each connection on a single thread.
 const LANES_PER_NODE: usize = 2;

@@ -12,12 +12,12 @@ use super::error::{ImportError, Result};
 use super::ownership::KeyClaim;
 use super::state::{NEVER, Name, Note};
 use super::wire::{Args, args};
-use crate::base::id::Db;
-use crate::base::kind::Kind;
-use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
-use crate::base::num::format_f64;
-use crate::model::RowKey;
-use crate::rdb::{self, DumpPayload, Item, StreamId, Type};
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
+use redynamo_base::num::format_f64;
+use redynamo_model::RowKey;
+use redynamo_rdb::{self as rdb, DumpPayload, Item, StreamId, Type};
 
 /// The argument count and byte size at which a collection is split into another command.
 const CHUNK_ARGS: usize = 1024;

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::base::num::parse_u64;
-use crate::base::timeouts::cli::IMPORT_CONNECT_TIMEOUT;
 pub(crate) use crate::cli::client::BUFFER;
 pub use crate::cli::client::{Connection, host};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
-use crate::commands::core::session::DEFAULT_USER;
-use crate::rdb;
-use crate::resp::Reply;
-use crate::tls::certificate_refusal;
+use redynamo_base::num::parse_u64;
+use redynamo_base::timeouts::cli::IMPORT_CONNECT_TIMEOUT;
+use redynamo_commands::core::session::DEFAULT_USER;
+use redynamo_rdb as rdb;
+use redynamo_resp::Reply;
+use redynamo_tls::certificate_refusal;
 
 /// Redis' default `repl-timeout`.
 pub(crate) const SILENCE: Duration = Duration::from_secs(60);
@@ -174,7 +174,7 @@ impl<R: BufRead> Commands<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::rng::Rng;
+    use redynamo_base::rng::Rng;
 
     const LOGGED: &[u8] = b"*3\r\n$3\r\nset\r\n$0\r\n\r\n$4\r\na\r\nb\r\n";
 

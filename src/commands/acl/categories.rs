@@ -1,6 +1,6 @@
 //! ACL categories, derived from each command's family and flags.
 
-use crate::commands::core::spec::{Flags, Group, Spec};
+use crate::core::spec::{Flags, Group, Spec};
 
 /// All categories, in Redis' order.
 pub(crate) const CATEGORIES: [&str; 25] = [

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::commands::core::call::int_reply;
-use crate::commands::core::denial::{CallSite, Denial};
-use crate::commands::core::facts::ClientFacts;
-use crate::commands::node::client_list::line;
-use crate::resp::Reply;
+use crate::core::call::int_reply;
+use crate::core::denial::{CallSite, Denial};
+use crate::core::facts::ClientFacts;
+use crate::node::client_list::line;
+use redynamo_resp::Reply;
 
 /// How many recent entries are searched for an identical denial to merge with, and their maximum age, as in Redis.
 const JOINED_AMONG: usize = 10;

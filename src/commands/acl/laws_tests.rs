@@ -5,11 +5,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::{DenialReason, PasswordHash, User, UserRecord, Users, categories};
-use crate::base::codec::Reader;
-use crate::base::id::Db;
-use crate::commands::core::spec::{Group, Keys};
-use crate::commands::testing::args;
-use crate::commands::{Call, by_full_name, everything, resolve};
+use crate::core::spec::{Group, Keys};
+use crate::testing::args;
+use crate::{Call, by_full_name, everything, resolve};
+use redynamo_base::codec::Reader;
+use redynamo_base::id::Db;
 
 const RULES: &str = "on off nopass resetpass >a >b <a ~* ~a* ~ab* %R~a* %W~a* %R~* %W~* ~b) resetkeys &* &a* &b resetchannels \
     db=0 db=0,1 db=1 alldbs resetdbs +@all -@all +@read -@write +@write +@slow -@admin +@dynamo +get -get +set -set +config \
@@ -141,7 +141,7 @@ proptest! {
     #[test]
     fn acl_key_patterns_agree_with_glob_matching(front in "a{0,10}", rest in r"[ab*?\\]{0,3}\*?", end in r"[ab\x00]{1,3}") {
         let (pattern, key) = (format!("{front}{rest}"), format!("{front}{end}"));
-        let fits = crate::base::glob::matches(pattern.as_bytes(), key.as_bytes());
+        let fits = redynamo_base::glob::matches(pattern.as_bytes(), key.as_bytes());
         for command in ["GET", "MGET"] {
             prop_assert_eq!(refusal(&user(&format!("+@all ~{pattern}")), &format!("{command} {key}"), 0).is_none(), fits);
         }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::user::User;
 use super::users::Users;
-use crate::base::id::Db;
-use crate::commands::core::credential::{Credential, Login, Rights};
-use crate::commands::core::denial::{CallSite, Denial};
-use crate::commands::{Call, Session};
+use crate::core::credential::{Credential, Login, Rights};
+use crate::core::denial::{CallSite, Denial};
+use crate::{Call, Session};
+use redynamo_base::id::Db;
 
 impl Session {
     /// Logs the session in as `name` if the credential is valid; otherwise changes nothing.
@@ -37,12 +37,12 @@ impl Session {
     }
 
     /// Returns whether any ACL user has changed since the session last loaded its user's rights.
-    pub(crate) fn is_behind(&self, users: &Users) -> bool {
+    pub fn is_behind(&self, users: &Users) -> bool {
         self.login.generation != users.generation()
     }
 
     /// Reloads the session's user. If the user was deleted, the session loses all rights and closes.
-    pub(crate) fn catch_up(&mut self, users: &Users) {
+    pub fn catch_up(&mut self, users: &Users) {
         self.login.generation = users.generation();
         if self.is_sentinel {
             return;
@@ -59,13 +59,13 @@ impl Session {
     }
 
     /// Returns the user's rights, or `None` if the user is unrestricted.
-    pub(crate) fn restricted(&self) -> Option<&dyn Rights> {
+    pub fn restricted(&self) -> Option<&dyn Rights> {
         self.login.restricted.as_deref()
     }
 
     /// Checks that the session's user may run `call` in `db`.
     #[inline]
-    pub(crate) fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
+    pub fn may(&self, call: &Call, db: Db) -> Result<(), Denial> {
         self.restricted()
             .map_or(Ok(()), |user| user.check(call, db))
     }
@@ -81,7 +81,7 @@ impl Session {
 
     /// Encodes the session's identity, so that another node can run its script with its rights. Returns `None` for an
     /// unrestricted user.
-    pub(crate) fn caller(&self, command: &[u8]) -> Option<Bytes> {
+    pub fn caller(&self, command: &[u8]) -> Option<Bytes> {
         self.restricted()?;
         let client = format!("{} {} {} ", self.login.removals, self.id, self.addr);
         let command = command.to_ascii_lowercase();
@@ -91,7 +91,7 @@ impl Session {
 
     /// Decodes a script's caller, sent by another node, into a session and a command name. The user's rights are looked up on
     /// this node.
-    pub(crate) fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
+    pub fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
         let mut words = caller.splitn(5, |byte| *byte == b' ');
         let mut text = || String::from_utf8(words.next()?.to_vec()).ok();
         let removals = text()?.parse().ok()?;

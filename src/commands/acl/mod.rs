@@ -11,7 +11,7 @@
 mod categories;
 mod denial_log;
 mod login;
-pub(crate) mod needs;
+pub mod needs;
 mod permitted;
 mod record;
 mod rule;
@@ -25,22 +25,23 @@ use bytes::Bytes;
 pub(crate) use self::categories::{CATEGORIES, categories};
 pub use self::denial_log::DenialLog;
 pub(crate) use self::needs::{access_words, access_words_of_call};
-pub(crate) use self::record::UserRecord;
-pub(crate) use self::rule::{BadRule, RuleError, is_word};
-pub(crate) use self::user::User;
-pub(crate) use self::users::Declared;
+pub use self::record::UserRecord;
+pub use self::rule::is_word;
+pub(crate) use self::rule::{BadRule, RuleError};
+pub use self::user::User;
+pub use self::users::Declared;
 pub use self::users::Users;
 use super::core::call::{Call, int_reply, is_one_of};
-pub(crate) use super::core::credential::Login;
+pub use super::core::credential::Login;
 pub use super::core::credential::{Credential, PasswordHash};
 use super::core::errors::{Answer, CommandError, miscounted, misused};
 use super::core::host::{AclCommand, Host};
 use super::core::session::{DEFAULT_USER, Session};
 use super::core::spec::Spec;
 use super::{everything, lookup};
-pub(crate) use crate::commands::core::denial::{CallSite, Denial, DenialReason};
-use crate::memory::{HEADROOM, NoHeadroom};
-use crate::resp::Reply;
+pub use crate::core::denial::{CallSite, Denial, DenialReason};
+use redynamo_base::memory::{HEADROOM, NoHeadroom};
+use redynamo_resp::Reply;
 
 /// Implements [`Host::acl`] over a node's users and its log of denials.
 pub fn run(
@@ -183,8 +184,8 @@ mod laws_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::find;
-    use crate::commands::testing::Bench;
+    use crate::find;
+    use crate::testing::Bench;
 
     #[test]
     fn only_the_default_user_exists_initially() {

@@ -5,13 +5,13 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use super::categories::categories;
-use crate::commands::core::spec::{Flags, Group, Keys, Reach};
-use crate::commands::{Call, Spec, by_full_name, everything, find, place};
+use crate::core::spec::{Flags, Group, Keys, Reach};
+use crate::{Call, Spec, by_full_name, everything, find, place};
 
 /// The right to read a key.
-pub(crate) const READ: u8 = 1;
+pub const READ: u8 = 1;
 /// The right to write a key.
-pub(crate) const WRITE: u8 = 2;
+pub const WRITE: u8 = 2;
 
 /// The permissions that one command requires.
 pub(crate) struct Needs {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::categories::{CATEGORIES, categories};
 use super::needs::Needs;
 use super::rule::{RuleError, is_word};
-use crate::commands::{Spec, by_full_name, everything};
+use crate::{Spec, by_full_name, everything};
 
 /// Commands and categories of Redis, Valkey and their packaged modules that do not exist here. Rules may name them, so that an
 /// existing `users.acl` loads. A final `*` stands for the rest of a command's name.

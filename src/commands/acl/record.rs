@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 
 use super::user::User;
-use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint};
 
 /// The replicated state of one user.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct UserRecord {
     pub name: Bytes,
     /// How many times the user was deleted. Connections store this count, so that they cannot inherit a recreated user of the
     /// same name.
-    pub(crate) removals: u64,
+    pub removals: u64,
     /// Each actor's last write: its sequence number and the encoded user (`None` once superseded, empty for a deletion).
     writes: BTreeMap<u64, (u64, Option<Bytes>)>,
 }
@@ -65,7 +65,7 @@ impl UserRecord {
     }
 
     /// Returns whether the record has concurrent versions that differ.
-    pub(crate) fn is_in_conflict(&self) -> bool {
+    pub fn is_in_conflict(&self) -> bool {
         self.versions()
             .any(|version| Some(version) != self.versions().next())
     }

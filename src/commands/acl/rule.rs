@@ -40,9 +40,9 @@ pub(crate) const MAX_RULES: usize = 10_000;
 
 /// An invalid rule. It may contain a password, so it is returned to the client but must not be logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BadRule {
+pub struct BadRule {
     pub(crate) rule: String,
-    pub(crate) why: RuleError,
+    pub why: RuleError,
 }
 
 impl BadRule {
@@ -54,7 +54,7 @@ impl BadRule {
     }
 
     /// Returns a message that is safe to log: it quotes the rule only for an unknown command or category.
-    pub(crate) fn cause(&self) -> String {
+    pub fn cause(&self) -> String {
         match self.why {
             RuleError::Unknown => {
                 format!("Error in applying operation '{}': {}", self.rule, self.why)
@@ -65,7 +65,7 @@ impl BadRule {
 }
 
 /// Returns whether a name or pattern is free of whitespace and NUL bytes.
-pub(crate) fn is_word(text: &[u8]) -> bool {
+pub fn is_word(text: &[u8]) -> bool {
     !text
         .iter()
         .any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))

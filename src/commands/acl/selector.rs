@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use super::needs::{Needs, READ, WRITE, rights_for_key};
 use super::permitted::Permitted;
 use super::rule::{RuleError, is_word};
-use crate::base::glob;
-use crate::base::id::Db;
-use crate::base::num::parse_i64;
-use crate::commands::Call;
-use crate::commands::core::denial::{Denial, DenialReason};
-use crate::commands::core::spec::{Flags, Handler, Reach};
+use crate::Call;
+use crate::core::denial::{Denial, DenialReason};
+use crate::core::spec::{Flags, Handler, Reach};
+use redynamo_base::glob;
+use redynamo_base::id::Db;
+use redynamo_base::num::parse_i64;
 
 /// A pattern for keys or channels.
 #[derive(Debug, Clone, PartialEq, Eq)]

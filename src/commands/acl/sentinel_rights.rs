@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use super::user::User;
-use crate::base::id::Db;
-use crate::commands::core::credential::{PasswordHash, Rights};
-use crate::commands::core::denial::{Denial, DenialReason};
-use crate::commands::core::session::DEFAULT_USER;
-use crate::commands::{Call, Session};
+use crate::core::credential::{PasswordHash, Rights};
+use crate::core::denial::{Denial, DenialReason};
+use crate::core::session::DEFAULT_USER;
+use crate::{Call, Session};
+use redynamo_base::id::Db;
 
 /// The commands allowed on `sentinel-port` besides `SENTINEL`.
 const COMMANDS: &[&str] = &[
@@ -56,14 +56,14 @@ impl Rights for SentinelRights {
 
 impl Session {
     /// Permanently restricts a new session to the rights of `sentinel-port`.
-    pub(crate) fn become_sentinel(&mut self, has_password: bool) {
+    pub fn become_sentinel(&mut self, has_password: bool) {
         self.is_sentinel = true;
         self.authenticated = !has_password;
         self.login.restricted = Some(Arc::new(SentinelRights));
     }
 
     /// Authenticates a session on `sentinel-port` if the password matches or none is configured.
-    pub(crate) fn log_in_as_sentinel(
+    pub fn log_in_as_sentinel(
         &mut self,
         user: &[u8],
         given: &PasswordHash,

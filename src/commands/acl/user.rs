@@ -7,11 +7,11 @@ use super::needs::Needs;
 use super::permitted::is_foreign;
 use super::rule::{BadRule, MAX_RULES, RuleError, rules_of};
 use super::selector::{Selector, narrower};
-use crate::base::id::Db;
-use crate::commands::core::credential::PasswordHash;
-use crate::commands::core::denial::{Denial, DenialReason};
-use crate::commands::{Call, Prefixed};
-use crate::resp::{Reply, inline};
+use crate::core::credential::PasswordHash;
+use crate::core::denial::{Denial, DenialReason};
+use crate::{Call, Prefixed};
+use redynamo_base::id::Db;
+use redynamo_resp::{Reply, inline};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
@@ -36,7 +36,7 @@ impl User {
     }
 
     /// Returns the initial state of the user `default`.
-    pub(crate) fn unrestricted() -> User {
+    pub fn unrestricted() -> User {
         User {
             enabled: true,
             sanitizes: true,
@@ -47,7 +47,7 @@ impl User {
     }
 
     /// Returns the user with the given ACL rules applied.
-    pub(crate) fn with(mut self, words: &[Bytes], all_channels: bool) -> Result<User, BadRule> {
+    pub fn with(mut self, words: &[Bytes], all_channels: bool) -> Result<User, BadRule> {
         for rule in rules_of(words)? {
             self.apply(&rule, all_channels)
                 .map_err(|why| BadRule::new(&rule, why))?;
@@ -56,7 +56,7 @@ impl User {
     }
 
     /// Replaces all passwords with `password`; `None` sets `nopass`.
-    pub(crate) fn with_password(self, password: Option<PasswordHash>) -> User {
+    pub fn with_password(self, password: Option<PasswordHash>) -> User {
         User {
             passwords: password.map(|hash| vec![hash]),
             ..self
@@ -64,7 +64,7 @@ impl User {
     }
 
     /// Returns an unrestricted user with this one's passwords.
-    pub(crate) fn without_restrictions(&self) -> User {
+    pub fn without_restrictions(&self) -> User {
         User {
             passwords: self.passwords.clone(),
             ..User::unrestricted()
@@ -126,7 +126,7 @@ impl User {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
@@ -136,7 +136,7 @@ impl User {
     }
 
     /// Whether `given` is one of the user's passwords. Compares in constant time.
-    pub(crate) fn has_password(&self, given: &PasswordHash) -> bool {
+    pub fn has_password(&self, given: &PasswordHash) -> bool {
         let found = self.hashes().iter().fold(Choice::from(0), |found, known| {
             found | known.0.ct_eq(&given.0)
         });
@@ -149,12 +149,12 @@ impl User {
     }
 
     /// Returns whether the user may subscribe to a channel or pattern.
-    pub(crate) fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+    pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         self.all()
             .any(|selector| selector.has_channel(name, is_pattern))
     }
 
-    pub(crate) fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
+    pub fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
         self.all()
             .any(|selector| selector.has_keys_under(db, prefix, rights))
     }
@@ -288,7 +288,7 @@ impl User {
     }
 
     /// The reply to `ACL GETUSER`.
-    pub(crate) fn describe(&self) -> Reply {
+    pub fn describe(&self) -> Reply {
         let fields = |selector: &Selector| {
             let lists = [
                 ("commands", selector.commands.words()),

@@ -12,9 +12,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::record::UserRecord;
 use super::user::User;
-use crate::commands::core::credential::PasswordHash;
-use crate::commands::core::operator::RestoredNames;
-use crate::commands::core::session::DEFAULT_USER;
+use crate::core::credential::PasswordHash;
+use crate::core::operator::RestoredNames;
+use crate::core::session::DEFAULT_USER;
 
 const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();
 
@@ -96,7 +96,7 @@ impl Users {
     }
 
     /// Returns whether a record or tombstone exists for `name`.
-    pub(crate) fn has_record(&self, name: &[u8]) -> bool {
+    pub fn has_record(&self, name: &[u8]) -> bool {
         self.table.lock().records.contains_key(name)
     }
 
@@ -133,7 +133,7 @@ impl Users {
 
     /// Sets `requirepass`. If the user `default` has a replicated ACL record without `nopass`, the passwords in that record are
     /// replaced too.
-    pub(crate) fn set_requirepass(&self, password: Option<PasswordHash>) {
+    pub fn set_requirepass(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = password;
         match table.user(DEFAULT).filter(|user| !user.has_no_password()) {
@@ -147,7 +147,7 @@ impl Users {
 
     /// Replaces the passwords in the replicated record of `default`. This node keeps no password of its own, since that would
     /// come back into force when another node removes this one.
-    pub(crate) fn set_cluster_password(&self, password: Option<PasswordHash>) {
+    pub fn set_cluster_password(&self, password: Option<PasswordHash>) {
         let mut table = self.table.lock();
         table.requirepass = None;
         table.resolve(DEFAULT);
@@ -222,12 +222,12 @@ impl Users {
         self.table.lock().bytes
     }
 
-    pub(crate) fn records(&self) -> Vec<UserRecord> {
+    pub fn records(&self) -> Vec<UserRecord> {
         self.table.lock().records.values().cloned().collect()
     }
 
     /// Returns the user records changed on this node since the last call, which must be sent to peers.
-    pub(crate) fn take_unsent(&self) -> Vec<UserRecord> {
+    pub fn take_unsent(&self) -> Vec<UserRecord> {
         let mut table = self.table.lock();
         std::mem::take(&mut table.unsent)
             .iter()

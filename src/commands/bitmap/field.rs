@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::offset;
-use crate::causality::StringData;
-use crate::commands::core::call::{Call, Cursor, int_as, int_reply, keyword};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::model::{Draft, Fault, ReadText, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, int_as, int_reply, keyword};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use redynamo_causality::StringData;
+use redynamo_model::{Draft, Fault, ReadText, View};
+use redynamo_resp::Reply;
 
 const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
 

@@ -16,14 +16,14 @@ use super::core::call::{Call, Cursor, int, int_as, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
-use crate::base::limits::MAX_STRING_BYTES;
-use crate::base::num::parse_i64;
-use crate::causality::StringData;
-use crate::causality::expiry::Deadline;
-use crate::causality::text::{StringReadError, TextSource};
-use crate::model::text::{load_without_memory_budget, split_range};
-use crate::model::{Draft, ReadText, Ttl, View};
-use crate::resp::Reply;
+use redynamo_base::limits::MAX_STRING_BYTES;
+use redynamo_base::num::parse_i64;
+use redynamo_causality::StringData;
+use redynamo_causality::expiry::Deadline;
+use redynamo_causality::text::{StringReadError, TextSource};
+use redynamo_model::text::{load_without_memory_budget, split_range};
+use redynamo_model::{Draft, ReadText, Ttl, View};
+use redynamo_resp::Reply;
 
 pub const TABLE: &[Spec] = &[
     write("SETBIT", "key offset value", setbit)

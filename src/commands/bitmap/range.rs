@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::commands::core::call::from_front;
+use crate::core::call::from_front;
 
 /// The unit of a range's bounds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::num::parse_u64;
-use crate::memory::HEADROOM;
-use crate::model::{Element, Fault, VisibleRow};
-use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
-use crate::rdb::write::EncodedValue;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::num::parse_u64;
+use redynamo_model::{Element, Fault, VisibleRow};
+use redynamo_rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
+use redynamo_rdb::write::EncodedValue;
 
 /// Bytes per stored block of a Bloom filter. Small, because each added item rewrites one block per hash. Part of the stored
 /// format.
@@ -124,7 +124,7 @@ pub(super) fn read_block(row: &Element, now: u64, first: usize, bits: &mut [u8])
 
 /// Encodes a filter's rows, supplied in order, as an RDB value.
 #[derive(Default)]
-pub(in crate::commands) struct BloomEncoder {
+pub(crate) struct BloomEncoder {
     layers: Vec<Layer>,
     arrays: BTreeMap<[u8; ID_BYTES], Vec<u8>>,
     bytes: usize,

@@ -15,11 +15,11 @@ use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
-use crate::base::num::{parse_f64, parse_i64};
-use crate::model::{Draft, Fault, View};
-use crate::rdb::Item;
-use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
-use crate::resp::Reply;
+use redynamo_base::num::{parse_f64, parse_i64};
+use redynamo_model::{Draft, Fault, View};
+use redynamo_rdb::Item;
+use redynamo_rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
+use redynamo_resp::Reply;
 
 const SINCE: &str = "8.0.0";
 const BY_ITEM: &str = "O(K) for each item, K the number of hash functions";

@@ -6,15 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::layers::{BLOCK_BYTES, BLOCKS, Block, Layer, header_of, read_block, read_layer};
-use crate::base::kind::Kind;
-use crate::base::limits::MAX_BLOOM_BYTES;
-use crate::base::murmur::murmur64;
-use crate::causality::expiry::Deadline;
-use crate::commands::core::errors::CommandError;
-use crate::memory::{Growth, HEADROOM};
-use crate::model::key_reader::ElementRange;
-use crate::model::{CollectionInfo, Draft, Fault, KeyReader, Ttl};
-use crate::rdb::bloom::{BloomHeader, BloomLayer};
+use crate::core::errors::CommandError;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::MAX_BLOOM_BYTES;
+use redynamo_base::memory::{Growth, HEADROOM};
+use redynamo_base::murmur::murmur64;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::key_reader::ElementRange;
+use redynamo_model::{CollectionInfo, Draft, Fault, KeyReader, Ttl};
+use redynamo_rdb::bloom::{BloomHeader, BloomLayer};
 
 pub(super) const NOT_FOUND: &str = "ERR not found";
 pub(super) const BAD_CHUNK: &str = "ERR received bad data";

@@ -1,6 +1,6 @@
 //! How a command over several partitions runs if it is too large for `maxmemory` as one step.
 
-use crate::base::kind::Kind;
+use redynamo_base::kind::Kind;
 
 /// How the per-partition replies of a split command are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum Combine {
 
 /// How a command is broken down into commands on one partition, which are not atomic together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyByKey {
+pub enum KeyByKey {
     /// The command would need as much memory in pieces, and is refused.
     None,
     /// Each partition runs the command for its own keys, and the replies are combined.

@@ -48,7 +48,7 @@ impl TrackingOptions {
 
     /// Gives the client a new writer id. Writes still tagged with the old id then count as another client's, so `NOLOOP` no
     /// longer suppresses their invalidations.
-    pub(crate) fn renew_writer(&self) {
+    pub fn renew_writer(&self) {
         self.writer_number.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -59,14 +59,14 @@ pub struct ClientTracking {
     /// The options of the latest `CLIENT TRACKING ON`.
     pub options: Arc<TrackingOptions>,
     /// Whether `CLIENT CACHING` applies to the present command or transaction.
-    pub(crate) caching: bool,
+    pub caching: bool,
     /// Whether the previous command consumed the one-shot `CLIENT CACHING` flag.
-    pub(crate) is_caching_spent: bool,
+    pub is_caching_spent: bool,
 }
 
 impl ClientTracking {
     /// Returns whether the keys that the current command reads must be tracked.
-    pub(crate) fn remembers(&self) -> bool {
+    pub fn remembers(&self) -> bool {
         match self.options.mode {
             TrackingMode::Reads => true,
             TrackingMode::OptIn => self.caching,

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::errors::{CommandError, NOT_AN_INTEGER, SYNTAX};
 use super::spec::Spec;
-use crate::base::num::parse_i64;
-use crate::resp::Reply;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
 
 /// A command as a client sent it. Its number of arguments has been checked.
 #[derive(Debug, Clone, Copy)]
@@ -18,7 +18,7 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Returns whether the call reads keys that its arguments do not name.
-    pub(crate) fn reads_undeclared_keys(&self) -> bool {
+    pub fn reads_undeclared_keys(&self) -> bool {
         self.spec
             .reads_undeclared_keys
             .is_some_and(|reads| reads(self))
@@ -36,7 +36,7 @@ impl<'a> Call<'a> {
     }
 
     /// A cursor over the arguments from `at` on.
-    pub(crate) fn cursor(&self, at: usize) -> Cursor<'a> {
+    pub fn cursor(&self, at: usize) -> Cursor<'a> {
         Cursor {
             rest: self.args.get(at..).unwrap_or_default(),
         }
@@ -55,12 +55,12 @@ impl<'a> Call<'a> {
     }
 }
 
-pub(crate) fn int(arg: &[u8]) -> Result<i64, CommandError> {
+pub fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
 }
 
 /// Parses a 64-bit integer that also fits `T`.
-pub(crate) fn int_as<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+pub fn int_as<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
     parse_i64(arg)?.try_into().ok()
 }
 
@@ -85,20 +85,20 @@ pub(crate) fn above_zero<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
 }
 
 /// Returns the value of the keyword that equals `arg`, ignoring case.
-pub(crate) fn keyword<T: Copy>(arg: &[u8], keywords: &[(&str, T)]) -> Option<T> {
+pub fn keyword<T: Copy>(arg: &[u8], keywords: &[(&str, T)]) -> Option<T> {
     let mut keywords = keywords.iter();
     let found = keywords.find(|(name, _)| arg.eq_ignore_ascii_case(name.as_bytes()));
     found.map(|(_, value)| *value)
 }
 
 /// Returns whether `arg` equals one of `keywords`, ignoring case.
-pub(crate) fn is_one_of(arg: &[u8], keywords: &[&str]) -> bool {
+pub fn is_one_of(arg: &[u8], keywords: &[&str]) -> bool {
     let mut keywords = keywords.iter();
     keywords.any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 /// Returns a count as an integer reply, or `i64::MAX` if it does not fit.
-pub(crate) fn int_reply(count: impl TryInto<i64>) -> Reply {
+pub fn int_reply(count: impl TryInto<i64>) -> Reply {
     Reply::Int(signed(count))
 }
 
@@ -109,26 +109,26 @@ pub(crate) fn signed(count: impl TryInto<i64>) -> i64 {
 
 /// Consumes arguments from left to right.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cursor<'a> {
+pub struct Cursor<'a> {
     rest: &'a [Bytes],
 }
 
 impl<'a> Cursor<'a> {
-    pub(crate) fn over(rest: &'a [Bytes]) -> Self {
+    pub fn over(rest: &'a [Bytes]) -> Self {
         Cursor { rest }
     }
 
-    pub(crate) fn next_arg(&mut self) -> Option<&'a Bytes> {
+    pub fn next_arg(&mut self) -> Option<&'a Bytes> {
         self.rest.split_off_first()
     }
 
     /// Consumes `count` arguments; returns `None` if fewer remain.
-    pub(crate) fn next_args(&mut self, count: usize) -> Option<&'a [Bytes]> {
+    pub fn next_args(&mut self, count: usize) -> Option<&'a [Bytes]> {
         self.rest.split_off(..count)
     }
 
     /// The next argument, or a syntax error.
-    pub(crate) fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
+    pub fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
         self.next_arg().ok_or(SYNTAX.into())
     }
 
@@ -143,7 +143,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Consumes the next argument if it equals `word`, ignoring case.
-    pub(crate) fn take(&mut self, word: &str) -> bool {
+    pub fn take(&mut self, word: &str) -> bool {
         let is_word = matches!(self.rest, [arg, ..] if arg.eq_ignore_ascii_case(word.as_bytes()));
         if is_word {
             self.rest = &self.rest[1..];
@@ -152,17 +152,17 @@ impl<'a> Cursor<'a> {
     }
 
     /// Consumes the next argument if it is one of `words`, and returns that word.
-    pub(crate) fn take_any(&mut self, words: &[&'static str]) -> Option<&'static str> {
+    pub fn take_any(&mut self, words: &[&'static str]) -> Option<&'static str> {
         words.iter().copied().find(|word| self.take(word))
     }
 
     /// Returns the remaining arguments.
-    pub(crate) fn rest(&self) -> &'a [Bytes] {
+    pub fn rest(&self) -> &'a [Bytes] {
         self.rest
     }
 
     /// Returns a syntax error if any argument remains.
-    pub(crate) fn finish(self) -> Result<(), CommandError> {
+    pub fn finish(self) -> Result<(), CommandError> {
         if self.rest.is_empty() {
             Ok(())
         } else {

@@ -7,7 +7,7 @@ use ring::digest::{SHA256, digest};
 
 use super::call::Call;
 use super::denial::Denial;
-use crate::base::id::Db;
+use redynamo_base::id::Db;
 
 /// The credential with which a client logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub enum Credential {
 
 /// The SHA-256 of a password in hexadecimal digits, as Redis keeps it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct PasswordHash(pub(in crate::commands) [u8; 64]);
+pub struct PasswordHash(pub(crate) [u8; 64]);
 
 impl PasswordHash {
     pub fn of(password: &[u8]) -> PasswordHash {
@@ -48,15 +48,15 @@ impl fmt::Debug for PasswordHash {
 #[derive(Debug, Clone, Default)]
 pub struct Login {
     /// The user's rights; `None` if unrestricted.
-    pub(in crate::commands) restricted: Option<Arc<dyn Rights>>,
+    pub(crate) restricted: Option<Arc<dyn Rights>>,
     /// How many times a user of this name had been deleted at login. A different count later means that the user was deleted.
-    pub(crate) removals: u64,
+    pub removals: u64,
     /// The ACL user table's change counter when the rights were cached.
-    pub(in crate::commands) generation: u64,
+    pub(crate) generation: u64,
 }
 
 /// The permission checks for a restricted user.
-pub(crate) trait Rights: fmt::Debug + Send + Sync {
+pub trait Rights: fmt::Debug + Send + Sync {
     /// Checks that the user may run `call` in `db`.
     fn check(&self, call: &Call, db: Db) -> Result<(), Denial>;
 

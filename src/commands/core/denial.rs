@@ -54,7 +54,7 @@ pub enum CallSite {
 /// A failed ACL check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Denial {
-    pub(crate) reason: DenialReason,
+    pub reason: DenialReason,
     /// The position of the argument that was refused.
     at: usize,
     /// The denied argument, or the command's name.
@@ -65,12 +65,7 @@ pub struct Denial {
 const MAX_OBJECT_BYTES: usize = 1024;
 
 impl Denial {
-    pub(in crate::commands) fn new(
-        reason: DenialReason,
-        command: &Spec,
-        args: &[Bytes],
-        at: usize,
-    ) -> Denial {
+    pub(crate) fn new(reason: DenialReason, command: &Spec, args: &[Bytes], at: usize) -> Denial {
         match args.get(at).filter(|_| at > 0) {
             Some(arg) => Denial {
                 at,

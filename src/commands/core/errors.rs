@@ -10,10 +10,10 @@ use super::handling::Mark;
 use super::known_error::KnownError;
 use super::outcome::{CommandOutcome, Obstacle};
 use super::spec::Spec;
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::memory::NoHeadroom;
-use crate::model::{Fault, IncrError};
-use crate::resp::Reply;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_base::memory::NoHeadroom;
+use redynamo_model::{Fault, IncrError};
+use redynamo_resp::Reply;
 
 /// The error for a `RESTORE` payload whose value cannot be decoded.
 pub(crate) const BAD_FORMAT: &str = "ERR Bad data format";
@@ -106,13 +106,13 @@ impl From<IncrError> for CommandError {
 }
 
 /// A node exceeds `max-data` and cannot evict any key. The first sentence is Redis' own, which clients recognise.
-pub(crate) const DATA_FULL: &str =
+pub const DATA_FULL: &str =
     "OOM command not allowed when used memory > 'maxmemory'. The limit reached is 'max-data'.";
 
 /// A command was sent before AUTH.
-pub(crate) const NO_AUTH: &str = "NOAUTH Authentication required.";
+pub const NO_AUTH: &str = "NOAUTH Authentication required.";
 /// An option is unknown or misplaced.
-pub(crate) const SYNTAX: &str = "ERR syntax error";
+pub const SYNTAX: &str = "ERR syntax error";
 /// An argument or stored string is not a 64-bit integer.
 pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 /// An argument or stored string is not a number.
@@ -123,9 +123,8 @@ pub const DB_OUT_OF_RANGE: &str = "ERR DB index is out of range";
 /// A key is to be copied or moved onto itself.
 pub(crate) const SAME_OBJECT: &str = "ERR source and destination objects are the same";
 /// The key holds another kind of value.
-pub(crate) const WRONG_TYPE: &str =
-    "WRONGTYPE Operation against a key holding the wrong kind of value";
-pub(crate) const NO_SUCH_KEY: &str = "ERR no such key";
+pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
+pub const NO_SUCH_KEY: &str = "ERR no such key";
 
 /// Returns the error for an out-of-range expiry time. `name` is the command's name.
 pub(crate) fn invalid_expire(name: &str) -> CommandError {
@@ -133,7 +132,7 @@ pub(crate) fn invalid_expire(name: &str) -> CommandError {
     format!("ERR invalid expire time in '{name}' command").into()
 }
 
-pub(crate) fn unknown_command(args: &[Bytes]) -> CommandError {
+pub fn unknown_command(args: &[Bytes]) -> CommandError {
     let mut shown = String::new();
     for arg in args.iter().skip(1) {
         if shown.len() >= MAX_SHOWN {
@@ -186,7 +185,7 @@ pub(crate) fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
 }
 
 /// Returns the error for a wrong argument count. `DEBUG` has its own message.
-pub(crate) fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
+pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
     match args.get(1).filter(|_| spec.has(Mark::Debugs)) {
         Some(sub) => unknown_or_misused(spec.container, sub),
         None => wrong_arity(&spec.full_name()),
@@ -194,11 +193,11 @@ pub(crate) fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
 }
 
 /// Returns the error for a wrong argument count. For a subcommand, `name` is `container|sub`.
-pub(crate) fn wrong_arity(name: &str) -> CommandError {
+pub fn wrong_arity(name: &str) -> CommandError {
     format!("ERR {}", KnownError::WrongArity.text(name.to_lowercase())).into()
 }
 
-pub(crate) fn check_key_length(key: &Bytes) -> Result<(), CommandError> {
+pub fn check_key_length(key: &Bytes) -> Result<(), CommandError> {
     if key.len() > MAX_KEY_BYTES {
         return Err(format!("ERR key is longer than {MAX_KEY_BYTES} bytes").into());
     }
@@ -207,8 +206,8 @@ pub(crate) fn check_key_length(key: &Bytes) -> Result<(), CommandError> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::testing::args;
-    use crate::commands::{CommandError, by_full_name, resolve};
+    use crate::testing::args;
+    use crate::{CommandError, by_full_name, resolve};
 
     fn refusal(command: &str) -> String {
         match resolve(&args(command)) {

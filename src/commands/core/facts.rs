@@ -1,27 +1,27 @@
 //! Snapshots of node and connection state, for `INFO`, `CLIENT LIST`, `MEMORY` and similar commands.
 //!
-//! The server fills in these structs; [`crate::commands::node::info`] and [`crate::commands::node::client_list`] format them.
+//! The server fills in these structs; [`crate::node::info`] and [`crate::node::client_list`] format them.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::session::{Protocol, Session};
-use crate::base::id::Db;
+use redynamo_base::id::Db;
 
 /// A snapshot of the node's state. Counters run from startup or the last `CONFIG RESETSTAT`.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
     pub server: ServerFacts,
     pub clients: ClientsFacts,
-    pub(crate) memory: MemoryFacts,
-    pub(crate) eviction: EvictionFacts,
+    pub memory: MemoryFacts,
+    pub eviction: EvictionFacts,
     /// Whether `HOTKEYS` is measuring; `None` if it is stopped and has no results.
-    pub(crate) hotkeys: Option<bool>,
-    pub(crate) persistence: PersistenceFacts,
-    pub(crate) stats: StatsFacts,
-    pub(crate) replication: ReplicationFacts,
-    pub(crate) cpu: CpuFacts,
+    pub hotkeys: Option<bool>,
+    pub persistence: PersistenceFacts,
+    pub stats: StatsFacts,
+    pub replication: ReplicationFacts,
+    pub cpu: CpuFacts,
     /// The statistics of each command that has been called, sorted by name.
     pub commands: Vec<CommandFacts>,
     /// The number of replies per error code (`ERR`, `WRONGTYPE`), sorted by code.
@@ -29,42 +29,42 @@ pub struct Facts {
     /// Databases that have keys, in the order of their numbers.
     pub keyspace: Vec<KeyspaceFacts>,
     /// The fields of redynamo's own `INFO` section: snake-case names and single-line values.
-    pub(crate) own: Vec<(&'static str, String)>,
+    pub own: Vec<(&'static str, String)>,
 }
 
 /// A node's data size and its limit.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct EvictionFacts {
+pub struct EvictionFacts {
     /// `maxmemory-policy`; `None` for `noeviction`.
-    pub(crate) policy: Option<String>,
+    pub policy: Option<String>,
     /// The size of the node's stored data, in bytes.
-    pub(crate) data: u64,
+    pub data: u64,
     /// The effective limit on the data size, in bytes: `max-data`, or less on a nearly full disk. 0 means no limit.
-    pub(crate) bound: u64,
+    pub bound: u64,
     /// Keys that this node has evicted.
-    pub(crate) evicted_keys: u64,
+    pub evicted_keys: u64,
 }
 
 impl EvictionFacts {
     /// The value of `maxmemory-policy`.
-    pub(crate) fn policy_name(&self) -> &str {
+    pub fn policy_name(&self) -> &str {
         self.policy.as_deref().unwrap_or("noeviction")
     }
 }
 
 /// Statistics of the Redis replicas and `MIGRATE` targets that receive data from this node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReplicationFacts {
-    pub(crate) role: ReportedRole,
+pub struct ReplicationFacts {
+    pub role: ReportedRole,
     /// The connected Redis replicas, including tools that use the replication protocol.
-    pub(crate) followers: Vec<FollowerFacts>,
+    pub followers: Vec<FollowerFacts>,
     /// The number of idle connections that `MIGRATE` has cached for reuse.
-    pub(crate) migrate_sockets: usize,
+    pub migrate_sockets: usize,
 }
 
 impl ReplicationFacts {
     /// Returns the single replication offset that Redis tools expect: the most bytes sent to any Redis replica.
-    pub(crate) fn offset(&self) -> u64 {
+    pub fn offset(&self) -> u64 {
         self.followers.iter().map(|it| it.sent).max().unwrap_or(0)
     }
 
@@ -78,39 +78,39 @@ impl ReplicationFacts {
 
 /// A connection that has sent `SYNC` or `PSYNC`.
 #[derive(Debug, Clone)]
-pub(crate) struct FollowerFacts {
-    pub(crate) ip: String,
+pub struct FollowerFacts {
+    pub ip: String,
     /// The follower's client port; 0 if not announced.
-    pub(crate) port: u16,
+    pub port: u16,
     /// `wait_bgsave`, `send_bulk` or `online`.
-    pub(crate) state: &'static str,
+    pub state: &'static str,
     /// Bytes of the replication stream sent to the follower.
-    pub(crate) sent: u64,
+    pub sent: u64,
     /// Bytes of the replication stream that the follower has applied.
-    pub(crate) acknowledged: u64,
+    pub acknowledged: u64,
     /// The follower has all writes older than this duration.
-    pub(crate) lag: Duration,
+    pub lag: Duration,
 }
 
 /// Process and host information.
 #[derive(Debug, Clone, Default)]
 pub struct ServerFacts {
     /// Kernel name, release, architecture: `Linux 6.1.0 x86_64`.
-    pub(crate) os: String,
+    pub os: String,
     /// The supervisor to notify: `no`, `systemd`, or `unknown` (taken from the environment).
-    pub(crate) supervised: &'static str,
-    pub(crate) process_id: u32,
+    pub supervised: &'static str,
+    pub process_id: u32,
     /// 40 hex digits, regenerated at each start.
-    pub(crate) run_id: String,
+    pub run_id: String,
     /// Whether the client is in cluster mode.
-    pub(crate) cluster_mode: bool,
+    pub cluster_mode: bool,
     /// The port of standalone mode; 0 if it is not open.
-    pub(crate) tcp_port: u16,
+    pub tcp_port: u16,
     /// Wall time in microseconds since the epoch.
-    pub(crate) now_us: u64,
-    pub(crate) uptime_s: u64,
+    pub now_us: u64,
+    pub uptime_s: u64,
     /// Absolute path of the program.
-    pub(crate) executable: String,
+    pub executable: String,
     /// Absolute path of the configuration file; empty without one.
     pub config_file: String,
 }
@@ -123,7 +123,7 @@ pub struct ClusterFacts {
     /// Sorted slot ranges, as (first, last, index into `nodes`).
     pub slots: Vec<(u16, u16, usize)>,
     /// A hash that changes when the topology that clients cache changes.
-    pub(crate) hash: u64,
+    pub hash: u64,
 }
 
 /// A node as shown to Redis Cluster clients.
@@ -138,11 +138,11 @@ pub struct ClusterNode {
     pub port: u16,
     pub peer_port: u16,
     /// Start time, in milliseconds since the epoch.
-    pub(crate) started_ms: u64,
+    pub started_ms: u64,
     /// Whether the node is reachable.
-    pub(crate) live: bool,
+    pub live: bool,
     /// Whether this is the local node.
-    pub(crate) myself: bool,
+    pub myself: bool,
 }
 
 /// The role in Redis' replication that a node reports to a client. The node serves all commands in either role.
@@ -181,146 +181,146 @@ pub struct SentinelNode {
     /// The port for data commands.
     pub port: u16,
     /// The node's `sentinel-port` if the client is connected to a Sentinel port, and otherwise the node's data port.
-    pub(crate) sentinel_port: Option<u16>,
-    pub(crate) is_up: bool,
+    pub sentinel_port: Option<u16>,
+    pub is_up: bool,
     /// For how long the node has been down.
-    pub(crate) down_ms: u64,
+    pub down_ms: u64,
     /// Whether the node is announced as the master.
-    pub(crate) is_master: bool,
+    pub is_master: bool,
     /// Whether this is the local node.
-    pub(crate) is_myself: bool,
+    pub is_myself: bool,
 }
 
 /// Connection statistics.
 #[derive(Debug, Clone, Default)]
 pub struct ClientsFacts {
-    pub(crate) connected: u64,
+    pub connected: u64,
     /// The `maxclients` limit.
-    pub(crate) max: u64,
+    pub max: u64,
     /// Clients waiting in a blocking command.
     pub blocked: u64,
     /// The number of keys with blocked clients on this node, and how many of those have a client that is also unblocked if the
     /// key is deleted, as in `XREADGROUP`.
-    pub(crate) awaited_keys: (u64, u64),
+    pub awaited_keys: (u64, u64),
     /// Largest recent input buffer, in bytes.
-    pub(crate) max_input_buffer: u64,
+    pub max_input_buffer: u64,
     /// Largest recent output buffer, in bytes.
-    pub(crate) max_output_buffer: u64,
+    pub max_output_buffer: u64,
 }
 
 /// Memory statistics. Sizes are in bytes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct MemoryFacts {
+pub struct MemoryFacts {
     /// Bytes currently allocated.
-    pub(crate) used: u64,
+    pub used: u64,
     /// The highest number of bytes allocated so far.
-    pub(crate) peak: u64,
+    pub peak: u64,
     /// Bytes allocated at the end of startup.
-    pub(crate) startup: u64,
+    pub startup: u64,
     /// Resident set size, as reported by the kernel.
-    pub(crate) rss: u64,
+    pub rss: u64,
     /// Bytes in the allocator's active pages.
-    pub(crate) active: u64,
+    pub active: u64,
     /// Bytes in the allocator's resident pages.
-    pub(crate) resident: u64,
+    pub resident: u64,
     /// Total memory of the machine or its control group.
-    pub(crate) total_system: u64,
+    pub total_system: u64,
     /// The effective `maxmemory`. Never 0, because dashboards divide by it.
-    pub(crate) limit: u64,
+    pub limit: u64,
     /// Bytes in client buffers.
-    pub(crate) clients: u64,
+    pub clients: u64,
     /// Bytes of rows held in memory.
-    pub(crate) dataset: u64,
+    pub dataset: u64,
     /// Number of cached scripts.
-    pub(crate) scripts: u64,
+    pub scripts: u64,
     /// Total source size of the cached scripts.
-    pub(crate) script_bytes: u64,
+    pub script_bytes: u64,
     /// Number of functions that this node has loaded.
-    pub(crate) functions: u64,
+    pub functions: u64,
     /// Number of function libraries that this node has loaded.
-    pub(crate) libraries: u64,
+    pub libraries: u64,
     /// The allocator's name and version: `jemalloc-5.3.0`.
-    pub(crate) allocator: String,
+    pub allocator: String,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PersistenceFacts {
+pub struct PersistenceFacts {
     /// The node is still reading its data.
-    pub(crate) loading: bool,
+    pub loading: bool,
     /// Row changes that are not yet known to be on disk.
-    pub(crate) unsynced_changes: u64,
+    pub unsynced_changes: u64,
     /// The last time at which all writes were known to be on disk, in seconds since the epoch.
-    pub(crate) last_sync_s: u64,
+    pub last_sync_s: u64,
     /// Whether the last disk write or sync succeeded.
-    pub(crate) writable: bool,
-    pub(crate) disk_bytes: u64,
+    pub writable: bool,
+    pub disk_bytes: u64,
     /// Bytes waiting to be written.
-    pub(crate) buffered_bytes: u64,
+    pub buffered_bytes: u64,
     /// Disk syncs that had to wait for the previous sync.
-    pub(crate) delayed_syncs: u64,
-    pub(crate) save: SaveFacts,
+    pub delayed_syncs: u64,
+    pub save: SaveFacts,
 }
 
 /// The state of `SAVE` and `BGSAVE`. Times are seconds since the epoch.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SaveFacts {
+pub struct SaveFacts {
     /// When the RDB file was last written; before that, when the node started.
-    pub(crate) last_s: u64,
-    pub(crate) running_since_s: Option<u64>,
+    pub last_s: u64,
+    pub running_since_s: Option<u64>,
     /// From the start of a save until one succeeds: the time of the last disk sync before it.
-    pub(crate) pending_after_s: Option<u64>,
+    pub pending_after_s: Option<u64>,
     /// The duration of the last save, in seconds.
-    pub(crate) took_s: Option<u64>,
-    pub(crate) has_failed: bool,
-    pub(crate) count: u64,
+    pub took_s: Option<u64>,
+    pub has_failed: bool,
+    pub count: u64,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StatsFacts {
+pub struct StatsFacts {
     /// Connections accepted.
-    pub(crate) connections: u64,
+    pub connections: u64,
     /// Channels that this node's clients are subscribed to.
-    pub(crate) channels: u64,
+    pub channels: u64,
     /// Patterns that this node's clients are subscribed to.
-    pub(crate) patterns: u64,
+    pub patterns: u64,
     /// Shard channels that this node's clients are subscribed to.
-    pub(crate) shards: u64,
-    pub(crate) tracking: TrackingFacts,
+    pub shards: u64,
+    pub tracking: TrackingFacts,
     /// Connections rejected for lack of capacity.
-    pub(crate) rejected_connections: u64,
+    pub rejected_connections: u64,
     /// Logins and commands that were refused, by the reason that ACL LOG gives.
-    pub(crate) access_denied: Vec<(&'static str, u64)>,
+    pub access_denied: Vec<(&'static str, u64)>,
     /// Commands run.
-    pub(crate) commands: u64,
+    pub commands: u64,
     /// Recent commands per second.
-    pub(crate) commands_per_s: u64,
+    pub commands_per_s: u64,
     /// Bytes from clients.
-    pub(crate) net_input_bytes: u64,
+    pub net_input_bytes: u64,
     /// Bytes to clients.
-    pub(crate) net_output_bytes: u64,
+    pub net_output_bytes: u64,
     /// Bytes from other nodes.
-    pub(crate) peer_input_bytes: u64,
+    pub peer_input_bytes: u64,
     /// Bytes to other nodes.
-    pub(crate) peer_output_bytes: u64,
+    pub peer_output_bytes: u64,
     /// Recent kilobytes per second from clients.
-    pub(crate) input_kbps: f64,
+    pub input_kbps: f64,
     /// Recent kilobytes per second to clients.
-    pub(crate) output_kbps: f64,
-    pub(crate) expired_keys: u64,
-    pub(crate) keyspace_hits: u64,
-    pub(crate) keyspace_misses: u64,
-    pub(crate) error_replies: u64,
+    pub output_kbps: f64,
+    pub expired_keys: u64,
+    pub keyspace_hits: u64,
+    pub keyspace_misses: u64,
+    pub error_replies: u64,
     /// The number of socket reads.
-    pub(crate) reads: u64,
+    pub reads: u64,
     /// The number of socket writes.
-    pub(crate) writes: u64,
+    pub writes: u64,
 }
 
 /// Processor time of the process, in microseconds.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CpuFacts {
-    pub(crate) system_us: u64,
-    pub(crate) user_us: u64,
+pub struct CpuFacts {
+    pub system_us: u64,
+    pub user_us: u64,
 }
 
 /// The statistics of one command.
@@ -330,13 +330,13 @@ pub struct CommandFacts {
     pub name: String,
     pub calls: u64,
     /// Total execution time in microseconds.
-    pub(crate) usec: u64,
+    pub usec: u64,
     /// Calls rejected before execution.
     pub rejected: u64,
     /// Calls that ran and returned an error.
     pub failed: u64,
     /// The configured latency percentiles, as (label, microseconds); `None` if they are not reported.
-    pub(crate) percentiles: Option<Vec<(String, f64)>>,
+    pub percentiles: Option<Vec<(String, f64)>>,
 }
 
 /// Key statistics of one database.
@@ -345,11 +345,11 @@ pub struct KeyspaceFacts {
     pub db: Db,
     pub keys: u64,
     /// Keys with an expiry.
-    pub(crate) expires: u64,
+    pub expires: u64,
     /// Keys with several concurrent values.
     pub siblings: u64,
     /// Mean time to live of expiring keys, in milliseconds.
-    pub(crate) avg_ttl_ms: u64,
+    pub avg_ttl_ms: u64,
 }
 
 /// A connection, as `CLIENT LIST` shows it. Sizes in bytes.
@@ -357,29 +357,29 @@ pub struct KeyspaceFacts {
 pub struct ClientFacts {
     pub session: Session,
     /// The socket's descriptor; -1 if that is not known.
-    pub(crate) fd: i64,
+    pub fd: i64,
     /// Seconds since the connection was accepted.
-    pub(crate) age_s: u64,
+    pub age_s: u64,
     /// Seconds since the client's last command.
-    pub(crate) idle_s: u64,
+    pub idle_s: u64,
     /// Whether the client is waiting in a blocking command.
     pub blocked: bool,
     /// Bytes received and not yet decoded.
-    pub(crate) query_buffer: u64,
+    pub query_buffer: u64,
     /// Free space in the query buffer.
-    pub(crate) query_buffer_free: u64,
+    pub query_buffer_free: u64,
     /// Argument bytes of a partially received command.
     pub arguments: u64,
     /// Size of the output buffer.
-    pub(crate) output_buffer: u64,
+    pub output_buffer: u64,
     /// Recent peak usage of the output buffer.
-    pub(crate) output_buffer_peak: u64,
+    pub output_buffer_peak: u64,
     /// Reply bytes not yet sent to the client.
-    pub(crate) output_length: u64,
+    pub output_length: u64,
     /// All memory of the connection.
-    pub(crate) total_memory: u64,
+    pub total_memory: u64,
     /// The last command by its full name; empty before the first.
-    pub(crate) last_command: String,
+    pub last_command: String,
 }
 
 impl ClientFacts {
@@ -406,13 +406,13 @@ pub struct SlowEntry {
     /// The entry's sequence number in this node's slow log.
     pub id: u64,
     /// End time, in seconds since the epoch.
-    pub(crate) at_s: u64,
+    pub at_s: u64,
     /// Duration in microseconds.
-    pub(crate) took_us: u64,
+    pub took_us: u64,
     /// The arguments, truncated and with secrets redacted.
     pub args: Vec<Bytes>,
     /// `host:port` of the client.
-    pub(crate) addr: String,
+    pub addr: String,
     pub name: Bytes,
     /// The command's trace, if one was kept.
     pub steps: Vec<FormattedTraceEvent>,
@@ -422,7 +422,7 @@ pub struct SlowEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FormattedTraceEvent {
     /// Microseconds since the command arrived.
-    pub(crate) at_us: u64,
+    pub at_us: u64,
     pub node: String,
     /// A human-readable description of the traced event.
     pub what: String,
@@ -434,9 +434,9 @@ pub struct LatencyEvent {
     /// The event name, such as `command` or `commit`.
     pub name: &'static str,
     /// (Unix time in seconds, latency in milliseconds), oldest first.
-    pub(crate) samples: Vec<(u64, u64)>,
+    pub samples: Vec<(u64, u64)>,
     /// The all-time maximum latency in milliseconds.
-    pub(crate) max_ms: u64,
+    pub max_ms: u64,
 }
 
 /// The latency histogram of one command.
@@ -446,7 +446,7 @@ pub struct Histogram {
     pub command: String,
     pub calls: u64,
     /// Non-empty buckets in ascending order, as (upper bound in microseconds, cumulative count).
-    pub(crate) cumulative: Vec<(u64, u64)>,
+    pub cumulative: Vec<(u64, u64)>,
 }
 
 /// The size of the table that tracks keys for client-side caching.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// An internal command flag, for a property that Redis' flags do not cover. Clients never see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub enum Mark {
 
 /// What a command does between `MULTI` and `EXEC`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum InMulti {
+pub enum InMulti {
     /// The command is queued, unless its flags forbid that.
     Queued,
     /// The command runs immediately.

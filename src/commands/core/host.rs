@@ -13,7 +13,7 @@ use super::operator::{HotkeysRequest, OperatorRequest};
 use super::requests::News;
 use super::session::{ClientMode, Session, Subscription};
 use super::spec::{Group, Spec};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// The node that a command runs on.
 ///
@@ -166,7 +166,7 @@ pub trait Host: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pause {
     /// End time, in milliseconds since the epoch.
-    pub(crate) until_ms: u64,
+    pub until_ms: u64,
     pub holds: PauseScope,
 }
 

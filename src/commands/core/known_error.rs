@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use crate::base::wording::Wording;
+use redynamo_base::wording::Wording;
 
 /// An error that the CLI recognises by its text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl KnownError {
     }
 
     /// Identifies an error from its message, with or without the `ERR` prefix.
-    pub(crate) fn of_text(text: &str) -> Option<KnownError> {
+    pub fn of_text(text: &str) -> Option<KnownError> {
         let text = text.strip_prefix("ERR ").unwrap_or(text);
         let fits = |known: &KnownError| known.wording().detail_of(text).is_some();
         KnownError::ALL.into_iter().find(fits)
@@ -56,7 +56,7 @@ impl KnownError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::errors::SYNTAX;
+    use crate::core::errors::SYNTAX;
 
     /// The texts must not change, because the CLI and nodes interoperate with those of 0.3.0.
     #[test]

@@ -1,25 +1,26 @@
 //! The building blocks of commands: declarations, calls, errors, sessions and the host interface.
 
-pub(crate) mod across;
+pub mod across;
 mod arity;
 pub mod caching;
-pub(crate) mod call;
-pub(crate) mod credential;
+pub mod call;
+pub mod credential;
 pub(crate) mod denial;
 pub mod errors;
 pub mod facts;
-pub(crate) mod handling;
+pub mod handling;
 pub mod host;
 pub(crate) mod key_search;
-pub(crate) mod known_error;
+pub mod known_error;
 mod left_out;
 pub(crate) mod modules;
-pub(crate) mod notify;
+pub mod notify;
 pub mod operator;
 pub mod outcome;
-pub(crate) mod questions;
+pub mod questions;
+mod quorum_codec;
 pub mod requester;
-pub(crate) mod requests;
+pub mod requests;
 pub mod session;
 pub mod spec;
 pub mod syntax;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::call::Call;
-use crate::base::kind::Kind;
-use crate::causality::Cell;
-use crate::model::KeyTransition;
+use redynamo_base::kind::Kind;
+use redynamo_causality::Cell;
+use redynamo_model::KeyTransition;
 
 /// Names of events, in order.
 pub type EventNames = SmallVec<[&'static str; 2]>;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::errors::CommandError;
-use crate::base::id::{Db, Partition};
+use redynamo_base::id::{Db, Partition};
 
 /// An administrative request to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub enum HotkeysRequest {
 #[derive(Debug)]
 pub struct HotkeysOptions {
     /// Whether hot keys are ranked by command execution time.
-    pub(crate) cpu: bool,
+    pub cpu: bool,
     /// Whether keys are ranked by network traffic.
     pub net: bool,
     /// How many keys are shown.
@@ -99,7 +99,7 @@ pub struct HotkeysOptions {
     /// The number of seconds after which `HOTKEYS` stops measuring automatically.
     pub seconds: Option<u64>,
     /// One in every `sample` commands is measured.
-    pub(crate) sample: u64,
+    pub sample: u64,
     /// Restricts the measurement to these hash slots.
     pub slots: Option<BTreeSet<u16>>,
 }
@@ -121,7 +121,7 @@ pub struct RestoredNames {
     /// The number of them that the restore added or changed.
     pub written: u64,
     /// The names of those that were not restored although they differ from the backup.
-    pub(crate) skipped: Vec<Bytes>,
+    pub skipped: Vec<Bytes>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,8 +5,11 @@
 
 use std::fmt::Display;
 
-use crate::base::wording::Wording;
-use crate::memory::NO_MEMORY;
+use bytes::BufMut;
+use redynamo_base::codec::DecodeError;
+use redynamo_base::memory::NO_MEMORY;
+use redynamo_base::wire::wire;
+use redynamo_base::wording::Wording;
 
 /// Whether a command took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +60,7 @@ pub enum Uncertainty {
 
 /// The outcome of a forwarded write that got no response from its coordinator, directly or through a relay. The write may have
 /// taken effect.
-pub(crate) const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
+pub const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
 
 use CommandOutcome::{Done, NotDone, Unknown};
 
@@ -116,7 +119,7 @@ impl CommandOutcome {
     }
 
     /// Decodes an outcome from its number in the peer protocol.
-    pub(crate) fn of_number(number: u8) -> Option<CommandOutcome> {
+    pub fn of_number(number: u8) -> Option<CommandOutcome> {
         Self::ALL.into_iter().find(|it| it.number() == number)
     }
 
@@ -135,6 +138,12 @@ impl CommandOutcome {
         !matches!(self, NotDone(_))
     }
 }
+
+wire!(
+    CommandOutcome,
+    |it, out| out.put_u8(it.number()),
+    |reader| { CommandOutcome::of_number(reader.u8()?).ok_or(DecodeError::Unknown("outcome"))? }
+);
 
 #[cfg(test)]
 mod tests {

@@ -2,11 +2,11 @@
 
 use super::call::Call;
 use super::errors::Answer;
-use crate::model::Draft;
+use redynamo_model::Draft;
 
 /// Answers a step's questions to its client's node. An evaluation cannot wait, so it may fail with
 /// [`OtherRegion`](super::outcome::Obstacle::OtherRegion), and is then repeated once the answers are known.
-pub(crate) trait Questions: Send + Sync {
+pub trait Questions: Send + Sync {
     fn begin_evaluation(&self, draft: &mut Draft);
 
     fn answer(&self, call: &Call, draft: &mut Draft) -> Answer;

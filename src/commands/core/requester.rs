@@ -29,13 +29,13 @@ impl Requester {
     }
 
     /// Records that the commands for which the client waited have ended.
-    pub(crate) fn end_wait(&self) {
+    pub fn end_wait(&self) {
         self.change(GAVE_UP, CLOSED);
     }
 
     /// Returns whether a command that had no effect may be tried again. `after_failure` is set if a node failed to take it. A
     /// refusal is final, and holds for the connection's later commands too.
-    pub(crate) fn allows_retry(&self, after_failure: bool) -> bool {
+    pub fn allows_retry(&self, after_failure: bool) -> bool {
         self.change(GAVE_UP, ABANDONED);
         if after_failure {
             self.change(CLOSED, ABANDONED);
@@ -44,7 +44,7 @@ impl Requester {
     }
 
     /// Returns whether a retry was refused, so that no further command of the connection may start.
-    pub(crate) fn is_abandoned(&self) -> bool {
+    pub fn is_abandoned(&self) -> bool {
         self.0.load(Ordering::SeqCst) == ABANDONED
     }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::call::Call;
 use super::handling::InScript;
+use redynamo_base::wire::wire;
 
 /// The parsed arguments of `MIGRATE`.
 #[derive(Debug, Clone, PartialEq)]
@@ -19,11 +20,11 @@ pub struct Migration {
     pub timeout: Duration,
     pub keys: Vec<Bytes>,
     /// Whether to keep the local keys.
-    pub(crate) copy: bool,
+    pub copy: bool,
     /// Whether to overwrite existing keys on the target.
-    pub(crate) replace: bool,
+    pub replace: bool,
     /// Whether the target may be a Redis Cluster node that is importing the keys' slot.
-    pub(crate) asking: bool,
+    pub asking: bool,
 }
 
 /// The target server's address and credentials.
@@ -34,7 +35,7 @@ pub struct MigrateTarget {
     /// The port, as the client wrote it.
     pub port: Bytes,
     /// The arguments of `AUTH`; empty for no login.
-    pub(crate) login: Vec<Bytes>,
+    pub login: Vec<Bytes>,
 }
 
 impl fmt::Debug for MigrateTarget {
@@ -71,7 +72,7 @@ impl News {
     }
 
     /// Returns the bytes of the channel and the message.
-    pub(crate) fn weight(&self) -> usize {
+    pub fn weight(&self) -> usize {
         self.channel.len() + self.message.len()
     }
 }
@@ -188,3 +189,5 @@ pub enum SearchCommand {
     Cursor,
     TagValues,
 }
+
+wire!(struct News { shard, channel, message });

@@ -12,15 +12,15 @@ use super::errors::{CommandError, NO_AUTH};
 use super::handling::Mark;
 use super::requester::Requester;
 use super::spec::{Flags, Group, Spec};
-use crate::base::id::Db;
-use crate::rdb::write::RdbVersion;
-pub use crate::resp::Protocol;
+use redynamo_base::id::Db;
+use redynamo_rdb::write::RdbVersion;
+pub use redynamo_resp::Protocol;
 
 /// The initial user of every connection.
-pub(crate) const DEFAULT_USER: &str = "default";
+pub const DEFAULT_USER: &str = "default";
 
 /// Maximum number of zones that a write quorum can require.
-pub(crate) const MAX_ZONES: u8 = 15;
+pub const MAX_ZONES: u8 = 15;
 
 /// Quorum options for a command. Fields that are `None` use the database's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -124,9 +124,9 @@ impl Subscription {
 /// How many subscriptions a connection has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Subscribed {
-    pub(crate) channels: u32,
-    pub(crate) patterns: u32,
-    pub(crate) shards: u32,
+    pub channels: u32,
+    pub patterns: u32,
+    pub shards: u32,
 }
 
 impl Subscribed {
@@ -248,7 +248,7 @@ impl Session {
     }
 
     /// Returns whether the client uses `library`, ignoring the parenthesized suffix that wrappers add to the name.
-    pub(crate) fn is_by(&self, library: &str) -> bool {
+    pub fn is_by(&self, library: &str) -> bool {
         self.lib_name.split(|byte| *byte == b'(').next() == Some(library.as_bytes())
     }
 
@@ -272,7 +272,7 @@ impl Session {
     }
 
     /// Returns whether the connection receives pushes from subscriptions or `MONITOR`.
-    pub(crate) fn receives_pushes(&self) -> bool {
+    pub fn receives_pushes(&self) -> bool {
         self.monitors || self.subscribed.any()
     }
 
@@ -282,13 +282,13 @@ impl Session {
     }
 
     /// The host at which the client has reached this node.
-    pub(crate) fn local_host(&self) -> &str {
+    pub fn local_host(&self) -> &str {
         let address = self.laddr.rsplit_once(':').filter(|_| !self.is_unix);
         address.map_or("127.0.0.1", |(host, _)| host.trim_matches(['[', ']']))
     }
 
     /// Resets the session as Redis' `RESET` does. The client library's name and version stay.
-    pub(crate) fn reset(&mut self, authenticated: bool) {
+    pub fn reset(&mut self, authenticated: bool) {
         let fresh = Session::new(
             self.id,
             std::mem::take(&mut self.addr),
@@ -338,15 +338,15 @@ pub struct Follower {
     /// The follower's client port.
     pub port: u16,
     /// Whether to omit the stream of changes after the snapshot.
-    pub(crate) snapshot_only: bool,
+    pub snapshot_only: bool,
     /// Whether the snapshot omits keys.
-    pub(crate) without_keys: bool,
+    pub without_keys: bool,
     /// Whether the snapshot omits functions.
-    pub(crate) without_functions: bool,
+    pub without_functions: bool,
     /// The RDB version; `None` selects the oldest that can represent the data.
     pub version: Option<RdbVersion>,
     /// Whether the client is `redynamo export`, which receives an export summary and, even in cluster mode, keys of all slots.
-    pub(crate) exports: bool,
+    pub exports: bool,
 }
 
 /// The state of a connection's open `MULTI` transaction.
@@ -367,7 +367,7 @@ pub struct WatchedKey {
     /// The key's state at `WATCH`; empty if it was absent.
     pub seen: Bytes,
     /// The keys of the `WATCH`. Their coordinators keep watching them for as long as this list exists.
-    pub in_use: Arc<Vec<crate::model::intent::KeyId>>,
+    pub in_use: Arc<Vec<redynamo_model::intent::KeyId>>,
 }
 
 /// The keys that a connection watches, shared with the `WATCH` reads that are in flight.
@@ -376,7 +376,7 @@ pub type Watched = Arc<Mutex<Vec<WatchedKey>>>;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::find;
+    use crate::find;
 
     #[test]
     fn unauthenticated_session_allows_only_auth_hello_quit_and_reset() {

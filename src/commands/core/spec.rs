@@ -2,21 +2,21 @@
 
 use bytes::Bytes;
 
-pub(crate) use super::across::{Combine, KeyByKey};
+pub use super::across::{Combine, KeyByKey};
 use super::arity::arity_of;
 use super::call::{Call, int_as};
 use super::errors::{Answer, CommandError};
 use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
-pub(crate) use super::key_search::KeySearch;
+pub use super::key_search::KeySearch;
 use super::notify::Events;
 use super::requests::{Listening, Migration, ScriptCall, ScriptingSubcommand};
 use super::session::{Quorum, Session};
 use super::syntax::ArgumentKind;
 use super::waiting::Waits;
-use crate::base::id::Db;
-use crate::model::{Draft, View};
-use crate::ring::Slot;
+use redynamo_base::id::Db;
+use redynamo_model::{Draft, View};
+use redynamo_ring::Slot;
 
 /// The declaration of a command or subcommand. The `const` builder methods keep command tables compact.
 #[derive(Debug, Clone, Copy)]
@@ -44,41 +44,41 @@ pub struct Spec {
     pub children: &'static [Spec],
     /// Redis' key specification flags, one list per key. The last list applies to all remaining keys. If empty, they are derived
     /// from `flags`.
-    pub(crate) access: &'static [&'static [&'static str]],
+    pub access: &'static [&'static [&'static str]],
     /// The command tips for `COMMAND INFO`. Routing tips for multi-key commands are added automatically.
     pub(crate) tips: &'static [&'static str],
     /// Overrides the family's ACL categories. Categories implied by `flags` are still added.
     pub(crate) categories: Option<&'static [&'static str]>,
     /// The version that deprecated the command, and its replacement.
-    pub(crate) deprecated: Option<(&'static str, &'static str)>,
+    pub deprecated: Option<(&'static str, &'static str)>,
     /// Whether `COMMAND DOCS` marks the command as internal (`syscmd`).
-    pub(crate) internal: bool,
+    pub internal: bool,
     /// How the command blocks; `None` if it never does.
     pub waits: Option<&'static Waits>,
     /// Tests whether a call reads keys that its arguments do not name, as `SORT` with patterns does. Such a call never runs on a
     /// single partition.
-    pub(crate) reads_undeclared_keys: Option<fn(&Call) -> bool>,
+    pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
     /// An alternative handler for a command that normally spans partitions or nodes. It is used when all the command's keys are
     /// accessible in one draft.
-    pub(crate) in_draft: Option<Handler>,
+    pub in_draft: Option<Handler>,
     /// Whether the command inspects keys without resetting their `OBJECT IDLETIME`.
-    pub(crate) no_touch: bool,
+    pub no_touch: bool,
     /// The channels or other databases that the command accesses.
-    pub(crate) reach: Reach,
+    pub reach: Reach,
     /// The keyspace events. Required for every command that writes rows.
     pub events: Option<Events>,
     /// The fallback when the keys span partitions and the command cannot run as one atomic step.
-    pub(crate) key_by_key: KeyByKey,
-    pub(crate) in_multi: InMulti,
+    pub key_by_key: KeyByKey,
+    pub in_multi: InMulti,
     pub(crate) in_script: InScript,
     /// The arguments to redact in logs.
-    pub(crate) secrets: Secrets,
+    pub secrets: Secrets,
     /// Computes the key access flags (`RW`, `update` ...) for commands in which they depend on the options.
     pub(crate) access_of_call: Option<AccessOfCall>,
     /// Overrides the argument types that are inferred from argument names.
     pub(crate) argument_kinds: &'static [(&'static str, ArgumentKind)],
     /// The command's internal flags, as a bit set of [`Mark`] values.
-    pub(crate) marks: u32,
+    pub marks: u32,
 }
 
 /// A function that returns a key's access flags (such as `RW` and `update`), for a command where they depend on the arguments.
@@ -298,9 +298,9 @@ pub enum Keys {
 
 impl Keys {
     /// One key, the first argument.
-    pub(crate) const FIRST: Keys = Keys::at(1);
+    pub const FIRST: Keys = Keys::at(1);
     /// A key count, followed by the keys.
-    pub(crate) const COUNTED: Keys = Keys::Counted {
+    pub const COUNTED: Keys = Keys::Counted {
         at: 1,
         beside: false,
     };
@@ -319,7 +319,7 @@ impl Keys {
     }
 
     /// Every argument from `first` to `last`, which counts from the end if it is negative.
-    pub(crate) const fn between(first: usize, last: isize) -> Keys {
+    pub const fn between(first: usize, last: isize) -> Keys {
         Keys::Range {
             first,
             last,
@@ -351,7 +351,7 @@ impl Keys {
     }
 
     /// Returns the key of a single-key command, without allocating.
-    pub(crate) fn single<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
+    pub fn single<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
         match *self {
             Keys::Range { first, last, .. } if last == first as isize => args.get(first),
             _ => None,
@@ -425,7 +425,7 @@ impl Flags {
         .and(Flags::STALE);
 
     /// Returns the union of both sets.
-    pub(crate) const fn and(self, other: Flags) -> Flags {
+    pub const fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
 
@@ -480,7 +480,7 @@ impl Spec {
         }
     }
 
-    pub(crate) const fn doc(
+    pub const fn doc(
         mut self,
         summary: &'static str,
         since: &'static str,
@@ -494,12 +494,12 @@ impl Spec {
 
     /// Overrides the arity derived from the syntax, to match Redis. For a subcommand, call it after [`Spec::of`], which would
     /// otherwise add one argument for the parent's name.
-    pub(crate) const fn arity(mut self, arity: i16) -> Spec {
+    pub const fn arity(mut self, arity: i16) -> Spec {
         self.arity = arity;
         self
     }
 
-    pub(crate) const fn flags(mut self, flags: Flags) -> Spec {
+    pub const fn flags(mut self, flags: Flags) -> Spec {
         self.flags = self.flags.and(flags);
         self
     }
@@ -532,7 +532,7 @@ impl Spec {
 
     /// Sets the key specification flags: `RO`, `RW`, `OW` or `RM`, then `access`, `update`, `insert` or `delete`. Takes one list
     /// for all keys, or one per key.
-    pub(crate) const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
+    pub const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
         self.access = access;
         self
     }
@@ -549,26 +549,26 @@ impl Spec {
     }
 
     /// Marks the command as deprecated, and names its replacement.
-    pub(crate) const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
+    pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
         self.deprecated = Some((since, instead));
         self
     }
 
     /// Declares that the command blocks when it finds no data.
-    pub(crate) const fn waits(mut self, waits: &'static Waits) -> Spec {
+    pub const fn waits(mut self, waits: &'static Waits) -> Spec {
         self.waits = Some(waits);
         self
     }
 
     /// Sets the test for whether a call reads keys that its arguments do not name.
-    pub(crate) const fn reads_undeclared_keys(mut self, reads: fn(&Call) -> bool) -> Spec {
+    pub const fn reads_undeclared_keys(mut self, reads: fn(&Call) -> bool) -> Spec {
         self.reads_undeclared_keys = Some(reads);
         self
     }
 
     /// Sets an alternative handler for a cluster-wide command. It is used when one draft covers all the command's keys: in a
     /// transaction, in a script, or on a node that has all keys.
-    pub(crate) const fn in_draft(mut self, run: WriteFn) -> Spec {
+    pub const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(Handler::Write(run));
         self
     }
@@ -580,12 +580,12 @@ impl Spec {
     }
 
     /// Returns the handler to use within an atomic step: in a transaction, in a script, or on a node that has all keys.
-    pub(crate) fn in_step(&self) -> Handler {
+    pub fn in_step(&self) -> Handler {
         self.in_draft.unwrap_or(self.run)
     }
 
     /// Declares that the command inspects keys without resetting their idle time.
-    pub(crate) const fn no_touch(mut self) -> Spec {
+    pub const fn no_touch(mut self) -> Spec {
         self.no_touch = true;
         self
     }
@@ -603,12 +603,12 @@ impl Spec {
     }
 
     /// Sets the non-atomic fallback for keys that span partitions.
-    pub(crate) const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
+    pub const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
         self.key_by_key = key_by_key;
         self
     }
 
-    pub(crate) const fn in_multi(mut self, in_multi: InMulti) -> Spec {
+    pub const fn in_multi(mut self, in_multi: InMulti) -> Spec {
         self.in_multi = in_multi;
         self
     }
@@ -639,7 +639,7 @@ impl Spec {
         self
     }
 
-    pub(crate) const fn mark(mut self, mark: Mark) -> Spec {
+    pub const fn mark(mut self, mark: Mark) -> Spec {
         self.marks |= 1 << mark as u32;
         self
     }
@@ -649,12 +649,12 @@ impl Spec {
     }
 
     /// Returns whether `CLIENT PAUSE WRITE` delays the command and read-only scripts reject it.
-    pub(crate) const fn counts_as_write(&self) -> bool {
+    pub const fn counts_as_write(&self) -> bool {
         self.flags.has(Flags::WRITE) || self.has(Mark::CountsAsWrite)
     }
 
     /// Marks the command as a system command (`syscmd`).
-    pub(crate) const fn internal(mut self) -> Spec {
+    pub const fn internal(mut self) -> Spec {
         self.internal = true;
         self
     }
@@ -671,7 +671,7 @@ impl Spec {
 
     /// Returns whether `count` arguments, including the name, are valid. Incomplete key-value pairs are rejected here, before the
     /// command is split by partition.
-    pub(crate) fn allows(&self, count: usize) -> bool {
+    pub fn allows(&self, count: usize) -> bool {
         let whole = match self.keys {
             Keys::Range {
                 first,

@@ -359,8 +359,8 @@ fn group(kind: ArgumentKind, arguments: Vec<Argument>) -> Argument {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::spec::{Group, Handler};
-    use crate::commands::everything;
+    use crate::core::spec::{Group, Handler};
+    use crate::everything;
 
     /// Formats arguments compactly as `TOKEN:name.kind`, with `?` for optional, `*` for repeated and `**` for a repeated token.
     fn short(arguments: &[Argument]) -> String {

@@ -13,9 +13,9 @@ use bytes::Bytes;
 
 use super::call::Call;
 use super::errors::CommandError;
-use crate::base::kind::Kind;
-use crate::base::num::parse_f64;
-use crate::resp::Arguments;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_f64;
+use redynamo_resp::Arguments;
 
 /// The blocking behaviour of a command.
 #[derive(Debug, Clone, Copy)]
@@ -29,11 +29,11 @@ pub struct Waits {
     pub kind: Option<Kind>,
     /// Hashes a blocking command's query, for commands such as `XREAD` that may find no data in an existing key. When one client
     /// finds no data, other clients with the same hash are not woken.
-    pub(crate) question: Option<fn(&Call) -> u128>,
+    pub question: Option<fn(&Call) -> u128>,
     /// Returns a retry interval for commands whose data can become available through elapsed time alone.
-    pub(crate) retry_after: fn(&Call) -> Option<Duration>,
+    pub retry_after: fn(&Call) -> Option<Duration>,
     /// Builds the command to retry for the one key that became ready.
-    pub(crate) alone: fn(&Call, usize) -> Arguments,
+    pub alone: fn(&Call, usize) -> Arguments,
 }
 
 impl Waits {
@@ -70,14 +70,14 @@ pub enum BlockTimeout {
 
 impl BlockTimeout {
     /// Parses a timeout in fractional seconds; 0 means no limit.
-    pub(crate) fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
+    pub fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let seconds = parse_f64(arg).ok_or("ERR timeout is not a float or out of range")?;
         BlockTimeout::of((seconds * 1000.0).ceil())
     }
 
     /// Parses a timeout in milliseconds; 0 means no limit.
-    pub(crate) fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
-        let ms = crate::base::num::parse_i64(arg)
+    pub fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
+        let ms = redynamo_base::num::parse_i64(arg)
             .ok_or("ERR timeout is not an integer or out of range")?;
         BlockTimeout::of(ms as f64)
     }

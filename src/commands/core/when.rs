@@ -74,7 +74,7 @@ impl When {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::find;
+    use crate::find;
 
     const NOW: u64 = 1_000_000;
 

@@ -7,16 +7,16 @@ use bytes::{Bytes, BytesMut};
 
 use super::encode::{encode_key, expiry_of};
 use super::list_changes::list_changes;
-use crate::base::id::Db;
-use crate::base::kind::Kind;
-use crate::base::num::format_f64;
-use crate::commands::patch::{CommandSink, Patch};
-use crate::commands::stream::stream_changes;
-use crate::model::dirty::{DirtyKey, FormerRows};
-use crate::model::name::strip_hash_prefix;
-use crate::model::{CollectionInfo, Fault, KeyReader, View, VisibleRow, long_member};
-use crate::rdb::write::RdbVersion;
-use crate::resp::encode_command;
+use crate::patch::{CommandSink, Patch};
+use crate::stream::stream_changes;
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::format_f64;
+use redynamo_model::dirty::{DirtyKey, FormerRows};
+use redynamo_model::name::strip_hash_prefix;
+use redynamo_model::{CollectionInfo, Fault, KeyReader, View, VisibleRow, long_member};
+use redynamo_rdb::write::RdbVersion;
+use redynamo_resp::encode_command;
 
 /// The commands for one region. The Redis replica applies them atomically, so it never exposes a partial transaction.
 pub struct Changes {

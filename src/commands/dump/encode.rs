@@ -4,34 +4,34 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::kind::{Kind, RowRole, RowTag};
-use crate::causality::Cell;
-use crate::causality::expiry::{elements_expired_up_to_ms, key_level_deadline};
-use crate::commands::bloom::BloomEncoder;
-use crate::commands::elements::piece;
-use crate::commands::json::JsonRows;
-use crate::commands::stream::StreamEncoder;
-use crate::model::ReadText;
-use crate::model::key_reader::{PAGE_ROWS, unexpired_cell};
-use crate::model::name::strip_hash_prefix;
-use crate::model::{
+use crate::bloom::BloomEncoder;
+use crate::elements::piece;
+use crate::json::JsonRows;
+use crate::stream::StreamEncoder;
+use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_causality::Cell;
+use redynamo_causality::expiry::{elements_expired_up_to_ms, key_level_deadline};
+use redynamo_model::ReadText;
+use redynamo_model::key_reader::{PAGE_ROWS, unexpired_cell};
+use redynamo_model::name::strip_hash_prefix;
+use redynamo_model::{
     CollectionInfo, Element, Fault, KeyReader, RowKey, View, VisibleRow, long_member,
 };
-use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
+use redynamo_rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key encoded for export to Redis.
 #[derive(Debug)]
-pub(crate) struct Encoded {
-    pub(crate) value: EncodedValue,
-    pub(crate) expires_ms: Option<u64>,
+pub struct Encoded {
+    pub value: EncodedValue,
+    pub expires_ms: Option<u64>,
     /// Whether concurrent values, of the key or of an element, were left out.
-    pub(crate) had_siblings: bool,
+    pub had_siblings: bool,
     /// The number of hash field expiries that the RDB version cannot represent.
-    pub(crate) dropped_expiries: u64,
+    pub dropped_expiries: u64,
 }
 
 /// Encodes the rows of one key, supplied in storage order, keeping only the encoded output.
-pub(crate) struct KeyEncoder {
+pub struct KeyEncoder {
     now: u64,
     version: Option<RdbVersion>,
     head: Arc<Cell>,
@@ -53,7 +53,7 @@ struct Collection {
 impl KeyEncoder {
     /// Creates an RDB encoder for a key as visible at time `now`. If no RDB `version` is given, all data is encoded except the
     /// active times of stream consumers, which Redis 7.0 could not load.
-    pub(crate) fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
+    pub fn new(now: u64, version: Option<RdbVersion>) -> KeyEncoder {
         KeyEncoder {
             now,
             version,
@@ -64,7 +64,7 @@ impl KeyEncoder {
     }
 
     /// Adds the next row. The caller must have loaded its values in full and removed the versions hidden by range tombstones.
-    pub(crate) fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
+    pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
         let tag = RowKey::tag_and_element(row)
             .map(|(tag, _)| tag)
             .filter(|tag| tag.role() != RowRole::Index);
@@ -97,7 +97,7 @@ impl KeyEncoder {
     }
 
     /// Returns the key's value in RDB encoding, with its expiry time, or `None` if the key does not exist.
-    pub(crate) fn finish(self) -> Option<Encoded> {
+    pub fn finish(self) -> Option<Encoded> {
         let text = VisibleRow::from_versions(self.head.versions(), self.now);
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
         let ((value, dropped_expiries), deadline) = match self.collection {

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::changes::Changes;
-use crate::base::kind::Kind;
-use crate::commands::patch::{CommandSink, Patch};
-use crate::model::dirty::FormerRows;
-use crate::model::key_reader::PAGE_ROWS;
-use crate::model::{CollectionInfo, ElementRange, Fault, KeyReader, RowKey, View, VisibleRow};
+use crate::patch::{CommandSink, Patch};
+use redynamo_base::kind::Kind;
+use redynamo_model::dirty::FormerRows;
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::{CollectionInfo, ElementRange, Fault, KeyReader, RowKey, View, VisibleRow};
 
 /// A list position and its current element.
 type Placed = (Bytes, Bytes);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::commands::core::errors::SYNTAX;
-pub(crate) use crate::commands::core::requests::{MigrateTarget, Migration};
-use crate::commands::core::session::ClientMode;
-use crate::commands::core::spec::ClusterCall;
-use crate::commands::{Call, CommandError, Session};
+use crate::core::errors::SYNTAX;
+pub use crate::core::requests::{MigrateTarget, Migration};
+use crate::core::session::ClientMode;
+use crate::core::spec::ClusterCall;
+use crate::{Call, CommandError, Session};
 
 /// The argument positions of `MIGRATE`'s key and of its first option.
 const KEY: usize = 3;

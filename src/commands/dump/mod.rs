@@ -1,21 +1,22 @@
 //! Conversion of keys to and from Redis' formats, for `DUMP`, `RESTORE`, `MIGRATE`, snapshots and Redis replicas.
 
-pub(crate) mod changes;
+pub mod changes;
 mod encode;
 mod list_changes;
-pub(crate) mod migrate;
+pub mod migrate;
 mod restore;
 
-pub(crate) use self::encode::{Encoded, KeyEncoder, encode_key};
-pub(crate) use self::restore::BAD_FOOTER;
+pub use self::encode::KeyEncoder;
+pub(crate) use self::encode::{Encoded, encode_key};
+pub use self::restore::BAD_FOOTER;
 use super::core::call::Call;
 use super::core::errors::Answer;
 use super::core::handling::{Mark, Secrets};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
-use crate::model::{Fault, View};
-use crate::rdb::write::RdbVersion;
-use crate::resp::Reply;
+use redynamo_model::{Fault, View};
+use redynamo_rdb::write::RdbVersion;
+use redynamo_resp::Reply;
 
 const BY_SIZE: &str = "O(N), N the size of the value";
 const DANGEROUS: &[&str] = &["keyspace", "dangerous"];
@@ -84,7 +85,7 @@ pub(super) const MIGRATE: Spec = Spec::new(
 .secrets(Secrets::Found(migrate::secrets));
 
 /// Encodes a key for `DUMP`, in an RDB version that can represent all its data.
-pub(crate) fn encode_whole(view: &mut View, key: &[u8]) -> Result<Option<Encoded>, Fault> {
+pub fn encode_whole(view: &mut View, key: &[u8]) -> Result<Option<Encoded>, Fault> {
     let version = if super::stream::needs_redis_8(view, key)? {
         RdbVersion::Redis88
     } else {

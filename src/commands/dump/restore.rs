@@ -3,25 +3,25 @@
 
 use bytes::Bytes;
 
-use crate::base::kind::Kind;
-use crate::base::limits::MAX_STRING_BYTES;
-use crate::causality::expiry::Deadline;
-use crate::commands::bloom::restore_filter;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, BAD_FORMAT, CommandError, SYNTAX, invalid_expire};
-use crate::commands::json::restore_document;
-use crate::commands::list::{End, push};
-use crate::commands::stream::restore_stream;
-use crate::memory::HEADROOM;
-use crate::model::name::with_hash_prefix;
-use crate::model::score::to_stored_bytes;
-use crate::model::{Draft, Ttl};
-use crate::rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
-use crate::rdb::{self, DumpPayload, Item, Type};
-use crate::resp::Reply;
+use crate::bloom::restore_filter;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, BAD_FORMAT, CommandError, SYNTAX, invalid_expire};
+use crate::json::restore_document;
+use crate::list::{End, push};
+use crate::stream::restore_stream;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::MAX_STRING_BYTES;
+use redynamo_base::memory::HEADROOM;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::name::with_hash_prefix;
+use redynamo_model::score::to_stored_bytes;
+use redynamo_model::{Draft, Ttl};
+use redynamo_rdb::write::{LATEST_FIELD_EXPIRY, STREAM_WITHOUT_COUNTERS};
+use redynamo_rdb::{self as rdb, DumpPayload, Item, Type};
+use redynamo_resp::Reply;
 
 /// The error for a payload with a bad version or checksum in its ten-byte footer.
-pub(crate) const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
+pub const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const TOO_LARGE: &str =
     "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
 

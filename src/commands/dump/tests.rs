@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 use super::{BAD_FOOTER, encode_key};
-use crate::base::crc64::crc64;
-use crate::base::id::Db;
-use crate::base::rng::Rng;
-use crate::commands::core::errors::BAD_FORMAT;
-use crate::commands::harness::TestReplica;
-use crate::resp::Reply;
+use crate::core::errors::BAD_FORMAT;
+use crate::harness::TestReplica;
+use redynamo_base::crc64::crc64;
+use redynamo_base::id::Db;
+use redynamo_base::rng::Rng;
+use redynamo_resp::Reply;
 
 /// For each value: the commands that create `k`, and a command that reads it.
 const VALUES: &[(&[&str], &str)] = &[

@@ -1,19 +1,19 @@
 //! Parses the `DYNAMO` commands behind the console, `redynamo events` and `redynamo report`.
 
 use super::{first, sub};
-use crate::base::scan_order::parse_cursor;
-use crate::commands::core::call::{Call, above_zero};
-use crate::commands::core::errors::CommandError;
-use crate::commands::core::operator::Inspection;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, Flags, Handler, Spec};
+use crate::core::call::{Call, above_zero};
+use crate::core::errors::CommandError;
+use crate::core::operator::Inspection;
+use crate::core::session::Session;
+use crate::core::spec::{ClusterCall, Flags, Handler, Spec};
+use redynamo_base::scan_order::parse_cursor;
 
 const SINCE: &str = "0.4.0";
 const DEFAULT_EVENTS: usize = 100;
 /// An open console would otherwise fill the slow log with its own commands.
 const POLLED: Flags = Flags::SKIP_SLOWLOG;
 
-pub(in crate::commands) const OVERVIEW: Spec = sub(
+pub(crate) const OVERVIEW: Spec = sub(
     "OVERVIEW",
     "",
     Handler::Cluster(|_, _| Ok(ClusterCall::Inspect(Inspection::Overview))),
@@ -24,10 +24,10 @@ pub(in crate::commands) const OVERVIEW: Spec = sub(
     "O(N), N the number of nodes",
 )
 .flags(POLLED);
-pub(in crate::commands) const EVENTS: Spec = sub("EVENTS", "[count]", Handler::Cluster(events))
+pub(crate) const EVENTS: Spec = sub("EVENTS", "[count]", Handler::Cluster(events))
     .doc("Returns the cluster's latest failovers, joins, changed settings and backups, oldest first.", SINCE, "O(N), N the number of events on all nodes")
     .flags(POLLED.and(Flags::ADMIN));
-pub(in crate::commands) const ACTIVITY: Spec = sub(
+pub(crate) const ACTIVITY: Spec = sub(
     "ACTIVITY",
     "",
     Handler::Cluster(|_, _| Ok(ClusterCall::Inspect(Inspection::Activity))),
@@ -38,7 +38,7 @@ pub(in crate::commands) const ACTIVITY: Spec = sub(
     "O(N), N the number of nodes",
 )
 .flags(POLLED.and(Flags::ADMIN));
-pub(in crate::commands) const REPORT: Spec = sub(
+pub(crate) const REPORT: Spec = sub(
     "REPORT",
     "",
     Handler::Cluster(|_, _| Ok(ClusterCall::Inspect(Inspection::Report))),
@@ -49,7 +49,7 @@ pub(in crate::commands) const REPORT: Spec = sub(
     "O(1)",
 )
 .flags(Flags::ADMIN);
-pub(in crate::commands) const SIBLINGS: Spec = sub("SIBLINGS", "cursor [COLLECTIONS]", Handler::Cluster(siblings))
+pub(crate) const SIBLINGS: Spec = sub("SIBLINGS", "cursor [COLLECTIONS]", Handler::Cluster(siblings))
     .doc(
         "Iterates over the strings that have siblings; COLLECTIONS adds fields, scores and keys of several types.",
         SINCE,

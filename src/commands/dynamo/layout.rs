@@ -6,15 +6,15 @@
 
 use super::operate::{OperatorRequest, answer};
 use super::{SINCE, first, sub};
-use crate::base::id::Db;
-use crate::commands::core::call::{Call, Cursor, int_as};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::host::Host;
-pub(crate) use crate::commands::core::operator::{LayoutEdit, OfLayout};
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Handler, Spec};
+use crate::core::call::{Call, Cursor, int_as};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::host::Host;
+pub use crate::core::operator::{LayoutEdit, OfLayout};
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Handler, Spec};
+use redynamo_base::id::Db;
 
-pub(in crate::commands) const LAYOUT: Spec = sub(
+pub(crate) const LAYOUT: Spec = sub(
     "LAYOUT",
     "[SHOW | PLAN [change] | STAGE change | COMMIT | REVERT]",
     Handler::Node(layout),
@@ -25,7 +25,7 @@ pub(in crate::commands) const LAYOUT: Spec = sub(
     "O(N), N the number of partitions",
 )
 .flags(Flags::ADMIN);
-pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
+pub(crate) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
     .doc(
         "Reports the progress of a layout change and the nodes that it is waiting for.",
         SINCE,
@@ -39,42 +39,42 @@ const fn change(name: &'static str, syntax: &'static str, doc: &'static str) -> 
         .flags(Flags::ADMIN)
 }
 
-pub(in crate::commands) const JOIN: Spec = change(
+pub(crate) const JOIN: Spec = change(
     "JOIN",
     "node [WEIGHT weight] [ZONE zone]",
     "Assigns a member its share of the data.",
 );
-pub(in crate::commands) const LEAVE: Spec = change(
+pub(crate) const LEAVE: Spec = change(
     "LEAVE",
     "node",
     "Moves a member's data to other nodes, then removes it from the cluster.",
 );
-pub(in crate::commands) const DRAIN: Spec = change(
+pub(crate) const DRAIN: Spec = change(
     "DRAIN",
     "node",
     "Moves a member's data to other nodes, and keeps it in the cluster.",
 );
-pub(in crate::commands) const REMOVE: Spec = change(
+pub(crate) const REMOVE: Spec = change(
     "REMOVE",
     "node [node ...]",
     "Removes permanently failed members. Writes that only they hold are lost, and they cannot rejoin.",
 );
-pub(in crate::commands) const REPLACE: Spec = change(
+pub(crate) const REPLACE: Spec = change(
     "REPLACE",
     "gone-node node",
     "Replaces a permanently failed member with another member.",
 );
-pub(in crate::commands) const WEIGHT: Spec = change(
+pub(crate) const WEIGHT: Spec = change(
     "WEIGHT",
     "node weight",
     "Changes how much of the data a member owns.",
 );
-pub(in crate::commands) const ZONE: Spec = change(
+pub(crate) const ZONE: Spec = change(
     "ZONE",
     "node zone",
     "Changes the zone of a member: owners are spread over zones.",
 );
-pub(in crate::commands) const REPLICAS: Spec = change(
+pub(crate) const REPLICAS: Spec = change(
     "REPLICAS",
     "<replicas | -> [DB db]",
     "Sets the number of replicas, for all databases or for one; - resets a database to the default.",
@@ -148,7 +148,7 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<LayoutEdit, CommandError> {
             by: text(rest)?,
         }),
         b"REPLICAS" => {
-            let most = u32::from(crate::ring::layout::MAX_REPLICAS);
+            let most = u32::from(redynamo_ring::layout::MAX_REPLICAS);
             let replicas = if rest.take("-") {
                 None
             } else {

@@ -5,7 +5,7 @@
 //! one-word names.
 
 pub(super) mod inspect;
-pub(crate) mod layout;
+pub mod layout;
 pub mod operate;
 
 use std::sync::Arc;
@@ -25,17 +25,17 @@ use super::help::help;
 use super::list::at_index;
 use super::stream::{Id, fields};
 use super::string::kept;
-use crate::base::kind::Kind;
-use crate::base::limits::MAX_SIBLINGS;
-use crate::base::num::{format_f64, parse_f64};
-use crate::causality::context::Context;
-use crate::causality::counter::counter_share_of;
-use crate::causality::expiry::Deadline;
-use crate::causality::{Cell, Dot, Value, Version};
-use crate::model::ReadText;
-use crate::model::score::{from_stored_bytes, to_stored_bytes};
-use crate::model::{Draft, Fault, KeyReader, RowKey, View, VisibleRow};
-use crate::resp::Reply;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::MAX_SIBLINGS;
+use redynamo_base::num::{format_f64, parse_f64};
+use redynamo_causality::context::Context;
+use redynamo_causality::counter::counter_share_of;
+use redynamo_causality::expiry::Deadline;
+use redynamo_causality::{Cell, Dot, Value, Version};
+use redynamo_model::ReadText;
+use redynamo_model::score::{from_stored_bytes, to_stored_bytes};
+use redynamo_model::{Draft, Fault, KeyReader, RowKey, View, VisibleRow};
+use redynamo_resp::Reply;
 
 pub(super) const SINCE: &str = "0.1.0";
 
@@ -500,7 +500,7 @@ fn place(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::inline;
+    use redynamo_resp::inline;
 
     fn ask(quorum: &mut Quorum, line: &str) -> Answer {
         let args = inline::split(line.as_bytes()).unwrap();

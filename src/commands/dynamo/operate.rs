@@ -3,46 +3,46 @@
 use bytes::Bytes;
 
 use super::{SINCE, first, sub};
-use crate::base::id::Partition;
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, int_as};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::host::Host;
-pub use crate::commands::core::operator::OperatorRequest;
-pub(crate) use crate::commands::core::operator::{FailoverRequest, Restore, Return, SyncScope};
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Handler, Spec};
+use crate::core::call::{Call, int_as};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::host::Host;
+pub use crate::core::operator::OperatorRequest;
+pub use crate::core::operator::{FailoverRequest, Restore, Return, SyncScope};
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Handler, Spec};
+use redynamo_base::id::Partition;
+use redynamo_base::num::parse_i64;
 
-pub(in crate::commands) const NODES: Spec = sub("NODES", "", Handler::Node(nodes)).doc(
+pub(crate) const NODES: Spec = sub("NODES", "", Handler::Node(nodes)).doc(
     "Lists the cluster's members and their state as seen by this node.",
     SINCE,
     "O(N), N the number of nodes",
 );
-pub(in crate::commands) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints)).doc(
+pub(crate) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints)).doc(
     "Reports the size and age of the hints that this node holds for unreachable owners.",
     SINCE,
     "O(N), N the number of nodes",
 );
-pub(in crate::commands) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
+pub(crate) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
     .doc(
         "Reports when partitions were last synced with their other owners, and the repairs made; NOW starts a sync.",
         SINCE,
         "O(N), N the number of partitions",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const SCRUB: Spec = sub("SCRUB", "[NOW]", Handler::Node(scrub))
+pub(crate) const SCRUB: Spec = sub("SCRUB", "[NOW]", Handler::Node(scrub))
     .doc(
         "Reports this node's last scrub and any damage found; NOW starts a check of all stored data.",
         SINCE,
         "O(N), N the number of stored bytes, in the background",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms)).doc(
+pub(crate) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms)).doc(
     "Lists the coordinator and term of each partition that this node owns.",
     SINCE,
     "O(N), N the number of partitions",
 );
-pub(in crate::commands) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO node | RESET>", Handler::Node(failover))
+pub(crate) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO node | RESET>", Handler::Node(failover))
     .doc(
         "Moves coordination away from a node or to it, without moving data; RESET gives all healthy nodes their usual share.",
         "0.4.0",
@@ -50,35 +50,35 @@ pub(in crate::commands) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO 
     )
     .flags(Flags::ADMIN);
 
-pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
+pub(crate) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
         "Starts a verified backup of the cluster at one moment; without a name, reports progress.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
+pub(crate) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
     .doc(
         "Returns this node's cached list of backups; REFRESH updates the list from backup-location in the background.",
         SINCE,
         "O(N), N the number of backups",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS | SETTINGS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
+pub(crate) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS | SETTINGS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
         "Starts a restore; MISSING adds deleted keys, REPLACE, USERS and SETTINGS roll back; PARTIAL allows missing files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
+pub(crate) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
     .doc(
         "Returns this node's most used keys, with their approximate commands per second.",
         SINCE,
         "O(1)",
     )
     .flags(Flags::ADMIN);
-pub(in crate::commands) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(slow))
+pub(crate) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(slow))
     .doc(
         "Returns the latest slow commands as SLOWLOG does, with their steps if 'slowlog-trace' is on.",
         SINCE,
@@ -198,7 +198,7 @@ fn may_run(session: &Session, host: &dyn Host, name: &[u8], args: &[Bytes]) -> b
 }
 
 /// Validates a backup name. Paths are rejected, so that clients cannot access arbitrary files.
-pub(crate) fn names_backup(name: &[u8]) -> bool {
+pub fn names_backup(name: &[u8]) -> bool {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
     (1..=64).contains(&name.len()) && name.iter().all(plain) && !name.starts_with(b".")
 }
@@ -224,7 +224,7 @@ fn slow(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     answer(host, OperatorRequest::Slow(count))
 }
 
-pub(in crate::commands) fn answer(host: &dyn Host, asked: OperatorRequest) -> Answer {
+pub(crate) fn answer(host: &dyn Host, asked: OperatorRequest) -> Answer {
     host.operate(&asked).map_err(CommandError::from)
 }
 
@@ -243,16 +243,16 @@ fn partition(arg: &Bytes) -> Result<Partition, CommandError> {
 }
 
 #[cfg(test)]
-pub(in crate::commands) mod tests {
+pub(crate) mod tests {
     use super::*;
-    use crate::commands::testing::FakeHost;
-    use crate::resp::{Reply, inline};
+    use crate::testing::FakeHost;
+    use redynamo_resp::{Reply, inline};
 
     /// Runs a command line and returns the request that it passes to the host.
     pub(in super::super) fn asked(line: &str) -> Result<OperatorRequest, String> {
         let host = FakeHost::default();
         let args = inline::split(line.as_bytes()).unwrap();
-        let spec = crate::commands::resolve(&args).map_err(|error| format!("{error:?}"))?;
+        let spec = crate::resolve(&args).map_err(|error| format!("{error:?}"))?;
         let Handler::Node(run) = spec.run else {
             panic!("the command must have a node handler")
         };

@@ -14,17 +14,17 @@ use super::core::call::{
     Call, Cursor, above_zero, from_front, int_as, int_reply, keyword, ranged, signed,
 };
 use super::core::errors::{Answer, CommandError, SYNTAX};
-use crate::base::glob;
-use crate::base::kind::Kind;
-use crate::base::rng::Rng;
-use crate::base::scan_order::parse_cursor;
-use crate::causality::expiry::Deadline;
-use crate::memory::HEADROOM;
-use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-pub use crate::model::name::with_hash_prefix;
-use crate::model::name::{self, ORDER, hash_prefix};
-use crate::model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
-use crate::resp::{Long, Reply, ReplyShape};
+use redynamo_base::glob;
+use redynamo_base::kind::Kind;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::rng::Rng;
+use redynamo_base::scan_order::parse_cursor;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+pub use redynamo_model::name::with_hash_prefix;
+use redynamo_model::name::{self, ORDER, hash_prefix};
+use redynamo_model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
+use redynamo_resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
 pub fn member_of(element: &Element) -> Bytes {
@@ -460,7 +460,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::commands::harness::TestReplica;
+    use crate::harness::TestReplica;
 
     #[test]
     fn member_row_name_round_trips_and_gives_a_non_negative_scan_cursor() {

@@ -6,11 +6,11 @@
 
 use super::member_of;
 use super::scored::Scored;
-use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
-use crate::model::key_reader::CollectionInfo;
-pub(crate) use crate::model::order::MAX_ORDERED_ELEMENTS;
-use crate::model::{Element, Fault, KeyReader, order};
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_i64;
+use redynamo_model::key_reader::CollectionInfo;
+pub(crate) use redynamo_model::order::MAX_ORDERED_ELEMENTS;
+use redynamo_model::{Element, Fault, KeyReader, order};
 
 /// Returns the `OBJECT ENCODING` that Redis would use and, for a compact encoding, the elements in order.
 pub(crate) fn encoding(
@@ -67,8 +67,8 @@ fn integer(element: &Element) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::harness::TestReplica;
-    use crate::resp::Reply;
+    use crate::harness::TestReplica;
+    use redynamo_resp::Reply;
 
     fn words(reply: Reply) -> Vec<String> {
         let text = |reply: Reply| {

@@ -5,14 +5,14 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::member_of;
-use crate::model::score::{SCORE_BYTES, from_sort_key, to_sort_key};
-use crate::model::{Element, VisibleRow};
-use crate::resp::Reply;
+use redynamo_model::score::{SCORE_BYTES, from_sort_key, to_sort_key};
+use redynamo_model::{Element, VisibleRow};
+use redynamo_resp::Reply;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scored {
-    pub(crate) member: Bytes,
-    pub(crate) score: f64,
+    pub member: Bytes,
+    pub score: f64,
 }
 
 impl Scored {
@@ -25,7 +25,7 @@ impl Scored {
     }
 
     /// Decodes a row of the score index.
-    pub(in crate::commands) fn indexed(element: &Element) -> Scored {
+    pub(crate) fn indexed(element: &Element) -> Scored {
         let (place, name) = (element.name.first_chunk(), &element.name);
         let score = from_sort_key(place.map_or(0, |place| u64::from_be_bytes(*place)));
         Scored {

@@ -2,31 +2,31 @@
 
 use bytes::Bytes;
 
-use crate::base::id::Db;
-use crate::commands::core::call::{Call, ranged};
-use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
-use crate::commands::core::notify::Events;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::ClusterCall;
-use crate::model::Draft;
-use crate::resp::Reply;
+use crate::core::call::{Call, ranged};
+use crate::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
+use crate::core::notify::Events;
+use crate::core::outcome::Obstacle;
+use crate::core::session::{ClientMode, Session};
+use crate::core::spec::ClusterCall;
+use redynamo_base::id::Db;
+use redynamo_model::Draft;
+use redynamo_resp::Reply;
 
 const NO_COPY: &str = "ERR Copying to another database is not allowed in cluster mode";
 const NO_MOVE: &str = "ERR MOVE is not allowed in cluster mode";
 
 /// Where a `COPY` or `MOVE` puts its key.
-pub(crate) struct CopyTarget {
-    pub(crate) db: Db,
-    pub(crate) key: Bytes,
-    pub(crate) replace: bool,
+pub struct CopyTarget {
+    pub db: Db,
+    pub key: Bytes,
+    pub replace: bool,
     /// Whether the source is deleted.
-    pub(crate) moves: bool,
+    pub moves: bool,
 }
 
 impl CopyTarget {
     /// Parses a call in the database `own`.
-    pub(crate) fn of(call: &Call, own: Db) -> Result<CopyTarget, CommandError> {
+    pub fn of(call: &Call, own: Db) -> Result<CopyTarget, CommandError> {
         let moves = matches!(call.spec.events, Some(Events::Moves(..)));
         let ((db, replace), key) = if moves {
             ((move_target(call, own)?, false), call.arg(1))

@@ -1,11 +1,11 @@
 //! Setting, reading and removing the expiry of a key.
 
-use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, Cursor, signed};
-use crate::commands::core::errors::{Answer, CommandError, quoted};
-use crate::commands::core::when::When;
-use crate::model::{Draft, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, signed};
+use crate::core::errors::{Answer, CommandError, quoted};
+use crate::core::when::When;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::{Draft, View};
+use redynamo_resp::Reply;
 
 pub(super) fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     let key = call.arg(1);

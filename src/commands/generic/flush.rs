@@ -2,12 +2,12 @@
 
 use super::keyspace::check_flush;
 use super::listing::list_up_to;
-use crate::base::id::Db;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError};
-use crate::model::key_list::{FlushMethod, KeyFilter};
-use crate::model::{Draft, Fault};
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError};
+use redynamo_base::id::Db;
+use redynamo_model::key_list::{FlushMethod, KeyFilter};
+use redynamo_model::{Draft, Fault};
+use redynamo_resp::Reply;
 
 pub(super) fn flushdb(call: &Call, draft: &mut Draft) -> Answer {
     flush(call, draft, [draft.db()])

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::base::num::parse_i64;
-use crate::base::scan_order::parse_cursor;
-use crate::commands::core::call::{Call, ranged};
-use crate::commands::core::errors::{CommandError, SYNTAX};
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::ClusterCall;
-use crate::commands::elements::unknown_scan_option;
+use crate::core::call::{Call, ranged};
+use crate::core::errors::{CommandError, SYNTAX};
+use crate::core::session::Session;
+use crate::core::spec::ClusterCall;
+use crate::elements::unknown_scan_option;
+use redynamo_base::num::parse_i64;
+use redynamo_base::scan_order::parse_cursor;
 
 type Asked = Result<ClusterCall, CommandError>;
 

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 
 use super::keyspace::parse_scan;
-use crate::base::kind::Kind;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::spec::ClusterCall;
-use crate::model::key_list::{KeyFilter, KeyPage, PageRequest};
-use crate::model::{ReadText, RowSource, View};
-use crate::resp::Reply;
-use crate::ring::{Slot, Token};
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::outcome::Obstacle;
+use crate::core::spec::ClusterCall;
+use redynamo_base::kind::Kind;
+use redynamo_model::key_list::{KeyFilter, KeyPage, PageRequest};
+use redynamo_model::{ReadText, RowSource, View};
+use redynamo_resp::Reply;
+use redynamo_ring::{Slot, Token};
 
 /// The number of neighbouring keys from which `RANDOMKEY` picks. Tokens are spread unevenly, so the key after a random token
 /// would be a biased choice.
@@ -106,11 +106,7 @@ fn list_from(
 }
 
 /// Lists up to `most` keys of a hash slot.
-pub(crate) fn keys_in_slot(
-    view: &mut View,
-    slot: Slot,
-    most: usize,
-) -> Result<Vec<Bytes>, CommandError> {
+pub fn keys_in_slot(view: &mut View, slot: Slot, most: usize) -> Result<Vec<Bytes>, CommandError> {
     let (filter, now) = (KeyFilter::by_kind(view.db(), None), view.now());
     let last = Token::last_of(slot).raw();
     let (mut found, mut next) = (Vec::new(), Some(Token::first_of(slot).raw()));

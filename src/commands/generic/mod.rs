@@ -1,10 +1,10 @@
 //! Generic commands, which apply to keys of any type or to the whole keyspace.
 
-pub(crate) mod copy;
+pub mod copy;
 mod expire;
 mod flush;
 mod keyspace;
-pub(crate) mod listing;
+pub mod listing;
 pub(super) mod object;
 pub(crate) mod sort;
 pub mod swap;
@@ -20,9 +20,9 @@ use super::core::spec::{
 };
 use super::core::when::When;
 use super::dump;
-use crate::base::kind::Kind;
-use crate::model::{Draft, Fault, View};
-use crate::resp::Reply;
+use redynamo_base::kind::Kind;
+use redynamo_model::{Draft, Fault, View};
+use redynamo_resp::Reply;
 
 const FAST: Flags = Flags::FAST;
 const TWO_KEYS: Keys = Keys::between(1, 2);

@@ -1,16 +1,16 @@
 //! `OBJECT`. Values are not stored in Redis' encodings; the replies are those that Redis would give for the same value written in
 //! one command.
 
-use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
-use crate::causality::StringData;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::Answer;
-use crate::commands::elements::piece;
-use crate::commands::list;
-use crate::model::key_reader::last_write_ms;
-use crate::model::{KeyReader, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::Answer;
+use crate::elements::piece;
+use crate::list;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_i64;
+use redynamo_causality::StringData;
+use redynamo_model::key_reader::last_write_ms;
+use redynamo_model::{KeyReader, View};
+use redynamo_resp::Reply;
 
 /// Maximum length in bytes of Redis' `embstr` encoding.
 const EMBEDDED: usize = 44;
@@ -18,7 +18,7 @@ const EMBEDDED: usize = 44;
 /// Redis shares the objects of integers below this value, and reports the maximum reference count for them.
 const SHARED_INTEGERS: i64 = 10_000;
 
-pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn encoding(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(2);
     match view.kind(key)? {
         Some(kind @ (Kind::Set | Kind::Hash | Kind::Zset)) => {
@@ -43,7 +43,7 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
     }
 }
 
-pub(in crate::commands) fn refcount(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn refcount(call: &Call, view: &mut View) -> Answer {
     if !matches!(view.kind(call.arg(2))?, None | Some(Kind::Text)) {
         return Ok(Reply::Int(1));
     }
@@ -53,7 +53,7 @@ pub(in crate::commands) fn refcount(call: &Call, view: &mut View) -> Answer {
     })
 }
 
-pub(in crate::commands) fn freq(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn freq(call: &Call, view: &mut View) -> Answer {
     if !view.exists(call.arg(2))? {
         return Ok(Reply::Nil);
     }
@@ -66,7 +66,7 @@ pub(in crate::commands) fn freq(call: &Call, view: &mut View) -> Answer {
 
 /// Returns the time since the key's last access. Programs delete keys that seem idle, so a read that may have gone unrecorded
 /// counts as having happened.
-pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn idletime(call: &Call, view: &mut View) -> Answer {
     let (cell, now) = (view.cell(call.arg(2))?, view.now());
     if !view.exists(call.arg(2))? {
         return Ok(Reply::Nil);

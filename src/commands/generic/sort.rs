@@ -4,17 +4,17 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use crate::base::kind::Kind;
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::base::num::parse_f64;
-use crate::commands::core::call::{Call, int, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
-use crate::commands::elements::member_of;
-use crate::commands::list;
-use crate::commands::zset::RankWindow;
-use crate::model::name::with_hash_prefix;
-use crate::model::{Draft, Fault, KeyReader, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
+use crate::elements::member_of;
+use crate::list;
+use crate::zset::RankWindow;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_base::num::parse_f64;
+use redynamo_model::name::with_hash_prefix;
+use redynamo_model::{Draft, Fault, KeyReader, View};
+use redynamo_resp::Reply;
 
 /// The parsed options of `SORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,17 +10,17 @@ use bytes::Bytes;
 use super::copy::check_database;
 use super::flush::for_each_fetching;
 use super::listing::list_up_to;
-use crate::base::id::Db;
-use crate::base::kind::Kind;
-use crate::base::limits::{MAX_SWAPPED_BYTES, MAX_SWAPPED_ROWS};
-use crate::commands::core::call::{Call, int_as};
-use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
-use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::ClusterCall;
-use crate::model::key_list::KeyFilter;
-use crate::model::key_reader::ExportedElement;
-use crate::model::{Draft, Fault, KeyContents, KeyReader, VisibleValues};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_as};
+use crate::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
+use crate::core::session::{ClientMode, Session};
+use crate::core::spec::ClusterCall;
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::{MAX_SWAPPED_BYTES, MAX_SWAPPED_ROWS};
+use redynamo_model::key_list::KeyFilter;
+use redynamo_model::key_reader::ExportedElement;
+use redynamo_model::{Draft, Fault, KeyContents, KeyReader, VisibleValues};
+use redynamo_resp::Reply;
 
 const NO_SWAP: &str = "ERR SWAPDB is not allowed in cluster mode";
 

@@ -25,16 +25,16 @@ pub(super) const DEGREE: f64 = PI / 180.0;
 
 /// A location in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Point {
+pub struct Point {
     /// East of Greenwich, or west if negative.
-    pub(crate) longitude: f64,
+    pub longitude: f64,
     /// North of the equator, or south if negative.
-    pub(crate) latitude: f64,
+    pub latitude: f64,
 }
 
 impl Point {
     /// Creates a point; `None` if a coordinate is out of range.
-    pub(crate) fn new(longitude: f64, latitude: f64) -> Option<Point> {
+    pub fn new(longitude: f64, latitude: f64) -> Option<Point> {
         let within = |value: f64, (from, to): (f64, f64)| (from..=to).contains(&value);
         (within(longitude, LONGITUDES) && within(latitude, LATITUDES)).then_some(Point {
             longitude,
@@ -43,7 +43,7 @@ impl Point {
     }
 
     /// Decodes a sorted set score to the centre of its geohash cell.
-    pub(crate) fn of_score(score: f64) -> Point {
+    pub fn of_score(score: f64) -> Point {
         let bits = bits_of(score);
         let area = Tile { bits, steps: STEPS }.area();
         let middle =
@@ -55,12 +55,12 @@ impl Point {
     }
 
     /// Encodes the point as a sorted set score.
-    pub(crate) fn score(self) -> f64 {
+    pub fn score(self) -> f64 {
         Tile::at(self, STEPS).scores().0
     }
 
     /// Returns the `GEOHASH` string: a standard geohash (latitudes -90 to 90) of ten characters, plus one of padding.
-    pub(crate) fn text(self) -> String {
+    pub fn text(self) -> String {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleaved(self, (-90.0, 90.0), STEPS);
         let digits = (1..=10).map(|at| ALPHABET[(bits >> (2 * STEPS - at * 5)) as usize & 31]);
@@ -68,7 +68,7 @@ impl Point {
     }
 
     /// Returns the great-circle distance to `other`, in metres.
-    pub(crate) fn distance(self, other: Point) -> f64 {
+    pub fn distance(self, other: Point) -> f64 {
         let across = ((other.longitude * DEGREE - self.longitude * DEGREE) / 2.0).sin();
         if across == 0.0 {
             return self.distance_north(other);

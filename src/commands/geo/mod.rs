@@ -6,17 +6,17 @@ mod search;
 
 use bytes::Bytes;
 
-pub(crate) use self::hash::Point;
+pub use self::hash::Point;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::zset::{Conditions, add, score};
-use crate::base::kind::Kind;
-use crate::base::num::{format_17_places, parse_f64};
-use crate::model::{Draft, KeyReader, View};
-use crate::resp::Reply;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::{format_17_places, parse_f64};
+use redynamo_model::{Draft, KeyReader, View};
+use redynamo_resp::Reply;
 
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
@@ -110,7 +110,7 @@ fn point(rest: &mut Cursor) -> Result<Point, CommandError> {
 }
 
 /// Returns ranges of scores that include every point within `metres` of `centre`.
-pub(crate) fn score_ranges_around(centre: Point, metres: f64) -> impl Iterator<Item = (f64, f64)> {
+pub fn score_ranges_around(centre: Point, metres: f64) -> impl Iterator<Item = (f64, f64)> {
     hash::SearchShape::Circle(metres)
         .tiles(centre)
         .into_iter()
@@ -118,7 +118,7 @@ pub(crate) fn score_ranges_around(centre: Point, metres: f64) -> impl Iterator<I
 }
 
 /// Parses a distance unit and returns its length in metres.
-pub(crate) fn unit(arg: &Bytes) -> Result<f64, CommandError> {
+pub fn unit(arg: &Bytes) -> Result<f64, CommandError> {
     match arg.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
         b"km" => Ok(1000.0),

@@ -5,15 +5,15 @@ use bytes::Bytes;
 use super::hash::{Point, SearchShape, Tile};
 use super::polygon::Polygon;
 use super::{coordinates, distance, point, unit};
-use crate::base::kind::{Kind, RowTag};
-use crate::base::num::parse_f64;
-use crate::commands::core::call::{Call, Cursor};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::zset::{RankWindow, Scored, place_at, replace, score};
-use crate::model::key_reader::{CollectionInfo, PAGE_ROWS};
-use crate::model::score::to_sort_key;
-use crate::model::{Draft, Fault, KeyReader, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::zset::{RankWindow, Scored, place_at, replace, score};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::num::parse_f64;
+use redynamo_model::key_reader::{CollectionInfo, PAGE_ROWS};
+use redynamo_model::score::to_sort_key;
+use redynamo_model::{Draft, Fault, KeyReader, View};
+use redynamo_resp::Reply;
 
 /// Returns the positions of the source and destination keys of `GEORADIUS` and `GEORADIUSBYMEMBER`.
 pub(crate) fn keys_of_radius(args: &[Bytes]) -> Vec<usize> {

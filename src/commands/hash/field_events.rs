@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
-use crate::commands::core::notify::{Events, FieldEvents};
-use crate::model::KeyTransition;
+use crate::core::call::Call;
+use crate::core::notify::{Events, FieldEvents};
+use redynamo_base::num::parse_i64;
+use redynamo_model::KeyTransition;
 
 pub(super) const SET: Events = Events::Fields(|call, _, _| named("hset", call));
 pub(super) const INCREMENT: Events = Events::Fields(|call, _, _| named("hincrby", call));

@@ -7,18 +7,18 @@ use bytes::Bytes;
 use smallvec::smallvec;
 
 use super::{field_events, read, text, write};
-use crate::base::kind::Kind;
-use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, Cursor, above_zero, int, signed};
-use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
-use crate::commands::core::notify::{Events, FieldEvents};
-use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
-use crate::commands::core::when::When;
-use crate::commands::elements::{find_member, with_hash_prefix};
-use crate::commands::string::kept;
-use crate::model::key_reader::CollectionInfo;
-use crate::model::{Draft, Fault, KeyReader, KeyTransition, Ttl, View, VisibleRow};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, above_zero, int, signed};
+use crate::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
+use crate::core::notify::{Events, FieldEvents};
+use crate::core::spec::{Flags, ReadFn, Spec, WriteFn};
+use crate::core::when::When;
+use crate::elements::{find_member, with_hash_prefix};
+use crate::string::kept;
+use redynamo_base::kind::Kind;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::{Draft, Fault, KeyReader, KeyTransition, Ttl, View, VisibleRow};
+use redynamo_resp::Reply;
 
 /// Hash commands introduced after Redis 7.2.
 pub(crate) const LATER: &[Spec] = &[

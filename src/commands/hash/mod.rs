@@ -17,12 +17,12 @@ use super::elements::{
     scan, with_hash_prefix,
 };
 use super::string::kept;
-use crate::base::kind::Kind;
-use crate::base::num::{add_decimal, parse_long_double};
-use crate::commands::core::call::int_reply;
-use crate::model::key_reader::CollectionInfo;
-use crate::model::{Draft, Element, Fault, IncrError, KeyReader, View};
-use crate::resp::{Reply, ReplyShape};
+use crate::core::call::int_reply;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::{add_decimal, parse_long_double};
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::{Draft, Element, Fault, IncrError, KeyReader, View};
+use redynamo_resp::{Reply, ReplyShape};
 
 /// The hash commands of Redis 7.2.
 pub const TABLE: &[Spec] = &[

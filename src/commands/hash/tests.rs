@@ -1,7 +1,7 @@
 //! Tests the options, errors and edge cases of hash field expiry against the replies of Redis 8.8.
 
-use crate::commands::core::errors::{NOT_AN_INTEGER, WRONG_TYPE};
-use crate::commands::tests::check_all;
+use crate::core::errors::{NOT_AN_INTEGER, WRONG_TYPE};
+use crate::tests::check_all;
 
 const NEGATIVE: &str = "ERR invalid expire time, must be >= 0";
 const NO_FIELDS: &str = "ERR Mandatory argument FIELDS is missing or not at the right position";

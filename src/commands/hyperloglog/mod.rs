@@ -13,11 +13,11 @@ use super::core::errors::{Answer, CommandError};
 use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec, WriteFn};
-use crate::causality::Cell;
-use crate::commands::core::call::int_reply;
-use crate::model::ReadText;
-use crate::model::{Draft, Ttl, View, VisibleRow};
-use crate::resp::Reply;
+use crate::core::call::int_reply;
+use redynamo_causality::Cell;
+use redynamo_model::ReadText;
+use redynamo_model::{Draft, Ttl, View, VisibleRow};
+use redynamo_resp::Reply;
 
 pub const TABLE: &[Spec] = &[
     write("PFADD", "key [element [element ...]]", pfadd)
@@ -138,7 +138,7 @@ fn pfcount(call: &Call, view: &mut View) -> Answer {
 ///
 /// # Errors
 /// Fails if the key or the value is not a valid HyperLogLog.
-pub(crate) fn merge_given(call: &Call, draft: &mut Draft) -> Answer {
+pub fn merge_given(call: &Call, draft: &mut Draft) -> Answer {
     let mut all = Registers::decode(call.arg(2))?;
     if let Some(registers) = noted_in(draft, call.arg(1))? {
         all.merge(&registers);
@@ -183,8 +183,8 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::harness::TestReplica;
-    use crate::resp::Reply;
+    use crate::harness::TestReplica;
+    use redynamo_resp::Reply;
 
     #[test]
     fn concurrent_pfadds_all_count_and_the_next_write_merges_them() {

@@ -243,7 +243,7 @@ fn sigma(mut x: f64) -> f64 {
 
 /// The hash of an element, with Redis' seed.
 fn murmur64(data: &[u8]) -> u64 {
-    crate::base::murmur::murmur64(data, 0xadc8_3b19)
+    redynamo_base::murmur::murmur64(data, 0xadc8_3b19)
 }
 
 #[cfg(test)]

@@ -4,22 +4,22 @@ use bytes::Bytes;
 
 use super::json_value::Json;
 use super::jsonpath::{Path, Selector};
-use crate::base::narrow_float::FloatFormat;
+use redynamo_base::narrow_float::FloatFormat;
 
 /// The values that a path can select, in any document.
 #[derive(Clone, Copy)]
-pub(crate) struct PathReach {
-    pub(crate) root: bool,
+pub struct PathReach {
+    pub root: bool,
     /// Whether the path can select a member or element of the root.
-    pub(crate) top_level: bool,
+    pub top_level: bool,
     /// Whether the path can select an element of an array.
-    pub(crate) element: bool,
-    pub(crate) several: bool,
+    pub element: bool,
+    pub several: bool,
 }
 
 impl PathReach {
     /// Returns `None` for a malformed path.
-    pub(crate) fn of(path: &[u8]) -> Option<PathReach> {
+    pub fn of(path: &[u8]) -> Option<PathReach> {
         let selectors = Path(str::from_utf8(path).ok()?).parse().ok()?;
         let levels = selectors
             .iter()
@@ -34,7 +34,7 @@ impl PathReach {
 }
 
 /// Returns the JSON text of the numbers that Redis holds after `JSON.SET key path text FPHA format`, with all their digits.
-pub(crate) fn narrowed(text: &[u8], format: &[u8]) -> Option<Bytes> {
+pub fn narrowed(text: &[u8], format: &[u8]) -> Option<Bytes> {
     let (text, format) = (str::from_utf8(text).ok()?, FloatFormat::named(format)?);
     let value = Json::parse(text, Some((format, FloatFormat::round))).ok()?;
     Some(value.compact().into())

@@ -7,12 +7,12 @@ use super::document::{Node, Result};
 use super::editor::{Editor, TOO_DEEP, fits_at};
 use super::json_value::{Json, Narrowing, ParseError};
 use super::jsonpath::{Path, Selector};
-use crate::base::narrow_float::FloatFormat;
-use crate::commands::core::call::{Call, Cursor, int_reply};
-use crate::commands::core::errors::{Answer, BAD_FORMAT, SYNTAX, wrong_arity};
-use crate::model::Draft;
-use crate::rdb::Item;
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, int_reply};
+use crate::core::errors::{Answer, BAD_FORMAT, SYNTAX, wrong_arity};
+use redynamo_base::narrow_float::FloatFormat;
+use redynamo_model::Draft;
+use redynamo_rdb::Item;
+use redynamo_resp::Reply;
 
 const NOT_AT_ROOT: &str = "ERR new objects must be created at the root";
 
@@ -255,11 +255,7 @@ pub(super) fn clear(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// Restores a JSON document from a `DUMP` payload. The key must not exist.
-pub(in crate::commands) fn restore_document(
-    draft: &mut Draft,
-    key: &[u8],
-    item: Option<Item>,
-) -> Result<()> {
+pub(crate) fn restore_document(draft: &mut Draft, key: &[u8], item: Option<Item>) -> Result<()> {
     let Some(Item::Document(text)) = item else {
         return Err(BAD_FORMAT.into());
     };

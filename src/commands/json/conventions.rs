@@ -3,10 +3,10 @@
 use super::document::Result;
 use super::json_value::{Json, ParseError, Spacing};
 use super::jsonpath::Path;
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, Cursor};
-use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor};
+use crate::core::errors::{Answer, CommandError, wrong_arity};
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
 
 pub(super) const NO_KEY: &str = "ERR could not perform this operation on a key that doesn't exist";
 pub(super) const NO_PATH: &str = "ERR Path does not exist";

@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::json_value::Json;
 use super::stored_form::{Address, JsonRows, Record};
-use crate::base::kind::Kind;
-use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
-use crate::commands::core::errors::CommandError;
-use crate::memory::{Growth, HEADROOM};
-use crate::model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
-use crate::model::{CollectionInfo, Element, Fault, KeyReader};
+use crate::core::errors::CommandError;
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
+use redynamo_base::memory::{Growth, HEADROOM};
+use redynamo_model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
+use redynamo_model::{CollectionInfo, Element, Fault, KeyReader};
 
 /// Fewer rows are read about as quickly as a command is received.
 const MIN_ROWS_OF_KEPT_TEXT: u64 = 8;

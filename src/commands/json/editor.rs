@@ -10,11 +10,11 @@ use bytes::Bytes;
 use super::document::{Document, Node, Result};
 use super::json_value::{Json, TOO_LARGE};
 use super::stored_form::{Address, encode};
-use crate::base::kind::Kind;
-use crate::base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
-use crate::causality::expiry::Deadline;
-use crate::causality::position::ListPosition;
-use crate::model::{CollectionInfo, Draft, Fault, Ttl};
+use redynamo_base::kind::Kind;
+use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
+use redynamo_causality::expiry::Deadline;
+use redynamo_causality::position::ListPosition;
+use redynamo_model::{CollectionInfo, Draft, Fault, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 

@@ -5,15 +5,15 @@ use std::fmt;
 use indexmap::IndexMap;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::base::limits::{MAX_JSON_VALUES, MAX_STRING_BYTES};
-use crate::base::narrow_float::FloatFormat;
-use crate::commands::core::errors::{CommandError, TOO_LONG};
-use crate::memory::{Growth, HEADROOM};
+use crate::core::errors::{CommandError, TOO_LONG};
+use redynamo_base::limits::{MAX_JSON_VALUES, MAX_STRING_BYTES};
+use redynamo_base::memory::{Growth, HEADROOM};
+use redynamo_base::narrow_float::FloatFormat;
 
 pub(super) const TOO_LARGE: &str = "ERR the JSON value is too large for one command";
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Json {
+pub enum Json {
     Null,
     Bool(bool),
     Int(i64),
@@ -72,7 +72,7 @@ impl Json {
         })
     }
 
-    pub(crate) fn as_f64(&self) -> Option<f64> {
+    pub fn as_f64(&self) -> Option<f64> {
         match *self {
             Json::Int(number) => Some(number as f64),
             Json::Unsigned(number) => Some(number as f64),
@@ -94,7 +94,7 @@ impl Json {
     }
 
     /// Returns the nesting depth; 0 for a scalar.
-    pub(crate) fn depth(&self) -> usize {
+    pub fn depth(&self) -> usize {
         match self {
             Json::Array(items) => 1 + items.iter().map(Json::depth).max().unwrap_or(0),
             Json::Object(members) => 1 + members.values().map(Json::depth).max().unwrap_or(0),
@@ -102,7 +102,7 @@ impl Json {
         }
     }
 
-    pub(crate) fn compact(&self) -> Vec<u8> {
+    pub fn compact(&self) -> Vec<u8> {
         self.print(&Spacing::default())
     }
 

@@ -5,7 +5,7 @@
 //! document in memory, so changing one field would read all of it.
 
 use super::json_value::Json;
-use crate::commands::core::errors::CommandError;
+use crate::core::errors::CommandError;
 
 /// Maximum nesting of filters and parentheses, which are parsed and evaluated recursively.
 const MAX_NESTING: usize = 64;

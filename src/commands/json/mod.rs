@@ -1,6 +1,6 @@
 //! JSON documents: the `JSON.*` commands of Redis 8. `stored_form` describes the rows.
 
-pub(crate) mod arguments;
+pub mod arguments;
 mod assignments;
 mod conventions;
 mod document;
@@ -13,8 +13,8 @@ mod stored_form;
 mod updates;
 
 pub(super) use self::assignments::restore_document;
-pub(crate) use self::json_value::Json;
-pub(crate) use self::selection::JsonPath;
+pub use self::json_value::Json;
+pub use self::selection::JsonPath;
 pub(super) use self::stored_form::JsonRows;
 use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};

@@ -11,12 +11,12 @@ use super::json_value::{Json, Spacing};
 use super::jsonpath::Path;
 use super::selection::clamped;
 use super::stored_form::{Address, Record, encode};
-use crate::base::kind::Kind;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
-use crate::memory::HEADROOM;
-use crate::model::View;
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, CommandError, wrong_arity};
+use redynamo_base::kind::Kind;
+use redynamo_base::memory::HEADROOM;
+use redynamo_model::View;
+use redynamo_resp::Reply;
 
 type Viewed<'a, 'v> = Document<'a, View<'v>>;
 

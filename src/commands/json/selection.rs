@@ -10,7 +10,7 @@ use regex::{Regex, RegexBuilder};
 use super::document::{Document, Node, Result};
 use super::json_value::Json;
 use super::jsonpath::{Comparison, Condition, Operand, Path, Selector};
-use crate::model::{CollectionInfo, KeyReader, View};
+use redynamo_model::{CollectionInfo, KeyReader, View};
 
 /// Limits the regex cache: a compiled pattern can take megabytes, and a document can supply any number of patterns.
 const CACHED_PATTERNS: usize = 16;
@@ -44,14 +44,14 @@ impl<L: KeyReader> Document<'_, L> {
 }
 
 /// A path that is parsed once for many documents.
-pub(crate) struct JsonPath(Vec<Selector>);
+pub struct JsonPath(Vec<Selector>);
 
 impl JsonPath {
-    pub(crate) fn parse(text: &str) -> Option<JsonPath> {
+    pub fn parse(text: &str) -> Option<JsonPath> {
         Path(text).parse().ok().map(JsonPath)
     }
 
-    pub(crate) fn select(
+    pub fn select(
         &self,
         view: &mut View,
         key: &[u8],

@@ -17,13 +17,13 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use super::json_value::Json;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
-use crate::base::id::ActorId;
-use crate::base::scratch::carve;
-use crate::causality::Dot;
-use crate::causality::position::ListPosition;
-use crate::model::{Element, Fault};
-use crate::rdb::write::EncodedValue;
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::scratch::carve;
+use redynamo_causality::Dot;
+use redynamo_causality::position::ListPosition;
+use redynamo_model::{Element, Fault};
+use redynamo_rdb::write::EncodedValue;
 
 const MEMBER: u8 = 1;
 const ELEMENT: u8 = 2;
@@ -33,19 +33,19 @@ const ELEMENT: u8 = 2;
 pub(super) struct Address(pub(crate) Bytes);
 
 impl Address {
-    pub(crate) fn root() -> Address {
+    pub fn root() -> Address {
         Address(Bytes::from_static(&[0]))
     }
 
-    pub(crate) fn depth(&self) -> usize {
+    pub fn depth(&self) -> usize {
         self.0.first().map_or(0, |depth| usize::from(*depth))
     }
 
-    pub(crate) fn member(&self, name: &str) -> Address {
+    pub fn member(&self, name: &str) -> Address {
         self.below(1, &[&[MEMBER], name.as_bytes(), &[0xff]])
     }
 
-    pub(crate) fn element(&self, position: &ListPosition) -> Address {
+    pub fn element(&self, position: &ListPosition) -> Address {
         self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
     }
 
@@ -202,7 +202,7 @@ impl Record {
 
 /// Collects rows, in any order, and assembles them into a JSON value.
 #[derive(Default)]
-pub(in crate::commands) struct JsonRows(pub(super) Vec<(Address, Record)>);
+pub(crate) struct JsonRows(pub(super) Vec<(Address, Record)>);
 
 impl JsonRows {
     pub(crate) fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {

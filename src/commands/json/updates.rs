@@ -12,10 +12,10 @@ use super::json_value::{Json, Spacing};
 use super::jsonpath::Path;
 use super::selection::clamped;
 use super::stored_form::Address;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::Answer;
-use crate::model::Draft;
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::Answer;
+use redynamo_model::Draft;
+use redynamo_resp::Reply;
 
 /// Applies `change` to each match. `change` returns `None` for a value of the wrong type.
 fn update<T>(

@@ -2,14 +2,14 @@
 
 use super::push_pop::{Counted, counted_keys_at, ends_moved, move_element, pop_first};
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
-use crate::base::kind::Kind;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::Answer;
-use crate::commands::core::notify::Events;
-use crate::commands::core::spec::{Flags, KeySearch, Keys, Spec};
-use crate::commands::core::waiting::{BlockTimeout, Waits, counted_alone, last_as_seconds};
-use crate::model::Draft;
-use crate::resp::{Arguments, Reply};
+use crate::core::call::Call;
+use crate::core::errors::Answer;
+use crate::core::notify::Events;
+use crate::core::spec::{Flags, KeySearch, Keys, Spec};
+use crate::core::waiting::{BlockTimeout, Waits, counted_alone, last_as_seconds};
+use redynamo_base::kind::Kind;
+use redynamo_model::Draft;
+use redynamo_resp::{Arguments, Reply};
 
 const WAITS: Flags = Flags::BLOCKING;
 

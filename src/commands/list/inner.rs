@@ -7,17 +7,17 @@ use bytes::Bytes;
 use super::End;
 use super::push_pop::{position_of, push, remove, remove_all};
 use super::walk::{from_end, slice, walk};
-use crate::base::kind::Kind;
-use crate::causality::ListPosition;
-use crate::commands::core::call::{Call, int_as, int_reply, keyword};
-use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
-use crate::commands::elements::{
+use crate::core::call::{Call, int_as, int_reply, keyword};
+use crate::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
+use crate::elements::{
     READ_AT_ONCE, break_if, index_range, put_persistent, scrolled, within_signs,
 };
-use crate::commands::string::kept;
-use crate::model::key_reader::CollectionInfo;
-use crate::model::{Draft, Element, Fault, KeyReader, View};
-use crate::resp::{Reply, ReplyShape};
+use crate::string::kept;
+use redynamo_base::kind::Kind;
+use redynamo_causality::ListPosition;
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::{Draft, Element, Fault, KeyReader, View};
+use redynamo_resp::{Reply, ReplyShape};
 
 pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
     let (key, start, stop) = (call.arg(1), call.int(2)?, call.int(3)?);

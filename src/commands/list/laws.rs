@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use crate::commands::harness::TestReplica;
-use crate::resp::Reply;
+use crate::harness::TestReplica;
+use redynamo_resp::Reply;
 
 /// An operation code, and an index into the replica's current list.
 type Step = (u8, usize);

@@ -21,8 +21,8 @@ use super::core::errors::{CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::elements::cardinality;
-use crate::base::kind::Kind;
-use crate::model::KeyTransition;
+use redynamo_base::kind::Kind;
+use redynamo_model::KeyTransition;
 
 pub(crate) use inner::{at_index, replace};
 pub(crate) use push_pop::{End, ends_moved, push};

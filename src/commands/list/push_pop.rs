@@ -4,16 +4,16 @@ use bytes::Bytes;
 
 use super::end_of;
 use super::walk::from_end;
-use crate::base::kind::Kind;
-use crate::causality::ListPosition;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
-use crate::commands::core::spec::Keys;
-use crate::commands::elements::{parse_mpop, positive, put_persistent};
-use crate::commands::string::kept;
-use crate::model::key_reader::CollectionInfo;
-use crate::model::{Draft, Element, Fault, KeyReader};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, CommandError, wrong_arity};
+use crate::core::spec::Keys;
+use crate::elements::{parse_mpop, positive, put_persistent};
+use crate::string::kept;
+use redynamo_base::kind::Kind;
+use redynamo_causality::ListPosition;
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::{Draft, Element, Fault, KeyReader};
+use redynamo_resp::Reply;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {

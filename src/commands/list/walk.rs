@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
-use crate::commands::elements::break_if;
-use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use crate::model::{Element, Fault, KeyReader};
+use crate::elements::break_if;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+use redynamo_model::{Element, Fault, KeyReader};
 
 /// The size of a list scan's first batch. It is small, because most commands need only a few elements at one end.
 const FIRST_PAGE: usize = 8;

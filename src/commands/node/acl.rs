@@ -1,13 +1,13 @@
 //! Declares the `ACL` subcommands. Those that need the command table run through [`Host::acl`].
 
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, misused};
-use crate::commands::core::handling::{Mark, Secrets};
-use crate::commands::core::host::{AclCommand, Host};
-use crate::commands::core::session::{DEFAULT_USER, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, misused};
+use crate::core::handling::{Mark, Secrets};
+use crate::core::host::{AclCommand, Host};
+use crate::core::session::{DEFAULT_USER, Session};
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("CAT", "[category]", |call, session, host| {

@@ -2,15 +2,15 @@
 
 use super::connection::{check_name, is_plain};
 use super::{client_kill, client_list, client_tracking};
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, int_reply, keyword};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, misused};
-use crate::commands::core::handling::Mark;
-use crate::commands::core::host::{Host, Pause, PauseScope};
-use crate::commands::core::session::{Notices, ReplyMode, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
-use crate::commands::help;
-use crate::resp::{Protocol, Reply};
+use crate::core::call::{Call, int_reply, keyword};
+use crate::core::errors::{Answer, CommandError, SYNTAX, misused};
+use crate::core::handling::Mark;
+use crate::core::host::{Host, Pause, PauseScope};
+use crate::core::session::{Notices, ReplyMode, Session};
+use crate::core::spec::{Flags, Group, Handler, Spec};
+use crate::help;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::{Protocol, Reply};
 
 pub static TABLE: &[Spec] = &[
     sub("CACHING", "<YES | NO>", Handler::Session(client_tracking::caching)).mark(Mark::ChangesTracking).doc(
@@ -234,8 +234,8 @@ fn unblock(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::facts::ClientFacts;
-    use crate::commands::testing::Bench;
+    use crate::core::facts::ClientFacts;
+    use crate::testing::Bench;
 
     const NO_SPACES: &str =
         "-ERR Client names cannot contain spaces, newlines or special characters.\r\n";

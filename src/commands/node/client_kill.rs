@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::client_list::{Kind, connections};
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, above_zero, int_reply, keyword};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::facts::ClientFacts;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::resp::Reply;
+use crate::core::call::{Call, above_zero, int_reply, keyword};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::facts::ClientFacts;
+use crate::core::host::Host;
+use crate::core::session::Session;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
 
 /// The syntax of `CLIENT KILL`, in the notation of Redis' documentation.
 pub(super) const SYNTAX_TEXT: &str = "<ip:port | <[ID client-id] | [TYPE <NORMAL | MASTER | SLAVE | REPLICA | PUBSUB>] | \
@@ -118,7 +118,7 @@ fn user<'a>(name: &'a [u8], host: &dyn Host) -> Result<&'a [u8], CommandError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     fn bench() -> Bench {
         let mut bench = Bench::new();

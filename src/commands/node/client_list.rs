@@ -5,18 +5,18 @@ use std::fmt::Write;
 use bytes::Bytes;
 
 use super::client_tracking::redirect_of;
-use crate::base::num::parse_i64;
-use crate::commands::core::caching::TrackingMode;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::facts::ClientFacts;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::resp::Reply;
+use crate::core::caching::TrackingMode;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::facts::ClientFacts;
+use crate::core::host::Host;
+use crate::core::session::Session;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
 
 /// Redis' client types, for the `TYPE` filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum Kind {
+pub(crate) enum Kind {
     /// A client that sends commands.
     Normal,
     /// A client with subscriptions.
@@ -28,7 +28,7 @@ pub(in crate::commands) enum Kind {
 }
 
 impl Kind {
-    pub(in crate::commands) fn read(name: &[u8]) -> Result<Kind, CommandError> {
+    pub(crate) fn read(name: &[u8]) -> Result<Kind, CommandError> {
         match &name.to_ascii_lowercase()[..] {
             b"normal" => Ok(Kind::Normal),
             b"pubsub" => Ok(Kind::PubSub),
@@ -42,7 +42,7 @@ impl Kind {
         }
     }
 
-    pub(in crate::commands) fn of(facts: &ClientFacts) -> Kind {
+    pub(crate) fn of(facts: &ClientFacts) -> Kind {
         if facts.session.follower.command.is_some() {
             Kind::Follower
         } else if facts.session.subscribed.any() {
@@ -60,7 +60,7 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::text(facts.as_ref().map(line).unwrap_or_default()))
 }
 
-pub(in crate::commands) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+pub(crate) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let connections = connections(call, session, host);
     let lines: String = match call.cursor(2).rest() {
         [] => connections.iter().map(line).collect(),
@@ -110,7 +110,7 @@ fn request_bytes(args: &[Bytes]) -> u64 {
 }
 
 /// Formats a newline-terminated `CLIENT LIST` line with the fields of Redis 7.2.
-pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
+pub(crate) fn line(facts: &ClientFacts) -> String {
     let session = &facts.session;
     let mut line = String::with_capacity(400);
     let mut field = |name: &str, value: &dyn std::fmt::Display| {
@@ -186,7 +186,7 @@ fn flags(facts: &ClientFacts) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     const OWN: &str = "id=5 addr=127.0.0.1:50000 laddr=127.0.0.1:6379 fd=-1 name=app age=0 idle=0 flags=N db=2 sub=0 psub=0 \
                        ssub=0 multi=-1 qbuf=26 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 \

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::commands::core::caching::{ClientTracking, TrackingMode, TrackingOptions};
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, quoted};
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::resp::Reply;
+use crate::core::caching::{ClientTracking, TrackingMode, TrackingOptions};
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError, SYNTAX, quoted};
+use crate::core::host::Host;
+use crate::core::session::Session;
+use redynamo_resp::Reply;
 
 const DISABLE_FIRST: &str =
     "before disabling tracking for this client, and then re-enabling it with a different mode.";

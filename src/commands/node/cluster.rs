@@ -7,19 +7,19 @@
 
 use std::fmt::Write;
 
-use crate::base::num::parse_i64;
-use crate::commands::absent::instead_of;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError};
-use crate::commands::core::facts::{ClusterFacts, ClusterNode};
-use crate::commands::core::handling::Mark;
-use crate::commands::core::host::Host;
-use crate::commands::core::operator::{FailoverRequest, OperatorRequest};
-use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
-use crate::resp::Reply;
-use crate::ring::slot::{SLOTS, Slot};
+use crate::absent::instead_of;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, CommandError};
+use crate::core::facts::{ClusterFacts, ClusterNode};
+use crate::core::handling::Mark;
+use crate::core::host::Host;
+use crate::core::operator::{FailoverRequest, OperatorRequest};
+use crate::core::session::{ClientMode, Session};
+use crate::core::spec::{ClusterCall, Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
+use redynamo_ring::slot::{SLOTS, Slot};
 
 pub static TABLE: &[Spec] = &[
     accepted("ASKING").flags(Flags::FAST).doc(
@@ -443,8 +443,8 @@ fn links(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::by_full_name;
-    use crate::commands::testing::Bench;
+    use crate::by_full_name;
+    use crate::testing::Bench;
 
     #[test]
     fn standalone_mode_rejects_cluster_commands_except_keyslot() {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::cluster::host_of;
-use crate::commands::core::facts::{ClusterFacts, ClusterNode};
-use crate::commands::core::session::Session;
-use crate::resp::Reply;
+use crate::core::facts::{ClusterFacts, ClusterNode};
+use crate::core::session::Session;
+use redynamo_resp::Reply;
 
 /// Builds the `SMIGRATED` push for slots that moved between two topologies. Returns `None` unless a node lost all its slots.
-pub(crate) fn notice(
+pub fn notice(
     before: &ClusterFacts,
     now: &ClusterFacts,
     session: &Session,
@@ -64,7 +64,7 @@ pub(crate) fn notice(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::core::facts::ClusterNode;
+    use crate::core::facts::ClusterNode;
 
     /// Builds a topology of three nodes on ports 1 to 3, with the given slot ranges.
     fn cluster(slots: &[(u16, u16, usize)]) -> ClusterFacts {

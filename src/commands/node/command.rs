@@ -1,12 +1,12 @@
 //! Declares the `COMMAND` subcommands, which run through [`Host::describe_commands`].
 
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::Answer;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::host::{CommandQuery, Host};
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
+use crate::core::call::Call;
+use crate::core::errors::Answer;
+use crate::core::handling::Mark;
+use crate::core::host::{CommandQuery, Host};
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
 
 pub static TABLE: &[Spec] = &[
     sub("COUNT", "", |call, _, host| {
@@ -86,8 +86,8 @@ pub(super) fn all(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::docs::commands;
-    use crate::commands::testing::Bench;
+    use crate::docs::commands;
+    use crate::testing::Bench;
 
     #[test]
     fn commands_are_counted_and_listed() {

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, SYNTAX};
-use crate::commands::core::handling::{Mark, Secrets};
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, SYNTAX};
+use crate::core::handling::{Mark, Secrets};
+use crate::core::host::Host;
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("GET", "parameter [parameter ...]", get).doc(
@@ -80,7 +80,7 @@ fn reset_stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn config_get_accepts_several_patterns() {

@@ -4,17 +4,17 @@ use bytes::Bytes;
 
 use super::client;
 use super::pubsub;
-use crate::base::id::Db;
-use crate::base::num::parse_i64;
-use crate::base::version::redis_version;
-use crate::commands::core::call::{Call, Cursor, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::facts::ReportedRole;
-use crate::commands::core::handling::{InMulti, InScript, Mark, Secrets};
-use crate::commands::core::host::Host;
-use crate::commands::core::session::{ClientMode, DEFAULT_USER, Protocol, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::facts::ReportedRole;
+use crate::core::handling::{InMulti, InScript, Mark, Secrets};
+use crate::core::host::Host;
+use crate::core::session::{ClientMode, DEFAULT_USER, Protocol, Session};
+use crate::core::spec::{Flags, Group, Handler, Reach, Spec};
+use redynamo_base::id::Db;
+use redynamo_base::num::parse_i64;
+use redynamo_base::version::redis_version;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     new("AUTH", "[username] password", Handler::Session(auth))
@@ -209,7 +209,7 @@ fn ping(call: &Call, session: &Session, _: &dyn Host) -> Answer {
         ])),
         [_] => Ok(Reply::status("PONG")),
         [_, message] => Ok(Reply::Bulk(message.clone())),
-        _ => Err(crate::commands::core::errors::wrong_arity("ping")),
+        _ => Err(crate::core::errors::wrong_arity("ping")),
     }
 }
 
@@ -260,7 +260,7 @@ pub(super) fn is_plain(text: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn ping_and_echo_reply_as_in_redis() {

@@ -5,18 +5,18 @@
 use bytes::Bytes;
 
 use super::memory;
-use crate::base::num::parse_i64;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY};
-use crate::commands::core::handling::Mark;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
-use crate::commands::generic::object;
-use crate::commands::help;
-use crate::model::View;
-use crate::resp::Reply;
-use crate::ring::Token;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError, NO_SUCH_KEY};
+use crate::core::handling::Mark;
+use crate::core::host::Host;
+use crate::core::session::Session;
+use crate::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
+use crate::generic::object;
+use crate::help;
+use redynamo_base::num::parse_i64;
+use redynamo_model::View;
+use redynamo_resp::Reply;
+use redynamo_ring::Token;
 
 pub static TABLE: &[Spec] = &[
     sub("ERROR", "message", Handler::Node(error)).doc(
@@ -71,7 +71,7 @@ pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
 ///
 /// # Errors
 /// Returns Redis' error if `enable-debug-command` forbids the command.
-pub(crate) fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
+pub fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     const OPTION: &str = "enable-debug-command";
     if !spec.has(Mark::Debugs) {
         return Ok(());
@@ -171,8 +171,8 @@ fn protocol(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::harness::TestReplica;
-    use crate::commands::testing::Bench;
+    use crate::harness::TestReplica;
+    use crate::testing::Bench;
 
     #[test]
     fn enable_debug_command_controls_access_to_debug() {

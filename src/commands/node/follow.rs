@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 
-use crate::base::num::parse_u64;
-use crate::commands::core::call::{Call, int};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::host::Host;
-pub use crate::commands::core::session::Follower;
-use crate::commands::core::session::{ReplyMode, Session};
-use crate::rdb::write::RdbVersion;
-use crate::resp::Reply;
+use crate::core::call::{Call, int};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::host::Host;
+pub use crate::core::session::Follower;
+use crate::core::session::{ReplyMode, Session};
+use redynamo_base::num::parse_u64;
+use redynamo_rdb::write::RdbVersion;
+use redynamo_resp::Reply;
 
 /// The argument of `REPLCONF export` that lets the node choose the RDB version.
-pub(crate) const ANY_VERSION: &str = "auto";
+pub const ANY_VERSION: &str = "auto";
 
 pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     let (pairs, []) = call.cursor(1).rest().as_chunks::<2>() else {
@@ -66,7 +66,7 @@ fn shown(word: &[u8]) -> String {
 }
 
 /// Requests a full sync. There is no replication backlog, so the id and offset of `PSYNC` are ignored.
-pub(in crate::commands) fn sync(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
+pub(crate) fn sync(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     if session.executes {
         return Err("ERR Command not allowed inside a transaction".into());
     }

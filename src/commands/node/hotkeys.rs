@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, Cursor, is_one_of};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::host::Host;
-use crate::commands::core::operator::{HotkeysOptions, HotkeysRequest};
-use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::core::syntax::ArgumentKind;
-use crate::commands::help;
-use crate::ring::slot::SLOTS;
+use crate::core::call::{Call, Cursor, is_one_of};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::host::Host;
+use crate::core::operator::{HotkeysOptions, HotkeysRequest};
+use crate::core::session::{ClientMode, Session};
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::core::syntax::ArgumentKind;
+use crate::help;
+use redynamo_base::num::parse_i64;
+use redynamo_ring::slot::SLOTS;
 
 pub static TABLE: &[Spec] = &[
     sub("GET", "", get)

@@ -5,19 +5,15 @@
 
 use std::fmt::{Display, Write};
 
-use crate::base::version::redis_version;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::Answer;
-use crate::commands::core::facts::{CommandFacts, Facts, FollowerFacts, ReportedRole};
-use crate::commands::core::host::Host;
-use crate::commands::core::modules::{MODULE_VERSION, MODULES};
-use crate::commands::core::session::{ClientMode, Session};
-use crate::resp::Reply;
-
-pub(crate) const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// The commit that the program was built from: see `build.rs`.
-pub(crate) const OWN_COMMIT: &str = env!("BUILT_FROM");
+use crate::core::call::Call;
+use crate::core::errors::Answer;
+use crate::core::facts::{CommandFacts, Facts, FollowerFacts, ReportedRole};
+use crate::core::host::Host;
+use crate::core::modules::{MODULE_VERSION, MODULES};
+use crate::core::session::{ClientMode, Session};
+use redynamo_base::program::VERSION;
+use redynamo_base::version::redis_version;
+use redynamo_resp::Reply;
 
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     if session.is_sentinel {
@@ -88,7 +84,7 @@ const HOTKEYS: Section = ("Hotkeys", |facts, lines| {
 });
 
 /// Renders the sections named in `asked` (lower case), in Redis' order.
-pub(crate) fn render(facts: &Facts, asked: &[String]) -> String {
+pub fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
     for (title, fill) in SECTIONS.into_iter().chain(facts.hotkeys.and(Some(HOTKEYS))) {
         if is_selected(title, asked) {
@@ -146,7 +142,7 @@ fn cluster(facts: &Facts, lines: &mut Lines) {
 fn server(facts: &Facts, lines: &mut Lines) {
     let server = &facts.server;
     lines.add("redis_version", redis_version());
-    lines.add("redynamo_version", OWN_VERSION);
+    lines.add("redynamo_version", VERSION);
     lines.add("redis_git_sha1", "00000000");
     lines.add("redis_git_dirty", 0);
     lines.add("redis_build_id", 0);
@@ -526,9 +522,9 @@ fn human(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Db;
-    use crate::commands::core::facts::{KeyspaceFacts, MemoryFacts};
-    use crate::commands::testing::Bench;
+    use crate::core::facts::{KeyspaceFacts, MemoryFacts};
+    use crate::testing::Bench;
+    use redynamo_base::id::Db;
 
     fn facts() -> Facts {
         let get = CommandFacts {

@@ -3,14 +3,14 @@
 //! The events are `command`, `fast-command` and `commit` (waiting for the group commit). Redis has more events, because other
 //! work also blocks its single thread.
 
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::Answer;
-use crate::commands::core::facts::{Histogram, LatencyEvent};
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::Answer;
+use crate::core::facts::{Histogram, LatencyEvent};
+use crate::core::host::Host;
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("DOCTOR", "", doctor)
@@ -170,7 +170,7 @@ fn shown(histogram: &Histogram) -> (Reply, Reply) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn latency_events_appear_in_latest_history_graph_and_doctor() {

@@ -3,17 +3,17 @@
 use bytes::{Bytes, BytesMut};
 
 use super::info::ratio;
-use crate::causality::Cell;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::facts::MemoryFacts;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Group, Handler, Keys, Spec};
-use crate::commands::help;
-use crate::model::key_reader::PAGE_ROWS;
-use crate::model::{KeyReader, ReadText, RowKey, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::facts::MemoryFacts;
+use crate::core::host::Host;
+use crate::core::session::Session;
+use crate::core::spec::{Group, Handler, Keys, Spec};
+use crate::help;
+use redynamo_causality::Cell;
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::{KeyReader, ReadText, RowKey, View};
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("DOCTOR", "", Handler::Node(doctor))
@@ -180,14 +180,14 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::base::id::{ActorId, ClusterId, Db};
-    use crate::causality::context::{ContextKey, ContextSigner};
-    use crate::causality::hlc::Stamp;
-    use crate::causality::{Cell, Clock, Dot, Moment, Payload, Value, Version};
-    use crate::commands::resolve;
-    use crate::commands::testing::{Bench, args};
-    use crate::model::key_reader::RowPage;
-    use crate::model::{Fault, RowSource};
+    use crate::resolve;
+    use crate::testing::{Bench, args};
+    use redynamo_base::id::{ActorId, ClusterId, Db};
+    use redynamo_causality::context::{ContextKey, ContextSigner};
+    use redynamo_causality::hlc::Stamp;
+    use redynamo_causality::{Cell, Clock, Dot, Moment, Payload, Value, Version};
+    use redynamo_model::key_reader::RowPage;
+    use redynamo_model::{Fault, RowSource};
 
     /// A row source that holds only the key `k`.
     struct OneKey(Arc<Cell>);

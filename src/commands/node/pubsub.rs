@@ -8,19 +8,17 @@
 
 use bytes::Bytes;
 
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, misused};
-use crate::commands::core::handling::{InScript, Mark};
-use crate::commands::core::host::Host;
-pub use crate::commands::core::requests::Listening;
-pub use crate::commands::core::requests::News;
-use crate::commands::core::session::{ClientMode, Session, Subscription};
-use crate::commands::core::spec::{
-    ClusterCall, ClusterFn, Flags, Group, Handler, Keys, Reach, Spec,
-};
-use crate::commands::help;
-use crate::memory::{HEADROOM, NoHeadroom};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, CommandError, misused};
+use crate::core::handling::{InScript, Mark};
+use crate::core::host::Host;
+pub use crate::core::requests::Listening;
+pub use crate::core::requests::News;
+use crate::core::session::{ClientMode, Session, Subscription};
+use crate::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, Keys, Reach, Spec};
+use crate::help;
+use redynamo_base::memory::{HEADROOM, NoHeadroom};
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).doc(
@@ -314,7 +312,7 @@ fn patterns(_: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn subscription_changes_are_confirmed_with_the_current_count() {

@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 
-use super::info::OWN_VERSION;
-use crate::base::version::redis_version;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError, unknown_command};
-use crate::commands::core::facts::{SentinelFacts, SentinelNode};
-use crate::commands::core::host::Host;
-use crate::commands::core::operator::{FailoverRequest, OperatorRequest};
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError, unknown_command};
+use crate::core::facts::{SentinelFacts, SentinelNode};
+use crate::core::host::Host;
+use crate::core::operator::{FailoverRequest, OperatorRequest};
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
+use redynamo_base::program::VERSION;
+use redynamo_base::version::redis_version;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("CKQUORUM", "master-name", check_quorum).doc(
@@ -215,7 +215,7 @@ pub(super) fn info(facts: &SentinelFacts) -> Reply {
     let mut lines = vec![
         "# Server".into(),
         format!("redis_version:{}", redis_version()),
-        format!("redynamo_version:{OWN_VERSION}"),
+        format!("redynamo_version:{VERSION}"),
         "redis_mode:sentinel\r\n\r\n# Sentinel".into(),
         format!("sentinel_masters:{}", facts.names.len()),
     ];

@@ -5,18 +5,19 @@
 
 use bytes::Bytes;
 
-use super::info::{self, OWN_VERSION};
+use super::info;
 use super::{acl, command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
-use crate::base::version::redis_version;
-use crate::commands::core::call::{Call, int_reply, is_one_of};
-use crate::commands::core::errors::{Answer, SYNTAX};
-use crate::commands::core::facts::ReportedRole;
-use crate::commands::core::handling::{InScript, Mark};
-use crate::commands::core::host::Host;
-use crate::commands::core::modules::{MODULE_VERSION, MODULES};
-use crate::commands::core::session::{ReplyMode, Session};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, NodeFn, Reach, Spec};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply, is_one_of};
+use crate::core::errors::{Answer, SYNTAX};
+use crate::core::facts::ReportedRole;
+use crate::core::handling::{InScript, Mark};
+use crate::core::host::Host;
+use crate::core::modules::{MODULE_VERSION, MODULES};
+use crate::core::session::{ReplyMode, Session};
+use crate::core::spec::{ClusterCall, Flags, Group, Handler, NodeFn, Reach, Spec};
+use redynamo_base::program::VERSION;
+use redynamo_base::version::redis_version;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     container("ACL", "A container for commands about users and what they may do.", "6.0.0", acl::TABLE),
@@ -114,7 +115,7 @@ pub static TABLE: &[Spec] = &[
 ];
 
 static MODULE: &[Spec] = &[
-    crate::commands::help::spec("MODULE", Group::Server, "5.0.0"),
+    crate::help::spec("MODULE", Group::Server, "5.0.0"),
     node("LIST", "", module_list)
         .of("MODULE")
         .doc(
@@ -293,7 +294,7 @@ fn failover(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 fn lolwut(_: &Call, _: &Session, _: &dyn Host) -> Answer {
     const RING: &str = "       . o .\n    o         .\n   .    every    o\n   o    node is  .\n   .   the same  o\n    o         .\n       . o .\n";
     Ok(Reply::text(format!(
-        "{RING}\nRedis ver. {} (redynamo {OWN_VERSION})\n",
+        "{RING}\nRedis ver. {} (redynamo {VERSION})\n",
         redis_version()
     )))
 }
@@ -303,7 +304,7 @@ mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
     use super::*;
-    use crate::commands::testing::Bench;
+    use crate::testing::Bench;
 
     #[test]
     fn server_reports_time_role_last_save_version_and_modules() {

@@ -1,14 +1,14 @@
 //! `SLOWLOG`: this node's log of slow commands.
 
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, misused};
-use crate::commands::core::facts::SlowEntry;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
-use crate::commands::help;
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, misused};
+use crate::core::facts::SlowEntry;
+use crate::core::host::Host;
+use crate::core::session::Session;
+use crate::core::spec::{Flags, Group, Handler, NodeFn, Spec};
+use crate::help;
+use redynamo_base::num::parse_i64;
+use redynamo_resp::Reply;
 
 pub static TABLE: &[Spec] = &[
     sub("GET", "[count]", get)
@@ -82,7 +82,7 @@ fn reset(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::{Bench, args};
+    use crate::testing::{Bench, args};
 
     #[test]
     fn slowlog_replies_have_the_redis_format() {

@@ -1,4 +1,4 @@
 //! Runs the commands that a script calls. It is separate from `scripting` because it depends on the full command table.
 
-pub(crate) mod on_draft;
+pub mod on_draft;
 pub mod verify;

@@ -10,37 +10,37 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::id::Db;
-use crate::commands::core::call::int_as;
-use crate::commands::core::errors::{DATA_FULL, check_key_length};
-use crate::commands::core::handling::InScript;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::questions::Questions;
-use crate::commands::core::spec::{Flags, Handler};
-use crate::commands::node::pubsub::News;
-use crate::commands::{Answer, Call, CommandError, Prefixed};
-use crate::lua::{self, Called, Overseer, Program, ScriptHost};
-use crate::model::{Draft, Fault};
-use crate::resp::{Arguments, Reply};
+use crate::core::call::int_as;
+use crate::core::errors::{DATA_FULL, check_key_length};
+use crate::core::handling::InScript;
+use crate::core::outcome::Obstacle;
+use crate::core::questions::Questions;
+use crate::core::spec::{Flags, Handler};
+use crate::node::pubsub::News;
+use crate::{Answer, Call, CommandError, Prefixed};
+use redynamo_base::id::Db;
+use redynamo_lua::{self as lua, Called, Overseer, Program, ScriptHost};
+use redynamo_model::{Draft, Fault};
+use redynamo_resp::{Arguments, Reply};
 
 use super::verify::{Caller, may_call, verify};
 
 /// The rights and callbacks of a running script.
 pub struct ScriptRunContext<'a> {
     /// The client whose rights apply; `None` for unrestricted access.
-    pub(crate) caller: Option<Caller<'a>>,
+    pub caller: Option<Caller<'a>>,
     /// Whether the node has reached its data limit. If so, the script's first write is rejected if it adds data.
-    pub(crate) is_full: bool,
+    pub is_full: bool,
     /// Decides when the script must stop.
-    pub(crate) overseer: Arc<dyn Overseer>,
+    pub overseer: Arc<dyn Overseer>,
     /// Called after every command, even one that failed or accessed no rows.
-    pub(crate) ran: &'a mut dyn FnMut(&Call, &Draft),
+    pub ran: &'a mut dyn FnMut(&Call, &Draft),
     /// Called after each successful data command and before the next one, so that the callback can inspect that command's changes
     /// in the draft.
-    pub(crate) note: &'a mut dyn FnMut(&Call, &mut Draft),
+    pub note: &'a mut dyn FnMut(&Call, &mut Draft),
     /// Publishes a message from the script, and returns the number of receivers.
-    pub(crate) publish: &'a mut dyn FnMut(News) -> usize,
-    pub(crate) questions: Option<&'a dyn Questions>,
+    pub publish: &'a mut dyn FnMut(News) -> usize,
+    pub questions: Option<&'a dyn Questions>,
 }
 
 /// Why a script was aborted.
@@ -60,9 +60,9 @@ enum End {
 #[derive(Clone, Copy)]
 pub struct What<'a> {
     /// The script, or the library of a function.
-    pub(crate) program: &'a Program,
+    pub program: &'a Program,
     /// The function's name; `None` for a script.
-    pub(crate) function: Option<&'a Bytes>,
+    pub function: Option<&'a Bytes>,
     pub keys: &'a [Bytes],
     /// The arguments after the keys.
     pub args: &'a [Bytes],

@@ -2,27 +2,27 @@
 
 use bytes::Bytes;
 
-use crate::base::id::Db;
-use crate::base::version;
-use crate::commands::acl::Denial;
-use crate::commands::core::handling::InScript;
-use crate::commands::core::session::ClientMode;
-use crate::commands::core::spec::{Flags, Spec};
-use crate::commands::{Call, CommandError, Prefixed, Session, lookup, resolve};
-use crate::lua::Permissions;
-use crate::resp::Reply;
+use crate::acl::Denial;
+use crate::core::handling::InScript;
+use crate::core::session::ClientMode;
+use crate::core::spec::{Flags, Spec};
+use crate::{Call, CommandError, Prefixed, Session, lookup, resolve};
+use redynamo_base::id::Db;
+use redynamo_base::version;
+use redynamo_lua::Permissions;
+use redynamo_resp::Reply;
 
 /// The client that a script runs for.
 #[derive(Clone, Copy)]
-pub(crate) struct Caller<'a> {
-    pub(crate) session: &'a Session,
+pub struct Caller<'a> {
+    pub session: &'a Session,
     /// Logs an ACL denial and returns its error message.
-    pub(crate) deny: &'a dyn Fn(&Denial) -> String,
+    pub deny: &'a dyn Fn(&Denial) -> String,
 }
 
 impl Caller<'_> {
     /// Checks that the caller may run `call`. The error is the reply to pass to the script.
-    pub(crate) fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
+    pub fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
         self.session
             .may(call, db)
             .map_err(|denial| Reply::error((self.deny)(&denial)))

@@ -1,13 +1,13 @@
 //! Functions: scripts that the cluster keeps under a name, in libraries.
 
 use super::{KEYS, RUNS, Script, ScriptCall, ScriptingSubcommand};
-use crate::base::num::parse_i64;
-use crate::commands::core::call::{Call, is_one_of};
-use crate::commands::core::errors::{CommandError, misused};
-pub(crate) use crate::commands::core::requests::{FunctionSubcommand, Policy};
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, Spec};
-use crate::commands::help;
+use crate::core::call::{Call, is_one_of};
+use crate::core::errors::{CommandError, misused};
+pub use crate::core::requests::{FunctionSubcommand, Policy};
+use crate::core::session::Session;
+use crate::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, Spec};
+use crate::help;
+use redynamo_base::num::parse_i64;
 
 /// Declares `FCALL` or `FCALL_RO`.
 pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {

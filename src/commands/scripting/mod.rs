@@ -3,7 +3,7 @@
 //! A script is a transaction whose commands are not known in advance. This module only parses requests; the server finds the
 //! source and decides where it runs.
 
-pub(crate) mod functions;
+pub mod functions;
 
 use std::ops::Range;
 
@@ -14,7 +14,7 @@ use super::core::errors::{CommandError, NOT_AN_INTEGER};
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::help;
-pub use crate::commands::core::requests::{Script, ScriptCall, ScriptingSubcommand};
+pub use crate::core::requests::{Script, ScriptCall, ScriptingSubcommand};
 
 pub static TABLE: &[Spec] = &[
     eval("EVAL", "script", "Runs a script.", "2.6.0").access(ANY),
@@ -205,7 +205,7 @@ fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 
 fn debug(call: &Call, _: &Session, _: &dyn super::core::host::Host) -> super::Answer {
     if call.arg(2).eq_ignore_ascii_case(b"no") {
-        Ok(crate::resp::Reply::ok())
+        Ok(redynamo_resp::Reply::ok())
     } else {
         Err("ERR there is no debugger for scripts here: run them against a redis-server to step through them"
                 .into())
@@ -215,8 +215,8 @@ fn debug(call: &Call, _: &Session, _: &dyn super::core::host::Host) -> super::An
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::testing::args;
-    use crate::commands::{find, resolve};
+    use crate::testing::args;
+    use crate::{find, resolve};
 
     fn call(line: &str) -> Result<ScriptCall, CommandError> {
         let args = args(line);

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::base::kind::Kind;
-pub(crate) use crate::commands::core::across::Operation;
-use crate::commands::core::call::{Call, above_zero, int_as, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{member_reply, piece, put_persistent};
-use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use crate::model::{Draft, Element, Fault, KeyReader, View};
-use crate::resp::Reply;
+pub(crate) use crate::core::across::Operation;
+use crate::core::call::{Call, above_zero, int_as, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::elements::{member_reply, piece, put_persistent};
+use redynamo_base::kind::Kind;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+use redynamo_model::{Draft, Element, Fault, KeyReader, View};
+use redynamo_resp::Reply;
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
     show(call, view, Operation::Inter)

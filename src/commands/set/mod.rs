@@ -19,10 +19,10 @@ use super::elements::{
     Draw, all, cardinality, draw, find_member, member_reply, positive, put_persistent,
     random_members, remove_named, scan, with_hash_prefix,
 };
-use crate::base::kind::Kind;
-use crate::model::key_reader::CollectionInfo;
-use crate::model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
-use crate::resp::{Reply, ReplyShape};
+use redynamo_base::kind::Kind;
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
+use redynamo_resp::{Reply, ReplyShape};
 
 pub(crate) use algebra::Operation;
 

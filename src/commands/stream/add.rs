@@ -11,12 +11,12 @@ use super::delete::{ReferencePolicy, References};
 use super::id::Id;
 use super::opened::{Opened, Way};
 use super::producers::{Producers, automatic_name};
-use crate::commands::core::call::{Call, int};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
-use crate::commands::elements::break_if;
-use crate::model::key_reader::PAGE_ROWS;
-use crate::model::{Draft, Fault};
-use crate::resp::Reply;
+use crate::core::call::{Call, int};
+use crate::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::elements::break_if;
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::{Draft, Fault};
+use redynamo_resp::Reply;
 
 /// Returns Redis' default `LIMIT` for approximate trimming: 100 blocks of `block` entries, at most a million entries.
 fn usual_limit(block: u64) -> u64 {

@@ -6,10 +6,10 @@ use super::dump::log_of;
 use super::group::{LOG, SideRow};
 use super::id::Id;
 use super::opened::{Opened, field_texts};
-use crate::base::kind::RowTag;
-use crate::commands::patch::{CommandSink, Patch};
-use crate::model::dirty::FormerRows;
-use crate::model::{Element, Fault, KeyReader, RowKey, View, VisibleRow};
+use crate::patch::{CommandSink, Patch};
+use redynamo_base::kind::RowTag;
+use redynamo_model::dirty::FormerRows;
+use redynamo_model::{Element, Fault, KeyReader, RowKey, View, VisibleRow};
 
 struct Patcher<'a, 'v> {
     view: &'a mut View<'v>,
@@ -18,7 +18,7 @@ struct Patcher<'a, 'v> {
     out: &'a mut dyn CommandSink,
 }
 
-pub(in crate::commands) fn stream_changes(
+pub(crate) fn stream_changes(
     view: &mut View,
     key: &[u8],
     former: &FormerRows,

@@ -6,10 +6,10 @@ use super::group::ConsumerGroup;
 use super::id::Id;
 use super::ids;
 use super::opened::Opened;
-use crate::commands::core::call::{Call, Cursor, above_zero, int_reply, keyword};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::model::{Draft, Fault};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, above_zero, int_reply, keyword};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use redynamo_model::{Draft, Fault};
+use redynamo_resp::Reply;
 
 /// The per-id result codes of `XDELEX` and `XACKDEL`.
 const NOT_FOUND: Reply = Reply::Int(-1);

@@ -9,15 +9,15 @@ use super::opened::{
     Opened, WriteOrder, consumer_of, field_texts, pending_of, sides_of, write_order,
 };
 use super::producers::{Producers, Totals, is_recent, message_of, totals_of, window_of};
-use crate::base::kind::{Kind, RowTag};
-use crate::base::type_settings::IdempotencyWindow;
-use crate::commands::CommandError;
-use crate::commands::core::errors::BAD_FORMAT;
-use crate::model::{Draft, Element, Fault, View};
-use crate::rdb::write::{
+use crate::CommandError;
+use crate::core::errors::BAD_FORMAT;
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::type_settings::IdempotencyWindow;
+use redynamo_model::{Draft, Element, Fault, View};
+use redynamo_rdb::write::{
     ConsumerState, Delivery, EncodedValue, GroupState, RdbVersion, StreamState, StreamWriter,
 };
-use crate::rdb::{Item, StreamId};
+use redynamo_rdb::{Item, StreamId};
 
 /// Encodes a stream from its rows in storage order: entries, metadata, groups, consumers, pending entries, producers.
 pub(crate) struct StreamEncoder {

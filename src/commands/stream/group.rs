@@ -9,11 +9,11 @@ use smallvec::SmallVec;
 
 use super::id::{ID_BYTES, Id};
 use super::log::Log;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::base::id::ActorId;
-use crate::base::version;
-use crate::model::Fault;
-use crate::model::summarize::{PENDING_ROW, put_length_prefixed};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::version;
+use redynamo_model::Fault;
+use redynamo_model::summarize::{PENDING_ROW, put_length_prefixed};
 
 const LOG_ROW: u8 = 0;
 const GROUP_ROW: u8 = 1;

@@ -5,10 +5,10 @@ use super::id::Id;
 use super::log::Log;
 use super::no_such_group;
 use super::opened::Opened;
-use crate::commands::core::call::{Call, int, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, misused};
-use crate::model::Draft;
-use crate::resp::Reply;
+use crate::core::call::{Call, int, int_reply};
+use crate::core::errors::{Answer, CommandError, misused};
+use redynamo_model::Draft;
+use redynamo_resp::Reply;
 
 const NO_STREAM: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the \
                          MKSTREAM option to create an empty stream automatically.";
@@ -142,8 +142,8 @@ fn existing<'k>(
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::harness::TestReplica;
-    use crate::resp::Reply;
+    use crate::harness::TestReplica;
+    use redynamo_resp::Reply;
 
     /// Redis 8 caps `ENTRIESREAD`. Redis 7 accepts any value, and then reports a negative lag.
     #[test]

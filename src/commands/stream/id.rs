@@ -4,10 +4,10 @@ use std::fmt;
 
 use bytes::BufMut;
 
-use crate::base::codec::{Decoded, Reader, put_varint};
-use crate::base::num::parse_u64;
-use crate::commands::CommandError;
-use crate::resp::Reply;
+use crate::CommandError;
+use redynamo_base::codec::{Decoded, Reader, put_varint};
+use redynamo_base::num::parse_u64;
+use redynamo_resp::Reply;
 
 /// The length of an id in a row name.
 pub(crate) const ID_BYTES: usize = 16;
@@ -47,7 +47,7 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
-    pub(crate) fn previous(self) -> Option<Id> {
+    pub fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }
 

@@ -6,8 +6,8 @@
 use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, pending_of, write_order};
-use crate::commands::elements::break_if;
-use crate::model::{Draft, Element, Fault, RowSource};
+use crate::elements::break_if;
+use redynamo_model::{Draft, Element, Fault, RowSource};
 
 /// With fewer pending entries, reading them all is cheaper than tracking their order.
 const MANY_PENDING: usize = if cfg!(test) { 2 } else { 32 };
@@ -87,9 +87,9 @@ fn idle_pending(
 
 #[cfg(test)]
 mod tests {
-    use crate::base::rng::Rng;
-    use crate::commands::harness::TestReplica;
-    use crate::commands::stream::opened::Opened;
+    use crate::harness::TestReplica;
+    use crate::stream::opened::Opened;
+    use redynamo_base::rng::Rng;
 
     #[test]
     fn claim_takes_what_a_search_of_all_pending_entries_would() {

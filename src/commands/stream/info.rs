@@ -5,11 +5,11 @@ use super::id::Id;
 use super::opened::{Opened, PendingPages, Way};
 use super::producers::Producers;
 use super::{entries, no_such_group, signed};
-use crate::base::version;
-use crate::commands::core::call::{Call, int, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
-use crate::model::{Fault, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int, int_reply};
+use crate::core::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
+use redynamo_base::version;
+use redynamo_model::{Fault, View};
+use redynamo_resp::Reply;
 
 /// Redis' default number of entries per radix tree node, used to estimate `radix-tree-keys`.
 const BLOCK: u64 = 100;

@@ -11,8 +11,8 @@
 use smallvec::SmallVec;
 
 use super::id::Id;
-use crate::base::codec::{Decoded, Reader, put_varint};
-use crate::base::id::ActorId;
+use redynamo_base::codec::{Decoded, Reader, put_varint};
+use redynamo_base::id::ActorId;
 
 /// How many recent writers a stream's metadata lists, for finding the entry at which two concurrent versions diverged. Versions
 /// with no writer in common are assumed to differ from the first entry.
@@ -26,12 +26,12 @@ pub struct Log {
     /// The first entry's id. It is `0-0` if the stream is empty, or was empty in one of the merged concurrent versions.
     pub first: Id,
     /// The highest id that XDEL removed.
-    pub(crate) deleted: Id,
+    pub deleted: Id,
     /// How many entries were ever added.
     pub added: u64,
     /// The actors that most recently wrote to the stream, oldest first. A merge compares these lists to find where concurrent
     /// versions diverged.
-    pub(crate) writers: SmallVec<[Writer; 1]>,
+    pub writers: SmallVec<[Writer; 1]>,
     /// Whether an entry was ever marked as one that may arrive late. Other streams need no search for marks.
     pub(crate) has_marks: bool,
 }
@@ -129,7 +129,7 @@ impl Log {
     }
 
     /// Encodes the metadata row's value.
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(48);
         [self.last, self.first, self.deleted]
             .into_iter()

@@ -30,16 +30,16 @@ use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, Wr
 use super::core::syntax::ArgumentKind;
 use super::elements::{READ_AT_ONCE, break_if};
 use super::help::spec as help;
-use crate::base::kind::{Kind, RowTag};
-use crate::model::{Draft, Fault, KeyTransition, RowKey, View};
-use crate::resp::{Long, Reply, ReplyShape};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_model::{Draft, Fault, KeyTransition, RowKey, View};
+use redynamo_resp::{Long, Reply, ReplyShape};
 
 pub(super) use changes::stream_changes;
 pub(crate) use dump::{StreamEncoder, needs_redis_8, restore_stream};
 pub(crate) use id::Id;
 pub use opened::fields;
 use opened::{Opened, Way, shown};
-pub(crate) use producers::automatic_name;
+pub use producers::automatic_name;
 
 pub const TABLE: &[Spec] = &[
     write(

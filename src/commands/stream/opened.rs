@@ -13,13 +13,13 @@ use self::late_entries::{Gaps, MARK_ROWS};
 use super::group::{Consumer, ConsumerGroup, LOG, PendingEntry, WINDOW_ROW, pending_rows};
 use super::id::Id;
 use super::log::Log;
-use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::ActorId;
-use crate::base::kind::{Kind, RowTag};
-use crate::base::type_settings::IdempotencyWindow;
-use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use crate::model::{Draft, Element, Fault, KeyReader, View, VisibleRow};
-use crate::resp::Reply;
+use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::ActorId;
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::type_settings::IdempotencyWindow;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+use redynamo_model::{Draft, Element, Fault, KeyReader, View, VisibleRow};
+use redynamo_resp::Reply;
 
 /// A handle to an existing stream.
 #[derive(Debug, Clone)]

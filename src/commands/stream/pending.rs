@@ -9,10 +9,10 @@ use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, PendingPages, shown};
 use super::{ids, no_group, signed};
-use crate::commands::core::call::{Call, above_zero, int, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX, quoted};
-use crate::model::{Draft, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, above_zero, int, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX, quoted};
+use redynamo_model::{Draft, View};
+use redynamo_resp::Reply;
 
 pub(super) fn xack(call: &Call, draft: &mut Draft) -> Answer {
     let (key, group) = (call.arg(1), call.arg(2));

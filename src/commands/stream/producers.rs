@@ -20,13 +20,13 @@ use xxhash_rust::xxh3::Xxh3;
 use super::group::{MESSAGE_ROW, PLACE_ROW, QUEUE_ROW, SideRow, TOTALS_ROW, WINDOW_ROW, rows_of};
 use super::id::Id;
 use super::opened::{Opened, sides_of};
-use crate::base::codec::{Reader, put_varint};
-use crate::base::kind::RowTag;
-use crate::base::type_settings::IdempotencyWindow;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
-use crate::model::{Draft, Element, ElementRange, Fault, KeyReader};
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
+use redynamo_base::codec::{Reader, put_varint};
+use redynamo_base::kind::RowTag;
+use redynamo_base::type_settings::IdempotencyWindow;
+use redynamo_model::{Draft, Element, ElementRange, Fault, KeyReader};
+use redynamo_resp::Reply;
 
 /// How many existing producers have their expired messages removed for each new idempotent producer. More than one, so that
 /// abandoned producers are removed faster than new ones appear.
@@ -269,7 +269,7 @@ pub(super) fn is_recent(id: Id, window: IdempotencyWindow, now: u64) -> bool {
 }
 
 /// Computes the message id for `IDMPAUTO`, independent of field order. It must match Redis' hash, which RDB files contain.
-pub(crate) fn automatic_name(fields: &[Bytes]) -> Bytes {
+pub fn automatic_name(fields: &[Bytes]) -> Bytes {
     let (mut sums, mut parity) = ([0u64; 2], 0u128);
     let halves = |hash: u128| [hash as u64, (hash >> 64) as u64];
     for [field, value] in fields.as_chunks::<2>().0 {

@@ -9,14 +9,14 @@ use super::id::Id;
 use super::idle_entries::longest_idle;
 use super::opened::{Opened, PendingPages, Way, shown, shown_by};
 use super::{entries_from, no_group};
-use crate::base::kind::Kind;
-use crate::base::version;
-use crate::commands::core::call::{Call, int_as, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
-use crate::commands::elements::break_if;
-use crate::model::{Draft, Fault, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_as, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::waiting::{BlockTimeout, Waits, with_arguments};
+use crate::elements::break_if;
+use redynamo_base::kind::Kind;
+use redynamo_base::version;
+use redynamo_model::{Draft, Fault, View};
+use redynamo_resp::Reply;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use super::opened::Opened;
 use super::*;
-use crate::commands::harness::TestReplica;
-use crate::model::ReplicaBacking;
+use crate::harness::TestReplica;
+use redynamo_model::ReplicaBacking;
 
 #[test]
 fn xpending_skips_acknowledged_entries_but_finds_one_reclaimed_by_xclaim_force() {

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::causality::StringData;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
-use crate::model::text::split_range;
-use crate::model::{Draft, Fault, ReadText, View};
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError, wrong_arity};
+use redynamo_causality::StringData;
+use redynamo_model::text::split_range;
+use redynamo_model::{Draft, Fault, ReadText, View};
+use redynamo_resp::Reply;
 
 const DIGEST_DIGITS: usize = 16;
 

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use super::{kept, reply_with};
-use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::core::call::{Call, from_front, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, TOO_LONG};
-use crate::model::{Draft, View};
+use crate::core::call::{Call, from_front, int_reply};
+use crate::core::errors::{Answer, CommandError, TOO_LONG};
+use redynamo_base::limits::MAX_STRING_BYTES;
+use redynamo_model::{Draft, View};
 
 pub(super) fn strlen(call: &Call, view: &mut View) -> Answer {
     Ok(int_reply(

@@ -5,13 +5,13 @@
 use bytes::Bytes;
 
 use super::set::{End, expire_at};
-use crate::base::extended::Extended;
-use crate::base::num::{format_long_double, parse_i64, parse_long_double};
-use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, int};
-use crate::commands::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
-use crate::model::{Draft, Fault};
-use crate::resp::Reply;
+use crate::core::call::{Call, int};
+use crate::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
+use redynamo_base::extended::Extended;
+use redynamo_base::num::{format_long_double, parse_i64, parse_long_double};
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::{Draft, Fault};
+use redynamo_resp::Reply;
 
 const BOUNDS_CROSS: &str = "ERR LBOUND can't be greater than UBOUND";
 

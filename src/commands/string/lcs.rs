@@ -1,12 +1,12 @@
 //! `LCS`: the longest common subsequence of two strings, by dynamic programming. Backtracking breaks ties as Redis does, so the
 //! results match.
 
-use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::core::call::{Call, int_reply};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::memory::HEADROOM;
-use crate::model::{Fault, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int_reply};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use redynamo_base::limits::MAX_STRING_BYTES;
+use redynamo_base::memory::HEADROOM;
+use redynamo_model::{Fault, View};
+use redynamo_resp::Reply;
 
 pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
     let text = |view: &mut View, key| match view.string_bytes(key) {

@@ -18,13 +18,13 @@ use super::core::errors::{Answer, CommandError};
 use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
-use crate::base::num::add_decimal;
-use crate::causality::StringData;
-use crate::causality::expiry::Deadline;
-use crate::model::ReadText;
-use crate::model::text::split_range;
-use crate::model::{Draft, Fault, Ttl, View};
-use crate::resp::{Long, Reply, ReplyShape};
+use redynamo_base::num::add_decimal;
+use redynamo_causality::StringData;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::ReadText;
+use redynamo_model::text::split_range;
+use redynamo_model::{Draft, Fault, Ttl, View};
+use redynamo_resp::{Long, Reply, ReplyShape};
 
 pub const TABLE: &[Spec] = &[
     read("GET", "key", get).doc("Returns the string at a key.", "1.0.0", "O(1)").flags(Flags::FAST),

@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use super::compare::Comparison;
 use super::kept;
-use crate::base::num::parse_i64;
-use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, Cursor};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::core::when::When;
-use crate::model::{Draft, Fault, Ttl};
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::when::When;
+use redynamo_base::num::parse_i64;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::{Draft, Fault, Ttl};
+use redynamo_resp::Reply;
 
 pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     let (key, value) = (call.arg(1), call.arg(2));

@@ -1,15 +1,15 @@
 //! The table of `DYNAMO` commands, in subcommand form (`DYNAMO GET`) and dotted form (`DYNAMO.GET`).
 
 use super::prefix::{TRACE, WITH};
-use crate::commands::core::spec::{Group, Handler, Keys, Spec};
-use crate::commands::dynamo::inspect::{ACTIVITY, EVENTS, OVERVIEW, REPORT, SIBLINGS};
-use crate::commands::dynamo::layout::{
+use crate::core::spec::{Group, Handler, Keys, Spec};
+use crate::dynamo::inspect::{ACTIVITY, EVENTS, OVERVIEW, REPORT, SIBLINGS};
+use crate::dynamo::layout::{
     DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
 };
-use crate::commands::dynamo::operate::{
+use crate::dynamo::operate::{
     BACKUP, BACKUPS, FAILOVER, HINTS, HOT, NODES, RESTORE, SCRUB, SLOW, SYNC, TERMS,
 };
-use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, READY, SINCE, STATUS, WHERE};
+use crate::dynamo::{DEL, GET, HELP, PUT, QUORUM, READY, SINCE, STATUS, WHERE};
 
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
     .doc(

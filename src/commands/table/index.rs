@@ -5,7 +5,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::OnceLock;
 
 use super::{all, everything};
-use crate::commands::core::spec::Spec;
+use crate::core::spec::Spec;
 
 /// No command has a longer name.
 const MAX_NAME: usize = 32;
@@ -79,7 +79,7 @@ fn hash(name: &[u8]) -> u64 {
 
 /// Returns a command's index in the list of all commands. Declarations are static, so their addresses identify them.
 #[inline]
-pub(crate) fn place(spec: &Spec) -> Option<usize> {
+pub fn place(spec: &Spec) -> Option<usize> {
     static PLACES: OnceLock<HashMap<usize, usize, BuildHasherDefault<Address>>> = OnceLock::new();
     let address = |spec: &Spec| std::ptr::from_ref(spec).addr();
     PLACES

@@ -6,9 +6,9 @@ mod prefix;
 
 use bytes::Bytes;
 
-pub(crate) use self::index::place;
+pub use self::index::place;
 pub use self::prefix::Prefixed;
-pub(crate) use self::prefix::inner_at;
+pub use self::prefix::inner_at;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
 use super::core::spec::{Handler, Spec};
 use super::{
@@ -50,7 +50,7 @@ pub fn all() -> impl Iterator<Item = &'static Spec> + Clone {
 }
 
 /// Looks up a command by name, ignoring case.
-pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
+pub fn find(name: &[u8]) -> Option<&'static Spec> {
     index::commands().find(name)
 }
 
@@ -76,7 +76,7 @@ pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
 }
 
 /// Looks up the command or subcommand in `args`, without checking the argument count.
-pub(crate) fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = args
         .first()
         .and_then(|name| find(name))

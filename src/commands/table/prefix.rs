@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::resolve;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::CommandError;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Handler, KeySearch, Keys, PrefixOptions, Spec};
-use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::CommandError;
+use crate::core::handling::Mark;
+use crate::core::session::Quorum;
+use crate::core::spec::{Handler, KeySearch, Keys, PrefixOptions, Spec};
+use crate::dynamo::{SINCE, first, sub, take_quorum};
+use redynamo_resp::Reply;
 
 pub(super) const WITH: Spec = sub(
     "WITH",
@@ -60,7 +60,7 @@ impl<'a> Prefixed<'a> {
     }
 
     /// Gives a reply the form that `REPORT` or `TRACE` asks for, within a script or transaction. No replica has answered by then.
-    pub(crate) fn reply_within_step(quorum: Quorum, mut reply: Reply) -> Reply {
+    pub fn reply_within_step(quorum: Quorum, mut reply: Reply) -> Reply {
         let none = || Reply::Array(Vec::new());
         if quorum.report && !reply.is_error() {
             reply = Reply::map([
@@ -109,7 +109,7 @@ fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
 }
 
 /// Returns the wrapped command's position, even if that command is unknown.
-pub(crate) fn inner_at(call: &Call) -> Option<usize> {
+pub fn inner_at(call: &Call) -> Option<usize> {
     let Handler::Prefix(options) = call.spec.run else {
         return None;
     };
@@ -132,7 +132,7 @@ fn keys_of_inner(args: &[Bytes]) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::inline;
+    use redynamo_resp::inline;
 
     #[test]
     fn dynamo_with_parses_quorum_options_before_the_wrapped_command() {

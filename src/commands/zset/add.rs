@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::base::kind::Kind;
-use crate::base::num::parse_f64;
-use crate::commands::core::call::{Call, Cursor, is_one_of};
-use crate::commands::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
-use crate::commands::elements::with_hash_prefix;
-use crate::model::Draft;
-use crate::resp::Reply;
+use crate::core::call::{Call, Cursor, is_one_of};
+use crate::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
+use crate::elements::with_hash_prefix;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_f64;
+use redynamo_model::Draft;
+use redynamo_resp::Reply;
 
 /// Redis' error for adding infinities of opposite sign.
 const NO_NUMBER: &str = "ERR resulting score is not a number (NaN)";

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use super::members::{Scored, replace, score_of, shown};
-use crate::base::kind::Kind;
-use crate::base::num::parse_f64;
-use crate::causality::score::add_scores;
-use crate::commands::core::call::{Call, Cursor, int_as, int_reply, keyword};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::set::Operation;
-use crate::model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use crate::model::{Draft, Element, Fault, KeyReader, View, name};
+use crate::core::call::{Call, Cursor, int_as, int_reply, keyword};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::set::Operation;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_f64;
+use redynamo_causality::score::add_scores;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+use redynamo_model::{Draft, Element, Fault, KeyReader, View, name};
 
 /// How the scores of a member in several inputs are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

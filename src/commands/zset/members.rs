@@ -2,18 +2,18 @@
 
 use bytes::Bytes;
 
-use crate::base::kind::{Kind, RowTag};
-use crate::commands::core::errors::{Answer, CommandError};
-pub(crate) use crate::commands::elements::scored::Scored;
-pub use crate::commands::elements::scored::place_at;
-pub use crate::commands::elements::scored::score_of;
-use crate::commands::elements::{READ_AT_ONCE, find_member, put_persistent, with_hash_prefix};
-use crate::model::key_reader::{
+use crate::core::errors::{Answer, CommandError};
+pub(crate) use crate::elements::scored::Scored;
+pub use crate::elements::scored::place_at;
+pub use crate::elements::scored::score_of;
+use crate::elements::{READ_AT_ONCE, find_member, put_persistent, with_hash_prefix};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_model::key_reader::{
     CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS,
 };
-use crate::model::score::to_stored_bytes;
-use crate::model::{Draft, Element, Fault, KeyReader, View};
-use crate::resp::{Long, Reply, ReplyShape};
+use redynamo_model::score::to_stored_bytes;
+use redynamo_model::{Draft, Element, Fault, KeyReader, View};
+use redynamo_resp::{Long, Reply, ReplyShape};
 
 /// Returns the score of a sorted set member.
 pub fn score(

@@ -1,6 +1,6 @@
 //! Sorted set commands. Each member has a row with its score, and an index row ordered by score.
 //!
-//! A score consists of a base value from `ZADD` and mergeable increments from `ZINCRBY`: see [`crate::causality::score`].
+//! A score consists of a base value from `ZADD` and mergeable increments from `ZINCRBY`: see [`redynamo_causality::score`].
 
 mod add;
 mod algebra;
@@ -19,11 +19,11 @@ use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX, wrong_arity};
 use super::core::notify::EventNames;
 use super::elements::scan;
-use crate::base::kind::{Kind, RowTag};
-use crate::base::num::{format_17, format_f64};
-use crate::commands::core::call::int_reply;
-use crate::model::{Fault, KeyReader, KeyTransition, View};
-use crate::resp::Reply;
+use crate::core::call::int_reply;
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::num::{format_17, format_f64};
+use redynamo_model::{Fault, KeyReader, KeyTransition, View};
+use redynamo_resp::Reply;
 
 pub(crate) use add::{Conditions, add};
 pub use members::place_at;

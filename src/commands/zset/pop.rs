@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 use super::members::{RankWindow, Scored, shown};
-use crate::base::kind::Kind;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, CommandError};
-use crate::commands::elements::{parse_mpop, positive, random_members, with_hash_prefix};
-use crate::model::{Draft, Fault, KeyReader, View};
-use crate::resp::Reply;
+use crate::core::call::Call;
+use crate::core::errors::{Answer, CommandError};
+use crate::elements::{parse_mpop, positive, random_members, with_hash_prefix};
+use redynamo_base::kind::Kind;
+use redynamo_model::{Draft, Fault, KeyReader, View};
+use redynamo_resp::Reply;
 
 pub(super) fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     call.cursor(3).finish()?;

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 
 use super::members::{RankWindow, Scored, place_at, replace, shown};
-use crate::base::kind::{Kind, RowTag};
-use crate::base::num::parse_loose_f64;
-use crate::commands::core::call::{Call, int};
-use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::{READ_AT_ONCE, index_range, with_hash_prefix};
-use crate::model::key_reader::{CollectionInfo, ElementRange};
-use crate::model::score::to_sort_key;
-use crate::model::{Draft, Fault, KeyReader, View};
-use crate::resp::Reply;
+use crate::core::call::{Call, int};
+use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::elements::{READ_AT_ONCE, index_range, with_hash_prefix};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::num::parse_loose_f64;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange};
+use redynamo_model::score::to_sort_key;
+use redynamo_model::{Draft, Fault, KeyReader, View};
+use redynamo_resp::Reply;
 
 /// Whether a sorted set range is given by rank, by score or in lexical order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,13 +2,13 @@
 
 use super::range::By;
 use super::{add, algebra, blocking, pop, range, zmscore, zrank, zrevrank, zscan, zscore};
-use crate::base::kind::Kind;
-use crate::commands::core::across::{KeyByKey, Operation};
-use crate::commands::core::handling::Mark;
-use crate::commands::core::notify::Events;
-use crate::commands::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
-use crate::commands::core::syntax::ArgumentKind;
-use crate::commands::elements::{cardinality, remove_named};
+use crate::core::across::{KeyByKey, Operation};
+use crate::core::handling::Mark;
+use crate::core::notify::Events;
+use crate::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
+use crate::core::syntax::ArgumentKind;
+use crate::elements::{cardinality, remove_named};
+use redynamo_base::kind::Kind;
 
 pub const TABLE: &[Spec] = &[
     write("ZADD", "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", add::zadd)

@@ -2,9 +2,9 @@
 
 use bytes::BytesMut;
 
-use crate::commands::elements::READ_AT_ONCE;
-use crate::commands::harness::TestReplica;
-use crate::resp::{Protocol, Reply, encode};
+use crate::elements::READ_AT_ONCE;
+use crate::harness::TestReplica;
+use redynamo_resp::{Protocol, Reply, encode};
 
 /// Enough members to force a streamed reply. Several share each score.
 const MEMBERS: i64 = 5 * READ_AT_ONCE as i64;

@@ -15,14 +15,21 @@
 //! timestamp would need a version in the head row that every creation writes and every removal races with.
 
 use super::*;
-use crate::base::kind::RowTag;
-use crate::causality::{KeySummary, KindSummary};
-use crate::model::key_reader::{CollectionInfo, Element, KeyContents, KeyReader, PAGE_ROWS};
+use crate::key_reader::{CollectionInfo, Element, KeyContents, KeyReader, PAGE_ROWS};
+use redynamo_base::kind::RowTag;
+use redynamo_base::limits;
+use redynamo_causality::{KeySummary, KindSummary};
 
 /// Deleting a collection must record how much of other actors' counter increments it deleted. Up to this many rows, the deletion
 /// replicates those amounts at once, as counter tombstones. For a larger collection, this replica saves them locally until it
 /// knows all concurrent increments: see `replica::apply::seen`.
-pub(crate) const EAGER_COUNTER_DELETE_MAX_ROWS: u64 = if cfg!(test) { 64 } else { 1 << 12 };
+pub fn eager_counter_delete_max_rows() -> u64 {
+    if cfg!(test) || limits::are_shrunk() {
+        64
+    } else {
+        1 << 12
+    }
+}
 
 impl Draft<'_> {
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.
@@ -88,7 +95,7 @@ impl Draft<'_> {
     }
 
     /// Replaces the element value that the command read and keeps any siblings, as HINCRBYFLOAT does.
-    pub(crate) fn replace_element_value(
+    pub fn replace_element_value(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -111,7 +118,7 @@ impl Draft<'_> {
     }
 
     /// Removes an element that a scan returned, without looking it up again.
-    pub(crate) fn remove_scanned_element(
+    pub fn remove_scanned_element(
         &mut self,
         key: &[u8],
         collection: CollectionInfo,
@@ -150,7 +157,7 @@ impl Draft<'_> {
     }
 
     /// Inserts or overwrites a metadata row of a collection, such as a stream's consumer group.
-    pub(crate) fn put_metadata_row(
+    pub fn put_metadata_row(
         &mut self,
         key: &[u8],
         tag: RowTag,
@@ -163,7 +170,7 @@ impl Draft<'_> {
     }
 
     /// Removes a metadata row of a collection, such as a stream's consumer group. The collection must have other rows left.
-    pub(crate) fn remove_metadata_row(
+    pub fn remove_metadata_row(
         &mut self,
         key: &[u8],
         tag: RowTag,
@@ -175,7 +182,7 @@ impl Draft<'_> {
 
     /// Adds `by` to an element's integer value (0 if absent), and returns the sum. Concurrent increments on other nodes are
     /// preserved.
-    pub(crate) fn increment_element(
+    pub fn increment_element(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -187,7 +194,7 @@ impl Draft<'_> {
     }
 
     /// Sets or removes an element's own deadline, and returns whether the element exists.
-    pub(crate) fn set_element_deadline(
+    pub fn set_element_deadline(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -258,7 +265,7 @@ impl Draft<'_> {
     }
 
     /// Removes the element's versions in `context`, or replaces them with `replacement`. Other versions remain as siblings.
-    pub(crate) fn resolve_element_siblings(
+    pub fn resolve_element_siblings(
         &mut self,
         key: &[u8],
         kind: Kind,
@@ -395,7 +402,7 @@ impl Draft<'_> {
 
     /// Removes the versions of type `kind` that `context` covers, leaving other types under `key`. Returns whether data of that
     /// type remains.
-    pub(crate) fn remove_versions_of_kind(
+    pub fn remove_versions_of_kind(
         &mut self,
         key: &[u8],
         kind: Kind,

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::Draft;
-use crate::base::id::Region;
-use crate::model::key_reader::{is_expired_key, may_have_expired_data};
-use crate::model::{Fault, RowKey};
+use crate::key_reader::{is_expired_key, may_have_expired_data};
+use crate::{Fault, RowKey};
+use redynamo_base::id::Region;
 
 impl Draft<'_> {
     /// Returns the head row keys of the accessed keys that hold expired data.
-    pub(crate) fn head_keys_with_expired_data(
+    pub fn head_keys_with_expired_data(
         &self,
         includes_region: impl Fn(Region) -> bool,
     ) -> Vec<Bytes> {
@@ -24,7 +24,7 @@ impl Draft<'_> {
     }
 
     /// Deletes all expired data of the key whose head row is `head`.
-    pub(crate) fn delete_expired_data_of_key(&mut self, head: Bytes) -> Result<(), Fault> {
+    pub fn delete_expired_data_of_key(&mut self, head: Bytes) -> Result<(), Fault> {
         let RowKey { db, key, .. } =
             RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
         self.in_database(db, |draft| {
@@ -38,7 +38,7 @@ impl Draft<'_> {
     }
 
     /// Counts the written keys that had expired but were not deleted yet.
-    pub(crate) fn count_overwritten_expired_keys(&self) -> usize {
+    pub fn count_overwritten_expired_keys(&self) -> usize {
         let changed = self.rows.iter().filter(|row| row.is_changed());
         changed
             .filter(|row| is_expired_key(&row.before, self.now()) && RowKey::is_head(&row.key))

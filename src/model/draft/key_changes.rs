@@ -9,13 +9,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{LINEAR_SEARCH_MAX_ROWS, Row};
-use crate::base::kind::{RowRole, RowTag};
-use crate::causality::Cell;
-use crate::model::key_reader::{PAGE_ROWS, RowPage};
-use crate::model::rank::{RankChanges, holds_element};
-use crate::model::row::{RowKey, next_row_key};
-use crate::model::summarize::index_row_of;
-use crate::model::view::{Fault, KeyedCellIter, RowSource};
+use crate::key_reader::{PAGE_ROWS, RowPage};
+use crate::rank::{RankChanges, holds_element};
+use crate::row::{RowKey, next_row_key};
+use crate::summarize::index_row_of;
+use crate::view::{Fault, KeyedCellIter, RowSource};
+use redynamo_base::kind::{RowRole, RowTag};
+use redynamo_causality::Cell;
 
 /// The rows of `[from, to)`, and the direction in which they are read.
 #[derive(Clone)]

@@ -1,9 +1,9 @@
 //! Applies a draft's own changes to the listing and the count of a database's stored keys.
 
 use super::*;
-use crate::model::key_list::{KeyPage, PageRequest};
-use crate::model::key_reader::kind_of_head;
-use crate::ring::Token;
+use crate::key_list::{KeyPage, PageRequest};
+use crate::key_reader::kind_of_head;
+use redynamo_ring::Token;
 
 /// A key that the draft has changed.
 struct ChangedKey {

@@ -4,14 +4,14 @@ use std::ops::Range;
 
 use super::key_changes::RowRange;
 use super::*;
-use crate::causality::Clock;
-use crate::causality::text::PagedString;
-use crate::memory::Budget;
-use crate::model::SizeThresholds;
-use crate::model::compact::CompactLimits;
-use crate::model::key_list::{KeyPage, PageRequest};
-use crate::model::key_reader::{HeadWithSummaries, KeyedCell, RowPage};
-use crate::model::view::{KeyedCellIter, View};
+use crate::SizeThresholds;
+use crate::compact::CompactLimits;
+use crate::key_list::{KeyPage, PageRequest};
+use crate::key_reader::{HeadWithSummaries, KeyedCell, RowPage};
+use crate::view::{KeyedCellIter, View};
+use redynamo_base::memory::Budget;
+use redynamo_causality::Clock;
+use redynamo_causality::text::PagedString;
 
 impl Draft<'_> {
     fn page_of_range(

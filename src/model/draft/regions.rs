@@ -15,7 +15,7 @@ struct MultiRegionState {
 }
 
 /// The rows that a draft changed in one region, and the last dot counter that it issued there.
-pub(crate) type RegionChanges = (SmallVec<[ChangedRow; 1]>, u64);
+pub type RegionChanges = (SmallVec<[ChangedRow; 1]>, u64);
 
 /// The regions and databases that a draft may use, and the dot counter of each region.
 pub struct DraftScope {
@@ -70,7 +70,7 @@ impl DraftScope {
     }
 
     /// Returns whether the draft can access every key of its database.
-    pub(crate) fn covers_all_keys(&self) -> bool {
+    pub fn covers_all_keys(&self) -> bool {
         self.any_region.is_some()
     }
 
@@ -81,12 +81,12 @@ impl DraftScope {
     }
 
     /// Returns how many databases the draft may select besides its own; `None` if it is confined to one region.
-    pub(crate) fn selectable_database_count(&self) -> Option<u16> {
+    pub fn selectable_database_count(&self) -> Option<u16> {
         self.any_region.as_ref().map(|any| any.databases)
     }
 
     /// Returns whether the draft may select `db`.
-    pub(crate) fn can_select(&self, db: Db) -> bool {
+    pub fn can_select(&self, db: Db) -> bool {
         let databases = self.selectable_database_count().unwrap_or(0);
         db == self.context.region.db || u16::from(db.0) < databases
     }
@@ -111,7 +111,7 @@ impl DraftScope {
 impl Draft<'_> {
     /// Allows a new draft to access any key in its own database or in databases `0..databases`. The row source must implement
     /// [`RowSource::lock_region`].
-    pub(crate) fn allow_any_region(mut self, databases: u16) -> Self {
+    pub fn allow_any_region(mut self, databases: u16) -> Self {
         let contexts = BTreeMap::new();
         self.scope.any_region = Some(MultiRegionState {
             contexts,
@@ -122,7 +122,7 @@ impl Draft<'_> {
     }
 
     /// Makes a new draft in any region see the same time and random numbers as an earlier one.
-    pub(crate) fn set_time_and_seed(&mut self, now_ms: u64, seed: u64) {
+    pub fn set_time_and_seed(&mut self, now_ms: u64, seed: u64) {
         if let Some(any) = &mut self.scope.any_region {
             any.random = Some(seed);
             self.scope.context.moment.now = now_ms.min(self.scope.context.moment.now);
@@ -130,12 +130,12 @@ impl Draft<'_> {
     }
 
     /// Returns the stamp of the draft's last command.
-    pub(crate) fn last_stamp(&self) -> Stamp {
+    pub fn last_stamp(&self) -> Stamp {
         self.scope.context.moment.stamp
     }
 
     /// Sets the backing of a draft that has one region.
-    pub(crate) fn set_replica_backing(&mut self, backing: ReplicaBacking) {
+    pub fn set_replica_backing(&mut self, backing: ReplicaBacking) {
         self.scope.context.backing = backing;
     }
 
@@ -149,7 +149,7 @@ impl Draft<'_> {
     }
 
     /// Runs `work` with `db` selected, then restores the previous database. The draft must be allowed to access `db`.
-    pub(crate) fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
+    pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
             self.scope.can_select(db),
             "a pending write accessed a database outside its scope"
@@ -170,7 +170,7 @@ impl Draft<'_> {
     }
 
     /// Returns the changed rows and the last dot counter of each region that the draft has changed.
-    pub(crate) fn into_changes_by_region(mut self) -> BTreeMap<Region, RegionChanges> {
+    pub fn into_changes_by_region(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
         for row in self.rows.drain() {
             let context = self.scope.context_for(&row.key);

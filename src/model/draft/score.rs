@@ -1,12 +1,12 @@
 //! Scores of sorted sets in a draft.
 
 use super::*;
-use crate::causality::score::{ScoreAfterIncrement, hash_dots_except};
-use crate::model::score::{normalize_zero, to_stored_bytes};
+use crate::score::{normalize_zero, to_stored_bytes};
+use redynamo_causality::score::{ScoreAfterIncrement, hash_dots_except};
 
 impl Draft<'_> {
     /// Passes a member's score to `new_score_from` and writes the result, if any. Returns the previous score.
-    pub(crate) fn update_score(
+    pub fn update_score(
         &mut self,
         key: &[u8],
         name: &[u8],
@@ -24,7 +24,7 @@ impl Draft<'_> {
 
     /// Adds `by` to a member's score (0 if absent), and returns the sum, or `None` if that is NaN. Concurrent increments on other
     /// nodes are preserved.
-    pub(crate) fn increment_score(
+    pub fn increment_score(
         &mut self,
         key: &[u8],
         name: &[u8],

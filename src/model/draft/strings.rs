@@ -1,7 +1,7 @@
 //! Partial reads and writes of strings in a draft.
 
 use super::*;
-use crate::causality::text::{EditedString, LargeString, copy_overlap};
+use redynamo_causality::text::{EditedString, LargeString, copy_overlap};
 
 impl ReadText for Draft<'_> {
     fn source(&mut self) -> &mut dyn RowSource {
@@ -14,7 +14,7 @@ impl Draft<'_> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
+    pub fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
         self.has_read = true;
         let now = self.now();
         if self.load_head_row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
@@ -32,11 +32,7 @@ impl Draft<'_> {
 
     /// Applies `(offset, bytes)` writes to the string at `key` in order, padding with zeros, and returns the new length. Behaves
     /// like [`Draft::replace_winning_value`]. For a long string, only the writes are stored and replicated.
-    pub(crate) fn write_ranges(
-        &mut self,
-        key: &[u8],
-        writes: &[(usize, Bytes)],
-    ) -> Result<usize, Fault> {
+    pub fn write_ranges(&mut self, key: &[u8], writes: &[(usize, Bytes)]) -> Result<usize, Fault> {
         let old = self.string(key)?.unwrap_or_default();
         let ends = writes.iter().map(|(offset, bytes)| offset + bytes.len());
         let len = ends.fold(old.len(), usize::max);

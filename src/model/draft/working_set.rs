@@ -7,14 +7,14 @@ mod collection_rows;
 mod removal_dot;
 mod savepoint;
 
-pub(crate) use self::savepoint::KeyTransition;
+pub use self::savepoint::KeyTransition;
 use self::savepoint::Savepoint;
 use super::*;
-use crate::model::key_list::FlushMethod;
+use crate::key_list::FlushMethod;
 
 /// The rows of a draft, in the order in which they were loaded.
 #[derive(Default)]
-pub(crate) struct WorkingSet {
+pub struct WorkingSet {
     rows: SmallVec<[Row; 1]>,
     /// The index of the head row that was last asked for. A command asks for it again at each element.
     last_head: usize,
@@ -220,7 +220,7 @@ impl WorkingSet {
     }
 
     /// Returns the head row keys of the collections that the draft has changed.
-    pub(crate) fn changed_collection_head_keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub fn changed_collection_head_keys(&self) -> impl Iterator<Item = &Bytes> {
         let heads = self.rows.iter().filter(|row| row.collections.is_some());
         heads.map(|head| &head.key)
     }
@@ -245,7 +245,7 @@ impl WorkingSet {
 impl RowEditor<'_> {
     /// Undoes an earlier attempt of the same command by deleting the versions that it wrote, except counter increments. The
     /// versions that it overwrote are not restored: the new delta supersedes them again, for replicas that missed the attempt.
-    pub(crate) fn undo_attempt(&mut self, attempt: &Delta) -> Result<(), Fault> {
+    pub fn undo_attempt(&mut self, attempt: &Delta) -> Result<(), Fault> {
         self.set.withdrew = true;
         for (key, change) in &attempt.rows {
             let at = self.find_or_load_row(key.clone())?;
@@ -255,7 +255,7 @@ impl RowEditor<'_> {
     }
 
     /// Empties a database if the row source can. The draft then forgets its own changes there, and reuses their dots.
-    pub(crate) fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
+    pub fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
         if !self.set.has_flushed(db) {
             if self.row_source.flush(db)? == FlushMethod::ByListing {
                 return Ok(FlushMethod::ByListing);

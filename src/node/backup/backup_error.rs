@@ -3,14 +3,14 @@
 use std::io;
 
 use super::{BackupCoverage, BackupStage};
-use crate::base::codec::DecodeError;
-use crate::base::id::NodeId;
-use crate::commands::core::known_error::KnownError;
-use crate::coordinator::export::ExportError;
-use crate::env::CallError;
-use crate::model::Fault;
-use crate::peer::PeerRefusal;
-use crate::storage::StoreError;
+use redynamo_base::codec::DecodeError;
+use redynamo_base::id::NodeId;
+use redynamo_commands::core::known_error::KnownError;
+use redynamo_executor::export::ExportError;
+use redynamo_model::Fault;
+use redynamo_peer::PeerRefusal;
+use redynamo_peer::env::CallError;
+use redynamo_storage::StoreError;
 
 /// A backup or restore error. Operators see its text in a reply or in [`BackupStatus::error`](super::BackupStatus::error).
 #[derive(Debug, thiserror::Error)]

@@ -4,17 +4,17 @@ use std::io;
 
 use bytes::{BufMut, Bytes};
 
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{ClusterId, Region};
-use crate::causality::text::{LargeString, Loan};
-use crate::causality::{Cell, Clock, StringData};
-use crate::commands::acl::UserRecord;
-use crate::model::Fault;
-use crate::model::delta::{put_region, read_region};
-use crate::model::text::split_range;
-use crate::replica::{CopiedRows, LeafRows, RegionSyncSnapshot};
-use crate::ring::partition::Partitions;
-use crate::storage::backup::{BackupReader, corruption_error};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{ClusterId, Region};
+use redynamo_causality::text::{LargeString, Loan};
+use redynamo_causality::{Cell, Clock, StringData};
+use redynamo_commands::acl::UserRecord;
+use redynamo_model::Fault;
+use redynamo_model::delta::{put_region, read_region};
+use redynamo_model::text::split_range;
+use redynamo_replica::{CopiedRows, LeafRows, RegionSyncSnapshot};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::backup::{BackupReader, corruption_error};
 
 /// The approximate size of the rows in one frame.
 const PAGE_BYTES: usize = 256 << 10;

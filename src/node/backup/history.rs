@@ -13,12 +13,12 @@ use tokio::time::{sleep, timeout};
 
 use super::frame::Frame;
 use super::{BackupError, BackupResult, BackupSite, BackupStage, Backups};
-use crate::base::id::{Partition, Region};
-use crate::base::timeouts;
-use crate::commands::acl::UserRecord;
-use crate::model::RowKey;
-use crate::replica::{LeafRows, RegionPin, RegionSyncSnapshot};
-use crate::ring::partition::Partitions;
+use redynamo_base::id::{Partition, Region};
+use redynamo_base::timeouts;
+use redynamo_commands::acl::UserRecord;
+use redynamo_model::RowKey;
+use redynamo_replica::{LeafRows, RegionPin, RegionSyncSnapshot};
+use redynamo_ring::partition::Partitions;
 
 /// The pause before the owners are asked again to pull a restored region.
 const PULL_RETRY_PAUSE: Duration = Duration::from_millis(250);

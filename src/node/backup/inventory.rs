@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 
 use super::frame::Frame;
 use super::{BackupResult, BackupSite, Backups};
-use crate::base::id::NodeId;
-use crate::base::timeouts;
-use crate::peer::{FetchRequest, Response};
-use crate::replication::shared::fetch::PeerChunkReader;
-use crate::storage::backup::catalog::{CatalogEntry, Manifest};
-use crate::storage::backup::{BackupDirectory, BackupReader};
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts;
+use redynamo_peer::{FetchRequest, Response};
+use redynamo_replication::shared::fetch::PeerChunkReader;
+use redynamo_storage::backup::catalog::{CatalogEntry, Manifest};
+use redynamo_storage::backup::{BackupDirectory, BackupReader};
 
 /// Whether a backup is complete, and which of its nodes have no file in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,9 +24,9 @@ pub struct BackupCoverage {
     /// their data directories have no manifest.
     pub complete: Option<bool>,
     /// The nodes whose file is missing from the backup, or shows another moment.
-    pub(crate) missing: Vec<String>,
+    pub missing: Vec<String>,
     /// The unreachable nodes, whose data directories may hold their file of the backup.
-    pub(crate) unreachable: Vec<String>,
+    pub unreachable: Vec<String>,
 }
 
 impl BackupCoverage {
@@ -49,10 +49,10 @@ impl BackupCoverage {
 
 /// The files found for a backup, and their locations.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct BackupInventory {
+pub struct BackupInventory {
     /// All files of the backup, and the latest manifest of each node.
-    pub(crate) entry: CatalogEntry,
-    pub(crate) coverage: BackupCoverage,
+    pub entry: CatalogEntry,
+    pub coverage: BackupCoverage,
     /// The manifest that describes the backup. Others may be from other attempts under the same name.
     pub(super) leading: Option<Manifest>,
     /// The files to restore that each member can read, with the index by which [`FetchRequest::Backup`] identifies them.
@@ -217,7 +217,7 @@ impl Backups {
 }
 
 /// Lists the files of a backup in the local backup directory. An operator may have copied them there without their manifests.
-pub(in crate::node) fn read_catalog(root: &Path, name: &str) -> io::Result<CatalogEntry> {
+pub(crate) fn read_catalog(root: &Path, name: &str) -> io::Result<CatalogEntry> {
     let mut entry = CatalogEntry::read(&BackupDirectory::new(root.to_owned()), name)?;
     for file in &entry.files {
         if entry.manifest_of(file).is_none() {

@@ -10,11 +10,11 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{BackupError, BackupResult, BackupStage, Backups};
-use crate::base::id::NodeId;
-use crate::cluster::BACKUP_CUT;
-use crate::coordinator::export::{ClusterCut, ExportError, ReplicaSnapshot};
-use crate::peer::{FetchRequest, Response};
-use crate::storage::backup::catalog::BackupCut;
+use redynamo_base::id::NodeId;
+use redynamo_cluster::BACKUP_CUT;
+use redynamo_executor::export::{ClusterCut, ExportError, ReplicaSnapshot};
+use redynamo_peer::{FetchRequest, Response};
+use redynamo_storage::backup::catalog::BackupCut;
 
 /// How often a node asks its peers whether they have finished their files.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,7 +66,7 @@ impl Backups {
         }
         job.occasion = Some(trigger);
         job.next = Some(NextBackupAction::Cut);
-        job.outdated = ReplicaSnapshot::latest_snapshot_serial(&self.core.coordinator);
+        job.outdated = ReplicaSnapshot::latest_snapshot_serial(&self.core.executor);
         self.backup.lock().stage = BackupStage::Snapshotting;
         Ok(())
     }
@@ -78,7 +78,7 @@ impl Backups {
         cut: BackupCut,
         nodes: Vec<NodeId>,
     ) -> BackupResult<()> {
-        let copy = ReplicaSnapshot::take_from_cut(&self.core.coordinator, cut.number);
+        let copy = ReplicaSnapshot::take_from_cut(&self.core.executor, cut.number);
         let order = SnapshotToWrite {
             copy: copy.ok_or(ExportError::Lost)?,
             cut: Some(cut),
@@ -157,7 +157,7 @@ impl Backups {
             return self.take_local_snapshot(name, None).await;
         }
         let is_wanted = || self.job.lock().next.is_none();
-        let taken = match ClusterCut::for_backup(&self.core.coordinator, is_wanted).await {
+        let taken = match ClusterCut::for_backup(&self.core.executor, is_wanted).await {
             // With too few nodes for a complete backup, save what this one has. No set of files makes such a cut whole.
             Err(ExportError::Owners(_)) if is_wanted() => {
                 let cut = BackupCut {
@@ -192,7 +192,7 @@ impl Backups {
         name: &str,
         cut: Option<BackupCut>,
     ) -> BackupResult<()> {
-        let copy = ReplicaSnapshot::take(&self.core.coordinator).await?;
+        let copy = ReplicaSnapshot::take(&self.core.executor).await?;
         let nodes = None;
         self.queue_snapshot_write(name, SnapshotToWrite { copy, cut, nodes })
     }

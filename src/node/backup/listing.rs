@@ -3,27 +3,27 @@
 use std::sync::Arc;
 
 use super::{BackupInventory, BackupResult, Backups};
-use crate::commands::dynamo::operate::names_backup;
-use crate::config::BackupConfig;
+use redynamo_commands::dynamo::operate::names_backup;
+use redynamo_config::BackupConfig;
 
 /// The result of the most recent listing of backups.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Listing {
+pub struct Listing {
     /// Whether a listing is in progress.
-    pub(crate) running: bool,
+    pub running: bool,
     /// The backups, sorted by name.
-    pub(crate) entries: Vec<BackupInventory>,
-    pub(crate) error: Option<String>,
+    pub entries: Vec<BackupInventory>,
+    pub error: Option<String>,
 }
 
 impl Backups {
     /// The outcome of the latest [`Backups::begin_listing`].
-    pub(crate) fn backup_listing(&self) -> Listing {
+    pub fn backup_listing(&self) -> Listing {
         self.listing.lock().clone()
     }
 
     /// Starts listing the backups, unless a listing is in progress.
-    pub(crate) fn begin_listing(self: &Arc<Self>, config: BackupConfig) {
+    pub fn begin_listing(self: &Arc<Self>, config: BackupConfig) {
         if std::mem::replace(&mut self.listing.lock().running, true) {
             return;
         }

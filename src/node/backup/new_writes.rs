@@ -14,20 +14,20 @@ use tokio::time::sleep;
 
 use super::frame::{Frame, LargeValueBuffer};
 use super::{BackupError, BackupInventory, BackupResult, BackupSite, Backups, read_frame};
-use crate::base::id::{Db, NodeId, Region};
-use crate::base::{glob, timeouts};
-use crate::causality::Cell;
-use crate::commands::acl::UserRecord;
-use crate::commands::core::operator::{Restore, Return};
-use crate::coordinator::scripts::functions::LIBRARIES_KEY;
-use crate::coordinator::search::index_catalog::CATALOG_KEY;
-use crate::env::CallError;
-use crate::model::RowKey;
-use crate::peer::{FetchRequest, Response};
-use crate::replica::{LeafRows, RegionSyncSnapshot, TombstoneFilter};
-use crate::replication::shared::fetch::{ChunkFetchError, PeerChunkReader};
-use crate::ring::partition::Partitions;
-use crate::storage::backup::{BackupReader, FramePosition};
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::{glob, timeouts};
+use redynamo_causality::Cell;
+use redynamo_commands::acl::UserRecord;
+use redynamo_commands::core::operator::{Restore, Return};
+use redynamo_executor::scripts::functions::LIBRARIES_KEY;
+use redynamo_executor::search::index_catalog::CATALOG_KEY;
+use redynamo_model::RowKey;
+use redynamo_peer::env::CallError;
+use redynamo_peer::{FetchRequest, Response};
+use redynamo_replica::{LeafRows, RegionSyncSnapshot, TombstoneFilter};
+use redynamo_replication::shared::fetch::{ChunkFetchError, PeerChunkReader};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::backup::{BackupReader, FramePosition};
 
 /// The number of keys written concurrently.
 const MAX_CONCURRENT_KEYS: usize = 32;
@@ -162,12 +162,12 @@ impl Backups {
             .await?;
         let replace = restore.how == Return::Replace;
         if let Some(rows) = indexes.into_inner() {
-            let written = self.core.coordinator.restore_indexes(rows, replace).await;
+            let written = self.core.executor.restore_indexes(rows, replace).await;
             self.backup.lock().indexes =
                 written.map_err(|failed| BackupError::IndexesNotWritten(failed.error_text()))?;
         }
         if let Some(rows) = libraries.into_inner() {
-            let written = self.core.coordinator.restore_libraries(rows, replace).await;
+            let written = self.core.executor.restore_libraries(rows, replace).await;
             self.backup.lock().libraries =
                 written.map_err(|failed| BackupError::LibrariesNotWritten(failed.error_text()))?;
         }
@@ -236,8 +236,8 @@ impl Backups {
         let count = rows.len();
         self.core.pace_repair(count, 0).await;
         let replace = restore.how == Return::Replace;
-        let coordinator = &self.core.coordinator;
-        let written = coordinator.restore_key(db, &key, rows, replace).await;
+        let executor = &self.core.executor;
+        let written = executor.restore_key(db, &key, rows, replace).await;
         let mut status = self.backup.lock();
         match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
             Some(true) => {

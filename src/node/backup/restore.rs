@@ -9,14 +9,14 @@ use super::frame::Frame;
 use super::{
     BackupError, BackupInventory, BackupResult, BackupSite, BackupStage, Backups, list_data_files,
 };
-use crate::base::id::{Db, Region};
-use crate::causality::Cell;
-use crate::commands::acl::UserRecord;
-use crate::commands::dynamo::operate::{Restore, Return};
-use crate::config::BackupConfig;
-use crate::model::RowKey;
-use crate::storage::backup::BackupReader;
-use crate::storage::backup::catalog::Manifest;
+use redynamo_base::id::{Db, Region};
+use redynamo_causality::Cell;
+use redynamo_commands::acl::UserRecord;
+use redynamo_commands::dynamo::operate::{Restore, Return};
+use redynamo_config::BackupConfig;
+use redynamo_model::RowKey;
+use redynamo_storage::backup::BackupReader;
+use redynamo_storage::backup::catalog::Manifest;
 
 impl Backups {
     /// Starts a restore. With a shared location, it reads the files of all nodes there. Otherwise it reads this node's directory
@@ -137,7 +137,7 @@ impl Backups {
         records: &[UserRecord],
         replace: bool,
     ) -> BackupResult<()> {
-        let Some(access) = self.core.coordinator.access_control() else {
+        let Some(access) = self.core.executor.access_control() else {
             return Ok(());
         };
         let restored = access.all_users().restore(records, replace);

@@ -2,8 +2,8 @@
 //! exist.
 
 use super::{BackupResult, BackupSite, Backups};
-use crate::config::BackupConfig;
-use crate::storage::backup::catalog;
+use redynamo_config::BackupConfig;
+use redynamo_storage::backup::catalog;
 
 impl Backups {
     /// Returns how many scheduled backups to keep; 0 for all. If `backup-keep` is unset, this is at least the number recorded in

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::frame::Frame;
 use super::{BackupError, BackupResult, Backups};
-use crate::config::{BackupConfig, SharedLocation};
-use crate::storage::backup::{
-    BackupDirectory, BackupReader, Bucket, FileSummary, Location, corruption_error,
+use redynamo_bucket::Bucket;
+use redynamo_config::{BackupConfig, SharedLocation};
+use redynamo_storage::backup::{
+    BackupDirectory, BackupReader, FileSummary, Location, corruption_error,
 };
 
 /// A backup's name and storage location.

@@ -8,11 +8,11 @@ use futures_util::future::join;
 use super::frame::{Frame, frames_of};
 use super::job::SnapshotToWrite;
 use super::{BackupError, BackupResult, BackupSite, Backups};
-use crate::base::id::{Db, NodeId, Region};
-use crate::history::log_event;
-use crate::replica::RegionCopy;
-use crate::storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
-use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
+use redynamo_base::history::log_event;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_replica::RegionCopy;
+use redynamo_storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
+use redynamo_storage::backup::{BackupDirectory, BackupWriter, FileSummary};
 
 impl Backups {
     /// Writes, verifies and publishes this node's backup file. An earlier file of the same backup is kept until the new file is
@@ -138,14 +138,14 @@ impl Backups {
     /// The manifest of a file that is about to be written.
     fn build_manifest(&self, file: String, began_ms: u64) -> Manifest {
         let members = self.members.membership();
-        let view = self.core.coordinator.view().load_full();
+        let view = self.core.executor.view().load_full();
         let owners: BTreeSet<_> = view
             .partitions()
             .flat_map(|at| view.joint_partition_owners(at))
             .collect();
         let replicas = view.ring.layout().replicas();
         let databases = (0..self.core.options.databases).map(|db| Db(db as u8));
-        let quorums = self.core.coordinator.quorums();
+        let quorums = self.core.executor.quorums();
         let write_quorum = |db| quorums.configured_w(db).min(replicas.of(db));
         let least = databases.map(write_quorum).min();
         let named = |id: &NodeId| (*id, self.core.view().name_or_id(*id));
@@ -179,7 +179,7 @@ impl Backups {
             cluster: self.members.membership().cluster,
             partitions: replica.partitions(),
         };
-        let access = self.core.coordinator.access_control();
+        let access = self.core.executor.access_control();
         let users = access.map(|access| Frame::Users(access.all_users().records()));
         let begin = self.with_location(site, move |location, name| {
             let mut writer = BackupWriter::new(location.create(name, &file)?)?;

@@ -9,16 +9,16 @@ const GRACE_MS: u64 = 3_000;
 
 /// A measurement of the disk, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DiskMeasurement {
+pub struct DiskMeasurement {
     /// The capacity of the disk.
-    pub(crate) size: u64,
-    pub(crate) free: u64,
+    pub size: u64,
+    pub free: u64,
     /// The total size of the store's files.
-    pub(crate) stored: u64,
+    pub stored: u64,
     /// The free space that the node needs to accept writes.
-    pub(crate) reserve: u64,
+    pub reserve: u64,
     /// Whether a flush or a compaction is running.
-    pub(crate) is_compacting: bool,
+    pub is_compacting: bool,
 }
 
 impl DiskMeasurement {

@@ -18,13 +18,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use self::disk_bound::DiskDataLimit;
-pub(crate) use self::disk_bound::DiskMeasurement;
+pub use self::disk_bound::DiskMeasurement;
 use super::shared::NodeCore;
-use crate::base::eviction::EvictionRules;
-use crate::base::id::{Db, NodeId, Region};
-use crate::coordinator::write_credit::WriteCredit;
-use crate::peer::DataUsageReport;
-use crate::replica::RegionSize;
+use redynamo_base::eviction::EvictionRules;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_executor::write_credit::WriteCredit;
+use redynamo_peer::DataUsageReport;
+use redynamo_replica::RegionSize;
 
 /// Measures this node's data, and runs the eviction loop.
 pub struct Evictor {
@@ -59,7 +59,7 @@ impl Evictor {
     }
 
     fn client_write_credit(&self) -> &WriteCredit {
-        self.core.coordinator.write_credit()
+        self.core.executor.write_credit()
     }
 
     pub fn configure(self: &Arc<Self>, rules: EvictionRules) {
@@ -75,12 +75,12 @@ impl Evictor {
     }
 
     /// Sets the memory that access statistics may grow to.
-    pub(crate) fn set_stats_memory_limit(&self, bytes: u64) {
+    pub fn set_stats_memory_limit(&self, bytes: u64) {
         self.state.lock().stats_bytes = bytes;
     }
 
     /// Records a measurement of the disk. Nothing is evicted before the first.
-    pub(crate) fn record_disk_measurement(self: &Arc<Self>, disk: DiskMeasurement) {
+    pub fn record_disk_measurement(self: &Arc<Self>, disk: DiskMeasurement) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {
             self.reset_credit_and_start_eviction(&mut state);

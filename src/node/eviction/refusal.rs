@@ -10,14 +10,14 @@ use std::sync::Arc;
 use futures_util::future::{join, join_all};
 
 use super::{Evictor, turns};
-use crate::base::id::NodeId;
-use crate::cluster::NEW_ROWS;
-use crate::peer::{ClusterRequest, Request, Response};
+use redynamo_base::id::NodeId;
+use redynamo_cluster::NEW_ROWS;
+use redynamo_peer::{ClusterRequest, Request, Response};
 
 impl Evictor {
     /// Returns whether commands that add data must be refused. That costs a round trip to the other nodes, but only after the
     /// eviction loop has found a node full.
-    pub(crate) async fn is_any_node_over_data_limit(self: &Arc<Self>) -> bool {
+    pub async fn is_any_node_over_data_limit(self: &Arc<Self>) -> bool {
         let credit = self.client_write_credit();
         if !credit.is_data_limit_reached() {
             return false;
@@ -44,7 +44,7 @@ impl Evictor {
     }
 
     /// Returns, for each owner, the bytes of its data that this node coordinates.
-    pub(in crate::node) fn coordinated_bytes_by_owner(&self) -> Vec<(NodeId, u64)> {
+    pub(crate) fn coordinated_bytes_by_owner(&self) -> Vec<(NodeId, u64)> {
         let (sizes, view) = (self.owned_region_sizes(), self.core.view());
         let mut owned = BTreeMap::new();
         for (region, size) in sizes {
@@ -59,7 +59,7 @@ impl Evictor {
 
     /// Returns the data size of each node according to the coordinators, or `None` if one of them does not tell.
     async fn fetch_data_bytes_by_node(&self) -> Option<BTreeMap<NodeId, u64>> {
-        let view = self.core.coordinator.view().load_full();
+        let view = self.core.executor.view().load_full();
         let coordinators = view.coordinating_nodes().into_iter();
         let asked = coordinators.map(|node| self.fetch_coordinated_bytes(node));
         let answers = join_all(Vec::from_iter(asked)).await;

@@ -10,13 +10,13 @@ use tokio::time::{sleep, timeout};
 
 use super::disk_bound::DiskDataLimit;
 use super::{Evictor, total_region_bytes};
-use crate::base::eviction::EvictionRules;
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts;
-use crate::cluster::ClusterView;
-use crate::env::blocking;
-use crate::peer::{ClusterRequest, DataUsageReport, Request, Response};
-use crate::replica::{RegionSize, Victim, VictimPicker};
+use redynamo_base::eviction::EvictionRules;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts;
+use redynamo_cluster::ClusterView;
+use redynamo_peer::env::blocking;
+use redynamo_peer::{ClusterRequest, DataUsageReport, Request, Response};
+use redynamo_replica::{RegionSize, Victim, VictimPicker};
 
 /// The two sleeps after an iteration that evicted nothing: a mandatory one, then one that blocked writers may interrupt.
 const MIN_IDLE_PAUSE: Duration = Duration::from_millis(2);
@@ -46,7 +46,7 @@ struct NodeDataUsage {
 
 /// Runs the eviction loop until the node stops or the settings disable it.
 pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
-    let (env, coordinator) = (&*evictor.core.env, &evictor.core.coordinator);
+    let (env, executor) = (&*evictor.core.env, &evictor.core.executor);
     let mut turns = EvictionLoop {
         evictor: evictor.clone(),
         picker: VictimPicker::new(env.random()),
@@ -63,7 +63,7 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
         if !victims.is_empty() && evictor.state.lock().rules == rules {
             let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
             let insists = failures >= MAX_EMPTY_ITERATIONS;
-            if coordinator
+            if executor
                 .try_evict_keys(&victims, is_volatile, insists)
                 .await
             {
@@ -73,10 +73,7 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
             failures = failures.saturating_add(1);
         }
         sleep(MIN_IDLE_PAUSE * failures.clamp(1, 50)).await;
-        let woken = coordinator
-            .write_credit()
-            .eviction_task_notifier()
-            .notified();
+        let woken = executor.write_credit().eviction_task_notifier().notified();
         let _ = timeout(INTERRUPTIBLE_IDLE_PAUSE, woken).await;
     }
 }
@@ -92,16 +89,16 @@ fn current_rules_or_mark_stopped(evictor: &Evictor) -> Option<EvictionRules> {
 
 /// Refreshes the size reports of all live peers. A late response is used in a later iteration.
 pub(super) async fn refresh_peer_data_usage(evictor: &Arc<Evictor>) {
-    let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
-    let view = coordinator.view().load_full();
+    let (env, executor) = (&evictor.core.env, &evictor.core.executor);
+    let view = executor.view().load_full();
     let request = Request::Cluster(ClusterRequest::Fill {
-        is_urgent: coordinator.write_credit().take_refill_requested_flag(),
+        is_urgent: executor.write_credit().take_refill_requested_flag(),
     });
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
     for &node in view.nodes.keys() {
         if node != view.me && view.is_live(node) {
-            let call = timeout(coordinator.peer_timeout(), env.call(node, &request));
+            let call = timeout(executor.peer_timeout(), env.call(node, &request));
             let (evictor, (done, answered)) = (evictor.clone(), oneshot::channel());
             env.spawn(Box::pin(async move {
                 match call.await {
@@ -120,7 +117,7 @@ impl EvictionLoop {
     /// Measures the data, sets how much clients may write, and chooses the keys to evict. May block.
     fn plan_evictions(&mut self, rules: &EvictionRules) -> Vec<Victim> {
         let core = self.evictor.core.clone();
-        let (view, now) = (core.coordinator.view().load_full(), core.env.now_ms());
+        let (view, now) = (core.executor.view().load_full(), core.env.now_ms());
         let mut sizes = self.evictor.owned_region_sizes();
         self.update_disk_data_limit(total_region_bytes(&sizes));
         let own = self.evictor.build_data_usage_report(&sizes, view.me);

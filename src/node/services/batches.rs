@@ -13,17 +13,17 @@ use tokio::time::{Instant, sleep};
 
 use super::delta_service::{acknowledge, prepare_delta_ack};
 use super::respond_after_commit;
-use crate::base::id::NodeId;
-use crate::base::invariant::check;
-use crate::metrics;
-use crate::node::Node;
-use crate::peer::response::refuse;
-use crate::peer::{
+use crate::Node;
+use redynamo_base::id::NodeId;
+use redynamo_base::invariant::check;
+use redynamo_base::metrics;
+use redynamo_peer::response::refuse;
+use redynamo_peer::{
     AckException, Acknowledgement, ChangeBatch, DeltaRequest, PeerRefusal, PendingResponse,
     Request, Response,
 };
-use crate::replication::routing::inbound_deltas;
-use crate::storage::CommitTicket;
+use redynamo_replication::routing::inbound_deltas;
+use redynamo_storage::CommitTicket;
 
 /// The number of deltas whose rows are prefetched together.
 const DELTAS_PER_PREFETCH: usize = 16;
@@ -40,7 +40,7 @@ struct BatchOutcome {
 
 /// The responses to batched changes that could not complete with their batch, kept until their senders can request them.
 #[derive(Default, Clone)]
-pub(in crate::node) struct DelayedAnswers(Arc<Mutex<BTreeMap<u64, Shared<PendingResponse>>>>);
+pub(crate) struct DelayedAnswers(Arc<Mutex<BTreeMap<u64, Shared<PendingResponse>>>>);
 
 /// Applies a batch of deltas from a coordinator, and acknowledges it once it is stored.
 pub(super) fn receive_batch(
@@ -143,11 +143,11 @@ pub(super) fn can_apply_without_waiting(node: &Node, change: &Request) -> bool {
     let Request::Delta(DeltaRequest::Apply { delta, .. }) = change else {
         return false;
     };
-    let (region, coordinator) = (delta.region, &node.coordinator);
-    let scripts = coordinator.scripts().running();
+    let (region, executor) = (delta.region, &node.executor);
+    let scripts = executor.scripts().running();
 
     node.replica().is_valid_region(region)
-        && inbound_deltas::can_apply_immediately(coordinator.transfers(), delta)
+        && inbound_deltas::can_apply_immediately(executor.transfers(), delta)
         && scripts.slow_script_holding(region).is_none()
 }
 

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 
 use super::respond_after_commit;
-use crate::base::id::NodeId;
-use crate::commands::acl::UserRecord;
-use crate::node::Node;
-use crate::peer::response::{refuse, respond_now};
-use crate::peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
+use crate::Node;
+use redynamo_base::id::NodeId;
+use redynamo_commands::acl::UserRecord;
+use redynamo_peer::response::{refuse, respond_now};
+use redynamo_peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
 
 pub(super) fn answer_client_request(
     node: &Arc<Node>,
     from: NodeId,
     request: ClientRequest,
 ) -> PendingResponse {
-    let (publisher, tracking) = (node.coordinator.publisher(), node.coordinator.tracking());
+    let (publisher, tracking) = (node.executor.publisher(), node.executor.tracking());
     match request {
         ClientRequest::Publish(news) => {
             respond_now(Response::Number(publisher.deliver(&news) as u64))
@@ -29,7 +29,7 @@ pub(super) fn answer_client_request(
         }
         ClientRequest::KeyLog(from) => tracking.clone().answer_changed_keys_poll(from).boxed(),
         ClientRequest::Scripts(notice) => {
-            let finished = node.coordinator.script_catalog().handle_notice(&notice);
+            let finished = node.executor.script_catalog().handle_notice(&notice);
             respond_now(finished.into_response())
         }
         ClientRequest::Users { records, digest } => exchange_acl_users(node, &records, digest),
@@ -42,7 +42,7 @@ fn exchange_acl_users(
     records: &[UserRecord],
     peer_digest: Option<u128>,
 ) -> PendingResponse {
-    let Some(access) = node.coordinator.access_control() else {
+    let Some(access) = node.executor.access_control() else {
         return refuse(PeerRefusal::NoUsers);
     };
     let ticket = access.merge_peer_users(records);

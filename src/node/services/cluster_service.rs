@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{HealthAssessment, MembershipDigest};
-use crate::node::Node;
-use crate::peer::response::respond_now;
-use crate::peer::{ClusterRequest, GrantedLeases, PendingResponse, Response};
+use crate::Node;
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_cluster::{HealthAssessment, MembershipDigest};
+use redynamo_peer::response::respond_now;
+use redynamo_peer::{ClusterRequest, GrantedLeases, PendingResponse, Response};
 
 pub(super) fn answer_cluster_request(
     node: &Arc<Node>,
@@ -90,5 +90,5 @@ fn grant_read_leases(
     terms: &[(Partition, Term)],
 ) -> Option<GrantedLeases> {
     let gives = !terms.is_empty() && node.health().votes && *holder_digest == node.members.digest();
-    gives.then(|| node.coordinator.given_leases().grant(holder, terms))
+    gives.then(|| node.executor.given_leases().grant(holder, terms))
 }

@@ -6,17 +6,17 @@ use bytes::Bytes;
 use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
-use crate::base::id::{Db, NodeId, Region};
-use crate::base::kind::Kind;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::{CommandError, Spec};
-use crate::coordinator::{Coordinator, internal_command};
-use crate::node::Node;
-use crate::peer::response::{failure_response, refuse, respond_now};
-use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
-use crate::replication::shared::task::StepState;
-use crate::replication::shared::trace::{Trace, attach_events, await_result_and_trace_events};
-use crate::replication::{CommandResult, StartedCommand, Task};
+use crate::Node;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::kind::Kind;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::{CommandError, Spec};
+use redynamo_executor::{Executor, internal_command};
+use redynamo_peer::response::{failure_response, refuse, respond_now};
+use redynamo_peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
+use redynamo_replication::shared::task::StepState;
+use redynamo_replication::shared::trace::{Trace, attach_events, await_result_and_trace_events};
+use redynamo_replication::{CommandResult, StartedCommand, Task};
 
 pub(super) fn answer_command_request(
     node: &Arc<Node>,
@@ -49,7 +49,7 @@ pub(super) fn answer_command_request(
                 }
                 None => refuse(PeerRefusal::UnknownCommand),
             };
-            let publisher = node.coordinator.publisher();
+            let publisher = node.executor.publisher();
             node.track_response_for_shutdown(publisher.respond_after_monitor_lines(from, answer))
         }
         CommandRequest::Scan {
@@ -65,9 +65,9 @@ pub(super) fn answer_command_request(
             of,
         } => answer_scan(node, regions, from, count, of),
         CommandRequest::Tally(regions) => {
-            let coordinator = node.coordinator.clone();
+            let executor = node.executor.clone();
             async move {
-                let counts = coordinator
+                let counts = executor
                     .scanner()
                     .local_key_counts(&regions, Some(from))
                     .await;
@@ -76,9 +76,9 @@ pub(super) fn answer_command_request(
             .boxed()
         }
         CommandRequest::Clear { regions, until_ms } => {
-            let coordinator = node.coordinator.clone();
+            let executor = node.executor.clone();
             async move {
-                let cleared = coordinator
+                let cleared = executor
                     .database_flusher()
                     .clear_here(&regions, until_ms)
                     .await;
@@ -87,13 +87,13 @@ pub(super) fn answer_command_request(
             .boxed()
         }
         CommandRequest::Search(to, query) => {
-            let coordinator = node.coordinator.clone();
-            async move { coordinator.searcher().answer_peer(from, to, query).await }.boxed()
+            let executor = node.executor.clone();
+            async move { executor.searcher().answer_peer(from, to, query).await }.boxed()
         }
         CommandRequest::ReadIndexes => {
-            let coordinator = node.coordinator.clone();
+            let executor = node.executor.clone();
             async move {
-                coordinator
+                executor
                     .searcher()
                     .follow_catalog()
                     .await
@@ -102,13 +102,13 @@ pub(super) fn answer_command_request(
             .boxed()
         }
         CommandRequest::Await(awaited) => {
-            let queues = node.coordinator.waiters().queues();
+            let queues = node.executor.waiters().queues();
             let turn = queues.enqueue_waiter((from, awaited.waiter), awaited);
             let lost = || Response::Refused(PeerRefusal::PlaceLost);
             async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
         }
         CommandRequest::Leave(waiter) => {
-            let queues = node.coordinator.waiters().queues();
+            let queues = node.executor.waiters().queues();
             queues.remove_waiter((from, waiter));
             respond_now(Response::Done)
         }
@@ -124,7 +124,7 @@ fn is_past_deadline(node: &Node, deadline_ms: Option<u64>) -> bool {
 /// Looks up a forwarded command. Returns `None` if its name, arity or database is invalid on this node.
 fn find_command(node: &Node, db: Db, args: &[Bytes]) -> Option<&'static Spec> {
     let name = args.first().map(|name| &name[..]).unwrap_or_default();
-    let found = internal_command(name).or_else(|| crate::commands::resolve(args).ok());
+    let found = internal_command(name).or_else(|| redynamo_commands::resolve(args).ok());
     found.filter(|spec| {
         spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < node.options.databases)
     })
@@ -132,33 +132,32 @@ fn find_command(node: &Node, db: Db, args: &[Bytes]) -> Option<&'static Spec> {
 
 /// Runs a forwarded command as its coordinator.
 fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
-    let coordinator = node.coordinator.clone();
+    let executor = node.executor.clone();
     if task.quorum.trace {
         let trace = Trace::begin();
-        let (started, ()) = trace.start_command_in_trace(|| (coordinator.start(task), ()));
+        let (started, ()) = trace.start_command_in_trace(|| (executor.start(task), ()));
         return async move {
-            let (finished, steps) =
-                await_result_and_trace_events(&coordinator, &trace, started).await;
+            let (finished, steps) = await_result_and_trace_events(&executor, &trace, started).await;
             let reply = attach_events(finished.reply, steps);
             CommandResult { reply, ..finished }.into_response()
         }
         .boxed();
     }
-    match coordinator.start(task) {
+    match executor.start(task) {
         StartedCommand::Done(finished) => {
-            respond_now(build_command_response(&coordinator, from, finished))
+            respond_now(build_command_response(&executor, from, finished))
         }
         StartedCommand::Committed(finished, ticket) => async move {
-            let finished = coordinator.await_commit(finished, ticket).await;
-            coordinator.long_replies().build_response(from, finished)
+            let finished = executor.await_commit(finished, ticket).await;
+            executor.long_replies().build_response(from, finished)
         }
         .boxed(),
         StartedCommand::Later(later) => {
             let began = Instant::now();
             async move {
                 let finished = later.await;
-                coordinator.record_latency(began.elapsed(), &finished.reply);
-                build_command_response(&coordinator, from, finished)
+                executor.record_latency(began.elapsed(), &finished.reply);
+                build_command_response(&executor, from, finished)
             }
             .boxed()
         }
@@ -168,17 +167,17 @@ fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingRespo
 /// Builds the response to a forwarded command. If this node lacks replicas and cannot even call the sender, its own links are at
 /// fault. It is about to be replaced as coordinator, so it lets the sender try again.
 fn build_command_response(
-    coordinator: &Coordinator,
+    executor: &Executor,
     from: NodeId,
     mut finished: CommandResult,
 ) -> Response {
     if finished.lacked_replicas() {
-        let view = coordinator.view().load();
+        let view = executor.view().load();
         if view.all_support_demotions() && view.is_member(from) && !view.is_live(from) {
             finished = CommandError::from(Obstacle::TooLate).into();
         }
     }
-    coordinator.long_replies().build_response(from, finished)
+    executor.long_replies().build_response(from, finished)
 }
 
 fn answer_scan(
@@ -192,9 +191,9 @@ fn answer_scan(
     if let Some(&region) = regions.iter().find(|it| !replica.is_valid_region(**it)) {
         return refuse(PeerRefusal::NoSuchRegion(region));
     }
-    let coordinator = node.coordinator.clone();
+    let executor = node.executor.clone();
     async move {
-        let scanner = coordinator.scanner();
+        let scanner = executor.scanner();
         match scanner
             .read_local_key_page(&regions, cursor, count, type_filter)
             .await

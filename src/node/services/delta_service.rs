@@ -7,13 +7,13 @@ use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
 use super::{batches, respond_after_commit};
-use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::model::Fault;
-use crate::node::Node;
-use crate::peer::{DeltaRequest, PeerRefusal, PendingResponse, Request, Response};
-use crate::replica::Applied;
-use crate::replication::routing::inbound_deltas;
-use crate::storage::CommitTicket;
+use crate::Node;
+use redynamo_base::id::{NodeId, Partition, Region, Term};
+use redynamo_model::Fault;
+use redynamo_peer::{DeltaRequest, PeerRefusal, PendingResponse, Request, Response};
+use redynamo_replica::Applied;
+use redynamo_replication::routing::inbound_deltas;
+use redynamo_storage::CommitTicket;
 
 pub(super) fn answer_delta_request(
     node: &Arc<Node>,
@@ -31,10 +31,10 @@ pub(super) fn answer_delta_request(
             dot,
             synced,
         } => {
-            let coordinator = node.coordinator.clone();
+            let executor = node.executor.clone();
             async move {
-                let limit = Instant::now() + coordinator.peer_timeout();
-                let replica = coordinator.replica();
+                let limit = Instant::now() + executor.peer_timeout();
+                let replica = executor.replica();
                 let committer = replica.committer();
                 let has = replica.has_seen_dot(region, dot)
                     && committer
@@ -42,7 +42,7 @@ pub(super) fn answer_delta_request(
                         .await
                         .is_ok()
                     && (!synced
-                        || coordinator
+                        || executor
                             .write_replica_counter()
                             .await_disk_sync(limit)
                             .await);
@@ -107,7 +107,7 @@ pub(super) fn prepare_delta_ack(
         Request::Delta(DeltaRequest::Apply { term, .. }) => *term,
         _ => None,
     };
-    let (leases, region) = (node.coordinator.given_leases(), delta.region);
+    let (leases, region) = (node.executor.given_leases(), delta.region);
     let later = term.and_then(|term| adopt_term_or_return_newer(node, region.partition, term));
     let is_leased = |term: &Term| leases.has_lease_blocking_term(region.partition, *term);
     Ok(UnacknowledgedDelta {
@@ -155,7 +155,7 @@ pub(super) fn acknowledge(
             .try_fetch_missed_updates(from, region, applied.missing)
             .await;
         if let Some(term) = applied.forbidden {
-            let leases = node.coordinator.given_leases();
+            let leases = node.executor.given_leases();
             leases
                 .await_end_of_earlier_leases(&[(region.partition, term)])
                 .await;

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 
 use super::respond_after_blocking_work;
-use crate::base::id::NodeId;
-use crate::commands::dynamo::operate::names_backup;
-use crate::coordinator::export;
-use crate::node::Node;
-use crate::node::backup::{read_catalog, read_frame};
-use crate::peer::response::{failure_response, refuse, respond_now};
-use crate::peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
-use crate::storage::backup::catalog::BackupCut;
+use crate::Node;
+use crate::backup::{read_catalog, read_frame};
+use redynamo_base::id::NodeId;
+use redynamo_commands::dynamo::operate::names_backup;
+use redynamo_executor::export;
+use redynamo_peer::response::{failure_response, refuse, respond_now};
+use redynamo_peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
+use redynamo_storage::backup::catalog::BackupCut;
 
 pub(super) fn answer_fetch_request(
     node: &Arc<Node>,
@@ -23,28 +23,22 @@ pub(super) fn answer_fetch_request(
 ) -> PendingResponse {
     match request {
         FetchRequest::Part(number) => {
-            let coordinator = node.coordinator.clone();
-            async move {
-                coordinator
-                    .long_replies()
-                    .read_next_chunk(from, number)
-                    .await
-            }
-            .boxed()
+            let executor = node.executor.clone();
+            async move { executor.long_replies().read_next_chunk(from, number).await }.boxed()
         }
         FetchRequest::Read(number, range) => {
-            let transfers = node.coordinator.transfers().clone();
+            let transfers = node.executor.transfers().clone();
             async move { transfers.serve_chunk(number, range).await }.boxed()
         }
         FetchRequest::Enough(number) => {
-            node.coordinator.long_replies().remove_reply(number);
-            node.coordinator.transfers().free_transfer_data(number);
+            node.executor.long_replies().remove_reply(number);
+            node.executor.transfers().free_transfer_data(number);
             respond_now(Response::Done)
         }
         FetchRequest::Feed { number, step } => {
-            let coordinator = node.coordinator.clone();
+            let executor = node.executor.clone();
             async move {
-                let reply = export::handle_feed_request(&coordinator, number, step).await;
+                let reply = export::handle_feed_request(&executor, number, step).await;
                 reply.map_or_else(failure_response, Response::from)
             }
             .boxed()

@@ -10,15 +10,15 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::batches::can_apply_without_waiting;
 use super::delta_service::{acknowledge, apply_delta};
-use crate::base::id::NodeId;
-use crate::base::timeouts;
-use crate::memory::HEADROOM;
-use crate::model::intent::{Intent, IntentPart};
-use crate::model::{Delta, RowKey};
-use crate::node::Node;
-use crate::peer::response::{failure_response, respond_now};
-use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
-use crate::replication::step::{self, acceptor, sloppy, verdict};
+use crate::Node;
+use redynamo_base::id::NodeId;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::timeouts;
+use redynamo_model::intent::{Intent, IntentPart};
+use redynamo_model::{Delta, RowKey};
+use redynamo_peer::response::{failure_response, respond_now};
+use redynamo_peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
+use redynamo_replication::step::{self, acceptor, sloppy, verdict};
 
 /// The intervals between checks for unresolved intents. The first applies while a recent intent keeps keys locked on this node,
 /// and the second otherwise.
@@ -27,7 +27,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The intents that a task is currently resolving.
 #[derive(Default)]
-pub(in crate::node) struct ResolvingIntents(Mutex<BTreeSet<IntentPart>>);
+pub(crate) struct ResolvingIntents(Mutex<BTreeSet<IntentPart>>);
 
 /// Handles [`Request::Step`].
 pub(super) fn answer_step_request(
@@ -36,7 +36,7 @@ pub(super) fn answer_step_request(
     request: StepRequest,
 ) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
-        let transfers = node.coordinator.transfers().clone();
+        let transfers = node.executor.transfers().clone();
         let send = move |response: StepResponse| {
             transfers.replace_large_data_with_handles(
                 from,
@@ -44,16 +44,12 @@ pub(super) fn answer_step_request(
                 Response::Step(Box::new(response)),
             )
         };
-        return acceptor::handle_request(node.coordinator.step_engine(), from, request)
+        return acceptor::handle_request(node.executor.step_engine(), from, request)
             .map(send)
             .boxed();
     };
     let done = || Response::Step(Box::new(StepResponse::Done));
-    let Some(waiting) = node
-        .coordinator
-        .step_engine()
-        .wait_for_delayed_intents(from)
-    else {
+    let Some(waiting) = node.executor.step_engine().wait_for_delayed_intents(from) else {
         spawn_finish_intent(node, from, id, committed);
         return respond_now(done());
     };
@@ -77,11 +73,11 @@ fn spawn_finish_intent(node: &Arc<Node>, from: NodeId, id: IntentPart, committed
 }
 
 /// Periodically determines whether stored intents have committed or aborted, if their coordinator has not reported that.
-pub(in crate::node) async fn resolve_intents_loop(node: Arc<Node>) {
+pub(crate) async fn resolve_intents_loop(node: Arc<Node>) {
     let mut since = BTreeMap::<IntentPart, Instant>::new();
     let asking = Arc::new(ResolvingIntents::default());
     while !node.is_stopping() {
-        let (steps, now) = (node.coordinator.step_engine(), Instant::now());
+        let (steps, now) = (node.executor.step_engine(), Instant::now());
         let (before, mut pause) = (std::mem::take(&mut since), IDLE_CHECK_INTERVAL);
         for intent in node.replica().intents().all() {
             let first_seen = *since
@@ -106,7 +102,7 @@ pub(in crate::node) async fn resolve_intents_loop(node: Arc<Node>) {
 }
 
 async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
-    let steps = node.coordinator.step_engine();
+    let steps = node.executor.step_engine();
     if steps.is_proposing(&intent) {
         return;
     }
@@ -131,9 +127,9 @@ async fn finish_intent(
     if !node.concluding.0.lock().insert(intent.id) {
         return;
     }
-    let coordinator = &node.coordinator;
+    let executor = &node.executor;
     let applying = async {
-        match acceptor::decode_intent_deltas(coordinator.step_engine(), &intent).await {
+        match acceptor::decode_intent_deltas(executor.step_engine(), &intent).await {
             Ok(deltas) => apply_intent_deltas(&node, reporter, deltas).await,
             Err(_) => false,
         }
@@ -142,20 +138,20 @@ async fn finish_intent(
         _ if !committed => true,
         _ if !intent.id.needs_majority() => {
             Box::pin(sloppy::try_redeliver_committed_intent(
-                coordinator.step_engine(),
+                executor.step_engine(),
                 &intent,
             ))
             .await
         }
         Some(body) if body.as_large().is_some() && HEADROOM.is_limited() => {
-            let turnstile = coordinator.transfers().incoming_memory_limiter();
+            let turnstile = executor.transfers().incoming_memory_limiter();
             Box::pin(turnstile.pass_bytes(body.len(), applying)).await
         }
         _ => applying.await,
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
-        let _ = step::remove_intent(coordinator.step_engine(), &intent, committed);
+        let _ = step::remove_intent(executor.step_engine(), &intent, committed);
     } else {
         // No retry mends damage, and peers remove their copies of a committed intent. Only a refill brings its writes.
         for blob in node.replica().large_values().damaged_intent_blobs(&intent) {
@@ -178,8 +174,8 @@ async fn apply_intent_deltas(
             .into_iter()
             .chain([row.clone()])
     });
-    if let Some(rows) = node.coordinator.disk_reads().slow_rows(rows) {
-        node.coordinator.disk_reads().read_ahead(rows).await;
+    if let Some(rows) = node.executor.disk_reads().slow_rows(rows) {
+        node.executor.disk_reads().read_ahead(rows).await;
     }
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
     deltas
@@ -187,7 +183,7 @@ async fn apply_intent_deltas(
         .for_each(|some| node.replica().reader().prefetch_deltas(some.iter()));
     for mut delta in deltas {
         let partition = delta.region.partition;
-        let coordinator = || node.coordinator.view().load().coordinator(partition);
+        let coordinator = || node.executor.view().load().coordinator(partition);
         let source = reporter.or_else(coordinator).unwrap_or(node.me);
         acceptor::drop_patches_with_stale_base(node.replica(), &mut delta);
         let request = Request::Delta(DeltaRequest::Apply {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::node::Node;
-use crate::peer::response::respond_now;
-use crate::peer::{LargeRequest, PendingResponse, Response};
-use crate::replication::routing::inbound;
+use crate::Node;
+use redynamo_base::id::NodeId;
+use redynamo_peer::response::respond_now;
+use redynamo_peer::{LargeRequest, PendingResponse, Response};
+use redynamo_replication::routing::inbound;
 
 pub(super) fn answer_large_value_request(
     node: &Arc<Node>,
@@ -21,7 +21,7 @@ pub(super) fn answer_large_value_request(
             let known = regions
                 .into_iter()
                 .filter(|it| node.replica().is_valid_region(*it));
-            node.coordinator
+            node.executor
                 .progress_tracker()
                 .record_remote_progress(known);
             respond_now(Response::Done)

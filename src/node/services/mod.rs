@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A request takes effect before [`Node::answer_peer_request`] returns, in the order of arrival. The returned future only waits for the
-//! disk or for other nodes. The exception is [large work](crate::replication::shared::large).
+//! disk or for other nodes. The exception is [large work](redynamo_replication::shared::large).
 
 pub(super) mod batches;
 mod client_service;
@@ -27,19 +27,19 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
-use crate::base::id::{NodeId, Region};
-use crate::env::blocking;
-use crate::metrics;
-use crate::model::Fault;
-use crate::node::Node;
-use crate::peer::response::{failure_response, refuse, respond_now};
-use crate::peer::{
+use crate::Node;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics;
+use redynamo_model::Fault;
+use redynamo_peer::env::blocking;
+use redynamo_peer::response::{failure_response, refuse, respond_now};
+use redynamo_peer::{
     ClientRequest, ClusterRequest, CommandRequest, FetchRequest, LargeRequest, PeerRefusal,
     PendingResponse, Request, Response, SyncRequest, TermRequest,
 };
-use crate::replication::routing::Router;
-use crate::replication::routing::inbound::{self, RequestHandler};
-use crate::storage::CommitTicket;
+use redynamo_replication::routing::Router;
+use redynamo_replication::routing::inbound::{self, RequestHandler};
+use redynamo_storage::CommitTicket;
 
 impl Node {
     /// Handles a request of the peer `from`.
@@ -53,7 +53,7 @@ impl Node {
 
     /// Whether handling a request may be slow, so that later requests such as pings must not wait for it. This covers all
     /// commands, and requests that read many regions, since a long-running command may hold one of them.
-    pub(crate) fn may_take_long(&self, request: &Request) -> bool {
+    pub fn may_take_long(&self, request: &Request) -> bool {
         matches!(
             request,
             Request::Command(
@@ -70,7 +70,7 @@ impl Node {
 
 impl RequestHandler for Node {
     fn router(&self) -> &Arc<Router> {
-        &self.coordinator
+        &self.executor
     }
 
     fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
@@ -80,7 +80,7 @@ impl RequestHandler for Node {
             // After a store failure, the in-memory state may differ from the disk. Refuse, so that the peer asks other replicas.
             return respond_now(failure_response(fault));
         }
-        let scripts = self.coordinator.scripts().running();
+        let scripts = self.executor.scripts().running();
         let is_wanted = |region| needs_locked_region(&request, region);
         if scripts.slow_script_holding_any(is_wanted).is_some() {
             // A script holds a region that the request needs. Refuse, since waiting would block a thread and the peer can ask
@@ -109,7 +109,7 @@ impl RequestHandler for Node {
             }
             Request::Client(request) => client_service::answer_client_request(self, from, request),
             Request::Step(request) => intents::answer_step_request(self, from, *request),
-            Request::Server(request) => match self.coordinator.access_control() {
+            Request::Server(request) => match self.executor.access_control() {
                 Some(server) => server.answer_server_request(from, request),
                 None => refuse(PeerRefusal::NoUsers),
             },

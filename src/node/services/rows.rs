@@ -8,13 +8,13 @@ use bytes::Bytes;
 use futures_util::future::FutureExt;
 
 use super::respond_after_commit;
-use crate::base::id::{NodeId, Region};
-use crate::causality::{Dot, DotComparison};
-use crate::model::KeySet;
-use crate::node::Node;
-use crate::peer::response::{failure_response, respond_now};
-use crate::peer::{PendingResponse, Response, RowQuestion};
-use crate::storage::CommitTicket;
+use crate::Node;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_causality::{Dot, DotComparison};
+use redynamo_model::KeySet;
+use redynamo_peer::response::{failure_response, respond_now};
+use redynamo_peer::{PendingResponse, Response, RowQuestion};
+use redynamo_storage::CommitTicket;
 
 /// The maximum bytes of values in one response to a batch of row reads.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
@@ -34,7 +34,7 @@ pub(super) fn answer_quorum_read(
     let replica = node.replica();
     match replica.anti_entropy().compare_dots(region, row, dots) {
         Ok(answer) => {
-            let (repairs, transfers) = (!answer.change.is_empty(), node.coordinator.transfers());
+            let (repairs, transfers) = (!answer.change.is_empty(), node.executor.transfers());
             let answer = transfers.replace_large_data_with_handles(
                 from,
                 Some(region),
@@ -76,7 +76,7 @@ fn respond_when_stored(
     if !repairs {
         return committed;
     }
-    let syncing = node.coordinator.step_engine().sync_disk_before_repair();
+    let syncing = node.executor.step_engine().sync_disk_before_repair();
     syncing.then(|()| committed).boxed()
 }
 
@@ -85,8 +85,8 @@ fn try_diff_row_for_quorum_read(
     node: &Node,
     RowQuestion { region, row, dots }: &RowQuestion,
 ) -> Option<DotComparison> {
-    let (replica, transfers) = (node.replica(), node.coordinator.transfers());
-    let scripts = node.coordinator.scripts().running();
+    let (replica, transfers) = (node.replica(), node.executor.transfers());
+    let scripts = node.executor.scripts().running();
     let is_free = replica.is_valid_region(*region)
         && !replica.identity().is_amnesiac()
         && scripts.slow_script_holding(*region).is_none()

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 
 use super::{respond_after_blocking_work, rows};
-use crate::base::id::{NodeId, Region};
-use crate::node::Node;
-use crate::peer::response::{failure_response, refuse, respond_now};
-use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
-use crate::replica::{RangeHashes, Replica};
-use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
+use crate::Node;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_peer::response::{failure_response, refuse, respond_now};
+use redynamo_peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
+use redynamo_replica::{RangeHashes, Replica};
+use redynamo_replication::shared::throttle::{WorkPriority, read_cost_bytes};
 
 pub(super) fn answer_sync_request(
     node: &Arc<Node>,
@@ -102,7 +102,7 @@ fn answer_compare_ranges(
 ) -> PendingResponse {
     let node = node.clone();
     async move {
-        let throttle = node.coordinator.background_throttle();
+        let throttle = node.executor.background_throttle();
         let row_counts = Vec::from_iter(key_ranges.iter().map(RangeHashes::row_count));
         let permit = throttle.acquire_permit(priority).await;
         let page = throttle.max_bytes_per_message(priority);
@@ -118,11 +118,8 @@ fn answer_compare_ranges(
                 throttle
                     .acquire_rows_within(priority, rows, bytes, node.options.peer_timeout)
                     .await;
-                node.coordinator
-                    .step_engine()
-                    .sync_disk_before_repair()
-                    .await;
-                let transfers = node.coordinator.transfers();
+                node.executor.step_engine().sync_disk_before_repair().await;
+                let transfers = node.executor.transfers();
                 transfers.replace_large_data_with_handles(
                     from,
                     Some(region),

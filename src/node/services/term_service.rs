@@ -5,10 +5,10 @@ use std::sync::Arc;
 use futures_util::future::FutureExt;
 
 use super::respond_after_commit;
-use crate::base::id::{NodeId, Partition, Term};
-use crate::node::Node;
-use crate::peer::response::{failure_response, respond_now};
-use crate::peer::{PeerRefusal, PendingResponse, Response, TermRequest};
+use crate::Node;
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_peer::response::{failure_response, respond_now};
+use redynamo_peer::{PeerRefusal, PendingResponse, Response, TermRequest};
 
 pub(super) fn answer_term_request(
     node: &Arc<Node>,
@@ -35,7 +35,7 @@ fn grant_terms(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
             respond_after_commit(node, ticket, Response::NonVoting)
         }
         Ok((terms, ticket)) => {
-            let leases = node.coordinator.given_leases().clone();
+            let leases = node.executor.given_leases().clone();
             let mut forbidden = terms.clone();
             forbidden.retain(|(partition, term)| leases.has_lease_blocking_term(*partition, *term));
             let granted = respond_after_commit(node, ticket, Response::Terms(terms));

@@ -2,21 +2,21 @@
 
 use bytes::Bytes;
 
-use crate::commands::acl::UserRecord;
-use crate::commands::node::pubsub::{Listening, News};
-use crate::commands::scripting::Notice;
-use crate::peer::codec::{Compact, codec, messages};
+use crate::codec::{Compact, codec, messages};
+use redynamo_commands::acl::UserRecord;
+use redynamo_commands::node::pubsub::{Listening, News};
+use redynamo_commands::scripting::Notice;
 
 /// The place of a batch of messages among all that one node sends to another.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BatchPosition {
     /// A random id, which changes when the numbers begin at 0 again.
-    pub(crate) series: u64,
-    pub(crate) number: u64,
+    pub series: u64,
+    pub number: u64,
     /// The receiver has confirmed all batches before this number.
-    pub(crate) confirmed: u64,
+    pub confirmed: u64,
     /// The sender cannot repeat the batches before this number.
-    pub(crate) oldest: u64,
+    pub oldest: u64,
 }
 
 codec!(struct BatchPosition { series, number as Compact, confirmed as Compact, oldest as Compact });

@@ -1,8 +1,8 @@
 //! Requests about the members of the cluster and their state.
 
-use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
-use crate::peer::codec::{Trailing, messages};
+use crate::codec::{Trailing, messages};
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
 
 messages! {
     #[derive(Debug, Clone)]

@@ -2,14 +2,14 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{Db, NodeId, Partition, Region};
-use crate::base::kind::Kind;
-use crate::base::wire::wire;
-use crate::commands::core::session::Quorum;
-use crate::peer::codec::{Codec, Compact, codec, messages, put_all, read_if};
-use crate::peer::parts::read_kind;
-use crate::peer::{AwaitedKeys, StepOptions};
+use crate::codec::{Codec, Compact, codec, messages, put_all, read_if};
+use crate::parts::read_kind;
+use crate::{AwaitedKeys, StepOptions};
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::wire::wire;
+use redynamo_commands::core::session::Quorum;
 
 messages! {
     #[derive(Debug, Clone)]
@@ -71,17 +71,17 @@ messages! {
 #[derive(Debug, Clone)]
 pub struct ShardQuery {
     /// A receiver that lacks the index builds it.
-    pub(crate) definition: Bytes,
+    pub definition: Bytes,
     /// In ascending order.
-    pub(crate) partitions: Vec<Partition>,
-    pub(crate) work: ShardTask,
+    pub partitions: Vec<Partition>,
+    pub work: ShardTask,
 }
 
 wire!(struct ShardQuery { definition, partitions, work });
 
 messages! {
     #[derive(Debug, Clone)]
-    pub(crate) enum ShardTask: Wire {
+    pub enum ShardTask: Wire {
         1 => Search { args: Vec<Bytes> },
         2 => Aggregate { args: Vec<Bytes> },
         3 => Statistics,
@@ -125,7 +125,7 @@ fn read_with_deadline(number: u8, reader: &mut Reader) -> Decoded<CommandRequest
 }
 
 /// Encodes a [`CommandRequest::Execute`], using `put_argument` for each argument.
-pub(in crate::peer) fn put_execute(
+pub(crate) fn put_execute(
     request: &CommandRequest,
     out: &mut BytesMut,
     put_argument: impl FnMut(&mut BytesMut, &Bytes),

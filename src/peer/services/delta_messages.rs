@@ -2,12 +2,12 @@
 
 use bytes::{BufMut, BytesMut};
 
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::{NodeId, Region, Term};
-use crate::causality::Dot;
-use crate::model::Delta;
-use crate::peer::ChangeBatch;
-use crate::peer::codec::{Codec, messages};
+use crate::ChangeBatch;
+use crate::codec::{Codec, messages};
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_causality::Dot;
+use redynamo_model::Delta;
 
 messages! {
     #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ messages! {
 }
 
 /// The message number of [`DeltaRequest::Apply`].
-pub(in crate::peer) const APPLY: u8 = 4;
+pub(crate) const APPLY: u8 = 4;
 /// The only flag that is read. A node of 0.3.0 may also set the next bit.
 const CONDITIONAL: u8 = 1;
 

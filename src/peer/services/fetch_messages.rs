@@ -1,11 +1,11 @@
-//! Requests that [fetch data in parts](crate::replication::shared::fetch).
+//! Requests that [fetch data in parts](redynamo_replication::shared::fetch).
 
 use std::ops::Range;
 
-use crate::base::id::NodeId;
-use crate::peer::FeedStep;
-use crate::peer::codec::{Codec, codec, messages};
-use crate::storage::backup::FramePosition;
+use crate::FeedStep;
+use crate::codec::{Codec, codec, messages};
+use redynamo_base::id::NodeId;
+use redynamo_storage::backup::FramePosition;
 
 messages! {
     #[derive(Debug, Clone)]

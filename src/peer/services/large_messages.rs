@@ -1,9 +1,9 @@
-//! Requests that announce [large messages](crate::replication::shared::large), and report the progress of long operations.
+//! Requests that announce [large messages](redynamo_replication::shared::large), and report the progress of long operations.
 
-use crate::base::id::Region;
-use crate::causality::text::Loan;
-use crate::model::KeySet;
-use crate::peer::codec::messages;
+use crate::codec::messages;
+use redynamo_base::id::Region;
+use redynamo_causality::text::Loan;
+use redynamo_model::KeySet;
 
 messages! {
     #[derive(Debug, Clone)]

@@ -27,19 +27,19 @@ pub use self::client_messages::{BatchPosition, ClientRequest};
 pub use self::cluster_messages::ClusterRequest;
 pub use self::command_messages::CommandRequest;
 pub(super) use self::command_messages::put_execute;
-pub(crate) use self::command_messages::{ShardQuery, ShardTask};
+pub use self::command_messages::{ShardQuery, ShardTask};
 pub(super) use self::delta_messages::APPLY;
 pub use self::delta_messages::DeltaRequest;
 pub use self::fetch_messages::FetchRequest;
 pub use self::large_messages::LargeRequest;
 pub use self::server_messages::CountUpdate;
-pub(crate) use self::server_messages::{InspectRequest, ServerRequest, Topic};
+pub use self::server_messages::{InspectRequest, ServerRequest, Topic};
 pub use self::step_messages::{Action, Found, PartState, StepRequest, StepResponse};
-pub(crate) use self::step_messages::{Attempt, Gathered, LockWait, Query, StepOptions};
+pub use self::step_messages::{Attempt, Gathered, LockWait, Query, StepOptions};
 pub use self::sync_messages::SyncRequest;
 pub use self::term_messages::TermRequest;
-use crate::base::codec::{DecodeError, Decoded, Reader};
-use crate::peer::codec::{Codec, Variants};
+use crate::codec::{Codec, Variants};
+use redynamo_base::codec::{DecodeError, Decoded, Reader};
 
 const STEP: u8 = 61;
 const SERVER: u8 = 66;
@@ -60,7 +60,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Encodes the request for a peer with these [features](crate::cluster::FEATURES). The encoding is the same for all supported
+    /// Encodes the request for a peer with these [features](redynamo_cluster::FEATURES). The encoding is the same for all supported
     /// versions.
     pub fn put(&self, _features: u64, out: &mut BytesMut) {
         match self {
@@ -113,10 +113,10 @@ impl Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::Db;
-    use crate::commands::core::session::Quorum;
-    use crate::peer::Response;
-    use crate::replica::KeyCounts;
+    use crate::Response;
+    use redynamo_base::id::Db;
+    use redynamo_commands::core::session::Quorum;
+    use redynamo_replica::KeyCounts;
 
     #[test]
     fn no_two_services_share_a_message_number() {
@@ -159,7 +159,7 @@ mod tests {
                     args: vec!["get".into()],
                     until_ms: None,
                 })
-                .put(crate::cluster::FEATURES, &mut wire);
+                .put(redynamo_cluster::FEATURES, &mut wire);
                 let Ok(Request::Command(CommandRequest::Execute {
                     hops: 2,
                     quorum: read,

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::base::id::Region;
-use crate::base::wire::wire;
-use crate::config::SettingRecord;
-use crate::peer::codec::messages;
+use crate::codec::messages;
+use redynamo_base::id::Region;
+use redynamo_base::wire::wire;
+use redynamo_config::SettingRecord;
 
 messages! {
     /// A request about state that the servers of a cluster share.

@@ -1,27 +1,26 @@
-//! The requests and responses of [steps](crate::replication::step).
+//! The requests and responses of [steps](redynamo_replication::step).
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
-use crate::base::codec::{DecodeError, Reader, put_bytes};
-use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
-use crate::base::wire::wire;
-use crate::causality::{Cell, Dot};
-use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, Fence, Intent, IntentPart, KeyId};
-use crate::peer::codec::messages;
-use crate::replica::RegionWatches;
-use crate::resp::Reply;
+use crate::codec::messages;
+use redynamo_base::id::{ActorId, Db, NodeId, Partition, Region, Term};
+use redynamo_base::wire::wire;
+use redynamo_causality::{Cell, Dot};
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::{DotSource, Fence, Intent, IntentPart, KeyId};
+use redynamo_replica::RegionWatches;
+use redynamo_resp::Reply;
 
 /// How a forwarded command is to run as a step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepOptions {
     /// Whether the command may use keys of any region. The coordinator of its first key runs it.
-    pub(crate) any_keys: bool,
+    pub any_keys: bool,
     /// Whether the command is forbidden to select another database.
-    pub(crate) one_database: bool,
+    pub one_database: bool,
     /// Set if the sender will query the outcome when no response arrives.
     pub attempt: Option<Attempt>,
 }
@@ -255,7 +254,7 @@ messages! {
 
 impl StepRequest {
     /// Returns the intents that the request carries.
-    pub(crate) fn intents_mut(&mut self) -> &mut [Intent] {
+    pub fn intents_mut(&mut self) -> &mut [Intent] {
         match self {
             StepRequest::Accept { intent }
             | StepRequest::AcceptNumbered { intent, .. }
@@ -272,7 +271,7 @@ impl StepRequest {
 
 impl StepResponse {
     /// Returns the first region of a `Read` response.
-    pub(crate) fn region(&self) -> Option<Region> {
+    pub fn region(&self) -> Option<Region> {
         match self {
             StepResponse::Read { regions, .. } => regions.first().map(|(region, _)| *region),
             _ => None,
@@ -294,7 +293,7 @@ impl StepResponse {
 
 impl Query {
     /// Returns the row key of the query, which identifies the key being read.
-    pub(crate) fn row(&self) -> &Bytes {
+    pub fn row(&self) -> &Bytes {
         let (Query::Row { row }
         | Query::Range { row, .. }
         | Query::HeadAndEnds { row, .. }
@@ -326,19 +325,3 @@ impl Found {
 wire!(struct StepOptions { any_keys, one_database, attempt });
 wire!(struct Attempt { number, term });
 wire!(struct Gathered { votes, fences, intents, digests });
-
-wire!(Reply, |it, out| it.put(out), |reader| Reply::read(reader)?);
-wire!(
-    CommandOutcome,
-    |it, out| out.put_u8(it.number()),
-    |reader| { CommandOutcome::of_number(reader.u8()?).ok_or(DecodeError::Unknown("outcome"))? }
-);
-wire!(
-    Arc<Cell>,
-    |it, out| {
-        let mut stored = BytesMut::new();
-        it.put_stored(&mut stored);
-        put_bytes(out, &stored);
-    },
-    |reader| Arc::new(Cell::read_stored(&mut Reader::new(reader.bytes()?))?)
-);

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 
-use crate::base::id::{Partition, Region};
-use crate::causality::{Clock, Dot};
-use crate::peer::RowQuestion;
-use crate::peer::codec::{codec, messages};
-use crate::peer::key_ranges::{put_key_ranges, read_key_ranges};
-use crate::replica::RangeHashes;
+use crate::RowQuestion;
+use crate::codec::{codec, messages};
+use crate::key_ranges::{put_key_ranges, read_key_ranges};
+use redynamo_base::id::{Partition, Region};
+use redynamo_causality::{Clock, Dot};
+use redynamo_replica::RangeHashes;
 
 messages! {
     #[derive(Debug, Clone)]

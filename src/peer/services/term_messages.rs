@@ -1,8 +1,8 @@
 //! Requests with which a coordinator obtains a term and learns about earlier terms.
 
-use crate::base::id::{Partition, Region, Term};
-use crate::causality::Dot;
-use crate::peer::codec::messages;
+use crate::codec::messages;
+use redynamo_base::id::{Partition, Region, Term};
+use redynamo_causality::Dot;
 
 messages! {
     #[derive(Debug, Clone)]

@@ -3,21 +3,16 @@
 use bytes::BufMut;
 
 use super::{EncodedValue, RdbVersion, put_length, put_string};
-use crate::base::kind::Kind;
-use crate::rdb::bloom::BloomHeader;
-use crate::rdb::module::{DOUBLE, END, ModuleField, STRING, UNSIGNED, id_of};
-use crate::rdb::reader::MODULE_AUX;
+use crate::bloom::BloomHeader;
+use crate::module::{DOUBLE, END, ModuleField, STRING, UNSIGNED, id_of};
+use crate::reader::MODULE_AUX;
+use redynamo_base::kind::Kind;
 
 const MODULE: u8 = 7;
 const BEFORE_KEYS: u64 = 1;
 
 /// Appends a record that a module loads before the keys.
-pub(crate) fn put_module_record(
-    out: &mut Vec<u8>,
-    module: &str,
-    version: u64,
-    record: &[ModuleField],
-) {
+pub fn put_module_record(out: &mut Vec<u8>, module: &str, version: u64, record: &[ModuleField]) {
     let mut fields = Fields::default();
     fields.integer(BEFORE_KEYS);
     for field in record {
@@ -35,14 +30,14 @@ pub(crate) fn put_module_record(
 
 impl EncodedValue {
     /// Encodes a JSON document as text, which RedisJSON 2.0 and later can load.
-    pub(crate) fn json(text: &[u8]) -> EncodedValue {
+    pub fn json(text: &[u8]) -> EncodedValue {
         let mut fields = Fields::default();
         fields.string(text);
         fields.finish(Kind::Json, 3)
     }
 
     /// Encodes a Bloom filter from its header and the bit array of each layer.
-    pub(crate) fn bloom(header: &BloomHeader, arrays: impl Iterator<Item = Vec<u8>>) -> Self {
+    pub fn bloom(header: &BloomHeader, arrays: impl Iterator<Item = Vec<u8>>) -> Self {
         let mut fields = Fields::default();
         fields.integer(header.total(|layer| layer.items));
         fields.integer(header.layers.len() as u64);

@@ -7,10 +7,10 @@ use bytes::{BufMut, Bytes};
 
 use super::listpack::Listpack;
 use super::{EncodedValue, RdbVersion, put_length, put_string};
-use crate::base::type_settings::IdempotencyWindow;
+use redynamo_base::type_settings::IdempotencyWindow;
 
 /// The encoding of streams before Redis 7.
-pub(crate) const STREAM_WITHOUT_COUNTERS: u8 = 15;
+pub const STREAM_WITHOUT_COUNTERS: u8 = 15;
 const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVITY: u8 = 21;
 const STREAM_OF_REDIS_8: u8 = 27;
@@ -26,52 +26,52 @@ pub struct StreamState {
     /// The last generated entry id.
     pub last: u128,
     /// The highest id that was deleted.
-    pub(crate) deleted: u128,
+    pub deleted: u128,
     /// How many entries were ever added.
     pub added: u64,
-    pub(crate) groups: BTreeMap<Bytes, GroupState>,
+    pub groups: BTreeMap<Bytes, GroupState>,
     /// The retention limits for the messages of idempotent producers.
-    pub(crate) window: IdempotencyWindow,
+    pub window: IdempotencyWindow,
     /// The entry id and idempotency id of each producer's messages.
-    pub(crate) producers: BTreeMap<Bytes, BTreeSet<(u128, Bytes)>>,
+    pub producers: BTreeMap<Bytes, BTreeSet<(u128, Bytes)>>,
     /// The number of idempotent messages ever added, and the number of duplicates.
-    pub(crate) message_totals: [u64; 2],
+    pub message_totals: [u64; 2],
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct GroupState {
+pub struct GroupState {
     /// The last id that was delivered.
-    pub(crate) last: u128,
+    pub last: u128,
     /// The number of entries that the group has read, if known.
-    pub(crate) read: Option<u64>,
-    pub(crate) consumers: BTreeMap<Bytes, ConsumerState>,
+    pub read: Option<u64>,
+    pub consumers: BTreeMap<Bytes, ConsumerState>,
     /// The pending entries that `XNACK` has released from their consumers, in the order of release.
-    pub(crate) released: Vec<Delivery>,
+    pub released: Vec<Delivery>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ConsumerState {
+pub struct ConsumerState {
     /// The time of the consumer's last read attempt.
-    pub(crate) seen_ms: u64,
+    pub seen_ms: u64,
     /// The time of the consumer's last successful read.
-    pub(crate) active_ms: Option<u64>,
+    pub active_ms: Option<u64>,
     /// The entries that the consumer has not acknowledged.
-    pub(crate) pending: Vec<Delivery>,
+    pub pending: Vec<Delivery>,
 }
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug)]
-pub(crate) struct Delivery {
-    pub(crate) id: u128,
+pub struct Delivery {
+    pub id: u128,
     /// The time of the last delivery.
-    pub(crate) at_ms: u64,
+    pub at_ms: u64,
     /// The number of deliveries.
-    pub(crate) count: u64,
+    pub count: u64,
 }
 
 /// Encodes a stream, entry by entry.
 #[derive(Debug, Default)]
-pub(crate) struct StreamWriter {
+pub struct StreamWriter {
     newest: RdbVersion,
     has_legacy_listpack: bool,
     body: Vec<u8>,
@@ -93,7 +93,7 @@ struct Node {
 
 impl StreamWriter {
     /// Creates a writer that omits data which version `newest` does not support.
-    pub(crate) fn new(newest: RdbVersion) -> StreamWriter {
+    pub fn new(newest: RdbVersion) -> StreamWriter {
         StreamWriter {
             newest,
             ..StreamWriter::default()
@@ -101,7 +101,7 @@ impl StreamWriter {
     }
 
     /// Adds an entry with a higher id than all before it. Names and values alternate in `fields`.
-    pub(crate) fn entry(&mut self, id: u128, fields: &[Bytes]) {
+    pub fn entry(&mut self, id: u128, fields: &[Bytes]) {
         let size: usize = fields.iter().map(Bytes::len).sum();
         let is_full =
             |node: &Node| node.count >= NODE_ENTRIES || node.entries.bytes() + size >= NODE_BYTES;
@@ -135,7 +135,7 @@ impl StreamWriter {
         self.has_legacy_listpack |= header.is_legacy || node.entries.is_legacy;
     }
 
-    pub(crate) fn finish(mut self, mut state: StreamState) -> EncodedValue {
+    pub fn finish(mut self, mut state: StreamState) -> EncodedValue {
         self.close_node();
         // Before Redis 8.8, the RDB format requires a consumer for every pending entry. So assign the entries that `XNACK`
         // released to a consumer with an empty name.

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{GainedDots, RowUpdate};
-use crate::base::id::Region;
-use crate::base::invariant::check;
-use crate::base::kind::RowTag;
-use crate::causality::{Cell, Clock, Dot, RowChange};
-use crate::model::RowKey;
-use crate::model::summarize::added_tombstone_union;
-use crate::replica::region::RegionState;
-use crate::replica::sync::in_flight::ActiveAntiEntropyPulls;
+use crate::region::RegionState;
+use crate::sync::in_flight::ActiveAntiEntropyPulls;
+use redynamo_base::id::Region;
+use redynamo_base::invariant::check;
+use redynamo_base::kind::RowTag;
+use redynamo_causality::{Cell, Clock, Dot, RowChange};
+use redynamo_model::RowKey;
+use redynamo_model::summarize::added_tombstone_union;
 
 /// Asserts that new versions enter the rows together with their dots entering the clock. A version whose dot is missing from the
 /// clock could never be deleted. A dot in the clock without its version reads as a deletion, which would spread to all replicas.

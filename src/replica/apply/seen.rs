@@ -12,16 +12,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::RowWriter;
-use crate::base::id::Region;
-use crate::base::kind::RowTag;
-use crate::causality::counter::{cancelled_by_replacing, cancelled_by_versions};
-use crate::causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
-use crate::model::draft::EAGER_COUNTER_DELETE_MAX_ROWS;
-use crate::model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
-use crate::replica::cache::row_cache::copy_and_decode_cell;
-use crate::replica::region::RegionState;
-use crate::replica::{AcceptedWrites, Commit, Replica};
-use crate::storage::Space;
+use crate::cache::row_cache::copy_and_decode_cell;
+use crate::region::RegionState;
+use crate::{AcceptedWrites, Commit, Replica};
+use redynamo_base::id::Region;
+use redynamo_base::kind::RowTag;
+use redynamo_causality::counter::{cancelled_by_replacing, cancelled_by_versions};
+use redynamo_causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
+use redynamo_model::draft::eager_counter_delete_max_rows;
+use redynamo_model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
+use redynamo_storage::Space;
 
 /// The keys and new contents of the rows that record the totals of a deleted collection's counters.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
@@ -30,7 +30,7 @@ impl Replica {
     /// Finishes deleting a collection whose elements are counters, for up to `max_elements` elements. The deletion saved each counter's
     /// total. If a counter was incremented concurrently, that total is now subtracted, so that only the concurrent increments
     /// remain. The saved totals are then deleted. Returns whether more may remain.
-    pub(crate) fn subtract_deleted_counter_totals<S>(
+    pub fn subtract_deleted_counter_totals<S>(
         &self,
         region: Region,
         head: &Bytes,
@@ -96,7 +96,7 @@ impl RowWriter<'_> {
     /// Returns unreplicated rows that save other actors' counter totals from the `touched` elements that a range tombstone
     /// deleted. The totals later distinguish deleted increments from concurrent ones. `before` and `after` are the key's head row
     /// before and after the change.
-    pub(in crate::replica) fn build_deleted_counter_total_rows(
+    pub(crate) fn build_deleted_counter_total_rows(
         &self,
         state: &RegionState,
         head: &Bytes,
@@ -113,7 +113,7 @@ impl RowWriter<'_> {
         // To resolve concurrent increments, this replica saves other actors' counter sums when it deletes a large collection. A
         // small collection needs no such record, because its deletion sends the sums to the peers.
         let is_large =
-            parts.iter().map(|part| part.rows).sum::<u64>() > EAGER_COUNTER_DELETE_MAX_ROWS;
+            parts.iter().map(|part| part.rows).sum::<u64>() > eager_counter_delete_max_rows();
         let is_shared =
             |part: &KindSummary| part.may_have_unseen_increments(state.actor, state.forgot);
         summary.remembers |= is_large && parts.iter().any(is_shared);

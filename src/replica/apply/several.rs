@@ -3,12 +3,12 @@
 
 use super::RowWriter;
 use super::storing::{COMMIT_BEFORE_CACHING_MIN_ROWS, STAGED_MIN_BYTES, STAGED_MIN_ROWS};
-use crate::base::id::{Db, Region};
-use crate::model::Fault;
-use crate::model::draft::RegionChanges;
-use crate::replica::pages::PageChanges;
-use crate::replica::region::RegionState;
-use crate::storage::{Change, CommitTicket};
+use crate::pages::PageChanges;
+use crate::region::RegionState;
+use redynamo_base::id::{Db, Region};
+use redynamo_model::Fault;
+use redynamo_model::draft::RegionChanges;
+use redynamo_storage::{Change, CommitTicket};
 
 /// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED_MIN_ROWS`
 /// times the number of locked regions. Staging costs two syncs and a flush, and benefits only the writers of unlocked regions,
@@ -16,11 +16,11 @@ use crate::storage::{Change, CommitTicket};
 const MAX_STAGING_FACTOR: usize = 16;
 
 /// A locked region and a draft's changes to it.
-pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
+pub(crate) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
 
 impl RowWriter<'_> {
     /// Empties the regions of `flushed_dbs`, and commits the changes of all regions, atomically. On error, nothing changes.
-    pub(in crate::replica) fn flush_dbs_and_commit_drafts(
+    pub(crate) fn flush_dbs_and_commit_drafts(
         &self,
         mut drafts: Vec<RegionDraft>,
         flushed_dbs: &[Db],

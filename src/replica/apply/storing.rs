@@ -5,22 +5,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{EncodedRows, GainedDots, RowWriter, Token};
-use crate::base::id::{Db, Region};
-use crate::base::invariant::{check, enforce};
-use crate::base::scratch::carve;
-use crate::base::tally::Tallied;
-use crate::causality::{Cell, Version};
-use crate::model::{Fault, RowKey};
-use crate::replica::cache::row_cache::HeadRowToCache;
-use crate::replica::checkpoint::has_blob;
-use crate::replica::checkpoint::region_notes::{
-    begin_derived_state_log_entry, put_new_dots_log_entry,
-};
-use crate::replica::hints::NewHint;
-use crate::replica::long_work::ROW_BYTES;
-use crate::replica::pages::{PageChanges, may_be_paged};
-use crate::replica::region::{RegionState, merkle_leaf_of};
-use crate::storage::{Change, CommitTicket, Space, StoreError};
+use crate::cache::row_cache::HeadRowToCache;
+use crate::checkpoint::has_blob;
+use crate::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
+use crate::hints::NewHint;
+use crate::long_work::ROW_BYTES;
+use crate::pages::{PageChanges, may_be_paged};
+use crate::region::{RegionState, merkle_leaf_of};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_base::scratch::carve;
+use redynamo_base::tally::Tallied;
+use redynamo_causality::{Cell, Version};
+use redynamo_model::{Fault, RowKey};
+use redynamo_storage::{Change, CommitTicket, Space, StoreError};
 
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
 /// scan them all on every insertion.
@@ -100,7 +98,7 @@ impl RowWriter<'_> {
     }
 
     /// Stores rows that are local to this replica, or whose change is invisible to peers.
-    pub(in crate::replica) fn store_rows(
+    pub(crate) fn store_rows(
         &self,
         state: &mut RegionState,
         rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
@@ -127,7 +125,7 @@ impl RowWriter<'_> {
     }
 
     /// Stores a head row in which only the next deadline of a hash field has changed.
-    pub(in crate::replica) fn store_field_deadline(
+    pub(crate) fn store_field_deadline(
         &self,
         state: &mut RegionState,
         row: &Bytes,
@@ -147,7 +145,7 @@ impl RowWriter<'_> {
     }
 
     /// Stores a head row whose key summary changed only in fields that affect neither the counts nor the Merkle tree.
-    pub(in crate::replica) fn store_head(
+    pub(crate) fn store_head(
         &self,
         state: &mut RegionState,
         row: &Bytes,
@@ -158,7 +156,7 @@ impl RowWriter<'_> {
     }
 
     /// Caches a row that was submitted to storage.
-    pub(in crate::replica) fn cache_row(
+    pub(crate) fn cache_row(
         &self,
         state: &mut RegionState,
         row: Change,
@@ -251,7 +249,7 @@ impl RowWriter<'_> {
     }
 
     /// Stores the region's clock, dot counter and range tombstone, in commit order with its rows.
-    pub(in crate::replica) fn persist_region_clock(
+    pub(crate) fn persist_region_clock(
         &self,
         state: &mut RegionState,
         region: Region,

@@ -7,17 +7,17 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{NonHeadRows, RowUpdate, RowUpdates, RowWriter};
-use crate::base::kind::RowTag;
-use crate::causality::Cell;
-use crate::metrics;
-use crate::model::rank::holds_element;
-use crate::model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
-use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
-use crate::replica::cache::ranks::{RankUpdates, rank_updates_for_moved_row};
-use crate::replica::cache::row_cache::without_tombstoned_versions;
-use crate::replica::data_size::DataSize;
-use crate::replica::region::{RegionState, makes_siblings, row_hash};
-use crate::ring::slot::Token;
+use crate::cache::ranks::{RankUpdates, rank_updates_for_moved_row};
+use crate::cache::row_cache::without_tombstoned_versions;
+use crate::data_size::DataSize;
+use crate::region::{RegionState, makes_siblings, row_hash};
+use redynamo_base::kind::RowTag;
+use redynamo_base::metrics;
+use redynamo_causality::Cell;
+use redynamo_model::rank::holds_element;
+use redynamo_model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
+use redynamo_model::{Fault, RowKey, RowSource, TouchedRow, reindex};
+use redynamo_ring::slot::Token;
 
 /// The updated head rows, the updated element and index rows, and the insertions and removals to
 /// apply to the rank counts.

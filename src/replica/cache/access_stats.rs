@@ -11,9 +11,9 @@ use arc_swap::ArcSwapOption;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::usage_table::{INITIAL_COUNT, UsageTable, lfu_decay_steps};
-use crate::base::eviction::{EvictionOrder, EvictionRules};
-use crate::base::id::Db;
-use crate::model::view::KeyUsage;
+use redynamo_base::eviction::{EvictionOrder, EvictionRules};
+use redynamo_base::id::Db;
+use redynamo_model::view::KeyUsage;
 
 /// The size of the table of recently used keys; a power of two.
 const RECENT_KEYS: usize = 1 << 15;
@@ -22,7 +22,7 @@ const HASH_TAG_MASK: u64 = u64::MAX << 40;
 /// Marks an entry whose access time was set by `RESTORE`.
 const BACKDATED: u64 = 1 << 32;
 
-pub(crate) struct AccessStats {
+pub struct AccessStats {
     recent: Box<[AtomicU64]>,
     all: ArcSwapOption<UsageTable>,
     /// Whether LRU or LFU statistics are kept for all keys. Every command checks this, and a flag is cheaper to read than `all`.
@@ -46,7 +46,7 @@ impl Default for AccessStats {
 
 impl AccessStats {
     /// Starts collecting the statistics that the eviction policy needs.
-    pub(crate) fn configure(&self, rules: &EvictionRules, now_ms: u64) {
+    pub fn configure(&self, rules: &EvictionRules, now_ms: u64) {
         let counts = match rules.policy.map(|policy| policy.order) {
             Some(EvictionOrder::Lfu) => Some(true),
             Some(EvictionOrder::Lru) => Some(false),
@@ -61,12 +61,12 @@ impl AccessStats {
     }
 
     /// Records that this node begins to serve keys whose earlier reads it does not know.
-    pub(crate) fn begin_tracking(&self, now_ms: u64) {
+    pub fn begin_tracking(&self, now_ms: u64) {
         self.since_ms.store(now_ms, Relaxed);
     }
 
     /// Ages the statistics, and grows the table to fit `key_count` keys within `max_bytes`. May be slow.
-    pub(crate) fn age_and_grow_usage_table(
+    pub fn age_and_grow_usage_table(
         &self,
         now_ms: u64,
         decay_minutes: u64,
@@ -88,7 +88,7 @@ impl AccessStats {
     }
 
     /// Records an access to a key.
-    pub(crate) fn record_access(&self, db: Db, key: &[u8], now_ms: u64, is_write: bool) {
+    pub fn record_access(&self, db: Db, key: &[u8], now_ms: u64, is_write: bool) {
         let hash = hash(db, key);
         let (recent, new) = (
             self.last_access_slot(hash),
@@ -110,7 +110,7 @@ impl AccessStats {
     }
 
     /// Removes the statistics of an evicted key.
-    pub(crate) fn forget(&self, db: Db, key: &[u8]) {
+    pub fn forget(&self, db: Db, key: &[u8]) {
         if let Some(all) = &*self.all.load() {
             all.forget(hash(db, key));
         }
@@ -131,7 +131,7 @@ impl AccessStats {
     }
 
     /// Returns a key's last access time and frequency, if known.
-    pub(crate) fn usage_of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
+    pub fn usage_of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
         let hash = hash(db, key);
         let held = self.last_access_slot(hash).load(Relaxed);
         let time_of = |entry: u64| u64::from(entry as u32) * 1000;
@@ -189,7 +189,7 @@ fn pack_hash_and_access_time(hash: u64, ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::eviction::EvictionPolicy;
+    use redynamo_base::eviction::EvictionPolicy;
 
     #[test]
     fn last_access_time_is_recorded_per_key_and_database() {

@@ -13,8 +13,8 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::rank::{nth_row, scan_elements};
-use crate::model::{Fault, KeySet, RowKey, RowSource};
+use redynamo_model::rank::{nth_row, scan_elements};
+use redynamo_model::{Fault, KeySet, RowKey, RowSource};
 
 /// The maximum number of rows in a chunk; a larger chunk is split into half-full ones. A lookup reads half a chunk on average,
 /// and each chunk takes about 100 bytes.
@@ -34,7 +34,7 @@ const MAX_CACHED_COLLECTIONS: usize = 64;
 
 /// Row counts per chunk of each collection in a region, which speed up rank queries. Keyed by the collection's row key prefix.
 #[derive(Debug, Default)]
-pub(crate) struct RankIndex {
+pub struct RankIndex {
     known: BTreeMap<Bytes, ChunkRowCounts>,
     asked: u64,
     in_turns: bool,
@@ -44,7 +44,7 @@ pub(crate) struct RankIndex {
 }
 
 impl RankIndex {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
@@ -56,7 +56,7 @@ impl RankIndex {
     }
 
     /// Returns the rank of `row` in its collection or index.
-    pub(crate) fn rank(&mut self, source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
+    pub fn rank(&mut self, source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(0);
         };
@@ -119,7 +119,7 @@ impl RankIndex {
     }
 
     /// Removes and returns the rank counts of the collections at `keys`.
-    pub(crate) fn split_off(&mut self, keys: &KeySet) -> RankIndex {
+    pub fn split_off(&mut self, keys: &KeySet) -> RankIndex {
         let all = std::mem::take(&mut self.known).into_iter();
         let (known, others) = all.partition(|(first, _)| keys.contains_key_of_row(first));
         self.known = others;
@@ -143,7 +143,7 @@ impl RankIndex {
     }
 
     /// Updates the rank counts for the added and removed rows in `updates`, and splits the chunks that have become too large.
-    pub(crate) fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
+    pub fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
         let grown: BTreeSet<Bytes> = updates
             .into_iter()
             .filter(|(row, came)| self.adjust_count_and_check_oversized(row, *came))
@@ -191,7 +191,7 @@ impl RankIndex {
 }
 
 /// Rows that were added (true) or removed (false).
-pub(crate) type RankUpdates = Vec<(Bytes, bool)>;
+pub type RankUpdates = Vec<(Bytes, bool)>;
 
 /// Returns the rank count updates for a changed row key: the removal of `before` and the addition of `after`.
 pub(crate) fn rank_updates_for_moved_row(

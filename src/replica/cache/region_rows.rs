@@ -14,25 +14,25 @@ use super::ranks::MAX_SCANNED_ROWS;
 use super::row_cache::{
     RowCache, decode_into_scratch, read_encoded_cell_or_empty, without_tombstoned_versions,
 };
-use crate::base::id::Db;
-use crate::base::kind::Kind;
-use crate::base::type_settings::TypeSettings;
-use crate::causality::text::PagedString;
-use crate::causality::{Cell, Clock, KeySummary, KindSummary, StringData};
-use crate::memory::Budget;
-use crate::model::compact::CompactLimits;
-use crate::model::key_reader::RowPage;
-use crate::model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
-use crate::model::{
+use crate::long_work::{LongWorkRegistry, ROW_BYTES};
+use crate::pages::LargeValueStore;
+use crate::region::{RegionState, row_hash};
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
+use redynamo_base::memory::Budget;
+use redynamo_base::type_settings::TypeSettings;
+use redynamo_causality::text::PagedString;
+use redynamo_causality::{Cell, Clock, KeySummary, KindSummary, StringData};
+use redynamo_model::compact::CompactLimits;
+use redynamo_model::key_reader::RowPage;
+use redynamo_model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
+use redynamo_model::{
     Fault, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
 };
-use crate::replica::long_work::{LongWorkRegistry, ROW_BYTES};
-use crate::replica::pages::LargeValueStore;
-use crate::replica::region::{RegionState, row_hash};
-use crate::storage::Store;
+use redynamo_storage::Store;
 
 /// Reads the rows of a region whose lock the caller holds.
-pub(crate) struct RegionRows<'a> {
+pub struct RegionRows<'a> {
     cache: &'a RowCache,
     store: &'a dyn Store,
     pages: &'a LargeValueStore,
@@ -41,7 +41,7 @@ pub(crate) struct RegionRows<'a> {
 }
 
 impl<'a> RegionRows<'a> {
-    pub(crate) fn new(
+    pub fn new(
         (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a LargeValueStore),
         state: &'a RegionState,
         long_work: &'a Arc<LongWorkRegistry>,

@@ -31,18 +31,18 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 use super::access_stats::AccessStats;
 use super::elements::CachedRows;
 use super::row_table::{CachedKey, RowTable, UncommittedTickets};
-use crate::base::codec::Reader;
-use crate::base::lanes::Lanes;
-use crate::base::scratch;
-use crate::base::tally::Tallied;
-use crate::base::type_settings::TypeSettings;
-use crate::causality::{Cell, Clock, StringData};
-use crate::metrics::COUNTS_ANYTHING;
-use crate::model::compact::CompactLimits;
-use crate::model::{ClusterWideFeatures, Fault, RowKey};
-use crate::storage::{CommitTicket, Committer, Space, Store};
+use redynamo_base::codec::Reader;
+use redynamo_base::lanes::Lanes;
+use redynamo_base::metrics::COUNTS_ANYTHING;
+use redynamo_base::scratch;
+use redynamo_base::tally::Tallied;
+use redynamo_base::type_settings::TypeSettings;
+use redynamo_causality::{Cell, Clock, StringData};
+use redynamo_model::compact::CompactLimits;
+use redynamo_model::{ClusterWideFeatures, Fault, RowKey};
+use redynamo_storage::{CommitTicket, Committer, Space, Store};
 
-pub(crate) struct RowCache {
+pub struct RowCache {
     /// Indexed by the upper 32 bits of the hash. The count is a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
@@ -128,7 +128,7 @@ const MIN_SHARD_BYTES: u64 = 256 << 10;
 impl RowCache {
     /// Creates a cache of about `capacity_bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
     /// keys with [`RowCache::preload_head`] before the first read.
-    pub(crate) fn new(capacity_bytes: u64, committer: Committer, seed: u64) -> Self {
+    pub fn new(capacity_bytes: u64, committer: Committer, seed: u64) -> Self {
         let count = ((capacity_bytes / MIN_SHARD_BYTES) as usize).clamp(1, MAX_SHARDS);
         let count = count.next_power_of_two();
         let shard = |_| Shard {
@@ -155,44 +155,44 @@ impl RowCache {
         }
     }
 
-    pub(crate) fn access_stats(&self) -> &AccessStats {
+    pub fn access_stats(&self) -> &AccessStats {
         &self.access_stats
     }
 
-    pub(crate) fn set_shared_features(&self, features: ClusterWideFeatures) {
+    pub fn set_shared_features(&self, features: ClusterWideFeatures) {
         *self.shared_features.write() = features;
     }
 
-    pub(crate) fn shared_features(&self) -> ClusterWideFeatures {
+    pub fn shared_features(&self) -> ClusterWideFeatures {
         *self.shared_features.read()
     }
 
-    pub(crate) fn set_type_settings(&self, settings: TypeSettings) {
+    pub fn set_type_settings(&self, settings: TypeSettings) {
         *self.type_settings.write() = settings;
     }
 
     /// Sets the size limits up to which collections count as compactly encoded.
-    pub(crate) fn set_compact_encoding_limits(&self, limits: CompactLimits) {
+    pub fn set_compact_encoding_limits(&self, limits: CompactLimits) {
         *self.compact_limits.write() = limits;
     }
 
-    pub(crate) fn type_settings(&self) -> TypeSettings {
+    pub fn type_settings(&self) -> TypeSettings {
         *self.type_settings.read()
     }
 
-    pub(crate) fn compact_encoding_limits(&self) -> CompactLimits {
+    pub fn compact_encoding_limits(&self) -> CompactLimits {
         *self.compact_limits.read()
     }
 
     /// Returns a pseudo-random number.
-    pub(crate) fn next_random(&self) -> u64 {
+    pub fn next_random(&self) -> u64 {
         let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
 
     /// Preloads a stored head row into the cache at startup. Does nothing once the row's cache shard has filled up and evicted a
     /// key.
-    pub(in crate::replica) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
+    pub(crate) fn preload_head(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_ever_evicted_stored_key() {
             self.put_head(
@@ -203,7 +203,7 @@ impl RowCache {
     }
 
     /// Caches a head row that was submitted to storage with `ticket`.
-    pub(in crate::replica) fn put_head(&self, head: HeadRowToCache, ticket: CommitTicket) {
+    pub(crate) fn put_head(&self, head: HeadRowToCache, ticket: CommitTicket) {
         let HeadRowToCache { hash, stored, .. } = head;
         let mut cell = head.cell;
         let is_packed = cell.summary().is_none() && stored.len() <= MAX_PACKED_HEAD_BYTES;
@@ -242,7 +242,7 @@ impl RowCache {
     }
 
     /// Caches an encoded row other than a head row. An empty `stored` means that the row is absent.
-    pub(in crate::replica) fn put_element(&self, row: &[u8], stored: &[u8]) {
+    pub(crate) fn put_element(&self, row: &[u8], stored: &[u8]) {
         if let Some(kin) = RowKey::collection_prefix(row) {
             self.modify_elements(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
         }
@@ -377,7 +377,7 @@ impl RowCache {
         black_box(rows.fold(0, |seen, row| seen ^ row));
     }
 
-    pub(crate) fn is_warming_up(&self) -> bool {
+    pub fn is_warming_up(&self) -> bool {
         self.is_cold.load(Ordering::Acquire)
     }
 
@@ -395,7 +395,7 @@ impl RowCache {
 
     /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::collection_prefix) of any of its
     /// rows.
-    pub(crate) fn hash(&self, row_prefix: &[u8]) -> u128 {
+    pub fn hash(&self, row_prefix: &[u8]) -> u128 {
         Tallied::Hashes.add(1);
         xxh3_128_with_seed(
             row_prefix.split_last().map_or(row_prefix, |(_, key)| key),
@@ -404,12 +404,12 @@ impl RowCache {
     }
 
     /// Returns the estimated memory usage in bytes.
-    pub(crate) fn memory_bytes(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         self.weight.load(Ordering::Relaxed)
     }
 
     /// Sets the capacity in bytes, evicting entries if necessary.
-    pub(crate) fn resize(&self, capacity_bytes: u64) {
+    pub fn resize(&self, capacity_bytes: u64) {
         // Shrink in small steps and release the eviction lock after each, so that commands that need the lock are not stalled.
         let mut step = self.memory_bytes();
         loop {
@@ -424,17 +424,17 @@ impl RowCache {
     }
 
     /// Returns the capacity in bytes.
-    pub(crate) fn capacity(&self) -> u64 {
+    pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }
 
     /// Returns the number of point reads served from memory since startup.
-    pub(crate) fn hits(&self) -> u64 {
+    pub fn hits(&self) -> u64 {
         self.hits.all().map(|it| it.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns the number of reads that went to the store since startup.
-    pub(crate) fn misses(&self) -> u64 {
+    pub fn misses(&self) -> u64 {
         self.misses.load(Ordering::Relaxed)
     }
 
@@ -515,12 +515,12 @@ impl RowCache {
     }
 
     #[inline]
-    pub(crate) fn are_misses_slow(&self) -> bool {
+    pub fn are_misses_slow(&self) -> bool {
         self.are_misses_slow.load(Ordering::Relaxed)
     }
 
     /// Returns whether reading a row would go to the store.
-    pub(crate) fn would_miss(&self, row: &[u8]) -> bool {
+    pub fn would_miss(&self, row: &[u8]) -> bool {
         let Some(prefix) = RowKey::collection_prefix(row) else {
             return false;
         };
@@ -551,7 +551,7 @@ pub(super) fn decode_into_scratch(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
 }
 
 /// Decodes a stored cell without copying it. Empty input yields a blank cell.
-pub(in crate::replica) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
+pub(crate) fn decode_zero_copy(stored: Bytes) -> Result<Arc<Cell>, Fault> {
     if stored.is_empty() {
         return Ok(Arc::default());
     }
@@ -587,9 +587,9 @@ pub(crate) fn without_tombstoned_versions(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::{ActorId, Db};
-    use crate::causality::{Dot, Payload, Stamp, Value, Version};
-    use crate::storage::{Change, MemoryStore, SyncPolicy};
+    use redynamo_base::id::{ActorId, Db};
+    use redynamo_causality::{Dot, Payload, Stamp, Value, Version};
+    use redynamo_storage::{Change, MemoryStore, SyncPolicy};
 
     fn cache(bytes: u64) -> RowCache {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::No).unwrap();

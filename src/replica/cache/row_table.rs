@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::elements::CachedRows;
-use crate::causality::{Cell, KeySummary, Version};
-use crate::storage::CommitTicket;
+use redynamo_causality::{Cell, KeySummary, Version};
+use redynamo_storage::CommitTicket;
 
 const MIN_SLOTS: usize = 16;
 /// The stride of the eviction hand. Evicting in slot order would empty one part of the table and leave long probe sequences in
@@ -302,7 +302,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::base::rng::Rng;
+    use redynamo_base::rng::Rng;
 
     #[test]
     fn a_growing_table_stays_at_least_half_full() {

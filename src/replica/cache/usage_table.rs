@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64};
 
 use parking_lot::Mutex;
 
-use crate::base::lanes::Lanes;
-use crate::base::rng::Rng;
+use redynamo_base::lanes::Lanes;
+use redynamo_base::rng::Rng;
 
 const WAYS: usize = 8;
 /// The minimum number of buckets. The number is always a power of two.

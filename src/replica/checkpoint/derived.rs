@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BufMut;
 
 use super::CheckpointState;
-use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
-use crate::causality::{Cell, Stamp};
-use crate::replica::data_size::DataSize;
-use crate::replica::expiry_index::{ExpiryIndex, ExpirySum, head_deadline};
-use crate::replica::region::{RegionState, key_count_changes, merkle_leaf_of};
-use crate::ring::partition::Partitions;
-use crate::storage::tree::{BRANCHES, HashTree, LEAVES};
+use crate::data_size::DataSize;
+use crate::expiry_index::{ExpiryIndex, ExpirySum, head_deadline};
+use crate::region::{RegionState, key_count_changes, merkle_leaf_of};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
+use redynamo_causality::{Cell, Stamp};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::tree::{BRANCHES, HashTree, LEAVES};
 
 /// The tag that ends a list of checkpoint entries. The replica's latest stamp follows it.
 const END: u8 = 0;

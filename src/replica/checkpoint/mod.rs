@@ -29,12 +29,12 @@ use super::expiry_index::head_deadline;
 use super::read::row_bounds;
 use super::region::{RegionState, tokens_of_leaf};
 use super::{AcceptedWrites, Replica, ReplicaOpenError};
-use crate::base::codec::{DecodeError, Reader};
-use crate::base::id::Region;
-use crate::causality::Cell;
-use crate::model::delta::put_region;
-use crate::model::{Fault, RowKey};
-use crate::storage::{Change, CommitTicket, RowIterator, Space};
+use redynamo_base::codec::{DecodeError, Reader};
+use redynamo_base::id::Region;
+use redynamo_causality::Cell;
+use redynamo_model::delta::put_region;
+use redynamo_model::{Fault, RowKey};
+use redynamo_storage::{Change, CommitTicket, RowIterator, Space};
 
 /// Regions per commit, so that clients' writes do not wait for a whole checkpoint.
 const REGIONS_PER_COMMIT: usize = 16;
@@ -43,7 +43,7 @@ const WARM_UP_BATCH_ROWS: usize = if cfg!(test) { 3 } else { 256 };
 
 /// Whether a region has a stored checkpoint, and whether that checkpoint is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) enum CheckpointState {
+pub enum CheckpointState {
     #[default]
     Absent,
     Current,
@@ -84,7 +84,7 @@ impl Checkpoints<'_> {
     }
 
     /// Returns whether replaying the changes since the last checkpoint would slow startup: by default, after a million writes.
-    pub(crate) fn is_due(&self) -> bool {
+    pub fn is_due(&self) -> bool {
         let written_at = self.progress.written_at.load(Relaxed);
         let CommitTicket(last) = self.replica.committer.last_submitted();
         last.saturating_sub(written_at) > self.min_rows_for_checkpoint().saturating_pow(2)
@@ -221,7 +221,7 @@ impl Checkpoints<'_> {
 
     /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the list of
     /// range tombstones. Returns false when all regions are done. Blocks.
-    pub(crate) fn warm_cache_with_next_batch(&self) -> Result<bool, Fault> {
+    pub fn warm_cache_with_next_batch(&self) -> Result<bool, Fault> {
         let mut cold = self.progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {
             self.replica.row_cache.set_warming_up(false);

@@ -13,12 +13,12 @@ use smallvec::SmallVec;
 
 use super::CheckpointState;
 use super::derived::{DerivedState, DerivedStateWriter};
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::Region;
-use crate::causality::dot::{put_dots, read_dots};
-use crate::causality::{Clock, Dot};
-use crate::model::delta::{put_region, read_region};
-use crate::replica::region::RegionState;
+use crate::region::RegionState;
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::Region;
+use redynamo_causality::dot::{put_dots, read_dots};
+use redynamo_causality::{Clock, Dot};
+use redynamo_model::delta::{put_region, read_region};
 
 /// Record type flags, stored in the two unused high bits of the partition number.
 const DERIVED_FLAG: u16 = 1 << 15;

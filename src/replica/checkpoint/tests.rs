@@ -1,12 +1,12 @@
 //! A replica that starts from checkpoints must equal one that scans its rows.
 
 use super::*;
-use crate::base::rng::Rng;
-use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, SizeThresholds, Ttl};
-use crate::replica::Options;
-use crate::replica::tests::{REGION, options};
-use crate::storage::{Durability, MemoryStore, Store};
+use crate::Options;
+use crate::tests::{REGION, options};
+use redynamo_base::rng::Rng;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::{Delta, Draft, SizeThresholds, Ttl};
+use redynamo_storage::{Durability, MemoryStore, Store};
 
 fn open(store: &Arc<MemoryStore>, actor: u64) -> Replica {
     let text_sizes = SizeThresholds {

@@ -10,11 +10,11 @@
 //! ```
 //!
 //! An operation need not know its length in advance: the holder of a region's lock counts the rows that it accesses. After a few
-//! milliseconds of work, a restartable operation restarts with a [reservation](crate::replica::long_work) of its keys. Any other
+//! milliseconds of work, a restartable operation restarts with a [reservation](crate::long_work) of its keys. Any other
 //! keeps the lock, and so holds all keys of the region. In both cases the keys are registered here, the thread hands its other
 //! tasks to the runtime, and requests for those keys wait asynchronously.
 //!
-//! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](crate::memory).
+//! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](redynamo_base::memory).
 
 mod reservation;
 
@@ -28,22 +28,22 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 pub(super) use self::reservation::RegionAccess;
-pub(crate) use self::reservation::{AccessRequest, ExpectedDuration};
-use crate::base::id::{Partition, Region};
-use crate::base::timeouts::storage::LONG_WORK_RECHECK;
-use crate::memory::{CHANGED_ROW_BYTES, Growth, HEADROOM, NoHeadroom};
-use crate::model::{Fault, KeySet};
+pub use self::reservation::{AccessRequest, ExpectedDuration};
+use redynamo_base::id::{Partition, Region};
+use redynamo_base::memory::{CHANGED_ROW_BYTES, Growth, HEADROOM, NoHeadroom};
+use redynamo_base::timeouts::storage::LONG_WORK_RECHECK;
+use redynamo_model::{Fault, KeySet};
 
 /// Processing this many bytes counts as the work of one row.
-pub(crate) const ROW_BYTES: usize = 1_024;
+pub const ROW_BYTES: usize = 1_024;
 /// An operation on fewer rows is never refused for lack of memory.
 const MEMORY_CHECK_MIN_ROWS: usize = 32;
 
 /// Called on the thread of an operation that has become long-running. The returned guard is dropped when the operation ends.
-pub(crate) type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
+pub type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
 
 /// The registry of keys held by long-running operations.
-pub(crate) struct LongWorkRegistry {
+pub struct LongWorkRegistry {
     /// The number of rows at which an operation counts as long-running.
     rows: usize,
     held: Mutex<Vec<(Region, Arc<KeySet>)>>,
@@ -100,20 +100,20 @@ impl LongWorkRegistry {
     }
 
     /// Installs the callback that runs when an operation becomes long-running. Call it once.
-    pub(crate) fn set_begin_callback(&self, callback: OnLongWork) {
+    pub fn set_begin_callback(&self, callback: OnLongWork) {
         let _ = self.on_begin.set(callback);
     }
 
     /// Returns whether an operation on this many rows counts as long-running.
     #[inline]
-    pub(crate) fn reaches_long_work_threshold(&self, rows: usize) -> bool {
+    pub fn reaches_long_work_threshold(&self, rows: usize) -> bool {
         rows >= self.rows
     }
 
     /// Returns whether a long-running operation holds any of these keys. `keys` is called only if the region has such an
     /// operation.
     #[inline]
-    pub(crate) fn holds_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+    pub fn holds_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         self.count.load(Ordering::Relaxed) > 0 && self.holds_keys_slow_path(region, keys)
     }
 
@@ -126,7 +126,7 @@ impl LongWorkRegistry {
     }
 
     /// Returns whether a long-running operation holds keys of a partition, in any database.
-    pub(crate) fn holds_keys_in_partition(&self, partition: Partition) -> bool {
+    pub fn holds_keys_in_partition(&self, partition: Partition) -> bool {
         let held = self.held.lock();
         held.iter().any(|(at, _)| at.partition == partition)
     }
@@ -140,7 +140,7 @@ impl LongWorkRegistry {
 
     /// Returns false immediately if the keys are free. Otherwise waits until any long-running operation ends or a short timeout
     /// passes, and returns true.
-    pub(crate) async fn wait_if_keys_held(&self, region: Region, keys: &KeySet) -> bool {
+    pub async fn wait_if_keys_held(&self, region: Region, keys: &KeySet) -> bool {
         let ended = self.ended.notified();
         let is_held = overlaps_held_keys(&self.held.lock(), region, keys);
         if is_held {

@@ -18,25 +18,25 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use super::HeldKeysGuard;
-use crate::base::id::Region;
-use crate::model::{Fault, KeySet};
-use crate::replica::region::{KeyCounts, RegionState, ReservedKeys};
-use crate::replica::region_table::{LockedRegion, RegionTable};
+use crate::region::{KeyCounts, RegionState, ReservedKeys};
+use crate::region_table::{LockedRegion, RegionTable};
+use redynamo_base::id::Region;
+use redynamo_model::{Fault, KeySet};
 
 /// The keys that a command declares, and its expected duration.
 #[derive(Clone, Copy)]
-pub(crate) struct AccessRequest<'a> {
+pub struct AccessRequest<'a> {
     /// Computes the command's declared keys. It is called only if this command or another needs a key reservation. A command that
     /// then accesses an undeclared key restarts, and reserves all keys of the region.
-    pub(crate) keys: &'a dyn Fn() -> KeySet,
-    pub(crate) length: ExpectedDuration,
+    pub keys: &'a dyn Fn() -> KeySet,
+    pub length: ExpectedDuration,
     /// Whether the operation may be refused for lack of memory, as client commands may.
-    pub(crate) may_refuse: bool,
+    pub may_refuse: bool,
 }
 
 /// An operation's expected duration, which decides whether it locks the region or reserves its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExpectedDuration {
+pub enum ExpectedDuration {
     /// The duration is unknown. The operation starts under the region's lock, and restarts with a key reservation if it runs
     /// long.
     Unknown,
@@ -57,13 +57,13 @@ impl AccessRequest<'static> {
 }
 
 /// Access to a region's state, through its lock or a reservation of keys.
-pub(in crate::replica) enum RegionAccess<'a> {
+pub(crate) enum RegionAccess<'a> {
     Locked(LockedRegion<'a>),
     Reserved(Box<Reservation<'a>>),
 }
 
 /// Keys that are reserved until this is dropped.
-pub(in crate::replica) struct Reservation<'a> {
+pub(crate) struct Reservation<'a> {
     regions: &'a RegionTable,
     region: Region,
     state: RegionState,
@@ -76,7 +76,7 @@ pub(in crate::replica) struct Reservation<'a> {
 
 impl RegionAccess<'_> {
     #[cold]
-    pub(in crate::replica) fn reserve_keys(
+    pub(crate) fn reserve_keys(
         regions: &RegionTable,
         region: Region,
         keys: KeySet,

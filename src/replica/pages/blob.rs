@@ -12,11 +12,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rpds::RedBlackTreeMapSync;
 
-use crate::base::invariant::check;
-use crate::causality::text::{LargeString, StringReadError, TextSource};
-use crate::causality::{Cell, StringData};
-use crate::model::Fault;
-use crate::storage::{BlobWriter, Blobs, Store, StoreError};
+use redynamo_base::invariant::check;
+use redynamo_causality::text::{LargeString, StringReadError, TextSource};
+use redynamo_causality::{Cell, StringData};
+use redynamo_model::Fault;
+use redynamo_storage::{BlobWriter, Blobs, Store, StoreError};
 
 /// A store's blob files, and the ids of those awaiting deletion.
 pub(super) struct BlobStore {
@@ -36,7 +36,7 @@ pub(super) struct Blob {
 pub(super) struct BlobTable(RedBlackTreeMapSync<u64, (Arc<Blob>, usize)>);
 
 /// A blob that is being written. Dropped unfinished, it is deleted.
-pub(crate) struct NewBlob {
+pub struct NewBlob {
     writer: Box<dyn BlobWriter>,
     written: usize,
     blob: Blob,
@@ -146,13 +146,13 @@ impl NewBlob {
     }
 
     /// Appends `bytes` to the blob. Blocks the thread on disk I/O.
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.written += bytes.len();
         self.writer.write(bytes).map_err(to_write_fault)
     }
 
     /// Syncs the blob, and returns it as a value that a row can store without copying. Blocks.
-    pub(crate) fn finish_as_value(self) -> Result<StringData, Fault> {
+    pub fn finish_as_value(self) -> Result<StringData, Fault> {
         self.finish_as_blob()
             .map(|blob| StringData::from_source(blob))
     }

@@ -7,14 +7,14 @@ use bytes::Bytes;
 
 use super::blob::BlobTable;
 use super::layout::{self, PageRows, PageSource};
-use crate::causality::text::{PagedString, StringReadError, TextSource};
-use crate::causality::{Cell, StringData};
-use crate::model::Fault;
-use crate::model::text::load_without_memory_budget;
-use crate::storage::{Damage, KeyspaceSnapshot, Space, Store};
+use redynamo_causality::text::{PagedString, StringReadError, TextSource};
+use redynamo_causality::{Cell, StringData};
+use redynamo_model::Fault;
+use redynamo_model::text::load_without_memory_budget;
+use redynamo_storage::{Damage, KeyspaceSnapshot, Space, Store};
 
 /// A snapshot of a region's paged values, taken under its lock.
-pub(in crate::replica) struct PagesSnapshot {
+pub(crate) struct PagesSnapshot {
     /// A snapshot of the store's pages; `None` if only blobs will be read.
     pub(super) stored: Option<Arc<dyn KeyspaceSnapshot>>,
     pub(super) pending: PageRows,

@@ -16,10 +16,10 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use super::blob::BlobTable;
-use crate::causality::text::{PagedString, TextSource, copy_overlap};
-use crate::model::Fault;
-use crate::model::row::next_row_key;
-use crate::storage::{Damage, DamagedPart};
+use redynamo_causality::text::{PagedString, TextSource, copy_overlap};
+use redynamo_model::Fault;
+use redynamo_model::row::next_row_key;
+use redynamo_storage::{Damage, DamagedPart};
 
 pub(super) const PAGE_BYTES: usize = 32 << 10;
 pub(super) const SECTOR_BYTES: usize = 512;

@@ -36,13 +36,13 @@ pub use self::frozen::load_paged_values;
 use self::layout::{PageRows, PageSource};
 pub(super) use self::paging::PageChanges;
 use self::reclaim::DeletedLargeValues;
-use crate::base::kind::{Kind, RowTag};
-use crate::causality::StringData;
-use crate::causality::text::{LargeString, PagedString};
-use crate::memory::Budget;
-use crate::model::text::{load_without_memory_budget, split_range};
-use crate::model::{Fault, RowKey, SizeThresholds};
-use crate::storage::{CommitTicket, Committer, Damage, DamagedPart, Space, Store};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::memory::Budget;
+use redynamo_causality::StringData;
+use redynamo_causality::text::{LargeString, PagedString};
+use redynamo_model::text::{load_without_memory_budget, split_range};
+use redynamo_model::{Fault, RowKey, SizeThresholds};
+use redynamo_storage::{CommitTicket, Committer, Damage, DamagedPart, Space, Store};
 
 pub struct LargeValueStore {
     store: Arc<dyn Store>,
@@ -68,7 +68,7 @@ struct UncommittedPages {
 
 /// A guard for a blob file that was written in advance for the large value `bytes`. While the guard lives, storing that value
 /// reuses the file.
-pub(crate) struct PreparedBlob {
+pub struct PreparedBlob {
     pages: Arc<LargeValueStore>,
     bytes: Bytes,
 }
@@ -102,7 +102,7 @@ impl LargeValueStore {
     }
 
     /// Returns this node's memory budget for large data in transit.
-    pub(crate) fn memory_budget(&self) -> &Arc<Budget> {
+    pub fn memory_budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
@@ -121,7 +121,7 @@ impl LargeValueStore {
     }
 
     /// Starts writing a blob of `len` bytes. Blocks.
-    pub(crate) fn new_blob(&self, len: usize) -> Result<NewBlob, Fault> {
+    pub fn new_blob(&self, len: usize) -> Result<NewBlob, Fault> {
         self.committer.add_bulk_bytes(len);
         NewBlob::begin(&self.blob_store, self.new_id(), len)
     }
@@ -129,7 +129,7 @@ impl LargeValueStore {
     /// Returns whether `bytes` is large enough for a blob and has none yet. If so, write it in advance, to avoid writing the
     /// blob under the region's lock.
     #[inline]
-    pub(crate) fn needs_new_blob(&self, bytes: &Bytes) -> bool {
+    pub fn needs_new_blob(&self, bytes: &Bytes) -> bool {
         bytes.len() >= self.sizes.blob
             && !self
                 .prepared
@@ -138,10 +138,7 @@ impl LargeValueStore {
     }
 
     /// Writes the blob for bytes that a command is about to store. Blocks.
-    pub(crate) fn write_blob_in_advance(
-        self: &Arc<Self>,
-        bytes: Bytes,
-    ) -> Result<PreparedBlob, Fault> {
+    pub fn write_blob_in_advance(self: &Arc<Self>, bytes: Bytes) -> Result<PreparedBlob, Fault> {
         let blob = self.get_or_write_blob(&bytes.clone().into())?;
         self.prepared
             .lock()

@@ -10,11 +10,11 @@ use super::layout::{
     self, PAGE_BYTES, PageRows, PageSource, SECTOR_BYTES, deletion_marker_key, page_key, sector_key,
 };
 use super::{LargeValueStore, may_be_paged};
-use crate::causality::text::{Extent, LargeString, PagedString, Patch, copy_overlap};
-use crate::causality::{Cell, Dot, StringData};
-use crate::model::Fault;
-use crate::model::text::load_without_memory_budget;
-use crate::storage::{Change, Damage, Space};
+use redynamo_causality::text::{Extent, LargeString, PagedString, Patch, copy_overlap};
+use redynamo_causality::{Cell, Dot, StringData};
+use redynamo_model::Fault;
+use redynamo_model::text::load_without_memory_budget;
+use redynamo_storage::{Change, Damage, Space};
 
 /// If a deleted value has at most this many pages and no sectors, its pages are removed in the same write batch. Otherwise they
 /// are removed later, in the background.
@@ -22,7 +22,7 @@ const MAX_PAGES_REMOVED_INLINE: usize = 128;
 
 /// The page and blob changes of one batch. They take effect in [`LargeValueStore::record_submitted_changes`].
 #[derive(Default)]
-pub(in crate::replica) struct PageChanges {
+pub(crate) struct PageChanges {
     pub(super) rows: PageRows,
     pub(super) adopted: Vec<Arc<Blob>>,
     pub(super) released: Vec<u64>,
@@ -74,7 +74,7 @@ struct PageWriter<'a> {
 impl LargeValueStore {
     /// Returns whether a cell has a large value, which [`LargeValueStore::move_large_values_to_pages`] must process.
     #[inline]
-    pub(in crate::replica) fn needs_paging(&self, cell: &Cell) -> bool {
+    pub(crate) fn needs_paging(&self, cell: &Cell) -> bool {
         let is_large =
             |text: &StringData| text.as_large().is_some() || text.len() > self.sizes.paged;
         cell.value_data().any(is_large)
@@ -82,7 +82,7 @@ impl LargeValueStore {
 
     /// Moves the large values of `cell` into pages. `stored` is the row's current cell, including hidden versions. A surviving
     /// version keeps its pages, a patch takes over those of its base, and all other pages are freed.
-    pub(in crate::replica) fn move_large_values_to_pages(
+    pub(crate) fn move_large_values_to_pages(
         &self,
         changes: &mut PageChanges,
         (row, stored): (&Bytes, &Cell),

@@ -3,18 +3,15 @@
 
 use super::blob::Blob;
 use super::{LargeValueStore, may_be_paged};
-use crate::causality::StringData;
-use crate::causality::text::LargeString;
-use crate::model::intent::{Intent, replace_value_data, value_placeholder};
-use crate::model::{Delta, Fault};
-use crate::storage::{CommitTicket, DamagedPart};
+use redynamo_causality::StringData;
+use redynamo_causality::text::LargeString;
+use redynamo_model::intent::{Intent, replace_value_data, value_placeholder};
+use redynamo_model::{Delta, Fault};
+use redynamo_storage::{CommitTicket, DamagedPart};
 
 impl LargeValueStore {
     /// Encodes the deltas and their large values as the payload of an intent. Blocks if it must write a blob.
-    pub(crate) fn encode_intent_payload(
-        &self,
-        deltas: &mut [Delta],
-    ) -> Result<Vec<StringData>, Fault> {
+    pub fn encode_intent_payload(&self, deltas: &mut [Delta]) -> Result<Vec<StringData>, Fault> {
         for delta in &mut *deltas {
             replace_value_data(delta, |row, piece| {
                 let is_large = piece.as_large().is_some() || piece.len() > self.sizes.paged;
@@ -36,7 +33,7 @@ impl LargeValueStore {
     }
 
     /// Takes a reference to each blob in an intent's payload, and returns the payload with blobs replaced by ids, for storing.
-    pub(in crate::replica) fn pin_blobs_and_replace_with_ids(
+    pub(crate) fn pin_blobs_and_replace_with_ids(
         &self,
         pieces: &[StringData],
     ) -> Result<Vec<StringData>, Fault> {
@@ -55,7 +52,7 @@ impl LargeValueStore {
 
     /// Replaces the blob ids in a stored intent's `pieces` with open handles, and increments the blobs' reference counts so that
     /// their files are kept.
-    pub(in crate::replica) fn open_intent_blobs(&self, pieces: &mut [StringData]) {
+    pub(crate) fn open_intent_blobs(&self, pieces: &mut [StringData]) {
         let mut blobs = self.blobs.lock();
         for piece in pieces {
             if let Some(LargeString::Lent(named)) = piece.as_large() {
@@ -67,7 +64,7 @@ impl LargeValueStore {
     }
 
     /// Returns the blobs of an intent that are known to be damaged.
-    pub(crate) fn damaged_intent_blobs(&self, intent: &Intent) -> Vec<DamagedPart> {
+    pub fn damaged_intent_blobs(&self, intent: &Intent) -> Vec<DamagedPart> {
         let blob_of = |piece| Blob::backing_blob_of(piece, &self.blob_store);
         let blobs = intent.pieces.iter().filter_map(blob_of);
         let parts = blobs.map(|blob| DamagedPart::Value(blob.id));
@@ -75,11 +72,7 @@ impl LargeValueStore {
     }
 
     /// Releases the blobs of an intent whose deletion was submitted with `ticket`.
-    pub(in crate::replica) fn release_intent_blobs(
-        &self,
-        pieces: &[StringData],
-        ticket: CommitTicket,
-    ) {
+    pub(crate) fn release_intent_blobs(&self, pieces: &[StringData], ticket: CommitTicket) {
         let blob_of = |piece| Blob::backing_blob_of(piece, &self.blob_store);
         for blob in pieces.iter().filter_map(blob_of) {
             self.blobs.lock().release(blob.id);

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use super::LargeValueStore;
 use super::blob::Blob;
 use super::layout::{DELETED_KEYS, deletion_marker_key, parse_deletion_marker, value_key_range};
-use crate::causality::Cell;
-use crate::model::Fault;
-use crate::model::row::next_row_key;
-use crate::storage::{Change, CommitTicket, Space, StoreError};
+use redynamo_causality::Cell;
+use redynamo_model::Fault;
+use redynamo_model::row::next_row_key;
+use redynamo_storage::{Change, CommitTicket, Space, StoreError};
 
 /// The maximum (rows, bytes) of pages removed in one batch.
 const RECLAIM_BATCH_ROWS: usize = 2_000;
@@ -49,7 +49,7 @@ impl DeletedLargeValues {
 
 impl LargeValueStore {
     /// Counts the blob references of a row during the startup scan.
-    pub(in crate::replica) fn add_blob_references(&self, stored: &Cell) {
+    pub(crate) fn add_blob_references(&self, stored: &Cell) {
         self.blobs.lock().add_references(stored, &self.blob_store);
     }
 
@@ -57,7 +57,7 @@ impl LargeValueStore {
     ///
     /// # Errors
     /// Fails if a row refers to a missing blob.
-    pub(in crate::replica) fn queue_garbage_at_startup(&self) -> Result<(), StoreError> {
+    pub(crate) fn queue_garbage_at_startup(&self) -> Result<(), StoreError> {
         let listed = self.blob_store.files.list()?;
         let mut unused: BTreeSet<u64> = listed.into_iter().collect();
         if let Some(lost) = self.blobs.lock().ids().find(|id| !unused.remove(id)) {

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::layout::{PAGE_BYTES, SECTOR_BYTES};
-use crate::base::kind::Kind;
-use crate::causality::StringData;
-use crate::causality::expiry::Deadline;
-use crate::causality::text::copy_overlap;
-use crate::model::text::load_without_memory_budget;
-use crate::model::{Delta, Draft, Fault, KeyReader, ReadText, RowKey, SizeThresholds, Ttl};
-use crate::replica::tests::{REGION, options};
-use crate::replica::{Options, Replica};
-use crate::storage::{MemoryStore, Space, Store};
+use crate::tests::{REGION, options};
+use crate::{Options, Replica};
+use redynamo_base::kind::Kind;
+use redynamo_causality::StringData;
+use redynamo_causality::expiry::Deadline;
+use redynamo_causality::text::copy_overlap;
+use redynamo_model::text::load_without_memory_budget;
+use redynamo_model::{Delta, Draft, Fault, KeyReader, ReadText, RowKey, SizeThresholds, Ttl};
+use redynamo_storage::{MemoryStore, Space, Store};
 
 const KEY: &[u8] = b"k";
 const BLOB: usize = 3 * PAGE_BYTES;

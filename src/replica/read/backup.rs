@@ -1,21 +1,21 @@
 //! Point-in-time copies of regions, for backups.
 //!
 //! A copy holds the region's clock, range tombstone and replicated rows. Restoring it works like anti-entropy with a file as the
-//! peer ([`AntiEntropy::restore_rows`](crate::replica::sync::AntiEntropy::restore_rows), then
-//! [`AntiEntropy::merge_backup_clock`](crate::replica::sync::AntiEntropy::merge_backup_clock)), so siblings and counters are restored exactly.
+//! peer ([`AntiEntropy::restore_rows`](crate::sync::AntiEntropy::restore_rows), then
+//! [`AntiEntropy::merge_backup_clock`](crate::sync::AntiEntropy::merge_backup_clock)), so siblings and counters are restored exactly.
 
 use bytes::Bytes;
 
 use super::RowReader;
 use super::shown::TombstoneFilter;
-use crate::base::id::Region;
-use crate::causality::Cell;
-use crate::model::Fault;
-use crate::replica::read::row_bounds;
-use crate::replica::region::RegionState;
-use crate::replica::region_table::LockedRegion;
-use crate::replica::{ChangeTracker, RegionSyncSnapshot};
-use crate::storage::Space;
+use crate::read::row_bounds;
+use crate::region::RegionState;
+use crate::region_table::LockedRegion;
+use crate::{ChangeTracker, RegionSyncSnapshot};
+use redynamo_base::id::Region;
+use redynamo_causality::Cell;
+use redynamo_model::Fault;
+use redynamo_storage::Space;
 
 /// A point-in-time copy of a region.
 pub struct RegionCopy {
@@ -30,7 +30,7 @@ pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Se
 impl RowReader<'_> {
     /// Returns whether this replica has deleted `row`: its clock contains every version in `backup_cell`, a backup's copy of the row,
     /// but it now stores no version.
-    pub(crate) fn is_deleted_since_backup(
+    pub fn is_deleted_since_backup(
         &self,
         region: Region,
         row: &Bytes,
@@ -60,7 +60,7 @@ impl RowReader<'_> {
 
     /// Returns two identical snapshots of a region's rows, so that an export can read them twice. Values are fully loaded. The
     /// change recorder `tracker` is reset for the region, so that it holds exactly the changes made after the snapshots.
-    pub(crate) fn two_identical_region_snapshots(
+    pub fn two_identical_region_snapshots(
         &self,
         region: Region,
         tracker: Option<&ChangeTracker>,
@@ -78,7 +78,7 @@ impl RowReader<'_> {
     }
 
     /// Locks a region and commits its pending writes. Returns `None` if the region has no history.
-    pub(in crate::replica) fn lock_region_and_commit_pending(
+    pub(crate) fn lock_region_and_commit_pending(
         &self,
         region: Region,
     ) -> Result<Option<LockedRegion<'_>>, Fault> {

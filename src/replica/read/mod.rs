@@ -12,16 +12,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::id::Region;
-use crate::causality::{Cell, Clock};
-use crate::model::{Fault, KeySet, RowKey, RowSource};
-use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::cache::row_cache::{RowCache, decode_zero_copy};
-use crate::replica::region::{RegionState, token_span};
-use crate::replica::region_table::RegionTable;
-use crate::replica::{LargeValueStore, LongWorkRegistry, Replica, WriteAcceptance};
-use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Space, Store};
+use crate::cache::region_rows::RegionRows;
+use crate::cache::row_cache::{RowCache, decode_zero_copy};
+use crate::region::{RegionState, token_span};
+use crate::region_table::RegionTable;
+use crate::{LargeValueStore, LongWorkRegistry, Replica, WriteAcceptance};
+use redynamo_base::id::Region;
+use redynamo_causality::{Cell, Clock};
+use redynamo_model::{Fault, KeySet, RowKey, RowSource};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{Committer, Space, Store};
 
 /// Read-only access to a replica's rows.
 pub struct RowReader<'a> {
@@ -80,7 +80,7 @@ impl<'a> RowReader<'a> {
     }
 
     /// Reads a row from the store, and after a head row the first elements, so that the next read does not wait for the disk.
-    pub(crate) fn read_ahead(&self, row: &Bytes) -> Result<(), Fault> {
+    pub fn read_ahead(&self, row: &Bytes) -> Result<(), Fault> {
         // Enough to load the first block of each table. The command may need no more.
         const FIRST_ROWS: usize = 8;
         if let Some(stored) = self.store.get(Space::Data, row)?

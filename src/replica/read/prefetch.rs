@@ -13,15 +13,15 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::RowReader;
-use crate::base::id::{Db, Region};
-use crate::model::{Delta, RowKey};
-use crate::replica::cache::row_cache::PREFETCH_BATCH_ROWS;
-use crate::replica::region::merkle_leaf_of;
-use crate::ring::slot::Token;
+use crate::cache::row_cache::PREFETCH_BATCH_ROWS;
+use crate::region::merkle_leaf_of;
+use redynamo_base::id::{Db, Region};
+use redynamo_model::{Delta, RowKey};
+use redynamo_ring::slot::Token;
 
 impl RowReader<'_> {
     /// Prefetches the cached rows of keys that a command is about to use, and for a write their Merkle leaves.
-    pub(crate) fn prefetch_keys<'k>(
+    pub fn prefetch_keys<'k>(
         &self,
         db: Db,
         keys: impl IntoIterator<Item = &'k Bytes>,
@@ -39,12 +39,7 @@ impl RowReader<'_> {
     }
 
     /// Like [`RowReader::prefetch_keys`], for keys whose tokens are known.
-    pub(crate) fn prefetch_keys_with_tokens(
-        &self,
-        db: Db,
-        keys: &[(Token, &[u8])],
-        is_write: bool,
-    ) {
+    pub fn prefetch_keys_with_tokens(&self, db: Db, keys: &[(Token, &[u8])], is_write: bool) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(PREFETCH_BATCH_ROWS) {
             let stats = self.row_cache.access_stats();
@@ -65,7 +60,7 @@ impl RowReader<'_> {
     }
 
     /// Prefetches the first row of each delta that is about to be applied.
-    pub(crate) fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
+    pub fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
         let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
         let hashes = rows
             .clone()

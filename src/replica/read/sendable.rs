@@ -4,17 +4,17 @@
 use bytes::Bytes;
 
 use super::RowReader;
-use crate::base::id::Region;
-use crate::causality::cell::value_data_by_dot;
-use crate::causality::{Cell, StringData, Version};
-use crate::model::{Fault, ReadText, RowSource};
-use crate::replica::LeafRows;
-use crate::replica::region::RegionState;
+use crate::LeafRows;
+use crate::region::RegionState;
+use redynamo_base::id::Region;
+use redynamo_causality::cell::value_data_by_dot;
+use redynamo_causality::{Cell, StringData, Version};
+use redynamo_model::{Fault, ReadText, RowSource};
 
 impl RowReader<'_> {
     /// Prepares `versions` for sending to a peer, by replacing each reference to locally stored pages with the value's bytes or a
     /// read handle. The caller must hold the region's lock.
-    pub(in crate::replica) fn resolve_page_refs_in_versions(
+    pub(crate) fn resolve_page_refs_in_versions(
         &self,
         state: &RegionState,
         versions: &mut [Version],
@@ -26,7 +26,7 @@ impl RowReader<'_> {
     /// Prepares rows for sending to a peer, by replacing references to locally stored pages with the bytes or a read handle. Such
     /// rows are read again, because they were read without the region's lock and their pages may have changed. This is safe,
     /// since anti-entropy may send a row that is newer than its clock snapshot. Blocks the thread.
-    pub(in crate::replica) fn resolve_page_refs_in_rows(
+    pub(crate) fn resolve_page_refs_in_rows(
         &self,
         region: Region,
         rows: &mut LeafRows,

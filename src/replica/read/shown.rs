@@ -6,17 +6,17 @@ use bytes::Bytes;
 
 use super::walk::SKIPPED_ROWS_BEFORE_SEEK;
 use super::{RowReader, break_if};
-use crate::base::id::Region;
-use crate::base::kind::RowRole;
-use crate::causality::{Cell, Clock};
-use crate::model::{Fault, RowKey};
-use crate::replica::cache::row_cache::copy_and_decode_cell;
-use crate::storage::Space;
+use crate::cache::row_cache::copy_and_decode_cell;
+use redynamo_base::id::Region;
+use redynamo_base::kind::RowRole;
+use redynamo_causality::{Cell, Clock};
+use redynamo_model::{Fault, RowKey};
+use redynamo_storage::Space;
 
 impl RowReader<'_> {
     /// Calls `each` with the visible rows of `[from, to)` in order, until it breaks or `max_rows` rows, including hidden ones, were
     /// read. Returns the row at which to resume, if any. Reads only committed rows.
-    pub(in crate::replica) fn for_each_visible_row(
+    pub(crate) fn for_each_visible_row(
         &self,
         region: Region,
         (from, to): (&[u8], &[u8]),
@@ -87,7 +87,7 @@ fn is_index_row(row: &[u8]) -> bool {
 
 /// The prefix of the key being scanned, and the dots that its range tombstones hide.
 #[derive(Debug, Default)]
-pub(crate) struct TombstoneFilter(Option<(Vec<u8>, Clock)>);
+pub struct TombstoneFilter(Option<(Vec<u8>, Clock)>);
 
 impl TombstoneFilter {
     /// Decodes a stored row as peers see it, or returns `None` if no version is visible. `range_tombstone` is the region's range tombstone.
@@ -103,7 +103,7 @@ impl TombstoneFilter {
     }
 
     /// Removes hidden versions from a cell. Returns whether anything is left to replicate.
-    pub(crate) fn retain_visible(&mut self, row: &[u8], cell: &mut Cell) -> bool {
+    pub fn retain_visible(&mut self, row: &[u8], cell: &mut Cell) -> bool {
         let Some((tag, _)) = RowKey::tag_and_element(row) else {
             return false;
         };

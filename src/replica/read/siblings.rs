@@ -5,27 +5,27 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{RowReader, break_if};
-use crate::base::id::Region;
-use crate::base::kind::Kind;
-use crate::causality::Cell;
-use crate::model::long_member::member_stored_in_cell;
-use crate::model::name::strip_hash_prefix;
-use crate::model::{Fault, RowKey, VisibleRow};
+use redynamo_base::id::Region;
+use redynamo_base::kind::Kind;
+use redynamo_causality::Cell;
+use redynamo_model::long_member::member_stored_in_cell;
+use redynamo_model::name::strip_hash_prefix;
+use redynamo_model::{Fault, RowKey, VisibleRow};
 
 /// A page ends at the next key once it has found this many. One key lists at most this many elements.
-pub(crate) const SIBLINGS_PER_PAGE: usize = 100;
+pub const SIBLINGS_PER_PAGE: usize = 100;
 const ROWS_PER_PAGE: u64 = 10_000;
 
 /// A key that has siblings, or a field of a hash or a member of a sorted set that has.
-pub(crate) struct SiblingPlace {
-    pub(crate) key: Bytes,
-    pub(crate) element: Option<(Kind, Bytes)>,
+pub struct SiblingPlace {
+    pub key: Bytes,
+    pub element: Option<(Kind, Bytes)>,
 }
 
 impl RowReader<'_> {
     /// Returns a page of the places with siblings, and the token at which the next page of this region starts. Without
     /// `in_collections`, only strings count, and a region that has none is not read. Blocks.
-    pub(crate) fn find_siblings(
+    pub fn find_siblings(
         &self,
         region: Region,
         from_token: u64,

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{RowReader, break_if, row_bounds};
-use crate::base::id::Region;
-use crate::base::kind::Kind;
-use crate::causality::{Cell, Clock};
-use crate::model::key_reader::kind_of_head;
-use crate::model::{Fault, RowKey, RowSource};
-use crate::replica::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
-use crate::replica::expiry_index::head_deadline;
-use crate::replica::region::{RegionState, token_span, tokens_of_leaf};
-use crate::ring::slot::Token;
-use crate::storage::Space;
+use crate::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
+use crate::expiry_index::head_deadline;
+use crate::region::{RegionState, token_span, tokens_of_leaf};
+use redynamo_base::id::Region;
+use redynamo_base::kind::Kind;
+use redynamo_causality::{Cell, Clock};
+use redynamo_model::key_reader::kind_of_head;
+use redynamo_model::{Fault, RowKey, RowSource};
+use redynamo_ring::slot::Token;
+use redynamo_storage::Space;
 
 /// After skipping this many rows of one key, a scan seeks to the next key.
 pub(super) const SKIPPED_ROWS_BEFORE_SEEK: usize = 64;
@@ -41,7 +41,7 @@ impl RowReader<'_> {
     }
 
     /// Like [`RowReader::scan_keys`]. `locked_state` is the region's state, if the caller holds its lock.
-    pub(in crate::replica) fn scan_keys_with_state(
+    pub(crate) fn scan_keys_with_state(
         &self,
         region: Region,
         locked_state: Option<&RegionState>,
@@ -74,11 +74,7 @@ impl RowReader<'_> {
     }
 
     /// Returns the keys whose earliest deadline is within `period`. Misses keys evicted from the expiry index. Blocks.
-    pub(crate) fn keys_expiring(
-        &self,
-        region: Region,
-        period: Range<u64>,
-    ) -> Result<Vec<Bytes>, Fault> {
+    pub fn keys_expiring(&self, region: Region, period: Range<u64>) -> Result<Vec<Bytes>, Fault> {
         let (mut spans, mut keys) = (Vec::new(), Vec::new());
         if let Some(state) = self.regions.lock_existing(region) {
             let index = &state.expiry_index;
@@ -106,7 +102,7 @@ impl RowReader<'_> {
     }
 
     /// Calls `each` with every key of a region and its head row. Blocks.
-    pub(crate) fn for_each_head_row(
+    pub fn for_each_head_row(
         &self,
         region: Region,
         mut each: impl FnMut(&[u8], &Cell),
@@ -119,7 +115,7 @@ impl RowReader<'_> {
     }
 
     /// Returns all stored row keys of a region, including rows that a range tombstone hides.
-    pub(in crate::replica) fn stored_row_keys(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
+    pub(crate) fn stored_row_keys(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
         // Commit queued writes first, because the scan reads the store directly and would miss them. This function is called
         // rarely, so the wait is acceptable.
         self.committer.commit_pending();
@@ -134,7 +130,7 @@ impl RowReader<'_> {
 
     /// Calls `each` with the visible head rows whose tokens are in `[from_token, to_token)`, until it breaks. Skips element rows, and seeks
     /// past large collections.
-    pub(in crate::replica) fn walk_heads(
+    pub(crate) fn walk_heads(
         &self,
         region: Region,
         from_token: u64,

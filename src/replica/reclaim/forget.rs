@@ -13,18 +13,18 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Reclaimer;
-use crate::base::id::Region;
-use crate::base::invariant::enforce;
-use crate::model::Fault;
-use crate::replica::checkpoint::{self, region_notes::discard_dots_log_entry};
-use crate::replica::pages::{PageChanges, may_be_paged};
-use crate::replica::region::RegionState;
-use crate::replica::{AcceptedWrites, Replica};
-use crate::storage::{Change, CommitTicket, Space};
+use crate::checkpoint::{self, region_notes::discard_dots_log_entry};
+use crate::pages::{PageChanges, may_be_paged};
+use crate::region::RegionState;
+use crate::{AcceptedWrites, Replica};
+use redynamo_base::id::Region;
+use redynamo_base::invariant::enforce;
+use redynamo_model::Fault;
+use redynamo_storage::{Change, CommitTicket, Space};
 
 /// The regions that must not be dropped, each with the number of commands that pin it.
 #[derive(Default)]
-pub(in crate::replica) struct Pins(Mutex<BTreeMap<Region, usize>>);
+pub(crate) struct Pins(Mutex<BTreeMap<Region, usize>>);
 
 /// A guard that keeps a region from being dropped.
 pub struct RegionPin {

@@ -8,14 +8,14 @@ pub(super) mod victims;
 
 use std::sync::Arc;
 
-use crate::causality::context::ContextSigner;
-use crate::replica::apply::RowWriter;
-use crate::replica::change_log::ChangeLog;
-use crate::replica::observer::ObserverSlot;
-use crate::replica::region_table::RegionTable;
-use crate::replica::{LargeValueStore, Replica, RowReader, WriteAcceptance};
-use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Store};
+use crate::apply::RowWriter;
+use crate::change_log::ChangeLog;
+use crate::observer::ObserverSlot;
+use crate::region_table::RegionTable;
+use crate::{LargeValueStore, Replica, RowReader, WriteAcceptance};
+use redynamo_causality::context::ContextSigner;
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{Committer, Store};
 
 /// Finds expired keys, purges hidden rows and frees memory. It issues no dots.
 pub struct Reclaimer<'a> {

@@ -9,12 +9,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Reclaimer;
-use crate::base::id::Region;
-use crate::model::{Fault, RowKey};
-use crate::replica::expiry_index::{DEADLINE_BYTES, head_deadline};
-use crate::replica::read::break_if;
-use crate::replica::region::{merkle_leaf_of, tokens_of_leaf};
-use crate::ring::slot::Token;
+use crate::expiry_index::{DEADLINE_BYTES, head_deadline};
+use crate::read::break_if;
+use crate::region::{merkle_leaf_of, tokens_of_leaf};
+use redynamo_base::id::Region;
+use redynamo_model::{Fault, RowKey};
+use redynamo_ring::slot::Token;
 
 /// The expiry indexes may use `1 / ONE_IN` as much memory as the row cache, in addition to it.
 const CACHE_TO_EXPIRY_INDEX_RATIO: u64 = 8;
@@ -27,7 +27,7 @@ const CLEANUP_KEYS_PER_RELOAD: usize = if cfg!(test) { 2 } else { 1_024 };
 
 impl Reclaimer<'_> {
     /// Trims the expiry indexes if together they exceed their memory budget, a fraction of `cache_bytes`.
-    pub(crate) fn trim_expiry_indexes(&self, cache_bytes: u64) {
+    pub fn trim_expiry_indexes(&self, cache_bytes: u64) {
         let most = usize::try_from(cache_bytes / CACHE_TO_EXPIRY_INDEX_RATIO / DEADLINE_BYTES)
             .unwrap_or(usize::MAX);
         let entries = |region| {
@@ -99,7 +99,7 @@ impl Reclaimer<'_> {
 
     /// Frees memory by shrinking each region's cache for rank lookups and its list of keys with range tombstones. Call it when
     /// the row cache cannot shrink further.
-    pub(crate) fn shrink_region_caches(&self) {
+    pub fn shrink_region_caches(&self) {
         let try_lock = |region| self.regions.try_lock_existing(region);
         for mut state in self.regions.all().filter_map(try_lock) {
             // Keep the rank counts of the most recently used collection, because a query may still be building them.
@@ -113,7 +113,7 @@ impl Reclaimer<'_> {
 
     /// Each region lists in memory the keys whose range tombstones await cleanup. Finds one region whose list was truncated to
     /// save memory and is now empty, and refills the list from the store. Blocks on the disk.
-    pub(crate) fn reload_tombstone_cleanup_list(&self) -> Result<(), Fault> {
+    pub fn reload_tombstone_cleanup_list(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.try_lock_existing(*region);
             state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))

@@ -7,24 +7,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Reclaimer;
-use crate::base::id::Region;
-use crate::base::kind::{Kind, RowRole, RowTag};
-use crate::causality::{Cell, Clock, Dot, KindSummary};
-use crate::model::key_reader::{PAGE_ROWS, kind_of_head};
-use crate::model::row::next_row_key;
-use crate::model::{Fault, KeyReader, RowKey, RowSource};
-use crate::replica::cache::row_cache::copy_and_decode_cell;
-use crate::replica::read::row_bounds;
-use crate::replica::region::RegionState;
-use crate::replica::{AcceptedWrites, view_of};
-use crate::storage::{CommitTicket, Space};
+use crate::cache::row_cache::copy_and_decode_cell;
+use crate::read::row_bounds;
+use crate::region::RegionState;
+use crate::{AcceptedWrites, view_of};
+use redynamo_base::id::Region;
+use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_causality::{Cell, Clock, Dot, KindSummary};
+use redynamo_model::key_reader::{PAGE_ROWS, kind_of_head};
+use redynamo_model::row::next_row_key;
+use redynamo_model::{Fault, KeyReader, RowKey, RowSource};
+use redynamo_storage::{CommitTicket, Space};
 
 /// An expired key, or a key with expired fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpiredKey {
     pub key: Bytes,
     /// The expired fields; empty if the whole key has expired.
-    pub(crate) fields: BTreeSet<Bytes>,
+    pub fields: BTreeSet<Bytes>,
 }
 
 impl Reclaimer<'_> {
@@ -114,7 +114,7 @@ impl Reclaimer<'_> {
 
     /// Returns the commit ticket to wait for before purging the rows that the region's range tombstone hides; by then all of them
     /// are in the store. Returns `None` if no purge is due.
-    pub(crate) fn commit_to_await_before_purge(&self, region: Region) -> Option<CommitTicket> {
+    pub fn commit_to_await_before_purge(&self, region: Region) -> Option<CommitTicket> {
         self.regions.read(region, |state| state.hidden_until)
     }
 
@@ -122,7 +122,7 @@ impl Reclaimer<'_> {
     /// row at which to resume, or `None` when done. Counts and digest already exclude those versions: see rule 9 (digests).
     /// `awaited_commit` is the result of [`Reclaimer::commit_to_await_before_purge`] before the first batch; if it has changed, a later flush needs
     /// another purge.
-    pub(crate) fn purge_tombstoned_rows(
+    pub fn purge_tombstoned_rows(
         &self,
         region: Region,
         awaited_commit: CommitTicket,
@@ -154,7 +154,7 @@ impl Reclaimer<'_> {
 
     /// Removes a region's range tombstone, if the clock covers it and no hidden rows remain. Call it after the deletions of
     /// [`Reclaimer::purge_tombstoned_rows`] are committed.
-    pub(crate) fn drop_range_tombstone(&self, region: Region) -> Result<(), Fault> {
+    pub fn drop_range_tombstone(&self, region: Region) -> Result<(), Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Ok(());
@@ -184,7 +184,7 @@ impl Reclaimer<'_> {
 
     /// Scans up to `limit` rows of a key starting at `from`, and deletes the versions that the key's range tombstones hide.
     /// Returns the row at which to resume, or `None` when done. Counts and digest do not change.
-    pub(crate) fn purge_tombstoned_rows_of_key(
+    pub fn purge_tombstoned_rows_of_key(
         &self,
         region: Region,
         head: &Bytes,
@@ -220,7 +220,7 @@ impl Reclaimer<'_> {
     }
 
     /// Returns the dots that a key's range tombstones have deleted, and whose versions still need purging.
-    pub(crate) fn unpurged_tombstoned_dots(
+    pub fn unpurged_tombstoned_dots(
         &self,
         region: Region,
         head: &Bytes,
@@ -234,7 +234,7 @@ impl Reclaimer<'_> {
 
     /// Updates a key's summary after the versions with the dots in `tombstoned_dots` were purged from the store. If a range tombstone has
     /// hidden more versions meanwhile, the key stays marked for purging.
-    pub(crate) fn finish_key_purge(
+    pub fn finish_key_purge(
         &self,
         region: Region,
         head: &Bytes,
@@ -258,7 +258,7 @@ impl Reclaimer<'_> {
 
     /// Returns a key's range tombstones, each with its own dot, as candidates for removal. Returns none while rows that they hide
     /// are still stored, since those rows would reappear.
-    pub(crate) fn removable_tombstones(
+    pub fn removable_tombstones(
         &self,
         region: Region,
         head: &Bytes,
@@ -308,11 +308,7 @@ impl Reclaimer<'_> {
     /// deletion. `Replica::subtract_deleted_counter_totals` subtracts these totals, so that only increments
     /// concurrent with the deletion survive. It may do so once all owners have the range tombstone and this replica has all their
     /// earlier writes.
-    pub(crate) fn has_deleted_counter_totals(
-        &self,
-        region: Region,
-        head: &Bytes,
-    ) -> Result<bool, Fault> {
+    pub fn has_deleted_counter_totals(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.read_cell(region, head)?;
         Ok(matches!(cell.summary(), Some(it) if it.remembers && it.hidden.is_none()))
     }

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Reclaimer;
-use crate::base::id::Region;
-use crate::model::{Fault, RowSource};
-use crate::replica::AcceptedWrites;
+use crate::AcceptedWrites;
+use redynamo_base::id::Region;
+use redynamo_model::{Fault, RowSource};
 
 /// Rows in which the startup scan found large values stored inline. These values are moved into pages in the background.
 #[derive(Default)]
-pub(in crate::replica) struct OversizedRows(Mutex<Vec<(Region, Bytes)>>);
+pub(crate) struct OversizedRows(Mutex<Vec<(Region, Bytes)>>);
 
 impl OversizedRows {
     pub(crate) fn is_empty(&self) -> bool {
@@ -25,12 +25,12 @@ impl OversizedRows {
 
 impl Reclaimer<'_> {
     /// Returns whether any large value awaits deletion or migration into pages.
-    pub(crate) fn has_space_to_reclaim(&self) -> bool {
+    pub fn has_space_to_reclaim(&self) -> bool {
         self.pages.has_garbage() || !self.overgrown.is_empty()
     }
 
     /// Runs one batch of space reclamation. Returns whether another should follow immediately. Blocks.
-    pub(crate) fn reclaim_next_space_batch(&self) -> Result<bool, Fault> {
+    pub fn reclaim_next_space_batch(&self) -> Result<bool, Fault> {
         self.intake.check_accepts(AcceptedWrites::Removals)?;
         if self.pages.delete_next_garbage_batch()? {
             return Ok(true);

@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Reclaimer;
-use crate::base::eviction::{EvictionOrder, EvictionPolicy, EvictionRules};
-use crate::base::id::{Db, Region};
-use crate::base::kind::Kind;
-use crate::base::rng::Rng;
-use crate::causality::Cell;
-use crate::causality::expiry::key_level_deadline;
-use crate::model::key_reader::{kind_of_head, last_write_ms};
-use crate::model::{RowKey, VisibleRow};
-use crate::replica::Replica;
-use crate::replica::cache::usage_table::{INITIAL_COUNT, lfu_decay_steps};
-use crate::replica::data_size::DataSize;
-use crate::replica::read::break_if;
-use crate::replica::region::RegionState;
+use crate::Replica;
+use crate::cache::usage_table::{INITIAL_COUNT, lfu_decay_steps};
+use crate::data_size::DataSize;
+use crate::read::break_if;
+use crate::region::RegionState;
+use redynamo_base::eviction::{EvictionOrder, EvictionPolicy, EvictionRules};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::rng::Rng;
+use redynamo_causality::Cell;
+use redynamo_causality::expiry::key_level_deadline;
+use redynamo_model::key_reader::{kind_of_head, last_write_ms};
+use redynamo_model::{RowKey, VisibleRow};
 
 /// The minimum number of consecutive keys that eviction samples from a region, to amortize the cost of the seek.
 const MIN_CONSECUTIVE_KEYS: u64 = 16;
@@ -31,15 +31,15 @@ const MAX_SAMPLE_KEYS: u64 = 16_384;
 const MAX_VICTIMS: u64 = 1024;
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RegionSize {
-    pub(crate) keys: u64,
+pub struct RegionSize {
+    pub keys: u64,
     expiring: u64,
     data: DataSize,
 }
 
 impl RegionSize {
     /// Returns the region's size as `max-data` counts it.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.data.bytes()
     }
 
@@ -55,18 +55,18 @@ impl RegionSize {
 
 /// A key to evict.
 #[derive(Debug)]
-pub(crate) struct Victim {
-    pub(crate) db: Db,
-    pub(crate) key: Bytes,
+pub struct Victim {
+    pub db: Db,
+    pub key: Bytes,
     /// The key's last write time, in milliseconds since the epoch.
-    pub(crate) written_ms: u64,
+    pub written_ms: u64,
     bytes: u64,
     /// The eviction priority; the lowest is evicted first.
     rank: (u8, u64),
 }
 
 /// Samples keys to choose which to evict.
-pub(crate) struct VictimPicker {
+pub struct VictimPicker {
     /// The token at which each region's next sample begins.
     cursors: BTreeMap<Region, u64>,
     /// The number of keys sampled since an evictable key was last found.
@@ -76,7 +76,7 @@ pub(crate) struct VictimPicker {
 
 impl Reclaimer<'_> {
     /// Returns a region's size, or `None` if the region is locked. With `wait_for_lock`, first waits briefly for the lock.
-    pub(crate) fn region_size(&self, region: Region, wait_for_lock: bool) -> Option<RegionSize> {
+    pub fn region_size(&self, region: Region, wait_for_lock: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
             let tally = state.key_counts();
             RegionSize {
@@ -94,7 +94,7 @@ impl Reclaimer<'_> {
 }
 
 impl VictimPicker {
-    pub(crate) fn new(seed: u64) -> VictimPicker {
+    pub fn new(seed: u64) -> VictimPicker {
         VictimPicker {
             cursors: BTreeMap::new(),
             keys_read_without_victim: 0,
@@ -104,7 +104,7 @@ impl VictimPicker {
 
     /// Chooses keys to evict, totalling up to about `bytes_to_free`. Returns `None` if the policy allows evicting no key of these
     /// regions. Blocks.
-    pub(crate) fn pick(
+    pub fn pick(
         &mut self,
         replica: &Replica,
         mut regions: Vec<(Region, RegionSize)>,

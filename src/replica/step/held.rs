@@ -8,23 +8,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{MAX_RESERVED_REGIONS, StepEvaluator};
-use crate::base::id::{Db, Region};
-use crate::base::type_settings::TypeSettings;
-use crate::causality::text::PagedString;
-use crate::causality::{Cell, Clock, Moment, StringData};
-use crate::memory::Budget;
-use crate::model::compact::CompactLimits;
-use crate::model::draft::RegionChanges;
-use crate::model::intent::KeyId;
-use crate::model::key_list::{FlushMethod, KeyPage, PageRequest};
-use crate::model::key_reader::{PAGE_ROWS, RowPage};
-use crate::model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
-use crate::model::{DraftContext, Fault, RowKey, RowSource, SizeThresholds};
-use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::long_work::{InterruptReason, ROW_BYTES, RegionAccess, WorkMeter};
-use crate::replica::region::RegionState;
-use crate::replica::{AccessRequest, ExpectedDuration};
-use crate::ring::Token;
+use crate::cache::region_rows::RegionRows;
+use crate::long_work::{InterruptReason, ROW_BYTES, RegionAccess, WorkMeter};
+use crate::region::RegionState;
+use crate::{AccessRequest, ExpectedDuration};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::memory::Budget;
+use redynamo_base::type_settings::TypeSettings;
+use redynamo_causality::text::PagedString;
+use redynamo_causality::{Cell, Clock, Moment, StringData};
+use redynamo_model::compact::CompactLimits;
+use redynamo_model::draft::RegionChanges;
+use redynamo_model::intent::KeyId;
+use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
+use redynamo_model::key_reader::{PAGE_ROWS, RowPage};
+use redynamo_model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
+use redynamo_model::{DraftContext, Fault, RowKey, RowSource, SizeThresholds};
+use redynamo_ring::Token;
 
 /// The regions that a step holds. It holds either locks or key reservations, never both, because ending a reservation needs its
 /// region's lock.

@@ -5,18 +5,18 @@ use std::cell::RefCell;
 use std::ops::RangeInclusive;
 
 use super::{StepEvaluator, StepScope};
-use crate::base::id::{ActorId, Region};
-use crate::causality::{Dot, Moment};
-use crate::model::intent::{DotSource, KeyId, build_region_delta, ensure_changes_have_dot};
-use crate::model::{Delta, Draft, Fault, KeySet};
-use crate::replica::AcceptedWrites;
-use crate::replica::cache::region_rows::RegionRows;
-use crate::replica::region::RegionState;
+use crate::AcceptedWrites;
+use crate::cache::region_rows::RegionRows;
+use crate::region::RegionState;
+use redynamo_base::id::{ActorId, Region};
+use redynamo_causality::{Dot, Moment};
+use redynamo_model::intent::{DotSource, KeyId, build_region_delta, ensure_changes_have_dot};
+use redynamo_model::{Delta, Draft, Fault, KeySet};
 
 impl StepEvaluator<'_> {
     /// Evaluates `change` in a draft without applying the result, and adds the accessed keys to `accessed_keys`. Returns the result of
     /// `change` and, if it wrote anything, each locked region's last issued dot and delta. `change` may be called more than once.
-    pub(crate) fn evaluate_step_to_deltas<T, E: From<Fault>>(
+    pub fn evaluate_step_to_deltas<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         accessed_keys: &RefCell<Vec<KeyId>>,
@@ -56,7 +56,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Calls `read` with this replica's rows while `key` is locked. Serves a step that another node evaluates.
-    pub(crate) fn read_rows_with_key_locked<T>(
+    pub fn read_rows_with_key_locked<T>(
         &self,
         key: KeyId,
         read: impl FnOnce(&mut RegionRows) -> Result<T, Fault>,
@@ -69,7 +69,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Issues `count` dots of a region to a draft on another node.
-    pub(crate) fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
+    pub fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
         let mut state = self.regions.lock_for_keys(region, &KeySet::default)?;
         let last = state.own_actor_dot(state.counter);
         if count > 0 {
@@ -83,7 +83,7 @@ impl StepEvaluator<'_> {
     }
 
     /// Takes back reserved dots that no intent names. Returns false if later dots were issued, or the counter was noted since.
-    pub(crate) fn try_return_dots(
+    pub fn try_return_dots(
         &self,
         region: Region,
         actor: ActorId,
@@ -105,14 +105,14 @@ impl StepEvaluator<'_> {
 
     /// Makes this node start new running sums for a region's counters, because a step of unknown outcome may have changed the
     /// current ones. See rule 3 (counters).
-    pub(crate) fn start_new_counter_shares(&self, region: Region) {
+    pub fn start_new_counter_shares(&self, region: Region) {
         if let Some(mut state) = self.regions.lock_existing_ignoring_reservation(region) {
             (state.forgot, state.noted) = (state.counter, true);
         }
     }
 
     /// Returns the time and hybrid timestamp for a new draft.
-    pub(crate) fn next_timestamp(&self, now: u64) -> Moment {
+    pub fn next_timestamp(&self, now: u64) -> Moment {
         self.stamps.tick(now)
     }
 

@@ -13,16 +13,16 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::AntiEntropy;
 use super::in_flight::ActiveAntiEntropyPulls;
 use super::region_snapshot::RegionSyncSnapshot;
-use crate::base::id::{Db, Partition, Region};
-use crate::base::invariant::enforce;
-use crate::causality::{Cell, Dot, DotComparison, KnownDots, RowChange};
-use crate::model::row::next_row_key;
-use crate::model::{Fault, KeySet, RowSource};
-use crate::replica::AcceptedWrites;
-use crate::replica::doubt::{clock_has_unissued_dot, peer_has_unissued_dot};
-use crate::replica::read::row_bounds;
-use crate::storage::CommitTicket;
-use crate::storage::tree::BRANCHES;
+use crate::AcceptedWrites;
+use crate::doubt::{clock_has_unissued_dot, peer_has_unissued_dot};
+use crate::read::row_bounds;
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::invariant::enforce;
+use redynamo_causality::{Cell, Dot, DotComparison, KnownDots, RowChange};
+use redynamo_model::row::next_row_key;
+use redynamo_model::{Fault, KeySet, RowSource};
+use redynamo_storage::CommitTicket;
+use redynamo_storage::tree::BRANCHES;
 
 /// The maximum number of local rows that anti-entropy deletes in one batch, after finding that the peer has deleted them.
 const DELETE_BATCH_ROWS: usize = if cfg!(test) { 2 } else { 1 << 10 };
@@ -225,7 +225,7 @@ impl AntiEntropy<'_> {
     /// Merges the next page of rows from a region's backup. `from` is where the previous page ended; returns where this one ends.
     /// Local rows in that range that the backup lacks are merged with an empty cell, which applies the deletions that the backup
     /// has seen. An empty page covers the rest of the region.
-    pub(crate) fn restore_rows(
+    pub fn restore_rows(
         &self,
         region: Region,
         from: &Bytes,

@@ -6,31 +6,31 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::AntiEntropy;
-use crate::base::id::Region;
-use crate::causality::{Cell, StringData, Version};
-use crate::model::{Fault, ReadText, RowSource};
-use crate::replica::AcceptedWrites;
-use crate::replica::cache::row_cache::copy_and_decode_cell;
-use crate::replica::pages::may_be_paged;
-use crate::replica::read::row_bounds;
-use crate::storage::{DamagedPart, Space};
+use crate::AcceptedWrites;
+use crate::cache::row_cache::copy_and_decode_cell;
+use crate::pages::may_be_paged;
+use crate::read::row_bounds;
+use redynamo_base::id::Region;
+use redynamo_causality::{Cell, StringData, Version};
+use redynamo_model::{Fault, ReadText, RowSource};
+use redynamo_storage::{DamagedPart, Space};
 
 /// The number of row bytes read per batch of a search for large values.
 const SEARCH_BATCH_BYTES: usize = 256 << 10;
 
 /// One batch of results from a search for large values.
 #[derive(Default)]
-pub(crate) struct LargeRows {
+pub struct LargeRows {
     /// The rows that have large values, each with its known damaged parts.
-    pub(crate) rows: Vec<(Bytes, Vec<DamagedPart>)>,
-    pub(crate) bytes: usize,
+    pub rows: Vec<(Bytes, Vec<DamagedPart>)>,
+    pub bytes: usize,
     /// The row at which the next batch starts.
-    pub(crate) next: Option<Bytes>,
+    pub next: Option<Bytes>,
 }
 
 impl AntiEntropy<'_> {
     /// Searches a region for large values, beginning at the row `from`. Blocks.
-    pub(crate) fn find_rows_with_large_values(
+    pub fn find_rows_with_large_values(
         &self,
         region: Region,
         from: Bytes,
@@ -65,11 +65,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Opens the large values of a row. Blocks.
-    pub(crate) fn open_large_values(
-        &self,
-        region: Region,
-        row: &Bytes,
-    ) -> Result<Vec<StringData>, Fault> {
+    pub fn open_large_values(&self, region: Region, row: &Bytes) -> Result<Vec<StringData>, Fault> {
         let state = self.regions.lock(region);
         let mut rows = self.reader.locked_region_rows(&state);
         let cell = rows.read_row(row)?;
@@ -78,7 +74,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Replaces the bytes of a row's damaged versions with a peer's `copies`. Returns whether all were repaired. Blocks.
-    pub(crate) fn try_repair_damaged_values(
+    pub fn try_repair_damaged_values(
         &self,
         region: Region,
         row: Bytes,
@@ -110,7 +106,7 @@ impl AntiEntropy<'_> {
                 row,
                 (before, Arc::new(after)),
             )?;
-            crate::metrics::VALUES_REPAIRED.add(replaced);
+            redynamo_base::metrics::VALUES_REPAIRED.add(replaced);
         }
         Ok(replaced == damaged)
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::region_snapshot::RegionSyncSnapshot;
-use crate::causality::{Clock, Dot};
+use redynamo_causality::{Clock, Dot};
 
 /// The maximum number of concurrently changed rows that anti-entropy compares again. With more, the sync restarts. They include
 /// the writes that were on their way here when the sync began, so this must cover the lag of a busy replica.
@@ -228,7 +228,7 @@ impl ActiveAntiEntropyPulls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::ActorId;
+    use redynamo_base::id::ActorId;
 
     #[test]
     fn scattered_dots_hold_exactly_what_was_added() {

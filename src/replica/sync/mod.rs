@@ -11,11 +11,11 @@ pub(super) mod weight;
 
 use std::sync::Arc;
 
-use crate::replica::apply::RowWriter;
-use crate::replica::region_table::RegionTable;
-use crate::replica::{Identity, LargeValueStore, Replica, RowReader, WriteAcceptance};
-use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Store};
+use crate::apply::RowWriter;
+use crate::region_table::RegionTable;
+use crate::{Identity, LargeValueStore, Replica, RowReader, WriteAcceptance};
+use redynamo_ring::partition::Partitions;
+use redynamo_storage::{Committer, Store};
 
 /// Compares a replica's rows with those of a peer or a backup, and merges the differences.
 pub struct AntiEntropy<'a> {

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::AntiEntropy;
-use crate::base::id::Region;
-use crate::causality::{Clock, Dot};
-use crate::metrics;
-use crate::model::Fault;
-use crate::storage::tree::LEAVES_PER_BRANCH;
+use redynamo_base::id::Region;
+use redynamo_base::metrics;
+use redynamo_causality::{Clock, Dot};
+use redynamo_model::Fault;
+use redynamo_storage::tree::LEAVES_PER_BRANCH;
 
 /// The limits for one page of [`HeldVersions`]: at most `READ` rows are scanned, and at most `NAMED` are returned.
 const MAX_SCANNED_ROWS: usize = if cfg!(test) { 16 } else { 1 << 15 };
@@ -38,7 +38,7 @@ pub struct HeldVersions {
 
 /// Counts the rows that anti-entropy failed to transfer.
 #[derive(Default)]
-pub(in crate::replica) struct MissedRows(AtomicU64);
+pub(crate) struct MissedRows(AtomicU64);
 
 impl AntiEntropy<'_> {
     /// Lists the local versions whose dots are in `expected_dots`, within the given Merkle leaves and starting at row `from`.
@@ -88,7 +88,7 @@ impl AntiEntropy<'_> {
     }
 
     /// Counts rows that a pull failed to transfer.
-    pub(crate) fn record_rows_missed_by_pull(&self, rows: usize) {
+    pub fn record_rows_missed_by_pull(&self, rows: usize) {
         self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }

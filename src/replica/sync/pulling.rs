@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::in_flight::ActiveAntiEntropyPulls;
 use super::proof::ExpectedRows;
 use super::region_snapshot::RegionSyncSnapshot;
-use crate::base::id::Region;
-use crate::causality::{Clock, Dot, Version};
-use crate::model::{Fault, RowKey, RowSource};
-use crate::replica::Replica;
+use crate::Replica;
+use redynamo_base::id::Region;
+use redynamo_causality::{Clock, Dot, Version};
+use redynamo_model::{Fault, RowKey, RowSource};
 
 /// A guard that keeps an anti-entropy pull registered with its region.
 pub struct AntiEntropyPullGuard {
@@ -52,13 +52,13 @@ impl AntiEntropyPullGuard {
 
     /// Returns whether this pull must compare any row with the peer's again, because a version that the peer may have deleted
     /// arrived during the pull.
-    pub(crate) fn has_rows_to_recheck(&self) -> bool {
+    pub fn has_rows_to_recheck(&self) -> bool {
         self.with_active_pulls(|syncs| syncs.has_rows_to_recheck(&self.peer))
     }
 
     /// Returns and clears the set of rows that this pull must compare with the peer's again. Returns `None` if there were too
     /// many to track.
-    pub(crate) fn take_rows_to_recheck(&self) -> Option<BTreeSet<Bytes>> {
+    pub fn take_rows_to_recheck(&self) -> Option<BTreeSet<Bytes>> {
         self.with_active_pulls(|syncs| syncs.take_rows_to_recheck(&self.peer))
     }
 

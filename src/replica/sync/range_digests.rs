@@ -17,11 +17,11 @@ use bytes::Bytes;
 use super::AntiEntropy;
 use super::compare::LeafRows;
 use super::weight::{row_and_byte_counts, row_bytes_in_response};
-use crate::base::id::Region;
-use crate::causality::Cell;
-use crate::model::{Fault, RowKey};
-use crate::replica::region::{row_hash, tokens_of_leaf};
-use crate::replica::{RegionSyncSnapshot, Replica};
+use crate::region::{row_hash, tokens_of_leaf};
+use crate::{RegionSyncSnapshot, Replica};
+use redynamo_base::id::Region;
+use redynamo_causality::Cell;
+use redynamo_model::{Fault, RowKey};
 
 /// A key range with up to this many rows is described row by row. Tests use a small value to reach every code path with few rows.
 const MAX_LISTED_ROWS: usize = if cfg!(test) { 4 } else { 32 };
@@ -51,7 +51,7 @@ pub enum RangeContents {
 /// A key range, and a description of the requesting node's rows in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeHashes {
-    pub(crate) key_range: KeyRange,
+    pub key_range: KeyRange,
     pub said: RangeContents,
 }
 
@@ -69,7 +69,7 @@ impl RangeHashes {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartialResponseEnd {
     /// The index in the request of the key range in which the response ends.
-    pub(crate) key_range: u32,
+    pub key_range: u32,
     /// The first row that was not compared.
     pub row: Bytes,
 }
@@ -96,7 +96,7 @@ pub struct RangeDifferences {
 impl RangeDifferences {
     /// Returns how many rows were compared, given the `row_counts` of the requested ranges. A full page leaves the later ranges
     /// unread, and they may hold a thousand times as many rows.
-    pub(crate) fn rows_compared(&self, row_counts: &[usize]) -> usize {
+    pub fn rows_compared(&self, row_counts: &[usize]) -> usize {
         let last = self.reached.as_ref().map(|end| end.key_range as usize);
         let compared = last.and_then(|last| row_counts.get(..=last));
         compared
@@ -215,7 +215,7 @@ impl RangeComparison {
     }
 
     /// Moves half of the remaining ranges to a comparison of their own, if the next range lies within one collection.
-    pub(crate) fn split_within_collection(&mut self) -> Option<RangeComparison> {
+    pub fn split_within_collection(&mut self) -> Option<RangeComparison> {
         let KeyRange { from, to } = match self.left.last()? {
             PendingRange::Unread(range) | PendingRange::Gone(range) => range,
             PendingRange::Unsaid(piece) => &piece.key_range,

@@ -1,6 +1,6 @@
 //! A region's clock and Merkle branches at the start of a sync.
 
-use crate::causality::{Clock, KnownDots};
+use redynamo_causality::{Clock, KnownDots};
 
 /// A region's clock, range tombstone and Merkle branches at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Estimates the size of synced rows, to limit responses and to throttle anti-entropy.
 
 use super::compare::LeafRows;
-use crate::causality::{Cell, StringData};
+use redynamo_causality::{Cell, StringData};
 
 /// The fixed cost of looking up, merging and writing a row, expressed in bytes.
-pub(crate) const ROW_COST_BYTES: usize = 256;
+pub const ROW_COST_BYTES: usize = 256;
 
 /// Returns the bytes that a row counts towards a response's size limit.
 pub(super) fn row_bytes_in_response(row: &[u8], cell: &Cell) -> usize {
@@ -13,7 +13,7 @@ pub(super) fn row_bytes_in_response(row: &[u8], cell: &Cell) -> usize {
 }
 
 /// Returns the number of rows and their approximate size in bytes.
-pub(crate) fn row_and_byte_counts(rows: &LeafRows) -> (usize, usize) {
+pub fn row_and_byte_counts(rows: &LeafRows) -> (usize, usize) {
     let bytes = rows.iter().map(|(row, cell)| row.len() + cell_bytes(cell));
     (rows.len(), bytes.sum())
 }

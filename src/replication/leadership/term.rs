@@ -33,18 +33,18 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep, timeout_at};
 
-pub(in crate::replication) use self::handover::LargeWriteGuard;
+pub(crate) use self::handover::LargeWriteGuard;
 use super::lease::GivenLeases;
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::invariant::check;
-use crate::base::timeouts::replication::{CLAIM, CLAIM_BACKOFF};
-use crate::cluster::ClusterView;
-use crate::metrics;
-use crate::peer::{Request, Response, TermRequest};
-use crate::replication::CoordinatorCore;
-use crate::replication::shared::change_stream::PeerCallFuture;
-use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
-use crate::ring::Ring;
+use crate::Replicator;
+use crate::shared::change_stream::PeerCallFuture;
+use crate::shared::quorum::{Nodes, min_overlapping_owners};
+use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::invariant::check;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::{CLAIM, CLAIM_BACKOFF};
+use redynamo_cluster::ClusterView;
+use redynamo_peer::{Request, Response, TermRequest};
+use redynamo_ring::Ring;
 
 /// The maximum number of attempts to claim a term while other nodes compete for it.
 const MAX_CLAIM_TRIES: u32 = 4;
@@ -54,7 +54,7 @@ const MAX_CLAIM_TRIES: u32 = 4;
 pub struct GrantedTerm {
     pub term: Term,
     /// The other owners that granted the term.
-    pub(crate) granted: Nodes,
+    pub granted: Nodes,
     /// When grants were last requested. `owners` lists the current and pending owners at that time.
     asked: Instant,
     owners: Nodes,
@@ -98,7 +98,7 @@ struct ClaimResult {
 
 /// The terms that this node holds or claims, by partition.
 pub struct HeldTerms {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     given_leases: Arc<GivenLeases>,
     places: Vec<Mutex<PartitionTerm>>,
     /// One lock per partition, so that one command claims the term while the others wait.
@@ -106,10 +106,7 @@ pub struct HeldTerms {
 }
 
 impl HeldTerms {
-    pub(in crate::replication) fn new(
-        core: &Arc<CoordinatorCore>,
-        given_leases: &Arc<GivenLeases>,
-    ) -> Arc<HeldTerms> {
+    pub(crate) fn new(core: &Arc<Replicator>, given_leases: &Arc<GivenLeases>) -> Arc<HeldTerms> {
         let partitions = core.replica.partitions().count();
         Arc::new(HeldTerms {
             core: core.clone(),
@@ -132,7 +129,7 @@ impl HeldTerms {
 
     /// Returns the term under which this node is authoritative for a region. Always `None` for a region that it does not own: it
     /// coordinates that only until an owner is ready, and may drop the rows at any time.
-    pub(in crate::replication) fn authoritative_term_in_region(
+    pub(crate) fn authoritative_term_in_region(
         &self,
         view: &ClusterView,
         region: Region,
@@ -142,7 +139,7 @@ impl HeldTerms {
     }
 
     /// Returns the term under which this node is authoritative for its regions of `partition`, if any.
-    pub(in crate::replication) fn authoritative_term(&self, partition: Partition) -> Option<Term> {
+    pub(crate) fn authoritative_term(&self, partition: Partition) -> Option<Term> {
         let term = self.with_partition(partition, |place| {
             let held = place.granted_term.as_ref()?;
             place.authoritative.then_some(held.term)
@@ -152,14 +149,14 @@ impl HeldTerms {
 
     /// Marks this node as authoritative for `partition`. The caller must have synced it from the owners after they granted the
     /// term. The node gains no authority if a later term has become known, or if too few pending owners have granted the term.
-    pub(crate) fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
+    pub fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
         if self.intersects_pending_owner_quorums(partition, &granted_term.granted) {
             self.set_authoritative_under_term(partition, granted_term.term);
         }
     }
 
     /// Marks this node as authoritative for `partition` without claiming a term. Only for a node that has no peers.
-    pub(crate) fn set_authoritative_as_sole_node(&self, partition: Partition) {
+    pub fn set_authoritative_as_sole_node(&self, partition: Partition) {
         self.set_authoritative_under_term(partition, self.core.replica.terms().latest(partition));
     }
 
@@ -191,7 +188,7 @@ impl HeldTerms {
 
     /// Records whether this node has caught up on `partition`. If it has not, it also ceases to be the partition's authoritative
     /// coordinator.
-    pub(crate) fn set_caught_up(&self, partition: Partition, is_caught_up: bool) {
+    pub fn set_caught_up(&self, partition: Partition, is_caught_up: bool) {
         self.with_partition(partition, |place| {
             place.caught_up = is_caught_up;
             place.authoritative &= is_caught_up;
@@ -213,7 +210,7 @@ impl HeldTerms {
     /// Returns the regions of `partition` whose quorums must be checked separately, each with its write quorum. One region
     /// represents all databases with the default replication factor, and has their smallest W. Each database with its own factor
     /// adds one more.
-    pub(crate) fn distinct_write_quorums(
+    pub fn distinct_write_quorums(
         &self,
         view: &ClusterView,
         partition: Partition,
@@ -229,11 +226,7 @@ impl HeldTerms {
 
     /// Returns whether this node and `peers` together intersect every write quorum: `peers` must include N − W owners of each
     /// region of `partition` that this node owns.
-    pub(crate) fn intersects_all_write_quorums(
-        &self,
-        partition: Partition,
-        peers: &[NodeId],
-    ) -> bool {
+    pub fn intersects_all_write_quorums(&self, partition: Partition, peers: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let mut kinds = self.distinct_write_quorums(&view, partition).into_iter();
         let has_responded = |(region, write)| {
@@ -244,7 +237,7 @@ impl HeldTerms {
 
     /// Returns whether this node and `peers` together include a member of every write quorum of `region`, so that reading from
     /// them finds every acknowledged write.
-    pub(in crate::replication) fn intersects_region_write_quorums(
+    pub(crate) fn intersects_region_write_quorums(
         &self,
         region: Region,
         write_quorum: usize,
@@ -273,7 +266,7 @@ impl HeldTerms {
 
     /// For each partition in `terms_to_exceed`, returns a term that this node holds and that is later than the given one. Claims
     /// a new term where necessary, if the owners that support this node satisfy `is_quorum`.
-    pub(in crate::replication) async fn claim_later_terms(
+    pub(crate) async fn claim_later_terms(
         &self,
         terms_to_exceed: &[(Partition, Term)],
         is_quorum: impl Fn(Partition, &[NodeId]) -> bool,
@@ -297,7 +290,7 @@ impl HeldTerms {
 
     /// Stops counting `node`, which has just become reachable, among the owners that granted this node's terms. It may have
     /// forgotten those grants, or granted a later term, and must be asked again.
-    pub(crate) fn invalidate_grants_of(&self, node: NodeId, ring: &Ring) {
+    pub fn invalidate_grants_of(&self, node: NodeId, ring: &Ring) {
         let is_owned = |at: &Partition| ring.owners(*at).contains(&node);
         for partition in ring.partitions().iter().filter(is_owned) {
             self.with_partition(partition, |place| {
@@ -313,10 +306,7 @@ impl HeldTerms {
 
     /// For each partition whose latest term belongs to this node, sends that term to the next coordinator. If that node was still
     /// starting when the term was claimed, it would otherwise learn of the term only during its first write.
-    pub(crate) fn send_terms_to_successors(
-        &self,
-        partitions: impl Iterator<Item = (Partition, NodeId)>,
-    ) {
+    pub fn send_terms_to_successors(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = TermClaimsByPeer::new();
         for (partition, next) in partitions {
             let term = self.core.replica.terms().latest(partition);
@@ -336,7 +326,7 @@ impl HeldTerms {
 
     /// Asks the owners that came up after this node claimed its terms to grant those terms. Such an owner may have coordinated
     /// under a later term while disconnected; without asking, this node would learn that only after making a write.
-    pub(crate) async fn reconfirm_grants(&self, partitions: &[Partition]) {
+    pub async fn reconfirm_grants(&self, partitions: &[Partition]) {
         let mut doubted = TermClaimsByPeer::new();
         for partition in partitions {
             let unasked = self
@@ -366,7 +356,7 @@ impl HeldTerms {
 
     /// Returns this node's term for a region, claiming one if needed. `peer_grants_needed` is how many other owners should grant
     /// it; a term with fewer grants may be returned.
-    pub(in crate::replication) async fn get_or_claim_term(
+    pub(crate) async fn get_or_claim_term(
         &self,
         region: Region,
         peer_grants_needed: usize,
@@ -416,20 +406,20 @@ impl HeldTerms {
     }
 
     /// Backs off briefly, so that another node's claim can finish.
-    pub(in crate::replication) async fn back_off_before_next_claim(&self, retries: u32) {
+    pub(crate) async fn back_off_before_next_claim(&self, retries: u32) {
         let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << retries.min(6));
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
     /// Returns the term that this node holds, if no later one is known.
-    pub(in crate::replication) fn held_term(&self, partition: Partition) -> Option<GrantedTerm> {
+    pub(crate) fn held_term(&self, partition: Partition) -> Option<GrantedTerm> {
         let granted_term = self.with_partition(partition, |place| place.granted_term.clone())??;
         (self.core.replica.terms().latest(partition) == granted_term.term).then_some(granted_term)
     }
 
     /// Forgets which owners granted `term`, so that the next command must request grants again. Used when too few of those owners
     /// respond.
-    pub(in crate::replication) fn forget_grants(&self, partition: Partition, term: Term) {
+    pub(crate) fn forget_grants(&self, partition: Partition, term: Term) {
         self.with_partition(partition, |place| {
             if place.granted_term.take_if(|it| it.term == term).is_some() {
                 place.authoritative = false;
@@ -438,7 +428,7 @@ impl HeldTerms {
     }
 
     /// Returns whether a peer confirms that it knows no later term than this one.
-    pub(in crate::replication) async fn peer_confirms_term(
+    pub(crate) async fn peer_confirms_term(
         &self,
         peer: NodeId,
         partition: Partition,
@@ -451,7 +441,7 @@ impl HeldTerms {
 
     /// Returns the regions whose term too few owners confirm. Each entry of `terms_and_acks_needed` has a region, its term, and
     /// the number of confirmations needed.
-    pub(in crate::replication) async fn regions_with_unconfirmed_term(
+    pub(crate) async fn regions_with_unconfirmed_term(
         &self,
         terms_and_acks_needed: &[(Region, Term, usize)],
     ) -> Vec<Region> {
@@ -487,11 +477,7 @@ impl HeldTerms {
 
     /// Returns the nodes that granted `granted_term` and are still live owners of the partition. Owners added by a later layout
     /// are not included, since they do not know the term.
-    pub(in crate::replication) fn live_grantors(
-        &self,
-        partition: Partition,
-        granted_term: &GrantedTerm,
-    ) -> Nodes {
+    pub(crate) fn live_grantors(&self, partition: Partition, granted_term: &GrantedTerm) -> Nodes {
         let view = self.core.view.load();
         let owns =
             |node: &NodeId| view.is_live(*node) && view.ring.owners(partition).contains(node);
@@ -628,7 +614,7 @@ impl HeldTerms {
     }
 
     /// Stores a term that a peer reported, if it is later than the known one.
-    pub(in crate::replication) fn adopt_term_if_later(&self, partition: Partition, term: Term) {
+    pub(crate) fn adopt_term_if_later(&self, partition: Partition, term: Term) {
         // Ignore a failure to store the term, since a peer will report the term again.
         let _ = self
             .core

@@ -34,19 +34,19 @@ use super::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
 use super::shared::trace::{self, TraceEvent};
 use super::shared::transaction;
 use super::shared::watched::KeyWatcher;
-use super::{CommandResult, CoordinatorCore, StartedCommand, Task};
-use crate::base::id::{NodeId, Region};
-use crate::causality::cell::value_data_by_dot;
-use crate::causality::{Cell, Dot, DotComparison, StringData, Version};
-use crate::cluster::ClusterView;
-use crate::cluster::view::ReplicaSlot;
-use crate::commands::{Answer, Call};
-use crate::memory::Budget;
-use crate::metrics;
-use crate::model::{Delta, Fault, RowKey, View};
-use crate::peer::{DeltaRequest, Request, Response, RowQuestion};
-use crate::replica::AccessRequest;
-use crate::resp::Reply;
+use super::{CommandResult, Replicator, StartedCommand, Task};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::memory::Budget;
+use redynamo_base::metrics;
+use redynamo_causality::cell::value_data_by_dot;
+use redynamo_causality::{Cell, Dot, DotComparison, StringData, Version};
+use redynamo_cluster::ClusterView;
+use redynamo_cluster::view::ReplicaSlot;
+use redynamo_commands::{Answer, Call};
+use redynamo_model::{Delta, Fault, RowKey, View};
+use redynamo_peer::{DeltaRequest, Request, Response, RowQuestion};
+use redynamo_replica::AccessRequest;
+use redynamo_resp::Reply;
 
 /// The largest collection, in rows, that a read repairs if this node already has all acknowledged writes. Larger ones are left to
 /// anti-entropy.
@@ -56,7 +56,7 @@ const MAX_READ_REPAIR_ROWS: u64 = 16_384;
 const KEEPS_CHANGING_ERROR: &str = "other nodes keep changing this key";
 
 /// A command that changes nothing.
-pub(in crate::replication) type ReadCommand = fn(&Call, &mut View) -> Answer;
+pub(crate) type ReadCommand = fn(&Call, &mut View) -> Answer;
 
 /// One peer's results for the queried rows; `None` if the peer failed or does not vote.
 type PeerAnswers = (NodeId, Option<Vec<AnswerWithDigest>>);
@@ -106,7 +106,7 @@ struct QuorumQuery<'a> {
 }
 
 /// The parameters of a quorum read: the peers to query, the number that must respond, and the timeout.
-pub(in crate::replication) struct QuorumReadPlan {
+pub(crate) struct QuorumReadPlan {
     /// The number of peers that must respond.
     pub others: usize,
     /// The peers in order of preference. As many as must respond are queried first; the rest replace failed or slow ones.
@@ -126,8 +126,8 @@ struct AnswerMergeResult {
 
 /// Coordinates reads of one region's keys. A read is served locally if this node alone is a quorum or holds read leases.
 /// Otherwise it queries a quorum, and repairs stale replicas.
-pub(in crate::replication) struct QuorumReader {
-    core: Arc<CoordinatorCore>,
+pub(crate) struct QuorumReader {
+    core: Arc<Replicator>,
     load: Arc<Budget>,
     leases: Arc<HeldLeases>,
     syncs: Arc<AntiEntropyPuller>,
@@ -142,7 +142,7 @@ pub(in crate::replication) struct QuorumReader {
 impl QuorumReader {
     #[expect(clippy::too_many_arguments)]
     pub(crate) fn new(
-        core: &Arc<CoordinatorCore>,
+        core: &Arc<Replicator>,
         in_flight_budget: &Arc<Budget>,
         leases: &Arc<HeldLeases>,
         syncs: &Arc<AntiEntropyPuller>,
@@ -167,7 +167,7 @@ impl QuorumReader {
         })
     }
 
-    pub(in crate::replication) fn start_read(
+    pub(crate) fn start_read(
         self: &Arc<Self>,
         view: &ClusterView,
         region: Region,
@@ -253,7 +253,7 @@ impl QuorumReader {
     /// Reads locally under leases. Returns `None` if leases are lacking, the node may have lost data, or an expired key must be
     /// deleted first.
     #[inline]
-    pub(in crate::replication) fn read_if_leased(
+    pub(crate) fn read_if_leased(
         &self,
         view: &ClusterView,
         region: Region,
@@ -316,7 +316,7 @@ impl QuorumReader {
     }
 
     /// Returns whether this node counts toward the read quorum, and which peers to query: owners first, then stand-ins.
-    pub(in crate::replication) fn plan_read(
+    pub(crate) fn plan_read(
         &self,
         view: &ClusterView,
         region: Region,
@@ -385,7 +385,7 @@ impl QuorumReader {
     /// Returns whether the peers' responses to a quorum read cover every local version of the command's keys. A version that
     /// arrived later may be one that a peer knows is deleted. `read_cell` reads a key under the region's lock. Unreadable rows
     /// are skipped, since the command will fail on them.
-    pub(in crate::replication) fn have_peers_checked_versions(
+    pub(crate) fn have_peers_checked_versions(
         &self,
         checked: &PeerCheckedVersions,
         task: &Task,
@@ -405,7 +405,7 @@ impl QuorumReader {
 
     /// Queries peers about rows, and merges their versions locally. Returns the peers that responded, which may be too few, and
     /// the versions that were checked against each.
-    pub(in crate::replication) async fn merge_from_peers(
+    pub(crate) async fn merge_from_peers(
         &self,
         region: Region,
         rows: &[Bytes],
@@ -711,7 +711,7 @@ impl QuorumReader {
     }
 
     /// Builds the `REPORT` reply for a leased read. The owners that granted the leases are listed as having responded.
-    pub(in crate::replication) fn with_quorum_report_from_leases(
+    pub(crate) fn with_quorum_report_from_leases(
         &self,
         finished: CommandResult,
         region: Region,
@@ -739,7 +739,7 @@ fn element_digest_and_count(head: &Cell) -> (u128, u64) {
 }
 
 /// Returns the head rows of a command's keys, deduplicated because a delta must not contain a row twice.
-pub(in crate::replication) fn head_rows_of(region: Region, task: &Task) -> Vec<Bytes> {
+pub(crate) fn head_rows_of(region: Region, task: &Task) -> Vec<Bytes> {
     let mut rows = Vec::from_iter(
         task.as_call()
             .keys()

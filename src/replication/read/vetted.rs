@@ -6,17 +6,17 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
-use crate::causality::{Cell, Dot};
-use crate::replica::RemoteWriteCounts;
-use crate::ring::Token;
+use redynamo_base::id::NodeId;
+use redynamo_causality::{Cell, Dot};
+use redynamo_replica::RemoteWriteCounts;
+use redynamo_ring::Token;
 
-pub(in crate::replication) type Dots = SmallVec<[Dot; 2]>;
+pub(crate) type Dots = SmallVec<[Dot; 2]>;
 
 /// Tracks which local versions a quorum read has checked against each peer, since an unchecked version may be one that the peer
 /// has deleted. With no peers (the default), all count as checked.
 #[derive(Default)]
-pub(in crate::replication) struct PeerCheckedVersions {
+pub(crate) struct PeerCheckedVersions {
     /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
     /// superseded them.
     last_own: Option<Dot>,

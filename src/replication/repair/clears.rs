@@ -12,32 +12,32 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use crate::base::id::{NodeId, Region};
-use crate::causality::Clock;
-use crate::env::blocking;
-use crate::model::{Draft, Fault};
-use crate::peer::{Request, Response, SyncRequest};
-use crate::replication::CoordinatorCore;
-use crate::replication::fan_out::Replicator;
-use crate::replication::leadership::term::HeldTerms;
-use crate::replication::shared::throttle::WorkPriority;
+use crate::Replicator;
+use crate::fan_out::DeltaSender;
+use crate::leadership::term::HeldTerms;
+use crate::shared::throttle::WorkPriority;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_causality::Clock;
+use redynamo_model::{Draft, Fault};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{Request, Response, SyncRequest};
 
 /// The number of counters reconciled per batch.
 const COUNTERS_PER_BATCH: usize = 200;
 
 /// Removes the range tombstones that all owners have seen, and reconciles deleted counters with concurrent increments.
 #[derive(Clone, Copy)]
-pub(crate) struct TombstoneCleaner<'a> {
-    core: &'a CoordinatorCore,
+pub struct TombstoneCleaner<'a> {
+    core: &'a Replicator,
     terms: &'a HeldTerms,
-    replicator: &'a Arc<Replicator>,
+    replicator: &'a Arc<DeltaSender>,
 }
 
 impl<'a> TombstoneCleaner<'a> {
-    pub(in crate::replication) fn new(
-        core: &'a Arc<CoordinatorCore>,
+    pub(crate) fn new(
+        core: &'a Arc<Replicator>,
         terms: &'a Arc<HeldTerms>,
-        replicator: &'a Arc<Replicator>,
+        replicator: &'a Arc<DeltaSender>,
     ) -> Self {
         TombstoneCleaner {
             core,
@@ -47,7 +47,7 @@ impl<'a> TombstoneCleaner<'a> {
     }
 
     /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
-    pub(crate) async fn remove_tombstones_seen_by_all(
+    pub async fn remove_tombstones_seen_by_all(
         self,
         region: Region,
         head_rows: &[Bytes],
@@ -90,7 +90,7 @@ impl<'a> TombstoneCleaner<'a> {
     /// Corrects counters in these keys that this node deleted while another node incremented them. The value at deletion is
     /// subtracted, so that only the concurrent increments remain. Does nothing while a peer may hold changes to the region that
     /// this node lacks.
-    pub(crate) async fn reconcile_deleted_counters(
+    pub async fn reconcile_deleted_counters(
         self,
         region: Region,
         head_rows: &[Bytes],

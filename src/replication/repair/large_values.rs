@@ -6,20 +6,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::sync::{AntiEntropyPuller, SyncError};
-use crate::base::id::{NodeId, Region};
-use crate::env::blocking;
-use crate::metrics;
-use crate::model::Fault;
-use crate::model::text::split_range;
-use crate::replica::Replica;
-use crate::replication::CoordinatorCore;
-use crate::replication::shared::large::LargeTransfers;
-use crate::replication::shared::throttle::WorkPriority;
-use crate::storage::DamagedPart;
+use crate::Replicator;
+use crate::shared::large::LargeTransfers;
+use crate::shared::throttle::WorkPriority;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics;
+use redynamo_model::Fault;
+use redynamo_model::text::split_range;
+use redynamo_peer::env::blocking;
+use redynamo_replica::Replica;
+use redynamo_storage::DamagedPart;
 
 /// Which large values are checked for damage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ValueScrubScope {
+pub enum ValueScrubScope {
     All,
     /// Only the values known to be damaged.
     Damaged,
@@ -27,15 +27,15 @@ pub(crate) enum ValueScrubScope {
 
 /// Verifies large values, and replaces damaged ones with copies from peers.
 #[derive(Clone, Copy)]
-pub(crate) struct ValueScrubber<'a> {
-    core: &'a CoordinatorCore,
+pub struct ValueScrubber<'a> {
+    core: &'a Replicator,
     syncs: &'a AntiEntropyPuller,
     transfers: &'a LargeTransfers,
 }
 
 impl<'a> ValueScrubber<'a> {
-    pub(in crate::replication) fn new(
-        core: &'a Arc<CoordinatorCore>,
+    pub(crate) fn new(
+        core: &'a Arc<Replicator>,
         syncs: &'a Arc<AntiEntropyPuller>,
         transfers: &'a Arc<LargeTransfers>,
     ) -> Self {
@@ -48,7 +48,7 @@ impl<'a> ValueScrubber<'a> {
 
     /// Verifies large values as background work, and replaces damaged ones. Returns the damaged items of which no peer had an
     /// intact copy; they stay registered as damaged.
-    pub(crate) async fn verify_and_repair_values(
+    pub async fn verify_and_repair_values(
         self,
         scope: ValueScrubScope,
     ) -> Result<BTreeSet<DamagedPart>, Fault> {
@@ -85,7 +85,7 @@ impl<'a> ValueScrubber<'a> {
     }
 
     /// Adds `bytes` to the metric of scrubbed bytes, and waits until the background throttle allows more reading.
-    pub(crate) async fn record_bytes_and_throttle(self, bytes: usize) {
+    pub async fn record_bytes_and_throttle(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
             self.core

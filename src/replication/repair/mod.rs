@@ -1,5 +1,5 @@
 //! Anti-entropy: syncs between replicas by Merkle trees and range digests, and the throttle for background work.
 
 pub(crate) mod clears;
-pub(crate) mod large_values;
-pub(crate) mod sync;
+pub mod large_values;
+pub mod sync;

@@ -16,23 +16,23 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
-use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::base::timeouts::replication::PULL;
-use crate::env::{CallError, blocking};
-use crate::metrics;
-use crate::model::{Fault, RowKey};
-use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::{
+use crate::Replicator;
+use crate::leadership::lease::HeldLeases;
+use crate::leadership::term::{GrantedTerm, HeldTerms};
+use crate::shared::large::{LargeTransfers, TransferError};
+use crate::shared::throttle::WorkPriority;
+use crate::shared::watched::fetch_watches;
+use redynamo_base::id::{NodeId, Partition, Region, Term};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::PULL;
+use redynamo_model::{Fault, RowKey};
+use redynamo_peer::env::{CallError, blocking};
+use redynamo_peer::{Request, Response, SyncRequest};
+use redynamo_replica::{
     AntiEntropyPullGuard, KeyRange, LeafRows, RangeComparison, RegionPin, RegionSyncSnapshot,
     row_and_byte_counts,
 };
-use crate::replication::CoordinatorCore;
-use crate::replication::leadership::lease::HeldLeases;
-use crate::replication::leadership::term::{GrantedTerm, HeldTerms};
-use crate::replication::shared::large::{LargeTransfers, TransferError};
-use crate::replication::shared::throttle::WorkPriority;
-use crate::replication::shared::watched::fetch_watches;
-use crate::storage::tree::LEAVES_PER_BRANCH;
+use redynamo_storage::tree::LEAVES_PER_BRANCH;
 
 /// The number of partitions whose Merkle roots one message requests.
 const PARTITIONS_PER_ROOTS_REQUEST: usize = 64;
@@ -59,7 +59,7 @@ pub enum CatchUpError {
 /// The result of pulling partitions from a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PullResult {
-    pub(crate) brought: SyncVolume,
+    pub brought: SyncVolume,
     /// Whether the peer counts in quorums, that is, has lost no acknowledged write.
     pub votes: bool,
     /// The partitions that were pulled completely.
@@ -70,11 +70,11 @@ pub struct PullResult {
 
 /// The amount of data that a sync transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct SyncVolume {
+pub struct SyncVolume {
     /// The number of local rows changed.
-    pub(crate) rows: u64,
+    pub rows: u64,
     /// The bytes of rows received.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 impl AddAssign for SyncVolume {
@@ -112,7 +112,7 @@ impl From<TransferError> for SyncError {
 
 /// The pulling side of anti-entropy.
 pub struct AntiEntropyPuller {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     transfers: Arc<LargeTransfers>,
@@ -120,8 +120,8 @@ pub struct AntiEntropyPuller {
 }
 
 impl AntiEntropyPuller {
-    pub(in crate::replication) fn new(
-        core: &Arc<CoordinatorCore>,
+    pub(crate) fn new(
+        core: &Arc<Replicator>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
         transfers: &Arc<LargeTransfers>,
@@ -138,7 +138,7 @@ impl AntiEntropyPuller {
     /// Prevents handoff from dropping those `regions` that this node does not own, so that rows fetched for a command remain
     /// until it is evaluated. This is needed because a peer may ask this node to coordinate a region that, in this node's view,
     /// it does not coordinate.
-    pub(in crate::replication) fn pin_unowned_regions(&self, regions: &[Region]) -> Vec<RegionPin> {
+    pub(crate) fn pin_unowned_regions(&self, regions: &[Region]) -> Vec<RegionPin> {
         let view = self.core.view.load();
         let replica = &self.core.replica;
         let is_foreign = |at: &&Region| !view.owns_region(**at) && replica.is_valid_region(**at);
@@ -148,7 +148,7 @@ impl AntiEntropyPuller {
 
     /// Pulls any acknowledged writes that this node may lack, before a command reads whole regions. Skips regions in which it is
     /// confirmed as authoritative. With sloppy quorums, the reachable replicas suffice.
-    pub(crate) async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
+    pub async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         self.catch_up_and_list_unconfirmed(regions).await.map(drop)
     }
 
@@ -209,11 +209,7 @@ impl AntiEntropyPuller {
     }
 
     /// Returns whether this node then has all that `peer` had applied in `regions`.
-    pub(in crate::replication) async fn try_pull_regions(
-        &self,
-        peer: NodeId,
-        regions: &[Region],
-    ) -> bool {
+    pub(crate) async fn try_pull_regions(&self, peer: NodeId, regions: &[Region]) -> bool {
         for some in regions.chunks(PARTITIONS_PER_ROOTS_REQUEST) {
             let asked =
                 Vec::from_iter(some.iter().map(|it| self.try_catch_up_with_peer(peer, *it)));
@@ -458,7 +454,7 @@ impl AntiEntropyPuller {
     }
 
     /// Runs anti-entropy for one region: fetches the rows that differ on `peer`, and merges them into this replica.
-    pub(crate) async fn sync_region(
+    pub async fn sync_region(
         &self,
         peer: NodeId,
         region: Region,
@@ -610,7 +606,7 @@ impl AntiEntropyPuller {
 
     /// Fetches the keys whose head rows are `head_rows` from `peer`, with their elements, and merges them into this replica for a
     /// command that needs them. The peer's clock is not joined, since the rest of the region is not compared.
-    pub(in crate::replication) async fn sync_keys(
+    pub(crate) async fn sync_keys(
         &self,
         peer: NodeId,
         region: Region,

@@ -7,27 +7,27 @@ use tokio::time::Instant;
 
 use super::Router;
 use super::path::TaskWaitReason;
-use crate::base::id::{Region, Term};
-use crate::cluster::ClusterView;
-use crate::commands::CommandError;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::spec::Handler;
-use crate::model::RowKey;
-use crate::model::key_reader::may_have_expired_data;
-use crate::replication::read::head_rows_of;
-use crate::replication::shared::core::NextHop;
-use crate::replication::shared::hooks::ReadyKeys;
-use crate::replication::shared::load::LoadGuard;
-use crate::replication::step::entry::{
+use crate::read::head_rows_of;
+use crate::shared::core::NextHop;
+use crate::shared::hooks::ReadyKeys;
+use crate::shared::load::LoadGuard;
+use crate::step::entry::{
     self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_run_without_majority,
     no_majority_error, timeout_error,
 };
-use crate::replication::step::locks::{KeyIds, KeyLockMode};
-pub(in crate::replication) use crate::replication::step::round::{self, QueuedTaskOutcome};
-use crate::replication::step::takeover::TakeoverError;
-use crate::replication::step::{across, is_overdue, leased_reads, resend, takeover};
-use crate::replication::unfenced::UnfencedWrite;
-use crate::replication::{CommandResult, MAX_HOPS, StartedCommand, Task};
+use crate::step::locks::{KeyIds, KeyLockMode};
+pub(crate) use crate::step::round::{self, QueuedTaskOutcome};
+use crate::step::takeover::TakeoverError;
+use crate::step::{across, is_overdue, leased_reads, resend, takeover};
+use crate::unfenced::UnfencedWrite;
+use crate::{CommandResult, MAX_HOPS, StartedCommand, Task};
+use redynamo_base::id::{Region, Term};
+use redynamo_cluster::ClusterView;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::spec::Handler;
+use redynamo_model::RowKey;
+use redynamo_model::key_reader::may_have_expired_data;
 
 /// The maximum number of times that a command is rerouted. This bounds stack use, since each retry's future nests in the previous
 /// one.

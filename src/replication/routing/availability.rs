@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Router;
-use crate::base::id::{Db, NodeId, Partition, Region};
-use crate::cluster::{ClusterView, FreeSpaceLevel, Health};
-use crate::commands::core::session::Quorum;
-use crate::replication::shared::quorum::RequiredQuorum;
-use crate::replication::step::entry::lacks_quorum_overlap;
-use crate::ring::Layout;
+use crate::shared::quorum::RequiredQuorum;
+use crate::step::entry::lacks_quorum_overlap;
+use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_cluster::{ClusterView, FreeSpaceLevel, Health};
+use redynamo_commands::core::session::Quorum;
+use redynamo_ring::Layout;
 
 /// Whether a region's reads or writes are refused, need stand-ins, or are served by its owners. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,18 +31,18 @@ enum Access {
 
 /// What a layout withstands while all its members are well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FaultTolerance {
+pub struct FaultTolerance {
     /// The fewest copies that any key has.
-    pub(crate) copies: usize,
+    pub copies: usize,
     /// How many nodes may fail, whichever they are.
-    pub(crate) nodes: usize,
+    pub nodes: usize,
     /// Whether all nodes of any one zone may fail.
-    pub(crate) survives_zone: bool,
+    pub survives_zone: bool,
 }
 
 /// How much of the keyspace is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum KeyspaceCoverage {
+pub enum KeyspaceCoverage {
     No,
     /// Only the keys of some partitions or databases are available.
     Some,
@@ -51,7 +51,7 @@ pub(crate) enum KeyspaceCoverage {
 
 impl KeyspaceCoverage {
     /// Returns the name shown in `INFO`.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             KeyspaceCoverage::No => "none",
             KeyspaceCoverage::Some => "some",
@@ -60,7 +60,7 @@ impl KeyspaceCoverage {
     }
 
     /// Parses the name that `INFO` shows for this value.
-    pub(crate) fn from_name(word: &str) -> Option<KeyspaceCoverage> {
+    pub fn from_name(word: &str) -> Option<KeyspaceCoverage> {
         let all = [Self::No, Self::Some, Self::All];
         all.into_iter().find(|share| share.name() == word)
     }
@@ -77,23 +77,23 @@ impl KeyspaceCoverage {
 
 /// The availability of the keyspace to one node's clients, under the configured quorums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Availability {
+pub struct Availability {
     /// Whether at least half the partitions of database 0 can be read and written. If all were required, a load balancer would
     /// take every node out of service when only some keys are unavailable. Full disks do not count against it,
     /// since clients must get through to read and to delete.
-    pub(crate) serves: bool,
-    pub(crate) readable: KeyspaceCoverage,
-    pub(crate) writable: KeyspaceCoverage,
+    pub serves: bool,
+    pub readable: KeyspaceCoverage,
+    pub writable: KeyspaceCoverage,
     /// Whether some keys are served only because stand-ins replace their owners.
-    pub(crate) needs_stand_ins: bool,
+    pub needs_stand_ins: bool,
     /// How many more nodes may fail, whichever they are, before a key lacks a quorum of its owners.
-    pub(crate) failures_tolerated: usize,
+    pub failures_tolerated: usize,
 }
 
 impl Router {
     /// Returns the current availability for this node's clients. `own_health` is the node's health, which may be newer than the
     /// view's.
-    pub(crate) fn availability(&self, own_health: Health) -> Availability {
+    pub fn availability(&self, own_health: Health) -> Availability {
         let view = self.view.load();
         let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
         let failed = self.probe_errors_despite_quorum(own_health);
@@ -128,10 +128,7 @@ impl Router {
     }
 
     /// Returns the coordinators whose probe failed although the view shows a read quorum for all their keys, with the errors.
-    pub(crate) fn probe_errors_despite_quorum(
-        &self,
-        own_health: Health,
-    ) -> BTreeMap<NodeId, String> {
+    pub fn probe_errors_despite_quorum(&self, own_health: Health) -> BTreeMap<NodeId, String> {
         let (view, mut failed) = (self.view.load(), self.failed_probes());
         for partition in view.ring.partitions().iter() {
             let region = Region {
@@ -155,7 +152,7 @@ impl Router {
     }
 
     /// Returns the failures that `layout` withstands under the configured quorums, without stand-ins.
-    pub(crate) fn fault_tolerance_of(&self, layout: &Layout) -> FaultTolerance {
+    pub fn fault_tolerance_of(&self, layout: &Layout) -> FaultTolerance {
         let mut least = FaultTolerance {
             copies: usize::MAX,
             nodes: usize::MAX,
@@ -184,7 +181,7 @@ impl Router {
     }
 
     /// Returns the databases whose reads can miss acknowledged writes, because R or W is too low for their number of owners.
-    pub(crate) fn weak_quorum_databases(&self) -> Vec<Db> {
+    pub fn weak_quorum_databases(&self) -> Vec<Db> {
         let (view, partition) = (self.view.load(), Partition(0));
         let is_weak = |db: &Db| {
             let region = Region { db: *db, partition };

@@ -9,17 +9,17 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep};
 
 use super::Router;
-use crate::base::id::{Db, NodeId, Region, Term};
-use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
-use crate::causality::Dot;
-use crate::peer::{CommandRequest, Request, Response};
-use crate::replication::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
-use crate::replication::step::flush;
-use crate::replication::step::scanner::{ScanScope, regions_by_node};
-use crate::replication::step::sweep_error::KeyspaceCommandError;
-use crate::replication::{CommandResult, CoordinatorCore, Task};
-use crate::resp::Reply;
-use crate::storage::CommitTicket;
+use crate::fan_out::{DeltaSender, FanOut, FanOutResult, SendOptions};
+use crate::step::flush;
+use crate::step::scanner::{ScanScope, regions_by_node};
+use crate::step::sweep_error::KeyspaceCommandError;
+use crate::{CommandResult, Replicator, Task};
+use redynamo_base::id::{Db, NodeId, Region, Term};
+use redynamo_base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
+use redynamo_causality::Dot;
+use redynamo_peer::{CommandRequest, Request, Response};
+use redynamo_resp::Reply;
+use redynamo_storage::CommitTicket;
 
 /// A region's range tombstone that is being replicated, with the state needed to resend it.
 struct PendingClear {
@@ -28,7 +28,7 @@ struct PendingClear {
     fan_out: Box<FanOut>,
 }
 
-/// For each flushed region, the [dot](crate::model::Delta::dot_of_flush_or_empty_delta) with which `WAIT` checks which replicas have applied the
+/// For each flushed region, the [dot](redynamo_model::Delta::dot_of_flush_or_empty_delta) with which `WAIT` checks which replicas have applied the
 /// flush.
 type FlushMarkerDots = Vec<(Region, Dot)>;
 
@@ -39,8 +39,8 @@ type PeerClearFuture = BoxFuture<'static, Result<FlushMarkerDots, KeyspaceComman
 #[derive(Clone, Copy)]
 pub struct DatabaseFlusher<'a> {
     router: &'a Arc<Router>,
-    replicator: &'a Arc<Replicator>,
-    core: &'a CoordinatorCore,
+    replicator: &'a Arc<DeltaSender>,
+    core: &'a Replicator,
 }
 
 impl Router {
@@ -54,12 +54,7 @@ impl Router {
 }
 
 impl DatabaseFlusher<'_> {
-    pub(crate) async fn flush(
-        self,
-        scope: ScanScope,
-        only_db: Option<Db>,
-        task: &Task,
-    ) -> CommandResult {
+    pub async fn flush(self, scope: ScanScope, only_db: Option<Db>, task: &Task) -> CommandResult {
         let dbs = only_db.map_or_else(|| self.core.client_dbs().collect(), |db| vec![db]);
         let sources = dbs
             .iter()

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use super::Router;
-use crate::base::id::Region;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::core::spec::Handler;
-use crate::replication::{CommandResult, MAX_HOPS, StartedCommand, Task};
-use crate::resp::Reply;
+use crate::{CommandResult, MAX_HOPS, StartedCommand, Task};
+use redynamo_base::id::Region;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::core::spec::Handler;
+use redynamo_resp::Reply;
 
 /// The state needed to retry a command on another owner.
 struct DamagedReadRetry {

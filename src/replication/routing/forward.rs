@@ -7,20 +7,20 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::{Router, resend};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::LIVENESS_CHECK;
-use crate::cluster::DemotionReason;
-use crate::commands::CommandError;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::Flags;
-use crate::env::CallError;
-use crate::metrics;
-use crate::peer::{CommandRequest, Request, Response};
-use crate::replication::shared::core::PASSED_TO_RUNNER;
-use crate::replication::shared::hooks::ClientCaches;
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::{CommandResult, MAX_HOPS, Task};
+use crate::shared::core::PASSED_TO_RUNNER;
+use crate::shared::hooks::ClientCaches;
+use crate::shared::trace::{self, TraceEvent};
+use crate::{CommandResult, MAX_HOPS, Task};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::LIVENESS_CHECK;
+use redynamo_cluster::DemotionReason;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::Flags;
+use redynamo_peer::env::CallError;
+use redynamo_peer::{CommandRequest, Request, Response};
 
 impl Router {
     /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy

@@ -7,23 +7,23 @@ use futures_util::future::FutureExt;
 use tokio::task::yield_now;
 
 use super::Router;
-use crate::base::id::{NodeId, Region};
-use crate::causality::text::Loan;
-use crate::commands::CommandError;
-use crate::env::blocking;
-use crate::memory::HEADROOM;
-use crate::model::{Delta, Fault, KeySet};
-use crate::peer::response::{failure_response, refuse};
-use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};
-use crate::replication::CommandResult;
-use crate::replication::shared::large::TransferError;
-use crate::replication::shared::large::lines::QueuePosition;
+use crate::CommandResult;
+use crate::shared::large::TransferError;
+use crate::shared::large::lines::QueuePosition;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::memory::HEADROOM;
+use redynamo_causality::text::Loan;
+use redynamo_commands::CommandError;
+use redynamo_model::{Delta, Fault, KeySet};
+use redynamo_peer::env::blocking;
+use redynamo_peer::response::{failure_response, refuse};
+use redynamo_peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};
 
 /// A delta with this many rows counts as long-running, since applying it takes a millisecond or more.
 const LONG_DELTA_ROWS: usize = 512;
 
 /// Handles a peer's requests once their data has been fetched and earlier requests are done. The node implements it.
-pub(crate) trait RequestHandler: Send + Sync + 'static {
+pub trait RequestHandler: Send + Sync + 'static {
     fn router(&self) -> &Arc<Router>;
 
     /// Passes a request to its service.
@@ -38,7 +38,7 @@ pub(crate) trait RequestHandler: Send + Sync + 'static {
 }
 
 /// Dispatches a peer's request, queueing it first if it is long or its keys are busy.
-pub(crate) fn answer_peer_request(
+pub fn answer_peer_request(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     request: Request,
@@ -61,7 +61,7 @@ pub(crate) fn answer_peer_request(
 }
 
 /// Fetches a large request, and answers it.
-pub(crate) fn fetch_large_request_and_answer(
+pub fn fetch_large_request_and_answer(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     loan: Loan,

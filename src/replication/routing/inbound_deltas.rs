@@ -11,22 +11,22 @@ use futures_util::future::FutureExt;
 
 use super::Router;
 use super::inbound::{RequestHandler, has_many_rows};
-use crate::base::id::{NodeId, Region};
-use crate::causality::text::LargeString;
-use crate::causality::{Dot, StringData};
-use crate::metrics;
-use crate::model::{Delta, Fault, KeySet};
-use crate::peer::response::{failure_response, refuse, respond_now};
-use crate::peer::{PeerRefusal, PendingResponse, Request};
-use crate::replication::repair::sync::SyncError;
-use crate::replication::shared::large::LargeTransfers;
+use crate::repair::sync::SyncError;
+use crate::shared::large::LargeTransfers;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics;
+use redynamo_causality::text::LargeString;
+use redynamo_causality::{Dot, StringData};
+use redynamo_model::{Delta, Fault, KeySet};
+use redynamo_peer::response::{failure_response, refuse, respond_now};
+use redynamo_peer::{PeerRefusal, PendingResponse, Request};
 
 /// To preserve order, a delayed delta waits in a queue for each of its rows. Only its first `MAX_QUEUED_ROWS` rows, and any others
 /// with large values, are queued in this way.
 const MAX_QUEUED_ROWS: usize = 256;
 
 /// Returns whether a delta can be applied at once: it is small, and no large operation holds or is queued on its rows.
-pub(crate) fn can_apply_immediately(transfers: &LargeTransfers, delta: &Delta) -> bool {
+pub fn can_apply_immediately(transfers: &LargeTransfers, delta: &Delta) -> bool {
     let rows = delta.rows.iter().map(|(row, _)| row);
     delta.large_values().next().is_none()
         && !has_many_rows(delta)
@@ -36,9 +36,9 @@ pub(crate) fn can_apply_immediately(transfers: &LargeTransfers, delta: &Delta) -
             .is_any_row_queued(delta.region, rows)
 }
 
-/// Applies a delta from a peer ([`DeltaRequest::Apply`](crate::peer::DeltaRequest::Apply) or
-/// [`DeltaRequest::Keep`](crate::peer::DeltaRequest::Keep)), first fetching any large values that it needs.
-pub(crate) fn receive_delta(
+/// Applies a delta from a peer ([`DeltaRequest::Apply`](redynamo_peer::DeltaRequest::Apply) or
+/// [`DeltaRequest::Keep`](redynamo_peer::DeltaRequest::Keep)), first fetching any large values that it needs.
+pub fn receive_delta(
     handler: &Arc<impl RequestHandler>,
     from: NodeId,
     mut request: Request,

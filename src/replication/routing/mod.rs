@@ -2,20 +2,20 @@
 //! of its own, or asks all coordinators.
 
 mod at_coordinator;
-pub(crate) mod availability;
+pub mod availability;
 mod clear;
 mod detour;
 mod forward;
-pub(crate) mod inbound;
-pub(crate) mod inbound_deltas;
-pub(crate) mod key_by_key;
+pub mod inbound;
+pub mod inbound_deltas;
+pub mod key_by_key;
 mod path;
 pub mod pipeline;
 mod probe;
 mod reap;
 mod resend;
 mod single_node;
-pub(crate) mod start;
+pub mod start;
 mod unlocked_reads;
 pub mod wait;
 mod watch;
@@ -23,8 +23,8 @@ mod watch;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::CoordinatorCore;
-use super::fan_out::Replicator;
+use super::Replicator;
+use super::fan_out::DeltaSender;
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::HeldTerms;
 use super::read::QuorumReader;
@@ -42,15 +42,15 @@ use super::shared::watched::KeyWatcher;
 use super::step::StepEngine;
 use super::step::scanner::KeyScanner;
 use super::unfenced::UnfencedWriter;
-use crate::base::limits::{
+use redynamo_base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
 };
-use crate::cluster::PeerUptimes;
-use crate::memory::Budget;
+use redynamo_base::memory::Budget;
+use redynamo_cluster::PeerUptimes;
 
-/// Routes and runs commands. Dereferences to [`CoordinatorCore`], the state that all its components share.
+/// Routes and runs commands. Dereferences to [`Replicator`], the state that all its components share.
 pub struct Router {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     peer_latencies: Arc<PeerLatencies>,
     /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: PeerUptimes,
@@ -76,22 +76,22 @@ pub struct Router {
     syncs: Arc<AntiEntropyPuller>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
-    replicator: Arc<Replicator>,
+    replicator: Arc<DeltaSender>,
     writer: Arc<UnfencedWriter>,
     publisher: Arc<dyn Subscribers>,
 }
 
 impl Deref for Router {
-    type Target = CoordinatorCore;
+    type Target = Replicator;
 
-    fn deref(&self) -> &CoordinatorCore {
+    fn deref(&self) -> &Replicator {
         &self.core
     }
 }
 
 impl Router {
-    pub(crate) fn new(
-        core: Arc<CoordinatorCore>,
+    pub fn new(
+        core: Arc<Replicator>,
         streams: Arc<ChangeStreams>,
         peer_latencies: Arc<PeerLatencies>,
         hooks: Hooks,
@@ -124,7 +124,7 @@ impl Router {
             &publisher,
             &lost_copies,
         );
-        let replicator = Replicator::new(
+        let replicator = DeltaSender::new(
             &core,
             &terms,
             &streams,
@@ -190,11 +190,7 @@ impl Router {
     }
 
     /// Sets the byte limits for commands in progress, and for deltas still replicating after their reply.
-    pub(crate) fn set_in_flight_limits(
-        &self,
-        command_bytes: usize,
-        replication_backlog_bytes: usize,
-    ) {
+    pub fn set_in_flight_limits(&self, command_bytes: usize, replication_backlog_bytes: usize) {
         self.load.set_limit(command_bytes.min(MAX_BYTES_UNDER_WAY));
         self.behind
             .set_limit(replication_backlog_bytes.min(MAX_BYTES_BEHIND));
@@ -204,23 +200,23 @@ impl Router {
         &self.steps
     }
 
-    pub(crate) fn scanner(&self) -> KeyScanner<'_> {
+    pub fn scanner(&self) -> KeyScanner<'_> {
         self.steps.scanner()
     }
 
-    pub(crate) fn tombstone_cleaner(&self) -> TombstoneCleaner<'_> {
+    pub fn tombstone_cleaner(&self) -> TombstoneCleaner<'_> {
         TombstoneCleaner::new(&self.core, &self.terms, &self.replicator)
     }
 
-    pub(crate) fn value_scrubber(&self) -> ValueScrubber<'_> {
+    pub fn value_scrubber(&self) -> ValueScrubber<'_> {
         ValueScrubber::new(&self.core, &self.syncs, &self.transfers)
     }
 
-    pub(crate) fn peer_latencies(&self) -> &Arc<PeerLatencies> {
+    pub fn peer_latencies(&self) -> &Arc<PeerLatencies> {
         &self.peer_latencies
     }
 
-    pub(crate) fn peer_uptimes(&self) -> &PeerUptimes {
+    pub fn peer_uptimes(&self) -> &PeerUptimes {
         &self.uptimes
     }
 
@@ -228,7 +224,7 @@ impl Router {
         &self.load
     }
 
-    pub(crate) fn long_replies(&self) -> &LongReplies {
+    pub fn long_replies(&self) -> &LongReplies {
         &self.long_replies
     }
 
@@ -240,7 +236,7 @@ impl Router {
         &self.leases
     }
 
-    pub(crate) fn given_leases(&self) -> &Arc<GivenLeases> {
+    pub fn given_leases(&self) -> &Arc<GivenLeases> {
         &self.given_leases
     }
 

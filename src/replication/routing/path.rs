@@ -6,21 +6,21 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{Router, unlocked_reads};
-use crate::base::id::{NodeId, Region, Term};
-use crate::cluster::{ClusterView, LISTINGS};
-use crate::commands::CommandError;
-use crate::commands::core::errors::check_key_length;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::spec::{Handler, ReadFn};
-use crate::metrics;
-use crate::model::KeySet;
-use crate::model::intent::KeyId;
-use crate::replication::shared::core::{NextHop, PASSED_TO_RUNNER};
-use crate::replication::shared::quorum::check_quorum;
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::step::locks::KeyIds;
-use crate::replication::step::{entry, leftovers, resend};
-use crate::replication::{CommandResult, MAX_HOPS, Task};
+use crate::shared::core::{NextHop, PASSED_TO_RUNNER};
+use crate::shared::quorum::check_quorum;
+use crate::shared::write_error::WriteError;
+use crate::step::locks::KeyIds;
+use crate::step::{entry, leftovers, resend};
+use crate::{CommandResult, MAX_HOPS, Task};
+use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_base::metrics;
+use redynamo_cluster::{ClusterView, LISTINGS};
+use redynamo_commands::CommandError;
+use redynamo_commands::core::errors::check_key_length;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::spec::{Handler, ReadFn};
+use redynamo_model::KeySet;
+use redynamo_model::intent::KeyId;
 
 pub(super) enum ExecutionPath {
     Refuse(Box<CommandResult>),

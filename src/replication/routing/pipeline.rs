@@ -18,21 +18,21 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::Router;
-use crate::base::id::{NodeId, Region};
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::base::timeouts::replication::SLOW_REFUSAL;
-use crate::cluster::{ClusterView, SHORT_STEPS};
-use crate::commands::Call;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::core::session::ClientMode;
-use crate::commands::core::spec::{Flags, Group, Handler};
-use crate::metrics;
-use crate::replication::shared::script_call;
-use crate::replication::shared::transaction;
-use crate::replication::step::entry;
-use crate::replication::{CommandResult, StartedCommand, Task};
-use crate::resp::Reply;
+use crate::shared::script_call;
+use crate::shared::transaction;
+use crate::step::entry;
+use crate::{CommandResult, StartedCommand, Task};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::SLOW_REFUSAL;
+use redynamo_cluster::{ClusterView, SHORT_STEPS};
+use redynamo_commands::Call;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_commands::core::spec::{Flags, Group, Handler};
+use redynamo_resp::Reply;
 
 /// The size limit of a batch. It keeps a batch below the number of arguments at which a command counts as long work.
 const BATCH_BYTES: usize = 120 << 10;
@@ -85,11 +85,11 @@ impl Pipeline {
     }
 
     #[inline]
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.started.len() + self.queued.len()
     }
 
-    pub(crate) fn has_writes(&self) -> bool {
+    pub fn has_writes(&self) -> bool {
         self.has_writes
     }
 
@@ -129,7 +129,7 @@ impl Pipeline {
     }
 
     /// Adds the result of a request that was refused, so that it keeps its place among the replies.
-    pub(crate) fn add_finished(&mut self, finished: CommandResult) {
+    pub fn add_finished(&mut self, finished: CommandResult) {
         self.started
             .push((self.len(), StartedCommand::Done(finished)));
     }

@@ -12,16 +12,16 @@ use tokio::sync::Notify;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::Router;
-use crate::base::id::{Db, NodeId, Region};
-use crate::base::timeouts::replication::{PROBE, PROBE_KEPT, PROBE_PAUSE};
-use crate::cluster::Health;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::core::session::Quorum;
-use crate::commands::find;
-use crate::commands::transactions::WatchedKey;
-use crate::replication::shared::transaction;
-use crate::replication::{Task, arguments};
-use crate::resp::Reply;
+use crate::shared::transaction;
+use crate::{Task, arguments};
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::timeouts::replication::{PROBE, PROBE_KEPT, PROBE_PAUSE};
+use redynamo_cluster::Health;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::find;
+use redynamo_commands::transactions::WatchedKey;
+use redynamo_resp::Reply;
 
 /// How many random keys are tried per partition, to find one for each coordinator.
 const KEY_TRIES_PER_PARTITION: usize = 16;
@@ -43,11 +43,7 @@ struct Probe {
 
 impl Router {
     /// Sends a probe to each coordinator that has not had one just now, and waits up to `max_wait` for all of them.
-    pub(crate) async fn probe_coordinators(
-        self: &Arc<Self>,
-        own_health: Health,
-        max_wait: Duration,
-    ) {
+    pub async fn probe_coordinators(self: &Arc<Self>, own_health: Health, max_wait: Duration) {
         let view = self.view.load_full();
         let regions = view.ring.partitions().iter().map(|partition| Region {
             db: Db(0),

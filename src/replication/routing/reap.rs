@@ -17,21 +17,21 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 
 use super::Router;
-use crate::base::id::{Db, NodeId, Partition, Region};
-use crate::base::kind::Kind;
-use crate::cluster::ClusterView;
-use crate::commands::core::session::Quorum;
-use crate::commands::{events, resolve};
-use crate::env::blocking;
-use crate::model::{Draft, Fault, RowKey};
-use crate::peer::{Request, Response, SyncRequest};
-use crate::replica::ExpiredKey;
-use crate::replication::read::QuorumReadPlan;
-use crate::replication::shared::effects::PendingEffects;
-use crate::replication::shared::lost_copies::{HintedHandoffStatus, ReplicaLossTracker};
-use crate::replication::shared::quorum::{Nodes, min_overlapping_owners};
-use crate::replication::step::{entry, leftovers, takeover};
-use crate::replication::{CoordinatorCore, Task, arguments};
+use crate::read::QuorumReadPlan;
+use crate::shared::effects::PendingEffects;
+use crate::shared::lost_copies::{HintedHandoffStatus, ReplicaLossTracker};
+use crate::shared::quorum::{Nodes, min_overlapping_owners};
+use crate::step::{entry, leftovers, takeover};
+use crate::{Replicator, Task, arguments};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::kind::Kind;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::{events, resolve};
+use redynamo_model::{Draft, Fault, RowKey};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{Request, Response, SyncRequest};
+use redynamo_replica::ExpiredKey;
 
 /// The minimum and maximum number of keys deleted per region and pass. The batch grows by one key per millisecond of backlog, to
 /// keep up with many pipelining writers.
@@ -48,7 +48,7 @@ type StandInRegions = BTreeMap<NodeId, BTreeSet<Region>>;
 pub struct ExpiredKeyReaper<'a> {
     router: &'a Arc<Router>,
     lost_copies: &'a ReplicaLossTracker,
-    core: &'a CoordinatorCore,
+    core: &'a Replicator,
 }
 
 impl Router {
@@ -64,7 +64,7 @@ impl Router {
 impl ExpiredKeyReaper<'_> {
     /// Records which members have restarted or left, and so may have lost acknowledged writes. Must be called regularly, even
     /// while no expired keys are being deleted.
-    pub(crate) fn record_restarted_or_left_nodes(self) {
+    pub fn record_restarted_or_left_nodes(self) {
         self.lost_copies.update_from_view(&self.core.view.load());
     }
 
@@ -110,7 +110,7 @@ impl ExpiredKeyReaper<'_> {
 
     /// Deletes a batch of expired keys in each region that this node coordinates. `max_clock_skew` is the largest clock
     /// difference to other nodes. Returns whether more may be left.
-    pub(crate) async fn reap_batch_and_check_for_more(self, max_clock_skew: Duration) -> bool {
+    pub async fn reap_batch_and_check_for_more(self, max_clock_skew: Duration) -> bool {
         let view = self.core.view.load_full();
         if !view.is_sole_member_and_owner()
             && self.lost_copies.hinted_handoff_status() == HintedHandoffStatus::Likely

@@ -12,22 +12,22 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
 use super::Router;
-use crate::base::id::{NodeId, Region, Term};
-use crate::base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_POLL};
-use crate::cluster::{ClusterView, Health, SHORT_STEPS};
-use crate::commands::CommandError;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
-use crate::commands::core::spec::{Flags, Handler};
-use crate::metrics;
-use crate::peer::Attempt;
-use crate::replication::shared::script_call;
-use crate::replication::step::resend::{
+use crate::shared::script_call;
+use crate::step::resend::{
     OWNERS_UNREACHABLE, negotiate_term_for_retry, recover_forwarded_write_outcome,
 };
-use crate::replication::step::runner::LockDeadline;
-use crate::replication::step::{across, entry};
-use crate::replication::{CommandResult, Task};
-use crate::resp::Reply;
+use crate::step::runner::LockDeadline;
+use crate::step::{across, entry};
+use crate::{CommandResult, Task};
+use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_POLL};
+use redynamo_cluster::{ClusterView, Health, SHORT_STEPS};
+use redynamo_commands::CommandError;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
+use redynamo_commands::core::spec::{Flags, Handler};
+use redynamo_peer::Attempt;
+use redynamo_resp::Reply;
 
 /// The maximum size of a forwarded command that can be retried after a failover without being applied twice. Larger commands are
 /// excluded because the protocol transfers a command a second time whenever the sender's term is outdated.

@@ -13,20 +13,20 @@ use tokio::time::{Duration, Instant};
 
 pub(super) use self::rounds::SingleNodeRounds;
 use super::{Router, key_by_key};
-use crate::base::id::Region;
-use crate::base::timeouts::replication::ROUND_SLICE;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::spec::{Handler, ReadFn};
-use crate::commands::{Answer, CommandError};
-use crate::memory::HEADROOM;
-use crate::model::{Draft, Fault, KeySet};
-use crate::replica::{AccessRequest, ExpectedDuration, StepCommit, StepScope};
-use crate::replication::shared::effects::{PendingEffects, WriterScope};
-use crate::replication::shared::hooks::ReadyKeys;
-use crate::replication::shared::script_call;
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::{CommandResult, StartedCommand, Task};
-use crate::resp::Reply;
+use crate::shared::effects::{PendingEffects, WriterScope};
+use crate::shared::hooks::ReadyKeys;
+use crate::shared::script_call;
+use crate::shared::trace::{self, TraceEvent};
+use crate::{CommandResult, StartedCommand, Task};
+use redynamo_base::id::Region;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::timeouts::replication::ROUND_SLICE;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::spec::{Handler, ReadFn};
+use redynamo_commands::{Answer, CommandError};
+use redynamo_model::{Draft, Fault, KeySet};
+use redynamo_replica::{AccessRequest, ExpectedDuration, StepCommit, StepScope};
+use redynamo_resp::Reply;
 
 /// The maximum number of keys to prefetch. More rows would be evicted from the CPU cache before use.
 const MAX_PREFETCHED_KEYS: usize = 256;

@@ -12,22 +12,22 @@ use super::at_coordinator::{
 };
 use super::path::{ExecutionPath, LocalExecutionPath, TaskWaitReason};
 use super::{Router, key_by_key, single_node, unlocked_reads};
-use crate::base::id::Region;
-use crate::cluster::ClusterView;
-use crate::commands::CommandError;
-use crate::commands::core::errors::check_key_length;
-use crate::commands::core::session::ClientMode;
-use crate::commands::core::spec::Flags;
-use crate::env::blocking;
-use crate::replica::pages::PreparedBlob;
-use crate::replication::shared::load::LoadGuard;
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::shared::transaction::is_watch_fingerprint_command;
-use crate::replication::step::{across, entry, leftovers};
-use crate::replication::{CommandResult, MANY_ARGUMENTS, MAX_HOPS, StartedCommand, Task};
-use crate::resp::Reply;
+use crate::shared::load::LoadGuard;
+use crate::shared::trace::{self, TraceEvent};
+use crate::shared::transaction::is_watch_fingerprint_command;
+use crate::step::{across, entry, leftovers};
+use crate::{CommandResult, MANY_ARGUMENTS, MAX_HOPS, StartedCommand, Task};
+use redynamo_base::id::Region;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::errors::check_key_length;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_commands::core::spec::Flags;
+use redynamo_peer::env::blocking;
+use redynamo_replica::pages::PreparedBlob;
+use redynamo_resp::Reply;
 
-pub(crate) const MULTI_PARTITION_REPORT_ERROR: &str =
+pub const MULTI_PARTITION_REPORT_ERROR: &str =
     "ERR REPORT is for commands whose keys lie in one partition";
 
 impl Router {

@@ -12,20 +12,20 @@ use tokio::time::{Instant, timeout};
 
 use super::Router;
 use super::pipeline::{Pipeline, gives_same_result_in_batch};
-use crate::base::id::NodeId;
-use crate::base::timeouts::replication::LIVENESS_CHECK;
-use crate::cluster::{ClusterView, SHORT_STEPS};
-use crate::commands::Call;
-use crate::commands::core::spec::{Combine, Handler, KeyByKey};
-use crate::metrics;
-use crate::peer::{StepRequest, StepResponse};
-use crate::replication::shared::load::LoadGuard;
-use crate::replication::shared::{trace, transaction};
-use crate::replication::step::calls::send_step_request;
-use crate::replication::step::leased_reads::reaches_back_to;
-use crate::replication::step::round::answer_to_result;
-use crate::replication::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
-use crate::resp::{Arguments, Reply};
+use crate::shared::load::LoadGuard;
+use crate::shared::{trace, transaction};
+use crate::step::calls::send_step_request;
+use crate::step::leased_reads::reaches_back_to;
+use crate::step::round::answer_to_result;
+use crate::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
+use redynamo_base::id::NodeId;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::LIVENESS_CHECK;
+use redynamo_cluster::{ClusterView, SHORT_STEPS};
+use redynamo_commands::Call;
+use redynamo_commands::core::spec::{Combine, Handler, KeyByKey};
+use redynamo_peer::{StepRequest, StepResponse};
+use redynamo_resp::{Arguments, Reply};
 
 /// A task's commands, divided among their coordinators.
 pub(super) struct DividedReads {

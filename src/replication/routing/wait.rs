@@ -12,33 +12,33 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Router;
-use crate::base::id::{ActorId, Db, NodeId, Partition, Region};
-use crate::base::timeouts::replication::{LOCAL_SYNC, WAIT_POLL};
-use crate::causality::{Clock, Dot};
-use crate::peer::{
+use crate::Replicator;
+use crate::shared::wrote::{ConnectionWrites, DotSpan, RegionAndActor};
+use redynamo_base::id::{ActorId, Db, NodeId, Partition, Region};
+use redynamo_base::timeouts::replication::{LOCAL_SYNC, WAIT_POLL};
+use redynamo_causality::{Clock, Dot};
+use redynamo_peer::{
     DeltaRequest, PeerRefusal, Request, Response, StepRequest, StepResponse, SyncRequest,
 };
-use crate::replication::CoordinatorCore;
-use crate::replication::shared::wrote::{ConnectionWrites, DotSpan, RegionAndActor};
-use crate::resp::Reply;
+use redynamo_resp::Reply;
 
 /// A connection's database and writes.
 type WaitingConnection<'a> = (Db, &'a ConnectionWrites);
 
 /// Counts the replicas that have a connection's writes.
 #[derive(Clone, Copy)]
-pub(crate) struct WriteReplicaCounter<'a> {
-    core: &'a CoordinatorCore,
+pub struct WriteReplicaCounter<'a> {
+    core: &'a Replicator,
 }
 
 impl Router {
-    pub(crate) fn write_replica_counter(&self) -> WriteReplicaCounter<'_> {
+    pub fn write_replica_counter(&self) -> WriteReplicaCounter<'_> {
         WriteReplicaCounter { core: &self.core }
     }
 }
 
 impl WriteReplicaCounter<'_> {
-    pub(crate) async fn wait_for_replicas(
+    pub async fn wait_for_replicas(
         self,
         waiter: WaitingConnection<'_>,
         replicas: i64,
@@ -48,7 +48,7 @@ impl WriteReplicaCounter<'_> {
         Reply::Int(count.await)
     }
 
-    pub(crate) async fn wait_aof(
+    pub async fn wait_aof(
         self,
         waiter: WaitingConnection<'_>,
         num_local: i64,
@@ -236,12 +236,12 @@ impl WriteReplicaCounter<'_> {
     }
 
     /// Waits until all submitted changes are synced to disk. Returns false on failure, or if `deadline` passes first.
-    pub(crate) async fn await_disk_sync(self, deadline: Instant) -> bool {
+    pub async fn await_disk_sync(self, deadline: Instant) -> bool {
         let committer = self.core.replica.committer().clone();
         let last = committer.last_submitted();
-        if committer.policy() == crate::storage::SyncPolicy::No {
+        if committer.policy() == redynamo_storage::SyncPolicy::No {
             let sync = committer.clone();
-            crate::env::blocking(&*self.core.env, move || {
+            redynamo_peer::env::blocking(&*self.core.env, move || {
                 sync.commit_pending();
                 sync.sync()
             })

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::Router;
-use crate::base::id::Db;
-use crate::commands::core::session::Quorum;
-use crate::commands::transactions::WatchedKey;
-use crate::model::intent::KeyId;
-use crate::replication::shared::transaction::FINGERPRINT;
-use crate::replication::{CommandResult, StartedCommand, Task, arguments};
-use crate::resp::Reply;
-use crate::ring::Token;
+use crate::shared::transaction::FINGERPRINT;
+use crate::{CommandResult, StartedCommand, Task, arguments};
+use redynamo_base::id::Db;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::transactions::WatchedKey;
+use redynamo_model::intent::KeyId;
+use redynamo_resp::Reply;
+use redynamo_ring::Token;
 
 impl Router {
     /// Fetches a fingerprint of each key's current state from its coordinator, so that `EXEC` can tell whether a watched key has
@@ -67,7 +67,7 @@ impl Router {
     }
 
     /// Returns whether all watched keys are unchanged.
-    pub(crate) async fn are_watched_keys_unchanged(
+    pub async fn are_watched_keys_unchanged(
         self: &Arc<Self>,
         quorum: Quorum,
         watched: &[WatchedKey],

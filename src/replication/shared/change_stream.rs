@@ -24,22 +24,22 @@ use tokio::time::{Instant, timeout};
 
 use super::peer_latency::PeerLatencies;
 use super::row_queries::RowQueryBatcher;
-use crate::base::id::NodeId;
-use crate::env::{CallError, Env};
-use crate::metrics;
-use crate::peer::{
+use redynamo_base::id::NodeId;
+use redynamo_base::metrics;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{
     AckException, Acknowledgement, BatchWriter, DeltaRequest, Request, Response, RowQuestion,
 };
-use crate::storage::Committer;
+use redynamo_storage::Committer;
 
 /// A batch is sent when it reaches this size, which takes the receiver a few milliseconds to apply.
 const BATCH_BYTES: usize = 64 << 10;
 
-pub(in crate::replication) type PeerCallFuture = BoxFuture<'static, Result<Response, CallError>>;
+pub(crate) type PeerCallFuture = BoxFuture<'static, Result<Response, CallError>>;
 
 /// The streams of batched deltas to all peers. This type also wraps the coordinator's [`Env`], so that no other request to a peer
 /// overtakes the deltas in an unsent batch.
-pub(crate) struct ChangeStreams {
+pub struct ChangeStreams {
     env: Arc<dyn Env>,
     committer: Committer,
     latencies: Arc<PeerLatencies>,
@@ -76,13 +76,13 @@ impl Drop for BatchCallbackGuard {
 
 /// A handle for tracking the delivery of one change.
 #[derive(Clone)]
-pub(in crate::replication) struct DeliveryReceipt {
+pub(crate) struct DeliveryReceipt {
     batch: Arc<BatchInFlight>,
     number: u32,
 }
 
 /// The delivery state of a change.
-pub(in crate::replication) enum DeliveryState {
+pub(crate) enum DeliveryState {
     /// The response is pending, but not overdue.
     Timely,
     /// The response is overdue.
@@ -92,7 +92,7 @@ pub(in crate::replication) enum DeliveryState {
 }
 
 impl ChangeStreams {
-    pub(crate) fn new(
+    pub fn new(
         env: Arc<dyn Env>,
         committer: Committer,
         latencies: Arc<PeerLatencies>,
@@ -108,12 +108,8 @@ impl ChangeStreams {
         })
     }
 
-    /// Appends an [`Apply`](crate::peer::DeltaRequest::Apply) request to a peer's stream.
-    pub(in crate::replication) fn send(
-        self: &Arc<Self>,
-        peer: NodeId,
-        change: &Request,
-    ) -> DeliveryReceipt {
+    /// Appends an [`Apply`](redynamo_peer::DeltaRequest::Apply) request to a peer's stream.
+    pub(crate) fn send(self: &Arc<Self>, peer: NodeId, change: &Request) -> DeliveryReceipt {
         let mut open = self.open.lock();
         let (writer, batch) = open.entry(peer).or_default();
         let (number, batch) = (writer.push(change), batch.clone());

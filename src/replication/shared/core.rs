@@ -21,19 +21,19 @@ use super::progress::{LongOperationTracker, ProgressGuard};
 use super::quorum::Quorums;
 use super::running_scripts::RunningScripts;
 use super::throttle::{Throttle, ThrottleSettings};
-use crate::base::id::{ActorId, Db, NodeId, Region};
-use crate::base::timeouts::node::slowest_transfer;
-use crate::base::timeouts::replication::FRESH_VIEW;
-use crate::cluster::{ClusterView, Health, NEW_ROWS};
-use crate::commands::Call;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::env::{CallError, Env};
-use crate::model::ClusterWideFeatures;
-use crate::peer::{Request, Response};
-use crate::replica::Replica;
-use crate::replication::{CommandResult, StartedCommand, Task};
-use crate::resp::Reply;
-use crate::storage::{CommitTicket, StoreError};
+use crate::{CommandResult, StartedCommand, Task};
+use redynamo_base::id::{ActorId, Db, NodeId, Region};
+use redynamo_base::timeouts::node::slowest_transfer;
+use redynamo_base::timeouts::replication::FRESH_VIEW;
+use redynamo_cluster::{ClusterView, Health, NEW_ROWS};
+use redynamo_commands::Call;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_model::ClusterWideFeatures;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{Request, Response};
+use redynamo_replica::Replica;
+use redynamo_resp::Reply;
+use redynamo_storage::{CommitTicket, StoreError};
 
 /// How many times a command may be forwarded: once by the client's node, and once by a node with a different view. This ends the
 /// loop when two nodes consider each other the coordinator.
@@ -45,27 +45,27 @@ pub(crate) const PASSED_TO_RUNNER: u8 = u8::MAX;
 const ARGUMENT_BYTES: usize = 100;
 
 /// The state shared by all components of the coordinator. It holds no reference to any component.
-pub struct CoordinatorCore {
+pub struct Replicator {
     /// Time, randomness, tasks and the network.
-    pub(in crate::replication) env: Arc<dyn Env>,
-    pub(in crate::replication) replica: Arc<Replica>,
+    pub(crate) env: Arc<dyn Env>,
+    pub(crate) replica: Arc<Replica>,
     /// The members, their liveness, and the owners of each partition.
-    pub(in crate::replication) view: ArcSwap<ClusterView>,
+    pub(crate) view: ArcSwap<ClusterView>,
     /// When the view was last replaced.
     swapped: Mutex<Instant>,
     /// Notified when the view is replaced, and when this node becomes authoritative.
     standing_changed: Notify,
-    pub(in crate::replication) quorums: Quorums,
-    pub(in crate::replication) databases: u16,
+    pub(crate) quorums: Quorums,
+    pub(crate) databases: u16,
     /// How long a peer may take to answer.
-    pub(in crate::replication) timeout: Duration,
+    pub(crate) timeout: Duration,
     /// The rate limiter for background work.
-    pub(in crate::replication) throttle: Throttle,
+    pub(crate) throttle: Throttle,
     /// Tracks large operations in progress, which extend timeouts.
-    pub(in crate::replication) progress: Arc<LongOperationTracker>,
-    pub(in crate::replication) running_scripts: RunningScripts,
+    pub(crate) progress: Arc<LongOperationTracker>,
+    pub(crate) running_scripts: RunningScripts,
     /// New writes wait here while the cluster is cut for an export or backup.
-    pub(in crate::replication) gate: Arc<WriteGate>,
+    pub(crate) gate: Arc<WriteGate>,
     disk_reads: DiskReads,
     /// Whether deltas and row queries are batched.
     batches: AtomicBool,
@@ -80,15 +80,15 @@ fn update_cluster_feature_flags(replica: &Replica, view: &ClusterView) {
         });
 }
 
-impl CoordinatorCore {
-    pub(crate) fn new(
+impl Replicator {
+    pub fn new(
         env: Arc<dyn Env>,
         replica: Arc<Replica>,
         view: ClusterView,
         quorums: Quorums,
         databases: u16,
         timeout: Duration,
-    ) -> Arc<CoordinatorCore> {
+    ) -> Arc<Replicator> {
         let progress = LongOperationTracker::new(timeout);
         update_cluster_feature_flags(&replica, &view);
         replica.access_stats().begin_tracking(env.now_ms());
@@ -103,7 +103,7 @@ impl CoordinatorCore {
         let running_scripts = RunningScripts::default();
         running_scripts.set_progress_tracker(progress.clone());
         replica.set_busy_script_check(running_scripts.busy_error_callback());
-        Arc::new(CoordinatorCore {
+        Arc::new(Replicator {
             running_scripts,
             gate: Arc::default(),
             disk_reads: DiskReads::new(&env, &replica),
@@ -129,7 +129,7 @@ impl CoordinatorCore {
         &self.replica
     }
 
-    pub(crate) fn disk_reads(&self) -> &DiskReads {
+    pub fn disk_reads(&self) -> &DiskReads {
         &self.disk_reads
     }
 
@@ -141,7 +141,7 @@ impl CoordinatorCore {
         &self.quorums
     }
 
-    pub(crate) fn database_count(&self) -> u16 {
+    pub fn database_count(&self) -> u16 {
         self.databases
     }
 
@@ -157,16 +157,16 @@ impl CoordinatorCore {
         &self.progress
     }
 
-    pub(crate) fn running_scripts(&self) -> &RunningScripts {
+    pub fn running_scripts(&self) -> &RunningScripts {
         &self.running_scripts
     }
 
-    pub(crate) fn write_gate(&self) -> &Arc<WriteGate> {
+    pub fn write_gate(&self) -> &Arc<WriteGate> {
         &self.gate
     }
 
     /// Installs a new view, and calls `on_replaced` with it before another can be installed.
-    pub(crate) fn replace_view(&self, view: ClusterView, on_replaced: impl FnOnce(&ClusterView)) {
+    pub fn replace_view(&self, view: ClusterView, on_replaced: impl FnOnce(&ClusterView)) {
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
         update_cluster_feature_flags(&self.replica, &view);
         let former = self.view.swap(view.clone());
@@ -183,11 +183,11 @@ impl CoordinatorCore {
     }
 
     /// Resolves at the first change of the view or of this node's authority after this call.
-    pub(crate) fn view_or_authority_changed(&self) -> Notified<'_> {
+    pub fn view_or_authority_changed(&self) -> Notified<'_> {
         self.standing_changed.notified()
     }
 
-    pub(in crate::replication) fn notify_view_or_authority_change(&self) {
+    pub(crate) fn notify_view_or_authority_change(&self) {
         self.standing_changed.notify_waiters();
     }
 
@@ -198,11 +198,7 @@ impl CoordinatorCore {
 
     /// Returns whether deltas and row queries for `node` are batched. They are not while it is catching up, since many deltas
     /// would have to wait for writes that it has missed.
-    pub(in crate::replication) fn sends_batches_to(
-        &self,
-        view: &ClusterView,
-        node: NodeId,
-    ) -> bool {
+    pub(crate) fn sends_batches_to(&self, view: &ClusterView, node: NodeId) -> bool {
         let standing = view.nodes.get(&node);
         standing.is_some_and(|it| it.health == Health::HEALTHY)
             && view.is_member(view.me)
@@ -211,11 +207,11 @@ impl CoordinatorCore {
 
     /// Returns whether the view changed very recently. Another change often follows, for example when a new member first
     /// responds, or while a starting node connects to its peers.
-    pub(in crate::replication) fn has_view_changed_recently(&self) -> bool {
+    pub(crate) fn has_view_changed_recently(&self) -> bool {
         Instant::now() < self.view_considered_stable_at()
     }
 
-    pub(in crate::replication) fn view_considered_stable_at(&self) -> Instant {
+    pub(crate) fn view_considered_stable_at(&self) -> Instant {
         *self.swapped.lock() + FRESH_VIEW.of(self.timeout)
     }
 
@@ -227,7 +223,7 @@ impl CoordinatorCore {
 
     /// Begins a long-running operation in `region`. Moves other tasks off this thread, and reports progress until the guard is
     /// dropped, so that nodes waiting for the region extend their timeouts.
-    pub(in crate::replication) fn begin_large_operation(&self, region: Region) -> ProgressGuard {
+    pub(crate) fn begin_large_operation(&self, region: Region) -> ProgressGuard {
         self.env.step_aside();
         self.progress.begin(region)
     }
@@ -278,7 +274,7 @@ impl CoordinatorCore {
 
     /// Returns how many owners are guaranteed to hold a write once clients can see it. This is W, capped at a majority,
     /// since a step commits at a majority.
-    pub(crate) fn guaranteed_copies(&self, owner_count: usize, write_quorum: usize) -> usize {
+    pub fn guaranteed_copies(&self, owner_count: usize, write_quorum: usize) -> usize {
         write_quorum.min(owner_count / 2 + 1)
     }
 
@@ -288,11 +284,11 @@ impl CoordinatorCore {
     }
 
     /// Returns the databases that clients can select.
-    pub(in crate::replication) fn client_dbs(&self) -> impl Iterator<Item = Db> + use<> {
+    pub(crate) fn client_dbs(&self) -> impl Iterator<Item = Db> + use<> {
         (0..self.databases).map(|db| Db(db as u8))
     }
 
-    pub(in crate::replication) fn has_slow_script_in(&self, region: Region) -> bool {
+    pub(crate) fn has_slow_script_in(&self, region: Region) -> bool {
         self.running_scripts.slow_script_holding(region).is_some()
     }
 
@@ -300,7 +296,7 @@ impl CoordinatorCore {
     /// still lose data that it read. No wait is needed if the `store_had_failed` earlier, because reads then see only stored
     /// data.
     #[inline]
-    pub(in crate::replication) fn reply_once_stored(
+    pub(crate) fn reply_once_stored(
         &self,
         finished: CommandResult,
         region: Option<Region>,
@@ -331,7 +327,7 @@ impl CoordinatorCore {
     }
 
     /// Runs `work` in its own task, so that it completes even if the client disconnects.
-    pub(crate) fn spawn_detached(
+    pub fn spawn_detached(
         &self,
         work: impl Future<Output = CommandResult> + Send + 'static,
     ) -> BoxFuture<'static, CommandResult> {
@@ -346,7 +342,7 @@ impl CoordinatorCore {
     }
 
     /// Waits until a command's writes are stored locally, and returns its result.
-    pub(crate) async fn await_commit(
+    pub async fn await_commit(
         &self,
         finished: CommandResult,
         ticket: CommitTicket,
@@ -359,20 +355,20 @@ impl CoordinatorCore {
 
     /// Returns whether this node may issue dots without risk of reusing one. Its actor id must be new or confirmed by peers, and
     /// no peer or client may have sent a dot of that actor which this node never issued.
-    pub(in crate::replication) fn may_issue_dots(&self) -> bool {
+    pub(crate) fn may_issue_dots(&self) -> bool {
         self.replica.identity().is_actor_confirmed()
             && !self.replica.identity().is_actor_suspended()
     }
 
     /// Returns whether `actor` is this node's actor id, and this node has lost no acknowledged write.
-    pub(in crate::replication) fn is_own_actor_without_data_loss(&self, actor: ActorId) -> bool {
+    pub(crate) fn is_own_actor_without_data_loss(&self, actor: ActorId) -> bool {
         self.replica.actor() == actor
             && self.may_issue_dots()
             && !self.replica.identity().is_amnesiac()
     }
 
     /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
-    pub(crate) fn record_key_access(&self, db: Db, call: &Call, now: u64) {
+    pub fn record_key_access(&self, db: Db, call: &Call, now: u64) {
         if !call.spec.no_touch {
             let stats = self.replica.access_stats();
             call.keys()
@@ -381,12 +377,12 @@ impl CoordinatorCore {
     }
 
     /// Returns the response deadline for a request sent at this moment.
-    pub(in crate::replication) fn call_deadline(&self) -> Instant {
+    pub(crate) fn call_deadline(&self) -> Instant {
         Instant::now() + self.timeout
     }
 
     /// Sends a request at once, and waits for the response until the peer timeout.
-    pub(in crate::replication) fn call_peer(
+    pub(crate) fn call_peer(
         &self,
         node: NodeId,
         request: &Request,
@@ -395,7 +391,7 @@ impl CoordinatorCore {
     }
 
     /// Sends a request to all live peers, and returns the responses that arrive in time.
-    pub(crate) async fn call_live_peers(&self, request: &Request) -> Vec<Response> {
+    pub async fn call_live_peers(&self, request: &Request) -> Vec<Response> {
         let view = self.view.load_full();
         let is_asked = |node: &&NodeId| **node != view.me && view.is_live(**node);
         let peers = view.nodes.keys().filter(is_asked);
@@ -404,19 +400,17 @@ impl CoordinatorCore {
     }
 
     /// Waits until the store has all changes that were submitted so far.
-    pub(in crate::replication) async fn await_pending_writes_stored(
-        &self,
-    ) -> Result<(), StoreError> {
+    pub(crate) async fn await_pending_writes_stored(&self) -> Result<(), StoreError> {
         let committer = self.replica.committer();
         committer.wait(committer.last_submitted()).await
     }
 
     /// Decides whether a command runs locally or is forwarded.
-    pub(in crate::replication) fn next_hop(&self, region: Region, task: &Task) -> NextHop {
+    pub(crate) fn next_hop(&self, region: Region, task: &Task) -> NextHop {
         self.next_hop_in_view(&self.view.load(), region, task)
     }
 
-    pub(in crate::replication) fn next_hop_in_view(
+    pub(crate) fn next_hop_in_view(
         &self,
         view: &ClusterView,
         region: Region,
@@ -444,7 +438,7 @@ impl CoordinatorCore {
     }
 
     /// Returns a node's name, or its id if the name is unknown.
-    pub(in crate::replication) fn name_of(&self, node: NodeId) -> String {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
         match self.view.load().nodes.get(&node) {
             Some(standing) => standing.member.name.clone(),
             None => node.to_string(),
@@ -453,7 +447,7 @@ impl CoordinatorCore {
 
     /// Wraps a reply in the map of `DYNAMO WITH REPORT`, which lists the replicas that stored the write or served the read.
     /// Errors are returned unchanged.
-    pub(in crate::replication) fn with_quorum_report(
+    pub(crate) fn with_quorum_report(
         &self,
         finished: CommandResult,
         region: Region,
@@ -492,7 +486,7 @@ impl CoordinatorCore {
 }
 
 /// The routing decision for a command.
-pub(in crate::replication) enum NextHop {
+pub(crate) enum NextHop {
     Here,
     /// Forward the command to its coordinator.
     Elsewhere,

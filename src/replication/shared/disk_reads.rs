@@ -7,12 +7,12 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use super::task::Task;
-use crate::base::kind::Kind;
-use crate::commands::core::spec::Group;
-use crate::env::{Env, blocking};
-use crate::model::RowKey;
-use crate::model::name::with_hash_prefix;
-use crate::replica::Replica;
+use redynamo_base::kind::Kind;
+use redynamo_commands::core::spec::Group;
+use redynamo_model::RowKey;
+use redynamo_model::name::with_hash_prefix;
+use redynamo_peer::env::{Env, blocking};
+use redynamo_replica::Replica;
 
 /// Half the threads for blocking work. The others stay free for syncs and long commands.
 const MAX_READING: usize = 16;
@@ -23,7 +23,7 @@ const MAX_ROWS: usize = 1_024;
 /// A longer argument is probably a value.
 const MAX_NAME_BYTES: usize = 256;
 
-pub(crate) struct DiskReads {
+pub struct DiskReads {
     env: Arc<dyn Env>,
     replica: Arc<Replica>,
     reading: Semaphore,
@@ -42,7 +42,7 @@ impl DiskReads {
 
     /// Returns those of `rows` that would wait for the disk, if any.
     #[inline]
-    pub(crate) fn slow_rows(&self, rows: impl Iterator<Item = Bytes>) -> Option<Vec<Bytes>> {
+    pub fn slow_rows(&self, rows: impl Iterator<Item = Bytes>) -> Option<Vec<Bytes>> {
         let cache = self.replica.row_cache();
         let missing = cache
             .are_misses_slow()
@@ -86,7 +86,7 @@ impl DiskReads {
         }))
     }
 
-    pub(crate) async fn read_ahead(&self, mut rows: Vec<Bytes>) {
+    pub async fn read_ahead(&self, mut rows: Vec<Bytes>) {
         // Each element of a collection names its head row.
         rows.sort_unstable();
         rows.dedup();

@@ -4,27 +4,27 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
-use crate::base::wire::wire;
-use crate::commands::core::caching::WriterId;
-use crate::commands::events::Event;
-use crate::commands::node::pubsub::News;
-use crate::memory::HEADROOM;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::wire::wire;
+use redynamo_commands::core::caching::WriterId;
+use redynamo_commands::events::Event;
+use redynamo_commands::node::pubsub::News;
 
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
-pub(crate) struct PendingEffects {
+pub struct PendingEffects {
     /// Whether a client is blocked on a key that was written.
     pub(crate) has_written_awaited_key: bool,
     /// Counts the write commands that scripts have run.
     pub(crate) script_writes: usize,
-    pub(crate) events: Vec<Event>,
-    pub(crate) news: Vec<News>,
-    pub(crate) monitored: ScriptMonitorLines,
+    pub events: Vec<Event>,
+    pub news: Vec<News>,
+    pub monitored: ScriptMonitorLines,
     /// The number of expired keys that the write replaced before background expiry could count them.
-    pub(crate) expired: usize,
+    pub expired: usize,
     /// `WATCH` compares key digests, so a write without a visible effect applies an offset that cancels its change to the digest.
     /// These are the offsets applied, by head row, so that they can be undone if the write is discarded.
-    pub(crate) offsets: Vec<(Bytes, u128)>,
+    pub offsets: Vec<(Bytes, u128)>,
 }
 
 impl PendingEffects {
@@ -35,29 +35,28 @@ impl PendingEffects {
 
 /// Messages that are published together.
 #[derive(Default)]
-pub(crate) struct PubSubBatch {
+pub struct PubSubBatch {
     /// The id of the step that publishes them, if another node may repeat them.
-    pub(crate) step: Option<u64>,
-    pub(crate) is_repeat: bool,
-    pub(crate) news: Vec<News>,
+    pub step: Option<u64>,
+    pub is_repeat: bool,
+    pub news: Vec<News>,
 }
 
 wire!(struct PubSubBatch { step, is_repeat, news });
-wire!(struct News { shard, channel, message });
 
 /// The memory overhead charged per line.
-pub(crate) const LINE_BYTES: usize = 256;
+pub const LINE_BYTES: usize = 256;
 
 /// The `MONITOR` lines of a script. They are buffered until it takes effect, since it may be evaluated more than once.
 #[derive(Default)]
-pub(crate) struct ScriptMonitorLines {
-    pub(crate) lines: Vec<Bytes>,
+pub struct ScriptMonitorLines {
+    pub lines: Vec<Bytes>,
     bytes: usize,
 }
 
 impl ScriptMonitorLines {
     /// Buffers a `MONITOR` line for a script's command. Lines beyond the size limit are dropped, since the script may never end.
-    pub(crate) fn push(&mut self, line: Bytes) {
+    pub fn push(&mut self, line: Bytes) {
         if self.bytes >= HEADROOM.queue_limit() {
             return;
         }
@@ -78,16 +77,16 @@ thread_local! {
 }
 
 /// Attributes this thread's changes to one client until dropped. Never hold it across an `await`.
-pub(crate) struct WriterScope(());
+pub struct WriterScope(());
 
 impl WriterScope {
     #[cold]
-    pub(crate) fn enter(writer: WriterId) -> WriterScope {
+    pub fn enter(writer: WriterId) -> WriterScope {
         WRITER.set(Some(writer));
         WriterScope(())
     }
 
-    pub(crate) fn current_writer() -> Option<WriterId> {
+    pub fn current_writer() -> Option<WriterId> {
         WRITER.get()
     }
 }

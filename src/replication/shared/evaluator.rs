@@ -10,23 +10,23 @@ use super::hooks::{Hooks, ScriptContext, ScriptRunner, Subscribers};
 use super::trace::{self, TraceEvent};
 use super::watched::KeyWatcher;
 use super::{script_call, transaction};
-use crate::base::id::{Db, Region};
-use crate::base::timeouts::replication::PUBLISH_TURN;
-use crate::cluster::SHORT_STEPS;
-use crate::commands::core::call::int_reply;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::questions::Questions;
-use crate::commands::core::spec::Handler;
-use crate::commands::{Answer, Call, CommandError, events};
-use crate::model::{Delta, Draft, Fault};
-use crate::replica::{AccessRequest, Commit};
-use crate::replication::{CoordinatorCore, Task};
-use crate::resp::Reply;
+use crate::{Replicator, Task};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::timeouts::replication::PUBLISH_TURN;
+use redynamo_cluster::SHORT_STEPS;
+use redynamo_commands::core::call::int_reply;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::questions::Questions;
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::{Answer, Call, CommandError, events};
+use redynamo_model::{Delta, Draft, Fault};
+use redynamo_replica::{AccessRequest, Commit};
+use redynamo_resp::Reply;
 
 /// Evaluates commands and collects their changes in a draft, for both steps and unfenced writes. The caller replicates the
 /// changes.
-pub(in crate::replication) struct Evaluator {
-    core: Arc<CoordinatorCore>,
+pub(crate) struct Evaluator {
+    core: Arc<Replicator>,
     scripts: Arc<dyn ScriptRunner>,
     watched: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
@@ -36,8 +36,8 @@ pub(in crate::replication) struct Evaluator {
 type KeyFilter<'a> = &'a dyn Fn(Db, &Bytes) -> bool;
 
 /// What the coordinators of a step's keys know about them, apart from their rows.
-pub(in crate::replication) struct KeyFacts<'a> {
-    /// Returns a watched key's [offset](crate::replica::Watches), by its head row.
+pub(crate) struct KeyFacts<'a> {
+    /// Returns a watched key's [offset](redynamo_replica::Watches), by its head row.
     pub(crate) digest_offset: &'a dyn Fn(&Bytes) -> u128,
     /// Returns whether a client is blocked on a key. `None` if none is, or if that does not matter.
     pub(crate) is_awaited: Option<KeyFilter<'a>>,
@@ -47,7 +47,7 @@ pub(in crate::replication) struct KeyFacts<'a> {
 
 impl Evaluator {
     pub(crate) fn new(
-        core: &Arc<CoordinatorCore>,
+        core: &Arc<Replicator>,
         hooks: &Hooks,
         watched: &Arc<KeyWatcher>,
     ) -> Arc<Self> {

@@ -3,11 +3,11 @@
 use std::fmt::Display;
 
 use super::wrote::CommandWrites;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
-use crate::commands::{Answer, CommandError};
-use crate::memory::NoHeadroom;
-use crate::peer::{Response, StepResponse};
-use crate::resp::Reply;
+use redynamo_base::memory::NoHeadroom;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
+use redynamo_commands::{Answer, CommandError};
+use redynamo_peer::{Response, StepResponse};
+use redynamo_resp::Reply;
 
 /// The result of a command.
 #[derive(Debug, Clone)]
@@ -47,20 +47,17 @@ impl CommandResult {
     }
 
     /// Builds the error reply for `outcome`, including `detail` if the message takes one.
-    pub(in crate::replication) fn failed(
-        outcome: CommandOutcome,
-        detail: impl Display,
-    ) -> CommandResult {
+    pub(crate) fn failed(outcome: CommandOutcome, detail: impl Display) -> CommandResult {
         CommandResult::without_writes(outcome, Reply::error(outcome.text(detail)))
     }
 
     /// Reports that the command had no effect because too few replicas were available. A retry is safe.
-    pub(crate) fn too_few_replicas(why: impl Display) -> CommandResult {
+    pub fn too_few_replicas(why: impl Display) -> CommandResult {
         CommandResult::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
     }
 
     /// Reports that the command was not tried again because its client had closed the connection.
-    pub(crate) fn client_disconnected() -> CommandResult {
+    pub fn client_disconnected() -> CommandResult {
         CommandResult::too_few_replicas(
             "the connection was closed while the command waited for another node",
         )
@@ -72,17 +69,17 @@ impl CommandResult {
     }
 
     /// Returns whether the command had no effect because too few replicas were available.
-    pub(crate) fn lacked_replicas(&self) -> bool {
+    pub fn lacked_replicas(&self) -> bool {
         self.outcome == CommandOutcome::NotDone(Obstacle::NoReplicas)
     }
 
     /// Returns whether a step was dropped, without effect, because it needs more than the node that evaluated it could give.
-    pub(crate) fn needs_other_regions(&self) -> bool {
+    pub fn needs_other_regions(&self) -> bool {
         self.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
     }
 
     /// Returns the reply of a failed command, to be shown inside another error.
-    pub(crate) fn error_text(&self) -> String {
+    pub fn error_text(&self) -> String {
         match &self.reply {
             Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
             other => format!("{other:?}"),
@@ -90,7 +87,7 @@ impl CommandResult {
     }
 
     /// Converts a forwarded command's result to the response for its sender.
-    pub(crate) fn into_response(self) -> Response {
+    pub fn into_response(self) -> Response {
         let CommandResult { reply, wrote, .. } = self;
         if wrote.all().len() > 1 && self.outcome == CommandOutcome::Done {
             let dots = wrote.all().to_vec();
@@ -105,7 +102,7 @@ impl CommandResult {
 
     /// Extracts a command's result from a peer's response; `None` if it holds no result. `map_reply` is
     /// applied to the reply, for example to strip trace events.
-    pub(crate) fn from_response(
+    pub fn from_response(
         response: Response,
         map_reply: impl FnOnce(Reply) -> Reply,
     ) -> Option<CommandResult> {

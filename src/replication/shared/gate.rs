@@ -7,24 +7,24 @@ use tokio::sync::Notify;
 
 /// Blocks new writes while any [`WritePauseGuard`] guard exists.
 #[derive(Default)]
-pub(crate) struct WriteGate {
+pub struct WriteGate {
     closers: AtomicUsize,
     opened: Notify,
 }
 
 /// A guard that pauses new writes while it exists.
-pub(crate) struct WritePauseGuard(Arc<WriteGate>);
+pub struct WritePauseGuard(Arc<WriteGate>);
 
 impl WriteGate {
     /// Pauses new writes until the returned guard is dropped.
-    pub(crate) fn close(self: &Arc<Self>) -> WritePauseGuard {
+    pub fn close(self: &Arc<Self>) -> WritePauseGuard {
         self.closers.fetch_add(1, Ordering::SeqCst);
         WritePauseGuard(self.clone())
     }
 
     /// Whether writes have to wait.
     #[inline]
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.closers.load(Ordering::SeqCst) > 0
     }
 

@@ -1,4 +1,4 @@
-//! What replication needs of the features above it. [`Coordinator`](crate::coordinator::Coordinator) supplies them.
+//! What replication needs of the features above it. [`Executor`](redynamo_executor::Coordinator) supplies them.
 
 use std::sync::Arc;
 
@@ -6,41 +6,41 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 
 use super::effects::{PendingEffects, PubSubBatch, ScriptMonitorLines};
-use crate::base::id::{Db, Region};
-use crate::commands::Call;
-use crate::commands::core::caching::WriterId;
-use crate::commands::core::errors::Answer;
-use crate::commands::core::questions::Questions;
-use crate::commands::events::{self, Classes, Event};
-use crate::commands::node::pubsub::News;
-use crate::model::intent::Intent;
-use crate::model::{Draft, Fault, View};
-use crate::replication::{StartedCommand, Task};
+use crate::{StartedCommand, Task};
+use redynamo_base::id::{Db, Region};
+use redynamo_commands::Call;
+use redynamo_commands::core::caching::WriterId;
+use redynamo_commands::core::errors::Answer;
+use redynamo_commands::core::questions::Questions;
+use redynamo_commands::events::{self, Classes, Event};
+use redynamo_commands::node::pubsub::News;
+use redynamo_model::intent::Intent;
+use redynamo_model::{Draft, Fault, View};
 
 #[derive(Clone)]
-pub(crate) struct Hooks {
-    pub(crate) scripts: Arc<dyn ScriptRunner>,
-    pub(crate) publisher: Arc<dyn Subscribers>,
-    pub(crate) waiters: Arc<dyn BlockedClients>,
-    pub(crate) caches: Arc<dyn ClientCaches>,
+pub struct Hooks {
+    pub scripts: Arc<dyn ScriptRunner>,
+    pub publisher: Arc<dyn Subscribers>,
+    pub waiters: Arc<dyn BlockedClients>,
+    pub caches: Arc<dyn ClientCaches>,
 }
 
-pub(crate) trait ScriptRunner: Send + Sync {
+pub trait ScriptRunner: Send + Sync {
     /// Runs a call of [`.EVAL`](super::script_call) over `draft`.
     fn run(&self, call: &Call, draft: &mut Draft, context: ScriptContext) -> Answer;
 }
 
 /// Where a running script leaves its effects, and whom it asks.
-pub(crate) struct ScriptContext<'a> {
+pub struct ScriptContext<'a> {
     /// Called after each successful command on data.
-    pub(crate) note: &'a mut dyn FnMut(&Call, &mut Draft),
-    pub(crate) news: &'a mut Vec<News>,
-    pub(crate) monitored: &'a mut ScriptMonitorLines,
-    pub(crate) questions: Option<&'a dyn Questions>,
+    pub note: &'a mut dyn FnMut(&Call, &mut Draft),
+    pub news: &'a mut Vec<News>,
+    pub monitored: &'a mut ScriptMonitorLines,
+    pub questions: Option<&'a dyn Questions>,
 }
 
 /// The subscribers and monitors of all nodes.
-pub(crate) trait Subscribers: StepPubSub + Send + Sync {
+pub trait Subscribers: StepPubSub + Send + Sync {
     fn enabled_event_classes(&self) -> Classes;
 
     /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
@@ -56,7 +56,7 @@ pub(crate) trait Subscribers: StepPubSub + Send + Sync {
 }
 
 /// Lets the messages of a step travel in its intent, so that they survive its coordinator.
-pub(crate) trait StepPubSub {
+pub trait StepPubSub {
     /// Takes the messages and events out of `effects`, unless they are very many. Adds them to `replies`, which must still be
     /// empty, if they should survive this node. `new_id` returns a number that is unique in the cluster.
     fn take_messages_for_intent(
@@ -103,7 +103,7 @@ impl dyn Subscribers {
     }
 
     /// Publishes one keyspace event of the generic class.
-    pub(crate) fn publish_generic_keyspace_event(&self, db: Db, name: &'static str, key: &Bytes) {
+    pub fn publish_generic_keyspace_event(&self, db: Db, name: &'static str, key: &Bytes) {
         if self.enabled_event_classes().any() {
             let name = Bytes::from_static(name.as_bytes());
             self.publish_keyspace_events(vec![Event::new(Classes::GENERIC, name, db, key)]);
@@ -115,7 +115,7 @@ impl dyn Subscribers {
 ///
 /// `is_blocking` says that the write is itself a blocking command. It then skips the keys whose clients another task is already
 /// waking, since that task may be waiting for this very command.
-pub(crate) trait BlockedClients: Send + Sync {
+pub trait BlockedClients: Send + Sync {
     fn has_blocked_clients(&self) -> bool;
 
     /// Returns whether a client is blocked on a key.
@@ -134,14 +134,14 @@ pub(crate) trait BlockedClients: Send + Sync {
 }
 
 /// The keys that may have gained data for blocked clients.
-pub(crate) enum ReadyKeys {
+pub enum ReadyKeys {
     /// The keys with these head rows.
     Heads(Vec<Bytes>),
     AllIn(Region),
 }
 
 /// The caches of the clients that use `CLIENT TRACKING`.
-pub(crate) trait ClientCaches: Send + Sync {
+pub trait ClientCaches: Send + Sync {
     fn invalidate_all(&self);
 
     /// Notes that the outcome of a client's write is unknown, so that `NOLOOP` does not hide its invalidation.

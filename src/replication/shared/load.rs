@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::cluster::ClusterView;
-use crate::cluster::view::OwnershipEpoch;
-use crate::memory::{Budget, COUNTED_FROM, Share};
-use crate::metrics;
-use crate::replication::CommandResult;
+use crate::CommandResult;
+use redynamo_base::memory::{Budget, COUNTED_FROM, Share};
+use redynamo_base::metrics;
+use redynamo_cluster::ClusterView;
+use redynamo_cluster::view::OwnershipEpoch;
 
 /// A guard that counts a command toward this node's load limit until it is dropped.
 pub(crate) struct LoadGuard {
@@ -22,7 +22,7 @@ pub(crate) struct LoadGuard {
 
 impl LoadGuard {
     /// Admits a client's command, or returns the reply that says that the node is overloaded.
-    pub(in crate::replication) fn admit(
+    pub(crate) fn admit(
         load: &Arc<Budget>,
         view: &ClusterView,
         args: &[Bytes],

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::base::id::{Db, NodeId, Region};
-use crate::base::timeouts::replication::HEALED_AFTER;
-use crate::cluster::ClusterView;
-use crate::replica::AcceptedWrites;
-use crate::replication::CoordinatorCore;
+use crate::Replicator;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::timeouts::replication::HEALED_AFTER;
+use redynamo_cluster::ClusterView;
+use redynamo_replica::AcceptedWrites;
 
 /// Tracks which members have restarted or left since the cluster was last fully repaired.
 #[derive(Default)]
-pub(in crate::replication) struct ReplicaLossTracker(Mutex<State>);
+pub(crate) struct ReplicaLossTracker(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -26,7 +26,7 @@ struct State {
 
 /// How certain this node is that stand-ins have delivered all the writes that they acknowledged to the owners.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum HintedHandoffStatus {
+pub(crate) enum HintedHandoffStatus {
     #[default]
     Unknown,
     /// All members have been up long enough (`HEALED_AFTER`) that stand-ins have probably handed off their writes.
@@ -38,7 +38,7 @@ pub(in crate::replication) enum HintedHandoffStatus {
 impl ReplicaLossTracker {
     /// Updates, from the cluster view, which members may lack acknowledged writes. Call it regularly: it also clears the list
     /// once all members have counted in quorums for [`HEALED_AFTER`].
-    pub(in crate::replication) fn update_from_view(&self, view: &ClusterView) {
+    pub(crate) fn update_from_view(&self, view: &ClusterView) {
         let mut state = self.0.lock();
         let is_whole = view.nodes.keys().all(|node| view.counts_in_quorum(*node));
         state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
@@ -61,23 +61,23 @@ impl ReplicaLossTracker {
 
     /// Restarts the waiting period after which stand-ins are assumed to have delivered all their writes to the owners. Call it
     /// when a stand-in still holds data that owners may lack.
-    pub(in crate::replication) fn restart_hinted_handoff_timer(&self) {
+    pub(crate) fn restart_hinted_handoff_timer(&self) {
         self.0.lock().whole_since = None;
         self.mark_handoff_incomplete();
     }
 
-    pub(in crate::replication) fn hinted_handoff_status(&self) -> HintedHandoffStatus {
+    pub(crate) fn hinted_handoff_status(&self) -> HintedHandoffStatus {
         self.0.lock().healing
     }
 
     /// Stops treating the cluster as fully repaired, because stand-ins may hold writes that the owners lack.
-    pub(in crate::replication) fn mark_handoff_incomplete(&self) {
+    pub(crate) fn mark_handoff_incomplete(&self) {
         self.0.lock().healing = HintedHandoffStatus::Unknown;
     }
 
     /// Records that no member still holds data as a stand-in. Has no effect unless all members have been up long enough
     /// ([`HintedHandoffStatus::Likely`]).
-    pub(in crate::replication) fn confirm_handoff(&self) {
+    pub(crate) fn confirm_handoff(&self) {
         let mut state = self.0.lock();
         if state.healing == HintedHandoffStatus::Likely {
             state.healing = HintedHandoffStatus::Confirmed;
@@ -85,14 +85,14 @@ impl ReplicaLossTracker {
     }
 
     /// Returns the members that have left or were removed.
-    pub(in crate::replication) fn removed_members(&self, view: &ClusterView) -> Vec<NodeId> {
+    pub(crate) fn removed_members(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let known = state.incarnations.keys().copied();
         known.filter(|it| !view.nodes.contains_key(it)).collect()
     }
 
     /// Returns the members that have restarted, perhaps with an empty or older disk.
-    pub(in crate::replication) fn restarted_members(&self, view: &ClusterView) -> Vec<NodeId> {
+    pub(crate) fn restarted_members(&self, view: &ClusterView) -> Vec<NodeId> {
         let state = self.0.lock();
         let restarted = view.nodes.iter().filter(|(node, standing)| {
             state.incarnations.get(*node) != Some(&Some(standing.member.incarnation))
@@ -102,11 +102,7 @@ impl ReplicaLossTracker {
 
     /// Returns whether steps may delete the expired keys that they encounter in a region. This requires that the coordinator has
     /// seen every acknowledged TTL extension.
-    pub(in crate::replication) fn may_delete_expired(
-        &self,
-        core: &CoordinatorCore,
-        region: Region,
-    ) -> bool {
+    pub(crate) fn may_delete_expired(&self, core: &Replicator, region: Region) -> bool {
         let view = core.view.load();
         let owners = view.ring.owner_count(region);
         let need = core.quorums.default_write_quorum(region.db, owners);

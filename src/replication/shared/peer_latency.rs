@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::base::id::NodeId;
-use crate::base::latency::DecayingWindow;
-use crate::base::timeouts::replication::LEAST_HEDGE;
+use redynamo_base::id::NodeId;
+use redynamo_base::latency::DecayingWindow;
+use redynamo_base::timeouts::replication::LEAST_HEDGE;
 
 /// The approximate number of samples that a peer's estimate is based on.
 const WINDOW_SAMPLES: f32 = 512.0;
@@ -38,7 +38,7 @@ const HEDGE_TOKENS_PER_REQUEST: f64 = 0.05;
 const MAX_HEDGE_TOKENS: f64 = 10.0;
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PeerLatency {
+pub struct PeerLatency {
     times: DecayingWindow,
     since_update: u32,
     p99: Option<Duration>,
@@ -47,7 +47,7 @@ pub(crate) struct PeerLatency {
 
 impl PeerLatency {
     /// Records a response time, or the time waited for a response that never came.
-    pub(crate) fn record(&mut self, took: Duration) {
+    pub fn record(&mut self, took: Duration) {
         if self.times.weight() >= WINDOW_SAMPLES {
             self.times.fade(0.5);
         }
@@ -69,18 +69,18 @@ impl PeerLatency {
     }
 
     /// Returns the moving average of the latency; `None` without samples.
-    pub(crate) fn mean(&self) -> Option<Duration> {
+    pub fn mean(&self) -> Option<Duration> {
         (self.times.weight() >= 1.0).then(|| Duration::from_secs_f64(self.mean_s))
     }
 
     /// Returns the 99th percentile of the peer's latency; `None` with too few samples.
-    pub(crate) fn p99(&self) -> Option<Duration> {
+    pub fn p99(&self) -> Option<Duration> {
         self.p99
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct PeerLatencies {
+pub struct PeerLatencies {
     /// The peer timeout. The delay before a hedged request is at most half of it.
     most: Duration,
     peers: Mutex<BTreeMap<NodeId, PeerLatency>>,
@@ -89,7 +89,7 @@ pub(crate) struct PeerLatencies {
 
 impl PeerLatencies {
     /// Creates an empty table.
-    pub(crate) fn new(peer_timeout: Duration) -> PeerLatencies {
+    pub fn new(peer_timeout: Duration) -> PeerLatencies {
         PeerLatencies {
             most: peer_timeout,
             peers: Mutex::default(),
@@ -98,11 +98,11 @@ impl PeerLatencies {
     }
 
     /// Records a response time of `peer`, or the time waited for a response that never came.
-    pub(crate) fn record(&self, peer: NodeId, took: Duration) {
+    pub fn record(&self, peer: NodeId, took: Duration) {
         self.peers.lock().entry(peer).or_default().record(took);
     }
 
-    pub(crate) fn for_peer(&self, peer: NodeId) -> PeerLatency {
+    pub fn for_peer(&self, peer: NodeId) -> PeerLatency {
         self.peers.lock().get(&peer).cloned().unwrap_or_default()
     }
 

@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 
-use crate::base::id::Region;
-use crate::base::timeouts;
+use redynamo_base::id::Region;
+use redynamo_base::timeouts;
 
 /// Tracks when the transfer or storage of large data last made progress in each region, so that timeouts there can be extended.
 pub struct LongOperationTracker {
@@ -45,7 +45,7 @@ pub struct ProgressGuard {
 }
 
 impl LongOperationTracker {
-    pub(in crate::replication) fn new(timeout: Duration) -> Arc<LongOperationTracker> {
+    pub(crate) fn new(timeout: Duration) -> Arc<LongOperationTracker> {
         Arc::new(LongOperationTracker {
             timeout,
             regions: Mutex::default(),
@@ -71,7 +71,7 @@ impl LongOperationTracker {
     }
 
     /// Records a peer's report of progress in these regions.
-    pub(crate) fn record_remote_progress(&self, regions: impl Iterator<Item = Region>) {
+    pub fn record_remote_progress(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
         regions.for_each(|region| _ = set_last_progress_to_now(&mut all, region));
     }
@@ -87,13 +87,13 @@ impl LongOperationTracker {
 
     /// Returns an extended deadline: one timeout after a large operation last made progress in `region` (in any region for
     /// `None`). Returns `None` if there was no progress that recently.
-    pub(crate) fn extended_deadline(&self, region: Option<Region>) -> Option<Instant> {
+    pub fn extended_deadline(&self, region: Option<Region>) -> Option<Instant> {
         let later = self.last_progress_at(region)? + self.timeout;
         (later > Instant::now()).then_some(later)
     }
 
     /// Waits for `work` until `deadline`, which is extended while there is progress in `region` (anywhere for `None`).
-    pub(crate) async fn timeout_at<T>(
+    pub async fn timeout_at<T>(
         &self,
         region: Option<Region>,
         mut deadline: Instant,
@@ -109,7 +109,7 @@ impl LongOperationTracker {
     }
 
     /// Waits until a progress report is due, and returns the regions to report.
-    pub(crate) async fn await_regions_to_report(&self) -> Vec<Region> {
+    pub async fn await_regions_to_report(&self) -> Vec<Region> {
         let pause = timeouts::node::progress_report(self.timeout);
         loop {
             let since = Instant::now();
@@ -180,7 +180,7 @@ mod tests {
     use std::future::pending;
 
     use super::*;
-    use crate::base::id::{Db, Partition};
+    use redynamo_base::id::{Db, Partition};
 
     const TIMEOUT: Duration = Duration::from_secs(1);
 

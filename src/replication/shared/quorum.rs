@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use smallvec::SmallVec;
 
 use super::write_error::WriteError;
-use crate::base::id::{Db, NodeId, Region};
-use crate::cluster::ClusterView;
-use crate::cluster::view::{ReplicaSlot, ReplicaSlots};
-use crate::commands::core::session::Quorum;
-use crate::replication::Task;
+use crate::Task;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_cluster::ClusterView;
+use redynamo_cluster::view::{ReplicaSlot, ReplicaSlots};
+use redynamo_commands::core::session::Quorum;
 
 /// The default R, W and strictness of each database, which clients may override.
 pub struct Quorums {
@@ -40,11 +40,7 @@ pub struct RequiredQuorum {
 
 impl RequiredQuorum {
     /// Returns whether these replicas form a quorum of both the current and the pending owners.
-    pub(in crate::replication) fn is_met_by(
-        self,
-        owner_counts: [usize; 2],
-        slots: &[ReplicaSlot],
-    ) -> bool {
+    pub(crate) fn is_met_by(self, owner_counts: [usize; 2], slots: &[ReplicaSlot]) -> bool {
         self.is_met_by_ack_counts(owner_counts, |side| {
             nodes_counted_in_quorum(slots, side, self.strict).count()
         })
@@ -91,7 +87,7 @@ impl RequiredQuorum {
 }
 
 /// Returns how many owners intersect every write quorum: N − W + 1, with W capped at N.
-pub(crate) fn min_overlapping_owners(owners: usize, write_quorum: usize) -> usize {
+pub fn min_overlapping_owners(owners: usize, write_quorum: usize) -> usize {
     owners + 1 - write_quorum.min(owners).max(1)
 }
 
@@ -191,7 +187,7 @@ impl Quorums {
     }
 
     /// Returns `own`, with each demand raised to that of `other` if it is lower in `db`.
-    pub(crate) fn stricter_of(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
+    pub fn stricter_of(&self, db: Db, own: Quorum, other: Quorum) -> Quorum {
         fn stricter_override<T: Ord + Copy>(
             own: Option<T>,
             default: T,
@@ -222,7 +218,7 @@ impl Quorums {
     }
 
     /// Returns the smallest W of the databases with the default replication factor, or of all databases if none has it.
-    pub(crate) fn min_configured_w(&self, dbs_with_own_n: &[Db]) -> usize {
+    pub fn min_configured_w(&self, dbs_with_own_n: &[Db]) -> usize {
         let all = (0..self.databases.len()).map(|at| Db(at as u8));
         let write = |db| usize::from(self.configured_w(db)).max(1);
         let others = all.clone().filter(|db| !dbs_with_own_n.contains(db));
@@ -231,12 +227,12 @@ impl Quorums {
     }
 
     /// Returns a database's configured W.
-    pub(crate) fn configured_w(&self, db: Db) -> u8 {
+    pub fn configured_w(&self, db: Db) -> u8 {
         self.setting_of(db)
             .map_or(1, |setting| setting.write.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn is_strict(&self, db: Db) -> bool {
+    pub fn is_strict(&self, db: Db) -> bool {
         self.setting_of(db)
             .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
     }
@@ -246,10 +242,10 @@ impl Quorums {
     }
 }
 
-pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
+pub(crate) type Nodes = SmallVec<[NodeId; 4]>;
 
 /// Returns `nodes` sorted and without repeats.
-pub(in crate::replication) fn distinct_nodes(nodes: impl Iterator<Item = NodeId>) -> Nodes {
+pub(crate) fn distinct_nodes(nodes: impl Iterator<Item = NodeId>) -> Nodes {
     let mut nodes: Nodes = nodes.collect();
     nodes.sort_unstable();
     nodes.dedup();
@@ -257,7 +253,7 @@ pub(in crate::replication) fn distinct_nodes(nodes: impl Iterator<Item = NodeId>
 }
 
 /// Returns the nodes in `slots` that count towards the quorum of the current (`owner_set_index` 0) or pending (1) owners.
-pub(in crate::replication) fn nodes_counted_in_quorum(
+pub(crate) fn nodes_counted_in_quorum(
     slots: &[ReplicaSlot],
     owner_set_index: usize,
     strict: bool,
@@ -267,7 +263,7 @@ pub(in crate::replication) fn nodes_counted_in_quorum(
 }
 
 /// Checks that enough replicas are reachable, and that this node may coordinate.
-pub(in crate::replication) fn check_slots_can_meet_quorum(
+pub(crate) fn check_slots_can_meet_quorum(
     view: &ClusterView,
     slots: &ReplicaSlots,
     region: Region,
@@ -299,7 +295,7 @@ pub(in crate::replication) fn check_slots_can_meet_quorum(
 }
 
 /// Checks that a view has enough replica slots for a write that this node coordinates.
-pub(in crate::replication) fn check_quorum(
+pub(crate) fn check_quorum(
     view: &ClusterView,
     region: Region,
     need: RequiredQuorum,
@@ -312,13 +308,17 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::commands::core::session::Quorum;
+    use redynamo_commands::core::session::Quorum;
 
     fn task(db: u8, quorum: Quorum) -> Task {
-        let args = crate::replication::arguments(
-            ["set", "k", "v"].map(|arg| Bytes::from_static(arg.as_bytes())),
-        );
-        Task::new(crate::commands::find(b"set").unwrap(), args, Db(db), quorum)
+        let args =
+            crate::arguments(["set", "k", "v"].map(|arg| Bytes::from_static(arg.as_bytes())));
+        Task::new(
+            redynamo_commands::find(b"set").unwrap(),
+            args,
+            Db(db),
+            quorum,
+        )
     }
 
     #[test]

@@ -12,17 +12,17 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
-use crate::base::id::NodeId;
-use crate::causality::DotComparison;
-use crate::env::{CallError, Env};
-use crate::peer::{Request, Response, RowQuestion, SyncRequest};
+use redynamo_base::id::NodeId;
+use redynamo_causality::DotComparison;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{Request, Response, RowQuestion, SyncRequest};
 
 /// A batch is full at this many queries, or this many bytes of keys.
 const MAX_BATCH_QUERIES: usize = 256;
 const MAX_BATCH_KEY_BYTES: usize = 64 << 10;
 
 /// Splits row keys into groups that fit one request each.
-pub(crate) fn split_into_batches(rows: &[Bytes]) -> std::slice::Chunks<'_, Bytes> {
+pub fn split_into_batches(rows: &[Bytes]) -> std::slice::Chunks<'_, Bytes> {
     let longest = rows.iter().map(Bytes::len).fold(1, usize::max);
     rows.chunks((MAX_BATCH_KEY_BYTES / longest).clamp(1, MAX_BATCH_QUERIES))
 }
@@ -46,7 +46,7 @@ impl RowQueryBatcher {
         Arc::new(RowQueryBatcher { env, open })
     }
 
-    /// Adds a row query to the peer's batch. The response is that of a single [`Row`](crate::peer::SyncRequest::Row) request.
+    /// Adds a row query to the peer's batch. The response is that of a single [`Row`](redynamo_peer::SyncRequest::Row) request.
     pub(crate) fn query_row(
         self: &Arc<Self>,
         peer: NodeId,
@@ -106,7 +106,7 @@ mod tests {
     use futures_util::future::{join_all, ready};
 
     use super::*;
-    use crate::base::id::{Db, Partition, Region};
+    use redynamo_base::id::{Db, Partition, Region};
 
     /// Mock peers that return a row key's length as its digest, and omit long keys from batched responses.
     #[derive(Default)]

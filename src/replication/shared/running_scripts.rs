@@ -16,15 +16,15 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::progress::{LongOperationTracker, ProgressGuard};
-use crate::base::id::{Db, Partition, Region};
-use crate::base::timeouts::replication::SLOW_SCRIPT;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::{Answer, CommandError};
-use crate::env::Env;
-use crate::lua::Overseer;
-use crate::model::Fault;
-use crate::replica::BusyScriptCheck;
-use crate::resp::Reply;
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::timeouts::replication::SLOW_SCRIPT;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::{Answer, CommandError};
+use redynamo_lua::Overseer;
+use redynamo_model::Fault;
+use redynamo_peer::env::Env;
+use redynamo_replica::BusyScriptCheck;
+use redynamo_resp::Reply;
 
 const KILLED_ERRORS: [&str; 2] = [
     "Script killed by user with SCRIPT KILL...",
@@ -34,12 +34,12 @@ const TIMEOUT_ERROR: &str = "Script ended: it ran for longer than script-timeout
 const UNKILLABLE_ERROR: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
                           wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";
 
-pub(crate) struct RunningScript {
+pub struct RunningScript {
     began: Instant,
     /// The script's SHA-1, or the function's name.
-    pub(crate) name: Bytes,
+    pub name: Bytes,
     /// The call's key count, keys and other arguments.
-    pub(crate) given: Vec<Bytes>,
+    pub given: Vec<Bytes>,
     is_function: bool,
     /// The regions that the script has locked; none if its commands run separately.
     regions: Mutex<SmallVec<[Region; 8]>>,
@@ -72,10 +72,10 @@ struct RunningScriptsState {
 
 /// The scripts that run on a node.
 #[derive(Clone, Default)]
-pub(crate) struct RunningScripts(Arc<RunningScriptsState>);
+pub struct RunningScripts(Arc<RunningScriptsState>);
 
 /// Keeps a script listed as running until it is dropped.
-pub(crate) struct RunGuard(pub(crate) Arc<RunningScript>);
+pub struct RunGuard(pub Arc<RunningScript>);
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
@@ -91,19 +91,19 @@ impl Drop for RunGuard {
 
 impl RunningScript {
     /// Records that the script has written, after which `SCRIPT KILL` cannot stop it.
-    pub(crate) fn note_write(&self) {
+    pub fn note_write(&self) {
         self.wrote.store(true, Ordering::Relaxed);
     }
 
     /// Updates the list of regions that the script has locked, which tells whether a slow script blocks a request.
     /// `locked_regions` must be the previous list followed by any newly locked regions.
-    pub(crate) fn record_locked_regions(&self, locked_regions: &[Region]) {
+    pub fn record_locked_regions(&self, locked_regions: &[Region]) {
         let mut regions = self.regions.lock();
         let further = locked_regions.get(regions.len()..).unwrap_or_default();
         regions.extend_from_slice(further);
     }
 
-    pub(crate) fn duration(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         self.began.elapsed()
     }
 
@@ -169,13 +169,13 @@ impl Overseer for RunningScript {
 
 impl RunningScripts {
     /// Sets how long a script may run before other clients get `BUSY`; 0 disables this.
-    pub(crate) fn set_busy_threshold(&self, ms: u64) {
+    pub fn set_busy_threshold(&self, ms: u64) {
         self.0.threshold_ms.store(ms, Ordering::Relaxed);
         self.0.changed.notify_waiters();
     }
 
     /// Sets how long a script may run before it is killed; 0 disables this.
-    pub(crate) fn set_timeout(&self, ms: u64) {
+    pub fn set_timeout(&self, ms: u64) {
         self.0.timeout_ms.store(ms, Ordering::Relaxed);
     }
 
@@ -184,7 +184,7 @@ impl RunningScripts {
         self.0.progress.get_or_init(|| progress);
     }
 
-    pub(crate) fn register_script_run(
+    pub fn register_script_run(
         &self,
         env: &Arc<dyn Env>,
         name: Bytes,
@@ -215,13 +215,13 @@ impl RunningScripts {
     }
 
     /// Returns the long-running script that has locked `region`, if there is one.
-    pub(crate) fn slow_script_holding(&self, region: Region) -> Option<Arc<RunningScript>> {
+    pub fn slow_script_holding(&self, region: Region) -> Option<Arc<RunningScript>> {
         self.slow_script_holding_any(|held| held == region)
     }
 
     /// Returns a slow script that has locked a region for which `region_filter` is true, if there
     /// is one.
-    pub(crate) fn slow_script_holding_any(
+    pub fn slow_script_holding_any(
         &self,
         region_filter: impl Fn(Region) -> bool,
     ) -> Option<Arc<RunningScript>> {
@@ -289,13 +289,13 @@ impl RunningScripts {
     }
 
     /// Returns the longest-running Redis function (`FCALL`) in progress, if any.
-    pub(crate) fn longest_running_function(&self) -> Option<Arc<RunningScript>> {
+    pub fn longest_running_function(&self) -> Option<Arc<RunningScript>> {
         let running = self.0.running.lock();
         running.iter().find(|one| one.is_function).cloned()
     }
 
     /// Kills the script or function that has exceeded the busy threshold, unless it has written.
-    pub(crate) fn kill(&self, is_function_kill: bool) -> Answer {
+    pub fn kill(&self, is_function_kill: bool) -> Answer {
         let running = self.0.running.lock();
         let busy = Vec::from_iter(
             running

@@ -3,16 +3,16 @@
 use bytes::Bytes;
 
 use super::transaction;
-use crate::base::num::parse_i64;
-use crate::commands::Call;
-use crate::commands::core::notify::Events;
-use crate::commands::core::spec::{Group, KeySearch, Keys, Spec};
+use redynamo_base::num::parse_i64;
+use redynamo_commands::Call;
+use redynamo_commands::core::notify::Events;
+use redynamo_commands::core::spec::{Group, KeySearch, Keys, Spec};
 
 /// The index of the key count in the arguments of `.EVAL`.
-pub(crate) const KEY_COUNT_INDEX: usize = 6;
+pub const KEY_COUNT_INDEX: usize = 6;
 
 /// The internal command `.EVAL`, which runs a script or function at its coordinator. Clients cannot call it.
-pub(crate) static EVAL: Spec = Spec::new(
+pub static EVAL: Spec = Spec::new(
     ".EVAL",
     "sha rights code text place numkeys [key ...] [arg ...]",
     Group::Scripting,
@@ -35,7 +35,7 @@ pub(crate) fn spec_if_eval(args: &[Bytes]) -> Option<&'static Spec> {
 }
 
 /// Returns the name of the function that a `.EVAL` calls, or else its script's SHA-1.
-pub(crate) fn function_name_or_sha(call: &Call) -> Bytes {
+pub fn function_name_or_sha(call: &Call) -> Bytes {
     if call.arg(2).len() > 1 {
         call.arg(2).slice(1..)
     } else {
@@ -47,14 +47,14 @@ pub(crate) fn text<'c>(call: &'c Call) -> &'c Bytes {
     call.arg(4)
 }
 
-pub(crate) fn key_count(args: &[Bytes]) -> Option<usize> {
+pub fn key_count(args: &[Bytes]) -> Option<usize> {
     let count = args
         .get(KEY_COUNT_INDEX)
         .and_then(|count| usize::try_from(parse_i64(count)?).ok())?;
     (count < args.len() - KEY_COUNT_INDEX).then_some(count)
 }
 
-pub(crate) fn key_positions(args: &[Bytes]) -> Vec<usize> {
+pub fn key_positions(args: &[Bytes]) -> Vec<usize> {
     let Some(count) = key_count(args) else {
         return Vec::new();
     };

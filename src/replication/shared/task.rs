@@ -10,43 +10,43 @@ use tokio::time::Instant;
 
 use super::script_call;
 use super::transaction::{self, QueuedCommands};
-use crate::base::id::Db;
-use crate::base::timeouts::replication::{REPLY_MARGIN, STEP};
-use crate::commands::Call;
-use crate::commands::core::errors::Answer;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::questions::Questions;
-use crate::commands::core::requester::Requester;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Group, Spec};
-use crate::model::{Draft, KeySet, RowKey};
-use crate::peer::StepOptions;
-use crate::replica::long_work::ROW_BYTES;
-use crate::replica::{ExpectedDuration, Replica};
-use crate::replication::{CommandResult, CoordinatorCore};
-use crate::resp::Arguments;
-use crate::ring::Token;
-use crate::storage::CommitTicket;
+use crate::{CommandResult, Replicator};
+use redynamo_base::id::Db;
+use redynamo_base::timeouts::replication::{REPLY_MARGIN, STEP};
+use redynamo_commands::Call;
+use redynamo_commands::core::errors::Answer;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::questions::Questions;
+use redynamo_commands::core::requester::Requester;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::{Flags, Group, Spec};
+use redynamo_model::{Draft, KeySet, RowKey};
+use redynamo_peer::StepOptions;
+use redynamo_replica::long_work::ROW_BYTES;
+use redynamo_replica::{ExpectedDuration, Replica};
+use redynamo_resp::Arguments;
+use redynamo_ring::Token;
+use redynamo_storage::CommitTicket;
 
 /// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
-pub(crate) const MANY_ARGUMENTS: usize = 4_096;
+pub const MANY_ARGUMENTS: usize = 4_096;
 
 /// A command with the context needed to route and run it.
 #[derive(Clone)]
 pub struct Task {
-    pub(crate) spec: &'static Spec,
+    pub spec: &'static Spec,
     /// The command's name, followed by its arguments.
     pub args: Arguments,
     /// What the arguments stand for.
-    pub(crate) kind: TaskKind,
+    pub kind: TaskKind,
     pub db: Db,
     /// The quorum options that the client has chosen for this command.
     pub quorum: Quorum,
     /// How many times the command has been forwarded; 0 if it came from a client.
-    pub(crate) hops: u8,
+    pub hops: u8,
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
-    pub(crate) until_ms: Option<u64>,
+    pub until_ms: Option<u64>,
     /// The client that waits for the command on this node, if the command must not be retried after that client has left.
     pub requester: Option<Requester>,
     /// Options and state for running the command as a step in a cluster.
@@ -55,7 +55,7 @@ pub struct Task {
 
 /// The kind of a task. Between nodes each kind travels as one command, which is parsed once, when the task is created.
 #[derive(Clone)]
-pub(crate) enum TaskKind {
+pub enum TaskKind {
     Command,
     /// A script or function: see [`script_call`].
     Script,
@@ -111,7 +111,7 @@ impl Task {
     }
 
     /// Returns the commands of a transaction or batch, or else the task's single command, each with its database.
-    pub(crate) fn calls(&self) -> impl DoubleEndedIterator<Item = (Db, Call<'_>)> + Clone {
+    pub fn calls(&self) -> impl DoubleEndedIterator<Item = (Db, Call<'_>)> + Clone {
         let single = self
             .queued_commands()
             .is_none()
@@ -155,7 +155,7 @@ impl Task {
         matches!(self.kind, TaskKind::Command)
     }
 
-    pub(crate) fn is_script(&self) -> bool {
+    pub fn is_script(&self) -> bool {
         matches!(self.kind, TaskKind::Script)
     }
 
@@ -213,7 +213,7 @@ impl Task {
     }
 
     /// Has the step evaluated on this node, where `server_commands` answers its commands that do not run on a draft.
-    pub(crate) fn require_local_evaluation(&mut self, server_commands: Arc<dyn Questions>) {
+    pub fn require_local_evaluation(&mut self, server_commands: Arc<dyn Questions>) {
         let state = self.step_state_mut();
         (state.runs_here, state.questions) = (true, Some(server_commands));
     }
@@ -223,7 +223,7 @@ impl Task {
     }
 
     /// Returns the keys that the command names, or all keys if it names none.
-    pub(in crate::replication) fn key_set(&self) -> KeySet {
+    pub(crate) fn key_set(&self) -> KeySet {
         let keys: KeySet = match self.queued_commands() {
             Some(_) => self.named_keys().iter().map(|it| Token::of(it.1)).collect(),
             None => self.as_call().keys().map(|key| Token::of(key)).collect(),
@@ -238,7 +238,7 @@ impl Task {
     /// Predicts whether the command will take so long that it should reserve its keys and release its region's lock. Scripts
     /// always keep the lock, because other clients get `BUSY` only while a script holds it.
     #[inline]
-    pub(in crate::replication) fn expected_duration(&self, replica: &Replica) -> ExpectedDuration {
+    pub(crate) fn expected_duration(&self, replica: &Replica) -> ExpectedDuration {
         if self.has_script() {
             ExpectedDuration::Any
         } else if replica
@@ -264,7 +264,7 @@ impl Task {
     }
 
     /// Returns whether the command stores large arguments that must first be written to blob files.
-    pub(in crate::replication) fn needs_blob_files_for_args(&self, replica: &Replica) -> bool {
+    pub(crate) fn needs_blob_files_for_args(&self, replica: &Replica) -> bool {
         let pages = replica.large_values();
         self.args.iter().any(|arg| pages.needs_new_blob(arg))
             && self.spec.flags.has(Flags::WRITE)
@@ -274,16 +274,16 @@ impl Task {
             )
     }
 
-    pub(in crate::replication) fn step_options(&self) -> StepOptions {
+    pub(crate) fn step_options(&self) -> StepOptions {
         self.step.as_ref().map(|it| it.options).unwrap_or_default()
     }
 
-    pub(in crate::replication) fn step_state_mut(&mut self) -> &mut StepState {
+    pub(crate) fn step_state_mut(&mut self) -> &mut StepState {
         self.step.get_or_insert_default()
     }
 
     /// Returns the number of databases that the task's draft may switch to.
-    pub(in crate::replication) fn selectable_database_count(&self, core: &CoordinatorCore) -> u16 {
+    pub(crate) fn selectable_database_count(&self, core: &Replicator) -> u16 {
         if self.step_options().one_database {
             0
         } else {
@@ -293,11 +293,7 @@ impl Task {
 
     /// Returns the deadline of a wait that starts at `began`. For a forwarded command, it is early enough for the reply to arrive
     /// before the forwarding node times out.
-    pub(in crate::replication) fn deadline(
-        &self,
-        core: &CoordinatorCore,
-        began: Instant,
-    ) -> Instant {
+    pub(crate) fn deadline(&self, core: &Replicator, began: Instant) -> Instant {
         let own = self.step.as_ref().and_then(|it| it.deadline);
         let own = own.unwrap_or(began + STEP.of(core.timeout));
         self.until_ms.map_or(own, |until_ms| {
@@ -312,18 +308,18 @@ impl Task {
     }
 
     /// Returns whether the command may be tried again: see [`Requester::allows_retry`].
-    pub(crate) fn allows_retry(&self, after_failure: bool) -> bool {
+    pub fn allows_retry(&self, after_failure: bool) -> bool {
         let requester = self.requester.as_ref();
         requester.is_none_or(|it| it.allows_retry(after_failure))
     }
 
-    pub(in crate::replication) fn is_abandoned_by_client(&self) -> bool {
+    pub(crate) fn is_abandoned_by_client(&self) -> bool {
         self.requester.as_ref().is_some_and(Requester::is_abandoned)
     }
 }
 
 /// A command that may change rows.
-pub(crate) type WriteCommand = fn(&Call, &mut Draft) -> Answer;
+pub type WriteCommand = fn(&Call, &mut Draft) -> Answer;
 
 /// The state of a command after its synchronous part has run.
 pub enum StartedCommand {
@@ -335,7 +331,7 @@ pub enum StartedCommand {
     Later(BoxFuture<'static, CommandResult>),
 }
 
-pub(crate) fn arguments(args: impl IntoIterator<Item = Bytes>) -> Arguments {
+pub fn arguments(args: impl IntoIterator<Item = Bytes>) -> Arguments {
     args.into_iter().collect()
 }
 
@@ -345,19 +341,19 @@ pub struct StepState {
     /// The options that are forwarded with the task.
     pub options: StepOptions,
     /// The deadline for all retries, set when the task is first rerouted.
-    pub(in crate::replication) deadline: Option<Instant>,
-    pub(in crate::replication) reroutes: u32,
+    pub(crate) deadline: Option<Instant>,
+    pub(crate) reroutes: u32,
     /// Whether the task cannot run in a local round: it needs a whole database, or a key in a region that this node has not taken
     /// over as coordinator.
-    pub(in crate::replication) spans: bool,
+    pub(crate) spans: bool,
     /// Whether this node evaluates the step, whichever nodes coordinate its keys.
-    pub(in crate::replication) runs_here: bool,
+    pub(crate) runs_here: bool,
     /// Whether the task is a read that has failed to see one moment without locks.
-    pub(in crate::replication) needs_locks: bool,
+    pub(crate) needs_locks: bool,
     /// Whether the task was in a round on a single node that failed.
-    pub(in crate::replication) runs_alone: bool,
+    pub(crate) runs_alone: bool,
     /// Whether the task has waited for its rows to be [read from disk](super::disk_reads).
-    pub(in crate::replication) has_read_ahead: bool,
+    pub(crate) has_read_ahead: bool,
     questions: Option<Arc<dyn Questions>>,
 }
 

@@ -23,12 +23,12 @@ use parking_lot::Mutex;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::base::lanes::Lanes;
-use crate::base::latency::{BucketCounts, DecayingWindow, Latencies};
-use crate::replica::ROW_COST_BYTES;
+use redynamo_base::lanes::Lanes;
+use redynamo_base::latency::{BucketCounts, DecayingWindow, Latencies};
+use redynamo_replica::ROW_COST_BYTES;
 
 /// How often the background rate is recomputed.
-pub(crate) const INTERVAL: Duration = Duration::from_millis(200);
+pub const INTERVAL: Duration = Duration::from_millis(200);
 
 /// The cost, in bytes, of a row that is only read and hashed for comparison.
 const ROW_READ_COST_BYTES: usize = 16;
@@ -147,7 +147,7 @@ impl Default for ThrottleSettings {
 
 /// The reason for the current background rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ThrottleReason {
+pub enum ThrottleReason {
     /// No background work is waiting.
     Idle,
     /// Client latency allows a higher rate.
@@ -164,7 +164,7 @@ pub(crate) enum ThrottleReason {
 }
 
 impl ThrottleReason {
-    pub(crate) const ALL: [ThrottleReason; 6] = [
+    pub const ALL: [ThrottleReason; 6] = [
         ThrottleReason::Idle,
         ThrottleReason::Growing,
         ThrottleReason::Latency,
@@ -173,7 +173,7 @@ impl ThrottleReason {
         ThrottleReason::Unlimited,
     ];
 
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             ThrottleReason::Idle => "idle",
             ThrottleReason::Growing => "growing",
@@ -188,14 +188,14 @@ impl ThrottleReason {
 /// The current rate limit for background work, and the measurements behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackgroundRate {
-    pub(crate) bytes_per_s: u64,
-    pub(crate) reason: ThrottleReason,
+    pub bytes_per_s: u64,
+    pub reason: ThrottleReason,
     /// The recent p99 latency of client commands; `None` with too few samples.
-    pub(crate) foreground: Option<Duration>,
+    pub foreground: Option<Duration>,
     /// The p99 latency without background work (the baseline); `None` if not yet measured.
     pub calm: Option<Duration>,
     /// The p99 latency limit; `None` if not yet known.
-    pub(crate) limit: Option<Duration>,
+    pub limit: Option<Duration>,
 }
 
 /// Computes the background rate from each interval's measurements. Reads no clock.
@@ -545,14 +545,14 @@ impl Throttle {
     }
 
     /// Waits until background work may move `rows` rows of `bytes` bytes in total.
-    pub(crate) async fn acquire_rows(&self, priority: WorkPriority, rows: usize, bytes: usize) {
+    pub async fn acquire_rows(&self, priority: WorkPriority, rows: usize, bytes: usize) {
         self.acquire_bytes(priority, transfer_cost_bytes(rows, bytes))
             .await;
     }
 
     /// Like [`Throttle::acquire_rows`], but waits no longer than `max_wait`, because a peer is waiting. The cost is charged
     /// either way.
-    pub(crate) async fn acquire_rows_within(
+    pub async fn acquire_rows_within(
         &self,
         priority: WorkPriority,
         rows: usize,
@@ -571,7 +571,7 @@ impl Throttle {
     /// Returns the permit to hold while a batch of rows is read, compared or merged. Only one repair holds it at a time, because
     /// the limit on bytes per second cannot restrain the CPU use of batches that have already started. Catch-up does not wait for
     /// it.
-    pub(crate) async fn acquire_permit(&self, priority: WorkPriority) -> Permit<'_> {
+    pub async fn acquire_permit(&self, priority: WorkPriority) -> Permit<'_> {
         let turn = match priority {
             WorkPriority::Repair => Some(self.permit.lock().await),
             WorkPriority::CatchUp => None,
@@ -633,12 +633,12 @@ impl Throttle {
     }
 
     /// Returns the total time that background work has waited.
-    pub(crate) fn total_wait(&self) -> Duration {
+    pub fn total_wait(&self) -> Duration {
         Duration::from_micros(self.throttled_micros.load(Ordering::Relaxed))
     }
 }
 
-pub(crate) struct Permit<'a> {
+pub struct Permit<'a> {
     _turn: Option<MutexGuard<'a, ()>>,
     began: Instant,
     state: &'a Mutex<TokenBuckets>,
@@ -646,7 +646,7 @@ pub(crate) struct Permit<'a> {
 
 impl Permit<'_> {
     /// Releases the permit, and records the work done for the throughput estimate.
-    pub(crate) fn record_and_release(self, rows: usize, bytes: usize) {
+    pub fn record_and_release(self, rows: usize, bytes: usize) {
         let pace = &mut self.state.lock().controller.pace;
         pace.record(transfer_cost_bytes(rows, bytes), self.began.elapsed());
     }
@@ -689,7 +689,7 @@ fn time_until_refilled(balance: f64, bytes_per_s: u64) -> Duration {
 }
 
 /// Returns the cost, in bytes, of reading `rows` rows.
-pub(crate) fn read_cost_bytes(rows: usize) -> usize {
+pub fn read_cost_bytes(rows: usize) -> usize {
     rows.saturating_mul(ROW_READ_COST_BYTES)
 }
 

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 const MIB: u64 = 1 << 20;
 

@@ -12,11 +12,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::base::id::{NodeId, Partition, Region};
-use crate::cluster::ClusterView;
-use crate::commands::core::facts::FormattedTraceEvent;
-use crate::replication::{CommandResult, CoordinatorCore, StartedCommand};
-use crate::resp::Reply;
+use crate::{CommandResult, Replicator, StartedCommand};
+use redynamo_base::id::{NodeId, Partition, Region};
+use redynamo_cluster::ClusterView;
+use redynamo_commands::core::facts::FormattedTraceEvent;
+use redynamo_resp::Reply;
 
 tokio::task_local! {
     static TRACE: Trace;
@@ -37,7 +37,7 @@ struct Timeline {
 
 /// An event in a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::replication) enum TraceEvent {
+pub(crate) enum TraceEvent {
     /// The command starts, now that the client's earlier commands have finished.
     Begins,
     /// This node coordinates the command's partition.
@@ -84,7 +84,7 @@ pub(in crate::replication) enum TraceEvent {
 
 /// Records an event if the running command is traced.
 #[inline]
-pub(in crate::replication) fn record_event(event: TraceEvent) {
+pub(crate) fn record_event(event: TraceEvent) {
     if is_active() {
         let _ = TRACE.try_with(|trace| trace.add(event));
     }
@@ -92,7 +92,7 @@ pub(in crate::replication) fn record_event(event: TraceEvent) {
 
 /// Returns whether the running command is traced.
 #[inline]
-pub(in crate::replication) fn is_active() -> bool {
+pub(crate) fn is_active() -> bool {
     ACTIVE_TRACES.load(Ordering::Relaxed) > 0 && TRACE.try_with(|_| ()).is_ok()
 }
 
@@ -116,7 +116,7 @@ impl Trace {
     }
 
     /// Starts a trace for a command that has already been queued for `waited`.
-    pub(crate) fn begin_with_queue_time(waited: Duration) -> Trace {
+    pub fn begin_with_queue_time(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
         Trace(Timeline::new(began, vec![(waited, TraceEvent::Begins)]))
@@ -143,17 +143,17 @@ impl Trace {
         }
     }
 
-    pub(crate) fn age(&self) -> Duration {
+    pub fn age(&self) -> Duration {
         self.0.began.elapsed()
     }
 
     /// Returns the trace of the running command, if it has one.
-    pub(in crate::replication) fn current() -> Option<Trace> {
+    pub(crate) fn current() -> Option<Trace> {
         is_active().then(Trace::current_or_new)
     }
 
     /// Wraps `work` so that its events are recorded in `trace`, even if it runs in another task.
-    pub(in crate::replication) fn instrument<T>(
+    pub(crate) fn instrument<T>(
         trace: Option<Trace>,
         work: impl Future<Output = T> + Send + 'static,
     ) -> futures_util::future::BoxFuture<'static, T> {
@@ -169,12 +169,12 @@ impl Trace {
 }
 
 /// Packs a reply and its trace events for the forwarding node.
-pub(crate) fn attach_events(reply: Reply, events: Vec<FormattedTraceEvent>) -> Reply {
+pub fn attach_events(reply: Reply, events: Vec<FormattedTraceEvent>) -> Reply {
     Reply::array([reply, events_to_reply(events)])
 }
 
 /// Formats trace events for clients: microseconds since the command arrived, node, and description.
-pub(crate) fn events_to_reply(events: Vec<FormattedTraceEvent>) -> Reply {
+pub fn events_to_reply(events: Vec<FormattedTraceEvent>) -> Reply {
     Reply::array(
         events
             .into_iter()
@@ -215,7 +215,7 @@ fn parse_event(encoded: Reply) -> Option<FormattedTraceEvent> {
 }
 
 /// Records in the trace which owners are down.
-pub(in crate::replication) fn record_down_owners(view: &ClusterView, region: Region) {
+pub(crate) fn record_down_owners(view: &ClusterView, region: Region) {
     if is_active() {
         let owners = view.ring.owners_of(region).iter();
         let away = owners.filter(|owner| !view.is_live(**owner));
@@ -224,7 +224,7 @@ pub(in crate::replication) fn record_down_owners(view: &ClusterView, region: Reg
 }
 
 /// Moves a peer's trace events from its reply into the current trace, converting their times to the local clock.
-pub(in crate::replication) fn move_peer_events_into_trace(reply: Reply) -> Reply {
+pub(crate) fn move_peer_events_into_trace(reply: Reply) -> Reply {
     let (reply, steps) = detach_events(reply);
     let _ = TRACE.try_with(|trace| {
         // Estimate when the peer began, assuming equal network delay in both directions.
@@ -248,7 +248,7 @@ pub(in crate::replication) fn move_peer_events_into_trace(reply: Reply) -> Reply
 
 /// Waits for a started command, and returns its result with its trace events.
 pub async fn await_result_and_trace_events(
-    core: &CoordinatorCore,
+    core: &Replicator,
     trace: &Trace,
     started: StartedCommand,
 ) -> (CommandResult, Vec<FormattedTraceEvent>) {
@@ -261,10 +261,7 @@ pub async fn await_result_and_trace_events(
 }
 
 /// Returns the events so far, in time order and in readable form.
-pub(crate) fn sorted_formatted_events(
-    core: &CoordinatorCore,
-    trace: &Trace,
-) -> Vec<FormattedTraceEvent> {
+pub fn sorted_formatted_events(core: &Replicator, trace: &Trace) -> Vec<FormattedTraceEvent> {
     let steps = trace.0.steps.lock().clone();
     let me = core.name_of(core.view.load().me);
     let traced = |(at, step): (Duration, TraceEvent)| match step {
@@ -280,7 +277,7 @@ pub(crate) fn sorted_formatted_events(
     all
 }
 
-fn format_event(core: &CoordinatorCore, event: &TraceEvent) -> String {
+fn format_event(core: &Replicator, event: &TraceEvent) -> String {
     let name = |node: &NodeId| core.name_of(*node);
     match event {
         TraceEvent::Begins => "has waited in the queue".to_owned(),

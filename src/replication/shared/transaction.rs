@@ -18,32 +18,31 @@ use tokio::time::Instant;
 use super::effects::PendingEffects;
 use super::evaluator::KeyFacts;
 use super::script_call;
-use crate::base::id::Db;
-use crate::base::num::parse_i64;
-use crate::base::timeouts::replication::ROUND_SLICE;
-use crate::commands::core::errors::SYNTAX;
-use crate::commands::core::notify::Events;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
-use crate::commands::node::pubsub::News;
-use crate::commands::transactions::WatchedKey;
-use crate::commands::{Answer, Call, CommandError, resolve};
-use crate::memory::HEADROOM;
-use crate::model::{Draft, Fault, RowKey, View};
-use crate::replica::fingerprint;
-use crate::replication::{Task, arguments};
-use crate::resp::{Arguments, Reply};
+use crate::{Task, arguments};
+use redynamo_base::id::Db;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::num::parse_i64;
+use redynamo_base::timeouts::replication::ROUND_SLICE;
+use redynamo_commands::core::errors::SYNTAX;
+use redynamo_commands::core::notify::Events;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
+use redynamo_commands::node::pubsub::News;
+use redynamo_commands::transactions::WatchedKey;
+use redynamo_commands::{Answer, Call, CommandError, resolve};
+use redynamo_model::{Draft, Fault, RowKey, View};
+use redynamo_replica::fingerprint;
+use redynamo_resp::{Arguments, Reply};
 
 /// The handler of an internal command that the [evaluator](super::evaluator) runs itself, unless its arguments are malformed.
 pub(super) const EVALUATOR_HANDLER: Handler = Handler::Write(|_, _| Err(SYNTAX.into()));
 
-pub(crate) static EXEC: Spec =
-    transaction_or_batch_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
-pub(crate) static BATCH: Spec =
+pub static EXEC: Spec = transaction_or_batch_spec(".EXEC", EVALUATOR_HANDLER).events(Events::Inner);
+pub static BATCH: Spec =
     transaction_or_batch_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
-pub(crate) static READS: Spec = transaction_or_batch_spec(".READS", Handler::Read(run_read_batch));
-pub(crate) static FINGERPRINT: Spec = Spec::new(
+pub static READS: Spec = transaction_or_batch_spec(".READS", Handler::Read(run_read_batch));
+pub static FINGERPRINT: Spec = Spec::new(
     ".SEEN",
     "key",
     Group::Transactions,
@@ -80,7 +79,7 @@ pub fn encode_publish_call(message: News) -> Arguments {
 
 /// Returns the message of a call that [`encode_publish_call`] has made.
 #[inline]
-pub(in crate::replication) fn parse_publish_call(call: &Call) -> Option<News> {
+pub(crate) fn parse_publish_call(call: &Call) -> Option<News> {
     std::ptr::eq(call.spec, &PUBLISH).then(|| News {
         shard: call.arg(1) == "1",
         channel: call.arg(2).clone(),
@@ -89,7 +88,7 @@ pub(in crate::replication) fn parse_publish_call(call: &Call) -> Option<News> {
 }
 
 /// Returns whether `spec` is the internal command that reads a key's fingerprint, with which `WATCH` detects changes.
-pub(in crate::replication) fn is_watch_fingerprint_command(spec: &Spec) -> bool {
+pub(crate) fn is_watch_fingerprint_command(spec: &Spec) -> bool {
     std::ptr::eq(spec, &FINGERPRINT)
 }
 
@@ -144,7 +143,7 @@ fn encode_watches_and_commands<'c>(
 }
 
 /// Packs pipelined commands into one task, with the database and quorums of `first`.
-pub(in crate::replication) fn build_pipeline_batch_task<'c>(
+pub(crate) fn build_pipeline_batch_task<'c>(
     first: &Task,
     has_writes: bool,
     tasks: impl Iterator<Item = &'c Task>,
@@ -170,10 +169,7 @@ pub(in crate::replication) fn build_pipeline_batch_task<'c>(
 }
 
 /// Returns the arguments of a `.READS` batch.
-pub(in crate::replication) fn encode_reads<'c>(
-    db: Db,
-    commands: impl Iterator<Item = &'c Arguments>,
-) -> Arguments {
+pub(crate) fn encode_reads<'c>(db: Db, commands: impl Iterator<Item = &'c Arguments>) -> Arguments {
     encode_watches_and_commands(&READS, db, &[], commands.map(|it| (db, it)))
 }
 
@@ -184,7 +180,7 @@ fn encode_count(count: usize) -> Bytes {
 }
 
 /// What a transaction or batch consists of, as positions in its arguments.
-pub(crate) struct QueuedCommands {
+pub struct QueuedCommands {
     /// Each watched key, which its fingerprint follows.
     watched: Vec<(Db, usize)>,
     commands: Vec<QueuedCommand>,
@@ -250,7 +246,7 @@ impl QueuedCommands {
     }
 
     /// Returns the single commands and the transactions of a batch.
-    pub(in crate::replication) fn atomic_groups<'a>(
+    pub(crate) fn atomic_groups<'a>(
         &'a self,
         args: &'a [Bytes],
     ) -> impl Iterator<Item = impl Iterator<Item = (Db, Call<'a>)>> {
@@ -268,7 +264,7 @@ impl QueuedCommands {
             .filter_map(|&(db, at)| Some((db, args.get(at)?, args.get(at + 1)?)))
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.commands.len()
     }
 
@@ -308,7 +304,7 @@ fn queued_command_spec(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
 /// still run. A script that needs keys or commands beyond this draft aborts them all.
 ///
 /// A batch ends early, with fewer replies, if blocked clients must be served before its next command, or if its scripts are slow.
-pub(in crate::replication) fn execute_queue(
+pub(crate) fn execute_queue(
     task: &Task,
     queue: &QueuedCommands,
     (draft, effects): (&mut Draft, &mut PendingEffects),
@@ -370,7 +366,7 @@ pub(in crate::replication) fn execute_queue(
 }
 
 /// `.READS`: runs a batch of read commands.
-pub(in crate::replication) fn run_read_batch(call: &Call, view: &mut View) -> Answer {
+pub(crate) fn run_read_batch(call: &Call, view: &mut View) -> Answer {
     let queue = QueuedCommands::parse(call.args, view.db()).ok_or(SYNTAX)?;
     let mut reply_bytes = if HEADROOM.is_limited() {
         BATCH_REPLY_BYTES

@@ -1,4 +1,4 @@
-//! The coordinator's side of `WATCH`: begins [watches](crate::replica::Watches), copies them to the other owners, and keeps writes
+//! The coordinator's side of `WATCH`: begins [watches](redynamo_replica::Watches), copies them to the other owners, and keeps writes
 //! that change nothing visible from ending them.
 //!
 //! Adding an existing member gives it a new dot, so that it survives a concurrent removal, and deliveries to a group write rows
@@ -15,40 +15,37 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::base::id::{NodeId, Region};
-use crate::base::kind::Kind;
-use crate::base::timeouts::replication::WATCH_COPY;
-use crate::cluster::WATCHES;
-use crate::commands::events::{has_changed_nothing, may_change_nothing};
-use crate::commands::{Answer, Call};
-use crate::model::intent::KeyId;
-use crate::model::key_reader::kind_of_head;
-use crate::model::{Draft, KeyTransition, View};
-use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::replica::{RegionWatches, fingerprint};
-use crate::replication::CoordinatorCore;
-use crate::resp::Reply;
-use crate::ring::Token;
+use crate::Replicator;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::timeouts::replication::WATCH_COPY;
+use redynamo_cluster::WATCHES;
+use redynamo_commands::events::{has_changed_nothing, may_change_nothing};
+use redynamo_commands::{Answer, Call};
+use redynamo_model::intent::KeyId;
+use redynamo_model::key_reader::kind_of_head;
+use redynamo_model::{Draft, KeyTransition, View};
+use redynamo_peer::{Request, Response, StepRequest, StepResponse};
+use redynamo_replica::{RegionWatches, fingerprint};
+use redynamo_resp::Reply;
+use redynamo_ring::Token;
 
 /// How often a watch is sent to an owner that declines it.
 const MAX_COPY_TRIES: usize = 8;
 
 /// Takes the fingerprints of watched keys.
-pub(in crate::replication) struct KeyWatcher {
-    core: Arc<CoordinatorCore>,
-    pub(in crate::replication) in_use: Arc<WatchesInUse>,
+pub(crate) struct KeyWatcher {
+    core: Arc<Replicator>,
+    pub(crate) in_use: Arc<WatchesInUse>,
 }
 
 /// The keys that this node's clients watch, one list for each `WATCH`. A list lives as long as its connection needs it.
 #[derive(Default)]
-pub(in crate::replication) struct WatchesInUse(Mutex<Vec<Weak<Vec<KeyId>>>>);
+pub(crate) struct WatchesInUse(Mutex<Vec<Weak<Vec<KeyId>>>>);
 
 impl WatchesInUse {
     /// Counts `keys` as watched until the result is dropped.
-    pub(in crate::replication) fn register_until_dropped(
-        &self,
-        keys: Vec<KeyId>,
-    ) -> Arc<Vec<KeyId>> {
+    pub(crate) fn register_until_dropped(&self, keys: Vec<KeyId>) -> Arc<Vec<KeyId>> {
         let (keys, mut lists) = (Arc::new(keys), self.0.lock());
         if lists.len() == lists.capacity() {
             lists.retain(|list| list.strong_count() > 0);
@@ -59,14 +56,14 @@ impl WatchesInUse {
         keys
     }
 
-    pub(in crate::replication) fn keys(&self) -> Vec<KeyId> {
+    pub(crate) fn keys(&self) -> Vec<KeyId> {
         let lists: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         lists.iter().flat_map(|list| list.iter().copied()).collect()
     }
 }
 
 impl KeyWatcher {
-    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<KeyWatcher> {
+    pub(crate) fn new(core: &Arc<Replicator>) -> Arc<KeyWatcher> {
         Arc::new(KeyWatcher {
             core: core.clone(),
             in_use: Arc::default(),
@@ -105,7 +102,7 @@ impl KeyWatcher {
 
     /// Copies a key's watch, if it has one, to its other owners, and waits a while for those that are well. A majority is not
     /// enough: after a failover, nobody could vouch for a write that only an owner without the watch has seen.
-    pub(in crate::replication) async fn copy_watch_to_owners(&self, key: KeyId) {
+    pub(crate) async fn copy_watch_to_owners(&self, key: KeyId) {
         let (region, mut copies) = (key.region(self.core.replica.partitions()), Vec::new());
         let view = self.core.view.load_full();
         if !view.all_support(WATCHES) || self.core.replica.watches().digest_offset(key).is_none() {
@@ -125,7 +122,7 @@ impl KeyWatcher {
 
     /// Removes the watches that no client needs, once there are many. Asking all nodes now and then is cheaper than a message at
     /// the end of each transaction.
-    pub(in crate::replication) fn remove_unused_watches_if_due(&self) {
+    pub(crate) fn remove_unused_watches_if_due(&self) {
         if !self.core.replica.watches().begin_sweep_if_due() {
             return;
         }
@@ -180,7 +177,7 @@ impl KeyWatcher {
     }
 }
 
-async fn send_watch(core: Arc<CoordinatorCore>, peer: NodeId, key: KeyId) {
+async fn send_watch(core: Arc<Replicator>, peer: NodeId, key: KeyId) {
     let region = key.region(core.replica.partitions());
     for _ in 0..MAX_COPY_TRIES {
         let Some(watches) = core.replica.watches_in(region, Some(key)) else {
@@ -196,8 +193,8 @@ async fn send_watch(core: Arc<CoordinatorCore>, peer: NodeId, key: KeyId) {
 }
 
 /// Returns a peer's watches in `regions`; none if it does not respond.
-pub(in crate::replication) async fn fetch_watches(
-    core: &CoordinatorCore,
+pub(crate) async fn fetch_watches(
+    core: &Replicator,
     peer: NodeId,
     regions: &[Region],
 ) -> Vec<RegionWatches> {

@@ -3,7 +3,7 @@
 //! The outcome depends on when the error occurs: before evaluation the write is not done, and afterwards its outcome is unknown.
 
 use super::quorum::ZoneCount;
-use crate::model::Fault;
+use redynamo_model::Fault;
 
 /// Why a write did not reach its quorum. The messages are shown to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Tracks the dots that each command and connection has written, so that [`WAIT`](crate::replication::routing::wait) can count the replicas that have
+//! Tracks the dots that each command and connection has written, so that [`WAIT`](crate::routing::wait) can count the replicas that have
 //! them.
 
 use std::collections::BTreeMap;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::base::id::{ActorId, Region};
-use crate::causality::Dot;
+use redynamo_base::id::{ActorId, Region};
+use redynamo_causality::Dot;
 
 /// The writes of one command, each as its region and its last dot.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +24,7 @@ impl CommandWrites {
     }
 
     /// Returns the writes to these regions.
-    pub(in crate::replication) fn in_regions(&self, regions: &[Region]) -> CommandWrites {
+    pub(crate) fn in_regions(&self, regions: &[Region]) -> CommandWrites {
         let writes = self.0.iter().filter(|(region, _)| regions.contains(region));
         CommandWrites(writes.copied().collect())
     }
@@ -70,12 +70,12 @@ impl<'a> FromIterator<&'a CommandWrites> for CommandWrites {
 }
 
 /// A region, and the actor that coordinated writes to it.
-pub(in crate::replication) type RegionAndActor = (Region, ActorId);
+pub(crate) type RegionAndActor = (Region, ActorId);
 
 /// The range of dots from a connection's first write to its last, for one region and actor. It may include other connections'
 /// writes.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::replication) struct DotSpan {
+pub(crate) struct DotSpan {
     pub(crate) first: u64,
     pub(crate) last: u64,
     /// How many nodes are known to have the whole range: stored (index 0), and synced to disk (index 1).
@@ -132,7 +132,7 @@ impl ConnectionWrites {
 
     /// Returns the dot ranges of the writes for which `WAIT` (or `WAITAOF`, if `require_fsync`) must still count replicas. The
     /// range of the last write is always included.
-    pub(in crate::replication) fn unconfirmed_dot_ranges(
+    pub(crate) fn unconfirmed_dot_ranges(
         &self,
         require_fsync: bool,
     ) -> BTreeMap<RegionAndActor, DotSpan> {
@@ -152,7 +152,7 @@ impl ConnectionWrites {
 
     /// Caches how many replicas have the connection's writes up to dot counter `last_dot_counter`, so that the next `WAIT` need
     /// not ask again.
-    pub(in crate::replication) fn cache_acked_replica_count(
+    pub(crate) fn cache_acked_replica_count(
         &self,
         origin: RegionAndActor,
         last_dot_counter: u64,

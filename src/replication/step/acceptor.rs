@@ -7,26 +7,26 @@ use std::sync::Arc;
 use futures_util::future::{FutureExt, OptionFuture};
 use tokio::time::{Duration, Instant, sleep};
 
-pub(crate) use super::calls::decode_intent_deltas;
+pub use super::calls::decode_intent_deltas;
 use super::calls::{self, StepResponseFuture};
 use super::{StepEngine, gaps, leased_reads, resend, sloppy, takeover, verdict};
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::wire::Wire;
-use crate::commands::core::caching::WriterId;
-use crate::commands::core::session::Quorum;
-use crate::metrics;
-use crate::model::intent::Intent;
-use crate::model::{Delta, Fault};
-use crate::peer::{Gathered, StepRequest, StepResponse};
-use crate::replica::{Rejection, Replica};
-use crate::replication::shared::effects::WriterScope;
-use crate::replication::shared::transaction;
-use crate::replication::{MANY_ARGUMENTS, Task};
-use crate::storage::CommitTicket;
+use crate::shared::effects::WriterScope;
+use crate::shared::transaction;
+use crate::{MANY_ARGUMENTS, Task};
+use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::metrics;
+use redynamo_base::wire::Wire;
+use redynamo_commands::core::caching::WriterId;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::Intent;
+use redynamo_model::{Delta, Fault};
+use redynamo_peer::{Gathered, StepRequest, StepResponse};
+use redynamo_replica::{Rejection, Replica};
+use redynamo_storage::CommitTicket;
 
 /// Handles a step request from a peer or this node. The request takes effect before this returns, unless large intent data must
 /// be fetched first, or an intent follows a [gap](gaps).
-pub(crate) fn handle_request(
+pub fn handle_request(
     steps: &Arc<StepEngine>,
     from: NodeId,
     mut request: StepRequest,
@@ -330,7 +330,7 @@ pub(super) async fn apply_committed_deltas(
 
 /// Drops the patches that can never apply because their base version was superseded, for example by an unfenced write. A
 /// patch's dot stays unseen, so anti-entropy fetches the result if any replica has it.
-pub(crate) fn drop_patches_with_stale_base(replica: &Replica, delta: &mut Delta) {
+pub fn drop_patches_with_stale_base(replica: &Replica, delta: &mut Delta) {
     let region = delta.region;
     let overtaken = delta.large_values().filter_map(|(row, dot, text)| {
         let base = text.as_patch()?.base?;

@@ -29,16 +29,16 @@ use super::entry::{self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
 use super::locks::KeyLockMode;
 use super::open_rounds::{JoinOutcome, RoundClass, join_open_round};
 use super::runner::{CrossNodeStepError, LockDeadline};
-use crate::base::id::{Db, Region};
-use crate::base::timeouts::replication::URGENT_AFTER;
-use crate::commands::Prefixed;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::session::Quorum;
-use crate::metrics;
-use crate::model::RowKey;
-use crate::replication::shared::load::LoadGuard;
-use crate::replication::shared::trace::Trace;
-use crate::replication::{CommandResult, StartedCommand, Task};
+use crate::shared::load::LoadGuard;
+use crate::shared::trace::Trace;
+use crate::{CommandResult, StartedCommand, Task};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::URGENT_AFTER;
+use redynamo_commands::Prefixed;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::RowKey;
 
 /// After this many failed rounds a task runs alone, so that the keys of others cannot keep it from committing.
 const MAX_FAILED_ROUNDS: u32 = 3;
@@ -64,7 +64,7 @@ struct LockPlan {
 }
 
 /// Runs a step to completion, even if its client disconnects.
-pub(in crate::replication) fn spawn_cross_node_step(
+pub(crate) fn spawn_cross_node_step(
     steps: &Arc<StepEngine>,
     home: Region,
     task: Task,

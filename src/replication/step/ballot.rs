@@ -17,23 +17,23 @@ use tokio::time::{Duration, Instant};
 
 use super::calls::{self, send_step_request};
 use super::{StepEngine, acceptor, gaps, remove_intent, verdict};
-use crate::base::id::{NodeId, Region};
-use crate::base::invariant::{check, enforce};
-use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER, SYNC_BEFORE_HINTS};
-use crate::cluster::{ClusterView, SYNCED_STEPS};
-use crate::commands::core::caching::WriterId;
-use crate::commands::core::session::Quorum;
-use crate::memory::COUNTED_FROM;
-use crate::metrics::{self, Acknowledged};
-use crate::model::intent::{Intent, IntentPart};
-use crate::model::{Delta, Fault, KeySet};
-use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
-use crate::replica::Rejection;
-use crate::replication::shared::effects::PubSubBatch;
-use crate::replication::shared::quorum::{Nodes, distinct_nodes};
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CommandResult, RequiredQuorum};
+use crate::shared::effects::PubSubBatch;
+use crate::shared::quorum::{Nodes, distinct_nodes};
+use crate::shared::trace::{self, TraceEvent};
+use crate::shared::write_error::WriteError;
+use crate::{CommandResult, RequiredQuorum};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_base::memory::COUNTED_FROM;
+use redynamo_base::metrics::{self, Acknowledged};
+use redynamo_base::timeouts::replication::{OUTCOME, STAND_IN_AFTER, SYNC_BEFORE_HINTS};
+use redynamo_cluster::{ClusterView, SYNCED_STEPS};
+use redynamo_commands::core::caching::WriterId;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::{Intent, IntentPart};
+use redynamo_model::{Delta, Fault, KeySet};
+use redynamo_peer::{DeltaRequest, Request, StepRequest, StepResponse};
+use redynamo_replica::Rejection;
 
 /// The steps that this node is replicating, keyed by their first part: the parts, and whether a majority has stored them.
 #[derive(Default)]

@@ -1,5 +1,5 @@
 //! Sends the peer requests of steps. A request to this node itself is handled without a message, and peers [fetch large intent
-//! data separately](crate::replication::shared::large).
+//! data separately](crate::shared::large).
 
 use std::future::ready;
 use std::sync::Arc;
@@ -8,15 +8,15 @@ use futures_util::future::{BoxFuture, FutureExt};
 use tokio::time::{Instant, sleep};
 
 use super::{StepEngine, acceptor, is_overdue};
-use crate::base::id::NodeId;
-use crate::base::timeouts::replication::{LIVENESS_CHECK, STEP_POLL};
-use crate::base::wire::Wire;
-use crate::env::blocking;
-use crate::metrics;
-use crate::model::intent::Intent;
-use crate::model::{Delta, Fault};
-use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::storage::{CommitTicket, SyncPolicy};
+use redynamo_base::id::NodeId;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::{LIVENESS_CHECK, STEP_POLL};
+use redynamo_base::wire::Wire;
+use redynamo_model::intent::Intent;
+use redynamo_model::{Delta, Fault};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{Request, Response, StepRequest, StepResponse};
+use redynamo_storage::{CommitTicket, SyncPolicy};
 
 pub type StepResponseFuture = BoxFuture<'static, StepResponse>;
 
@@ -181,7 +181,7 @@ pub(crate) async fn try_fetch_large_intent_data(
 }
 
 /// Decodes an intent's deltas, on a blocking thread if the intent is large.
-pub(crate) async fn decode_intent_deltas(
+pub async fn decode_intent_deltas(
     steps: &StepEngine,
     intent: &Intent,
 ) -> Result<Vec<Delta>, Fault> {

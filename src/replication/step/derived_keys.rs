@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::model::RowKey;
-use crate::replication::Task;
-use crate::replication::shared::script_call::function_name_or_sha;
+use crate::Task;
+use crate::shared::script_call::function_name_or_sha;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_model::RowKey;
 
 const MAX_SCRIPTS: usize = 256;
 const MAX_SUFFIXES: usize = 8;

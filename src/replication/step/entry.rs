@@ -7,23 +7,22 @@ use tokio::time::Instant;
 
 use super::locks::{KeyIds, KeyLockGuard, KeyLockMode, LockWaiter};
 use super::{StepEngine, round};
-use crate::base::id::{Db, Region};
-use crate::cluster::{ClusterView, INTERNAL_STEPS};
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Group, Handler};
-use crate::commands::{Call, CommandError};
-use crate::metrics;
-use crate::model::intent::KeyId;
-use crate::replication::shared::quorum::check_quorum;
-use crate::replication::shared::script_call;
-use crate::replication::shared::transaction::QueuedCommands;
-use crate::replication::{CommandResult, CoordinatorCore, Task};
-use crate::ring::Token;
+use crate::shared::quorum::check_quorum;
+use crate::shared::script_call;
+use crate::shared::transaction::QueuedCommands;
+use crate::{CommandResult, Replicator, Task};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::metrics;
+use redynamo_cluster::{ClusterView, INTERNAL_STEPS};
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::{Group, Handler};
+use redynamo_commands::{Call, CommandError};
+use redynamo_model::intent::KeyId;
+use redynamo_ring::Token;
 
 pub(crate) const KEYS_LOCKED_ERROR: &str = "another command keeps these keys locked";
-pub(in crate::replication) const NO_TAKEOVER_ERROR: &str =
-    "no node could take over these keys in time";
+pub(crate) const NO_TAKEOVER_ERROR: &str = "no node could take over these keys in time";
 
 /// The bytes that each argument adds to a round's size besides its length, since each may become a collection element.
 const ARGUMENT_BYTES: usize = 128;
@@ -49,8 +48,8 @@ pub(crate) fn key_ids(task: &Task) -> KeyIds {
 }
 
 /// Returns whether the quorums are too small to guarantee overlap: W is not a majority of the owners or, for a read, R + W <= N.
-pub(crate) fn lacks_quorum_overlap(
-    core: &CoordinatorCore,
+pub fn lacks_quorum_overlap(
+    core: &Replicator,
     view: &ClusterView,
     region: Region,
     quorum: Quorum,
@@ -70,7 +69,7 @@ pub(crate) fn lacks_quorum_overlap(
 }
 
 /// Returns whether a read or write may run without consensus when no majority of the region's owners is available.
-pub(crate) fn may_run_without_majority(
+pub fn may_run_without_majority(
     steps: &StepEngine,
     region: Region,
     quorum: Quorum,
@@ -86,7 +85,7 @@ pub(crate) fn may_run_without_majority(
 }
 
 /// Returns the error for a command that timed out before it ran. For a forwarded command, the error allows a resend.
-pub(in crate::replication) fn timeout_error(task: &Task, why: &str) -> CommandResult {
+pub(crate) fn timeout_error(task: &Task, why: &str) -> CommandResult {
     match task.until_ms {
         Some(_) => CommandError::from(Obstacle::TooLate).into(),
         None => CommandResult::too_few_replicas(why),
@@ -95,11 +94,7 @@ pub(in crate::replication) fn timeout_error(task: &Task, why: &str) -> CommandRe
 
 /// Counts a quorum failure, and returns the error for a command that cannot run because no majority of its region's owners is
 /// available.
-pub(in crate::replication) fn no_majority_error(
-    steps: &StepEngine,
-    region: Region,
-    task: &Task,
-) -> CommandResult {
+pub(crate) fn no_majority_error(steps: &StepEngine, region: Region, task: &Task) -> CommandResult {
     let view = steps.core.view.load();
     let owners = view.ring.owner_count(region);
     let need = steps.core.quorums.for_write_task(task, owners);
@@ -113,7 +108,7 @@ pub(in crate::replication) fn no_majority_error(
     }
 }
 
-pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
+pub(crate) fn lock_mode_of(task: &Task) -> KeyLockMode {
     let reads = |(_, call): (_, Call)| matches!(call.spec.in_step(), Handler::Read(_));
     if task.calls().all(reads) {
         KeyLockMode::Shared
@@ -123,7 +118,7 @@ pub(in crate::replication) fn lock_mode_of(task: &Task) -> KeyLockMode {
 }
 
 /// Returns whether a task reads stored dots or digests, which a draft does not keep up to date.
-pub(in crate::replication) fn needs_stored_rows(task: &Task) -> bool {
+pub(crate) fn needs_stored_rows(task: &Task) -> bool {
     task.spec.name.starts_with('.') && task.is_plain_command()
         || task.spec.group == Group::Dynamo
         || task
@@ -131,7 +126,7 @@ pub(in crate::replication) fn needs_stored_rows(task: &Task) -> bool {
             .is_some_and(QueuedCommands::has_watches)
 }
 
-pub(in crate::replication) fn bytes_in_round(task: &Task) -> usize {
+pub(crate) fn bytes_in_round(task: &Task) -> usize {
     let all: usize = task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
     if !task.has_script() {
         return all;
@@ -176,7 +171,7 @@ pub(super) fn are_all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) ->
 }
 
 /// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.
-pub(crate) async fn lock_keys_with_deadline(
+pub async fn lock_keys_with_deadline(
     steps: &Arc<StepEngine>,
     keys: KeyIds,
     mode: KeyLockMode,

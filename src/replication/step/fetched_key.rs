@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::causality::{Cell, StringData, Version};
-use crate::model::key_reader::RowPage;
-use crate::model::row::next_row_key;
+use redynamo_causality::{Cell, StringData, Version};
+use redynamo_model::key_reader::RowPage;
+use redynamo_model::row::next_row_key;
 
 /// The memory of a row or range, apart from its name and value.
 const ENTRY_BYTES: usize = 256;

@@ -8,16 +8,16 @@ use tokio::time::Instant;
 use super::StepEngine;
 use super::entry::{KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR};
 use super::runner::{CrossNodeStepError, LockDeadline, TwoPhaseCommit};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{LOCK_ALL, STALLED_OWNERS};
-use crate::causality::Dot;
-use crate::cluster::ClusterView;
-use crate::commands::core::session::Quorum;
-use crate::model::Delta;
-use crate::model::intent::IntentPart;
-use crate::peer::Action;
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CommandResult, Task};
+use crate::shared::write_error::WriteError;
+use crate::{CommandResult, Task};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts::replication::{LOCK_ALL, STALLED_OWNERS};
+use redynamo_causality::Dot;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::Delta;
+use redynamo_model::intent::IntentPart;
+use redynamo_peer::Action;
 
 /// Deletes all keys in those `regions` that use the atomic step protocol, and leaves only the other regions in the list. Returns
 /// the dots of the range tombstones. `client_task` is the command, if it came from a client of this node.

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::base::id::Db;
-use crate::base::num::parse_u64;
-use crate::model::RowKey;
+use redynamo_base::id::Db;
+use redynamo_base::num::parse_u64;
+use redynamo_model::RowKey;
 
 const MAX_FOOTPRINT_KEYS: usize = 4_096;
 /// A round with more keys, or a longer key, is not recorded.

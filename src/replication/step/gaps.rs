@@ -14,10 +14,10 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
 use super::{StepEngine, calls};
-use crate::base::id::NodeId;
-use crate::base::timeouts::replication::SYNC_AFTER_GAP;
-use crate::cluster::SYNCED_STEPS;
-use crate::peer::{StepRequest, StepResponse};
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts::replication::SYNC_AFTER_GAP;
+use redynamo_cluster::SYNCED_STEPS;
+use redynamo_peer::{StepRequest, StepResponse};
 
 /// The numbers of the intents that this node sends and receives, by peer.
 #[derive(Default)]
@@ -100,7 +100,7 @@ pub(super) async fn try_sync_disks_on_nodes(
 impl StepEngine {
     /// If intents of `from` wait behind a gap, returns a future that resolves after they are stored. A step's outcome must not
     /// overtake its intent: it would be ignored, and later patches would then lack their base.
-    pub(crate) fn wait_for_delayed_intents(
+    pub fn wait_for_delayed_intents(
         &self,
         from: NodeId,
     ) -> Option<impl Future<Output = OwnedMutexGuard<()>> + use<>> {
@@ -111,7 +111,7 @@ impl StepEngine {
 
     /// Syncs all that this node has stored so far. Call it before passing rows of steps to a replica that lacks them. A failure is
     /// not reported, because the rows are then better sent than lost.
-    pub(crate) fn sync_disk_before_repair(&self) -> impl Future<Output = ()> + use<> {
+    pub fn sync_disk_before_repair(&self) -> impl Future<Output = ()> + use<> {
         let last = self.replica.committer().last_submitted();
         let is_due = !self.core.view.load().is_sole_member_and_owner()
             && self.replica.committer().synced() < last;

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 
 use super::fetched_key::FetchedKey;
 use super::row_answers::ends_of;
-use crate::causality::Cell;
-use crate::memory::HEADROOM;
-use crate::model::summarize::index_row_of;
-use crate::model::{ChangedRow, RowKey};
-use crate::replica::Replica;
+use redynamo_base::memory::HEADROOM;
+use redynamo_causality::Cell;
+use redynamo_model::summarize::index_row_of;
+use redynamo_model::{ChangedRow, RowKey};
+use redynamo_replica::Replica;
 
 const MAX_KEPT_BYTES: usize = 16 << 20;
 /// One key may take this fraction of them.

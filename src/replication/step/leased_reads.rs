@@ -7,23 +7,23 @@ use tokio::time::{Duration, Instant};
 use super::locks::KeyIds;
 use super::round::answer_to_result;
 use super::{StepEngine, entry, row_answers};
-use crate::base::id::Region;
-use crate::causality::KeySummary;
-use crate::cluster::ClusterView;
-use crate::commands::{Answer, Call};
-use crate::metrics;
-use crate::model::intent::KeyId;
-use crate::model::{KeySet, RowKey, RowSource, View};
-use crate::peer::{Found, Query, StepResponse};
-use crate::replica::{AccessRequest, StepScope};
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::shared::transaction;
-use crate::replication::{CommandResult, Task};
-use crate::resp::Reply;
+use crate::shared::trace::{self, TraceEvent};
+use crate::shared::transaction;
+use crate::{CommandResult, Task};
+use redynamo_base::id::Region;
+use redynamo_base::metrics;
+use redynamo_causality::KeySummary;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::{Answer, Call};
+use redynamo_model::intent::KeyId;
+use redynamo_model::{KeySet, RowKey, RowSource, View};
+use redynamo_peer::{Found, Query, StepResponse};
+use redynamo_replica::{AccessRequest, StepScope};
+use redynamo_resp::Reply;
 
 /// The fast path for an atomic multi-key read, which takes no key locks and asks no peer. Returns `None` unless the keys are
 /// unlocked, and this node is the sole owner of their regions or holds read leases on them.
-pub(in crate::replication) fn try_read_without_locks(
+pub(crate) fn try_read_without_locks(
     steps: &StepEngine,
     view: &ClusterView,
     task: &Task,
@@ -146,7 +146,7 @@ pub(super) fn answer_queries(steps: &StepEngine, queries: &[Query]) -> Option<St
 
 /// Returns whether keys that a response calls unchanged for `micros` were so at `moment`. An eighth allows for clocks that run at
 /// different rates.
-pub(in crate::replication) fn reaches_back_to(moment: Instant, micros: u64) -> bool {
+pub(crate) fn reaches_back_to(moment: Instant, micros: u64) -> bool {
     Duration::from_micros(micros - micros / 8) > moment.elapsed()
 }
 

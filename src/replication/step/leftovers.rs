@@ -9,10 +9,10 @@ use tokio::time::Instant;
 use super::entry;
 use super::locks::KeyIds;
 use super::{StepEngine, is_overdue};
-use crate::base::id::Region;
-use crate::cluster::ClusterView;
-use crate::model::intent::Intent;
-use crate::replication::Task;
+use crate::Task;
+use redynamo_base::id::Region;
+use redynamo_cluster::ClusterView;
+use redynamo_model::intent::Intent;
 
 /// Returns whether steps may still be unfinished although the cluster has shrunk to this node.
 #[inline]

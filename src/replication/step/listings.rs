@@ -7,11 +7,11 @@ use super::StepEngine;
 use super::runner::CrossNodeStepError;
 use super::scanner::{RegionNodes, truncate_page};
 use super::sweep_error::KeyspaceCommandError;
-use crate::base::id::{Db, NodeId, Region};
-use crate::memory::HEADROOM;
-use crate::model::Fault;
-use crate::model::key_list::{FlushMethod, KeyFilter, KeyPage, PageRequest};
-use crate::replication::CommandResult;
+use crate::CommandResult;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::memory::HEADROOM;
+use redynamo_model::Fault;
+use redynamo_model::key_list::{FlushMethod, KeyFilter, KeyPage, PageRequest};
 
 /// The most keys that are requested from a node at once.
 const MAX_KEYS_PER_REQUEST: usize = 2_000;

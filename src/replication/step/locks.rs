@@ -17,19 +17,19 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::round::{QueuedTask, Round};
 use super::write_times::WriteTimes;
-use crate::base::id::{NodeId, Region};
-use crate::base::invariant::enforce;
-use crate::base::timeouts::replication::{READS_PASS_LOCK, STEP_POLL};
-use crate::model::KeySet;
-use crate::model::intent::{IntentPart, KeyId};
-use crate::ring::partition::Partitions;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::invariant::enforce;
+use redynamo_base::timeouts::replication::{READS_PASS_LOCK, STEP_POLL};
+use redynamo_model::KeySet;
+use redynamo_model::intent::{IntentPart, KeyId};
+use redynamo_ring::partition::Partitions;
 
 pub type KeyIds = SmallVec<[KeyId; 2]>;
 
 type UndecidedIntentKeys = BTreeMap<Region, BTreeMap<IntentPart, KeySet>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyLockMode {
+pub enum KeyLockMode {
     /// Excludes writers of the keys.
     Shared,
     /// Excludes readers and writers of the keys.
@@ -38,7 +38,7 @@ pub(crate) enum KeyLockMode {
     Everything,
 }
 
-pub(in crate::replication) struct KeyLocks {
+pub(crate) struct KeyLocks {
     table: Mutex<KeyLockTable>,
     /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,
@@ -333,7 +333,7 @@ impl KeyLocks {
     }
 
     /// Returns whether one of `keys` was released although the outcome of an intent that writes it is unknown.
-    pub(in crate::replication) fn any_unlocked_while_undecided(&self, keys: &[KeyId]) -> bool {
+    pub(crate) fn any_unlocked_while_undecided(&self, keys: &[KeyId]) -> bool {
         let table = self.table.lock();
         keys.iter()
             .any(|key| table.any_intent_writes_key(&table.released, *key))

@@ -34,12 +34,12 @@
 //! The [unfenced write path](super::unfenced), which uses no intents, handles single-region commands whose quorum is below a
 //! majority or needs stand-ins.
 
-pub(crate) mod acceptor;
+pub mod acceptor;
 pub(super) mod across;
 mod ballot;
 pub(super) mod calls;
 mod derived_keys;
-pub(crate) mod entry;
+pub mod entry;
 mod fetched_key;
 pub(super) mod flush;
 mod footprints;
@@ -48,23 +48,23 @@ mod kept_rows;
 pub(super) mod leased_reads;
 pub(super) mod leftovers;
 mod listings;
-pub(crate) mod locks;
+pub mod locks;
 mod open_rounds;
 mod participant;
 mod remote_rows;
 pub(super) mod resend;
 mod reserved_dots;
-pub(in crate::replication) mod round;
+pub(crate) mod round;
 mod row_answers;
-pub(in crate::replication) mod runner;
+pub(crate) mod runner;
 pub mod scanner;
 mod script_counts;
 mod script_turns;
 mod shared_runners;
-pub(crate) mod sloppy;
+pub mod sloppy;
 pub(crate) mod sweep_error;
-pub(crate) mod takeover;
-pub(crate) mod verdict;
+pub mod takeover;
+pub mod verdict;
 mod write_times;
 
 use std::sync::Arc;
@@ -72,8 +72,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::time::Instant;
 
-use super::CoordinatorCore;
-use super::fan_out::Replicator;
+use super::Replicator;
+use super::fan_out::DeltaSender;
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::HeldTerms;
 use super::read::QuorumReader;
@@ -83,18 +83,18 @@ use super::shared::hooks::{BlockedClients, Subscribers};
 use super::shared::large::LargeTransfers;
 use super::shared::lost_copies::ReplicaLossTracker;
 use super::shared::watched::KeyWatcher;
-use crate::base::id::{Region, Term};
-use crate::base::shared_runs::SharedRuns;
-use crate::base::timeouts::replication::REPLIES_KEPT;
-use crate::cluster::ClusterView;
-use crate::memory::Budget;
-use crate::model::Fault;
-use crate::model::intent::{Intent, IntentPart};
-use crate::replica::Replica;
+use redynamo_base::id::{Region, Term};
+use redynamo_base::memory::Budget;
+use redynamo_base::shared_runs::SharedRuns;
+use redynamo_base::timeouts::replication::REPLIES_KEPT;
+use redynamo_cluster::ClusterView;
+use redynamo_model::Fault;
+use redynamo_model::intent::{Intent, IntentPart};
+use redynamo_replica::Replica;
 
 /// The state of steps, and the components that they use.
 pub struct StepEngine {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     replica: Arc<Replica>,
     behind: Arc<Budget>,
     terms: Arc<HeldTerms>,
@@ -107,7 +107,7 @@ pub struct StepEngine {
     waiters: Arc<dyn BlockedClients>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
-    replicator: Arc<Replicator>,
+    replicator: Arc<DeltaSender>,
     publisher: Arc<dyn Subscribers>,
     locks: Arc<locks::KeyLocks>,
     fences: takeover::Fences,
@@ -137,7 +137,7 @@ pub struct StepEngine {
 impl StepEngine {
     #[expect(clippy::too_many_arguments)]
     pub(super) fn new(
-        core: &Arc<CoordinatorCore>,
+        core: &Arc<Replicator>,
         background_budget: &Arc<Budget>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
@@ -149,7 +149,7 @@ impl StepEngine {
         waiters: &Arc<dyn BlockedClients>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
-        replicator: &Arc<Replicator>,
+        replicator: &Arc<DeltaSender>,
         publisher: &Arc<dyn Subscribers>,
     ) -> StepEngine {
         StepEngine {
@@ -210,7 +210,7 @@ impl StepEngine {
     }
 
     /// Returns whether this node is the runner of a two-phase commit that is in progress.
-    pub(crate) fn is_driving_two_phase_commit(&self) -> bool {
+    pub fn is_driving_two_phase_commit(&self) -> bool {
         Arc::strong_count(&self.membership_holds) > 1
     }
 
@@ -221,12 +221,12 @@ impl StepEngine {
     }
 
     /// Returns a new id for an attempt or a step.
-    pub(in crate::replication) fn next_step_or_attempt_id(&self) -> u64 {
+    pub(crate) fn next_step_or_attempt_id(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Handles a change of the cluster view: stops running steps in the regions that this node no longer coordinates.
-    pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
+    pub fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.on_view_change(old, new);
         if !old.is_sole_member_and_owner() && new.is_sole_member_and_owner() {
             self.may_have_leftovers.store(true, Ordering::SeqCst);
@@ -239,7 +239,7 @@ impl StepEngine {
     }
 
     /// Publishes the messages of a committed step, if its coordinator was replaced without having reported the commit.
-    pub(crate) fn republish_pubsub_if_deposed(&self, intent: &Intent) {
+    pub fn republish_pubsub_if_deposed(&self, intent: &Intent) {
         let IntentPart { region, term, .. } = intent.id;
         if self.replica.terms().latest(region.partition) > term {
             self.publisher.republish_intent_messages(intent);
@@ -248,28 +248,24 @@ impl StepEngine {
 
     /// Returns whether this node is still replicating `intent` as its coordinator. If so, this node will apply or abort the
     /// intent itself.
-    pub(crate) fn is_proposing(&self, intent: &Intent) -> bool {
+    pub fn is_proposing(&self, intent: &Intent) -> bool {
         self.ballots.is_stored_by_majority(&intent.id).is_some()
     }
 
     /// Returns the script or function that this node has run across coordinators most often, with a lower bound on its count.
-    pub(crate) fn most_run_cross_node_script(&self) -> Option<(bytes::Bytes, u64)> {
+    pub fn most_run_cross_node_script(&self) -> Option<(bytes::Bytes, u64)> {
         self.spanning_scripts.most_run_script()
     }
 
     /// Waits until a takeover by this node finds intents that an earlier coordinator left unresolved. Used to wake the task that
     /// resolves them.
-    pub(crate) async fn await_takeover_found_intents(&self) {
+    pub async fn await_takeover_found_intents(&self) {
         self.fences.wait_until_takeover_finds_intents().await;
     }
 }
 
 /// Removes an intent whose deltas are applied, or whose step is aborted.
-pub(crate) fn remove_intent(
-    steps: &StepEngine,
-    intent: &Intent,
-    committed: bool,
-) -> Result<(), Fault> {
+pub fn remove_intent(steps: &StepEngine, intent: &Intent, committed: bool) -> Result<(), Fault> {
     // Save the replies of forwarded commands before removing the intent that holds them. A concurrent lookup of a lost reply
     // checks intents first and saved replies second, and could otherwise find it in neither.
     if committed {
@@ -282,6 +278,6 @@ pub(crate) fn remove_intent(
 }
 
 /// Returns whether `deadline` has passed. It is extended while a large command or transfer is making progress in any region.
-pub(in crate::replication) fn is_overdue(core: &CoordinatorCore, deadline: Instant) -> bool {
+pub(crate) fn is_overdue(core: &Replicator, deadline: Instant) -> bool {
     Instant::now() >= deadline && core.progress.extended_deadline(None).is_none()
 }

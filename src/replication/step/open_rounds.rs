@@ -22,11 +22,11 @@ use super::locks::KeyLockMode;
 use super::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
 use super::runner::is_commit_enough;
 use super::{StepEngine, entry};
-use crate::base::id::{Db, Region};
-use crate::base::ongoing::Ongoing;
-use crate::commands::core::session::Quorum;
-use crate::replication::shared::trace::Trace;
-use crate::replication::{CommandResult, Task};
+use crate::shared::trace::Trace;
+use crate::{CommandResult, Task};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::ongoing::Ongoing;
+use redynamo_commands::core::session::Quorum;
 
 /// How many of the latest rounds on a key a task tries to join.
 const MAX_ROUNDS_TRIED: usize = 8;

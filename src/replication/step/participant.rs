@@ -23,20 +23,20 @@ use super::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use super::reserved_dots::ReservedDots;
 use super::takeover::{self, TakeoverError};
 use super::{StepEngine, entry, row_answers, sloppy};
-use crate::base::id::{NodeId, Region, Term};
-use crate::base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
-use crate::causality::{Dot, KeySummary};
-use crate::commands::CommandError;
-use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, Intent, IntentPart, KeyId};
-use crate::model::{Fault, KeySet, RowKey, RowSource};
-use crate::peer::{Action, Found, LockWait, Query, StepRequest, StepResponse};
-use crate::replica::{AcceptedWrites, RegionPin};
-use crate::replication::read::vetted::PeerCheckedVersions;
-use crate::replication::shared::hooks::ReadyKeys;
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CommandResult, CoordinatorCore, StartedCommand};
-use crate::resp::Reply;
+use crate::read::vetted::PeerCheckedVersions;
+use crate::shared::hooks::ReadyKeys;
+use crate::shared::write_error::WriteError;
+use crate::{CommandResult, Replicator, StartedCommand};
+use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
+use redynamo_causality::{Dot, KeySummary};
+use redynamo_commands::CommandError;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::{DotSource, Intent, IntentPart, KeyId};
+use redynamo_model::{Fault, KeySet, RowKey, RowSource};
+use redynamo_peer::{Action, Found, LockWait, Query, StepRequest, StepResponse};
+use redynamo_replica::{AcceptedWrites, RegionPin};
+use redynamo_resp::Reply;
 
 /// The node that drives a step's two-phase commit, and the id that it assigned to the step.
 type StepId = (NodeId, u64);
@@ -143,7 +143,7 @@ impl Participants {
     }
 
     /// Returns about how long `count` round trips take under the present load, up to a limit.
-    pub(super) fn round_trips(&self, core: &CoordinatorCore, count: u32) -> Duration {
+    pub(super) fn round_trips(&self, core: &Replicator, count: u32) -> Duration {
         let one = Duration::from_micros(self.prepare_micros.load(Ordering::Relaxed).max(500));
         (one * count).min(UNORDERED_LOCK.of(core.timeout))
     }
@@ -414,7 +414,7 @@ impl Participant {
             Err(why) => return Ok(failure_response(CommandResult::too_few_replicas(why))),
         };
 
-        let is_large = queries.len() >= crate::replication::MANY_ARGUMENTS;
+        let is_large = queries.len() >= crate::MANY_ARGUMENTS;
         let _in_progress = regions
             .first()
             .filter(|_| is_large)

@@ -14,20 +14,20 @@ use bytes::Bytes;
 use super::fetched_key::FetchedKey;
 use super::kept_rows::{KeptKey, max_key_bytes};
 use super::listings::KeyListingCache;
-use crate::base::id::{ActorId, Db, Region, Term};
-use crate::base::rng::Rng;
-use crate::base::type_settings::TypeSettings;
-use crate::causality::text::PagedString;
-use crate::causality::{Cell, Clock, Dot, Moment, StringData};
-use crate::model::compact::CompactLimits;
-use crate::model::intent::DotSource;
-use crate::model::key_list::{FlushMethod, KeyPage, PageRequest};
-use crate::model::key_reader::RowPage;
-use crate::model::rank::{RankedRows, holds_element};
-use crate::model::view::{ClusterWideFeatures, KeyUsage};
-use crate::model::{DraftContext, Fault, ReplicaBacking, RowKey, RowSource, SizeThresholds};
-use crate::peer::{Found, Query};
-use crate::replica::Replica;
+use redynamo_base::id::{ActorId, Db, Region, Term};
+use redynamo_base::rng::Rng;
+use redynamo_base::type_settings::TypeSettings;
+use redynamo_causality::text::PagedString;
+use redynamo_causality::{Cell, Clock, Dot, Moment, StringData};
+use redynamo_model::compact::CompactLimits;
+use redynamo_model::intent::DotSource;
+use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
+use redynamo_model::key_reader::RowPage;
+use redynamo_model::rank::{RankedRows, holds_element};
+use redynamo_model::view::{ClusterWideFeatures, KeyUsage};
+use redynamo_model::{DraftContext, Fault, ReplicaBacking, RowKey, RowSource, SizeThresholds};
+use redynamo_peer::{Found, Query};
+use redynamo_replica::Replica;
 
 /// The initial byte limit of a request for rows from another coordinator. The limit grows with the amount that the step has
 /// already fetched.

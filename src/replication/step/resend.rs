@@ -10,20 +10,20 @@ use tokio::time::{Duration, Instant, sleep};
 
 use super::calls::send_step_request_with_deadline;
 use super::{StepEngine, is_overdue, verdict};
-use crate::base::codec::put_bytes;
-use crate::base::id::{Region, Term};
-use crate::base::invariant::check;
-use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
-use crate::base::wire::Wire;
-use crate::causality::Dot;
-use crate::cluster::ClusterView;
-use crate::commands::Answer;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::model::intent::{Intent, IntentPart, replies_by_attempt, reply_for_attempt};
-use crate::peer::{Attempt, StepRequest, StepResponse};
-use crate::replication::shared::quorum::{Nodes, distinct_nodes};
-use crate::replication::{CommandResult, Task};
-use crate::resp::Reply;
+use crate::shared::quorum::{Nodes, distinct_nodes};
+use crate::{CommandResult, Task};
+use redynamo_base::codec::put_bytes;
+use redynamo_base::id::{Region, Term};
+use redynamo_base::invariant::check;
+use redynamo_base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
+use redynamo_base::wire::Wire;
+use redynamo_causality::Dot;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::Answer;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_model::intent::{Intent, IntentPart, replies_by_attempt, reply_for_attempt};
+use redynamo_peer::{Attempt, StepRequest, StepResponse};
+use redynamo_resp::Reply;
 
 /// The largest reply that is stored for recovery after a failover.
 const MAX_REPLY_BYTES: usize = 256 << 10;
@@ -154,7 +154,7 @@ pub(super) fn append_recoverable_reply(task: &Task, answer: &Answer, replies: &m
 
 /// Refuses a forwarded write whose sender assumed the wrong coordinator term. The reply carries `term`: the current term, or
 /// `None` if the write would run unfenced.
-pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> CommandResult {
+pub(crate) fn wrong_term_error(term: Option<Term>) -> CommandResult {
     let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
     CommandResult {
         outcome: CommandOutcome::NotDone(Obstacle::OtherTerm),
@@ -163,7 +163,7 @@ pub(in crate::replication) fn wrong_term_error(term: Option<Term>) -> CommandRes
 }
 
 /// Refuses a forwarded write that would run unfenced because this node reaches no majority of the owners. Its sender may.
-pub(in crate::replication) fn owners_unreachable_error() -> CommandResult {
+pub(crate) fn owners_unreachable_error() -> CommandResult {
     CommandResult {
         reply: Reply::Int(OWNERS_UNREACHABLE),
         ..wrong_term_error(None)
@@ -171,7 +171,7 @@ pub(in crate::replication) fn owners_unreachable_error() -> CommandResult {
 }
 
 /// The reply of [`owners_unreachable_error`]. A node of 0.3.0 takes it for "no term".
-pub(in crate::replication) const OWNERS_UNREACHABLE: i64 = 0;
+pub(crate) const OWNERS_UNREACHABLE: i64 = 0;
 
 /// Reports what this node knows of a forwarded write whose response was lost ([`StepRequest::Recall`]).
 pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepResponse {
@@ -192,7 +192,7 @@ pub(super) fn local_attempt_outcome(steps: &StepEngine, attempt: u64) -> StepRes
 
 /// Handles a write refused for naming the [wrong term](wrong_term_error). Adopts the coordinator's term if it is later, and otherwise
 /// makes the coordinator claim a new one. Returns the term for the next attempt.
-pub(in crate::replication) async fn negotiate_term_for_retry(
+pub(crate) async fn negotiate_term_for_retry(
     steps: &Arc<StepEngine>,
     region: Region,
     attempt: Attempt,
@@ -224,7 +224,7 @@ async fn try_advance_coordinator_term(steps: &Arc<StepEngine>, region: Region, t
 /// `Some(Some((dots, reply)))` if it did.
 type RecoveredOutcome = Option<Option<(StepDots, Reply)>>;
 
-pub(in crate::replication) async fn recover_forwarded_write_outcome(
+pub(crate) async fn recover_forwarded_write_outcome(
     steps: &Arc<StepEngine>,
     view_when_sent: &ClusterView,
     region: Region,
@@ -311,7 +311,7 @@ fn dots_of<'a>(parts: impl IntoIterator<Item = &'a IntentPart>) -> StepDots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::{ActorId, Db, Partition};
+    use redynamo_base::id::{ActorId, Db, Partition};
 
     fn committed(attempt: u64, reply: &[u8]) -> Intent {
         let mut replies = BytesMut::new();

@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 use super::StepEngine;
 use super::ballot::{self, StepCommandInfo};
-use crate::base::id::{ActorId, Region, Term};
-use crate::base::timeouts::replication::STEP_POLL;
-use crate::causality::Dot;
-use crate::model::Fault;
-use crate::model::intent::{DotSource, IntentPart, build_region_delta};
+use redynamo_base::id::{ActorId, Region, Term};
+use redynamo_base::timeouts::replication::STEP_POLL;
+use redynamo_causality::Dot;
+use redynamo_model::Fault;
+use redynamo_model::intent::{DotSource, IntentPart, build_region_delta};
 
 /// A longer run of unused dots stays a gap, which costs less than filling it.
 const MAX_FILLED_GAP: u64 = 1_024;

@@ -14,32 +14,32 @@ use super::entry::{self, KEYS_LOCKED_ERROR, bytes_in_round, needs_stored_rows};
 use super::locks::{KeyIds, KeyLockGuard, LockWaiter};
 use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, resend, takeover};
-use crate::base::id::{Db, Partition, Region, Term};
-use crate::base::invariant::{check, enforce};
-use crate::base::timeouts::replication::{ROUND_SLICE, STEP_POLL, URGENT_AFTER};
-use crate::cluster::ClusterView;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::Handler;
-use crate::commands::{Answer, CommandError};
-use crate::memory::HEADROOM;
-use crate::metrics;
-use crate::model::intent::{IntentPart, KeyId};
-use crate::model::{Delta, Draft, Fault, KeySet};
-use crate::replica::{AccessRequest, ExpectedDuration, StepScope};
-use crate::replication::shared::effects::PendingEffects;
-use crate::replication::shared::evaluator::KeyFacts;
-use crate::replication::shared::hooks::ReadyKeys;
-use crate::replication::shared::load::LoadGuard;
-use crate::replication::shared::progress::ProgressGuard;
-use crate::replication::shared::trace::{self, Trace, TraceEvent};
-use crate::replication::shared::transaction;
-use crate::replication::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
-use crate::resp::Reply;
+use crate::shared::effects::PendingEffects;
+use crate::shared::evaluator::KeyFacts;
+use crate::shared::hooks::ReadyKeys;
+use crate::shared::load::LoadGuard;
+use crate::shared::progress::ProgressGuard;
+use crate::shared::trace::{self, Trace, TraceEvent};
+use crate::shared::transaction;
+use crate::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
+use redynamo_base::id::{Db, Partition, Region, Term};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::{ROUND_SLICE, STEP_POLL, URGENT_AFTER};
+use redynamo_cluster::ClusterView;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::{Answer, CommandError};
+use redynamo_model::intent::{IntentPart, KeyId};
+use redynamo_model::{Delta, Draft, Fault, KeySet};
+use redynamo_replica::{AccessRequest, ExpectedDuration, StepScope};
+use redynamo_resp::Reply;
 
 /// The maximum number of commands and bytes in a round. Larger rounds would delay their first commands.
-pub(in crate::replication) const MAX_ROUND_COMMANDS: usize = 128;
-pub(in crate::replication) const MAX_ROUND_BYTES: usize = 256 << 10;
+pub(crate) const MAX_ROUND_COMMANDS: usize = 128;
+pub(crate) const MAX_ROUND_BYTES: usize = 256 << 10;
 
 /// A command that waits for its round.
 pub(super) struct QueuedTask {
@@ -62,7 +62,7 @@ pub(super) struct QueuedTask {
 }
 
 /// How a command has left its round.
-pub(in crate::replication) enum QueuedTaskOutcome {
+pub(crate) enum QueuedTaskOutcome {
     Ran(StartedCommand),
     /// The task, which was submitted at this time, had no effect and must be routed again.
     Displaced(Box<Task>, Instant),
@@ -107,7 +107,7 @@ impl From<Fault> for DraftDropReason {
 }
 
 /// Queues a command to run in a round (a batch of commands that commit together) once its keys can be locked.
-pub(in crate::replication) fn queue_task_for_round(
+pub(crate) fn queue_task_for_round(
     steps: &Arc<StepEngine>,
     view: &ClusterView,
     home: Region,
@@ -256,7 +256,7 @@ pub(super) fn execute_on_draft(
 }
 
 /// Converts a command's answer to its final result.
-pub(in crate::replication) fn answer_to_result(task: &Task, answer: Answer) -> CommandResult {
+pub(crate) fn answer_to_result(task: &Task, answer: Answer) -> CommandResult {
     match (answer, task.spec.in_step()) {
         // Refuse the read if its reply does not fit in free memory. So far the reply shares its values with the cache, but
         // encoding will copy them.

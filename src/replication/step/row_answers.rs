@@ -4,12 +4,12 @@ use bytes::Bytes;
 
 use super::fetched_key::scan_bound_after;
 use super::kept_rows::digest_of_elements;
-use crate::base::kind::{Kind, RowTag};
-use crate::causality::StringData;
-use crate::causality::key_summary::KindSummary;
-use crate::model::row::next_row_key;
-use crate::model::{Fault, ReadText, RowKey, RowSource};
-use crate::peer::{Found, Query};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_causality::StringData;
+use redynamo_causality::key_summary::KindSummary;
+use redynamo_model::row::next_row_key;
+use redynamo_model::{Fault, ReadText, RowKey, RowSource};
+use redynamo_peer::{Found, Query};
 
 /// A collection of up to this many rows is sent together with its head row.
 const SMALL_COLLECTION_ROWS: usize = 32;

@@ -15,19 +15,19 @@ use super::calls::{send_step_request, send_step_request_with_deadline};
 use super::remote_rows::RemoteRows;
 use super::sloppy::{self, SloppyQuorumIntent};
 use super::{StepEngine, ballot, is_overdue, verdict};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP, STEP_POLL};
-use crate::causality::Dot;
-use crate::cluster::SHORT_STEPS;
-use crate::commands::CommandError;
-use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::core::session::Quorum;
-use crate::model::intent::{DotSource, Intent, IntentPart};
-use crate::model::{Delta, RowKey};
-use crate::peer::{Action, Found, LockWait, StepRequest, StepResponse};
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CommandResult, CoordinatorCore};
+use crate::shared::trace::{self, TraceEvent};
+use crate::shared::write_error::WriteError;
+use crate::{CommandResult, Replicator};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP, STEP_POLL};
+use redynamo_causality::Dot;
+use redynamo_cluster::SHORT_STEPS;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::{DotSource, Intent, IntentPart};
+use redynamo_model::{Delta, RowKey};
+use redynamo_peer::{Action, Found, LockWait, StepRequest, StepResponse};
 
 /// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
 /// forever, since each looks like progress to the others.
@@ -68,7 +68,7 @@ pub(super) struct TwoPhaseCommit<'a> {
 }
 
 /// When a step stops waiting for its locks.
-pub(in crate::replication) struct LockDeadline {
+pub(crate) struct LockDeadline {
     pub(crate) at: Instant,
     /// Whether the deadline was set by the node that forwarded the command, and so cannot be extended. Other deadlines are
     /// extended as long as the lock queue advances.
@@ -90,7 +90,7 @@ impl LockDeadline {
     }
 
     /// Counts a failed try, and returns whether another one may follow.
-    pub(crate) fn count_failure_and_may_retry(&mut self, core: &CoordinatorCore) -> bool {
+    pub(crate) fn count_failure_and_may_retry(&mut self, core: &Replicator) -> bool {
         let now = Instant::now();
         self.late_tries += u32::from(now >= self.first);
         now < self.at || self.late_tries <= MAX_LATE_TRIES && !is_overdue(core, self.at)

@@ -1,7 +1,7 @@
 //! Lists and counts the keys of a database, with one request to each coordinator. It takes no locks itself: a step that needs one
 //! moment [holds them](super::listings).
 //!
-//! A scan's cursor [stands for a token](crate::base::scan_order), so scans are stateless, and return every key that exists for the
+//! A scan's cursor [stands for a token](redynamo_base::scan_order), so scans are stateless, and return every key that exists for the
 //! whole scan.
 
 mod catch_up;
@@ -15,19 +15,19 @@ use tokio::time::Instant;
 
 use super::StepEngine;
 use super::sweep_error::KeyspaceCommandError;
-use crate::base::glob;
-use crate::base::id::{Db, NodeId, Partition, Region};
-use crate::base::kind::Kind;
-use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
-use crate::cluster::{ClusterView, SCANS_OF_REGIONS};
-use crate::env::blocking;
-use crate::memory::HEADROOM;
-use crate::model::key_list::KeyPage;
-use crate::peer::{CommandRequest, Request, Response};
-use crate::replica::KeyCounts;
-use crate::replication::CoordinatorCore;
-use crate::resp::Reply;
-use crate::ring::{Slot, Token};
+use crate::Replicator;
+use redynamo_base::glob;
+use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::kind::Kind;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::timeouts::replication::{SCAN_PAGE, STEP};
+use redynamo_cluster::{ClusterView, SCANS_OF_REGIONS};
+use redynamo_model::key_list::KeyPage;
+use redynamo_peer::env::blocking;
+use redynamo_peer::{CommandRequest, Request, Response};
+use redynamo_replica::KeyCounts;
+use redynamo_resp::Reply;
+use redynamo_ring::{Slot, Token};
 
 /// The maximum number of keys requested per page.
 const MAX_PAGE_KEYS: u32 = 10_000;
@@ -45,20 +45,20 @@ pub enum ScanScope {
 }
 
 /// Returns whether `scope` includes a partition. All slots of a partition belong to one node, so the first slot decides.
-pub(crate) fn is_in_scope(scope: ScanScope, view: &ClusterView, partition: Partition) -> bool {
+pub fn is_in_scope(scope: ScanScope, view: &ClusterView, partition: Partition) -> bool {
     let first = view.ring.partitions().slots(partition).start;
     scope == ScanScope::Everywhere || view.slots.node_of(first) == Some(view.me)
 }
 
 /// Lists and counts keys at the coordinators of their partitions.
 #[derive(Clone, Copy)]
-pub(crate) struct KeyScanner<'a> {
+pub struct KeyScanner<'a> {
     steps: &'a Arc<StepEngine>,
-    core: &'a CoordinatorCore,
+    core: &'a Replicator,
 }
 
 impl StepEngine {
-    pub(crate) fn scanner(self: &Arc<Self>) -> KeyScanner<'_> {
+    pub fn scanner(self: &Arc<Self>) -> KeyScanner<'_> {
         KeyScanner {
             steps: self,
             core: &self.core,
@@ -67,7 +67,7 @@ impl StepEngine {
 }
 
 impl KeyScanner<'_> {
-    pub(crate) async fn scan(
+    pub async fn scan(
         self,
         scope: ScanScope,
         db: Db,
@@ -106,7 +106,7 @@ impl KeyScanner<'_> {
         Ok(reply(next, keys))
     }
 
-    pub(crate) async fn keys(
+    pub async fn keys(
         self,
         scope: ScanScope,
         db: Db,
@@ -297,7 +297,7 @@ impl KeyScanner<'_> {
     }
 
     /// Reads a page of live keys from the local replica. The cursor is `None` at the end of the last region.
-    pub(crate) async fn read_local_key_page(
+    pub async fn read_local_key_page(
         self,
         regions: &[Region],
         start_token: u64,
@@ -358,7 +358,7 @@ impl KeyScanner<'_> {
     }
 
     /// Returns at most `count` keys of a hash slot.
-    pub(crate) async fn keys_in_slot(
+    pub async fn keys_in_slot(
         self,
         db: Db,
         slot: Slot,
@@ -387,11 +387,7 @@ impl KeyScanner<'_> {
         Ok(found)
     }
 
-    pub(crate) async fn random_key(
-        self,
-        scope: ScanScope,
-        db: Db,
-    ) -> Result<Reply, KeyspaceCommandError> {
+    pub async fn random_key(self, scope: ScanScope, db: Db) -> Result<Reply, KeyspaceCommandError> {
         const MAX_RANDOM_KEY_TRIES: u64 = 64;
         let start = self.core.env.random() & Token::MAX.raw();
         let mut from = start;
@@ -416,15 +412,11 @@ impl KeyScanner<'_> {
     }
 
     /// Returns a database's key statistics, summed over all partitions.
-    pub(crate) async fn db_key_counts(self, db: Db) -> Result<KeyCounts, KeyspaceCommandError> {
+    pub async fn db_key_counts(self, db: Db) -> Result<KeyCounts, KeyspaceCommandError> {
         self.key_counts_in_scope(ScanScope::Everywhere, db).await
     }
 
-    pub(crate) async fn count_keys(
-        self,
-        scope: ScanScope,
-        db: Db,
-    ) -> Result<u64, KeyspaceCommandError> {
+    pub async fn count_keys(self, scope: ScanScope, db: Db) -> Result<u64, KeyspaceCommandError> {
         let tally = self
             .retry_across_failovers(db, || self.key_counts_in_scope(scope, db))
             .await?;
@@ -442,7 +434,7 @@ impl KeyScanner<'_> {
     }
 
     /// Asks each node for the key statistics of its regions, and returns their sum.
-    pub(in crate::replication) async fn fetch_key_counts(
+    pub(crate) async fn fetch_key_counts(
         self,
         sources: &RegionNodes,
     ) -> Result<KeyCounts, KeyspaceCommandError> {
@@ -474,7 +466,7 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the local key statistics, summed over `regions`.
-    pub(crate) async fn local_key_counts(
+    pub async fn local_key_counts(
         self,
         regions: &[Region],
         asker: Option<NodeId>,
@@ -491,7 +483,7 @@ impl KeyScanner<'_> {
     }
 
     /// Returns the regions of a database, each with the node through which its coordinator is reached.
-    pub(in crate::replication) fn node_for_each_region(
+    pub(crate) fn node_for_each_region(
         self,
         scope: ScanScope,
         db: Db,
@@ -511,9 +503,7 @@ impl KeyScanner<'_> {
     }
 }
 
-pub(in crate::replication) fn regions_by_node(
-    sources: &RegionNodes,
-) -> BTreeMap<NodeId, Vec<Region>> {
+pub(crate) fn regions_by_node(sources: &RegionNodes) -> BTreeMap<NodeId, Vec<Region>> {
     let mut nodes = BTreeMap::<NodeId, Vec<Region>>::new();
     for (region, node) in sources {
         nodes.entry(*node).or_default().push(*region);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::replication::Task;
-use crate::replication::shared::script_call;
+use crate::Task;
+use crate::shared::script_call;
 
 /// Lower bounds on how often the most frequent scripts have run across coordinators (a Misra-Gries summary).
 #[derive(Default)]

@@ -9,19 +9,19 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Duration, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::id::Region;
-use crate::base::timeouts::replication::{LIVENESS_CHECK, ROUND_SLICE, SHARED_SCRIPT};
-use crate::commands::Answer;
-use crate::replication::shared::script_call;
-use crate::replication::{CoordinatorCore, Task};
-use crate::resp::Reply;
+use crate::shared::script_call;
+use crate::{Replicator, Task};
+use redynamo_base::id::Region;
+use redynamo_base::timeouts::replication::{LIVENESS_CHECK, ROUND_SLICE, SHARED_SCRIPT};
+use redynamo_commands::Answer;
+use redynamo_resp::Reply;
 
 /// The most scripts that run at once without being known as quick.
 const MAX_CONCURRENT_SLOW_SCRIPTS: usize = 4;
 /// The number of scripts that are remembered as quick.
 const MAX_QUICK_SCRIPTS: usize = 1_024;
 
-pub(in crate::replication) struct SlowScriptLimiter {
+pub(crate) struct SlowScriptLimiter {
     /// Hashes of the scripts whose last run on this node was quick. If a script that never ends shared a round, the other
     /// commands would hang instead of getting a `BUSY` error. The lowest bit is flipped if the run only fitted a round's slice.
     quick: Vec<AtomicU64>,
@@ -49,7 +49,7 @@ impl SlowScriptLimiter {
     }
 
     /// Returns whether a task may share a round: it has no script, or only quick ones.
-    pub(in crate::replication) fn is_fast_enough_to_batch(&self, task: &Task) -> bool {
+    pub(crate) fn is_fast_enough_to_batch(&self, task: &Task) -> bool {
         !task.has_script()
             || self
                 .slots_and_hashes(task)
@@ -63,12 +63,7 @@ impl SlowScriptLimiter {
     }
 
     /// Records that a task ran to its end, and how long that `took`. The scripts of a batch share its time.
-    pub(in crate::replication) fn record_duration(
-        &self,
-        task: &Task,
-        answer: &Answer,
-        took: Duration,
-    ) {
+    pub(crate) fn record_duration(&self, task: &Task, answer: &Answer, took: Duration) {
         let scripts = match answer {
             Ok(Reply::Array(replies)) if task.is_batch() => task
                 .calls()
@@ -90,7 +85,7 @@ impl SlowScriptLimiter {
     /// keeps waiting, and does not ask for a new term.
     pub(super) async fn acquire_permit(
         &self,
-        core: &CoordinatorCore,
+        core: &Replicator,
         home: Region,
     ) -> Option<SemaphorePermit<'_>> {
         let mut turn = std::pin::pin!(self.turns.acquire());

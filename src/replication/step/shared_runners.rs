@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::open_rounds::RoundClass;
 use super::{StepEngine, entry};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{CONTENTION_WINDOW, SHARED_RUNNER};
-use crate::cluster::{ClusterView, Health, SHORT_STEPS};
-use crate::model::RowKey;
-use crate::model::intent::KeyId;
-use crate::replication::Task;
+use crate::Task;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts::replication::{CONTENTION_WINDOW, SHARED_RUNNER};
+use redynamo_cluster::{ClusterView, Health, SHORT_STEPS};
+use redynamo_model::RowKey;
+use redynamo_model::intent::KeyId;
 
 /// So many reports within [`CONTENTION_WINDOW`] show that a key is hot, and that two steps have not met by chance.
 const REPORTS_OF_HOT_KEY: u32 = 3;
@@ -78,7 +78,7 @@ impl ContendedKeys {
 
 impl StepEngine {
     /// Returns the node that should run a task, if the task spans coordinators and one of its keys is hot.
-    pub(in crate::replication) fn shared_runner_for(
+    pub(crate) fn shared_runner_for(
         &self,
         view: &ClusterView,
         home: Region,
@@ -108,7 +108,7 @@ impl StepEngine {
     }
 
     /// Stops passing tasks to a runner that has failed to run one.
-    pub(in crate::replication) fn forget_shared_runner(&self, runner: NodeId) {
+    pub(crate) fn forget_shared_runner(&self, runner: NodeId) {
         self.contended_keys
             .0
             .lock()

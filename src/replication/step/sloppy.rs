@@ -15,17 +15,17 @@ use tokio::time::Instant;
 
 use super::calls::{self, send_step_request, send_step_request_with_deadline};
 use super::{StepEngine, acceptor};
-use crate::base::id::{NodeId, Region};
-use crate::base::invariant::enforce;
-use crate::base::timeouts::replication::NESTED_CALL;
-use crate::commands::core::session::Quorum;
-use crate::metrics;
-use crate::model::intent::{Intent, IntentPart};
-use crate::model::{Delta, Fault};
-use crate::peer::{StepRequest, StepResponse};
-use crate::replication::read::vetted::PeerCheckedVersions;
-use crate::replication::shared::quorum::{Nodes, check_quorum, distinct_nodes};
-use crate::replication::shared::write_error::WriteError;
+use crate::read::vetted::PeerCheckedVersions;
+use crate::shared::quorum::{Nodes, check_quorum, distinct_nodes};
+use crate::shared::write_error::WriteError;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::invariant::enforce;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::NESTED_CALL;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::{Intent, IntentPart};
+use redynamo_model::{Delta, Fault};
+use redynamo_peer::{StepRequest, StepResponse};
 
 /// The parts of a step that must use a sloppy quorum, because a majority of their regions' owners is unreachable. They are stored
 /// together as one intent.
@@ -153,14 +153,14 @@ pub(super) async fn try_deliver(
 }
 
 /// Returns whether this node stores sloppy parts that may have reached only some of their regions.
-pub(crate) fn has_undelivered_sloppy_intents(steps: &StepEngine) -> bool {
+pub fn has_undelivered_sloppy_intents(steps: &StepEngine) -> bool {
     let intents = steps.replica.intents().all();
     intents.iter().any(|intent| !intent.id.needs_majority())
 }
 
 /// Stops an undecided step from locking its keys here, if its outcome cannot be learned before owners return and its databases
 /// are sloppy. Should it prove committed, it is merged with the later writes like any concurrent one.
-pub(crate) fn unlock_keys_if_majority_lost(steps: &StepEngine, intent: &Intent) {
+pub fn unlock_keys_if_majority_lost(steps: &StepEngine, intent: &Intent) {
     let (view, step) = (steps.core.view.load(), intent.parts_needing_majority());
     let is_sloppy = |part: &IntentPart| {
         !steps.core.quorums.is_strict(part.region.db) && view.has_stand_ins(part.region)
@@ -182,10 +182,7 @@ pub(crate) fn unlock_keys_if_majority_lost(steps: &StepEngine, intent: &Intent) 
 }
 
 /// Delivers a committed intent that the node running its step failed to deliver. Returns whether it may be removed.
-pub(crate) async fn try_redeliver_committed_intent(
-    steps: &Arc<StepEngine>,
-    intent: &Intent,
-) -> bool {
+pub async fn try_redeliver_committed_intent(steps: &Arc<StepEngine>, intent: &Intent) -> bool {
     let mut parts = SloppyQuorumIntent::new(steps, intent.clone());
     let receiver = |region: Region| steps.core.view.load().coordinator(region.partition);
     parts

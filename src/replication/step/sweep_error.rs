@@ -1,10 +1,10 @@
 //! Why a command over whole databases fails: a scan, a count or a clear.
 
-use crate::base::id::{NodeId, Region};
-use crate::model::Fault;
-use crate::peer::PeerRefusal;
-use crate::replication::repair::sync::CatchUpError;
-use crate::storage::StoreError;
+use crate::repair::sync::CatchUpError;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_model::Fault;
+use redynamo_peer::PeerRefusal;
+use redynamo_storage::StoreError;
 
 /// Why a scan, key count or flush failed. The messages are shown to clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +56,7 @@ impl KeyspaceCommandError {
     }
 
     /// Returns whether the cause may be damaged data on one node, so that another owner is worth trying.
-    pub(in crate::replication) fn may_be_data_corruption(&self) -> bool {
+    pub(crate) fn may_be_data_corruption(&self) -> bool {
         matches!(
             self,
             KeyspaceCommandError::Fault(_) | KeyspaceCommandError::Refused(_)

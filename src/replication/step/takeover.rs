@@ -21,20 +21,20 @@ use tokio::time::{Instant, timeout};
 use super::calls::{self, send_step_request_with_deadline};
 use super::verdict::RegionsWithStuckLocks;
 use super::{StepEngine, acceptor, is_overdue, leftovers, sloppy};
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::invariant::{check, enforce};
-use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
-use crate::cluster::{ClusterView, DemotionReason, INTERNAL_STEPS};
-use crate::metrics;
-use crate::model::KeySet;
-use crate::model::intent::{Fence, Intent};
-use crate::peer::{Gathered, StepRequest, StepResponse};
-use crate::replica::AcceptedWrites;
-use crate::replication::CoordinatorCore;
-use crate::replication::shared::quorum::Nodes;
-use crate::replication::shared::throttle::WorkPriority;
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::shared::watched::fetch_watches;
+use crate::Replicator;
+use crate::shared::quorum::Nodes;
+use crate::shared::throttle::WorkPriority;
+use crate::shared::trace::{self, TraceEvent};
+use crate::shared::watched::fetch_watches;
+use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_base::metrics;
+use redynamo_base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
+use redynamo_cluster::{ClusterView, DemotionReason, INTERNAL_STEPS};
+use redynamo_model::KeySet;
+use redynamo_model::intent::{Fence, Intent};
+use redynamo_peer::{Gathered, StepRequest, StepResponse};
+use redynamo_replica::AcceptedWrites;
 
 /// The number of regions pulled from one peer concurrently.
 const MAX_CONCURRENT_PULLS: usize = 16;
@@ -42,7 +42,7 @@ const MAX_CONCURRENT_PULLS: usize = 16;
 /// Tracks the regions that this node has taken over as coordinator, that is, those for which a majority of the owners have stored
 /// its fence.
 pub(super) struct Fences {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     me: NodeId,
     /// The term number of each region's fence, or 0 if it has none. Indexed by database and partition.
     terms: Vec<AtomicU64>,
@@ -54,7 +54,7 @@ pub(super) struct Fences {
 
 /// Why this node could not take over a region as its coordinator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum TakeoverError {
+pub(crate) enum TakeoverError {
     /// Another node coordinates the region.
     Moved,
     /// Too few owners are reachable, or this node cannot act as an owner.
@@ -64,7 +64,7 @@ pub(in crate::replication) enum TakeoverError {
 }
 
 impl Fences {
-    pub(crate) fn new(core: &Arc<CoordinatorCore>) -> Fences {
+    pub(crate) fn new(core: &Arc<Replicator>) -> Fences {
         let count =
             usize::from(core.databases + 1) * usize::from(core.replica.partitions().count());
         Fences {
@@ -154,7 +154,7 @@ fn can_take_over(steps: &StepEngine, view: &ClusterView, region: Region) -> bool
 /// Waits until this node has taken over a region as coordinator, retrying until `deadline` while `is_still_needed` is true. Fails
 /// at once if no majority of the owners is available, except that with `wait_for_stable_view` it keeps waiting for a short time
 /// after the cluster view has changed. Set `skip_pre_vote` if the coordinator has invited this node.
-pub(in crate::replication) async fn await_takeover(
+pub(crate) async fn await_takeover(
     steps: &Arc<StepEngine>,
     region: Region,
     (deadline, wait_for_stable_view): (Instant, bool),
@@ -206,10 +206,7 @@ pub(super) async fn await_takeover_if_coordinator(
 
 /// Waits until all committed steps of earlier terms are applied, in those regions that this node can fence. Returns false on
 /// timeout.
-pub(crate) async fn await_earlier_steps_applied(
-    steps: &Arc<StepEngine>,
-    regions: &[Region],
-) -> bool {
+pub async fn await_earlier_steps_applied(steps: &Arc<StepEngine>, regions: &[Region]) -> bool {
     let deadline = Instant::now() + STEP.of(steps.core.timeout);
     let locks = &steps.locks;
     let has_leftovers =
@@ -243,7 +240,7 @@ pub(crate) async fn await_earlier_steps_applied(
 
 /// Returns the terms under which this node has applied every committed step of `regions`, or `None` if it may lack one. The caller
 /// holds the lock on all keys. A region in which no step can commit needs no term.
-pub(crate) fn terms_if_all_steps_applied(
+pub fn terms_if_all_steps_applied(
     steps: &StepEngine,
     regions: &[Region],
 ) -> Option<Vec<(Region, Term)>> {
@@ -287,10 +284,7 @@ pub(crate) fn term_or_start_takeover(steps: &Arc<StepEngine>, region: Region) ->
 
 /// Returns whether this node can confirm that, before this call, no coordinator with a later term had committed anything in these
 /// regions. Relies on read leases if it holds them, and otherwise asks the owners.
-pub(crate) async fn confirm_terms_are_current(
-    steps: &StepEngine,
-    terms: &[(Region, Term)],
-) -> bool {
+pub async fn confirm_terms_are_current(steps: &StepEngine, terms: &[(Region, Term)]) -> bool {
     let view = steps.core.view.load_full();
     let mut unleased = BTreeMap::new();
     for &(region, term) in terms {
@@ -326,7 +320,7 @@ pub(super) async fn try_fence_with_later_term(
 }
 
 /// Copies a peer's fences and intents to this node, a new or recovering owner. Call before pulling that peer's rows.
-pub(crate) async fn try_copy_fences_and_intents(
+pub async fn try_copy_fences_and_intents(
     steps: &Arc<StepEngine>,
     peer: NodeId,
     partitions: &[Partition],

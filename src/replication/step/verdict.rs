@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep};
 
 use super::calls::send_step_request_with_deadline;
 use super::{StepEngine, is_overdue, takeover};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
-use crate::model::intent::IntentPart;
-use crate::peer::{PartState, StepRequest, StepResponse};
-use crate::replication::CoordinatorCore;
+use crate::Replicator;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
+use redynamo_model::intent::IntentPart;
+use redynamo_peer::{PartState, StepRequest, StepResponse};
 
 /// Returns whether the step with these parts has committed; `None` if that is not yet known.
 pub async fn query_commit_decision(steps: &Arc<StepEngine>, parts: &[IntentPart]) -> Option<bool> {
@@ -77,7 +77,7 @@ pub(super) async fn await_commit_decision(
 ///
 /// This is a snapshot, so it can be used while the lock table's mutex is held.
 pub(super) struct RegionsWithStuckLocks<'a> {
-    core: &'a CoordinatorCore,
+    core: &'a Replicator,
     regions: Vec<Region>,
 }
 
@@ -105,7 +105,7 @@ impl RegionsWithStuckLocks<'_> {
 }
 
 /// Returns whether a step includes a region in which this node cannot reach a majority of the owners.
-fn lacks_majority(core: &CoordinatorCore, parts: &[IntentPart]) -> bool {
+fn lacks_majority(core: &Replicator, parts: &[IntentPart]) -> bool {
     let view = core.view.load();
     parts
         .iter()

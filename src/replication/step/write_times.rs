@@ -2,7 +2,7 @@
 
 use tokio::time::{Duration, Instant};
 
-use crate::model::intent::KeyId;
+use redynamo_model::intent::KeyId;
 
 /// Keys share these entries, so a write may make an unrelated read take locks.
 const ENTRIES: u64 = 16_381;

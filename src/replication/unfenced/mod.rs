@@ -24,7 +24,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::{Duration, Instant, timeout_at};
 
-use super::fan_out::{FanOut, FanOutResult, Replicator, SendOptions};
+use super::fan_out::{DeltaSender, FanOut, FanOutResult, SendOptions};
 use super::leadership::lease::{GivenLeases, HeldLeases};
 use super::leadership::term::{GrantedTerm, HeldTerms};
 use super::read::vetted::PeerCheckedVersions;
@@ -43,21 +43,21 @@ use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
 use super::step::locks::KeyLockMode;
 use super::step::{StepEngine, entry};
-use super::{CommandResult, CoordinatorCore, StartedCommand, Task};
-use crate::base::id::{NodeId, Region, Term};
-use crate::base::timeouts::replication::{
+use super::{CommandResult, Replicator, StartedCommand, Task};
+use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_base::memory::{Budget, COUNTED_FROM};
+use redynamo_base::metrics::{self, Acknowledged};
+use redynamo_base::timeouts::replication::{
     ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
 };
-use crate::causality::{Cell, Dot};
-use crate::cluster::ClusterView;
-use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
-use crate::commands::CommandError;
-use crate::commands::core::outcome::CommandOutcome;
-use crate::memory::{Budget, COUNTED_FROM};
-use crate::metrics::{self, Acknowledged};
-use crate::model::{Delta, Draft, ReplicaBacking};
-use crate::replica::{Commit, RegionPin};
-use crate::resp::Reply;
+use redynamo_causality::{Cell, Dot};
+use redynamo_cluster::ClusterView;
+use redynamo_cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use redynamo_commands::CommandError;
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_model::{Delta, Draft, ReplicaBacking};
+use redynamo_replica::{Commit, RegionPin};
+use redynamo_resp::Reply;
 
 /// A locally committed write, with the state of its replication to the other replicas.
 type ReplicatingCommit = Commit<Box<FanOut>>;
@@ -106,7 +106,7 @@ pub(super) struct ReplicationAttempt {
 
 /// Coordinates unfenced writes, and resolves their conflicts.
 pub struct UnfencedWriter {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     load: Arc<Budget>,
     behind: Arc<Budget>,
     terms: Arc<HeldTerms>,
@@ -115,7 +115,7 @@ pub struct UnfencedWriter {
     syncs: Arc<AntiEntropyPuller>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
-    replicator: Arc<Replicator>,
+    replicator: Arc<DeltaSender>,
     publisher: Arc<dyn Subscribers>,
     steps: Arc<StepEngine>,
     transfers: Arc<LargeTransfers>,
@@ -124,7 +124,7 @@ pub struct UnfencedWriter {
 impl UnfencedWriter {
     #[expect(clippy::too_many_arguments)]
     pub(super) fn new(
-        core: &Arc<CoordinatorCore>,
+        core: &Arc<Replicator>,
         in_flight_budget: &Arc<Budget>,
         backlog_budget: &Arc<Budget>,
         terms: &Arc<HeldTerms>,
@@ -133,7 +133,7 @@ impl UnfencedWriter {
         syncs: &Arc<AntiEntropyPuller>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
-        replicator: &Arc<Replicator>,
+        replicator: &Arc<DeltaSender>,
         publisher: &Arc<dyn Subscribers>,
         steps: &Arc<StepEngine>,
         transfers: &Arc<LargeTransfers>,
@@ -205,8 +205,8 @@ impl UnfencedWriter {
     }
 
     /// Returns whether a write quorum is reachable for at least one partition of database 0.
-    pub(crate) fn is_any_write_quorum_reachable(&self) -> bool {
-        let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
+    pub fn is_any_write_quorum_reachable(&self) -> bool {
+        let (view, db) = (self.core.view.load(), redynamo_base::id::Db(0));
         view.ring.partitions().iter().any(|partition| {
             let region = Region { db, partition };
             let owners = view.ring.owner_count(region);

@@ -19,20 +19,20 @@ use std::convert::identity;
 use tokio::time::Instant;
 
 use super::{ReplicationAttempt, UnfencedWriter, WriteInProgress};
-use crate::base::id::Term;
-use crate::causality::counter::counter_share_of;
-use crate::causality::{Dot, Payload, RowChange, Version};
-use crate::cluster::view::ReplicaSlots;
-use crate::commands::CommandError;
-use crate::commands::core::handling::Mark;
-use crate::commands::core::outcome::CommandOutcome;
-use crate::metrics;
-use crate::model::{ConflictStatus, Delta, Draft, Fault, RowKey, View};
-use crate::replication::fan_out::SendOptions;
-use crate::replication::shared::effects::PendingEffects;
-use crate::replication::shared::trace::{self, TraceEvent};
-use crate::replication::shared::write_error::WriteError;
-use crate::resp::Reply;
+use crate::fan_out::SendOptions;
+use crate::shared::effects::PendingEffects;
+use crate::shared::trace::{self, TraceEvent};
+use crate::shared::write_error::WriteError;
+use redynamo_base::id::Term;
+use redynamo_base::metrics;
+use redynamo_causality::counter::counter_share_of;
+use redynamo_causality::{Dot, Payload, RowChange, Version};
+use redynamo_cluster::view::ReplicaSlots;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_model::{ConflictStatus, Delta, Draft, Fault, RowKey, View};
+use redynamo_resp::Reply;
 
 /// The maximum number of tries to resolve a write's conflict after its deadline. Each try extends the deadline, so without this
 /// limit the write might never time out.
@@ -205,7 +205,7 @@ impl UnfencedWriter {
             .replica
             .with_region_view(delta.region, now_ms, read)
             .ok()??;
-        let shown = i128::from(crate::base::num::parse_i64(&shown)?);
+        let shown = i128::from(redynamo_base::num::parse_i64(&shown)?);
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
     }
 

@@ -10,15 +10,15 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{FinishedOrRerouted, UnfencedWrite, UnfencedWriter, WriteInProgress, quorum_failure};
-use crate::base::id::{Region, Term};
-use crate::causality::Dot;
-use crate::cluster::ClusterView;
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::{Answer, CommandError};
-use crate::replication::read::head_rows_of;
-use crate::replication::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::{CommandResult, Task};
+use crate::read::head_rows_of;
+use crate::shared::quorum::{Nodes, RequiredQuorum, nodes_counted_in_quorum};
+use crate::shared::write_error::WriteError;
+use crate::{CommandResult, Task};
+use redynamo_base::id::{Region, Term};
+use redynamo_causality::Dot;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::{Answer, CommandError};
 
 /// From this many retries on, a write backs off before each one, since it may have to wait for a read lease to expire.
 const RETRIES_BEFORE_BACKOFF: u32 = 8;

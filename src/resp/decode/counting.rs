@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::ProtocolError;
-use crate::memory::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, HEADROOM, Share};
+use redynamo_base::memory::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, HEADROOM, Share};
 
 /// A partly received request of at least this size is rejected only when memory is exhausted, not when it is merely low.
 /// `max-in-flight` already limits the number of such requests.
@@ -139,7 +139,7 @@ fn room_for(come: usize, length: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::{Decoder, Limits, encode_command};
+    use crate::{Decoder, Limits, encode_command};
 
     const MIB: usize = 1 << 20;
 

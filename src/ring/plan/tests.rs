@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use super::super::Ring;
 use super::super::layout::Move;
 use super::*;
-use crate::base::id::{Db, Region};
-use crate::base::rng::Rng;
+use redynamo_base::id::{Db, Region};
+use redynamo_base::rng::Rng;
 
 const ZONES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 

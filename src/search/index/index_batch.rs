@@ -7,14 +7,14 @@ use bytes::Bytes;
 use super::LocalIndex;
 use super::row_names::{IDS_PER_CHUNK, RowNames, last_number, with_number};
 use super::snapshot_reader::decode_record;
-use crate::base::wire::Wire;
-use crate::model::Fault;
-use crate::replica::{AcceptedWrites, Replica};
-use crate::search::SearchResult;
-use crate::search::definition::FieldType;
-use crate::search::indexed::{Indexed, Record};
-use crate::search::query::Scope;
-use crate::storage::{Change, Space};
+use crate::SearchResult;
+use crate::definition::FieldType;
+use crate::indexed::{Indexed, Record};
+use crate::query::Scope;
+use redynamo_base::wire::Wire;
+use redynamo_model::Fault;
+use redynamo_replica::{AcceptedWrites, Replica};
+use redynamo_storage::{Change, Space};
 
 /// A batch ends after this much work, which takes some milliseconds. Commits of clients wait while it is written.
 const FULL_BYTES: usize = 512 << 10;

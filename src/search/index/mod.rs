@@ -22,10 +22,10 @@ pub(super) use self::snapshot_reader::IndexSnapshot;
 use self::snapshot_reader::{ChunkBytes, VectorCache};
 use super::indexed::Indexed;
 use super::{IndexDefinition, SearchResult};
-use crate::base::id::{Partition, Region};
-use crate::model::Fault;
-use crate::replica::{AcceptedWrites, INDEXED_DB, LoggedChange, Replica};
-use crate::storage::Space;
+use redynamo_base::id::{Partition, Region};
+use redynamo_model::Fault;
+use redynamo_replica::{AcceptedWrites, INDEXED_DB, LoggedChange, Replica};
+use redynamo_storage::Space;
 
 const KEYS_PER_PAGE: usize = 256;
 
@@ -37,7 +37,7 @@ struct LocalIndex {
     may_need_sweep: bool,
 }
 
-pub(crate) struct LocalIndexes {
+pub struct LocalIndexes {
     replica: Arc<Replica>,
     /// `None` until it is read from the store. The lock is held for every change of the indexes' rows.
     indexes: Mutex<Option<Vec<LocalIndex>>>,
@@ -45,7 +45,7 @@ pub(crate) struct LocalIndexes {
 }
 
 /// The result of checking some keys of a partition against an index.
-pub(crate) enum Verification {
+pub enum Verification {
     /// The bytes that were read, and the token at which to go on.
     Agrees(usize, Option<u64>),
     /// The index of this name was wrong, and is being rebuilt.
@@ -53,7 +53,7 @@ pub(crate) enum Verification {
 }
 
 impl LocalIndexes {
-    pub(crate) fn new(replica: Arc<Replica>) -> LocalIndexes {
+    pub fn new(replica: Arc<Replica>) -> LocalIndexes {
         LocalIndexes {
             replica,
             indexes: Mutex::default(),
@@ -89,7 +89,7 @@ impl LocalIndexes {
         Ok(MutexGuard::map(indexes, Option::get_or_insert_default))
     }
 
-    pub(crate) fn definitions(&self) -> SearchResult<Vec<Bytes>> {
+    pub fn definitions(&self) -> SearchResult<Vec<Bytes>> {
         Ok(self
             .lock()?
             .iter()
@@ -98,7 +98,7 @@ impl LocalIndexes {
     }
 
     /// Drops some indexes, and creates those of `wanted` that are missing.
-    pub(crate) fn change(&self, unwanted: &[Bytes], wanted: &[Bytes]) -> SearchResult<()> {
+    pub fn change(&self, unwanted: &[Bytes], wanted: &[Bytes]) -> SearchResult<()> {
         let mut indexes = self.lock()?;
         unwanted
             .iter()
@@ -173,7 +173,7 @@ impl LocalIndexes {
 
     /// Returns the index once it has the changes logged before `log_end`, and is complete for `partitions`. Until then, each call
     /// does some of the missing work.
-    pub(crate) fn snapshot(
+    pub fn snapshot(
         &self,
         encoded: &Bytes,
         partitions: &[Partition],
@@ -196,13 +196,13 @@ impl LocalIndexes {
     }
 
     /// Does one batch of the change log. Returns whether it has reached the log's end.
-    pub(crate) fn index_changes(&self) -> SearchResult<bool> {
+    pub fn index_changes(&self) -> SearchResult<bool> {
         self.vector_cache();
         self.follow_log(&mut self.lock()?, self.replica.change_log().unread().end)
     }
 
     /// Does one batch of a sweep, or of deleting a dropped index. Returns the work in bytes, which is 0 if there is none.
-    pub(crate) fn build_or_purge(&self) -> SearchResult<usize> {
+    pub fn build_or_purge(&self) -> SearchResult<usize> {
         let mut indexes = self.lock()?;
         let has_space = self.replica.write_acceptance().accepts(AcceptedWrites::All);
         for index in indexes.iter_mut().filter(|_| has_space) {
@@ -305,7 +305,7 @@ impl LocalIndexes {
     }
 
     /// Checks some keys of a partition against an index, from a token on. Skips a partition that awaits a sweep.
-    pub(crate) fn verify(
+    pub fn verify(
         &self,
         encoded: &Bytes,
         partition: Partition,

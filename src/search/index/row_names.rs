@@ -1,4 +1,4 @@
-//! The rows of the indexes in [`Space::Search`](crate::storage::Space), beside those of the change log. Numbers are big-endian.
+//! The rows of the indexes in [`Space::Search`](redynamo_storage::Space), beside those of the change log. Numbers are big-endian.
 //!
 //! | row | value |
 //! |---|---|
@@ -18,11 +18,11 @@
 
 use bytes::Bytes;
 
-use crate::base::id::Partition;
-use crate::model::score::to_sort_key;
-use crate::ring::slot::Token;
-use crate::search::indexed::Record;
-use crate::search::query::Scope;
+use crate::indexed::Record;
+use crate::query::Scope;
+use redynamo_base::id::Partition;
+use redynamo_model::score::to_sort_key;
+use redynamo_ring::slot::Token;
 
 pub(super) const LAST_NUMBER: &[u8] = b"n";
 pub(super) const DEFINITIONS: &[u8] = b"i";
@@ -34,23 +34,23 @@ const WORDS: usize = 0xffff;
 
 /// Names the rows of the index with this number.
 #[derive(Clone, Copy, PartialEq)]
-pub(in crate::search) struct RowNames(pub(super) u64);
+pub(crate) struct RowNames(pub(super) u64);
 
-pub(in crate::search) fn joined(start: &[u8], end: &[u8]) -> Bytes {
+pub(crate) fn joined(start: &[u8], end: &[u8]) -> Bytes {
     [start, end].concat().into()
 }
 
-pub(in crate::search) fn with_number(start: &[u8], number: u64) -> Bytes {
+pub(crate) fn with_number(start: &[u8], number: u64) -> Bytes {
     joined(start, &number.to_be_bytes())
 }
 
 /// Returns the number with which a row's name or value ends.
-pub(in crate::search) fn last_number(bytes: &[u8]) -> u64 {
+pub(crate) fn last_number(bytes: &[u8]) -> u64 {
     bytes.last_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
 /// Returns the first name after all that start with `prefix`.
-pub(in crate::search) fn after_all(prefix: &[u8]) -> Bytes {
+pub(crate) fn after_all(prefix: &[u8]) -> Bytes {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
     last.map_or_else(Bytes::new, |at| joined(&prefix[..at], &[prefix[at] + 1]))
 }
@@ -91,15 +91,15 @@ impl RowNames {
         self.row(b"d", &id.to_be_bytes())
     }
 
-    pub(in crate::search) fn postings(self, scope: Scope, term: &[u8]) -> Bytes {
+    pub(crate) fn postings(self, scope: Scope, term: &[u8]) -> Bytes {
         self.of_scope(b'p', scope, &[term, &[0]].concat())
     }
 
-    pub(in crate::search) fn postings_of_number(self, field: usize, number: f64) -> Bytes {
+    pub(crate) fn postings_of_number(self, field: usize, number: f64) -> Bytes {
         self.postings(Scope::Tag(field), &to_sort_key(number).to_be_bytes())
     }
 
-    pub(in crate::search) fn term(self, scope: Scope, term: &[u8]) -> Bytes {
+    pub(crate) fn term(self, scope: Scope, term: &[u8]) -> Bytes {
         self.of_scope(b't', scope, term)
     }
 
@@ -119,7 +119,7 @@ impl RowNames {
         with_number(&self.sweeps(), partition.0.into())
     }
 
-    pub(in crate::search) fn documents_in(self, partition: Partition, have_failed: bool) -> Bytes {
+    pub(crate) fn documents_in(self, partition: Partition, have_failed: bool) -> Bytes {
         self.row(
             if have_failed { b"f" } else { b"n" },
             &partition.0.to_be_bytes(),
@@ -134,19 +134,19 @@ impl RowNames {
         self.row(b"I", b"")
     }
 
-    pub(in crate::search) fn documents(self) -> Bytes {
+    pub(crate) fn documents(self) -> Bytes {
         self.row(b"N", b"")
     }
 
-    pub(in crate::search) fn total_length(self) -> Bytes {
+    pub(crate) fn total_length(self) -> Bytes {
         self.row(b"L", b"")
     }
 
-    pub(in crate::search) fn different_words(self) -> Bytes {
+    pub(crate) fn different_words(self) -> Bytes {
         self.row(b"T", b"")
     }
 
-    pub(in crate::search) fn last_failure(self) -> Bytes {
+    pub(crate) fn last_failure(self) -> Bytes {
         self.row(b"F", b"")
     }
 

@@ -8,15 +8,15 @@ use quick_cache::sync::Cache;
 
 use super::LocalIndex;
 use super::row_names::{IDS_PER_CHUNK, RowNames, after_all, last_number};
-use crate::base::id::Partition;
-use crate::base::wire::Wire;
-use crate::model::Fault;
-use crate::replica::Replica;
-use crate::search::definition::IndexDefinition;
-use crate::search::indexed::Record;
-use crate::search::query::Probe;
-use crate::search::{Allowance, SearchResult};
-use crate::storage::{KeyspaceSnapshot, Space};
+use crate::definition::IndexDefinition;
+use crate::indexed::Record;
+use crate::query::Probe;
+use crate::{Allowance, SearchResult};
+use redynamo_base::id::Partition;
+use redynamo_base::wire::Wire;
+use redynamo_model::Fault;
+use redynamo_replica::Replica;
+use redynamo_storage::{KeyspaceSnapshot, Space};
 
 /// The vectors of one field in a range of ids.
 pub(super) struct Chunk {
@@ -43,10 +43,10 @@ pub(super) fn decode_record(raw: Bytes) -> Result<Record, Fault> {
         .map_err(|error| Fault::Store(format!("a record of a search index is invalid: {error}")))
 }
 
-pub(crate) struct IndexSnapshot<'a> {
-    pub(in crate::search) replica: &'a Replica,
-    pub(in crate::search) definition: Arc<IndexDefinition>,
-    pub(in crate::search) names: RowNames,
+pub struct IndexSnapshot<'a> {
+    pub(crate) replica: &'a Replica,
+    pub(crate) definition: Arc<IndexDefinition>,
+    pub(crate) names: RowNames,
     rows: Arc<dyn KeyspaceSnapshot>,
     cache: &'a VectorCache,
 }
@@ -67,16 +67,16 @@ impl<'a> IndexSnapshot<'a> {
         })
     }
 
-    pub(in crate::search) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, Fault> {
+    pub(crate) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, Fault> {
         Ok(self.rows.get(row)?)
     }
 
-    pub(in crate::search) fn count(&self, row: &[u8]) -> Result<u64, Fault> {
+    pub(crate) fn count(&self, row: &[u8]) -> Result<u64, Fault> {
         Ok(last_number(&self.get(row)?.unwrap_or_default()))
     }
 
     /// Returns the rows from `first` through those that start with `last`.
-    pub(in crate::search) fn rows(
+    pub(crate) fn rows(
         &self,
         first: &[u8],
         last: &[u8],
@@ -86,26 +86,23 @@ impl<'a> IndexSnapshot<'a> {
             .map(|row| Ok(row?))
     }
 
-    pub(in crate::search) fn record(&self, id: u64) -> Result<Option<Record>, Fault> {
+    pub(crate) fn record(&self, id: u64) -> Result<Option<Record>, Fault> {
         self.get(&self.names.record(id))?
             .map(decode_record)
             .transpose()
     }
 
-    pub(in crate::search) fn records(&self) -> impl Iterator<Item = Result<(u64, Record), Fault>> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = Result<(u64, Record), Fault>> {
         let all = self.names.records();
         self.rows(&all, &all)
             .map(|row| row.and_then(|(name, raw)| Ok((last_number(&name), decode_record(raw)?))))
     }
 
-    pub(in crate::search) fn id_of(&self, key: &[u8]) -> Result<Option<u64>, Fault> {
+    pub(crate) fn id_of(&self, key: &[u8]) -> Result<Option<u64>, Fault> {
         Ok(self.get(&self.names.id_of(key))?.map(|it| last_number(&it)))
     }
 
-    pub(in crate::search) fn ids_in(
-        &self,
-        partition: Partition,
-    ) -> impl Iterator<Item = Result<u64, Fault>> {
+    pub(crate) fn ids_in(&self, partition: Partition) -> impl Iterator<Item = Result<u64, Fault>> {
         let tokens = self.replica.partitions().tokens(partition).into_iter();
         let rows = tokens.flat_map(|it| {
             self.rows(
@@ -117,20 +114,20 @@ impl<'a> IndexSnapshot<'a> {
     }
 
     /// Returns the partitions for which the index is not complete.
-    pub(in crate::search) fn unbuilt_partitions(&self) -> Result<Vec<Partition>, Fault> {
+    pub(crate) fn unbuilt_partitions(&self) -> Result<Vec<Partition>, Fault> {
         let all = self.names.sweeps();
         self.rows(&all, &all)
             .map(|row| Ok(Partition(last_number(&row?.0) as u16)))
             .collect()
     }
 
-    pub(in crate::search) fn distance(&self, probe: &Probe, id: u64) -> Result<Option<f64>, Fault> {
+    pub(crate) fn distance(&self, probe: &Probe, id: u64) -> Result<Option<f64>, Fault> {
         let vectors = self.get(&self.names.vectors(probe.field, id))?;
         Ok(vectors.and_then(|it| probe.distance(&it)))
     }
 
     /// Returns the distance of every document within the probe's radius, in the order of their ids.
-    pub(in crate::search) fn distances(
+    pub(crate) fn distances(
         &self,
         probe: &Probe,
         allowance: &mut Allowance,

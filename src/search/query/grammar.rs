@@ -7,14 +7,14 @@ use bytes::Bytes;
 
 use super::tokens::{COMPARISONS, Class, Lexeme, Lexer, unescape};
 use super::{Clause, ParsedQuery, Probe, Proximity, Scope, TermPattern, Terms, Weighted};
-use crate::base::num::parse_f64;
-use crate::commands::CommandError;
-use crate::commands::core::call::{int_as, is_one_of, keyword};
-use crate::commands::geo::{Point, unit};
-use crate::search::SearchResult;
-use crate::search::definition::{FieldType, IndexDefinition};
-use crate::search::refusals::{keyword_of, over_limit, quoted, text_of, unsupported};
-use crate::search::words::{Language, STEM_MARK, lowercase, split_words, term_of};
+use crate::SearchResult;
+use crate::definition::{FieldType, IndexDefinition};
+use crate::refusals::{keyword_of, over_limit, quoted, text_of, unsupported};
+use crate::words::{Language, STEM_MARK, lowercase, split_words, term_of};
+use redynamo_base::num::parse_f64;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::call::{int_as, is_one_of, keyword};
+use redynamo_commands::geo::{Point, unit};
 
 /// This includes each use of a parameter.
 const MAX_QUERY_BYTES: usize = 1 << 20;
@@ -36,15 +36,15 @@ const TUNING: &[&str] = &[
 ];
 
 /// The options of a request that decide what its query means.
-pub(in crate::search) struct QueryOptions {
-    pub(in crate::search) dialect: usize,
-    pub(in crate::search) parameters: BTreeMap<Bytes, Bytes>,
-    pub(in crate::search) language: Language,
-    pub(in crate::search) is_verbatim: bool,
-    pub(in crate::search) keeps_stop_words: bool,
+pub(crate) struct QueryOptions {
+    pub(crate) dialect: usize,
+    pub(crate) parameters: BTreeMap<Bytes, Bytes>,
+    pub(crate) language: Language,
+    pub(crate) is_verbatim: bool,
+    pub(crate) keeps_stop_words: bool,
     /// The bits of the text fields that are searched.
-    pub(in crate::search) text_fields: u64,
-    pub(in crate::search) proximity: Proximity,
+    pub(crate) text_fields: u64,
+    pub(crate) proximity: Proximity,
 }
 
 /// `None` stands for a stop word, which the clause around it leaves out.
@@ -63,7 +63,7 @@ struct Parser<'a> {
     named_distances: Vec<(Bytes, Probe)>,
 }
 
-pub(in crate::search) fn parse_query(
+pub(crate) fn parse_query(
     index: &IndexDefinition,
     query: &[u8],
     options: &QueryOptions,
@@ -734,7 +734,7 @@ fn invalid_attribute(name: &str) -> CommandError {
 
 impl ParsedQuery {
     /// Adds the options `FILTER` and `GEOFILTER`, each a field and what a query would have in brackets.
-    pub(in crate::search) fn add_filters(
+    pub(crate) fn add_filters(
         &mut self,
         index: &IndexDefinition,
         filters: &[(&Bytes, Vec<Bytes>)],

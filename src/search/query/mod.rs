@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 pub(super) use self::grammar::{QueryOptions, parse_query};
 use super::vector::VectorSpace;
-use crate::base::glob;
-use crate::commands::geo::Point;
+use redynamo_base::glob;
+use redynamo_commands::geo::Point;
 
 #[derive(Clone)]
 pub(super) struct ParsedQuery {

@@ -42,7 +42,7 @@ fn is_escapable(byte: &u8) -> bool {
     byte.is_ascii_punctuation() || byte.is_ascii_whitespace()
 }
 
-pub(in crate::search) fn unescape(text: &str) -> String {
+pub(crate) fn unescape(text: &str) -> String {
     let (mut plain, mut chars) = (String::with_capacity(text.len()), text.chars().peekable());
     while let Some(next) = chars.next() {
         let escaped =
@@ -66,7 +66,7 @@ fn word_length(text: &str) -> usize {
     }
 }
 
-pub(in crate::search) fn number_length(text: &str) -> usize {
+pub(crate) fn number_length(text: &str) -> usize {
     let bytes = text.as_bytes();
     let after_digits = |from: usize| {
         from + bytes[from..]
@@ -95,7 +95,7 @@ pub(in crate::search) fn number_length(text: &str) -> usize {
 }
 
 /// Returns what stands between the quote that begins `text` and the next one without a backslash.
-pub(in crate::search) fn between_quotes(text: &str, quote: char) -> Option<&str> {
+pub(crate) fn between_quotes(text: &str, quote: char) -> Option<&str> {
     let (inside, mut is_escaped) = (text.strip_prefix(quote)?, false);
     let end = inside.find(|next| {
         let ends = next == quote && !is_escaped;
@@ -174,7 +174,7 @@ impl<'a> Lexer<'a> {
     }
 }
 
-pub(in crate::search) fn name_after(text: &str, mark: char) -> Option<&str> {
+pub(crate) fn name_after(text: &str, mark: char) -> Option<&str> {
     let rest = text.strip_prefix(mark)?;
     Some(&rest[..word_length(rest)]).filter(|it| !it.is_empty())
 }

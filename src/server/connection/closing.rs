@@ -6,9 +6,9 @@ use std::task::Poll;
 
 use tokio::time::{sleep, timeout};
 
-use crate::base::timeouts::server::CLOSE_CHECK;
-use crate::commands::core::requester::Requester;
-use crate::tls::Stream;
+use redynamo_base::timeouts::server::CLOSE_CHECK;
+use redynamo_commands::core::requester::Requester;
+use redynamo_tls::Stream;
 
 /// Runs `work`, and tells `requester` if the connection closes meanwhile.
 pub(super) async fn watch(stream: &Stream, requester: &Requester, work: impl Future<Output = ()>) {

@@ -1,12 +1,12 @@
 //! Throttles writes to the rate of eviction. Commands that may add data wait for a [byte
-//! allowance](crate::coordinator::write_credit), and are refused while eviction cannot free space.
+//! allowance](redynamo_executor::write_credit), and are refused while eviction cannot free space.
 
-use crate::commands::core::errors::DATA_FULL;
-use crate::commands::core::spec::{Flags, Handler};
-use crate::commands::{Call, CommandError, Prefixed, Session, Spec};
-use crate::node::Node;
-use crate::resp::Arguments;
-use crate::server::observe::stats::Stats;
+use crate::observe::stats::Stats;
+use redynamo_commands::core::errors::DATA_FULL;
+use redynamo_commands::core::spec::{Flags, Handler};
+use redynamo_commands::{Call, CommandError, Prefixed, Session, Spec};
+use redynamo_node::Node;
+use redynamo_resp::Arguments;
 
 /// Charges a command against the write allowance set by eviction, without waiting. Returns whether the command may start.
 #[inline]
@@ -16,7 +16,7 @@ pub(super) fn try_pay(
     spec: Option<&'static Spec>,
     args: &Arguments,
 ) -> bool {
-    let credit = node.coordinator.write_credit();
+    let credit = node.executor.write_credit();
     !credit.is_throttling_writes()
         || adding(session, spec, args).is_none()
         || !credit.is_data_limit_reached() && credit.try_spend(args)
@@ -31,7 +31,7 @@ pub(super) async fn pay(
     spec: Option<&'static Spec>,
     args: &Arguments,
 ) -> Result<(), CommandError> {
-    let credit = node.coordinator.write_credit();
+    let credit = node.executor.write_credit();
     if credit.is_throttling_writes()
         && let Some(spec) = adding(session, spec, args)
     {

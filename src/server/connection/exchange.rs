@@ -22,20 +22,20 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::{Connection, End, FLUSH_BYTES, closing};
-use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
-use crate::commands::Session;
-use crate::config::OutputLimit;
-use crate::memory::{HEADROOM, Share};
-use crate::metrics;
-use crate::node::Node;
-use crate::replication::CommandResult;
-use crate::replication::shared::large::long_replies::{
+use crate::clients::Unread;
+use crate::listener::close_and_drain;
+use redynamo_base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
+use redynamo_base::memory::{HEADROOM, Share};
+use redynamo_base::metrics;
+use redynamo_commands::Session;
+use redynamo_config::OutputLimit;
+use redynamo_node::Node;
+use redynamo_replication::CommandResult;
+use redynamo_replication::shared::large::long_replies::{
     count_remaining_elements, encode_next_elements,
 };
-use crate::resp::{Long, Protocol, Reply};
-use crate::server::clients::Unread;
-use crate::server::listener::close_and_drain;
-use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
+use redynamo_resp::{Long, Protocol, Reply};
+use redynamo_tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 
 /// The buffer capacity reserved for a socket read.
 const READ_BYTES: usize = 16 * 1024;
@@ -362,7 +362,7 @@ impl Connection {
         protocol: Protocol,
         long: &Long,
     ) -> Result<(), End> {
-        let env = self.server.node().coordinator.env().clone();
+        let env = self.server.node().executor.env().clone();
         let mut part = BytesMut::new();
         let mut more = true;
         let shape = long.shape();

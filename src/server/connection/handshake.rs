@@ -9,10 +9,10 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
 use super::Connection;
-use crate::base::timeouts::server::CLIENT_HANDSHAKE_WAIT;
-use crate::commands::core::session::Discovery;
-use crate::resp::Arguments;
-use crate::tls::Stream;
+use redynamo_base::timeouts::server::CLIENT_HANDSHAKE_WAIT;
+use redynamo_commands::core::session::Discovery;
+use redynamo_resp::Arguments;
+use redynamo_tls::Stream;
 
 /// Part of the library's name, and of the default client name in its `HELLO`.
 const LIBRARY: &[u8] = b"SE.Redis";

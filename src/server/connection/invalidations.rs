@@ -2,10 +2,10 @@
 //! outstanding.
 
 use super::Connection;
-use crate::commands::core::spec::Flags;
-use crate::commands::{Session, Spec};
-use crate::coordinator::tracking::InvalidationDelay;
-use crate::resp::encode;
+use redynamo_commands::core::spec::Flags;
+use redynamo_commands::{Session, Spec};
+use redynamo_executor::tracking::InvalidationDelay;
+use redynamo_resp::encode;
 
 impl Connection {
     /// Appends the invalidations that have arrived to the output.

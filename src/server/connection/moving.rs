@@ -1,8 +1,8 @@
 //! Sends maintenance notifications, which ask a client to move to another node, while the connection waits for requests.
 
 use super::{Connection, End};
-use crate::commands::core::session::{ClientMode, Notices};
-use crate::tls::Stream;
+use redynamo_commands::core::session::{ClientMode, Notices};
+use redynamo_tls::Stream;
 
 impl Connection {
     /// Returns whether the client has enabled maintenance notifications and has not received `MOVING` yet.

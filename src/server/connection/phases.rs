@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use crate::env::let_ready_tasks_run;
+use redynamo_peer::env::let_ready_tasks_run;
 
 const BATCHES_SKIPPED: u8 = 16;
 

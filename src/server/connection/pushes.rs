@@ -2,11 +2,11 @@
 //! subscribers and monitors use this code.
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::commands::core::handling::Mark;
-use crate::commands::{Call, Spec};
-use crate::resp::Arguments;
-use crate::server::pubsub::Inbox;
-use crate::tls::Stream;
+use crate::pubsub::Inbox;
+use redynamo_commands::core::handling::Mark;
+use redynamo_commands::{Call, Spec};
+use redynamo_resp::Arguments;
+use redynamo_tls::Stream;
 
 impl Connection {
     /// Shows a command to `MONITOR` clients, unless its argument count, the connection's state or ACL rules will prevent it from

@@ -3,11 +3,11 @@
 
 use bytes::BytesMut;
 
-use crate::memory::HEADROOM;
-use crate::node::CurrentNode;
-use crate::replication::MANY_ARGUMENTS;
-use crate::resp::{Long, Protocol, Reply, ReplyShape, encode};
-use crate::storage::CommitTicket;
+use redynamo_base::memory::HEADROOM;
+use redynamo_node::CurrentNode;
+use redynamo_replication::MANY_ARGUMENTS;
+use redynamo_resp::{Long, Protocol, Reply, ReplyShape, encode};
+use redynamo_storage::CommitTicket;
 
 /// Values of at least this size are streamed to the client in parts of [`FLUSH_BYTES`](super::FLUSH_BYTES).
 const LARGE_BYTES: usize = 4 << 20;
@@ -151,7 +151,7 @@ fn lacks_memory(items: &[Reply]) -> bool {
 /// this thread will be busy.
 fn has_large(current: &CurrentNode, items: &[Reply]) -> bool {
     if items.len() >= MANY_ARGUMENTS {
-        current.get().coordinator.env().step_aside();
+        current.get().executor.env().step_aside();
     }
     items.iter().any(|item| match item {
         Reply::Bulk(bytes) => bytes.len() >= LARGE_BYTES,

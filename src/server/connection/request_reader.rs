@@ -9,12 +9,12 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use super::Called;
-use crate::commands::core::spec::Handler;
-use crate::commands::{Session, Spec};
-use crate::node::Node;
-use crate::resp::{Arguments, Decoder, Limits, ProtocolError};
-use crate::ring::Token;
-use crate::server::Server;
+use crate::Server;
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::{Session, Spec};
+use redynamo_node::Node;
+use redynamo_resp::{Arguments, Decoder, Limits, ProtocolError};
+use redynamo_ring::Token;
 
 /// The maximum number of requests that are decoded ahead.
 const AHEAD: usize = 64;

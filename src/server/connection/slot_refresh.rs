@@ -13,15 +13,15 @@
 use std::time::{Duration, Instant};
 
 use super::Connection;
-use crate::base::timeouts::server::STABLE_SLOTS_TIMEOUT;
-use crate::commands::Spec;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Notices;
-use crate::commands::core::spec::{Group, Handler};
-use crate::metrics;
-use crate::node::Node;
-use crate::resp::Reply;
-use crate::ring::Slot;
+use redynamo_base::metrics;
+use redynamo_base::timeouts::server::STABLE_SLOTS_TIMEOUT;
+use redynamo_commands::Spec;
+use redynamo_commands::core::host::Host;
+use redynamo_commands::core::session::Notices;
+use redynamo_commands::core::spec::{Group, Handler};
+use redynamo_node::Node;
+use redynamo_resp::Reply;
+use redynamo_ring::Slot;
 
 /// The delay before a `MOVED` for the same slot map is repeated. It doubles each time.
 const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(100);
@@ -83,7 +83,7 @@ impl Connection {
         args: &[bytes::Bytes],
         now: Instant,
     ) -> Option<Reply> {
-        let view = node.coordinator.view().load();
+        let view = node.executor.view().load();
         let knows = self.session.slots_seen == Some(view.slots.hash) && !self.ignores_notices();
         if knows || !self.stands_alone() || self.server.is_starting() {
             return None;

@@ -7,29 +7,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Called, Connection, Running, credit};
-use crate::base::id::Db;
-use crate::base::num::parse_i64;
-use crate::cluster::NUMBERED_MESSAGES;
-use crate::commands::core::caching::TrackingMode;
-use crate::commands::core::errors::{check_key_length, miscounted};
-use crate::commands::core::handling::{InMulti, Mark};
-use crate::commands::core::host::Host;
-use crate::commands::core::session::{ClientMode, Quorum};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler};
-use crate::commands::node::debug;
-use crate::commands::node::pubsub::News;
-use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
-use crate::commands::{Call, CommandError, Prefixed, Session, Spec};
-use crate::coordinator::scripts::read_keys;
-use crate::memory::HEADROOM;
-use crate::node::Node;
-use crate::replica::INDEXED_DB;
-use crate::replication::routing::pipeline::Pipeline;
-use crate::replication::shared::transaction;
-use crate::replication::{CommandResult, StartedCommand, Task};
-use crate::resp::{Arguments, Reply};
-use crate::server::tracking::lists_reads;
-use crate::storage::CommitTicket;
+use crate::tracking::lists_reads;
+use redynamo_base::id::Db;
+use redynamo_base::memory::HEADROOM;
+use redynamo_base::num::parse_i64;
+use redynamo_cluster::NUMBERED_MESSAGES;
+use redynamo_commands::core::caching::TrackingMode;
+use redynamo_commands::core::errors::{check_key_length, miscounted};
+use redynamo_commands::core::handling::{InMulti, Mark};
+use redynamo_commands::core::host::Host;
+use redynamo_commands::core::session::{ClientMode, Quorum};
+use redynamo_commands::core::spec::{ClusterCall, Flags, Group, Handler};
+use redynamo_commands::node::debug;
+use redynamo_commands::node::pubsub::News;
+use redynamo_commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
+use redynamo_commands::{Call, CommandError, Prefixed, Session, Spec};
+use redynamo_executor::scripts::read_keys;
+use redynamo_node::Node;
+use redynamo_replica::INDEXED_DB;
+use redynamo_replication::routing::pipeline::Pipeline;
+use redynamo_replication::shared::transaction;
+use redynamo_replication::{CommandResult, StartedCommand, Task};
+use redynamo_resp::{Arguments, Reply};
+use redynamo_storage::CommitTicket;
 
 /// The memory overhead of a command queued by `MULTI`, excluding its arguments.
 const QUEUED_BYTES: u64 = 64;
@@ -249,11 +249,7 @@ impl Connection {
         }
         self.refresh();
         let publishes = publishes_in_step(&self.queue)
-            && node
-                .coordinator
-                .view()
-                .load()
-                .all_support(NUMBERED_MESSAGES);
+            && node.executor.view().load().all_support(NUMBERED_MESSAGES);
         let fits = |call: Call| {
             (Pipeline::can_queue(&call) || publishes && News::of(&call).is_some())
                 && call.keys().all(|key| check_key_length(key).is_ok())
@@ -280,7 +276,7 @@ impl Connection {
             &queue,
             &[],
         );
-        match self.pipeline.queue_or_run_now(&node.coordinator, task) {
+        match self.pipeline.queue_or_run_now(&node.executor, task) {
             Some(finished) => self.take_answer(finished, None, running, began),
             None => self.waiting.push(running),
         }
@@ -293,9 +289,9 @@ impl Connection {
         watched: &[WatchedKey],
     ) -> (CommandResult, Option<CommitTicket>) {
         let (db, early) = (self.session.db, count_early(&queue));
-        let coordinator = &node.coordinator;
+        let executor = &node.executor;
         if early > 0 {
-            let checking = coordinator.are_watched_keys_unchanged(self.session.quorum, watched);
+            let checking = executor.are_watched_keys_unchanged(self.session.quorum, watched);
             match checking.await {
                 Ok(true) => {}
                 Ok(false) => return (Reply::NilArray.into(), None),
@@ -303,7 +299,7 @@ impl Connection {
             }
         }
         let publishes =
-            publishes_in_step(&queue) && coordinator.view().load().all_support(NUMBERED_MESSAGES);
+            publishes_in_step(&queue) && executor.view().load().all_support(NUMBERED_MESSAGES);
         let mut selected = db;
         for (at, queued) in queue.iter_mut().enumerate() {
             self.refresh();
@@ -343,7 +339,7 @@ impl Connection {
         });
         let first = asked.next().map_or(own, |(_, quorum)| quorum);
         asked.fold(first, |all, (db, next)| {
-            node.coordinator.quorums().stricter_of(db, all, next)
+            node.executor.quorums().stricter_of(db, all, next)
         })
     }
 
@@ -401,7 +397,7 @@ impl Connection {
         let session = &self.session;
         let task = || task_of_step(session, (db, quorum), queue, watched);
         match finished(
-            node.coordinator
+            node.executor
                 .start_atomic_cross_slot_task(task(), session.mode),
         )
         .await
@@ -469,7 +465,7 @@ impl Connection {
             all.push(if queued.in_step().is_some() {
                 let mut reply = replies.next().unwrap_or(Reply::Nil);
                 if queued.flushes_indexes(&self.session) {
-                    reply = Box::pin(node.coordinator.searcher().drop_indexes_after(reply.into()))
+                    reply = Box::pin(node.executor.searcher().drop_indexes_after(reply.into()))
                         .await
                         .reply;
                 }

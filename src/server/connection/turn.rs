@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::commands::Spec;
-use crate::commands::core::spec::Flags;
-use crate::memory::{HEADROOM, NoHeadroom, STEP};
-use crate::node::Node;
-use crate::replication::CommandResult;
-use crate::tls::Stream;
+use redynamo_base::memory::{HEADROOM, NoHeadroom, STEP};
+use redynamo_commands::Spec;
+use redynamo_commands::core::spec::Flags;
+use redynamo_node::Node;
+use redynamo_replication::CommandResult;
+use redynamo_tls::Stream;
 
 /// After this many requests the connection yields to other tasks: about one socket read of small requests.
 const REQUESTS: usize = 1_000;

@@ -8,19 +8,19 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
-use crate::commands::acl::CallSite;
-use crate::commands::core::spec::Flags;
-use crate::commands::core::waiting::BlockTimeout;
-use crate::commands::{Call, Prefixed, Session, Spec};
-use crate::coordinator::access::AccessControl;
-use crate::coordinator::blocking::waiting;
-use crate::coordinator::tracking::InvalidationDelay;
-use crate::replication::{CommandResult, Task};
-use crate::resp::{Arguments, Reply};
-use crate::server::Server;
-use crate::server::clients::Unblock;
-use crate::server::observe::slow::HeldArguments;
-use crate::tls::Stream;
+use crate::Server;
+use crate::clients::Unblock;
+use crate::observe::slow::HeldArguments;
+use redynamo_commands::acl::CallSite;
+use redynamo_commands::core::spec::Flags;
+use redynamo_commands::core::waiting::BlockTimeout;
+use redynamo_commands::{Call, Prefixed, Session, Spec};
+use redynamo_executor::access::AccessControl;
+use redynamo_executor::blocking::waiting;
+use redynamo_executor::tracking::InvalidationDelay;
+use redynamo_replication::{CommandResult, Task};
+use redynamo_resp::{Arguments, Reply};
+use redynamo_tls::Stream;
 
 /// The answer to a client that CLIENT UNBLOCK woke with an error.
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
@@ -84,8 +84,8 @@ impl Connection {
                 () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
             })
         };
-        let coordinator = || server.node().coordinator.clone();
-        let mut waited = pin!(waiting::run_blocking_command(coordinator, task, ended));
+        let executor = || server.node().executor.clone();
+        let mut waited = pin!(waiting::run_blocking_command(executor, task, ended));
         let inbox = self.server.pubsub.inbox(self.session.id);
         let waited = loop {
             tokio::select! {

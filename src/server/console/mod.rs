@@ -17,13 +17,13 @@ use tokio::time::timeout;
 pub(super) use self::sign_in::ConsoleLogins;
 use super::Server;
 use super::http::{HttpRequest, Status, response_with_headers};
-use crate::base::runbooks::RUNBOOKS;
-use crate::base::timeouts::server::{ADMIN_REQUEST_TIMEOUT, CONSOLE_CALL_TIMEOUT};
-use crate::commands::Session;
-use crate::config::Requirement;
-use crate::resp::client_side::encode_command;
-use crate::resp::{Arguments, Decoder, Limits};
-use crate::tls::Stream;
+use redynamo_base::program::Program;
+use redynamo_base::timeouts::server::{ADMIN_REQUEST_TIMEOUT, CONSOLE_CALL_TIMEOUT};
+use redynamo_commands::Session;
+use redynamo_config::Requirement;
+use redynamo_resp::client_side::encode_command;
+use redynamo_resp::{Arguments, Decoder, Limits};
+use redynamo_tls::Stream;
 
 /// All that the page sends. The admin port is often open to more machines than the client port is.
 const COMMANDS: [&str; 10] = [
@@ -156,7 +156,8 @@ pub(super) async fn answer(
 
 fn file(name: &str) -> Option<(&'static str, &'static str)> {
     match name.strip_prefix("runbooks/") {
-        Some(name) => RUNBOOKS
+        Some(name) => Program::running()
+            .runbooks
             .iter()
             .find(|it| it.0 == name)
             .map(|it| (TEXT, it.1)),

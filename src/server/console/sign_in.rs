@@ -10,21 +10,21 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::{ConsoleError, HttpClient, RESP};
-use crate::base::timeouts::server::CONSOLE_LOGIN;
-use crate::commands::acl::{Credential, PasswordHash};
-use crate::commands::core::session::DEFAULT_USER;
-use crate::commands::{Call, Session, find};
-use crate::config::{Config, Requirement};
-use crate::resp::Protocol;
-use crate::server::Server;
-use crate::server::http::HttpRequest;
+use crate::Server;
+use crate::http::HttpRequest;
+use redynamo_base::timeouts::server::CONSOLE_LOGIN;
+use redynamo_commands::acl::{Credential, PasswordHash};
+use redynamo_commands::core::session::DEFAULT_USER;
+use redynamo_commands::{Call, Session, find};
+use redynamo_config::{Config, Requirement};
+use redynamo_resp::Protocol;
 
 /// A further login ends the user's oldest.
 const MAX_LOGINS_PER_USER: usize = 64;
 
 /// The current logins at this node, oldest first.
 #[derive(Default)]
-pub(in crate::server) struct ConsoleLogins(Mutex<Vec<ConsoleLogin>>);
+pub(crate) struct ConsoleLogins(Mutex<Vec<ConsoleLogin>>);
 
 #[derive(Clone)]
 struct ConsoleLogin {
@@ -216,8 +216,8 @@ fn is_local(client: HttpClient, request: &HttpRequest) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::http::{Parsed, parse};
-    use crate::server::testing::server_and_store;
+    use crate::http::{Parsed, parse};
+    use crate::testing::server_and_store;
 
     #[tokio::test(start_paused = true)]
     async fn a_login_expires_and_many_logins_displace_only_those_of_the_same_user() {

@@ -4,15 +4,15 @@ use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-use crate::commands::Session;
-use crate::commands::core::facts::FollowerFacts;
+use redynamo_commands::Session;
+use redynamo_commands::core::facts::FollowerFacts;
 
 /// The maximum number of unacknowledged batches of changes that are tracked per follower.
 const MAX_ROUNDS: usize = 4096;
 
 /// What a follower was sent, and what it has acknowledged. Offsets count the bytes after the snapshot.
 #[derive(Debug)]
-pub(crate) struct FollowerProgress {
+pub struct FollowerProgress {
     /// The replica state as `INFO replication` shows it.
     pub(super) state: &'static str,
     sent: u64,
@@ -59,7 +59,7 @@ impl FollowerProgress {
     }
 
     /// Returns the follower's state for `INFO replication` and `ROLE`.
-    pub(crate) fn facts(&self, session: &Session) -> FollowerFacts {
+    pub fn facts(&self, session: &Session) -> FollowerFacts {
         let host = session.addr.rsplit_once(':').map_or("", |(host, _)| host);
         FollowerFacts {
             ip: host.trim_matches(['[', ']']).to_owned(),

@@ -18,17 +18,17 @@ use super::clients::Client;
 use super::exported_indexes::ExportedIndexes;
 use super::rdb_file::RdbFile;
 use super::{Server, run_id};
-use crate::base::num::parse_u64;
-use crate::base::timeouts::server::FOLLOWER_TIMEOUT;
-use crate::commands::core::session::ClientMode;
-use crate::commands::node::follow::Follower;
-use crate::commands::{Call, Session, find};
-use crate::coordinator::Coordinator;
-use crate::coordinator::export::{Export, ExportError, ExportSummary};
-use crate::rdb::write::functions_payload;
-use crate::replication::step::scanner::ScanScope;
-use crate::resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
-use crate::tls::Stream;
+use redynamo_base::num::parse_u64;
+use redynamo_base::timeouts::server::FOLLOWER_TIMEOUT;
+use redynamo_commands::core::session::ClientMode;
+use redynamo_commands::node::follow::Follower;
+use redynamo_commands::{Call, Session, find};
+use redynamo_executor::Executor;
+use redynamo_executor::export::{Export, ExportError, ExportSummary};
+use redynamo_rdb::write::functions_payload;
+use redynamo_replication::step::scanner::ScanScope;
+use redynamo_resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
+use redynamo_tls::Stream;
 
 /// The interval between batches of changes sent to a Redis replica. Writes to one row within an interval are coalesced.
 const ROUND_EVERY: Duration = Duration::from_millis(20);
@@ -52,7 +52,7 @@ enum FollowError {
 
 /// The sending half of a follower's connection.
 struct Sender<'a> {
-    coordinator: Arc<Coordinator>,
+    executor: Arc<Executor>,
     client: &'a Client,
     wants: Follower,
     writer: WriteHalf<&'a mut Stream>,
@@ -86,9 +86,9 @@ impl Server {
         };
         let (reader, writer) = tokio::io::split(stream);
         let has_sent = AtomicBool::new(false);
-        let coordinator = self.node().coordinator.clone();
+        let executor = self.node().executor.clone();
         let mut sender = Sender {
-            coordinator,
+            executor,
             client,
             wants,
             writer,
@@ -164,9 +164,9 @@ fn note(client: &Client, change: impl FnOnce(&mut FollowerProgress)) {
 
 impl Sender<'_> {
     async fn run(&mut self, scope: ScanScope) -> Result<(), FollowError> {
-        let (coordinator, wants) = (self.coordinator.clone(), self.wants);
+        let (executor, wants) = (self.executor.clone(), self.wants);
         let export = self
-            .while_waiting(Export::begin(&coordinator, scope, &wants))
+            .while_waiting(Export::begin(&executor, scope, &wants))
             .await?;
         let sending = async {
             self.send_snapshot(&export).await?;
@@ -197,9 +197,9 @@ impl Sender<'_> {
     }
 
     async fn send_snapshot(&mut self, export: &Export) -> Result<(), FollowError> {
-        let (coordinator, wants) = (self.coordinator.clone(), self.wants);
+        let (executor, wants) = (self.executor.clone(), self.wants);
         let mut file = self
-            .while_waiting(RdbFile::of(&coordinator, export, wants))
+            .while_waiting(RdbFile::of(&executor, export, wants))
             .await?;
         self.libraries = std::mem::take(&mut file.libraries);
         self.indexes = std::mem::take(&mut file.indexes);
@@ -259,15 +259,15 @@ impl Sender<'_> {
     async fn send_tick(&mut self) -> Result<usize, FollowError> {
         let mut commands = BytesMut::new();
         // If they cannot be read, the next tick retries.
-        let coordinator = &self.coordinator;
-        if let Some(libraries) = coordinator.libraries().library_codes(coordinator).await
+        let executor = &self.executor;
+        if let Some(libraries) = executor.libraries().library_codes(executor).await
             && libraries != self.libraries
         {
             let dump = functions_payload(&libraries);
             encode_command(&[b"FUNCTION", b"RESTORE", &dump, b"FLUSH"], &mut commands);
             self.libraries = libraries;
         }
-        if let Some(indexes) = ExportedIndexes::read(coordinator).await
+        if let Some(indexes) = ExportedIndexes::read(executor).await
             && indexes != self.indexes
         {
             indexes.put_changes(&self.indexes, &mut commands);

@@ -11,11 +11,11 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::MigrateError;
-use crate::base::timeouts::server::MIGRATE_IDLE_TIMEOUT;
-use crate::commands::dump::migrate::{MigrateTarget, Migration};
-use crate::resp::Reply;
-use crate::resp::client_side::{encode_command, read_reply};
-use crate::tls::{Stream, Tls};
+use redynamo_base::timeouts::server::MIGRATE_IDLE_TIMEOUT;
+use redynamo_commands::dump::migrate::{MigrateTarget, Migration};
+use redynamo_resp::Reply;
+use redynamo_resp::client_side::{encode_command, read_reply};
+use redynamo_tls::{Stream, Tls};
 
 /// The maximum number of idle connections, as in Redis.
 const MAX_IDLE: usize = 64;

@@ -11,13 +11,13 @@ use futures_util::future::try_join_all;
 use self::link::Link;
 pub(crate) use self::link::LinkPool;
 use super::Server;
-use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::dump::migrate::Migration;
-use crate::config::Requirement;
-use crate::coordinator::Coordinator;
-use crate::coordinator::migrate::DumpedKey;
-use crate::replication::{CommandResult, CommandWrites, StartedCommand, Task};
-use crate::resp::{Reply, encode_command};
+use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_commands::dump::migrate::Migration;
+use redynamo_config::Requirement;
+use redynamo_executor::Executor;
+use redynamo_executor::migrate::DumpedKey;
+use redynamo_replication::{CommandResult, CommandWrites, StartedCommand, Task};
+use redynamo_resp::{Reply, encode_command};
 
 /// The number of keys that are held in memory at once.
 const BATCH: usize = 32;
@@ -51,7 +51,7 @@ impl From<CommandResult> for MigrateError {
 /// One call of `MIGRATE`.
 pub(super) struct Transfer {
     server: Arc<Server>,
-    coordinator: Arc<Coordinator>,
+    executor: Arc<Executor>,
     task: Task,
     migration: Migration,
     /// The connection to the target, opened when the first existing key is found.
@@ -64,12 +64,12 @@ pub(super) struct Transfer {
 impl Server {
     pub(super) fn start_migrate(
         self: &Arc<Self>,
-        coordinator: &Arc<Coordinator>,
+        executor: &Arc<Executor>,
         task: Task,
         migration: Migration,
     ) -> StartedCommand {
-        let mut transfer = Transfer::new(self, coordinator, task, migration);
-        StartedCommand::Later(coordinator.spawn_detached(async move {
+        let mut transfer = Transfer::new(self, executor, task, migration);
+        StartedCommand::Later(executor.spawn_detached(async move {
             let result = transfer.run().await;
             let outcome = match result {
                 Err(MigrateError::Here(_, outcome)) => outcome,
@@ -87,13 +87,13 @@ impl Server {
 impl Transfer {
     pub(super) fn new(
         server: &Arc<Server>,
-        coordinator: &Arc<Coordinator>,
+        executor: &Arc<Executor>,
         task: Task,
         migration: Migration,
     ) -> Transfer {
         Transfer {
             server: server.clone(),
-            coordinator: coordinator.clone(),
+            executor: executor.clone(),
             task,
             migration,
             link: None,
@@ -155,7 +155,7 @@ impl Transfer {
         keys: Vec<Bytes>,
         replace: bool,
     ) -> Result<Vec<Bytes>, MigrateError> {
-        let dump = |key| self.coordinator.dump(&self.task, key);
+        let dump = |key| self.executor.dump(&self.task, key);
         let dumps = try_join_all(keys.into_iter().map(dump)).await?;
         let dumps: Vec<DumpedKey> = dumps.into_iter().flatten().collect();
         if dumps.is_empty() {
@@ -166,7 +166,7 @@ impl Transfer {
             return Ok(Vec::new());
         }
         let deletions = restored.iter().map(|dumped| {
-            self.coordinator
+            self.executor
                 .delete_dumped_key_if_unchanged(&self.task, dumped)
         });
         let mut changed = Vec::new();

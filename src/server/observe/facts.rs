@@ -2,25 +2,25 @@
 
 use super::stats::{CommandStats, Stats, Sum};
 use super::system::{self, Process};
-use crate::base::id::{Db, NodeId, Region};
-use crate::cluster::DemotionReason;
-use crate::cluster::view::MemberStatus;
-use crate::commands::core::facts::{
+use crate::Server;
+use crate::layouts::to_take_over;
+use crate::operate::oldest_hint_ms;
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::memory::index_limit;
+use redynamo_base::metrics::{self, BUCKETS_US};
+use redynamo_base::program::{Program, VERSION};
+use redynamo_cluster::DemotionReason;
+use redynamo_cluster::view::MemberStatus;
+use redynamo_commands::core::facts::{
     ClientFacts, ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts,
     Histogram, KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ReportedRole,
     ServerFacts, StatsFacts,
 };
-use crate::commands::core::host::Host;
-use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
-use crate::config::Supervised;
-use crate::memory::index_limit;
-use crate::metrics::{self, BUCKETS_US};
-use crate::node::Node;
-use crate::replica::HintStats;
-use crate::server::Server;
-use crate::server::layouts::to_take_over;
-use crate::server::operate::oldest_hint_ms;
-use crate::storage::{FORMAT_VERSION, StoreUsage};
+use redynamo_commands::core::host::Host;
+use redynamo_config::Supervised;
+use redynamo_node::Node;
+use redynamo_replica::HintStats;
+use redynamo_storage::{FORMAT_VERSION, StoreUsage};
 
 pub fn of(server: &Server) -> Facts {
     let process = Process::read();
@@ -69,7 +69,7 @@ fn followers(server: &Server) -> ReplicationFacts {
 
 /// Returns the nodes and slots that the `CLUSTER` commands report.
 pub fn cluster(node: &Node) -> ClusterFacts {
-    let view = node.coordinator.view().load();
+    let view = node.executor.view().load();
     let members = view.nodes.values().filter(|it| it.member.cluster_port > 0);
     let ids: Vec<NodeId> = members.clone().map(|it| it.member.id).collect();
     let nodes: Vec<ClusterNode> = members
@@ -136,7 +136,7 @@ fn clients(server: &Server) -> ClientsFacts {
         blocked: all.iter().filter(|client| client.blocked).count() as u64,
         awaited_keys: server
             .node()
-            .coordinator
+            .executor
             .waiters()
             .queues()
             .blocking_key_counts(),
@@ -155,9 +155,9 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
     // Without `maxmemory`, report the machine's total memory as the limit, or the memory in use if the total is unknown.
     let maxmemory = server.settings.config().maxmemory;
     let limit = maxmemory.unwrap_or(total_system.max(facts.used).max(1));
-    let coordinator = server.node().coordinator.clone();
-    let (scripts, script_bytes) = coordinator.scripts().cached_count_and_bytes();
-    let (libraries, functions) = coordinator.libraries().library_and_function_counts();
+    let executor = server.node().executor.clone();
+    let (scripts, script_bytes) = executor.scripts().cached_count_and_bytes();
+    let (libraries, functions) = executor.libraries().library_and_function_counts();
     MemoryFacts {
         scripts,
         script_bytes,
@@ -204,7 +204,7 @@ fn stats(server: &Server) -> StatsFacts {
         shards,
         tracking: server.tracking.stats(),
         connections: stats.total(|all| &all.connections),
-        access_denied: crate::metrics::ACCESS_DENIED.all().collect(),
+        access_denied: redynamo_base::metrics::ACCESS_DENIED.all().collect(),
         rejected_connections: stats.total(|all| &all.rejected_connections),
         commands: stats.total_calls(),
         commands_per_s,
@@ -319,12 +319,12 @@ fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let config = server.settings.config();
     let member = node.own_member();
     let text =
-        |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
+        |get: fn(redynamo_cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
     let seconds_until = |at: u64| at.cast_signed() - system::wall().as_secs().cast_signed();
     let seconds_left = || server.tls.expires().map(seconds_until);
     vec![
-        ("redynamo_version", OWN_VERSION.to_owned()),
-        ("redynamo_commit", OWN_COMMIT.to_owned()),
+        ("redynamo_version", VERSION.to_owned()),
+        ("redynamo_commit", Program::running().commit.to_owned()),
         ("redynamo_data_format", FORMAT_VERSION.to_string()),
         ("node_id", node.me.to_string()),
         ("node_name", text(|member| member.name)),
@@ -338,18 +338,14 @@ fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
 
 fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let census = Census::of(node);
-    let layout = node.coordinator.view().load().ring.clone();
+    let layout = node.executor.view().load().ring.clone();
     let (left, eta) = to_take_over(node);
-    let sickness = node
-        .coordinator
-        .view()
-        .load()
-        .active_demotion_reason(node.me);
+    let sickness = node.executor.view().load().active_demotion_reason(node.me);
     let sickness = sickness.filter(|it| DemotionReason::RUNNING_FAULTS.contains(it));
     let change = node.leadership.last_coordinator_change();
-    let seconds_since = |ms| node.coordinator.env().now_ms().saturating_sub(ms) / 1_000;
+    let seconds_since = |ms| node.executor.env().now_ms().saturating_sub(ms) / 1_000;
     let eta_seconds = eta.unwrap_or_default().as_secs();
-    let script = node.coordinator.step_engine().most_run_cross_node_script();
+    let script = node.executor.step_engine().most_run_cross_node_script();
     let script = script.map(|(name, runs)| format!("{},{runs}", name.escape_ascii()));
     let is_ready = node.is_ready() && !server.is_starting();
     let refusal = node
@@ -361,7 +357,7 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let is_lonely = node.members.has_lost_all_peers();
     let disputes = node.gossip.peers_with_other_layout().len();
     let replicas = layout.layout().replicas();
-    let is_changing = node.coordinator.view().load().epoch.is_changing();
+    let is_changing = node.executor.view().load().epoch.is_changing();
     vec![
         ("transfer_partitions_left", left.to_string()),
         ("transfer_eta_seconds", eta_seconds.to_string()),
@@ -488,10 +484,10 @@ fn health(node: &Node) -> Vec<(&'static str, String)> {
 }
 
 fn background(node: &Node) -> Vec<(&'static str, String)> {
-    let slice = node.coordinator.background_throttle().current_rate();
+    let slice = node.executor.background_throttle().current_rate();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
-    let waited = node.coordinator.background_throttle().total_wait();
+    let waited = node.executor.background_throttle().total_wait();
     vec![
         ("background_bytes_per_second", slice.bytes_per_s.to_string()),
         ("background_reason", slice.reason.name().to_owned()),
@@ -532,8 +528,8 @@ pub(crate) struct Census {
 
 impl Census {
     pub(crate) fn of(node: &Node) -> Census {
-        let coordinator = &node.coordinator;
-        let view = coordinator.view().load_full();
+        let executor = &node.executor;
+        let view = executor.view().load_full();
         let partitions = || view.ring.partitions().iter();
         let coordinated =
             || partitions().filter(|partition| view.coordinator(*partition) == Some(view.me));
@@ -544,7 +540,7 @@ impl Census {
                 let counting = owners.iter().filter(|it| view.counts_in_quorum(**it));
                 owners.contains(&view.me) && counting.count() < least(region.db).min(owners.len())
             };
-            let databases = || (0..coordinator.database_count()).map(|db| Db(db as u8));
+            let databases = || (0..executor.database_count()).map(|db| Db(db as u8));
             let fewer =
                 owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
             fewer.count() as u64
@@ -555,10 +551,10 @@ impl Census {
             owned: owned().count() as u64,
             coordinated: coordinated().count() as u64,
             catching_up: coordinated()
-                .filter(|partition| !coordinator.terms().is_authoritative(*partition))
+                .filter(|partition| !executor.terms().is_authoritative(*partition))
                 .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
-            without_quorum: with_fewer_than(&|db| coordinator.quorums().configured_w(db).into()),
+            without_quorum: with_fewer_than(&|db| executor.quorums().configured_w(db).into()),
         }
     }
 }

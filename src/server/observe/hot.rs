@@ -8,11 +8,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::lanes::Lanes;
-use crate::commands::Spec;
-use crate::commands::core::spec::Handler;
-use crate::metrics::COUNTS_ANYTHING;
-use crate::resp::Arguments;
+use redynamo_base::lanes::Lanes;
+use redynamo_base::metrics::COUNTS_ANYTHING;
+use redynamo_commands::Spec;
+use redynamo_commands::core::spec::Handler;
+use redynamo_resp::Arguments;
 
 /// One in this many commands is sampled. It must be a power of two.
 const ONE_IN: u64 = 64;
@@ -111,7 +111,7 @@ impl Kept {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::lookup;
+    use redynamo_commands::lookup;
 
     #[test]
     fn a_hot_key_is_found_among_thousands_and_its_rate_decays() {

@@ -12,14 +12,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::system::{Process, wall};
-use crate::base::limits::MAX_KEY_BYTES;
-use crate::base::rng::Rng;
-use crate::commands::core::facts::CpuFacts;
-use crate::commands::core::operator::{HotkeysOptions, HotkeysRequest};
-use crate::commands::{Answer, Call};
-use crate::resp::Reply;
-use crate::ring::Slot;
-use crate::server::operate::int;
+use crate::operate::int;
+use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_base::rng::Rng;
+use redynamo_commands::core::facts::CpuFacts;
+use redynamo_commands::core::operator::{HotkeysOptions, HotkeysRequest};
+use redynamo_commands::{Answer, Call};
+use redynamo_resp::Reply;
+use redynamo_ring::Slot;
 
 /// The memory limit of one ranking of keys.
 const RANKING_BYTES: usize = 1 << 20;

@@ -10,20 +10,20 @@ use super::sampler::Sampler;
 use super::slow::SlowLog;
 use super::stats::{Stats, Sum, ThreadCounts};
 use super::system::{self, Process, now_ms};
-use crate::base::id::Db;
-use crate::cluster::DemotionReason;
-use crate::commands::Spec;
-use crate::commands::core::spec::Flags;
-use crate::commands::node::info::OWN_VERSION;
-use crate::config::Config;
-use crate::memory::index_limit;
-use crate::metrics as m;
-use crate::metrics::{BUCKETS_US, MetricsPage, Timings};
-use crate::node::Node;
-use crate::replication::shared::throttle::ThrottleReason;
-use crate::server::layouts::to_take_over;
-use crate::server::{DiskSpace, Server};
-use crate::storage::StoreUsage;
+use crate::layouts::to_take_over;
+use crate::{DiskSpace, Server};
+use redynamo_base::id::Db;
+use redynamo_base::memory::index_limit;
+use redynamo_base::metrics as m;
+use redynamo_base::metrics::{BUCKETS_US, MetricsPage, Timings};
+use redynamo_base::program::VERSION;
+use redynamo_cluster::DemotionReason;
+use redynamo_commands::Spec;
+use redynamo_commands::core::spec::Flags;
+use redynamo_config::Config;
+use redynamo_node::Node;
+use redynamo_replication::shared::throttle::ThrottleReason;
+use redynamo_storage::StoreUsage;
 
 /// The values of the `class` label in the command duration histogram.
 const CLASSES: [&str; 3] = ["read", "write", "other"];
@@ -118,7 +118,7 @@ fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {
     page.set(&m::DISK_SIZE_BYTES, size);
     page.set(&m::DISK_LEAST_BYTES, least);
     let fill = node.evictor.data_usage_report();
-    let is_reached = node.coordinator.write_credit().is_data_limit_reached();
+    let is_reached = node.executor.write_credit().is_data_limit_reached();
     page.set(&m::DATA_LIMIT_REACHED, u64::from(is_reached));
     page.set(&m::DATA_BYTES, fill.data);
     page.set(&m::DATA_LIMIT_BYTES, fill.eviction_threshold().unwrap_or(0));
@@ -130,14 +130,10 @@ fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
         .map(|member| (member.name, member.zone))
         .unwrap_or_default();
     let id = node.me.to_string();
-    page.whole(&m::BUILD_INFO, &[OWN_VERSION], 1);
+    page.whole(&m::BUILD_INFO, &[VERSION], 1);
     page.whole(&m::NODE_INFO, &[&id, &name, &zone, &config.cluster_name], 1);
     page.set(&m::READY, node.is_ready());
-    let sickness = node
-        .coordinator
-        .view()
-        .load()
-        .active_demotion_reason(node.me);
+    let sickness = node.executor.view().load().active_demotion_reason(node.me);
     for reason in DemotionReason::RUNNING_FAULTS {
         let applies = sickness == Some(reason);
         page.whole(&m::SICK, &[reason.name()], applies.into());
@@ -205,7 +201,7 @@ fn keys(sampler: &Sampler, page: &mut MetricsPage) {
 
 fn cluster(node: &Node, page: &mut MetricsPage) {
     let census = Census::of(node);
-    let ring = node.coordinator.view().load().ring.clone();
+    let ring = node.executor.view().load().ring.clone();
     page.whole(&m::NODES, &["live"], census.live);
     let down = census.nodes.saturating_sub(census.live);
     page.whole(&m::NODES, &["down"], down);
@@ -232,7 +228,7 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
 }
 
 fn background(node: &Node, page: &mut MetricsPage) {
-    let throttle = node.coordinator.background_throttle();
+    let throttle = node.executor.background_throttle();
     let slice = throttle.current_rate();
 
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
@@ -267,7 +263,7 @@ fn standing(node: &Node, page: &mut MetricsPage) {
 
 /// Adds one series per peer, labelled with its node name.
 fn peers(node: &Node, page: &mut MetricsPage) {
-    let view = node.coordinator.view().load_full();
+    let view = node.executor.view().load_full();
     let hints = node.replica().hints().stats();
     let opinions = BTreeMap::from_iter(node.liveness.peer_diagnoses());
     for standing in view.nodes.values().filter(|it| it.member.id != view.me) {
@@ -281,7 +277,7 @@ fn peers(node: &Node, page: &mut MetricsPage) {
         page.gauge(&m::PEER_PHI, &[name], opinion.map_or(0.0, |it| it.phi));
         let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
         page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
-        let pace = node.coordinator.peer_latencies().for_peer(id);
+        let pace = node.executor.peer_latencies().for_peer(id);
         page.gauge(&m::PEER_ROUND_TRIP_MEAN, &[name], seconds(pace.mean()));
         page.gauge(&m::PEER_ROUND_TRIP_P99, &[name], seconds(pace.p99()));
     }
@@ -364,7 +360,7 @@ fn seconds(time: Option<Duration>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{run, server, server_among};
+    use crate::testing::{run, server, server_among};
     use std::io::Write;
     use std::process::{Command, Stdio};
     use std::sync::Arc;

@@ -11,4 +11,4 @@ pub(crate) mod spans;
 pub(crate) mod spikes;
 pub(crate) mod stats;
 pub mod survey;
-pub(crate) mod system;
+pub mod system;

@@ -9,22 +9,16 @@ use std::fmt::Write;
 use bytes::Bytes;
 
 use super::{slow, system};
-use crate::base::id::Db;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Session;
-use crate::commands::core::spec::Flags;
-use crate::commands::{Call, Spec};
-use crate::server::Server;
+use crate::Server;
+use redynamo_base::id::Db;
+use redynamo_commands::core::host::Host;
+use redynamo_commands::core::session::Session;
+use redynamo_commands::core::spec::Flags;
+use redynamo_commands::{Call, Spec};
 
 impl Server {
     /// Reports a client's command in database `db` to the monitors.
-    pub(in crate::server) fn show(
-        &self,
-        session: &Session,
-        db: Db,
-        spec: &'static Spec,
-        args: &[Bytes],
-    ) {
+    pub(crate) fn show(&self, session: &Session, db: Db, spec: &'static Spec, args: &[Bytes]) {
         // Do not check the `SKIP_MONITOR` flag. Only script commands have it, and Redis shows those to `MONITOR` clients despite
         // the flag.
         if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
@@ -39,12 +33,12 @@ impl Server {
         };
         let line = line(self.now_us(), db, from, spec, args);
         let node = self.node();
-        node.coordinator.publisher().send_to_monitors(&[line]);
+        node.executor.publisher().send_to_monitors(&[line]);
     }
 }
 
 /// Formats the `MONITOR` line for a command called by a script.
-pub(in crate::server) fn line_of_script(db: Db, call: &Call) -> Bytes {
+pub(crate) fn line_of_script(db: Db, call: &Call) -> Bytes {
     let now_us = u64::try_from(system::wall().as_micros()).unwrap_or(u64::MAX);
     line(now_us, db, "lua", call.spec, call.args)
 }
@@ -84,7 +78,7 @@ fn quote(arg: &[u8], line: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::find;
+    use redynamo_commands::find;
 
     #[test]
     fn monitor_lines_use_the_redis_format() {

@@ -10,11 +10,11 @@ use tokio::time::sleep;
 
 use super::stats::Stats;
 use super::system::{self, now_ms};
-use crate::base::id::{Db, Region};
-use crate::commands::core::facts::KeyspaceFacts;
-use crate::node::CurrentNode;
-use crate::replica::KeyCounts;
-use crate::server::Server;
+use crate::Server;
+use redynamo_base::id::{Db, Region};
+use redynamo_commands::core::facts::KeyspaceFacts;
+use redynamo_node::CurrentNode;
+use redynamo_replica::KeyCounts;
 
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -111,7 +111,7 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    pub(in crate::server) fn new(current: &CurrentNode) -> Self {
+    pub(crate) fn new(current: &CurrentNode) -> Self {
         Self {
             current: current.clone(),
             samples: Mutex::new(Samples::new()),
@@ -142,7 +142,7 @@ impl Sampler {
 
     /// Returns the latest Unix time, in seconds, at which all writes were seen to be synced: now if they are, otherwise the
     /// previous result `before`.
-    pub(in crate::server) fn synced_s(&self, before: u64) -> u64 {
+    pub(crate) fn synced_s(&self, before: u64) -> u64 {
         let committer = self.current.get().replica().committer().clone();
         if committer.synced() >= committer.last_submitted() {
             system::wall().as_secs()
@@ -173,13 +173,13 @@ impl Sampler {
 
     /// Counts the keys that this node coordinates, per database. The counts of all nodes add up to the cluster's.
     pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, KeyCounts> {
-        let view = self.current.get().coordinator.view().load_full();
+        let view = self.current.get().executor.view().load_full();
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
     }
 
     fn is_alone(&self) -> bool {
         let node = self.current.get();
-        node.coordinator.view().load().is_sole_member()
+        node.executor.view().load().is_sole_member()
     }
 
     fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, KeyCounts> {
@@ -214,7 +214,7 @@ impl Sampler {
         for db in self.dbs_to_ask() {
             let node = self.current.get();
             // On failure keep the previous count, so that an unreachable node does not lower it.
-            if let Ok(tally) = node.coordinator.scanner().db_key_counts(db).await {
+            if let Ok(tally) = node.executor.scanner().db_key_counts(db).await {
                 self.samples.lock().keyspace.insert(db, tally);
             }
         }

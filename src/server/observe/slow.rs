@@ -10,12 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::commands::core::facts::{FormattedTraceEvent, SlowEntry};
-use crate::commands::core::handling::Secrets;
-use crate::commands::core::spec::Flags;
-use crate::commands::{Call, Prefixed, Session, Spec};
-use crate::config::{self, Config};
-use crate::resp::Arguments;
+use redynamo_commands::core::facts::{FormattedTraceEvent, SlowEntry};
+use redynamo_commands::core::handling::Secrets;
+use redynamo_commands::core::spec::Flags;
+use redynamo_commands::{Call, Prefixed, Session, Spec};
+use redynamo_config::{self as config, Config};
+use redynamo_resp::Arguments;
 
 /// The number of arguments that are logged, as in Redis. If there are more, the last entry gives the number omitted.
 const MAX_ARGUMENTS: usize = 32;
@@ -202,8 +202,8 @@ pub(super) fn secrets<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::lookup;
-    use crate::config::Sources;
+    use redynamo_commands::lookup;
+    use redynamo_config::Sources;
 
     fn log(slower_than: &str, max_len: &str) -> SlowLog {
         let settings = Sources::default().load().unwrap();

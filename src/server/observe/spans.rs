@@ -19,11 +19,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::base::timeouts::server::TRACE_EXPORT_TIMEOUT;
-use crate::commands::core::facts::FormattedTraceEvent;
-use crate::commands::node::info::OWN_VERSION;
-use crate::config::Config;
-use crate::node::CurrentNode;
+use redynamo_base::program::VERSION;
+use redynamo_base::timeouts::server::TRACE_EXPORT_TIMEOUT;
+use redynamo_commands::core::facts::FormattedTraceEvent;
+use redynamo_config::Config;
+use redynamo_node::CurrentNode;
 
 /// The interval between exports to the collector.
 const EVERY: Duration = Duration::from_secs(2);
@@ -148,7 +148,7 @@ fn export_body(all: &[Followed], here: &str) -> Value {
         ];
         json!({
             "resource": {"attributes": attributes},
-            "scopeSpans": [{"scope": {"name": "redynamo", "version": OWN_VERSION}, "spans": spans}],
+            "scopeSpans": [{"scope": {"name": "redynamo", "version": VERSION}, "spans": spans}],
         })
     });
     json!({"resourceSpans": nodes.collect::<Vec<_>>()})
@@ -212,7 +212,7 @@ fn id<const BYTES: usize>(now: Duration, at: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::server;
+    use crate::testing::server;
     use tokio::net::TcpListener;
 
     fn followed() -> Followed {
@@ -270,12 +270,12 @@ mod tests {
 
     #[test]
     fn traces_are_sampled_at_the_set_rate_and_only_with_a_collector() {
-        let settings = crate::config::Sources::default().load().unwrap();
+        let settings = redynamo_config::Sources::default().load().unwrap();
         assert!(!Spans::new(&settings.config()).draw());
         let flags = ["--trace-collector", "127.0.0.1:1", "--trace-one-in", "10"]
             .map(str::to_owned)
             .to_vec();
-        let settings = crate::config::Sources {
+        let settings = redynamo_config::Sources {
             flags,
             ..Default::default()
         }

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::system;
-use crate::commands::Spec;
-use crate::commands::core::facts::LatencyEvent;
-use crate::commands::core::spec::Flags;
+use redynamo_commands::Spec;
+use redynamo_commands::core::facts::LatencyEvent;
+use redynamo_commands::core::spec::Flags;
 
 /// The number of samples kept per event.
 const KEPT: usize = 160;
@@ -94,7 +94,7 @@ impl Spikes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::find;
+    use redynamo_commands::find;
 
     #[test]
     fn no_spike_is_recorded_below_the_threshold_or_when_disabled() {

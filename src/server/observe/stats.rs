@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::lanes::Lanes;
-use crate::commands::core::spec::{Combine, Handler, KeyByKey};
-use crate::commands::{Spec, everything, place};
-use crate::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
-use crate::resp::Reply;
+use redynamo_base::lanes::Lanes;
+use redynamo_base::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
+use redynamo_commands::core::spec::{Combine, Handler, KeyByKey};
+use redynamo_commands::{Spec, everything, place};
+use redynamo_resp::Reply;
 
 /// The error codes that always have their own counter. Scripts can return arbitrary other codes.
 const CODES: &str = "BUSY BUSYGROUP BUSYKEY CROSSSLOT DENIED ERR EXECABORT INVALIDOBJ LOADING MISCONF MOVED NOAUTH \

@@ -1,9 +1,9 @@
 //! A snapshot of the reports of all nodes, for `redynamo status`, `top`, `doctor` and `DYNAMO.STATUS`. The command line queries
 //! every node as a client; a node queries the others as a peer.
 
-pub(crate) mod doctor;
-pub(in crate::server) mod overview;
-pub(crate) mod status;
+pub mod doctor;
+pub(crate) mod overview;
+pub mod status;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -12,14 +12,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use crate::base::timeouts::replication::PROBE_WAIT;
-use crate::commands::core::host::Host;
-use crate::commands::node::info::render;
-use crate::node::{Node, StatusSource};
-use crate::replication::StartedCommand;
-use crate::resp::Reply;
-use crate::resp::parts::{field, int, items, text};
-use crate::server::{Server, operate};
+use crate::{Server, operate};
+use redynamo_base::timeouts::replication::PROBE_WAIT;
+use redynamo_commands::core::host::Host;
+use redynamo_commands::node::info::render;
+use redynamo_node::{Node, StatusSource};
+use redynamo_replication::StartedCommand;
+use redynamo_resp::Reply;
+use redynamo_resp::parts::{field, int, items, text};
 
 /// A snapshot of the state of all nodes.
 #[derive(Debug, Clone)]
@@ -38,22 +38,22 @@ pub struct SurveyedNode {
     /// `host:port` for clients.
     pub address: String,
     /// `host:port` for TLS clients; empty if the node has no separate TLS port.
-    pub(crate) tls_address: String,
+    pub tls_address: String,
     /// The node's failure zone.
-    pub(crate) zone: String,
+    pub zone: String,
     /// The node's relative share of the data.
     pub weight: i64,
     /// The number of partitions that the node owns.
     pub owned: i64,
     /// The node's state according to the first queried node: `live`, `suspect`, `cut`, `dead` or `away`.
-    pub(crate) opinion: String,
+    pub opinion: String,
     /// The node's own report, or why it is missing.
-    pub(crate) own: Result<Own, NoReport>,
+    pub own: Result<Own, NoReport>,
 }
 
 /// Why a member has given no report.
 #[derive(Debug, Clone)]
-pub(crate) enum NoReport {
+pub enum NoReport {
     /// The node does not respond.
     Silent(String),
     /// The node is loading its data or joining the cluster.
@@ -66,12 +66,12 @@ pub(crate) enum NoReport {
 #[derive(Debug, Clone, Default)]
 pub struct Own {
     /// The node's `INFO` fields, by name.
-    pub(crate) info: BTreeMap<String, String>,
+    pub info: BTreeMap<String, String>,
     pub settings: BTreeMap<String, String>,
     /// The node's view of its peers.
-    pub(crate) peers: Vec<Peer>,
+    pub peers: Vec<Peer>,
     /// The hottest keys, with their commands per second.
-    pub(crate) hot_keys: Vec<(String, f64)>,
+    pub hot_keys: Vec<(String, f64)>,
 }
 
 /// A node as another one sees it.
@@ -79,9 +79,9 @@ pub struct Own {
 pub struct Peer {
     pub name: String,
     /// Whether the peer is reachable.
-    pub(crate) live: bool,
+    pub live: bool,
     /// How far the peer's clock is ahead of the reporting node's, in milliseconds.
-    pub(crate) ahead_ms: Option<i64>,
+    pub ahead_ms: Option<i64>,
 }
 
 impl Survey {
@@ -175,7 +175,7 @@ impl Own {
     }
 
     /// Whether the node has caught up with its reachable peers.
-    pub(crate) fn has_caught_up(&self) -> bool {
+    pub fn has_caught_up(&self) -> bool {
         self.is("caught_up") || self.is("ready")
     }
 
@@ -205,16 +205,16 @@ impl StatusSource for Server {
 
 impl Server {
     /// Lets `node` use this server to describe itself to peers, and to look up users and settings.
-    pub(in crate::server) fn register_with(self: &Arc<Self>, node: &Node) {
+    pub(crate) fn register_with(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn StatusSource> = self.clone();
         node.set_status_source(Arc::downgrade(&this));
-        node.coordinator
+        node.executor
             .set_access_control(Arc::<Server>::downgrade(self));
         node.backups.set_host(Arc::<Server>::downgrade(self));
     }
 
     /// Replies with the output of `redynamo status`, as an array of lines.
-    pub(in crate::server) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> StartedCommand {
+    pub(crate) fn start_status(self: &Arc<Self>, node: &Arc<Node>) -> StartedCommand {
         let (server, node) = (self.clone(), node.clone());
         StartedCommand::Later(Box::pin(async move {
             let _ = server.probed_health(PROBE_WAIT).await;

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use tikv_jemalloc_ctl::{Access, AsName, arenas, epoch, stats};
 
-use crate::commands::core::facts::{CpuFacts, MemoryFacts};
+use redynamo_commands::core::facts::{CpuFacts, MemoryFacts};
 
 /// Entries of the auxiliary vector: see `getauxval(3)`.
 const AT_PAGESZ: u64 = 6;
@@ -18,9 +18,9 @@ const AT_CLKTCK: u64 = 17;
 
 /// The resource usage of this process.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub(crate) struct Process {
-    pub(crate) system_us: u64,
-    pub(crate) user_us: u64,
+pub struct Process {
+    pub system_us: u64,
+    pub user_us: u64,
     /// Resident memory, in bytes.
     pub(crate) resident: u64,
     /// Address space, in bytes.
@@ -33,7 +33,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn read() -> Process {
+    pub fn read() -> Process {
         let page = auxiliary(AT_PAGESZ, 4096);
         let tick_us = 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1);
         let stat = text("/proc/self/stat");
@@ -57,7 +57,7 @@ impl Process {
     }
 
     /// Processor time for INFO.
-    pub(crate) fn cpu(&self) -> CpuFacts {
+    pub fn cpu(&self) -> CpuFacts {
         CpuFacts {
             system_us: self.system_us,
             user_us: self.user_us,

@@ -1,6 +1,6 @@
 //! Derives Sentinel's events from two states of the cluster. Lettuce and rueidis never poll, so every change needs an event.
 
-use crate::cluster::{ClusterView, Member};
+use redynamo_cluster::{ClusterView, Member};
 
 /// The state of the cluster that subscribers were told about.
 pub(super) struct Topology {

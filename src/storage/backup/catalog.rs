@@ -11,27 +11,27 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{FileSummary, Location};
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{ClusterId, NodeId};
+use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::id::{ClusterId, NodeId};
 
 /// The file name suffix of data files.
-pub(crate) const DATA_SUFFIX: &str = ".backup";
+pub const DATA_SUFFIX: &str = ".backup";
 const MANIFEST_SUFFIX: &str = ".json";
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 const SCHEDULED_PREFIX: &str = "auto-";
 
 /// The moment of the cluster that a data file shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BackupCut {
+pub struct BackupCut {
     /// The id that the files of this moment share.
-    pub(crate) number: u64,
+    pub number: u64,
     /// The distinct sets of nodes whose files hold all steps of a region. A replica that lagged is not among them.
-    pub(crate) holders: Vec<Vec<NodeId>>,
+    pub holders: Vec<Vec<NodeId>>,
 }
 
 impl BackupCut {
     /// Returns whether the files of the nodes selected by `has` hold the whole moment.
-    pub(crate) fn is_covered_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
+    pub fn is_covered_by(&self, has: impl Fn(NodeId) -> bool) -> bool {
         let is_held = |holders: &Vec<NodeId>| holders.iter().any(|node| has(*node));
         self.holders.iter().all(is_held)
     }
@@ -39,57 +39,53 @@ impl BackupCut {
 
 /// Describes one node's verified data file in a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Manifest {
-    pub(crate) cluster: ClusterId,
-    pub(crate) node: NodeId,
+pub struct Manifest {
+    pub cluster: ClusterId,
+    pub node: NodeId,
     /// All nodes that owned data when the backup was taken.
-    pub(crate) owners: Vec<NodeId>,
+    pub owners: Vec<NodeId>,
     /// The owners' names. Manifests from 0.2.0 lack this field and the next three.
-    pub(crate) names: BTreeMap<NodeId, String>,
+    pub names: BTreeMap<NodeId, String>,
     /// The owners that were unreachable when this node started the backup.
-    pub(crate) absent: Vec<NodeId>,
+    pub absent: Vec<NodeId>,
     /// Whether an earlier backup had the same name. Any files of unreachable owners then belong to that earlier backup.
-    pub(crate) name_reused: bool,
+    pub name_reused: bool,
     /// For a scheduled backup: the value of `backup-keep` when it was taken.
-    pub(crate) keep: Option<usize>,
+    pub keep: Option<usize>,
     /// The minimum number of nodes that held each acknowledged write.
-    pub(crate) write_quorum: u64,
+    pub write_quorum: u64,
     /// When the node started the backup, in milliseconds since the Unix epoch.
-    pub(crate) began_ms: u64,
+    pub began_ms: u64,
     /// `None` if a member ran 0.3.0 or older. Each region was then copied at a time of its own.
-    pub(crate) cut: Option<BackupCut>,
+    pub cut: Option<BackupCut>,
     /// The values of the cluster-wide settings. Manifests from 0.3.0 or older have none.
-    pub(crate) settings: BTreeMap<String, String>,
+    pub settings: BTreeMap<String, String>,
     /// The name of the node's data file.
-    pub(crate) file: String,
+    pub file: String,
     /// The size and checksum of the data file.
-    pub(crate) summary: FileSummary,
+    pub summary: FileSummary,
 }
 
 impl Manifest {
     /// Writes the manifest, replacing the node's previous manifest for this backup.
-    pub(crate) fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+    pub fn write(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         let mut upload = location.create(backup, &format!("{}{MANIFEST_SUFFIX}", self.node))?;
         upload.write_all(self.encode().as_bytes())?;
         upload.commit()
     }
 
     /// Removes the node's previous manifest for this backup, if any.
-    pub(crate) fn remove_previous(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
+    pub fn remove_previous(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         location.remove(backup, &format!("{}{MANIFEST_SUFFIX}", self.node))
     }
 
     /// Returns the id of the moment that the data file shows.
-    pub(crate) fn cut_id(&self) -> Option<u64> {
+    pub fn cut_id(&self) -> Option<u64> {
         self.cut.as_ref().map(|cut| cut.number)
     }
 
     /// Removes the node's older data files under the same backup name.
-    pub(crate) fn remove_old_data_files(
-        &self,
-        location: &dyn Location,
-        backup: &str,
-    ) -> io::Result<()> {
+    pub fn remove_old_data_files(&self, location: &dyn Location, backup: &str) -> io::Result<()> {
         let node = self.node.to_string();
         let superseded = |file: &&String| {
             file.starts_with(&node) && !file.ends_with(MANIFEST_SUFFIX) && **file != self.file
@@ -100,7 +96,7 @@ impl Manifest {
     }
 
     /// Encodes the manifest as JSON.
-    pub(crate) fn encode(&self) -> String {
+    pub fn encode(&self) -> String {
         let names = self.names.iter().map(|(id, name)| (id.to_string(), name));
         let names: BTreeMap<_, _> = names.collect();
         let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
@@ -127,7 +123,7 @@ impl Manifest {
         format!("{fields:#}\n")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Manifest> {
+    pub fn decode(bytes: &[u8]) -> Option<Manifest> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
         let nodes = |list: &Value| -> Option<Vec<NodeId>> {
@@ -171,9 +167,9 @@ impl Manifest {
 pub struct CatalogEntry {
     pub name: String,
     /// The backup's data files, with or without a manifest.
-    pub(crate) files: Vec<String>,
+    pub files: Vec<String>,
     /// The manifests that can be read and whose data file exists.
-    pub(crate) manifests: Vec<Manifest>,
+    pub manifests: Vec<Manifest>,
 }
 
 impl CatalogEntry {
@@ -202,7 +198,7 @@ impl CatalogEntry {
     }
 
     /// Returns the manifest with the latest start time, which has the most recent member list.
-    pub(crate) fn newest(&self) -> Option<&Manifest> {
+    pub fn newest(&self) -> Option<&Manifest> {
         self.manifests.iter().max_by_key(|it| it.began_ms)
     }
 
@@ -211,7 +207,7 @@ impl CatalogEntry {
         self.manifests.iter().any(|manifest| manifest.node == node)
     }
 
-    pub(crate) fn manifest_of(&self, file: &str) -> Option<&Manifest> {
+    pub fn manifest_of(&self, file: &str) -> Option<&Manifest> {
         self.manifests.iter().find(|manifest| manifest.file == file)
     }
 
@@ -240,22 +236,19 @@ impl CatalogEntry {
 
 /// Returns the name of the backup scheduled at `second`, which is the same on all nodes. Names sort by time and are unique to the
 /// cluster.
-pub(crate) fn scheduled_name(cluster: ClusterId, second: u64) -> String {
+pub fn scheduled_name(cluster: ClusterId, second: u64) -> String {
     let time = Timestamp::from_second(second.cast_signed()).unwrap_or_default();
     let time = time.strftime("%Y%m%dT%H%M%SZ");
     format!("{SCHEDULED_PREFIX}{time}-{cluster}")
 }
 
 /// Returns whether `name` is that of a scheduled backup of `cluster`.
-pub(crate) fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
+pub fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
     name.starts_with(SCHEDULED_PREFIX) && name.ends_with(&format!("Z-{cluster}"))
 }
 
 /// Lists the cluster's scheduled backups, newest first.
-pub(crate) fn list_scheduled(
-    location: &dyn Location,
-    cluster: ClusterId,
-) -> io::Result<Vec<String>> {
+pub fn list_scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
     let mut names = location.backups()?;
     names.retain(|name| is_scheduled(cluster, name));
     names.sort();

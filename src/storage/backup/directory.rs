@@ -11,20 +11,20 @@ use super::super::format::{ignore_not_found, sync_dir};
 use super::{Location, Upload};
 
 #[derive(Debug, Clone)]
-pub(crate) struct BackupDirectory {
+pub struct BackupDirectory {
     root: PathBuf,
     reserve: u64,
 }
 
 impl BackupDirectory {
     /// Uses the directory `root`, which is created when the first file is written.
-    pub(crate) fn new(root: PathBuf) -> BackupDirectory {
+    pub fn new(root: PathBuf) -> BackupDirectory {
         BackupDirectory { root, reserve: 0 }
     }
 
     /// Makes backups leave `bytes` of disk space free if this directory is on the same disk as `data`, so that a backup cannot
     /// fill the disk and stop the node's writes.
-    pub(crate) fn with_disk_reserve(self, data: &Path, bytes: u64) -> BackupDirectory {
+    pub fn with_disk_reserve(self, data: &Path, bytes: u64) -> BackupDirectory {
         let device = |path: &Path| {
             let path = std::path::absolute(path).ok()?;
             path.ancestors()
@@ -37,7 +37,7 @@ impl BackupDirectory {
     }
 
     /// Renames a file of a backup, durably.
-    pub(crate) fn rename(&self, backup: &str, from: &str, to: &str) -> io::Result<()> {
+    pub fn rename(&self, backup: &str, from: &str, to: &str) -> io::Result<()> {
         let directory = self.root.join(backup);
         fs::rename(directory.join(from), directory.join(to))?;
         sync_dir(&directory)

@@ -60,10 +60,10 @@ const HEADER_BYTES: u64 = 12;
 
 /// The size and checksum of a whole file. Unlike the frame checksums, it also detects reordered frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileSummary {
-    pub(crate) bytes: u64,
+pub struct FileSummary {
+    pub bytes: u64,
     /// A hash chained over the checksums of all frames.
-    pub(crate) checksum: u64,
+    pub checksum: u64,
 }
 
 impl Default for FileSummary {
@@ -82,7 +82,7 @@ impl FileSummary {
     }
 }
 
-pub(crate) struct BackupWriter {
+pub struct BackupWriter {
     file: Box<dyn Upload>,
     frames: u64,
     summary: FileSummary,
@@ -90,7 +90,7 @@ pub(crate) struct BackupWriter {
 
 impl BackupWriter {
     /// Writes the backup header to an empty file.
-    pub(crate) fn new(mut file: Box<dyn Upload>) -> io::Result<BackupWriter> {
+    pub fn new(mut file: Box<dyn Upload>) -> io::Result<BackupWriter> {
         file.write_all(BackupFormat::Compressed.magic())?;
         Ok(BackupWriter {
             file,
@@ -100,7 +100,7 @@ impl BackupWriter {
     }
 
     /// Appends a frame. Empty frames are skipped.
-    pub(crate) fn put(&mut self, frame: &[u8]) -> io::Result<()> {
+    pub fn put(&mut self, frame: &[u8]) -> io::Result<()> {
         if frame.is_empty() {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl BackupWriter {
     }
 
     /// Writes the trailer and commits the file.
-    pub(crate) fn finish(mut self) -> io::Result<FileSummary> {
+    pub fn finish(mut self) -> io::Result<FileSummary> {
         self.write_header(0, self.frames)?;
         self.file.commit()?;
         Ok(self.summary)
@@ -136,10 +136,10 @@ pub struct FramePosition {
     /// The byte offset of the frame; 0 denotes the first frame.
     pub at: u64,
     /// The number of preceding frames.
-    pub(crate) frames: u64,
+    pub frames: u64,
 }
 
-pub(crate) struct BackupReader {
+pub struct BackupReader {
     file: Box<dyn Read + Send>,
     format: BackupFormat,
     place: FramePosition,
@@ -148,7 +148,7 @@ pub(crate) struct BackupReader {
 
 impl BackupReader {
     /// Reads a backup from its beginning.
-    pub(crate) fn new(mut file: Box<dyn Read + Send>) -> io::Result<BackupReader> {
+    pub fn new(mut file: Box<dyn Read + Send>) -> io::Result<BackupReader> {
         let (format, place) = read_magic(&mut file)?;
         Ok(BackupReader {
             file,
@@ -159,12 +159,12 @@ impl BackupReader {
     }
 
     /// Opens a backup on the disk.
-    pub(crate) fn open(path: &Path) -> io::Result<BackupReader> {
+    pub fn open(path: &Path) -> io::Result<BackupReader> {
         Self::resume(path, FramePosition::default())
     }
 
     /// Opens a backup file and positions the reader at `place`.
-    pub(crate) fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
+    pub fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
         let mut file = File::open(path)?;
         let (format, first) = read_magic(&mut file)?;
         let place = if place.at > 0 { place } else { first };
@@ -178,7 +178,7 @@ impl BackupReader {
     }
 
     /// Reads the last frame of a backup file, seeking past the others.
-    pub(crate) fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
+    pub fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
         let mut file = File::open(path)?;
         let (_, mut next) = read_magic(&mut file)?;
         let mut last = next;
@@ -192,17 +192,17 @@ impl BackupReader {
     }
 
     /// Returns the size and checksum of the frames read so far.
-    pub(crate) fn summary(&self) -> FileSummary {
+    pub fn summary(&self) -> FileSummary {
         self.summary
     }
 
     /// Returns the position of the next frame.
-    pub(crate) fn position(&self) -> FramePosition {
+    pub fn position(&self) -> FramePosition {
         self.place
     }
 
     /// Reads the next frame; `None` at the end of the file.
-    pub(crate) fn read(&mut self) -> io::Result<Option<Bytes>> {
+    pub fn read(&mut self) -> io::Result<Option<Bytes>> {
         let len = u32::from_be_bytes(read_array(&mut self.file)?) as usize;
         let sum = u64::from_be_bytes(read_array(&mut self.file)?);
         if len == 0 {
@@ -260,7 +260,7 @@ fn read_array<const LEN: usize>(file: &mut impl Read) -> io::Result<[u8; LEN]> {
 }
 
 /// Creates the error for a corrupt file, as opposed to an inaccessible one.
-pub(crate) fn corruption_error(what: &str) -> io::Error {
+pub fn corruption_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 

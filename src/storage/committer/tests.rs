@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::*;
-use crate::storage::{MemoryStore, Space, replay_notes};
+use crate::{MemoryStore, Space, replay_notes};
 
 fn setup(policy: SyncPolicy) -> (Arc<MemoryStore>, Committer) {
     let store = Arc::new(MemoryStore::new());
@@ -68,7 +68,7 @@ impl Store for Gated {
         s: Space,
         from: &[u8],
         to: &[u8],
-        v: &mut crate::storage::Visitor<'_>,
+        v: &mut crate::Visitor<'_>,
     ) -> Result<(), StoreError> {
         self.rows.visit(s, from, to, v)
     }
@@ -94,7 +94,7 @@ impl Store for Gated {
         (self.before)();
         self.rows.write(batch, durability)
     }
-    fn blobs(&self) -> Arc<dyn crate::storage::Blobs> {
+    fn blobs(&self) -> Arc<dyn crate::Blobs> {
         self.rows.blobs()
     }
     fn can_write_without_stall(&self) -> bool {
@@ -109,10 +109,10 @@ impl Store for Gated {
     fn set_mark(&self, value: &[u8]) -> Result<(), StoreError> {
         self.rows.set_mark(value)
     }
-    fn fingerprint(&self) -> crate::storage::Fingerprint {
+    fn fingerprint(&self) -> crate::Fingerprint {
         self.rows.fingerprint()
     }
-    fn usage(&self) -> crate::storage::StoreUsage {
+    fn usage(&self) -> crate::StoreUsage {
         self.rows.usage()
     }
     fn run_maintenance(&self) -> Result<(), StoreError> {

@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 use self::model::ModelDisk;
 use self::trace::{Call, Fault, SyscallTrace};
 use self::workload::{Plan, WorkloadReport};
-use crate::base::rng::Rng;
-use crate::storage::tables::tests::quick_dir;
+use crate::tables::tests::quick_dir;
+use redynamo_base::rng::Rng;
 
 /// The number of child processes run in sequence for each seed.
 const PROCESSES: u64 = 4;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::Shared;
 use super::background::staggered;
-use crate::storage::Space;
-use crate::storage::memtable::Rows;
+use crate::Space;
+use crate::memtable::Rows;
 
 /// The minimum number of memtable tombstones that justifies an early flush to free memory.
 pub(super) const EARLY_FLUSH_TOMBSTONES: usize = 10_000;

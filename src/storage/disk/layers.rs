@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::storage::disk_waits::DiskWaits;
-use crate::storage::memtable::{Memtable, RowCursor, Rows};
-use crate::storage::tables::FrozenTables;
-use crate::storage::wal::SealedSegment;
-use crate::storage::{KeyspaceSnapshot, RowIterator, RowResult, Space, StoreError};
+use crate::disk_waits::DiskWaits;
+use crate::memtable::{Memtable, RowCursor, Rows};
+use crate::tables::FrozenTables;
+use crate::wal::SealedSegment;
+use crate::{KeyspaceSnapshot, RowIterator, RowResult, Space, StoreError};
 
 /// The active and sealed memtables.
 pub(super) struct Layers {

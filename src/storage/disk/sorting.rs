@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Shared;
 use super::layers::Layers;
-use crate::storage::segment;
+use crate::segment;
 
 /// The size of queued WAL frames at which the background thread is woken to insert their rows into the memtable.
 const WAKE_THRESHOLD_BYTES: usize = 128 << 10;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::early_flush::EARLY_FLUSH_TOMBSTONES;
 use super::*;
-use crate::base::rng::Rng;
-use crate::storage::disk_options::MIB;
+use crate::disk_options::MIB;
+use redynamo_base::rng::Rng;
 
 const SMALL: DiskOptions = DiskOptions {
     cache_bytes: MIB,

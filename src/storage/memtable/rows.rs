@@ -10,7 +10,7 @@ use super::{Group, Row};
 
 /// An ascending iterator over a snapshot of a key range, including tombstones.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct Rows {
+pub(crate) struct Rows {
     groups: Vec<Arc<Group>>,
     group: usize,
     leaf: usize,
@@ -71,7 +71,7 @@ impl Rows {
 
 /// Like [`Rows`], in descending key order.
 #[derive(Debug, Default)]
-pub(in crate::storage) struct DescendingRows {
+pub(crate) struct DescendingRows {
     groups: Vec<Arc<Group>>,
     /// The start of the range: (leaf index, row index) within the first inner node in `groups`.
     first: (usize, usize),
@@ -124,7 +124,7 @@ impl Iterator for Rows {
 }
 
 /// A position in a range of rows that moves in one direction.
-pub(in crate::storage) trait RowCursor {
+pub(crate) trait RowCursor {
     /// Compares keys in the order in which the cursor returns them.
     fn order(a: &[u8], b: &[u8]) -> Ordering;
     fn peek(&self) -> Option<&Row>;

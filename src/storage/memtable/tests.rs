@@ -1,8 +1,8 @@
 //! Tests that compare the memtable with an ordered map.
 
 use super::*;
-use crate::base::rng::Rng;
 use proptest::prelude::*;
+use redynamo_base::rng::Rng;
 use std::collections::BTreeMap;
 
 fn row(key: &[u8], value: Option<&[u8]>) -> Row {

@@ -12,7 +12,7 @@ use super::block_size::BLOCK_SIZES;
 use super::manifest::MAX_RUNS;
 use super::merging::{RUNS_TO_MERGE, level_0_runs, leveled_strategy};
 use super::tests::{add_run, document, key, noise, quick_dir};
-use crate::base::limits::MAX_ROW_KEY_BYTES;
+use redynamo_base::limits::MAX_ROW_KEY_BYTES;
 
 const TABLE: u64 = 16 << 10;
 

@@ -41,7 +41,7 @@ const MAX_TOC_BYTES: u64 = 4096;
 
 /// A table file listed in a manifest.
 #[derive(PartialEq, Eq)]
-pub(in crate::storage) struct ListedTable {
+pub(crate) struct ListedTable {
     pub(crate) tree: PathBuf,
     id: u64,
     pub(crate) checksum: u128,
@@ -89,12 +89,12 @@ pub(super) fn verify_and_repair(dir: &DataDir) -> Result<(), OpenError> {
 }
 
 /// Checks fjall's format version file in `rows`.
-pub(in crate::storage) fn check_version(rows: &Path) -> Result<(), BadFile> {
+pub(crate) fn check_version(rows: &Path) -> Result<(), BadFile> {
     check_small_file(&rows.join("version"), |raw| raw == b"FJL\x03")
 }
 
 /// Lists the directories of all LSM trees in `rows`.
-pub(in crate::storage) fn list_tree_dirs(rows: &Path) -> Result<Vec<PathBuf>, BadFile> {
+pub(crate) fn list_tree_dirs(rows: &Path) -> Result<Vec<PathBuf>, BadFile> {
     let keyspaces = rows.join("keyspaces");
     fs::read_dir(&keyspaces)
         .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
@@ -102,7 +102,7 @@ pub(in crate::storage) fn list_tree_dirs(rows: &Path) -> Result<Vec<PathBuf>, Ba
 }
 
 /// Returns the tables in the current manifest. The tree may be open and change concurrently.
-pub(in crate::storage) fn listed_tables(tree: &Path) -> Result<Vec<ListedTable>, BadFile> {
+pub(crate) fn listed_tables(tree: &Path) -> Result<Vec<ListedTable>, BadFile> {
     let path = tree.join(CURRENT);
     let has_tables = fs::read_dir(tree.join("tables")).is_ok_and(|mut all| all.next().is_some());
     if !has_tables && !path.is_file() {

@@ -31,7 +31,7 @@ use super::stale::StaleEstimate;
 use super::{
     FlushPosition, RESERVED_KEY, Space, Tables, encode_marker, ingest, keyspace_options, manifest,
 };
-use crate::base::codec::{Reader, put_bytes};
+use redynamo_base::codec::{Reader, put_bytes};
 
 /// The maximum bytes copied per compaction step. Flushes wait while a step runs.
 const STEP_BYTES: u64 = 16 << 20;
@@ -378,7 +378,7 @@ mod tests {
     use super::super::merging::{RUNS_TO_MERGE, level_0_runs};
     use super::super::tests::{LITTLE, all, memtable, open};
     use super::*;
-    use crate::base::rng::Rng;
+    use redynamo_base::rng::Rng;
 
     #[test]
     fn incremental_compaction_loses_no_rows_despite_interleaved_writes_and_reopening() {

@@ -12,7 +12,7 @@ use std::path::Path;
 use ::fjall::config::{CompressionPolicy, PartitioningPolicy};
 use ::fjall::{AbstractTree, AnyTree, CompressionType, Error, Keyspace, SeqNo};
 
-use crate::storage::format::parse_file_names;
+use crate::format::parse_file_names;
 
 /// The per-level compression policy of redynamo 0.2 and earlier.
 pub(super) const LEGACY_COMPRESSION: [CompressionType; 3] = [

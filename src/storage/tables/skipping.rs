@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::storage::disk_waits::thread_cpu_time;
+use crate::disk_waits::thread_cpu_time;
 
 /// Reaching the next row takes less time than this unless several hundred tombstones come before it.
 const SLOW_ADVANCE_TIME: Duration = Duration::from_micros(250);

@@ -11,7 +11,7 @@ use super::super::memtable::{Memtable, Row, Rows};
 use super::block_size::BLOCK_SIZES;
 use super::moving::uses_copying_compaction;
 use super::{Space, Tables};
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 /// The minimum bytes of overwritten or deleted rows for which rewriting a keyspace is worthwhile.
 const MIN_STALE_BYTES: u64 = 1 << 20;

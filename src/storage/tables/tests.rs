@@ -12,7 +12,7 @@ use super::manifest::MAX_RUNS;
 use super::merging::{RUNS_BEHIND, RUNS_CONGESTED, RUNS_FULL, level_0_runs};
 use super::moving::MIN_FREE_BYTES_TO_COPY;
 use super::*;
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 

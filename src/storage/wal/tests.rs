@@ -1,8 +1,8 @@
 //! Tests of recovery from intact and corrupt write-ahead logs.
 
 use super::*;
-use crate::storage::Space;
-use crate::storage::memtable::Row;
+use crate::Space;
+use crate::memtable::Row;
 
 const BOOT: u128 = 7;
 

@@ -7,7 +7,7 @@ use std::process::Output;
 use std::{fs, thread};
 
 use bytes::BytesMut;
-use redynamo::coordinator::export::ExportSummary;
+use redynamo::executor::export::ExportSummary;
 use redynamo::resp::{Protocol, encode};
 
 use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::common::launch::Process;
-use crate::common::program::redis_server;
 use crate::process::{TIMEOUT, answers, free_ports};
 use crate::wire::{Value, Wire};
+use support::launch::Process;
+use support::program::redis_server;
 
 pub struct Redis {
     pub port: u16,

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::common::launch::Process;
-use crate::common::program::redis_server;
 use crate::process::{Node, TIMEOUT, eventually, free_ports, program, signal};
 use crate::wire::{Value, Wire};
+use support::launch::Process;
+use support::program::redis_server;
 
 pub fn setting(name: &str) -> Option<usize> {
     std::env::var(format!("REDYNAMO_IMPORT_{name}"))

@@ -8,7 +8,7 @@ use redynamo::commands::{everything, resolve};
 use redynamo::resp::{Reply, inline};
 
 use super::engine::{Target, outcome};
-use super::harness::TestReplica;
+use support::harness::TestReplica;
 
 /// The replica is recreated after this many commands, to keep its data small.
 const COMMANDS: u64 = 2_000;

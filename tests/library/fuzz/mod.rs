@@ -9,10 +9,4 @@
 
 mod arguments;
 mod engine;
-#[path = "../../../src/commands/harness.rs"]
-#[allow(dead_code)]
-pub mod harness;
 mod received;
-#[path = "../../../src/commands/testing.rs"]
-#[allow(dead_code)]
-mod testing;

@@ -5,7 +5,7 @@ use redynamo::base::rng::Rng;
 use redynamo::resp::Reply;
 
 use super::{call, dump, restore, run, shown};
-use crate::fuzz::harness::TestReplica;
+use support::harness::TestReplica;
 
 const DOCUMENT: &str =
     r#"{"a":[1,-2.5e-7,{"b":"x\"1\\"}],"b":{"a":null,"c-d":true},"é":18446744073709551615}"#;

@@ -3,7 +3,7 @@
 use redynamo::base::rng::Rng;
 
 use super::{dump, restore, run};
-use crate::fuzz::harness::{News, TestReplica};
+use support::harness::{News, TestReplica};
 
 /// Runs `one` and `other` on two disconnected replicas, and returns both after merging. The second has the later timestamps.
 fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {

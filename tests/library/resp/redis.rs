@@ -1,8 +1,6 @@
 //! Given equal bytes, redynamo must answer and close as a real redis-server does.
 
 use super::{decode, hostile};
-use crate::common::launch::Process;
-use crate::common::program::redis_server;
 use bytes::BytesMut;
 use redynamo::base::rng::Rng;
 use redynamo::base::{glob, num};
@@ -12,6 +10,8 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
+use support::launch::Process;
+use support::program::redis_server;
 
 /// Redis' own limits.
 fn limits(authenticated: bool) -> Limits {

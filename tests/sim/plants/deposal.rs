@@ -63,7 +63,7 @@ async fn depose(cluster: &Cluster) {
     for place in SECOND..cluster.order.len() {
         cluster.node(place).gossip.note_connect_failed(first);
     }
-    let terms = cluster.node(SECOND).coordinator.terms().clone();
+    let terms = cluster.node(SECOND).executor.terms().clone();
     for _ in 0..1_000 {
         if terms.is_authoritative(REGION.partition) {
             return;
@@ -259,7 +259,7 @@ async fn read_until_leased(cluster: &Cluster) {
         assert_eq!(cluster.ask(FIRST, STRICT, "GET k").await, bulk("old"));
         if cluster
             .node(FIRST)
-            .coordinator
+            .executor
             .leases()
             .has_lease_quorum(REGION)
         {

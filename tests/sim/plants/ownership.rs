@@ -79,7 +79,7 @@ impl Move {
     /// Returns whether the new owner has fetched the partition and serves its reads.
     fn has_flipped(&self) -> bool {
         let next = self.cluster.node(self.next);
-        next.coordinator.view().load().owns(Partition(0))
+        next.executor.view().load().owns(Partition(0))
     }
 }
 

@@ -17,11 +17,11 @@ use super::nemesis::Source;
 use super::net::Net;
 use super::plant::Plant;
 use super::world::{Crash, World};
-use redynamo::base::id::NodeId;
-use redynamo::cluster::Membership;
-use redynamo::env::Env;
-use redynamo::node::{AdmitOutcome, Node};
-use redynamo::peer::handshake::check_sender;
+use redynamo_base::id::NodeId;
+use redynamo_cluster::Membership;
+use redynamo_node::{AdmitOutcome, Node};
+use redynamo_peer::env::Env;
+use redynamo_peer::handshake::check_sender;
 
 /// The host name shared by all simulated nodes, which differ only by port.
 pub(super) const HOST: &str = "sim";
@@ -149,7 +149,7 @@ impl Dialler {
     async fn keep_links(self) {
         let mut known = BTreeSet::from([self.node.me]);
         loop {
-            for id in self.node.coordinator.view().load_full().nodes.keys() {
+            for id in self.node.executor.view().load_full().nodes.keys() {
                 if known.insert(*id) {
                     self.env.spawn(Box::pin(self.clone().keep_link(*id)));
                 }
@@ -162,7 +162,7 @@ impl Dialler {
         let address = || {
             Some(
                 self.node
-                    .coordinator
+                    .executor
                     .view()
                     .load()
                     .nodes

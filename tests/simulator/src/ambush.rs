@@ -9,7 +9,7 @@ use super::config::Faults;
 use super::nemesis::Source;
 use super::net::Cut;
 use super::world::Crash;
-use redynamo::base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
 
 /// How long to wait for an ownership change, and the polling interval.
 const HANDING_OVER: Duration = Duration::from_secs(3);
@@ -140,7 +140,7 @@ impl Source {
         let views = nodes
             .iter()
             .filter_map(|at| self.world.node(*at))
-            .map(|(node, _)| node.coordinator.view().load_full());
+            .map(|(node, _)| node.executor.view().load_full());
         views
             .map(|view| view.ring.owners_of(region).to_vec())
             .collect()

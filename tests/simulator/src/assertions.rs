@@ -1,11 +1,11 @@
-//! Failed [assertions](redynamo::base::invariant) of simulated nodes.
+//! Failed [assertions](redynamo_base::invariant) of simulated nodes.
 //!
 //! Failures are collected per thread, so no task can swallow them, and the node keeps running. A run thus also shows whether the
 //! checkers detect the same bug, and other seeds are unaffected.
 
 use std::cell::RefCell;
 
-use redynamo::base::invariant::{self, Violation};
+use redynamo_base::invariant::{self, Violation};
 
 #[derive(Default)]
 struct Collected {

@@ -12,14 +12,14 @@ use tokio::time::sleep;
 use super::config::Faults;
 use super::layouts::Operators;
 use super::{SimConfig, World};
-use redynamo::base::id::ClusterId;
-use redynamo::cluster::Membership;
-use redynamo::commands::core::operator::{Restore, RestoredNames, Return};
-use redynamo::commands::node::follow::Follower;
-use redynamo::config::{BackupConfig, SharedLocation};
-use redynamo::coordinator::export::{Export, ExportError};
-use redynamo::node::{BackupHost, BackupTrigger};
-use redynamo::replication::step::scanner::ScanScope;
+use redynamo_base::id::ClusterId;
+use redynamo_cluster::Membership;
+use redynamo_commands::core::operator::{Restore, RestoredNames, Return};
+use redynamo_commands::node::follow::Follower;
+use redynamo_config::{BackupConfig, SharedLocation};
+use redynamo_executor::export::{Export, ExportError};
+use redynamo_node::{BackupHost, BackupTrigger};
+use redynamo_replication::step::scanner::ScanScope;
 
 const POLL: Duration = Duration::from_millis(5);
 
@@ -141,12 +141,7 @@ impl Vault {
 /// Exports the cluster through node `at`, and returns the records of the RDB file.
 pub async fn export(world: &World, at: usize) -> Result<Vec<u8>, ExportError> {
     let (node, _) = world.node(at).ok_or(ExportError::Lost)?;
-    let export = Export::begin(
-        &node.coordinator,
-        ScanScope::Everywhere,
-        &Follower::default(),
-    )
-    .await?;
+    let export = Export::begin(&node.executor, ScanScope::Everywhere, &Follower::default()).await?;
     let (mut round, mut records) = (export.next_read_pass(), Vec::new());
     while let Some(chunk) = round.next().await? {
         records.extend_from_slice(&chunk);

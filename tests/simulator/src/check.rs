@@ -10,17 +10,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::clients::ask;
 use super::world::{Crash, World};
-use redynamo::base::codec::Reader;
-use redynamo::base::id::{Db, NodeId, Partition, Region, Term};
-use redynamo::base::kind::RowRole;
-use redynamo::causality::{Cell, Clock};
-use redynamo::model::ReadText;
-use redynamo::model::RowKey;
-use redynamo::node::Node;
-use redynamo::replica::load_paged_values;
-use redynamo::replica::{KeyCounts, Replica};
-use redynamo::resp::Reply;
-use redynamo::storage::Space;
+use redynamo_base::codec::Reader;
+use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::kind::RowRole;
+use redynamo_causality::{Cell, Clock};
+use redynamo_model::ReadText;
+use redynamo_model::RowKey;
+use redynamo_node::Node;
+use redynamo_replica::load_paged_values;
+use redynamo_replica::{KeyCounts, Replica};
+use redynamo_resp::Reply;
+use redynamo_storage::Space;
 
 /// Everything that two owners of a region must agree on.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn regions(world: &World) -> Result<Vec<Owned>, String> {
         .values()
         .next()
         .ok_or("no node is up")?
-        .coordinator
+        .executor
         .view()
         .load_full();
     let mut all = Vec::new();
@@ -86,7 +86,7 @@ pub fn given_back(world: &World) -> Result<(), String> {
     for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
         let me = node.me;
         let replica = node.replica();
-        let view = node.coordinator.view().load_full();
+        let view = node.executor.view().load_full();
         let stored = |space| {
             replica
                 .store()
@@ -135,7 +135,7 @@ pub(crate) fn agree(world: &World) -> Result<(), String> {
     for partition in world.config.partitions.iter() {
         let coordinators: BTreeSet<Option<NodeId>> = nodes
             .iter()
-            .map(|node| node.coordinator.view().load().coordinator(partition))
+            .map(|node| node.executor.view().load().coordinator(partition))
             .collect();
         if coordinators.len() != 1 {
             return Err(format!(
@@ -146,7 +146,7 @@ pub(crate) fn agree(world: &World) -> Result<(), String> {
             .iter()
             .find(|node| coordinators.contains(&Some(node.me)))
             .filter(|_| nodes.len() > 1)
-            && !node.coordinator.terms().is_authoritative(partition)
+            && !node.executor.terms().is_authoritative(partition)
         {
             return Err(format!(
                 "{} coordinates {partition:?} and has not settled in it",
@@ -165,7 +165,7 @@ pub(crate) fn agree(world: &World) -> Result<(), String> {
             .iter()
             .filter(|node| coordinators.contains(&Some(node.me)));
         let foreign = |node: &&Arc<Node>| {
-            node.coordinator.terms().is_authoritative(partition)
+            node.executor.terms().is_authoritative(partition)
                 && node.replica().terms().latest(partition).node != node.me
         };
         if let Some(node) = settled.filter(|_| nodes.len() > 1).find(foreign) {
@@ -243,7 +243,7 @@ pub(crate) fn survives_a_restart(world: &World) -> Result<(), String> {
 /// Returns whether any stored data has expired or expires within `time`, by its owner's clock.
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     let ends = |region: Region, owner: &Node| {
-        let until = owner.coordinator.env().now_ms() + time.as_millis() as u64;
+        let until = owner.executor.env().now_ms() + time.as_millis() as u64;
         (1..=until).contains(&owner.replica().key_counts(region).next_deadline)
     };
     Ok(regions(world)?

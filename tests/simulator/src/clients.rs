@@ -14,20 +14,20 @@ use super::history::{Deed, History, Op, Outcome, SimKey};
 use super::leases;
 use super::plant::Plant;
 use super::world::World;
-use redynamo::base::id::{Db, Region};
-use redynamo::base::rng::Rng;
-use redynamo::causality::Dot;
-use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
-use redynamo::commands::core::session::{ClientMode, Quorum, Session};
-use redynamo::commands::core::spec::Handler;
-use redynamo::commands::core::waiting::BlockTimeout;
-use redynamo::commands::{self, Call};
-use redynamo::coordinator::Coordinator;
-use redynamo::coordinator::blocking::waiting;
-use redynamo::env::Env;
-use redynamo::replication::routing::pipeline::Pipeline;
-use redynamo::replication::{CommandResult, Task};
-use redynamo::resp::{Arguments, Reply};
+use redynamo_base::id::{Db, Region};
+use redynamo_base::rng::Rng;
+use redynamo_causality::Dot;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::core::session::{ClientMode, Quorum, Session};
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::core::waiting::BlockTimeout;
+use redynamo_commands::{self as commands, Call};
+use redynamo_executor::Executor;
+use redynamo_executor::blocking::waiting;
+use redynamo_peer::env::Env;
+use redynamo_replication::routing::pipeline::Pipeline;
+use redynamo_replication::{CommandResult, Task};
+use redynamo_resp::{Arguments, Reply};
 
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -165,7 +165,7 @@ impl SimClient {
         });
         let (sender, received) = oneshot::channel();
         env.spawn(Box::pin(async move {
-            let _ = sender.send(pipeline(&node.coordinator, first, second).await);
+            let _ = sender.send(pipeline(&node.executor, first, second).await);
         }));
         let finished = timeout(TIMEOUT, received).await.ok().and_then(Result::ok);
         let mut results = finished.into_iter().flatten();
@@ -294,31 +294,25 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
     let (sender, received) = oneshot::channel();
     env.spawn(Box::pin(async move {
         // Ignore a send error: the client may have timed out and dropped the receiver.
-        let _ = sender.send(execute(&node.coordinator, asking, args).await);
+        let _ = sender.send(execute(&node.executor, asking, args).await);
     }));
     ClientResult::of(timeout(TIMEOUT, received).await.ok().and_then(Result::ok))
 }
 
 /// Pipelines two writes to one key, as a client connection does.
-async fn pipeline(coordinator: &Arc<Coordinator>, first: Task, second: Task) -> Vec<CommandResult> {
+async fn pipeline(executor: &Arc<Executor>, first: Task, second: Task) -> Vec<CommandResult> {
     let mut pipeline = Pipeline::default();
     for task in [first, second] {
         assert!(
-            pipeline.queue_or_run_now(coordinator, task).is_none(),
+            pipeline.queue_or_run_now(executor, task).is_none(),
             "a write is queued"
         );
     }
-    pipeline
-        .run(coordinator, ClientMode::Standalone, None)
-        .await
+    pipeline.run(executor, ClientMode::Standalone, None).await
 }
 
 /// Dispatches a command as the server does.
-async fn execute(
-    coordinator: &Arc<Coordinator>,
-    asking: Asking,
-    args: Vec<Bytes>,
-) -> CommandResult {
+async fn execute(executor: &Arc<Executor>, asking: Asking, args: Vec<Bytes>) -> CommandResult {
     let Asking { db, quorum, wrote } = asking;
     let spec = match commands::resolve(&args) {
         Ok(spec) => spec,
@@ -330,7 +324,7 @@ async fn execute(
             Ok((own, at)) => {
                 let quorum = own.or(quorum);
                 Box::pin(execute(
-                    coordinator,
+                    executor,
                     Asking { quorum, ..asking },
                     args[at..].to_vec(),
                 ))
@@ -348,8 +342,8 @@ async fn execute(
             Ok(asked) => {
                 let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
                 let mode = ClientMode::Standalone;
-                let started = coordinator.start_cluster_call(mode, asked, task, wrote.into());
-                coordinator.await_finished(started).await
+                let started = executor.start_cluster_call(mode, asked, task, wrote.into());
+                executor.await_finished(started).await
             }
             Err(error) => error.into_reply().into(),
         },
@@ -358,13 +352,12 @@ async fn execute(
                 .waits
                 .and_then(|waits| (waits.timeout)(&call).ok().flatten());
             let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
-            let finished = coordinator.run(task.clone()).await;
+            let finished = executor.run(task.clone()).await;
             match timeout {
                 Some(BlockTimeout::For(time)) if waiting::found_no_data(&finished.reply) => {
                     let task = waiting::task_for_retry(task, finished.reply);
                     let waited =
-                        waiting::run_blocking_command(|| coordinator.clone(), task, sleep(time))
-                            .await;
+                        waiting::run_blocking_command(|| executor.clone(), task, sleep(time)).await;
                     waited.unwrap_or_else(|()| Reply::NilArray.into())
                 }
                 _ => finished,

@@ -22,14 +22,14 @@ use super::lists::check_list;
 use super::streams::check_stream;
 use super::world::World;
 use super::zsets::{check_queue, check_score};
-use redynamo::base::id::{Db, Region};
-use redynamo::base::kind::{Kind, RowTag};
-use redynamo::commands::elements::member_of;
-use redynamo::commands::stream::fields;
-use redynamo::model::key_reader::PAGE_ROWS;
-use redynamo::model::{Element, ElementRange, Fault, KeyReader, VisibleRow};
-use redynamo::node::Node;
-use redynamo::resp::Reply;
+use redynamo_base::id::{Db, Region};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_commands::elements::member_of;
+use redynamo_commands::stream::fields;
+use redynamo_model::key_reader::PAGE_ROWS;
+use redynamo_model::{Element, ElementRange, Fault, KeyReader, VisibleRow};
+use redynamo_node::Node;
+use redynamo_resp::Reply;
 
 /// The names of the hash fields and sorted set members that simulated clients increment.
 pub(super) const FIELDS: [&[u8]; 3] = [b"f", b"g", b"h"];
@@ -271,7 +271,7 @@ pub(super) fn elements_of(
     let view = nodes()
         .next()
         .ok_or("no node is up")?
-        .coordinator
+        .executor
         .view()
         .load_full();
     let owners = view.ring.owners(region.partition);

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use super::layouts::Operators;
 use super::old;
-use redynamo::base::id::Db;
-use redynamo::base::rng::Rng;
-use redynamo::config::StrictDatabases;
-use redynamo::model::SizeThresholds;
-use redynamo::node::NodeOptions;
-use redynamo::replication::shared::throttle::ThrottleSettings;
-use redynamo::ring::{Partitions, Replicas};
-use redynamo::storage::SyncPolicy;
+use redynamo_base::id::Db;
+use redynamo_base::rng::Rng;
+use redynamo_config::StrictDatabases;
+use redynamo_model::SizeThresholds;
+use redynamo_node::NodeOptions;
+use redynamo_replication::shared::throttle::ThrottleSettings;
+use redynamo_ring::{Partitions, Replicas};
+use redynamo_storage::SyncPolicy;
 
 /// Everything that a run depends on besides its random numbers.
 #[derive(Debug, Clone)]

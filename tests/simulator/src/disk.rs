@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep};
 use super::env::SimEnv;
 use super::oracle::Oracle;
 use super::plant::{Plant, end_of, forget_counting};
-use redynamo::base::codec::Reader;
-use redynamo::base::rng::Rng;
-use redynamo::causality::Cell;
-use redynamo::storage::memory::DiskImage;
-use redynamo::storage::{
+use redynamo_base::codec::Reader;
+use redynamo_base::rng::Rng;
+use redynamo_causality::Cell;
+use redynamo_storage::memory::DiskImage;
+use redynamo_storage::{
     Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, RangeResult, Space,
     Store, StoreError, StoreUsage, SyncPolicy, Visitor,
 };

@@ -16,10 +16,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::net::Net;
-use redynamo::base::id::NodeId;
-use redynamo::base::rng::Rng;
-use redynamo::env::{CallError, Env};
-use redynamo::peer::{Request, Response};
+use redynamo_base::id::NodeId;
+use redynamo_base::rng::Rng;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{Request, Response};
 
 /// The wall time at the start of a run, large enough for any negative clock offset.
 const EPOCH_MS: u64 = 1_700_000_000_000;

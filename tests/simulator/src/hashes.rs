@@ -10,8 +10,8 @@ use tokio::time::sleep;
 
 use super::clients::{ClientResult, SimClient};
 use super::history::{Deed, Outcome, SimKey};
-use redynamo::base::id::Db;
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_resp::Reply;
 
 impl SimClient {
     pub(super) async fn on_fields(&mut self, key: SimKey) {

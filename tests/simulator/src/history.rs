@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::oracle::Oracle;
-use redynamo::base::id::Region;
-use redynamo::causality::Dot;
+use redynamo_base::id::Region;
+use redynamo_causality::Dot;
 
 /// The outcome of a command as its client knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use super::config::SimConfig;
 use super::nemesis::Source;
 use super::plant::Plant;
 use super::world::{Crash, MachineRole, World};
-use redynamo::base::id::{Db, NodeId};
-use redynamo::base::rng::Rng;
-use redynamo::cluster::{LayoutEditTarget, Member, MemberState, Membership};
-use redynamo::node::{AdmitOutcome, LayoutRequest, Node};
+use redynamo_base::id::{Db, NodeId};
+use redynamo_base::rng::Rng;
+use redynamo_cluster::{LayoutEditTarget, Member, MemberState, Membership};
+use redynamo_node::{AdmitOutcome, LayoutRequest, Node};
 
 /// The layout changes that simulated operators may make in a run.
 #[derive(Debug, Clone, Default)]

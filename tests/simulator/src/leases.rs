@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::world::World;
-use redynamo::base::id::Region;
-use redynamo::causality::Dot;
-use redynamo::node::Node;
-use redynamo::peer::GrantedLeases;
+use redynamo_base::id::Region;
+use redynamo_causality::Dot;
+use redynamo_node::Node;
+use redynamo_peer::GrantedLeases;
 
 /// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged. The node
 /// must have applied the write, or hold its intent with the keys locked, so that reads of them wait until it is applied.
@@ -23,9 +23,9 @@ pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<()
                 intent
                     .parts()
                     .any(|part| (part.region, part.dot) == (region, dot))
-                    && node.coordinator.step_engine().awaits_outcome_of(intent)
+                    && node.executor.step_engine().awaits_outcome_of(intent)
             });
-            node.coordinator.leases().has_lease_quorum(region)
+            node.executor.leases().has_lease_quorum(region)
                 && !node.replica().clock(region).contains(dot)
                 && !is_locked
         })
@@ -41,7 +41,7 @@ pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<()
 /// Implements the planted bug [`Plant::LeaseKeptOverLayouts`](super::Plant): once a layout change begins, the node keeps renewing
 /// its read leases without asking the owners.
 pub(super) async fn keep_over_layouts(node: Arc<Node>) {
-    let (leases, view) = (node.coordinator.leases(), node.coordinator.view());
+    let (leases, view) = (node.executor.leases(), node.executor.view());
     let ms = node.options().peer_timeout.as_millis() as u64 / 4;
     let pause = Duration::from_millis(ms / 2);
     while !view.load().epoch.is_changing() {

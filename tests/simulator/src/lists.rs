@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use super::clients::SimClient;
 use super::history::{Deed, Op, Outcome, SimKey};
-use redynamo::base::id::Db;
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_resp::Reply;
 
 /// The maximum number of elements that one command pops.
 const MOST: usize = 2;

@@ -5,16 +5,16 @@ use std::convert::Infallible;
 use parking_lot::Mutex;
 
 use super::oracle::Oracle;
-use redynamo::causality::StringData;
-use redynamo::causality::text::{LargeString, Patch};
-use redynamo::model::Delta;
-use redynamo::node::Node;
-use redynamo::peer::{DeltaRequest, LargeRequest, Request};
-use redynamo::replication::shared::large::VersionedValues;
+use redynamo_causality::StringData;
+use redynamo_causality::text::{LargeString, Patch};
+use redynamo_model::Delta;
+use redynamo_node::Node;
+use redynamo_peer::{DeltaRequest, LargeRequest, Request};
+use redynamo_replication::shared::large::VersionedValues;
 
 /// Reports the deltas in an outgoing request to the oracle.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
-    let transfers = node.coordinator.transfers();
+    let transfers = node.executor.transfers();
     if let Request::Delta(DeltaRequest::Changes(batch)) = request {
         let show = |change| show_delta(oracle, at_ms, node, &change);
         return batch.changes().for_each(show);
@@ -25,15 +25,15 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
         return show_delta(oracle, at_ms, node, &lent);
     }
     if let Request::Step(step) = request
-        && let redynamo::peer::StepRequest::Accept { intent }
-        | redynamo::peer::StepRequest::AcceptNumbered { intent, .. } = &**step
+        && let redynamo_peer::StepRequest::Accept { intent }
+        | redynamo_peer::StepRequest::AcceptNumbered { intent, .. } = &**step
         && let Some(stored) = node.replica().intents().get(&intent.id)
     {
         for mut delta in stored.deltas().unwrap_or_default() {
             let whole = |_: &_, piece: &StringData| {
                 Ok(piece.read(0..piece.len()).ok().map(StringData::from))
             };
-            let _ = redynamo::model::intent::replace_value_data(&mut delta, whole);
+            let _ = redynamo_model::intent::replace_value_data(&mut delta, whole);
             oracle
                 .lock()
                 .sees_delta(at_ms, node.replica().actor(), &delta, false);

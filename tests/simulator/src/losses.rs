@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::world::{MachineRole, World};
-use redynamo::base::id::{Db, Partition, Region};
-use redynamo::causality::{Clock, Dot};
-use redynamo::model::RowKey;
-use redynamo::replica::Replica;
-use redynamo::storage::Space;
+use redynamo_base::id::{Db, Partition, Region};
+use redynamo_causality::{Clock, Dot};
+use redynamo_model::RowKey;
+use redynamo_replica::Replica;
+use redynamo_storage::Space;
 
 /// For each node: its state just before each data loss that is not yet repaired.
 #[derive(Debug, Default)]
@@ -71,7 +71,7 @@ impl World {
     fn least_owners(&self) -> usize {
         let nodes = (0..self.len()).filter_map(|at| self.node(at));
         let least = nodes.filter_map(|(node, _)| {
-            let ring = node.coordinator.view().load().ring.clone();
+            let ring = node.executor.view().load().ring.clone();
             let regions = ring.partitions().iter().flat_map(|at| {
                 [0, 1].map(|db| Region {
                     db: Db(db),

@@ -11,8 +11,8 @@ use tokio::time::sleep;
 use super::config::{Faults, Weather};
 use super::net::Cut;
 use super::world::{Crash, World};
-use redynamo::base::rng::Rng;
-use redynamo::storage::SyncPolicy;
+use redynamo_base::rng::Rng;
+use redynamo_storage::SyncPolicy;
 
 /// Identifies a fault: (injector number, sequence number within that injector).
 pub type FaultName = (u16, u16);

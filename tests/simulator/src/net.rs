@@ -22,13 +22,13 @@ use super::loans::show_delta;
 use super::oracle::Oracle;
 use super::plant::Plant;
 use super::planted_writes::is_acknowledgement;
-use redynamo::base::id::NodeId;
-use redynamo::base::rng::Rng;
-use redynamo::cluster::FEATURES;
-use redynamo::env::{CallError, Env};
-use redynamo::node::Node;
-use redynamo::peer::frame::{put_frame, take_frame};
-use redynamo::peer::{CommandRequest, FetchRequest, LargeRequest, Request, Response};
+use redynamo_base::id::NodeId;
+use redynamo_base::rng::Rng;
+use redynamo_cluster::FEATURES;
+use redynamo_node::Node;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::frame::{put_frame, take_frame};
+use redynamo_peer::{CommandRequest, FetchRequest, LargeRequest, Request, Response};
 
 /// The initial buffer capacity for a frame. Growing each buffer from zero noticeably slows a run.
 const USUAL_FRAME_BYTES: usize = 512;
@@ -603,8 +603,8 @@ impl Net {
             Request::Step(step)
                 if matches!(
                     **step,
-                    redynamo::peer::StepRequest::Participate { .. }
-                        | redynamo::peer::StepRequest::Relay { .. }
+                    redynamo_peer::StepRequest::Participate { .. }
+                        | redynamo_peer::StepRequest::Relay { .. }
                 ) =>
             {
                 0.0

@@ -15,9 +15,9 @@ use tokio::time::sleep;
 use super::clients::SimClient;
 use super::history::{Deed, History, Op, Outcome, SimKey};
 use super::world::World;
-use redynamo::base::id::Db;
-use redynamo::base::rng::Rng;
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_base::rng::Rng;
+use redynamo_resp::Reply;
 
 /// The maximum number of attempts for each preload command.
 const TRIES: u32 = 100;

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use redynamo::base::codec::Reader;
-use redynamo::base::id::{ActorId, Db, Region};
-use redynamo::base::kind::RowRole;
-use redynamo::causality::cell::put_versions;
-use redynamo::causality::{Cell, Dot, Payload, StringData, Version};
-use redynamo::model::{Delta, RowKey};
-use redynamo::replica::load_paged_values;
-use redynamo::ring::Partitions;
-use redynamo::storage::{Change, Space, Store};
+use redynamo_base::codec::Reader;
+use redynamo_base::id::{ActorId, Db, Region};
+use redynamo_base::kind::RowRole;
+use redynamo_causality::cell::put_versions;
+use redynamo_causality::{Cell, Dot, Payload, StringData, Version};
+use redynamo_model::{Delta, RowKey};
+use redynamo_replica::load_paged_values;
+use redynamo_ring::Partitions;
+use redynamo_storage::{Change, Space, Store};
 
 /// Records every version, the violations and the trace of a run.
 #[derive(Debug)]

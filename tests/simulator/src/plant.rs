@@ -11,21 +11,21 @@ use tokio::time::sleep;
 use super::config::{Faults, SimConfig};
 use super::loans::forget_bases;
 use super::planted_writes::{acknowledgement, change_deltas, deltas_of, is_same_write};
-use redynamo::base::id::{ActorId, NodeId, Partition};
-use redynamo::base::kind::{Kind, RowTag};
-use redynamo::causality::cell::{DotComparison, RowChange};
-use redynamo::causality::{Cell, Clock, CounterShare, Payload, Value, Version};
-use redynamo::cluster::{Membership, PingReport};
-use redynamo::env::CallError;
-use redynamo::model::score::to_stored_bytes;
-use redynamo::model::{Delta, RowKey};
-use redynamo::node::{Node, NodeOptions};
-use redynamo::peer::{
+use redynamo_base::id::{ActorId, NodeId, Partition};
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_causality::cell::{DotComparison, RowChange};
+use redynamo_causality::{Cell, Clock, CounterShare, Payload, Value, Version};
+use redynamo_cluster::{Membership, PingReport};
+use redynamo_model::score::to_stored_bytes;
+use redynamo_model::{Delta, RowKey};
+use redynamo_node::{Node, NodeOptions};
+use redynamo_peer::env::CallError;
+use redynamo_peer::{
     Acknowledgement, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, Request, Response,
     StepResponse, SyncRequest, TermRequest,
 };
-use redynamo::replica::{RangeDifferences, SHUTDOWN_MARKER_KEY};
-use redynamo::storage::{Batch, Space, SyncPolicy};
+use redynamo_replica::{RangeDifferences, SHUTDOWN_MARKER_KEY};
+use redynamo_storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -281,7 +281,7 @@ impl Plant {
                 Some(Response::Done)
             }
             (Plant::NewOwnersSkipped, _) => {
-                let view = node.coordinator.view().load();
+                let view = node.executor.view().load();
                 let is_new =
                     |it: &Delta| view.is_joint_owner(it.region) && !view.owns_region(it.region);
                 acknowledgement(request).filter(|_| deltas_of(request).iter().any(is_new))
@@ -399,7 +399,7 @@ impl Plant {
                 snapshot.branches = asker.replica().anti_entropy().branch_hashes(*region);
             }
             (Plant::FewerOwnersUncompared, _, Response::Roots { regions, .. }) => {
-                let view = asker.coordinator.view().load();
+                let view = asker.executor.view().load();
                 regions.retain(|(at, ..)| {
                     view.ring.owner_count(*at) == view.ring.owners(at.partition).len()
                 });
@@ -409,7 +409,7 @@ impl Plant {
                 Request::Sync(SyncRequest::Row { region, .. }),
                 Response::Row(answer),
             ) if asker
-                .coordinator
+                .executor
                 .view()
                 .load()
                 .owns_partition_but_not_region(*region) =>
@@ -433,7 +433,7 @@ impl Plant {
                 }
             }
             (Plant::DelayTakenForSkew, _, Response::Pong { now_ms, .. }) => {
-                *now_ms -= asker.coordinator.env().now_ms().saturating_sub(*now_ms);
+                *now_ms -= asker.executor.env().now_ms().saturating_sub(*now_ms);
             }
             (Plant::OwnEyesOnly, _, Response::Pong { outlook, .. }) => miss_everybody(outlook),
             (Plant::LeaseTooLong, _, Response::Pong { leased, .. }) => {
@@ -636,7 +636,7 @@ impl Plant {
 
 /// Implements [`Plant::ReapedUnasked`]: deletes expired keys without consulting other replicas.
 pub(crate) async fn reap_unasked(node: Arc<Node>) {
-    let coordinator = &node.coordinator;
+    let executor = &node.executor;
     let replica = node.replica();
     loop {
         sleep(Duration::from_millis(100)).await;
@@ -645,11 +645,11 @@ pub(crate) async fn reap_unasked(node: Arc<Node>) {
             peer_timeout,
             ..
         } = *node.options();
-        let now = coordinator
+        let now = executor
             .env()
             .now_ms()
             .saturating_sub((max_skew + peer_timeout).as_millis() as u64);
-        let view = coordinator.view().load_full();
+        let view = executor.view().load_full();
         for region in replica
             .regions()
             .filter(|region| view.coordinator(region.partition) == Some(node.me))
@@ -659,7 +659,7 @@ pub(crate) async fn reap_unasked(node: Arc<Node>) {
                 .expired_keys(region, now, 100)
                 .unwrap_or_default()
             {
-                let _ = coordinator.reaper().reap_key(region, now, |draft| {
+                let _ = executor.reaper().reap_key(region, now, |draft| {
                     draft.delete_expired(&expired.key, |_| false)
                 });
             }

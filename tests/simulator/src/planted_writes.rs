@@ -1,8 +1,8 @@
 //! Lets a [planted bug](super::Plant) treat a step's intent and an unfenced write's delta alike.
 
-use redynamo::model::Delta;
-use redynamo::model::intent::Intent;
-use redynamo::peer::{DeltaRequest, Request, Response, StepRequest, StepResponse};
+use redynamo_model::Delta;
+use redynamo_model::intent::Intent;
+use redynamo_peer::{DeltaRequest, Request, Response, StepRequest, StepResponse};
 
 fn intent_of(request: &Request) -> Option<&Intent> {
     let Request::Step(step) = request else {

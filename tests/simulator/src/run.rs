@@ -26,12 +26,12 @@ use super::sequential::{check_lock, check_moved, check_order, check_own};
 use super::shortage::Shortage;
 use super::streams;
 use super::world::World;
-use redynamo::base::id::Db;
-use redynamo::base::rng::Rng;
-use redynamo::causality::{Cell, Payload};
-use redynamo::commands::core::session::Quorum;
-use redynamo::model::SizeThresholds;
-use redynamo::model::VisibleRow;
+use redynamo_base::id::Db;
+use redynamo_base::rng::Rng;
+use redynamo_causality::{Cell, Payload};
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::SizeThresholds;
+use redynamo_model::VisibleRow;
 
 /// The time allowed for recovery after all faults have ended.
 const HEALING: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
 //! Simulated memory shortages, which exercise the `maxmemory` refusals.
 //!
-//! Nodes use the production [headroom](redynamo::memory) checks with simulated memory usage: for each instant, the seed decides
+//! Nodes use the production [headroom](redynamo_base::memory) checks with simulated memory usage: for each instant, the seed decides
 //! whether memory is exhausted. A command may thus be refused while it reads, commits or is sent to a peer. Real allocations are
 //! ignored and each thread has its own headroom, so runs stay deterministic.
 //!
@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use super::clients::SimClient;
 use super::history::{Deed, SimKey};
-use redynamo::base::id::Db;
-use redynamo::base::rng::Rng;
-use redynamo::memory::{HEADROOM, Headroom, MemoryGauge, NO_MEMORY, STEP};
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_base::memory::{HEADROOM, Headroom, MemoryGauge, NO_MEMORY, STEP};
+use redynamo_base::rng::Rng;
+use redynamo_resp::Reply;
 
 /// The simulated `maxmemory`. It is so high that memory runs out only when the simulator injects a shortage.
 const LIMIT: usize = 1 << 30;

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use super::clients::{ClientResult, SimClient, ask};
 use super::history::{Deed, History, Op, SimKey};
 use super::world::World;
-use redynamo::base::id::Db;
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_resp::Reply;
 
 /// The id and value of a stream entry.
 type Entry = (Bytes, Bytes);

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::world::World;
-use redynamo::base::id::Db;
-use redynamo::commands::Call;
-use redynamo::commands::core::session::Subscription;
-use redynamo::commands::node::pubsub::{Listening, News};
-use redynamo::coordinator::pubsub::publish::LocalSubscribers;
-use redynamo::coordinator::pubsub::subscriber_counts::{SubscriberCounts, topic};
-use redynamo::peer::CountUpdate;
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_commands::Call;
+use redynamo_commands::core::session::Subscription;
+use redynamo_commands::node::pubsub::{Listening, News};
+use redynamo_executor::pubsub::publish::LocalSubscribers;
+use redynamo_executor::pubsub::subscriber_counts::{SubscriberCounts, topic};
+use redynamo_peer::CountUpdate;
+use redynamo_resp::Reply;
 
 const CHANNEL: Bytes = Bytes::from_static(b"channel");
 
@@ -40,7 +40,7 @@ pub fn subscribe_everywhere(world: &World) -> Vec<Arc<Subscriber>> {
                 .apply_update_if_in_sequence(world.id(peer), update);
         }
         let (node, _) = world.node(at)?;
-        let publisher = node.coordinator.publisher();
+        let publisher = node.executor.publisher();
         publisher.set_local_subscribers(subscriber.clone());
         Some(subscriber)
     };
@@ -59,7 +59,7 @@ pub fn message(text: impl Into<Bytes>) -> News {
 /// Publishes a message through a node, as `PUBLISH` does.
 pub fn publish(world: &World, at: usize, text: impl Into<Bytes>) {
     if let Some((node, _)) = world.node(at) {
-        node.coordinator.publisher().publish(message(text));
+        node.executor.publisher().publish(message(text));
     }
 }
 

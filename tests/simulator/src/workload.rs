@@ -24,9 +24,9 @@ use tokio::time::timeout;
 
 use super::clients::{ClientResult, SimClient};
 use super::history::{Deed, Outcome, SimKey};
-use redynamo::base::id::{Db, Region};
-use redynamo::causality::Dot;
-use redynamo::resp::Reply;
+use redynamo_base::id::{Db, Region};
+use redynamo_causality::Dot;
+use redynamo_resp::Reply;
 
 /// The workload mix: each key prefix is repeated in proportion to its frequency.
 const FAMILIES: &[u8] = b"rrssqqqllanccdeffm*";
@@ -116,7 +116,7 @@ impl SimClient {
     fn draw_quorum(&mut self, db: Db) {
         let (owners, read, write) = self.world.config.quorums_of(db);
         let owners = owners as u64;
-        let more = |least: usize, rng: &mut redynamo::base::rng::Rng| {
+        let more = |least: usize, rng: &mut redynamo_base::rng::Rng| {
             (rng.chance(0.1)).then(|| (least as u64 + rng.below(owners - least as u64 + 1)) as u8)
         };
         self.quorum.read = more(read, &mut self.rng);

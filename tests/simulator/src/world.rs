@@ -19,18 +19,18 @@ use super::nemesis::FaultName;
 use super::net::{Cut, Net};
 use super::oracle::Oracle;
 use super::plant::Plant;
-use redynamo::base::codec::Reader;
-use redynamo::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
-use redynamo::base::rng::Rng;
-use redynamo::causality::Dot;
-use redynamo::causality::context::{ContextKey, ContextSigner};
-use redynamo::cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, Membership};
-use redynamo::env::Env;
-use redynamo::node::{Failover, MEMBERSHIP_KEY, Node};
-use redynamo::replica::{Options, Replica};
-use redynamo::replication::shared::throttle::ThrottleSettings;
-use redynamo::ring::{Replicas, plan};
-use redynamo::storage::{Space, Store, SyncPolicy};
+use redynamo_base::codec::Reader;
+use redynamo_base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
+use redynamo_base::rng::Rng;
+use redynamo_causality::Dot;
+use redynamo_causality::context::{ContextKey, ContextSigner};
+use redynamo_cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, Membership};
+use redynamo_node::{Failover, MEMBERSHIP_KEY, Node};
+use redynamo_peer::env::Env;
+use redynamo_replica::{Options, Replica};
+use redynamo_replication::shared::throttle::ThrottleSettings;
+use redynamo_ring::{Replicas, plan};
+use redynamo_storage::{Space, Store, SyncPolicy};
 
 /// A simulated cluster: its machines, network and oracle.
 pub struct World {
@@ -160,7 +160,7 @@ impl World {
         let Some((node, _)) = (0..self.len()).find_map(|at| self.node(at)) else {
             return Vec::new();
         };
-        let view = node.coordinator.view().load_full();
+        let view = node.executor.view().load_full();
         view.ring
             .owners_of(region)
             .iter()
@@ -273,14 +273,14 @@ impl World {
             page: self.config.page,
             ..ThrottleSettings::default()
         };
-        node.coordinator.background_throttle().set_settings(rules);
+        node.executor.background_throttle().set_settings(rules);
         if self.config.unbatched {
-            node.coordinator.disable_peer_batching();
-            node.coordinator.leases().set_enabled(false);
+            node.executor.disable_peer_batching();
+            node.executor.leases().set_enabled(false);
         }
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {
-            node.coordinator
+            node.executor
                 .env()
                 .spawn(Box::pin(super::plant::reap_unasked(node.clone())));
         }
@@ -506,7 +506,7 @@ impl World {
     pub async fn restore_roles(&self) {
         let nodes = || self.members().into_iter().filter_map(|at| self.node(at));
         let is_demoted = |(node, _): (Arc<Node>, Arc<SimEnv>)| {
-            let view = node.coordinator.view().load();
+            let view = node.executor.view().load();
             let mut demotions = view.nodes.values().filter_map(|it| it.demotion);
             demotions.any(|it| it.phase != DemotionPhase::Lifted)
         };
@@ -545,7 +545,7 @@ impl World {
             if knows_all_ready(&node) {
                 return String::new();
             }
-            let view = node.coordinator.view().load_full();
+            let view = node.executor.view().load_full();
             let away = view
                 .nodes
                 .values()
@@ -555,7 +555,7 @@ impl World {
                 .ring
                 .partitions()
                 .iter()
-                .filter(|at| view.owns(*at) && !node.coordinator.terms().is_caught_up(*at));
+                .filter(|at| view.owns(*at) && !node.executor.terms().is_caught_up(*at));
             let away: Vec<NodeId> = away.collect();
             let behind: Vec<Partition> = behind.collect();
             let health = node.health();
@@ -665,7 +665,7 @@ impl World {
             },
             weight: 1,
             features: FEATURES & !self.config.hidden_features
-                | (u64::from(self.config.spread) * redynamo::cluster::SPREADS_COORDINATORS),
+                | (u64::from(self.config.spread) * redynamo_cluster::SPREADS_COORDINATORS),
             state: MemberState::Up,
             decision: 0,
         }
@@ -713,12 +713,12 @@ fn stop_in_order(replica: &Replica) {
 }
 
 fn knows_all_ready(node: &Node) -> bool {
-    node.coordinator
+    node.executor
         .view()
         .load()
         .nodes
         .values()
-        .all(|standing| standing.live && standing.health == redynamo::cluster::Health::HEALTHY)
+        .all(|standing| standing.live && standing.health == redynamo_cluster::Health::HEALTHY)
 }
 
 /// Returns a random clock offset of up to `most` milliseconds in either direction.

@@ -11,13 +11,13 @@ use super::clients::SimClient;
 use super::collections::{FIELDS, check_set, elements, elements_of};
 use super::history::{Deed, Op, SimKey, check_counter};
 use super::world::World;
-use redynamo::base::id::Db;
-use redynamo::base::kind::{Kind, RowTag};
-use redynamo::commands::elements::member_of;
-use redynamo::commands::zset::{place_at, score_of};
-use redynamo::model::Element;
-use redynamo::model::score::to_sort_key;
-use redynamo::resp::Reply;
+use redynamo_base::id::Db;
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_commands::elements::member_of;
+use redynamo_commands::zset::{place_at, score_of};
+use redynamo_model::Element;
+use redynamo_model::score::to_sort_key;
+use redynamo_resp::Reply;
 
 impl SimClient {
     pub(super) async fn on_scores(&mut self, number: u64) {

@@ -5,15 +5,15 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{Opened, behind, consumer_of, pending_of, sides_of};
-use crate::base::kind::RowTag;
-use crate::commands::elements::break_if;
-use crate::commands::stream::group::{
+use crate::elements::break_if;
+use crate::stream::group::{
     Consumer, ConsumerGroup, PendingEntry, consumer_rows, group_row, owned_rows, pending_row,
     pending_rows,
 };
-use crate::commands::stream::id::Id;
-use crate::model::key_reader::{ElementRange, PAGE_ROWS};
-use crate::model::{Draft, Fault, KeyReader};
+use crate::stream::id::Id;
+use redynamo_base::kind::RowTag;
+use redynamo_model::key_reader::{ElementRange, PAGE_ROWS};
+use redynamo_model::{Draft, Fault, KeyReader};
 
 impl Opened<'_> {
     /// Returns the consumer group with this name, if it exists.

@@ -1,12 +1,12 @@
 //! Keeps entries that reach a copy of a stream late from being hidden or skipped. See rule 26 (gaps).
 
 use super::Opened;
-use crate::base::id::ActorId;
-use crate::base::kind::RowTag;
-use crate::commands::elements::break_if;
-use crate::commands::stream::group::PLACE_ROW;
-use crate::commands::stream::id::Id;
-use crate::model::{Draft, DraftContext, Fault, ReplicaBacking};
+use crate::elements::break_if;
+use crate::stream::group::PLACE_ROW;
+use crate::stream::id::Id;
+use redynamo_base::id::ActorId;
+use redynamo_base::kind::RowTag;
+use redynamo_model::{Draft, DraftContext, Fault, ReplicaBacking};
 
 /// The prefix of the rows that mark entries which may arrive late. It is that of a producer with the empty name, which no client
 /// can use and version 0.3.0 ignores.

@@ -1,15 +1,22 @@
 //! Edits of a collection's rows that keep its key summary current, and the ways to clear a collection.
 
 use super::*;
-use crate::base::kind::{RowRole, RowTag};
-use crate::base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
-use crate::causality::{Clock, KindSummary};
-use crate::model::draft::collections::kind_summary_mut;
-use crate::model::key_reader::{ExportedElement, HeadWithSummaries, PAGE_ROWS};
-use crate::model::summarize::apply_row_change_to_summary;
+use crate::draft::collections::kind_summary_mut;
+use crate::key_reader::{ExportedElement, HeadWithSummaries, PAGE_ROWS};
+use crate::summarize::apply_row_change_to_summary;
+use redynamo_base::kind::{RowRole, RowTag};
+use redynamo_base::limits;
+use redynamo_base::limits::{MAX_ROW_KEY_BYTES, MAX_SCORED_MEMBER_BYTES};
+use redynamo_causality::{Clock, KindSummary};
 
 /// Collections of up to this many rows are deleted row by row, which leaves no range tombstone to clean up.
-const ROW_BY_ROW_DELETE_MAX_ROWS: u64 = if cfg!(test) { 4 } else { 32 };
+fn row_by_row_delete_max_rows() -> u64 {
+    if cfg!(test) || limits::are_shrunk() {
+        4
+    } else {
+        32
+    }
+}
 
 impl RowEditor<'_> {
     /// Writes collection rows that were exported from another key. Other content of `key` is kept.
@@ -25,7 +32,7 @@ impl RowEditor<'_> {
     }
 
     /// Runs `change` on the row of an element.
-    pub(in crate::model::draft) fn change_element<T>(
+    pub(in crate::draft) fn change_element<T>(
         &mut self,
         key: &[u8],
         tag: RowTag,
@@ -55,7 +62,7 @@ impl RowEditor<'_> {
     }
 
     /// Runs `change` on a row of the key whose head row is at `head_index`.
-    pub(in crate::model::draft) fn change_row<T>(
+    pub(in crate::draft) fn change_row<T>(
         &mut self,
         head_index: usize,
         tag: RowTag,
@@ -91,7 +98,7 @@ impl RowEditor<'_> {
     }
 
     /// Deletes the element versions that the client's `context` covers.
-    pub(in crate::model::draft) fn delete_elements_covered_by(
+    pub(in crate::draft) fn delete_elements_covered_by(
         &mut self,
         key: &[u8],
         context: &Context,
@@ -113,7 +120,7 @@ impl RowEditor<'_> {
     }
 
     /// Removes the versions that `clock` contains from a key's rows, optionally only for one type.
-    pub(in crate::model::draft) fn remove_versions_covered_by(
+    pub(in crate::draft) fn remove_versions_covered_by(
         &mut self,
         key: &[u8],
         kind: Option<Kind>,
@@ -129,11 +136,7 @@ impl RowEditor<'_> {
     }
 
     /// Removes the range tombstones `dots` from a key's head row. Every owner must have seen the versions that they delete.
-    pub(crate) fn remove_range_tombstones(
-        &mut self,
-        head: &Bytes,
-        dots: &[Dot],
-    ) -> Result<(), Fault> {
+    pub fn remove_range_tombstones(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
         let at = self.find_or_load_row(head.clone())?;
         let row = &mut self.set.rows[at];
         let held = dots
@@ -144,16 +147,13 @@ impl RowEditor<'_> {
         Ok(())
     }
 
-    pub(in crate::model::draft) fn kind_summaries(
-        &mut self,
-        key: &[u8],
-    ) -> Result<KindSummaries, Fault> {
+    pub(in crate::draft) fn kind_summaries(&mut self, key: &[u8]) -> Result<KindSummaries, Fault> {
         Ok(self.head_with_summaries(key)?.kind_summaries().into())
     }
 
     /// Returns a key's head row and the draft's changed collection summaries. Unlike an ordinary read, this does not mark the
     /// write as conditional (dependent on data that it read).
-    pub(in crate::model::draft) fn head_with_summaries(
+    pub(in crate::draft) fn head_with_summaries(
         &mut self,
         key: &[u8],
     ) -> Result<HeadWithSummaries, Fault> {
@@ -171,7 +171,7 @@ impl RowEditor<'_> {
     }
 
     /// Deletes a key's collections, including expired ones: row by row if they are small, otherwise with a range tombstone.
-    pub(in crate::model::draft) fn delete_collections(&mut self, key: &[u8]) -> Result<(), Fault> {
+    pub(in crate::draft) fn delete_collections(&mut self, key: &[u8]) -> Result<(), Fault> {
         let parts = self.kind_summaries(key)?;
         if parts.iter().all(KindSummary::has_only_tombstones) {
             return Ok(());
@@ -179,10 +179,10 @@ impl RowEditor<'_> {
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
         let head_at = self.find_or_load_head(key)?;
         self.set.collections_mut(head_at);
-        let by_row = rows <= ROW_BY_ROW_DELETE_MAX_ROWS;
+        let by_row = rows <= row_by_row_delete_max_rows();
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         let is_foreign = |part: &KindSummary| part.may_have_unseen_increments(Some(actor), forgot);
-        if by_row || (rows <= EAGER_COUNTER_DELETE_MAX_ROWS && parts.iter().any(is_foreign)) {
+        if by_row || (rows <= eager_counter_delete_max_rows() && parts.iter().any(is_foreign)) {
             self.delete_rows_one_by_one(key, by_row)?;
         }
         if !by_row {
@@ -193,7 +193,7 @@ impl RowEditor<'_> {
 
     /// Keeps only the increments that other actors made to counters concurrently with their deletion, by subtracting the deleted
     /// totals. `cancelled` lists each row with its totals at the time of deletion.
-    pub(crate) fn subtract_deleted_increments(
+    pub fn subtract_deleted_increments(
         &mut self,
         head: &Bytes,
         cancelled: &[((RowTag, Bytes), CancelledIncrements)],
@@ -210,7 +210,7 @@ impl RowEditor<'_> {
     }
 
     /// Removes all but the tombstones from the head row of an absent or deleted key. Returns whether anything was removed.
-    pub(in crate::model::draft) fn clear_head_row(&mut self, key: &[u8]) -> Result<bool, Fault> {
+    pub(in crate::draft) fn clear_head_row(&mut self, key: &[u8]) -> Result<bool, Fault> {
         let spent = |version: &Version| version.payload.is_tombstone();
         let at = self.find_or_load_head(key)?;
         let mut head = self.set.edit(at, self.scope);

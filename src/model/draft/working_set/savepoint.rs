@@ -7,12 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Collections, RowEditor, WorkingSet};
-use crate::base::kind::{Kind, RowTag};
-use crate::causality::Cell;
-use crate::model::key_reader::is_expired_key;
-use crate::model::name::strip_hash_prefix;
-use crate::model::row::RowKey;
-use crate::model::visible::VisibleRow;
+use crate::key_reader::is_expired_key;
+use crate::name::strip_hash_prefix;
+use crate::row::RowKey;
+use crate::visible::VisibleRow;
+use redynamo_base::kind::{Kind, RowTag};
+use redynamo_causality::Cell;
 
 /// The previous state of each row changed since the savepoint.
 #[derive(Default)]
@@ -46,19 +46,19 @@ pub struct KeyTransition {
 
 impl KeyTransition {
     /// Returns whether the command deleted or overwrote a key that had already expired.
-    pub(crate) fn has_expired(&self, now: u64) -> bool {
+    pub fn has_expired(&self, now: u64) -> bool {
         is_expired_key(&self.before, now) && !is_expired_key(&self.after, now)
     }
 
     /// Returns whether the visible elements of the key are unchanged.
-    pub(crate) fn is_unchanged_for_readers(&self, now: u64) -> bool {
+    pub fn is_unchanged_for_readers(&self, now: u64) -> bool {
         let text = |cell: &Cell| VisibleRow::of(cell, now).map(|visible| visible.resolved_value());
         !is_expired_key(&self.before, now)
             && self.rows.iter().all(|(_, old, new)| text(old) == text(new))
     }
 
     /// Returns the expired hash fields that were removed or overwritten, sorted by deadline.
-    pub(crate) fn expired_fields(&self, now: u64) -> Vec<Bytes> {
+    pub fn expired_fields(&self, now: u64) -> Vec<Bytes> {
         let end = |cell: &Cell| VisibleRow::of(cell, 0).map(|it| it.deadline());
         let has_expired = |cell: &Cell| end(cell).is_some() && VisibleRow::of(cell, now).is_none();
         let mut rows: Vec<_> = self
@@ -73,7 +73,7 @@ impl KeyTransition {
     }
 
     /// Returns the existing hash fields that were changed or removed, in the order of the changes.
-    pub(crate) fn changed_fields(&self, now: u64) -> Vec<Bytes> {
+    pub fn changed_fields(&self, now: u64) -> Vec<Bytes> {
         let shows = |cell: &Cell| VisibleRow::of(cell, now).is_some();
         let rows = self.rows.iter().filter(|(_, before, _)| shows(before));
         rows.filter_map(|(row, ..)| hash_field_of_row(row))
@@ -114,7 +114,7 @@ impl RowEditor<'_> {
     }
 
     /// Rolls back to the savepoint. Dots issued since then will be reused.
-    pub(crate) fn roll_back(&mut self) {
+    pub fn roll_back(&mut self) {
         let Some(saved) = self.set.saved.take() else {
             return;
         };
@@ -132,7 +132,7 @@ impl RowEditor<'_> {
 
 impl WorkingSet {
     /// Returns the keys changed since the savepoint.
-    pub(crate) fn changes_since_savepoint(&self) -> Vec<KeyTransition> {
+    pub fn changes_since_savepoint(&self) -> Vec<KeyTransition> {
         let Some(saved) = &self.saved else {
             return Vec::new();
         };

@@ -1,7 +1,7 @@
 //! Tests the element cache against a map that models the store.
 
 use super::*;
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::RegionRows;
-use crate::base::scratch::carve;
-use crate::causality::Cell;
-use crate::model::key_reader::RowPage;
-use crate::model::row::next_row_key;
-use crate::model::view::KeyedCellIter;
-use crate::model::{Fault, RowKey};
-use crate::replica::cache::elements::{MAX_NAME_BYTES, WalkEnd};
-use crate::replica::cache::row_cache::{decode_zero_copy, without_tombstoned_versions};
-use crate::storage::{MAX_PAGE_BYTES, Space, StoreError};
+use crate::cache::elements::{MAX_NAME_BYTES, WalkEnd};
+use crate::cache::row_cache::{decode_zero_copy, without_tombstoned_versions};
+use redynamo_base::scratch::carve;
+use redynamo_causality::Cell;
+use redynamo_model::key_reader::RowPage;
+use redynamo_model::row::next_row_key;
+use redynamo_model::view::KeyedCellIter;
+use redynamo_model::{Fault, RowKey};
+use redynamo_storage::{Space, StoreError, max_page_bytes};
 
 /// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
 const READ_AHEAD_ROWS: usize = if cfg!(test) { 2 } else { 32 };
@@ -95,7 +95,7 @@ impl RegionRows<'_> {
         if has_no_rows(&head) {
             return Ok(RowPage::default());
         }
-        let (mut rows, end) = self.read_cached(&mut scan, (limit, MAX_PAGE_BYTES));
+        let (mut rows, end) = self.read_cached(&mut scan, (limit, max_page_bytes()));
         let mut next = None;
         if matches!(end, WalkEnd::Unknown(_)) {
             let (read, rest) = self.read_range_and_cache(&head, &scan, limit - rows.len())?;

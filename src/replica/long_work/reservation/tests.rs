@@ -8,15 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::base::kind::Kind;
-use crate::base::rng::Rng;
-use crate::causality::Dot;
-use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, ElementRange, KeyReader, RowKey, SizeThresholds, Ttl, View};
-use crate::replica::tests::{REGION, options};
-use crate::replica::{Options, Replica, StepScope};
-use crate::ring::Token;
-use crate::storage::MemoryStore;
+use crate::tests::{REGION, options};
+use crate::{Options, Replica, StepScope};
+use redynamo_base::kind::Kind;
+use redynamo_base::rng::Rng;
+use redynamo_causality::Dot;
+use redynamo_causality::expiry::Deadline;
+use redynamo_model::{Delta, Draft, ElementRange, KeyReader, RowKey, SizeThresholds, Ttl, View};
+use redynamo_ring::Token;
+use redynamo_storage::MemoryStore;
 
 const SET: Kind = Kind::Set;
 const LONG_ROWS: usize = 40;

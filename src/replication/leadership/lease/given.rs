@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::lease_duration_ms;
-use crate::base::id::{NodeId, Partition, Term};
-use crate::base::invariant::check;
-use crate::peer::{GrantedLeases, Request, Response, TermRequest};
-use crate::replication::CoordinatorCore;
+use crate::Replicator;
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_base::invariant::check;
+use redynamo_peer::{GrantedLeases, Request, Response, TermRequest};
 
 /// The latest read lease that this node has granted for each partition.
-pub(crate) struct GivenLeases {
-    core: Arc<CoordinatorCore>,
+pub struct GivenLeases {
+    core: Arc<Replicator>,
     places: Vec<Mutex<Option<GivenLease>>>,
     /// The uptime at which all read leases that this node may have granted before its restart have expired; 0 afterwards. Grants
     /// are not stored, so until then any node must be assumed to hold one.
@@ -34,7 +34,7 @@ struct GivenLease {
 }
 
 impl GivenLeases {
-    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<GivenLeases> {
+    pub(crate) fn new(core: &Arc<Replicator>) -> Arc<GivenLeases> {
         let view = core.view.load();
         let until_ms = if view.is_sole_member() {
             0
@@ -50,12 +50,12 @@ impl GivenLeases {
         })
     }
 
-    pub(crate) fn set_enabled(&self, is_on: bool) {
+    pub fn set_enabled(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
     /// Grants `holder` a lease on each partition for which its term is the latest.
-    pub(crate) fn grant(&self, holder: NodeId, terms: &[(Partition, Term)]) -> GrantedLeases {
+    pub fn grant(&self, holder: NodeId, terms: &[(Partition, Term)]) -> GrantedLeases {
         let ms = lease_duration_ms(self.core.timeout);
         let is_on = self.is_on.load(Ordering::Relaxed);
         let gives = |(partition, term): &&(Partition, Term)| {
@@ -99,14 +99,14 @@ impl GivenLeases {
     /// Returns whether a read lease that this node gave under an earlier term, or before a restart, may still be valid. If so,
     /// the node must not yet grant `term` or acknowledge a write under it. Store `term` before calling this, so that no further
     /// such lease can be given.
-    pub(crate) fn has_lease_blocking_term(&self, partition: Partition, term: Term) -> bool {
+    pub fn has_lease_blocking_term(&self, partition: Partition, term: Term) -> bool {
         self.pre_restart_lease_time_left().is_some()
             || self.conflicting_lease(partition, term).is_some()
     }
 
     /// Returns whether read leases that this node granted before its restart may still be valid. It cannot write until they
     /// expire, so it should not start coordinating yet: that would depose coordinators that can.
-    pub(crate) fn may_have_pre_restart_leases(&self) -> bool {
+    pub fn may_have_pre_restart_leases(&self) -> bool {
         self.pre_restart_lease_time_left().is_some()
     }
 
@@ -118,7 +118,7 @@ impl GivenLeases {
     }
 
     /// Returns whether any granted lease may still be valid.
-    pub(crate) fn may_have_unexpired_leases(&self) -> bool {
+    pub fn may_have_unexpired_leases(&self) -> bool {
         let now_ms = self.core.env.uptime_ms();
         let lasts =
             |place: &Mutex<Option<GivenLease>>| place.lock().is_some_and(|it| it.until_ms > now_ms);
@@ -127,7 +127,7 @@ impl GivenLeases {
 
     /// Waits until no read lease that this node gave under an earlier term than those in `terms` is valid. Asks the holders to
     /// release their leases, so that only those of unreachable holders must expire.
-    pub(crate) async fn await_end_of_earlier_leases(&self, terms: &[(Partition, Term)]) {
+    pub async fn await_end_of_earlier_leases(&self, terms: &[(Partition, Term)]) {
         let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
         for (partition, term) in terms {
             if let Some(lease) = self.conflicting_lease(*partition, *term) {

@@ -13,17 +13,17 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::lease_duration_ms;
-use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::base::invariant::check;
-use crate::cluster::ClusterView;
-use crate::peer::GrantedLeases;
-use crate::replication::CoordinatorCore;
-use crate::replication::leadership::term::HeldTerms;
-use crate::replication::shared::quorum::min_overlapping_owners;
+use crate::Replicator;
+use crate::leadership::term::HeldTerms;
+use crate::shared::quorum::min_overlapping_owners;
+use redynamo_base::id::{NodeId, Partition, Region, Term};
+use redynamo_base::invariant::check;
+use redynamo_cluster::ClusterView;
+use redynamo_peer::GrantedLeases;
 
 /// The leases of each partition, by owner.
 pub struct HeldLeases {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     terms: Arc<HeldTerms>,
     places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
     /// Counts the changes of the cluster view that have invalidated read leases. A granted lease is discarded if this count has
@@ -47,7 +47,7 @@ struct Lessor {
 /// The value of the lease invalidation counter when a lease was requested. If the counter has changed when the response arrives,
 /// the lease is outdated and is ignored.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LeaseGeneration(u64);
+pub struct LeaseGeneration(u64);
 
 /// The leases that one peer is asked for.
 #[derive(Debug, Clone)]
@@ -60,10 +60,7 @@ pub struct LeaseRequest {
 }
 
 impl HeldLeases {
-    pub(in crate::replication) fn new(
-        core: &Arc<CoordinatorCore>,
-        terms: &Arc<HeldTerms>,
-    ) -> Arc<HeldLeases> {
+    pub(crate) fn new(core: &Arc<Replicator>, terms: &Arc<HeldTerms>) -> Arc<HeldLeases> {
         let partitions = core.replica.partitions().count();
         Arc::new(HeldLeases {
             core: core.clone(),
@@ -82,13 +79,13 @@ impl HeldLeases {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
     /// Returns whether leases allow a local read instead of a quorum read with R = `read_quorum`. Triggers renewal if they expire
     /// soon.
-    pub(in crate::replication) fn allow_local_read(
+    pub(crate) fn allow_local_read(
         &self,
         view: &ClusterView,
         region: Region,
@@ -102,11 +99,7 @@ impl HeldLeases {
 
     /// Returns whether this node holds enough valid leases on a region. Triggers renewal if they expire soon.
     #[inline]
-    pub(in crate::replication) fn check_lease_quorum_and_renew(
-        &self,
-        view: &ClusterView,
-        region: Region,
-    ) -> bool {
+    pub(crate) fn check_lease_quorum_and_renew(&self, view: &ClusterView, region: Region) -> bool {
         if !self.is_on.load(Ordering::Relaxed) {
             return false;
         }
@@ -132,7 +125,7 @@ impl HeldLeases {
     }
 
     /// Returns the owners from which this node holds a valid lease on a region.
-    pub(in crate::replication) fn lessors(&self, region: Region) -> Vec<NodeId> {
+    pub(crate) fn lessors(&self, region: Region) -> Vec<NodeId> {
         let now_ms = self.core.env.uptime_ms();
         let leases = self
             .lessors_in_current_term(&self.core.view.load(), region)
@@ -180,7 +173,7 @@ impl HeldLeases {
     }
 
     /// Waits until a read requests early lease renewal, because the leases would expire before the next regular ping.
-    pub(crate) async fn await_renewal_request(&self) {
+    pub async fn await_renewal_request(&self) {
         self.urge.notified().await;
     }
 
@@ -225,7 +218,7 @@ impl HeldLeases {
         }
     }
 
-    pub(crate) fn generation(&self) -> LeaseGeneration {
+    pub fn generation(&self) -> LeaseGeneration {
         LeaseGeneration(self.voided.load(Ordering::SeqCst))
     }
 
@@ -251,7 +244,7 @@ impl HeldLeases {
     }
 
     /// Drops the leases from nodes that may have lost state, and all leases when the layout changes.
-    pub(crate) fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
+    pub fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
         let incarnation = |view: &ClusterView, node| {
             let standing = view.nodes.get(&node);
             standing.map(|it| it.member.incarnation)

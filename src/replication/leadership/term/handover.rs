@@ -11,20 +11,17 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::HeldTerms;
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::base::timeouts::replication::{CLAIM_GRACE, HANDOVER, HANDOVER_POLL};
-use crate::peer::{Request, Response, TermRequest};
+use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::timeouts::replication::{CLAIM_GRACE, HANDOVER, HANDOVER_POLL};
+use redynamo_peer::{Request, Response, TermRequest};
 
 /// A guard that marks a large write as still being fetched by replicas, which delays a new coordinator's takeover.
-pub(in crate::replication) struct LargeWriteGuard(Arc<HeldTerms>, Partition);
+pub(crate) struct LargeWriteGuard(Arc<HeldTerms>, Partition);
 
 impl HeldTerms {
     /// Counts a large write as in progress until the returned guard is dropped, so that a new coordinator can wait for the
     /// replicas to fetch it.
-    pub(in crate::replication) fn begin_large_write(
-        self: &Arc<Self>,
-        partition: Partition,
-    ) -> LargeWriteGuard {
+    pub(crate) fn begin_large_write(self: &Arc<Self>, partition: Partition) -> LargeWriteGuard {
         self.with_partition(partition, |place| place.slow_writes += 1);
         LargeWriteGuard(self.clone(), partition)
     }

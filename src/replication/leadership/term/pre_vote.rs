@@ -10,13 +10,13 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
 use super::{HeldTerms, Nodes, other_live_owners};
-use crate::base::id::{NodeId, Partition, Term};
-use crate::base::timeouts::replication::CLAIM;
-use crate::peer::{Request, Response, TermRequest};
+use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_base::timeouts::replication::CLAIM;
+use redynamo_peer::{Request, Response, TermRequest};
 
 impl HeldTerms {
     /// Returns those of `partitions` whose term this node holds, or could obtain from enough owners to become authoritative.
-    pub(crate) async fn claimable_partitions(&self, partitions: &[Partition]) -> Vec<Partition> {
+    pub async fn claimable_partitions(&self, partitions: &[Partition]) -> Vec<Partition> {
         let has_term = |at: &Partition| self.held_term(*at).is_some();
         let (mut held, wanting): (Vec<_>, Vec<_>) = partitions.iter().copied().partition(has_term);
         let enough = |at, by: &[NodeId]| self.intersects_all_write_quorums(at, by);
@@ -64,7 +64,7 @@ impl HeldTerms {
     }
 
     /// Answers the pre-vote of `candidate`: returns those of `partitions` that have no other fit coordinator, with their terms.
-    pub(crate) fn answer_pre_vote(
+    pub fn answer_pre_vote(
         &self,
         candidate: NodeId,
         partitions: &[Partition],

@@ -10,14 +10,14 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::HeldTerms;
-use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::peer::Response;
-use crate::replication::shared::quorum::min_overlapping_owners;
+use crate::shared::quorum::min_overlapping_owners;
+use redynamo_base::id::{NodeId, Partition, Region, Term};
+use redynamo_peer::Response;
 
 impl HeldTerms {
     /// Fetches and stores a peer's latest terms. Returns `Some(false)` if the peer is recovering from data loss, and `None` on
     /// failure.
-    pub(crate) async fn adopt_peer_terms_if_voting(
+    pub async fn adopt_peer_terms_if_voting(
         &self,
         peer: NodeId,
         partitions: &[Partition],
@@ -39,7 +39,7 @@ impl HeldTerms {
     ///
     /// Each term that this node granted is also known to N − W of the other N − 1 owners, so any W of them include one that knows
     /// it. If W = N, no response is required: a coordinator then needs grants only to store a fence.
-    pub(crate) async fn try_recover_granted_terms(
+    pub async fn try_recover_granted_terms(
         &self,
         peers: &[NodeId],
         partitions: &[Partition],

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::{AntiEntropyPuller, SyncError, SyncVolume};
-use crate::base::id::{NodeId, Region};
-use crate::env::blocking;
-use crate::peer::{Response, SyncRequest};
-use crate::replica::{ComparisonAction, RangeComparison, RangeHashes, RegionSyncSnapshot};
-use crate::replication::shared::throttle::{WorkPriority, read_cost_bytes};
+use crate::shared::throttle::{WorkPriority, read_cost_bytes};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{Response, SyncRequest};
+use redynamo_replica::{ComparisonAction, RangeComparison, RangeHashes, RegionSyncSnapshot};
 
 /// Each page waits for a round trip and for the peer's disk. Regions share that wait by being pulled together, but a large
 /// collection lies in one region. So a node compares this many further parts of collections at once.

@@ -5,11 +5,11 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 
 use super::{AntiEntropyPuller, SyncError};
-use crate::base::id::{NodeId, Region};
-use crate::causality::Dot;
-use crate::model::Delta;
-use crate::peer::{Response, RowQuestion, SyncRequest};
-use crate::replication::shared::row_queries::split_into_batches;
+use crate::shared::row_queries::split_into_batches;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_causality::Dot;
+use redynamo_model::Delta;
+use redynamo_peer::{Response, RowQuestion, SyncRequest};
 
 const MAX_CONCURRENT_BATCHES: usize = 4;
 
@@ -39,7 +39,7 @@ impl AntiEntropyPuller {
 
     /// Merges a peer's state of distinct rows with one request. Returns whether each was merged: the peer leaves out large and busy
     /// rows, which need [`Self::sync_row`].
-    pub(crate) async fn sync_row_batch(
+    pub async fn sync_row_batch(
         &self,
         peer: NodeId,
         region: Region,
@@ -67,7 +67,7 @@ impl AntiEntropyPuller {
     }
 
     /// Merges a peer's state of one row into the local row.
-    pub(crate) async fn sync_row(
+    pub async fn sync_row(
         &self,
         peer: NodeId,
         region: Region,
@@ -86,7 +86,7 @@ impl AntiEntropyPuller {
 
     /// Fetches a peer's versions of a row that are not in `local_dots`, and which of `local_dots` it has superseded. Large values
     /// come as references, to be fetched separately.
-    pub(crate) async fn fetch_row_delta(
+    pub async fn fetch_row_delta(
         &self,
         peer: NodeId,
         region: Region,

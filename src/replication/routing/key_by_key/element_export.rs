@@ -5,19 +5,19 @@
 
 use bytes::Bytes;
 
-use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
-use crate::base::kind::RowTag;
-use crate::base::num::parse_i64;
-use crate::causality::expiry::Deadline;
-use crate::commands::core::errors::SYNTAX;
-use crate::commands::core::notify::Events;
-use crate::commands::core::spec::{Group, Handler, Keys, Spec};
-use crate::commands::{Answer, Call, hyperloglog};
-use crate::model::key_reader::ExportedElement;
-use crate::model::{Draft, KeyReader, View, VisibleValues};
-use crate::replication::WriteCommand;
-use crate::replication::read::ReadCommand;
-use crate::resp::Reply;
+use crate::WriteCommand;
+use crate::read::ReadCommand;
+use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint};
+use redynamo_base::kind::RowTag;
+use redynamo_base::num::parse_i64;
+use redynamo_causality::expiry::Deadline;
+use redynamo_commands::core::errors::SYNTAX;
+use redynamo_commands::core::notify::Events;
+use redynamo_commands::core::spec::{Group, Handler, Keys, Spec};
+use redynamo_commands::{Answer, Call, hyperloglog};
+use redynamo_model::key_reader::ExportedElement;
+use redynamo_model::{Draft, KeyReader, View, VisibleValues};
+use redynamo_resp::Reply;
 
 static INTERNAL_COMMANDS: [Spec; 6] = [
     read_command_spec(".IMAGE", "key", export_key_without_elements).arity(2),
@@ -31,15 +31,11 @@ static INTERNAL_COMMANDS: [Spec; 6] = [
     write_command_spec(".REMOVE", "key context", remove_versions_in_context).arity(3),
 ];
 
-pub(crate) const fn read_command_spec(
-    name: &'static str,
-    syntax: &'static str,
-    run: ReadCommand,
-) -> Spec {
+pub const fn read_command_spec(name: &'static str, syntax: &'static str, run: ReadCommand) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-pub(crate) const fn write_command_spec(
+pub const fn write_command_spec(
     name: &'static str,
     syntax: &'static str,
     run: WriteCommand,
@@ -50,7 +46,7 @@ pub(crate) const fn write_command_spec(
 }
 
 /// Looks up an internal command by name.
-pub(crate) fn find_internal_command(name: &[u8]) -> Option<&'static Spec> {
+pub fn find_internal_command(name: &[u8]) -> Option<&'static Spec> {
     INTERNAL_COMMANDS
         .iter()
         .find(|spec| spec.name.as_bytes() == name)
@@ -190,7 +186,7 @@ pub fn encode(exported: &ExportedElement) -> Bytes {
 }
 
 pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
-    use crate::base::codec::DecodeError::Unknown;
+    use redynamo_base::codec::DecodeError::Unknown;
     let mut reader = Reader::new(raw.clone());
     let tag = RowTag::of(reader.u8()?).ok_or(Unknown("tag"))?;
     let name = reader.bytes()?;
@@ -205,7 +201,7 @@ pub fn decode(raw: &Bytes) -> Decoded<ExportedElement> {
 }
 
 /// Formats an expiry time as a command argument; -1 means no expiry.
-pub(crate) fn deadline_argument(deadline: Deadline) -> Bytes {
+pub fn deadline_argument(deadline: Deadline) -> Bytes {
     Bytes::from(deadline.ms().map_or("-1".to_owned(), |ms| ms.to_string()))
 }
 
@@ -232,7 +228,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::base::kind::Kind;
+    use redynamo_base::kind::Kind;
 
     proptest! {
         #[test]

@@ -5,11 +5,11 @@
 use bytes::Bytes;
 
 use super::KeyByKeyRunner;
-use crate::base::kind::Kind;
-use crate::base::num::parse_i64;
-use crate::model::name::strip_hash_prefix;
-use crate::replication::CommandResult;
-use crate::resp::Reply;
+use crate::CommandResult;
+use redynamo_base::kind::Kind;
+use redynamo_base::num::parse_i64;
+use redynamo_model::name::strip_hash_prefix;
+use redynamo_resp::Reply;
 
 /// One of the sets to intersect.
 struct InputSet<'a> {

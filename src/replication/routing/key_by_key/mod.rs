@@ -6,7 +6,7 @@
 //!
 //! `MIGRATE`, and restoring a backup as new writes (`MISSING`), also copy keys with [internal commands](element_export).
 
-pub(crate) mod element_export;
+pub mod element_export;
 mod intersection;
 mod split;
 
@@ -16,18 +16,18 @@ use bytes::Bytes;
 
 use self::element_export::{KeyWithoutElements, find_internal_command, parse_key_without_elements};
 use super::Router;
-use crate::base::id::Db;
-use crate::commands::Spec;
-use crate::commands::core::across::KeyByKey;
-use crate::commands::core::errors::NO_SUCH_KEY;
-use crate::commands::core::outcome::{CommandOutcome, Obstacle};
-use crate::commands::generic::copy::CopyTarget;
-use crate::memory::NoHeadroom;
-use crate::model::VisibleValues;
-use crate::model::key_reader::ExportedElements;
-use crate::replication::shared::hooks::Subscribers;
-use crate::replication::{CommandResult, StartedCommand, Task, arguments};
-use crate::resp::Reply;
+use crate::shared::hooks::Subscribers;
+use crate::{CommandResult, StartedCommand, Task, arguments};
+use redynamo_base::id::Db;
+use redynamo_base::memory::NoHeadroom;
+use redynamo_commands::Spec;
+use redynamo_commands::core::across::KeyByKey;
+use redynamo_commands::core::errors::NO_SUCH_KEY;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::generic::copy::CopyTarget;
+use redynamo_model::VisibleValues;
+use redynamo_model::key_reader::ExportedElements;
+use redynamo_resp::Reply;
 
 /// Returns whether a step that ended with `outcome` may succeed key by key.
 pub(super) fn may_succeed_key_by_key(task: &Task, outcome: CommandOutcome) -> bool {
@@ -56,7 +56,7 @@ impl Router {
         }))
     }
 
-    pub(crate) fn key_by_key_runner<'a>(self: &'a Arc<Self>, task: &'a Task) -> KeyByKeyRunner<'a> {
+    pub fn key_by_key_runner<'a>(self: &'a Arc<Self>, task: &'a Task) -> KeyByKeyRunner<'a> {
         KeyByKeyRunner {
             router: self,
             publisher: &self.publisher,
@@ -67,7 +67,7 @@ impl Router {
 
 /// Runs a command whose keys span regions as several single-region commands, without atomicity.
 #[derive(Clone, Copy)]
-pub(crate) struct KeyByKeyRunner<'a> {
+pub struct KeyByKeyRunner<'a> {
     router: &'a Arc<Router>,
     publisher: &'a Arc<dyn Subscribers>,
     task: &'a Task,
@@ -222,7 +222,7 @@ impl KeyByKeyRunner<'_> {
         }
     }
 
-    pub(crate) async fn put_value_and_siblings(
+    pub async fn put_value_and_siblings(
         self,
         db: Db,
         key: &Bytes,
@@ -268,7 +268,7 @@ impl KeyByKeyRunner<'_> {
         name: &'static str,
         args: impl IntoIterator<Item = Bytes>,
     ) -> Result<CommandResult, CommandResult> {
-        let spec = crate::commands::find(name.as_bytes()).ok_or_else(|| {
+        let spec = redynamo_commands::find(name.as_bytes()).ok_or_else(|| {
             CommandResult::too_few_replicas(
                 "internal error: a command is missing from the command table",
             )
@@ -277,7 +277,7 @@ impl KeyByKeyRunner<'_> {
     }
 
     /// Runs an internal command at its key's coordinator. An error reply is returned as `Err`.
-    pub(crate) async fn run_internal_command(
+    pub async fn run_internal_command(
         self,
         db: Db,
         name: &'static str,
@@ -295,7 +295,7 @@ impl KeyByKeyRunner<'_> {
         self.task.args.get(index).cloned().unwrap_or_default()
     }
 
-    pub(crate) async fn run_command_by_spec(
+    pub async fn run_command_by_spec(
         self,
         db: Db,
         spec: &'static Spec,

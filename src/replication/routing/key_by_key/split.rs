@@ -6,12 +6,12 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use tokio::task::yield_now;
 
-use crate::base::id::Region;
-use crate::commands::core::spec::{Combine, Flags, Keys};
-use crate::memory::HEADROOM;
-use crate::replication::routing::Router;
-use crate::replication::{CommandResult, MANY_ARGUMENTS, Task, arguments};
-use crate::resp::{Arguments, Reply};
+use crate::routing::Router;
+use crate::{CommandResult, MANY_ARGUMENTS, Task, arguments};
+use redynamo_base::id::Region;
+use redynamo_base::memory::HEADROOM;
+use redynamo_commands::core::spec::{Combine, Flags, Keys};
+use redynamo_resp::{Arguments, Reply};
 
 /// The position of a key in a command split by region: its subcommand, and its index among that subcommand's keys.
 struct SplitKeyPosition {

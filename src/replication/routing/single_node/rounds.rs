@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{Router, StepFailure, run_writes};
-use crate::base::id::Region;
-use crate::commands::CommandError;
-use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::Handler;
-use crate::env::let_ready_tasks_run;
-use crate::model::KeySet;
-use crate::replication::shared::trace::Trace;
-use crate::replication::step::entry;
-use crate::replication::step::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
-use crate::replication::{CommandResult, StartedCommand, Task};
+use crate::shared::trace::Trace;
+use crate::step::entry;
+use crate::step::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
+use crate::{CommandResult, StartedCommand, Task};
+use redynamo_base::id::Region;
+use redynamo_commands::CommandError;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::Handler;
+use redynamo_model::KeySet;
+use redynamo_peer::env::let_ready_tasks_run;
 
 /// The number of tasks at which a round saves what it costs.
 const BREAK_EVEN_TASKS: isize = 3;
@@ -30,7 +30,7 @@ const MAX_CREDIT: isize = 32 * CREDIT_OF_TASK;
 const MAX_OPEN_ROUNDS: usize = 8;
 
 #[derive(Default)]
-pub(in crate::replication::routing) struct SingleNodeRounds {
+pub(in crate::routing) struct SingleNodeRounds {
     open: Mutex<Vec<GatheredTasks>>,
     /// What the latest rounds have saved. While it is negative, no task waits for a round.
     credit: AtomicIsize,

@@ -25,21 +25,21 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-pub(crate) use self::sources::TransferTable;
-use crate::base::id::NodeId;
-use crate::env::{CallError, Env};
-use crate::peer::{FetchRequest, PeerRefusal, Request, Response};
+pub use self::sources::TransferTable;
+use redynamo_base::id::NodeId;
+use redynamo_peer::env::{CallError, Env};
+use redynamo_peer::{FetchRequest, PeerRefusal, Request, Response};
 
 /// Why a chunk of data could not be fetched from a peer.
 #[derive(Debug)]
-pub(crate) enum ChunkFetchError {
+pub enum ChunkFetchError {
     /// The link failed, or the time limit passed.
     Silent(CallError),
     Refused(PeerRefusal),
 }
 
 /// Fetches large data from one peer in chunks.
-pub(crate) struct PeerChunkReader {
+pub struct PeerChunkReader {
     env: Arc<dyn Env>,
     peer: NodeId,
     /// The time limit for fetching each chunk.
@@ -47,11 +47,7 @@ pub(crate) struct PeerChunkReader {
 }
 
 impl PeerChunkReader {
-    pub(crate) fn new(
-        env: &Arc<dyn Env>,
-        peer: NodeId,
-        chunk_timeout: Duration,
-    ) -> PeerChunkReader {
+    pub fn new(env: &Arc<dyn Env>, peer: NodeId, chunk_timeout: Duration) -> PeerChunkReader {
         let env = env.clone();
         PeerChunkReader {
             env,
@@ -61,10 +57,7 @@ impl PeerChunkReader {
     }
 
     /// Fetches one chunk. If the connection breaks, a read of a loan is retried once, since it is idempotent.
-    pub(crate) async fn fetch_chunk(
-        &self,
-        request: FetchRequest,
-    ) -> Result<Response, ChunkFetchError> {
+    pub async fn fetch_chunk(&self, request: FetchRequest) -> Result<Response, ChunkFetchError> {
         let may_repeat = matches!(request, FetchRequest::Read(..));
         let request = Request::Fetch(request);
         let call = async {
@@ -81,7 +74,7 @@ impl PeerChunkReader {
     }
 
     /// Returns a handle to the data that the peer holds under id `transfer_id`. Dropping the handle releases that data.
-    pub(in crate::replication) fn into_transfer(self, transfer_id: u64) -> RemoteTransfer {
+    pub(crate) fn into_transfer(self, transfer_id: u64) -> RemoteTransfer {
         let reader = self;
         RemoteTransfer {
             reader,
@@ -91,7 +84,7 @@ impl PeerChunkReader {
 }
 
 /// A handle to data that a peer holds for this node to fetch. Dropping it makes the peer release the data.
-pub(in crate::replication) struct RemoteTransfer {
+pub(crate) struct RemoteTransfer {
     reader: PeerChunkReader,
     number: u64,
 }

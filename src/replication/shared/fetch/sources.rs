@@ -7,9 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Data that peers are fetching from this node, keyed by transfer id, with last-use times. Holds at most `MAX` entries.
-pub(crate) struct TransferTable<T, const MAX: usize = { usize::MAX }>(
-    Mutex<BTreeMap<u64, (T, Instant)>>,
-);
+pub struct TransferTable<T, const MAX: usize = { usize::MAX }>(Mutex<BTreeMap<u64, (T, Instant)>>);
 
 impl<T, const MAX: usize> Default for TransferTable<T, MAX> {
     fn default() -> Self {
@@ -19,7 +17,7 @@ impl<T, const MAX: usize> Default for TransferTable<T, MAX> {
 
 impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
     /// Adds an entry under id `transfer_id`. Returns false if the table is full.
-    pub(crate) fn insert_if_not_full(&self, transfer_id: u64, source: T) -> bool {
+    pub fn insert_if_not_full(&self, transfer_id: u64, source: T) -> bool {
         let mut all = self.0.lock();
         let fits = all.len() < MAX;
         if fits {
@@ -29,7 +27,7 @@ impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
     }
 
     /// Returns the entry with id `transfer_id`, and resets its idle time.
-    pub(crate) fn get_and_touch(&self, transfer_id: u64) -> Option<T> {
+    pub fn get_and_touch(&self, transfer_id: u64) -> Option<T> {
         let mut all = self.0.lock();
         let (source, used) = all.get_mut(&transfer_id)?;
         *used = Instant::now();
@@ -37,7 +35,7 @@ impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
     }
 
     /// Runs `access` on the entry with id `transfer_id`, without resetting its idle time.
-    pub(crate) fn with_entry_mut<R>(
+    pub fn with_entry_mut<R>(
         &self,
         transfer_id: u64,
         access: impl FnOnce(&mut T) -> R,
@@ -45,16 +43,16 @@ impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
         Some(access(&mut self.0.lock().get_mut(&transfer_id)?.0))
     }
 
-    pub(crate) fn last_used(&self, transfer_id: u64) -> Option<Instant> {
+    pub fn last_used(&self, transfer_id: u64) -> Option<Instant> {
         self.0.lock().get(&transfer_id).map(|(_, used)| *used)
     }
 
-    pub(crate) fn remove(&self, transfer_id: u64) {
+    pub fn remove(&self, transfer_id: u64) {
         self.0.lock().remove(&transfer_id);
     }
 
     /// Drops each entry for which `keep`, given the entry and its idle time, returns false.
-    pub(crate) fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
+    pub fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
         let mut all = self.0.lock();
         all.retain(|_, (source, used)| keep(source, used.elapsed()));
     }

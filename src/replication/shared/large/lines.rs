@@ -11,9 +11,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use crate::base::id::Region;
-use crate::base::ongoing::{Ending, Ongoing};
-use crate::model::KeySet;
+use redynamo_base::id::Region;
+use redynamo_base::ongoing::{Ending, Ongoing};
+use redynamo_model::KeySet;
 
 /// The maximum number of queued requests. Further deltas are refused, and anti-entropy repairs their rows.
 const MAX_QUEUED_REQUESTS: usize = 65_536;
@@ -144,7 +144,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::base::id::{Db, Partition};
+    use redynamo_base::id::{Db, Partition};
 
     #[test]
     fn request_for_several_rows_waits_for_earlier_requests_on_each_of_them() {

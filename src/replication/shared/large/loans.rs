@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::base::id::Region;
-use crate::causality::StringData;
-use crate::causality::text::{StringReadError, TextSource, copy_overlap};
-use crate::replication::shared::fetch::TransferTable;
+use crate::shared::fetch::TransferTable;
+use redynamo_base::id::Region;
+use redynamo_causality::StringData;
+use redynamo_causality::text::{StringReadError, TextSource, copy_overlap};
 
 /// The maximum number of values held for peers to fetch. Each may keep a deleted value on disk.
 const MAX_LOANS: usize = 4_096;

@@ -10,33 +10,28 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::FutureExt;
 
 use super::LargeTransfers;
-use crate::base::codec::{Decoded, Reader};
-use crate::base::id::NodeId;
-use crate::base::limits::PART_TAKEN_WITHIN;
-use crate::base::timeouts;
-use crate::env::{Env, blocking};
-use crate::peer::{FetchRequest, PeerRefusal, Response};
-use crate::replication::shared::fetch::{
-    ChunkFetchError, PeerChunkReader, RemoteTransfer, TransferTable,
-};
-use crate::replication::{CommandResult, CoordinatorCore};
-use crate::resp::{Long, ReadProgress, Reply, ReplyInterrupted, ReplyShape};
+use crate::shared::fetch::{ChunkFetchError, PeerChunkReader, RemoteTransfer, TransferTable};
+use crate::{CommandResult, Replicator};
+use redynamo_base::codec::{Decoded, Reader};
+use redynamo_base::id::NodeId;
+use redynamo_base::limits::PART_TAKEN_WITHIN;
+use redynamo_base::timeouts;
+use redynamo_peer::env::{Env, blocking};
+use redynamo_peer::{FetchRequest, PeerRefusal, Response};
+use redynamo_resp::{Long, ReadProgress, Reply, ReplyInterrupted, ReplyShape};
 
 /// The approximate size of the elements in one response.
 const PART_BYTES: usize = 256 * 1024;
 
 /// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
-pub(crate) struct LongReplies {
-    core: Arc<CoordinatorCore>,
+pub struct LongReplies {
+    core: Arc<Replicator>,
     transfers: Arc<LargeTransfers>,
     kept: TransferTable<Long>,
 }
 
 impl LongReplies {
-    pub(in crate::replication) fn new(
-        core: &Arc<CoordinatorCore>,
-        transfers: &Arc<LargeTransfers>,
-    ) -> LongReplies {
+    pub(crate) fn new(core: &Arc<Replicator>, transfers: &Arc<LargeTransfers>) -> LongReplies {
         LongReplies {
             core: core.clone(),
             transfers: transfers.clone(),
@@ -45,7 +40,7 @@ impl LongReplies {
     }
 
     /// Builds the response to a forwarded command: the reply itself, or ids with which the peer fetches long replies in parts.
-    pub(crate) fn build_response(&self, requester: NodeId, finished: CommandResult) -> Response {
+    pub fn build_response(&self, requester: NodeId, finished: CommandResult) -> Response {
         let view = self.core.view.load();
         // Only members may fetch a reply in chunks. A removed node can still forward commands, but its fetches are refused.
         let has_long = finished.reply.has_long() && view.is_member(requester);
@@ -92,7 +87,7 @@ impl LongReplies {
     }
 
     /// Returns the next elements of the long reply with this id.
-    pub(crate) async fn read_next_chunk(&self, requester: NodeId, reply_id: u64) -> Response {
+    pub async fn read_next_chunk(&self, requester: NodeId, reply_id: u64) -> Response {
         let Some(long) = self.kept.get_and_touch(reply_id) else {
             return Response::Refused(PeerRefusal::ReplyNotKept);
         };
@@ -114,19 +109,19 @@ impl LongReplies {
     }
 
     /// Drops the streamed reply with this id, because the peer will not fetch the rest of it.
-    pub(crate) fn remove_reply(&self, reply_id: u64) {
+    pub fn remove_reply(&self, reply_id: u64) {
         self.kept.remove(reply_id);
     }
 
     /// Drops the replies that peers have stopped fetching. Call it periodically.
-    pub(crate) fn remove_idle_replies(&self) {
+    pub fn remove_idle_replies(&self) {
         self.kept
             .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
     }
 
     /// Builds a reply of name-value pairs whose values are streamed from `node`. `entries` has each pair's name, and the shape
     /// and id of the long reply that `node` keeps as its value.
-    pub(in crate::replication) async fn stream_map_reply_from_peer(
+    pub(crate) async fn stream_map_reply_from_peer(
         &self,
         node: NodeId,
         entries: Vec<(Reply, ReplyShape, u64)>,
@@ -143,7 +138,7 @@ impl LongReplies {
     }
 
     /// Opens the long reply with this id on `node`, and fetches its first part.
-    pub(in crate::replication) async fn stream_reply_from_peer(
+    pub(crate) async fn stream_reply_from_peer(
         &self,
         node: NodeId,
         shape: ReplyShape,
@@ -238,7 +233,7 @@ fn decode_replies(items: Bytes) -> Decoded<Vec<Reply>> {
 }
 
 /// Returns the number of remaining elements of a reply, or `None` if the node is stopping.
-pub(crate) async fn count_remaining_elements(env: &dyn Env, long: &Long) -> Option<u64> {
+pub async fn count_remaining_elements(env: &dyn Env, long: &Long) -> Option<u64> {
     let long = long.clone();
     blocking(env, move || long.left()).await
 }
@@ -248,7 +243,7 @@ pub(crate) async fn count_remaining_elements(env: &dyn Env, long: &Long) -> Opti
 ///
 /// # Errors
 /// Fails if the reply ends before its announced number of elements.
-pub(crate) async fn encode_next_elements(
+pub async fn encode_next_elements(
     env: &dyn Env,
     long: &Long,
     mut out: BytesMut,

@@ -15,9 +15,9 @@
 //!
 //! Loans and long replies are [fetched in parts](super::fetch).
 
-pub(in crate::replication) mod lines;
+pub(crate) mod lines;
 mod loans;
-pub(crate) mod long_replies;
+pub mod long_replies;
 mod receiving;
 mod sending;
 
@@ -27,15 +27,15 @@ use self::lines::ChangeQueues;
 use self::loans::Loans;
 pub(crate) use self::receiving::TransferError;
 pub use self::receiving::VersionedValues;
-use crate::base::id::Region;
-use crate::base::timeouts;
-use crate::memory::Turnstile;
-use crate::model::KeySet;
-use crate::replication::CoordinatorCore;
+use crate::Replicator;
+use redynamo_base::id::Region;
+use redynamo_base::memory::Turnstile;
+use redynamo_base::timeouts;
+use redynamo_model::KeySet;
 
 /// Transfers large values and messages between nodes in parts.
 pub struct LargeTransfers {
-    core: Arc<CoordinatorCore>,
+    core: Arc<Replicator>,
     loans: Loans,
     /// Queues that keep later changes from overtaking a large change, so that they take effect in arrival order.
     lines: Arc<ChangeQueues>,
@@ -45,7 +45,7 @@ pub struct LargeTransfers {
 }
 
 impl LargeTransfers {
-    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<LargeTransfers> {
+    pub(crate) fn new(core: &Arc<Replicator>) -> Arc<LargeTransfers> {
         Arc::new(LargeTransfers {
             core: core.clone(),
             loans: Loans::default(),
@@ -67,16 +67,16 @@ impl LargeTransfers {
     }
 
     /// Whether a long-running command holds any of these keys, or a queued request waits for them.
-    pub(crate) fn are_keys_busy(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+    pub fn are_keys_busy(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.lines.is_any_key_queued(region, keys)
             || self.core.replica.is_held_by_long_work(region, keys)
     }
 
-    pub(in crate::replication) fn change_queues(&self) -> &Arc<ChangeQueues> {
+    pub(crate) fn change_queues(&self) -> &Arc<ChangeQueues> {
         &self.lines
     }
 
-    pub(crate) fn incoming_memory_limiter(&self) -> &Turnstile {
+    pub fn incoming_memory_limiter(&self) -> &Turnstile {
         &self.turnstile
     }
 }

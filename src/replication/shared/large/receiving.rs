@@ -11,26 +11,26 @@ use tokio::time::sleep;
 
 use super::LargeTransfers;
 use super::lines::QueuePosition;
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts;
-use crate::causality::cell::value_data_by_dot;
-use crate::causality::text::{LargeString, Loan};
-use crate::causality::{Dot, StringData};
-use crate::env::blocking;
-use crate::memory::{HEADROOM, Share};
-use crate::model::text::split_range;
-use crate::model::{Delta, Fault};
-use crate::peer::{FetchRequest, Response};
-use crate::replica::LeafRows;
-use crate::replication::shared::fetch::{PeerChunkReader, RemoteTransfer};
-use crate::replication::shared::throttle::WorkPriority;
+use crate::shared::fetch::{PeerChunkReader, RemoteTransfer};
+use crate::shared::throttle::WorkPriority;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::memory::{HEADROOM, Share};
+use redynamo_base::timeouts;
+use redynamo_causality::cell::value_data_by_dot;
+use redynamo_causality::text::{LargeString, Loan};
+use redynamo_causality::{Dot, StringData};
+use redynamo_model::text::split_range;
+use redynamo_model::{Delta, Fault};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{FetchRequest, Response};
+use redynamo_replica::LeafRows;
 
 /// The number of chunks of a large value that are requested concurrently.
 const MAX_CHUNKS_IN_FLIGHT: usize = 4;
 
 /// Why a large value or message could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TransferError {
+pub enum TransferError {
     /// The peer did not deliver the data.
     #[error("a transfer was interrupted")]
     Broken,
@@ -129,13 +129,13 @@ impl LargeTransfers {
     }
 
     /// Notifies a peer that this node will not fetch the large values of `rows`.
-    pub(crate) fn release_unfetched_values(&self, peer: NodeId, rows: &mut impl VersionedValues) {
+    pub fn release_unfetched_values(&self, peer: NodeId, rows: &mut impl VersionedValues) {
         drop(self.open_remote_values(peer, rows));
     }
 
     /// If a peer's response was too large to send directly ([`Response::Lent`]), fetches and decodes it. Returns other responses
     /// unchanged. Large values in rows are fetched separately.
-    pub(crate) async fn fetch_response_if_large(
+    pub async fn fetch_response_if_large(
         &self,
         peer: NodeId,
         answer: Response,

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Only a few chunks are in flight at a time, so other messages pass in between, and a slow receiver costs the sender no memory.
-//! Each chunk counts as [progress](crate::replication::shared::progress). A failed transfer is treated as a lost message.
+//! Each chunk counts as [progress](crate::shared::progress). A failed transfer is treated as a lost message.
 //!
 //! A node that was removed from the cluster cannot fetch, and is sent whole messages. See also [`receiving`](super::receiving).
 
@@ -19,22 +19,22 @@ use tokio::time::Instant;
 
 use super::loans::{LentValue, chain_buffers};
 use super::{LargeTransfers, VersionedValues};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts;
-use crate::causality::StringData;
-use crate::causality::cell::value_data_by_dot;
-use crate::causality::text::{LargeString, Loan};
-use crate::cluster::FEATURES;
-use crate::env::{CallError, blocking};
-use crate::metrics;
-use crate::model::text::load_without_memory_budget;
-use crate::model::{Delta, Fault, KeySet};
-use crate::peer::response::failure_response;
-use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
-use crate::replication::shared::change_stream::PeerCallFuture;
+use crate::shared::change_stream::PeerCallFuture;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::metrics;
+use redynamo_base::timeouts;
+use redynamo_causality::StringData;
+use redynamo_causality::cell::value_data_by_dot;
+use redynamo_causality::text::{LargeString, Loan};
+use redynamo_cluster::FEATURES;
+use redynamo_model::text::load_without_memory_budget;
+use redynamo_model::{Delta, Fault, KeySet};
+use redynamo_peer::env::{CallError, blocking};
+use redynamo_peer::response::failure_response;
+use redynamo_peer::{LargeRequest, PeerRefusal, Request, Response};
 
 /// A large forwarded command that the coordinator may fetch. Dropping this guard withdraws the command.
-pub(in crate::replication) struct LargeCommandGuard<'a> {
+pub(crate) struct LargeCommandGuard<'a> {
     transfers: &'a LargeTransfers,
     number: u64,
 }
@@ -45,7 +45,7 @@ impl LargeTransfers {
         delta.approx_bytes() > self.max_message_bytes() || has_local_large_value(delta)
     }
 
-    /// Sends a request like [`Env::call_peer_chunked_if_large`](crate::env::Env::call_peer_chunked_if_large), but lets the peer fetch a large delta or value in parts.
+    /// Sends a request like [`Env::call_peer_chunked_if_large`](redynamo_peer::env::Env::call_peer_chunked_if_large), but lets the peer fetch a large delta or value in parts.
     pub fn call_peer_chunked_if_large(&self, peer: NodeId, request: &Request) -> PeerCallFuture {
         let not_sent = || ready(Err(CallError::NotSent)).boxed();
         let Some(delta) = request.delta() else {
@@ -78,7 +78,7 @@ impl LargeTransfers {
     }
 
     /// Forwards a command to `peer`. A large response must then be [fetched](LargeTransfers::fetch_response_if_large) separately.
-    pub(in crate::replication) fn forward_command(
+    pub(crate) fn forward_command(
         &self,
         peer: NodeId,
         region: Region,
@@ -97,7 +97,7 @@ impl LargeTransfers {
 
     /// Prepares a response for sending: replaces large values, or the whole response if it is large, with handles that the peer
     /// fetches.
-    pub(crate) fn replace_large_data_with_handles(
+    pub fn replace_large_data_with_handles(
         &self,
         peer: NodeId,
         region: Option<Region>,
@@ -165,7 +165,7 @@ impl LargeTransfers {
     }
 
     /// Drops the loans that peers have stopped fetching. Call it periodically.
-    pub(crate) fn remove_idle_transfers(&self) {
+    pub fn remove_idle_transfers(&self) {
         let timeout = self.core.timeout;
         self.loans.retain(|LentValue { region, text }, idle| {
             // Keep an unread loan longer while large data is being transferred or stored in its region, since the peer's fetch
@@ -198,7 +198,7 @@ impl LargeTransfers {
     }
 
     /// Replaces large values with handles that the peer fetches, or with their bytes if the peer cannot fetch.
-    pub(in crate::replication) fn offer_large_values_for_fetch<'a>(
+    pub(crate) fn offer_large_values_for_fetch<'a>(
         &self,
         peer: NodeId,
         region: Option<Region>,
@@ -243,7 +243,7 @@ impl LargeTransfers {
 
     /// Returns whether `peer` can be asked to fetch large data from this node in parts. Both must still be cluster members, or
     /// its fetch requests may be refused.
-    pub(crate) fn can_peer_fetch_chunks(&self, peer: NodeId) -> bool {
+    pub fn can_peer_fetch_chunks(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
         view.is_member(peer) && view.is_member(view.me)
     }

@@ -8,22 +8,22 @@ use tokio::time::Instant;
 
 use super::evaluate::StepEvaluation;
 use super::one_try::CrossNodeStep;
-use crate::base::id::{NodeId, Region};
-use crate::base::invariant::{check, enforce};
-use crate::causality::Dot;
-use crate::commands::Answer;
-use crate::model::RowKey;
-use crate::model::draft::RegionChanges;
-use crate::model::intent::use_dots_up_to;
-use crate::model::intent::{IntentPart, build_region_delta};
-use crate::replication::shared::effects::PendingEffects;
-use crate::replication::step::entry;
-use crate::replication::step::kept_rows::KeptKey;
-use crate::replication::step::locks::KeyLockMode;
-use crate::replication::step::open_rounds::JoinOutcome;
-use crate::replication::step::runner::CrossNodeStepError;
-use crate::replication::step::{resend, round};
-use crate::replication::{CommandResult, Task};
+use crate::shared::effects::PendingEffects;
+use crate::step::entry;
+use crate::step::kept_rows::KeptKey;
+use crate::step::locks::KeyLockMode;
+use crate::step::open_rounds::JoinOutcome;
+use crate::step::runner::CrossNodeStepError;
+use crate::step::{resend, round};
+use crate::{CommandResult, Task};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::invariant::{check, enforce};
+use redynamo_causality::Dot;
+use redynamo_commands::Answer;
+use redynamo_model::RowKey;
+use redynamo_model::draft::RegionChanges;
+use redynamo_model::intent::use_dots_up_to;
+use redynamo_model::intent::{IntentPart, build_region_delta};
 
 impl CrossNodeStep<'_> {
     /// Ends a step that has changed nothing.

@@ -6,19 +6,19 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::one_try::CrossNodeStep;
-use crate::base::id::{Region, Term};
-use crate::base::timeouts::replication::ROUND_SLICE;
-use crate::causality::Moment;
-use crate::commands::{Answer, CommandError};
-use crate::model::draft::RegionChanges;
-use crate::model::intent::ensure_changes_have_dot;
-use crate::model::{Draft, Fault, RowKey, RowSource};
-use crate::replication::Task;
-use crate::replication::shared::effects::PendingEffects;
-use crate::replication::shared::evaluator::KeyFacts;
-use crate::replication::step::footprints::DotsOfKeys;
-use crate::replication::step::open_rounds::JoinOutcome;
-use crate::replication::step::round;
+use crate::Task;
+use crate::shared::effects::PendingEffects;
+use crate::shared::evaluator::KeyFacts;
+use crate::step::footprints::DotsOfKeys;
+use crate::step::open_rounds::JoinOutcome;
+use crate::step::round;
+use redynamo_base::id::{Region, Term};
+use redynamo_base::timeouts::replication::ROUND_SLICE;
+use redynamo_causality::Moment;
+use redynamo_commands::{Answer, CommandError};
+use redynamo_model::draft::RegionChanges;
+use redynamo_model::intent::ensure_changes_have_dot;
+use redynamo_model::{Draft, Fault, RowKey, RowSource};
 
 /// A number of dots for each region.
 pub(super) type DotCounts = BTreeMap<Region, u64>;

@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::evaluate::DotCounts;
 use super::one_try::CrossNodeStep;
-use crate::base::id::{NodeId, Region};
-use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::spec::{Group, Handler};
-use crate::memory::HEADROOM;
-use crate::model::RowKey;
-use crate::peer::LockWait;
-use crate::peer::{Action, Query};
-use crate::replication::shared::script_call;
-use crate::replication::shared::write_error::WriteError;
-use crate::replication::step::entry;
-use crate::replication::step::locks::KeyLockMode;
-use crate::replication::step::runner::CrossNodeStepError;
-use crate::replication::step::scanner::ScanScope;
-use crate::replication::step::{StepEngine, flush, listings};
-use crate::replication::{CommandResult, Task};
+use crate::shared::script_call;
+use crate::shared::write_error::WriteError;
+use crate::step::entry;
+use crate::step::locks::KeyLockMode;
+use crate::step::runner::CrossNodeStepError;
+use crate::step::scanner::ScanScope;
+use crate::step::{StepEngine, flush, listings};
+use crate::{CommandResult, Task};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::memory::HEADROOM;
+use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::spec::{Group, Handler};
+use redynamo_model::RowKey;
+use redynamo_peer::LockWait;
+use redynamo_peer::{Action, Query};
 
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;

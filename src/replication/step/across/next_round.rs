@@ -18,14 +18,14 @@ use tokio::time::{Duration, Instant};
 
 use super::LockPlan;
 use super::one_try::{CrossNodeStep, outcome_after_failure};
-use crate::base::id::Region;
-use crate::base::timeouts::replication::AWAIT_CLIENTS;
-use crate::replication::Task;
-use crate::replication::step::StepEngine;
-use crate::replication::step::footprints::ExpectedTasks;
-use crate::replication::step::locks::KeyLockMode;
-use crate::replication::step::open_rounds::JoinOutcome;
-use crate::replication::step::runner::LockDeadline;
+use crate::Task;
+use crate::step::StepEngine;
+use crate::step::footprints::ExpectedTasks;
+use crate::step::locks::KeyLockMode;
+use crate::step::open_rounds::JoinOutcome;
+use crate::step::runner::LockDeadline;
+use redynamo_base::id::Region;
+use redynamo_base::timeouts::replication::AWAIT_CLIENTS;
 
 impl CrossNodeStep<'_> {
     /// Waits for the clients that the round before has answered, so that they do not miss this one by a moment.

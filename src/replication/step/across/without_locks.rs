@@ -8,18 +8,18 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use super::LockPlan;
-use crate::base::id::NodeId;
-use crate::base::timeouts::replication::LIVENESS_CHECK;
-use crate::causality::Moment;
-use crate::commands::core::spec::Group;
-use crate::peer::{Found, Query, StepRequest, StepResponse};
-use crate::replication::shared::{trace, transaction};
-use crate::replication::step::StepEngine;
-use crate::replication::step::calls::send_step_request;
-use crate::replication::step::leased_reads::reaches_back_to;
-use crate::replication::step::locks::KeyLockMode;
-use crate::replication::step::remote_rows::RemoteRows;
-use crate::replication::{MANY_ARGUMENTS, Task};
+use crate::shared::{trace, transaction};
+use crate::step::StepEngine;
+use crate::step::calls::send_step_request;
+use crate::step::leased_reads::reaches_back_to;
+use crate::step::locks::KeyLockMode;
+use crate::step::remote_rows::RemoteRows;
+use crate::{MANY_ARGUMENTS, Task};
+use redynamo_base::id::NodeId;
+use redynamo_base::timeouts::replication::LIVENESS_CHECK;
+use redynamo_causality::Moment;
+use redynamo_commands::core::spec::Group;
+use redynamo_peer::{Found, Query, StepRequest, StepResponse};
 
 /// A read that has fetched more takes locks. It would probably meet a write, and hold up the coordinators' links.
 const MAX_UNLOCKED_BYTES: usize = 256 << 10;

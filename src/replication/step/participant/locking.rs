@@ -6,12 +6,12 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Participant;
-use crate::model::RowKey;
-use crate::model::intent::KeyId;
-use crate::peer::{Found, LockWait, Query, StepResponse};
-use crate::replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
-use crate::replication::step::verdict::RegionsWithStuckLocks;
-use crate::replication::step::{StepEngine, entry, shared_runners};
+use crate::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
+use crate::step::verdict::RegionsWithStuckLocks;
+use crate::step::{StepEngine, entry, shared_runners};
+use redynamo_model::RowKey;
+use redynamo_model::intent::KeyId;
+use redynamo_peer::{Found, LockWait, Query, StepResponse};
 
 /// How many round trips a step waits for its first locks before it releases those at higher nodes, and for further ones before it
 /// starts anew.

@@ -6,14 +6,14 @@
 use tokio::time::Instant;
 
 use super::{KeyScanner, regions_by_node};
-use crate::base::id::{NodeId, Region};
-use crate::base::timeouts::replication::{COMMIT_POLL, STEP};
-use crate::commands::core::session::Quorum;
-use crate::model::intent::IntentPart;
-use crate::replica::{AcceptedWrites, RegionPin};
-use crate::replication::repair::sync::CatchUpError;
-use crate::replication::step::sweep_error::KeyspaceCommandError;
-use crate::replication::step::{entry, takeover};
+use crate::repair::sync::CatchUpError;
+use crate::step::sweep_error::KeyspaceCommandError;
+use crate::step::{entry, takeover};
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts::replication::{COMMIT_POLL, STEP};
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::IntentPart;
+use redynamo_replica::{AcceptedWrites, RegionPin};
 
 impl KeyScanner<'_> {
     /// Spares later reads of `regions` from confirming the term with peers.
@@ -67,7 +67,7 @@ impl KeyScanner<'_> {
     }
 
     /// Waits until this node, as their coordinator, has applied every acknowledged write of `regions`.
-    pub(crate) async fn await_acknowledged_writes(
+    pub async fn await_acknowledged_writes(
         self,
         regions: &[Region],
     ) -> Result<Vec<RegionPin>, KeyspaceCommandError> {

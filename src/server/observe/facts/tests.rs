@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::commands::find;
-use crate::commands::node::info::render;
-use crate::server::testing::{run, server, server_among};
+use crate::testing::{run, server, server_among};
+use redynamo_commands::find;
+use redynamo_commands::node::info::render;
 use std::time::Duration;
 
 fn info(server: &Server) -> BTreeMap<String, String> {
@@ -63,7 +63,7 @@ fn info_reports_command_and_keyspace_statistics() {
         "latency_percentiles_usec_get",
         "p50=100.000,p99=100.000,p99.9=100.000",
     );
-    is("redynamo_version", OWN_VERSION);
+    is("redynamo_version", VERSION);
     is("node_name", "node-1");
     is("partitions_owned", "16");
     is("ready", "1");

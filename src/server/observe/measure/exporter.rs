@@ -1,12 +1,12 @@
 //! Exposes the fields of `INFO` under redis_exporter's metric names.
 
-use crate::base::id::Db;
-use crate::base::version::redis_version;
-use crate::commands::core::facts::Facts;
-use crate::metrics::MetricsPage;
-use crate::metrics::redis as r;
-use crate::ring::slot::SLOTS;
-use crate::server::Server;
+use crate::Server;
+use redynamo_base::id::Db;
+use redynamo_base::metrics::MetricsPage;
+use redynamo_base::metrics::redis as r;
+use redynamo_base::version::redis_version;
+use redynamo_commands::core::facts::Facts;
+use redynamo_ring::slot::SLOTS;
 
 /// Adds all redis_exporter-compatible metrics to the page.
 pub fn show(server: &Server, page: &mut MetricsPage) {
@@ -85,7 +85,7 @@ fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut MetricsPage
         page.whole(&r::DB_KEYS_EXPIRING, &[&db], tally.expiring);
     }
     page.set(&r::EXPIRED_KEYS, stats.expired_keys);
-    page.set(&r::EVICTED_KEYS, crate::metrics::EVICTED_KEYS.get());
+    page.set(&r::EVICTED_KEYS, redynamo_base::metrics::EVICTED_KEYS.get());
 }
 
 fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
@@ -95,7 +95,7 @@ fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
 
 /// Adds the slot coverage metrics, whether or not cluster mode is enabled.
 fn cluster(server: &Server, page: &mut MetricsPage) {
-    let view = server.node().coordinator.view().load_full();
+    let view = server.node().executor.view().load_full();
     let partitions = view.ring.partitions();
     let covered = partitions
         .iter()
@@ -113,8 +113,8 @@ fn cluster(server: &Server, page: &mut MetricsPage) {
 
 #[cfg(test)]
 mod tests {
-    use crate::metrics::redis::FAMILIES;
-    use crate::server::testing::{run, server};
+    use crate::testing::{run, server};
+    use redynamo_base::metrics::redis::FAMILIES;
 
     #[test]
     fn redis_exporter_metrics_are_present_unless_disabled() {

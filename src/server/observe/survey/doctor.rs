@@ -5,9 +5,9 @@ use std::fmt;
 
 use super::verdict::served_keys;
 use super::{NoReport, Own, Survey, SurveyedNode};
-use crate::config::table::{self, SettingScope};
-use crate::replication::routing::availability::KeyspaceCoverage;
-use crate::storage::DAMAGE_HELP;
+use redynamo_config::table::{self, SettingScope};
+use redynamo_replication::routing::availability::KeyspaceCoverage;
+use redynamo_storage::DAMAGE_HELP;
 
 /// Settings that each node has for itself, but on which all should agree. Of a secret, nodes show only whether it is set.
 const ALIKE: [&str; 18] = [
@@ -44,7 +44,7 @@ const OWN_FILES: f64 = 512.0;
 const USUAL_SKEW_MS: u64 = 500;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Grade {
+pub enum Grade {
     Good,
     /// A warning: this may cause a problem later.
     Doubtful,
@@ -53,7 +53,7 @@ pub(crate) enum Grade {
 }
 
 impl Grade {
-    pub(crate) fn word(self) -> &'static str {
+    pub fn word(self) -> &'static str {
         match self {
             Grade::Good => "ok",
             Grade::Doubtful => "warn",
@@ -64,11 +64,11 @@ impl Grade {
 
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Finding {
-    pub(crate) grade: Grade,
-    pub(crate) what: String,
+pub struct Finding {
+    pub grade: Grade,
+    pub what: String,
     /// What to do; empty if nothing is to be done.
-    pub(crate) advice: String,
+    pub advice: String,
 }
 
 impl fmt::Display for Finding {
@@ -110,7 +110,7 @@ const CHECKS: [(Check, &str); 18] = [
 ];
 
 /// Runs all checks, and returns their results, including those that pass.
-pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
+pub fn findings(survey: &Survey) -> Vec<Finding> {
     let checked = if survey.answered().count() < survey.nodes.len() {
         "the nodes that answer"
     } else {
@@ -124,7 +124,7 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Formats the findings as text.
-pub(crate) fn text(findings: &[Finding]) -> String {
+pub fn text(findings: &[Finding]) -> String {
     findings.iter().map(|it| format!("{it}\n")).collect()
 }
 
@@ -544,7 +544,7 @@ fn different(values: &BTreeMap<String, Vec<&str>>) -> Option<String> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+pub mod tests {
     use super::super::Peer;
     use super::*;
     use std::time::Instant;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use super::doctor::{Grade, findings};
 use super::{Survey, SurveyedNode, status};
-use crate::base::id::{ActorId, NodeId};
-use crate::base::timeouts::replication::PROBE_WAIT;
-use crate::cluster::ClusterView;
-use crate::commands::core::spec::{Flags, Group, Handler};
-use crate::history::HISTORY;
-use crate::metrics::BUCKETS_US;
-use crate::resp::Reply;
-use crate::server::Server;
-use crate::server::observe::stats::Stats;
-use crate::server::operate::{int, name_of};
+use crate::Server;
+use crate::observe::stats::Stats;
+use crate::operate::{int, name_of};
+use redynamo_base::history::HISTORY;
+use redynamo_base::id::{ActorId, NodeId};
+use redynamo_base::metrics::BUCKETS_US;
+use redynamo_base::timeouts::replication::PROBE_WAIT;
+use redynamo_cluster::ClusterView;
+use redynamo_commands::core::spec::{Flags, Group, Handler};
+use redynamo_resp::Reply;
 
 /// The numbers of a node's report that the overview passes on.
 const COUNTERS: [&str; 14] = [
@@ -59,7 +59,7 @@ pub(super) fn traffic_lines(stats: &Stats) -> String {
     )
 }
 
-pub(in crate::server) async fn build(server: &Server) -> Reply {
+pub(crate) async fn build(server: &Server) -> Reply {
     let _ = server.probed_health(PROBE_WAIT).await;
     let node = server.node();
     let survey = server.survey(&node).await;
@@ -76,7 +76,7 @@ pub(in crate::server) async fn build(server: &Server) -> Reply {
     let writers = HISTORY.writers().into_iter();
     let writers =
         writers.map(|(actor, name)| (Reply::bulk(ActorId(actor).to_string()), Reply::bulk(name)));
-    let view = node.coordinator.view().load();
+    let view = node.executor.view().load();
     Reply::map([
         ("node", Reply::bulk(name_of(&view, view.me))),
         (

@@ -68,7 +68,7 @@ pub(super) fn state_of(node: &SurveyedNode) -> &str {
 }
 
 /// Returns a node's table row. An unreachable node shows only its state, zone and weight.
-pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
+pub fn line(node: &SurveyedNode) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
@@ -81,7 +81,7 @@ pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
 }
 
 /// Summarizes the layout and key counts in one line.
-pub(crate) fn contents(survey: &Survey) -> String {
+pub fn contents(survey: &Survey) -> String {
     let first = survey.answered().next().map(|(_, own)| own);
     let own = |name: &str| first.map_or("?", |own| own.text(name));
     let apart = match first.map_or("", |own| own.text("database_replicas")) {
@@ -136,7 +136,7 @@ pub(super) fn keys(own: &Own) -> u64 {
 }
 
 /// Formats the output of `redynamo status`.
-pub(crate) fn text(survey: &Survey) -> String {
+pub fn text(survey: &Survey) -> String {
     let titles = std::iter::once("NODE").chain(COLUMNS.map(|(title, _)| title));
     let mut rows = vec![titles.map(str::to_owned).collect()];
     for node in &survey.nodes {
@@ -158,7 +158,7 @@ pub(crate) fn text(survey: &Survey) -> String {
 }
 
 /// The status of a cluster as JSON.
-pub(crate) fn to_json(survey: &Survey) -> Value {
+pub fn to_json(survey: &Survey) -> Value {
     let node = |node: &SurveyedNode| {
         let own = node.own.as_ref().ok();
         json!({
@@ -220,7 +220,7 @@ pub(crate) fn share(part: f64) -> String {
 }
 
 /// Formats a duration in a human-readable unit.
-pub(crate) fn duration(seconds: f64) -> String {
+pub fn duration(seconds: f64) -> String {
     match seconds {
         0.0 => "-".to_owned(),
         ..1.0 => format!("{:.1} ms", seconds * 1e3),
@@ -230,7 +230,7 @@ pub(crate) fn duration(seconds: f64) -> String {
 }
 
 /// A size in bytes, formatted for people.
-pub(crate) fn bytes(count: f64) -> String {
+pub fn bytes(count: f64) -> String {
     let units = ["B", "KB", "MB", "GB", "TB"];
     let at = (0..units.len() - 1)
         .find(|at| count < 1024f64.powi(*at as i32 + 1))

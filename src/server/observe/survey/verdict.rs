@@ -2,7 +2,7 @@
 
 use super::status::count_of_nodes;
 use super::{Own, Survey};
-use crate::replication::routing::availability::{Availability, KeyspaceCoverage};
+use redynamo_replication::routing::availability::{Availability, KeyspaceCoverage};
 
 impl Own {
     /// Returns the availability that the node reports, if its report has one.

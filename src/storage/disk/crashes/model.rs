@@ -11,7 +11,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use super::trace::{Call, Name};
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 const SECTOR: usize = 512;
 /// The largest file whose contents are loaded. Only fjall's unused journal is larger, and it is all zeros.

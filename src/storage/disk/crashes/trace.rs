@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use super::CHILD;
 use super::workload::{Plan, WorkloadReport};
-use crate::base::rng::Rng;
+use redynamo_base::rng::Rng;
 
 /// The system calls to record. A question mark denotes a call that some architectures lack.
 const RECORDED: &str = "?open,openat,close,lseek,write,pwrite64,ftruncate,fsync,fdatasync,?rename,?renameat,renameat2,\

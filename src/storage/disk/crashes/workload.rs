@@ -12,11 +12,11 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::trace::SPARED_CALLS;
-use crate::base::rng::Rng;
-use crate::storage::capacity::DiskCapacity;
-use crate::storage::tables::tests::{add_run, key, make_former_database, noise};
-use crate::storage::wal::{RecoveredWal, Wal};
-use crate::storage::{Batch, Change, DiskOptions, DiskStore, Durability, Space, Store};
+use crate::capacity::DiskCapacity;
+use crate::tables::tests::{add_run, key, make_former_database, noise};
+use crate::wal::{RecoveredWal, Wal};
+use crate::{Batch, Change, DiskOptions, DiskStore, Durability, Space, Store};
+use redynamo_base::rng::Rng;
 
 const PLAN: &str = "REDYNAMO_CRASH_PLAN";
 const NOTE: &str = "redynamo-note ";

@@ -2,7 +2,7 @@
 //! need more flushes and data than the crash tests in `disk/crashes` can record.
 
 use super::*;
-use crate::storage::tables::moving::tree_name;
+use crate::tables::moving::tree_name;
 
 /// A deliberate bug that a workload must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,12 +4,12 @@
 //! write.
 
 use super::HeldLeases;
-use crate::base::id::{NodeId, Region, Term};
+use redynamo_base::id::{NodeId, Region, Term};
 
 impl HeldLeases {
     /// Returns the regions whose term is confirmed neither by leases nor by enough owners to intersect every write quorum. Adopts
     /// any later term that an owner reports.
-    pub(in crate::replication) async fn regions_with_unconfirmed_term(
+    pub(crate) async fn regions_with_unconfirmed_term(
         &self,
         held_terms: &[(Region, Term)],
     ) -> Vec<Region> {
@@ -29,7 +29,7 @@ impl HeldLeases {
 
     /// Asks the owners to confirm this node's terms in `held_terms`, and returns the regions that another coordinator may have
     /// written to. With sloppy quorums, an unconfirmed region is returned only if a later term is known.
-    pub(in crate::replication) async fn possibly_stale_regions(
+    pub(crate) async fn possibly_stale_regions(
         &self,
         held_terms: &[(Region, Term)],
     ) -> Vec<Region> {
@@ -40,21 +40,13 @@ impl HeldLeases {
 
     /// Returns whether this node's copy of `region` must be treated as stale, given that the owners did not confirm this node's
     /// term. It must if the database uses strict quorums, or if a term later than the one in `held_terms` is known.
-    pub(in crate::replication) fn may_be_stale(
-        &self,
-        region: Region,
-        held_terms: &[(Region, Term)],
-    ) -> bool {
+    pub(crate) fn may_be_stale(&self, region: Region, held_terms: &[(Region, Term)]) -> bool {
         let latest = self.core.replica.terms().latest(region.partition);
         self.core.quorums.is_strict(region.db) || !held_terms.contains(&(region, latest))
     }
 
     /// Returns whether this node has every acknowledged write that `peer` has as an owner of a region.
-    pub(in crate::replication) async fn has_all_writes_of(
-        &self,
-        peer: NodeId,
-        region: Region,
-    ) -> bool {
+    pub(crate) async fn has_all_writes_of(&self, peer: NodeId, region: Region) -> bool {
         let view = self.core.view.load_full();
         let Some(term) = self.terms.authoritative_term_in_region(&view, region) else {
             return false;

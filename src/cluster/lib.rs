@@ -1,0 +1,35 @@
+//! Cluster membership and partition ownership. This module is pure: it does no I/O, reads no clock and handles no keys.
+//!
+//! Until the cluster holds data, the layout is a pure function of the member set, and member sets merge by union. Afterwards the
+//! layout changes in phases ([`change`]), without an election or a leader.
+
+// The simulator runs this crate: see `clippy.toml`.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub(crate) mod change;
+pub(crate) mod demotions;
+pub(crate) mod detector;
+mod groups;
+pub mod layouts;
+pub(crate) mod member;
+pub(crate) mod outlook;
+pub(crate) mod slots;
+pub mod symptoms;
+pub mod view;
+
+pub use demotions::{Demotion, DemotionPhase, DemotionReason, Demotions, HealthAssessment};
+pub use detector::{Detector, FreeSpaceLevel, PeerDiagnosis, SuspicionCause};
+pub use detector::{Health, PeerLiveness};
+pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalError};
+pub use member::SPREADS_COORDINATORS;
+pub use member::{
+    BACKUP_CUT, INSPECTIONS, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS,
+    NUMBERED_MESSAGES, SEARCH, SHORT_STEPS, SYNCED_STEPS, has_required_features,
+};
+pub use member::{
+    DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
+    WATCHES,
+};
+pub use outlook::PeerUptimes;
+pub use outlook::PingReport;
+pub use view::ClusterView;

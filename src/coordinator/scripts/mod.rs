@@ -1,6 +1,0 @@
-//! Scripts and functions: how they are found, stored and run.
-
-pub(crate) mod functions;
-pub mod read_keys;
-pub(super) mod runner;
-pub mod script;

@@ -1,0 +1,358 @@
+//! A node's state for one cut. For an export, that is a snapshot of the partitions that it coordinates and then their changes,
+//! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::copies::{self, ReplicaSnapshot};
+use super::hold::{CommandPause, check_owner_quorums_up, regions_of};
+use super::records::{RdbEncoder, decode_row};
+use super::{CHUNK_BYTES, ExportError};
+use crate::Executor;
+use redynamo_base::id::{Partition, Region};
+use redynamo_base::timeouts;
+use redynamo_base::wire::Wire;
+use redynamo_causality::Clock;
+use redynamo_commands::dump::changes::Changes;
+use redynamo_model::{Fault, View};
+use redynamo_peer::env::blocking;
+use redynamo_peer::{FeedPlan, FeedStep};
+use redynamo_rdb::write::RdbVersion;
+use redynamo_replica::{ChangeTracker, RegionPin};
+use redynamo_replication::Replicator;
+use redynamo_replication::shared::fetch::TransferTable;
+use redynamo_replication::step::sloppy;
+use redynamo_resp::Reply;
+
+/// The maximum number of exports that a node serves at once. Each keeps the store from dropping old tables, and may buffer
+/// [`MAX_UNSENT_CHANGE_BYTES`] of changes.
+pub(super) const MAX_FEEDS: usize = 8;
+/// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
+const MAX_UNSENT_CHANGE_BYTES: usize = 256 << 20;
+
+type FeedTable = TransferTable<Arc<ExportFeed>, MAX_FEEDS>;
+
+/// The exports and backups to which this node is supplying a snapshot or changes (its feeds).
+#[derive(Default)]
+pub(crate) struct ExportFeeds {
+    exports: FeedTable,
+    /// Backups have their own limit, so that Redis replicas cannot prevent them.
+    backups: FeedTable,
+    /// The number of times that this node has copied its regions for a backup.
+    copies: AtomicU64,
+}
+
+impl ExportFeeds {
+    /// Counts a copy of this node's regions, and returns its serial number.
+    pub(super) fn next_snapshot_serial(&self) -> u64 {
+        self.copies.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    pub(super) fn latest_snapshot_serial(&self) -> u64 {
+        self.copies.load(Ordering::SeqCst)
+    }
+
+    fn table_holding_feed(&self, feed_id: u64) -> &FeedTable {
+        match self.backups.last_used(feed_id) {
+            Some(_) => &self.backups,
+            None => &self.exports,
+        }
+    }
+
+    /// Also closes the feed, which has no further use and holds up handoff.
+    pub(super) fn remove_backup_snapshot(&self, feed_id: u64) -> Option<ReplicaSnapshot> {
+        let feed = self.backups.get_and_touch(feed_id)?;
+        self.backups.remove(feed_id);
+        feed.copy.lock().take()
+    }
+}
+
+struct ExportFeed {
+    /// What an export has requested; `None` for a backup.
+    plan: Option<FeedPlan>,
+    /// The regions that this node coordinates in the cut.
+    regions: Vec<Region>,
+    hold: Mutex<Option<CommandPause>>,
+    /// The data that remains to be exported. Lock it only on threads that may block.
+    output: Mutex<FeedOutput>,
+    copy: Mutex<Option<ReplicaSnapshot>>,
+    /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
+    /// its own regions just before, in which case neither copy would contain it.
+    _pinned: Vec<RegionPin>,
+}
+
+#[derive(Default)]
+struct FeedOutput {
+    /// A preliminary pass that computes the snapshot's length and RDB version, which must be sent before its data.
+    to_measure: Option<RdbEncoder>,
+    to_send: Option<RdbEncoder>,
+    tap: Option<Arc<ChangeTracker>>,
+    /// The changed regions that remain to be sent in the export's current pass.
+    round: Vec<Region>,
+    unsent: BytesMut,
+}
+
+/// Runs one operation on the feed with this id.
+pub async fn handle_feed_request(
+    executor: &Arc<Executor>,
+    feed_id: u64,
+    step: FeedStep,
+) -> Result<Reply, ExportError> {
+    let open = executor.feeds.table_holding_feed(feed_id);
+    let feed = open
+        .with_entry_mut(feed_id, |it| it.clone())
+        .ok_or(ExportError::Lost);
+    match step {
+        FeedStep::Open(plan) => {
+            open_feed(executor, feed_id, plan.partitions.clone(), Some(plan)).await?;
+        }
+        FeedStep::OpenBackup(partitions) => {
+            open_feed(executor, feed_id, partitions, None).await?;
+        }
+        FeedStep::Hold => return pause_writes(executor, &feed?).await,
+        FeedStep::Cut => {
+            return run_on_blocking_thread(executor, feed?, ExportFeed::take_snapshot).await;
+        }
+        FeedStep::CutBackup(clocks) => {
+            return snapshot_for_backup(executor, &feed?, &clocks).await;
+        }
+        FeedStep::Release => {
+            let hold = feed?.hold.lock().take();
+            hold.ok_or(ExportError::Slow)?.release(executor).await?;
+        }
+        FeedStep::Measure => {
+            return run_on_blocking_thread(executor, feed?, |feed, _| {
+                feed.measure_next_rdb_chunk()
+            })
+            .await;
+        }
+        FeedStep::Read => {
+            return run_on_blocking_thread(executor, feed?, ExportFeed::next_chunk).await;
+        }
+        FeedStep::Keep => {
+            let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
+            // End the export if the store has failed, since an open snapshot prevents reopening the store.
+            executor.replica().write_acceptance().check_operational()?;
+            if feed.plan()?.changes {
+                check_owner_quorums_up(executor, &feed.regions)?;
+            }
+        }
+        FeedStep::Close => open.remove(feed_id),
+    }
+    Ok(Reply::ok())
+}
+
+async fn open_feed(
+    executor: &Arc<Executor>,
+    feed_id: u64,
+    partitions: Vec<Partition>,
+    plan: Option<FeedPlan>,
+) -> Result<(), ExportError> {
+    let mut regions = Vec::new();
+    for partition in partitions {
+        regions.extend(regions_of(executor, partition));
+    }
+    regions.sort_unstable();
+    CommandPause::take_over_and_catch_up(executor, &regions).await?;
+    let (feeds, replica) = (&executor.feeds, executor.replica());
+    let (table, _pinned) = match plan {
+        Some(_) => (&feeds.exports, Vec::new()),
+        None => (
+            &feeds.backups,
+            replica.regions().map(|it| replica.pin_region(it)).collect(),
+        ),
+    };
+    let feed = ExportFeed {
+        plan,
+        regions,
+        hold: Mutex::default(),
+        output: Mutex::default(),
+        copy: Mutex::default(),
+        _pinned,
+    };
+    if !table.insert_if_not_full(feed_id, Arc::new(feed)) {
+        return Err(ExportError::TooMany);
+    }
+    let watchdog = drop_feed_when_idle(Arc::downgrade(executor), feed_id);
+    executor.env().spawn(Box::pin(watchdog));
+    Ok(())
+}
+
+/// Pauses writes for the snapshot. For a backup, returns the clocks that the other owners have to reach.
+async fn pause_writes(
+    executor: &Arc<Executor>,
+    feed: &Arc<ExportFeed>,
+) -> Result<Reply, ExportError> {
+    let hold = CommandPause::begin(executor, &feed.regions).await?;
+    *feed.hold.lock() = Some(hold);
+    // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
+    if !executor.view().load().is_sole_member() {
+        let feed = Arc::downgrade(feed);
+        let longest = timeouts::node::cut_write_hold(executor.peer_timeout());
+        executor.env().spawn(Box::pin(async move {
+            sleep(longest).await;
+            if let Some(feed) = feed.upgrade() {
+                feed.hold.lock().take();
+            }
+        }));
+    }
+    if feed.plan.is_some() {
+        return Ok(Reply::ok());
+    }
+    let clocks = copies::clocks_of(executor, feed.regions.clone()).await?;
+    Ok(Reply::Bulk(clocks.to_bytes()))
+}
+
+/// Takes this node's snapshot for a backup, and returns the regions in which it has reached the coordinators' `clocks`.
+async fn snapshot_for_backup(
+    executor: &Arc<Executor>,
+    feed: &Arc<ExportFeed>,
+    clocks: &[(Region, Clock)],
+) -> Result<Reply, ExportError> {
+    if sloppy::has_undelivered_sloppy_intents(executor.step_engine()) {
+        return Err(ExportError::Unsettled);
+    }
+    copies::await_regions_caught_up(executor, clocks).await;
+    let copy = ReplicaSnapshot::take(executor).await?;
+    check_owner_quorums_up(executor, &feed.regions)?;
+    let covered = copy.up_to_date_regions(clocks);
+    *feed.copy.lock() = Some(copy);
+    Ok(Reply::Bulk(covered.to_bytes()))
+}
+
+async fn run_on_blocking_thread(
+    executor: &Arc<Executor>,
+    feed: Arc<ExportFeed>,
+    work: fn(&ExportFeed, &Replicator) -> Result<Reply, ExportError>,
+) -> Result<Reply, ExportError> {
+    let owned = executor.clone();
+    blocking(&**executor.env(), move || work(&feed, &owned))
+        .await
+        .ok_or(ExportError::Lost)?
+}
+
+/// The request to close a feed may be lost, or its sender may die.
+async fn drop_feed_when_idle(executor: Weak<Executor>, feed_id: u64) {
+    let mut last_used = Instant::now();
+    loop {
+        sleep_until(last_used + timeouts::node::IDLE_FEED).await;
+        let Some(executor) = executor.upgrade() else {
+            return;
+        };
+        let open = executor.feeds.table_holding_feed(feed_id);
+        match open.last_used(feed_id) {
+            Some(used) if used > last_used => last_used = used,
+            _ => return open.remove(feed_id),
+        }
+    }
+}
+
+impl ExportFeed {
+    fn plan(&self) -> Result<&FeedPlan, ExportError> {
+        self.plan.as_ref().ok_or(ExportError::Lost)
+    }
+
+    fn take_snapshot(&self, executor: &Replicator) -> Result<Reply, ExportError> {
+        let (replica, plan) = (executor.replica(), self.plan()?);
+        let taps = plan.changes.then(|| replica.change_trackers());
+        let tap = taps.map(|taps| taps.open(&plan.partitions, MAX_UNSENT_CHANGE_BYTES));
+        let mut first = Vec::new();
+        let mut second = Vec::new();
+        for region in self.regions.iter().filter(|_| plan.snapshot) {
+            let reader = replica.reader();
+            if let Some([one, other]) =
+                reader.two_identical_region_snapshots(*region, tap.as_deref())?
+            {
+                first.push(one);
+                second.push(other);
+            }
+        }
+        // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
+        // acknowledged writes.
+        check_owner_quorums_up(executor, &self.regions)?;
+        let now = executor.env().now_ms();
+        let records = |copies| Some(RdbEncoder::new(copies, now, plan.version));
+        *self.output.lock() = FeedOutput {
+            to_measure: records(first),
+            to_send: records(second),
+            tap,
+            ..FeedOutput::default()
+        };
+        Ok(Reply::ok())
+    }
+
+    fn measure_next_rdb_chunk(&self) -> Result<Reply, ExportError> {
+        let mut output = self.output.lock();
+        let encoder = output.to_measure.as_mut().ok_or(ExportError::Lost)?;
+        let (_, ended) = encoder.next_chunk()?;
+        let measured = output.to_measure.take_if(|_| ended);
+        Ok(measured.map_or(Reply::Nil, |records| records.summary.to_reply()))
+    }
+
+    /// Returns the export's next chunk, and whether it ends the snapshot or the current batch of changes.
+    fn next_chunk(&self, executor: &Replicator) -> Result<Reply, ExportError> {
+        let mut output = self.output.lock();
+        let (bytes, ended) = match &mut output.to_send {
+            Some(records) => records.next_chunk()?,
+            None => output.next_changes_chunk(executor, self.plan()?.version)?,
+        };
+        if ended {
+            output.to_send = None;
+        }
+        Ok(Reply::array([Reply::Bulk(bytes), Reply::Bool(ended)]))
+    }
+}
+
+impl FeedOutput {
+    fn next_changes_chunk(
+        &mut self,
+        executor: &Replicator,
+        version: Option<RdbVersion>,
+    ) -> Result<(Bytes, bool), ExportError> {
+        let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;
+        if self.round.is_empty() && self.unsent.is_empty() {
+            self.round = tap.dirty_regions()?;
+        }
+        while self.unsent.len() < CHUNK_BYTES
+            && let Some(&region) = self.round.last()
+        {
+            let now = executor.env().now_ms();
+            match executor.replica().with_region_view(region, now, |view| {
+                take_region_changes(view, tap, region, version)
+            }) {
+                // A script has locked the region. Leave the region in the list, so that its changes are read for the export's
+                // next chunk.
+                Err(ExportError::Fault(Fault::Busy(_))) => break,
+                changes => changes?.finish(region.db, &mut self.unsent),
+            }
+            self.round.pop();
+        }
+        let bytes = if self.unsent.len() > CHUNK_BYTES {
+            self.unsent.split_to(CHUNK_BYTES)
+        } else {
+            std::mem::take(&mut self.unsent)
+        };
+        let ended = self.round.is_empty() && self.unsent.is_empty();
+        Ok((bytes.freeze(), ended))
+    }
+}
+
+fn take_region_changes(
+    view: &mut View,
+    tracker: &ChangeTracker,
+    region: Region,
+    version: Option<RdbVersion>,
+) -> Result<Changes, ExportError> {
+    // Read a dummy key to fail early if the region could not be locked. Failing after `tracker.take` would lose the export's
+    // buffered changes.
+    view.cell(b"")?;
+    let mut changes = Changes::new(version);
+    for (head, dirty) in tracker.take_dirty_keys(region)? {
+        changes.add(view, &decode_row(&head)?.key, &dirty)?;
+    }
+    Ok(changes)
+}

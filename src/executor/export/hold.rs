@@ -1,0 +1,110 @@
+//! A coordinator's side of a [cut](super::cut): it pauses its steps, and vouches that its regions hold all that have committed.
+//!
+//! Locks alone do not show that. A step that a failed predecessor left undecided may be applied at another coordinator and not
+//! yet here, and a successor may be committing steps while this node believes that it holds them up.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::ExportError;
+use crate::Executor;
+use redynamo_base::id::{Db, Partition, Region, Term};
+use redynamo_cluster::ClusterView;
+use redynamo_replication::Replicator;
+use redynamo_replication::repair::sync::CatchUpError;
+use redynamo_replication::shared::gate::WritePauseGuard;
+use redynamo_replication::shared::quorum::min_overlapping_owners;
+pub(crate) use redynamo_replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
+use redynamo_replication::step::{entry, takeover};
+
+/// Pauses this node's commands while it exists.
+pub(super) struct CommandPause {
+    _closed: WritePauseGuard,
+    _guard: KeyLockGuard,
+    /// The terms under which this node had applied all committed steps when the pause began.
+    terms: Vec<(Region, Term)>,
+}
+
+impl CommandPause {
+    /// Takes the regions over and catches up, so that the pause need not wait for that.
+    pub(super) async fn take_over_and_catch_up(
+        executor: &Arc<Executor>,
+        regions: &[Region],
+    ) -> Result<(), ExportError> {
+        check_owner_quorums_up(executor, regions)?;
+        if !takeover::await_earlier_steps_applied(executor.step_engine(), regions).await {
+            return Err(CatchUpError::TooMuch.into());
+        }
+        Ok(executor.anti_entropy_puller().catch_up(regions).await?)
+    }
+
+    /// Waits for the running steps, and lets no new one begin.
+    pub(super) async fn begin(
+        executor: &Arc<Executor>,
+        regions: &[Region],
+    ) -> Result<CommandPause, ExportError> {
+        let (steps, deadline) = (
+            executor.step_engine(),
+            Instant::now() + executor.peer_timeout(),
+        );
+        let guard =
+            entry::lock_keys_with_deadline(steps, KeyIds::new(), KeyLockMode::Everything, deadline)
+                .await;
+        Ok(CommandPause {
+            _guard: guard.ok_or(ExportError::Slow)?,
+            _closed: executor.write_gate().close(),
+            terms: takeover::terms_if_all_steps_applied(steps, regions)
+                .ok_or(ExportError::Unsettled)?,
+        })
+    }
+
+    /// Resumes commands. Fails unless this node has remained the coordinator of its regions throughout.
+    pub(super) async fn release(mut self, executor: &Arc<Executor>) -> Result<(), ExportError> {
+        let terms = std::mem::take(&mut self.terms);
+        drop(self);
+        let is_confirmed =
+            takeover::confirm_terms_are_current(executor.step_engine(), &terms).await;
+        is_confirmed.then_some(()).ok_or(ExportError::Unsettled)
+    }
+}
+
+/// Returns a partition's region in each database of the clients.
+pub(super) fn regions_of(
+    core: &Replicator,
+    partition: Partition,
+) -> impl Iterator<Item = Region> + use<> {
+    (0..core.database_count()).map(move |db| Region {
+        db: Db(db as u8),
+        partition,
+    })
+}
+
+/// Returns whether enough owners of a region are up to know all its acknowledged writes and committed steps. Stand-ins do not
+/// count, because they lack keys written before the outage.
+pub(super) fn has_owner_quorum_up(core: &Replicator, view: &ClusterView, region: Region) -> bool {
+    let owners = view.ring.owners_of(region);
+    let needed = match owners.len() {
+        // Every step is stored on both of two owners.
+        2 => min_overlapping_owners(2, core.quorums().configured_w(region.db).into()),
+        count => count / 2 + 1,
+    };
+    let voters = owners.iter().filter(|id| view.counts_in_quorum(**id));
+    voters.count() >= needed
+}
+
+/// Fails unless this node owns each region, and enough of its owners are up.
+pub(super) fn check_owner_quorums_up(
+    core: &Replicator,
+    regions: &[Region],
+) -> Result<(), ExportError> {
+    core.replica().write_acceptance().check_operational()?;
+    let view = core.view().load();
+    let speaks_for = |region: Region| {
+        core.replica().is_valid_region(region)
+            && view.owns_region(region)
+            && has_owner_quorum_up(core, &view, region)
+    };
+    let lacking = regions.iter().find(|region| !speaks_for(**region));
+    lacking.map_or(Ok(()), |it| Err(ExportError::Owners(it.partition.0)))
+}

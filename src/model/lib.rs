@@ -1,0 +1,44 @@
+//! The data model: keys stored as rows, views that read them, drafts that change them, and deltas that describe the changes.
+//!
+//! This module does not depend on disks, networks or commands. It reads rows through [`RowSource`].
+
+// The simulator runs this crate: see `clippy.toml`.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod compact;
+pub(crate) mod conflict;
+pub mod delta;
+pub mod dirty;
+pub mod draft;
+pub(crate) mod image;
+pub mod intent;
+pub mod key_list;
+pub mod key_reader;
+pub(crate) mod key_set;
+pub mod long_member;
+pub mod name;
+pub mod order;
+pub mod rank;
+pub mod reindex;
+pub mod row;
+pub mod score;
+pub mod summarize;
+pub mod text;
+pub mod view;
+pub(crate) mod visible;
+
+pub use conflict::ConflictStatus;
+pub use delta::Delta;
+pub use draft::{ChangedRow, IncrError, KeyTransition};
+pub use draft::{Draft, DraftContext, ReplicaBacking, Ttl};
+pub use image::VisibleValues;
+pub use key_reader::Element;
+pub use key_reader::{CollectionInfo, KeyContents};
+pub use key_reader::{ElementRange, KeyReader};
+pub use key_set::KeySet;
+pub use row::RowKey;
+pub use summarize::TouchedRow;
+pub use text::ReadText;
+pub use text::SizeThresholds;
+pub use view::{ClusterWideFeatures, Fault, RowSource, View};
+pub use visible::VisibleRow;
