@@ -5,9 +5,7 @@
 //! therefore has only the upper 31 bits of a position, its *bucket*, and a page ends only between buckets.
 //!
 //! Up to version 0.3.0 a cursor was the whole position. Such *long* cursors are still accepted, and are told apart by their size;
-//! that fails only for a page that ended inside the very first bucket. They are also returned while any member knows no others,
-//! because it would take a short cursor for a position near the start, and a client that alternates between nodes would never
-//! finish.
+//! that fails only for a page that ended inside the very first bucket.
 
 use super::num::parse_u64;
 

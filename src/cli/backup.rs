@@ -124,7 +124,7 @@ pub(super) async fn make(
 }
 
 /// Starts the backup on a node, unless it is already writing `snapshot`. The first node takes that snapshot for all that it can
-/// include, which is only itself while a member runs 0.3.0.
+/// reach.
 async fn take_part(
     entrance: &Entrance,
     node: &SurveyedNode,

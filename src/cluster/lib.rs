@@ -23,13 +23,13 @@ pub use detector::{Health, PeerLiveness};
 pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalError};
 pub use member::SPREADS_COORDINATORS;
 pub use member::{
-    BACKUP_CUT, INSPECTIONS, INTERNAL_STEPS, LISTINGS, MembershipDigest, NEW_ROWS,
-    NUMBERED_MESSAGES, SEARCH, SHORT_STEPS, SYNCED_STEPS, has_required_features,
-};
-pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
     WATCHES,
 };
+pub use member::{
+    INSPECTIONS, INTERNAL_STEPS, LISTINGS, NUMBERED_MESSAGES, SHORT_STEPS, SYNCED_STEPS,
+};
+pub use member::{MembershipDigest, has_required_features};
 pub use outlook::PeerUptimes;
 pub use outlook::PingReport;
 pub use view::ClusterView;

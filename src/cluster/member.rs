@@ -25,71 +25,33 @@ const FORMAT_WITHOUT_LAYOUTS: u8 = 2;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::supports`]). No bit is ever cleared or reused.
-pub const FEATURES: u64 = REQUIRED_FEATURES
-    | NEW_ROWS
-    | BACKUP_CUT
-    | SHORT_CURSORS
-    | SYNCED_STEPS
-    | WATCHES
-    | NUMBERED_MESSAGES
-    | DEMOTIONS
-    | LISTINGS
-    | SCANS_OF_REGIONS
-    | INTERNAL_STEPS
-    | INSPECTIONS
-    | SEARCH
-    | SHORT_STEPS;
+pub const FEATURES: u64 = REQUIRED_FEATURES;
 
-/// Feature bit: the node takes part in backups of one moment ([`WriteBackup`](redynamo_peer::FetchRequest::WriteBackup)).
-pub const BACKUP_CUT: u64 = 1 << 27;
-
-/// Feature bit: the node reads the forms of rows that 0.4.0 added: a [long member](redynamo_model::long_member), and an expiry that
-/// is stamped after its deadline. It also answers [`Coordinated`](redynamo_peer::ClusterRequest::Coordinated).
-pub const NEW_ROWS: u64 = 1 << 31;
-
-/// Feature bit: the node knows the [short cursors](redynamo_base::scan_order) of scans.
-pub(crate) const SHORT_CURSORS: u64 = 1 << 30;
-
-/// Feature bit: the node syncs steps that a power cut could split, and knows
-/// [`AcceptNumbered`](redynamo_peer::StepRequest::AcceptNumbered) and [`Sync`](redynamo_peer::StepRequest::Sync).
-pub const SYNCED_STEPS: u64 = 1 << 28;
-
-/// Feature bit: the node notes changes to watched keys, also as a follower ([`Watch`](redynamo_peer::StepRequest::Watch)).
-pub const WATCHES: u64 = 1 << 29;
-
-/// Feature bit: the node receives [`Messages`](redynamo_peer::ClientRequest::Messages), and publishes within a transaction's step.
-pub const NUMBERED_MESSAGES: u64 = 1 << 32;
-
-/// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers
-/// [`PreVote`](redynamo_peer::TermRequest::PreVote).
+/// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers pre-votes. Only the simulator clears it
+/// ([`super::ClusterView::has_demotions`]).
 pub const DEMOTIONS: u64 = 1 << 33;
 
-/// Feature bit: the node evaluates a forwarded step that lists or counts the keys of a database.
-pub const LISTINGS: u64 = 1 << 34;
+/// Feature bit: the node notes changes to watched keys. Every peer has it; the name is part of the library's interface.
+pub const WATCHES: u64 = 1 << 29;
 
-/// Feature bit: the node answers [`ScanRegions`](redynamo_peer::CommandRequest::ScanRegions).
+/// Feature bit: the node scans several regions in one request. Every peer has it; the name is part of the library's interface.
 pub const SCANS_OF_REGIONS: u64 = 1 << 35;
 
-/// Feature bit: the node fences the internal database, which holds scripts and functions, like any other.
+// Required bits that `replication::step` and `server` still ask for.
+pub const SYNCED_STEPS: u64 = 1 << 28;
+pub const NUMBERED_MESSAGES: u64 = 1 << 32;
+pub const LISTINGS: u64 = 1 << 34;
 pub const INTERNAL_STEPS: u64 = 1 << 36;
-
-/// Feature bit: the node answers [`Inspect`](redynamo_peer::ServerRequest::Inspect).
 pub const INSPECTIONS: u64 = 1 << 37;
-
-/// Feature bit: the node keeps search indexes, and answers [`Search`](redynamo_peer::CommandRequest::Search).
-pub const SEARCH: u64 = 1 << 38;
-
-/// Feature bit: the node knows [`LockAndReserve`](redynamo_peer::Action::LockAndReserve) and reads without locks, runs steps that are
-/// passed to it, and knows batches that hold transactions or end early.
 pub const SHORT_STEPS: u64 = 1 << 39;
 
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 
-/// The feature bits of 0.3.0, the oldest supported peer version. This node announces them because a 0.3.0 peer checks each one. A
+/// The feature bits of 0.4.0, the oldest supported peer version. This node announces them because a 0.4.0 peer checks each one. A
 /// peer must have them all in its handshake, but its stored member record need not, since the record may date from before an
 /// upgrade.
-pub const REQUIRED_FEATURES: u64 = 0x07a6_ffff;
+pub const REQUIRED_FEATURES: u64 = 0xff_ffa6_ffff;
 
 /// Returns whether a node with these feature bits has all the features required of a peer.
 pub fn has_required_features(features: u64) -> bool {

@@ -257,7 +257,7 @@ impl ClusterView {
         view.sole = Vec::from_iter(view.partitions().map(|at| view.max_n_as_sole_replica(at)));
         view.is_sole_everywhere =
             view.is_sole_member() && view.sole.iter().all(|most| *most == u8::MAX);
-        view.has_demotions = !view.is_sole_member() && view.all_support(DEMOTIONS);
+        view.has_demotions = !view.is_sole_member() && view.supports(me, DEMOTIONS);
         let mut ids = view.ring.preference_list(Partition(0)).iter();
         view.is_whole = !view.epoch.is_changing() && ids.all(|id| view.counts_in_quorum(*id));
         view
@@ -475,7 +475,7 @@ impl ClusterView {
 
     /// Whether all members know the short cursors of scans.
     pub fn all_support_short_cursors(&self) -> bool {
-        self.all_support(super::member::SHORT_CURSORS)
+        true
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
@@ -485,7 +485,13 @@ impl ClusterView {
         sort_demoted_last(usual, (&self.ring, region.partition), &self.nodes)
     }
 
-    /// Returns whether all members take part in [demotions](super::demotions) and pre-votes.
+    /// Returns whether this node takes part in [demotions](super::demotions) and pre-votes. A single node does not. Nor do the nodes
+    /// of some simulations, which let coordinators compete in order to show that safety depends on neither.
+    pub fn has_demotions(&self) -> bool {
+        self.has_demotions
+    }
+
+    /// The same as [`ClusterView::has_demotions`].
     pub fn all_support_demotions(&self) -> bool {
         self.has_demotions
     }

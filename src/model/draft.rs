@@ -34,7 +34,7 @@ use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
-use super::view::{ClusterWideFeatures, Fault, KeyUsage, RowSource, UNISSUED_DOT_MESSAGE};
+use super::view::{Fault, KeyUsage, RowSource, UNISSUED_DOT_MESSAGE};
 use super::visible::VisibleRow;
 use redynamo_base::id::{ActorId, Db, Region};
 use redynamo_base::invariant::{self, check};
@@ -381,12 +381,11 @@ impl<'a> Draft<'a> {
         if self.load_head_row(key)?.more {
             return self.set_collection_key_deadline(key, deadline);
         }
-        let shared = self.row_source.shared_features();
         let mut row = self.edit_head_row(key)?;
         if row.visible().is_none() {
             return Ok(false);
         }
-        row.set_deadline(deadline, None, shared);
+        row.set_deadline(deadline, None);
         Ok(true)
     }
 

@@ -167,7 +167,7 @@ impl Intent {
     }
 }
 
-/// Stands in the place of an attempt's id before a step's messages, so that a node of 0.3.0 skips them.
+/// Stands in the place of an attempt's id before a step's messages.
 const MESSAGES_MARKER: u64 = u64::MAX;
 
 /// Begins [`Intent::replies`] with the encoded messages that the step publishes.

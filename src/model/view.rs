@@ -198,6 +198,7 @@ pub trait RowSource {
         0
     }
 
+    /// Nothing calls this: see [`ClusterWideFeatures`].
     fn shared_features(&self) -> ClusterWideFeatures {
         ClusterWideFeatures::default()
     }
@@ -234,7 +235,7 @@ fn read_all_pages(
     Ok(rows)
 }
 
-/// What all members of the cluster support. The default is everything.
+/// What all members of the cluster support, which is always everything. The type is part of the library's interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterWideFeatures {
     /// The short cursors of scans.

@@ -17,8 +17,7 @@ use redynamo_base::metrics;
 use redynamo_base::timeouts;
 use redynamo_cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
 use redynamo_cluster::{
-    ClusterView, DEMOTIONS, Demotion, DemotionPhase, DemotionReason, Demotions, Detector,
-    HealthAssessment,
+    ClusterView, Demotion, DemotionPhase, DemotionReason, Demotions, Detector, HealthAssessment,
 };
 use redynamo_storage::CommitTicket;
 
@@ -83,7 +82,7 @@ pub enum Failover {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum FailoverError {
-    #[error("a failover needs several nodes, all of version 0.4.0 or later")]
+    #[error("a failover needs several nodes")]
     Unsupported,
     #[error("this node reaches too few other nodes")]
     NoMajority,
@@ -102,9 +101,10 @@ impl Leadership {
         })
     }
 
-    /// Returns what to add to a ping to `peer`, or to the response to its ping; `None` if it could not decode that.
+    /// Returns what to add to a ping to `peer`, or to the response to its ping; `None` if it is not a member.
     pub(super) fn assessment_to_send(&self, peer: NodeId) -> Option<HealthAssessment> {
-        if !self.core.view().supports(peer, DEMOTIONS) {
+        let takes_part = |view: &ClusterView| view.has_demotions() && view.is_member(peer);
+        if !takes_part(&self.core.view()) {
             return None;
         }
         let (now, used) = (self.liveness.now(), self.core.env.cpu_time());
@@ -210,8 +210,7 @@ impl Leadership {
         let (view, mut state) = (self.core.view(), self.state.lock());
         state.demotions.retain(|node| view.is_member(node));
         let has_large_work = self.large_data_explains_delays(&mut state, now);
-        // A member that knows no demotions would choose other coordinators.
-        if !view.all_support_demotions() {
+        if !view.has_demotions() {
             return Demotions::default();
         }
         let mut review = DemotionReview {
@@ -231,7 +230,7 @@ impl Leadership {
     /// Changes the demotions as an operator asks. The caller must then update the view and ping the peers.
     pub(super) fn apply_failover(&self, failover: Failover) -> Result<(), FailoverError> {
         let view = self.core.view();
-        if !view.all_support_demotions() {
+        if !view.has_demotions() {
             return Err(FailoverError::Unsupported);
         }
         if !view.is_member_majority_live() {

@@ -17,7 +17,7 @@ pub enum HandshakeRefusal {
     /// The named node runs a version that is too old. The message gives its name because both ends of the link log the same
     /// text.
     #[error(
-        "node {0} runs a version before 0.3.0: upgrade all nodes release by release to 0.3.0 first, or stop all nodes \
+        "node {0} runs a version before 0.4.0: upgrade all nodes release by release to 0.4.0 first, or stop all nodes \
          and start them on the new version"
     )]
     TooOld(String),
@@ -57,9 +57,9 @@ impl HandshakeRefusal {
 mod tests {
     use super::*;
 
-    /// Version 0.3.0 recognizes a cluster id mismatch by the suffix "another cluster", so that text must not change.
+    /// Released nodes recognize a cluster id mismatch by this text, so it must not change.
     #[test]
-    fn cluster_id_mismatch_error_keeps_the_text_that_version_0_3_0_recognizes() {
+    fn cluster_id_mismatch_error_keeps_the_text_that_released_nodes_recognize() {
         let released = "cluster id 01 is not 02: another cluster";
         let objection = HandshakeRefusal::OtherCluster("01 is not 02".into());
         assert_eq!(objection.to_string(), released);

@@ -28,8 +28,6 @@ pub enum PeerRefusal {
     TooManyRequests,
     #[error("the reply to the earlier attempt has expired")]
     AnswerForgotten,
-    #[error("the node has discarded the requested coordinator terms")]
-    TermsForgotten,
     #[error("the node does not have the requested version")]
     DotMissing,
     #[error("the blocked client has lost its place in the queue")]
@@ -54,7 +52,7 @@ pub enum PeerRefusal {
 }
 
 impl PeerRefusal {
-    const WITH_FIXED_TEXT: [PeerRefusal; 17] = [
+    const WITH_FIXED_TEXT: [PeerRefusal; 16] = [
         PeerRefusal::Stopping,
         PeerRefusal::Removed,
         PeerRefusal::TooLate,
@@ -64,7 +62,6 @@ impl PeerRefusal {
         PeerRefusal::TooManyChanges,
         PeerRefusal::TooManyRequests,
         PeerRefusal::AnswerForgotten,
-        PeerRefusal::TermsForgotten,
         PeerRefusal::DotMissing,
         PeerRefusal::PlaceLost,
         PeerRefusal::NoUsers,
@@ -87,7 +84,6 @@ impl PeerRefusal {
             PeerRefusal::TooManyChanges => "too many changes wait here",
             PeerRefusal::TooManyRequests => "too many requests wait here",
             PeerRefusal::AnswerForgotten => "that was too long ago",
-            PeerRefusal::TermsForgotten => "forgotten",
             PeerRefusal::DotMissing => "not here",
             PeerRefusal::PlaceLost => "the place is lost",
             PeerRefusal::NoUsers => "no users here",

@@ -272,7 +272,7 @@ async fn initiate_handshake(mut stream: Stream, greeting: &DialOptions) -> io::R
                 former,
             } => {
                 let Some(sender) = sender else {
-                    // Such a version does not say which member it is.
+                    // A version before 0.3.0 does not say which member it is.
                     let mut others = membership.current_members().filter(|it| it.id != me);
                     let old = others.find(|it| {
                         expected.map_or(!has_required_features(it.features), |id| id == it.id)
@@ -280,6 +280,12 @@ async fn initiate_handshake(mut stream: Stream, greeting: &DialOptions) -> io::R
                     let name = old.map_or("at this address", |it| &it.name);
                     return Err(refusal_to_error(&HandshakeRefusal::TooOld(name.to_owned())));
                 };
+                let acceptor = membership.members.get(&sender);
+                if let Some(old) = acceptor.filter(|it| !has_required_features(it.features)) {
+                    return Err(refusal_to_error(&HandshakeRefusal::TooOld(
+                        old.name.clone(),
+                    )));
+                }
                 return Ok(Welcome {
                     stream,
                     protection,

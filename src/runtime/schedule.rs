@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use redynamo_base::history::log_event;
-use redynamo_cluster::BACKUP_CUT;
 use redynamo_node::{BackupStage, BackupTrigger, Node};
 use redynamo_server::Server;
 use redynamo_server::observe::system::now_ms;
@@ -60,9 +59,6 @@ pub(super) async fn run_backup_schedule(server: Arc<Server>) {
 /// Returns how many seconds after the scheduled time it is this node's turn.
 fn start_delay_seconds(node: &Node) -> u64 {
     let view = node.executor.view().load();
-    if !view.all_support(BACKUP_CUT) {
-        return 0;
-    }
     let earlier = view
         .nodes
         .keys()

@@ -1,16 +1,16 @@
 //! Compatibility with the data directories, backups, configuration files and peer frames of earlier releases.
 //!
-//! The fixtures in `tests/frozen` never change. Each release adds new ones. To generate them into a directory, check out the
-//! release, add its new kinds of data to [`freeze`], and run:
+//! The data and backups in `tests/frozen` never change. Each release adds new ones, and replaces the frames. To generate them into a
+//! directory, install libfaketime, check out the release, add its new kinds of data to [`freeze`], and run:
 //!
 //! ```sh
-//! REDYNAMO=path/to/redynamo REDYNAMO_FREEZE=directory cargo test --release --test cluster frozen::data_of_0_3_0
+//! REDYNAMO=path/to/redynamo REDYNAMO_FREEZE=directory cargo test --release --test cluster frozen::data_of_0_4_0
 //! ```
 
 mod frames;
 mod freeze;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use redynamo::peer::{Request, Response};
 use super::bucket::{fails, succeeds};
 use super::cursors::{OF_COLLECTIONS, Scan, fill_collections, is_short, long_names};
 use super::process::{Node, eventually};
-use super::upgrade::FEATURES_OF_0_3_0;
+use super::upgrade::FEATURES_OF_0_4_0;
 use super::wire::{Value, Wire};
 
 /// The commands that populated every fixture directory.
@@ -78,7 +78,7 @@ const SEEN: [(&str, &str); 18] = [
     ("SELECT 0", "OK"),
 ];
 
-/// The fixtures of 0.3.0 also contain the results of these commands, [`SETTING`], and three collections of [`SCANNED`] elements.
+/// The fixtures since 0.3.0 also contain the results of these commands, [`SETTING`], and three collections of [`SCANNED`] elements.
 const WRITTEN_SINCE_0_3_0: &str = r#"
 JSON.SET document $ {"price":199.75,"tags":["a"]}
 JSON.ARRAPPEND document $.tags "b"
@@ -104,6 +104,45 @@ const SEEN_SINCE_0_3_0: [(&str, &str); 5] = [
     ("MGET from to", "[6 4]"),
     ("GET moved", "three"),
 ];
+
+/// The fixtures since 0.4.0 also contain the results of these commands, a [`long_member`], and a stream of [`CLAIMED`] entries.
+const WRITTEN_SINCE_0_4_0: &str = r#"
+FT.CREATE books PREFIX 1 book: SCHEMA title TEXT genre TAG year NUMERIC SORTABLE place GEO shape VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2
+HSET book:1 title running genre novel year 1907 place 13.36,38.11 shape ab
+HSET book:2 title water genre poem year 1922 place 2.35,48.85 shape yz
+FT.ALIASADD shelf books
+JSON.SET item:1 $ {"tags":["a","b"]}
+FT.CREATE items ON JSON PREFIX 1 item: SCHEMA $.tags[*] AS tag TAG"#;
+
+const SEEN_SINCE_0_4_0: [(&str, &str); 7] = [
+    ("FT.SEARCH books run NOCONTENT", "[1 book:1]"),
+    ("FT.SEARCH shelf @genre:{poem} NOCONTENT", "[1 book:2]"),
+    (
+        "FT.SEARCH books * FILTER year 1900 1910 NOCONTENT",
+        "[1 book:1]",
+    ),
+    (
+        "FT.SEARCH books * GEOFILTER place 2 49 100 km NOCONTENT",
+        "[1 book:2]",
+    ),
+    (
+        "FT.SEARCH books * SORTBY year DESC NOCONTENT",
+        "[2 book:2 book:1]",
+    ),
+    ("FT.SEARCH items @tag:{b} NOCONTENT", "[1 item:1]"),
+    (
+        "XPENDING queue group",
+        "[40 1-1 40-1 [[first 39] [second 1]]]",
+    ),
+];
+
+/// So many pending entries that `XREADGROUP CLAIM` notes their order in the group's row.
+const CLAIMED: usize = 40;
+
+/// A member of a sorted set that does not fit into the key of a row.
+fn long_member() -> String {
+    large(100 << 10)
+}
 
 const SETTING: &str = "CONFIG SET stream-node-max-entries 77";
 const SCANNED: usize = 30;
@@ -133,13 +172,16 @@ const LARGE: [(&str, &str, usize); 3] = [
 /// The offset and text of a partial overwrite of both large strings. It is stored separately from them, in sector rows.
 const PATCH: (usize, &str) = (70_000, "patched");
 
-pub fn unpack(archive: &str, into: &Path) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/frozen")
-        .join(archive);
+        .join(name)
+}
+
+pub fn unpack(archive: &str, into: &Path) {
     let done = Command::new("tar")
         .arg("-xzf")
-        .arg(archive)
+        .arg(fixture(archive))
         .arg("-C")
         .arg(into)
         .status()
@@ -245,7 +287,7 @@ fn a_configuration_file_of_0_1_0_is_read() {
 }
 
 /// Configures three nodes with N = 2, so that each key has a non-owner that can store hints.
-fn trio(place: &Path) -> [Node; 3] {
+pub fn trio(place: &Path) -> [Node; 3] {
     let words =
         "--cluster-name frozen --partitions 16 --replicas 2 --read-quorum 2 --write-quorum 2";
     let words: Vec<&str> = words.split(' ').collect();
@@ -296,9 +338,9 @@ fn check_0_2_0(node: &Node, keys: i64) {
     assert!(wire.say("GET count").error().starts_with("NOPERM"));
 }
 
-/// Checks all keys, functions and users that [`freeze::freeze`] wrote.
-fn check_0_3_0(node: &Node) {
-    check_0_2_0(node, 24);
+/// Checks the data of 0.3.0 or later, which has this many keys.
+fn check_since_0_3_0(node: &Node, keys: i64) {
+    check_0_2_0(node, keys);
     let mut wires = [node.wire()];
     for (command, expected) in SEEN_SINCE_0_3_0 {
         assert_eq!(shown(&wires[0].say(command)), expected, "{command}");
@@ -306,6 +348,24 @@ fn check_0_3_0(node: &Node) {
     for command in OF_COLLECTIONS {
         Scan::new(command).finish(&mut wires, 10, &long_names(SCANNED));
     }
+}
+
+fn check_0_3_0(node: &Node) {
+    check_since_0_3_0(node, 24);
+}
+
+/// Checks all keys, indexes, functions and users that [`freeze::freeze`] wrote.
+fn check_0_4_0(node: &Node) {
+    check_since_0_3_0(node, 29);
+    let mut wire = node.wire();
+    for (command, expected) in SEEN_SINCE_0_4_0 {
+        assert_eq!(shown(&wire.say(command)), expected, "{command}");
+    }
+    let mut nearest = vec!["FT.SEARCH", "books", "*=>[KNN 1 @shape $to]"];
+    nearest.extend("NOCONTENT PARAMS 2 to xx DIALECT 2".split(' '));
+    assert_eq!(shown(&wire.call(&nearest)), "[1 book:2]");
+    assert!(wire.say("ZRANGE long 0 -1").items() == ["short".into(), long_member()[..].into()]);
+    assert_eq!(wire.call(&["ZSCORE", "long", &long_member()]), "2".into());
 }
 
 fn has_the_setting(node: &Node) -> bool {
@@ -343,25 +403,59 @@ fn data_of_0_2_0_opens_and_its_hints_are_delivered() {
     }
 }
 
-#[test]
-fn data_of_0_3_0_opens_and_its_hints_are_delivered() {
-    if let Some(into) = std::env::var_os("REDYNAMO_FREEZE") {
-        freeze::freeze(Path::new(&into));
-    }
+fn check_trio(archive: &str, check: fn(&Node)) {
     let place = tempfile::tempdir().unwrap();
-    unpack("data-5-78b2d148.tar.gz", place.path());
+    unpack(archive, place.path());
     for node in &deliver_hints(place.path()) {
-        check_0_3_0(node);
+        check(node);
         eventually("it has the setting", || has_the_setting(node));
     }
 }
 
 #[test]
-fn a_killed_node_of_0_3_0_keeps_its_data_and_finishes_its_scans() {
+fn data_of_0_3_0_opens_and_its_hints_are_delivered() {
+    check_trio("data-5-78b2d148.tar.gz", check_0_3_0);
+}
+
+#[test]
+fn data_of_0_4_0_opens_and_its_hints_are_delivered() {
+    match std::env::var_os("REDYNAMO_FREEZE") {
+        Some(into) => freeze::freeze(Path::new(&into)),
+        None => check_trio("data-5-ef61f5ca.tar.gz", check_0_4_0),
+    }
+}
+
+/// Without the stamp of its expiry, what was written after the deadline would never expire.
+#[test]
+fn expiries_of_0_4_0_cover_what_was_written_under_a_fast_clock() {
     let place = tempfile::tempdir().unwrap();
-    unpack("data-5-78b2d148.tar.gz", place.path());
+    unpack("data-5-ef61f5ca.tar.gz", place.path());
+    let mut node = Node::new(place.path(), "ahead", &[]);
+    let mut wire = node.serve().wire();
+    for (command, expected) in [
+        ("EXPIRETIME later", "4102444800"),
+        ("ZRANGE later 0 -1", "[member]"),
+        ("ZRANGE brief 0 -1", "[]"),
+    ] {
+        assert_eq!(shown(&wire.say(command)), expected, "{command}");
+    }
+}
+
+#[test]
+fn a_killed_node_of_0_3_0_keeps_its_data_and_finishes_its_scans() {
+    check_killed_node("data-5-78b2d148.tar.gz", check_0_3_0, false);
+}
+
+#[test]
+fn a_killed_node_of_0_4_0_keeps_its_data_and_finishes_its_scans() {
+    check_killed_node("data-5-ef61f5ca.tar.gz", check_0_4_0, true);
+}
+
+fn check_killed_node(archive: &str, check: fn(&Node), has_short_cursors: bool) {
+    let place = tempfile::tempdir().unwrap();
+    unpack(archive, place.path());
     let mut node = Node::new(place.path(), "killed", &[]);
-    check_0_3_0(node.serve());
+    check(node.serve());
     assert!(has_the_setting(&node));
     let mut wires = [node.wire()];
     let keys: Vec<String> = wires[0]
@@ -384,15 +478,28 @@ fn a_killed_node_of_0_3_0_keeps_its_data_and_finishes_its_scans() {
         } else {
             long_names(SCANNED)
         };
-        assert!(!is_short(scan.cursor));
+        assert_eq!(is_short(scan.cursor), has_short_cursors);
         assert!(is_short(scan.finish(&mut wires, 5, &names)));
     }
 }
 
 #[test]
 fn a_backup_of_three_nodes_of_0_3_0_is_restored() {
+    check_backup("backup-78b2d148.tar.gz", check_0_3_0);
+}
+
+#[test]
+fn a_backup_of_three_nodes_of_0_4_0_is_restored() {
+    let check = |node: &Node| {
+        check_0_4_0(node);
+        assert!(has_the_setting(node));
+    };
+    check_backup("backup-ef61f5ca.tar.gz", check);
+}
+
+fn check_backup(archive: &str, check: fn(&Node)) {
     let place = tempfile::tempdir().unwrap();
-    unpack("backup-78b2d148.tar.gz", place.path());
+    unpack(archive, place.path());
     let location = place.path().join("backups");
     let words = [
         "--partitions",
@@ -408,15 +515,14 @@ fn a_backup_of_three_nodes_of_0_3_0_is_restored() {
         ("restore b replace", "PING"),
     ] {
         succeeds(&node, restore);
-        check_0_3_0(&node);
+        check(&node);
         assert!(!wire.say(mistake).is_error());
     }
 }
 
-const FRAMES_OF_0_3_0: &str = include_str!("../frozen/frames-0.3.0.txt");
-
 /// The frames of one kind in a file of frames, whose comments say how they were made.
-fn frames(file: &str, kind: &str) -> Vec<Bytes> {
+pub fn frames(file: &str, kind: &str) -> Vec<Bytes> {
+    let file = std::fs::read_to_string(fixture(file)).unwrap();
     let bytes = |hex: &str| {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         (0..hex.len()).step_by(2).map(byte).collect()
@@ -442,26 +548,18 @@ fn check_round_trip(file: &str, kinds: &[&str], features: u64) {
 }
 
 #[test]
-fn peer_frames_of_0_3_0_round_trip_unchanged() {
-    assert_eq!(FEATURES & FEATURES_OF_0_3_0, FEATURES_OF_0_3_0);
+fn peer_frames_of_0_4_0_round_trip_unchanged() {
+    assert_eq!(FEATURES & FEATURES_OF_0_4_0, FEATURES_OF_0_4_0);
     check_round_trip(
-        FRAMES_OF_0_3_0,
+        "frames-0.4.0.txt",
         &["handshake", "request", "response"],
-        FEATURES_OF_0_3_0,
+        FEATURES_OF_0_4_0,
     );
-}
-
-/// A node of 0.3.0 sets a flag on its strict unfenced writes, which this version ignores.
-#[test]
-fn deltas_that_0_3_0_marks_as_exact_are_decoded() {
-    for frame in frames(FRAMES_OF_0_3_0, "exact") {
-        assert!(Request::read(frame).unwrap().delta().is_some());
-    }
 }
 
 #[test]
 fn retired_message_numbers_are_not_reused() {
-    for number in [9, 41, 42] {
+    for number in [9, 41, 42, 46] {
         let request = Request::read(vec![number].into());
         assert_eq!(request.err(), Some(DecodeError::Unknown("request")));
     }

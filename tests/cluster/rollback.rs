@@ -205,7 +205,7 @@ mod long {
     use super::*;
 
     #[test]
-    #[ignore = "long: needs a build of 0.3.0 in REDYNAMO_FORMER"]
+    #[ignore = "long: needs a build of the previous release in REDYNAMO_FORMER"]
     fn old_and_new_nodes_both_restore_the_backup_of_a_mixed_version_cluster() {
         let shared = tempfile::tempdir().unwrap();
         for location in ["", shared.path().to_str().unwrap()] {

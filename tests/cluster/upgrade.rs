@@ -1,4 +1,4 @@
-//! A node interoperates with peers of 0.3.0 and of the next version, and refuses older ones. The peer is a mock that speaks
+//! A node interoperates with peers of 0.4.0 and of the next version, and refuses older ones. The peer is a mock that speaks
 //! the wire protocol. [`long`] upgrades real nodes of the previous release.
 
 mod long;
@@ -14,13 +14,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::{Reader, put_bytes};
 use redynamo::base::id::{ClusterId, Db, NodeId};
 use redynamo::cluster::{Health, Member, MemberState, Membership, PingReport};
+use redynamo::commands::node::pubsub::News;
 use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
-use redynamo::peer::{ClusterRequest, DeltaRequest, PeerRefusal, Request, Response};
+use redynamo::peer::{ClientRequest, ClusterRequest, DeltaRequest, PeerRefusal, Request, Response};
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
-use super::cursors::{OF_COLLECTIONS, fill_collections, is_short, long_names};
+use super::frozen::{frames, trio, unpack};
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
 use super::wire::Value;
 
@@ -43,16 +44,21 @@ const V0_2_0: Program = Program {
     ..V0_1_0
 };
 
-pub const FEATURES_OF_0_3_0: u64 = 0x7a6_ffff;
 const V0_3_0: Program = Program {
-    features: FEATURES_OF_0_3_0,
+    features: 0x7a6_ffff,
+    ..V0_1_0
+};
+
+pub const FEATURES_OF_0_4_0: u64 = 0xff_ffa6_ffff;
+const V0_4_0: Program = Program {
+    features: FEATURES_OF_0_4_0,
     ..V0_1_0
 };
 
 /// The node id of the mock peer.
 const OTHER: NodeId = NodeId(7);
 
-const ADVICE: &str = "node other runs a version before 0.3.0: upgrade all nodes release by release to 0.3.0 first, \
+const ADVICE: &str = "node other runs a version before 0.4.0: upgrade all nodes release by release to 0.4.0 first, \
                       or stop all nodes";
 
 /// One end of a connection between nodes.
@@ -146,7 +152,7 @@ impl Program {
     fn join(&self, port: u16, own_port: u16) -> Membership {
         let HandshakeStep::Welcome {
             membership, sender, ..
-        } = self.dial(port, own_port, None, "")
+        } = self.dial(port, own_port, None, "").1
         else {
             panic!("a welcome")
         };
@@ -154,14 +160,14 @@ impl Program {
         membership
     }
 
-    /// Performs a handshake that expects the member named `seeks` on `port`, and returns its last message.
+    /// Performs a handshake that expects the member named `seeks` on `port`, and returns the connection and its last message.
     fn dial(
         &self,
         port: u16,
         own_port: u16,
         cluster: Option<ClusterId>,
         seeks: &str,
-    ) -> HandshakeStep {
+    ) -> (Line, HandshakeStep) {
         let mut line = Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap());
         let hello = self.hello(own_port, cluster, seeks);
         line.say(0, &hello);
@@ -174,7 +180,8 @@ impl Program {
             &hello,
             &nonce,
         )));
-        line.hear_step()
+        let last = line.hear_step();
+        (line, last)
     }
 }
 
@@ -192,7 +199,7 @@ fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
         };
         assert!(secret().is_valid_proof(&proof, Prover::Dialler, &hello.body, &[9; 16]));
         line.step(&HandshakeStep::Welcome {
-            sender: (membership.members[&OTHER].features >= FEATURES_OF_0_3_0).then_some(OTHER),
+            sender: (membership.members[&OTHER].features >= V0_3_0.features).then_some(OTHER),
             membership: membership.clone(),
             former: None,
         });
@@ -251,8 +258,8 @@ fn told_to(program: &Program) -> Bytes {
     let dir = tempfile::tempdir().unwrap();
     let (node, listener, membership) = joined_by(program, dir.path());
     for member in membership.current_members() {
-        let checked = V0_3_0.features;
-        assert_eq!(member.features & checked, checked, "0.3.0 checks each bit");
+        let checked = V0_4_0.features;
+        assert_eq!(member.features & checked, checked, "0.4.0 checks each bit");
     }
     let (told, deltas): (_, Receiver<Bytes>) = channel();
     thread::spawn(move || serve(&listener, &membership, &told));
@@ -278,7 +285,7 @@ fn peers_of_the_previous_and_next_version_can_join_and_receive_writes() {
         features: u64::MAX,
         more: b"more",
     };
-    for program in [V0_3_0, next] {
+    for program in [V0_4_0, next] {
         let Ok(Request::Delta(DeltaRequest::Apply { delta, .. })) =
             Request::read(told_to(&program))
         else {
@@ -304,9 +311,9 @@ fn info_names_the_version_the_commit_and_the_data_format() {
 #[test]
 fn an_incoming_link_from_an_older_peer_is_refused_with_upgrade_advice() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, _listener, membership) = joined_by(&V0_3_0, dir.path());
+    let (node, _listener, membership) = joined_by(&V0_4_0, dir.path());
     let clusters = [None, Some(membership.cluster)];
-    for (old, cluster) in [&V0_1_0, &V0_2_0]
+    for (old, cluster) in [&V0_1_0, &V0_2_0, &V0_3_0]
         .into_iter()
         .flat_map(|old| clusters.map(|it| (old, it)))
     {
@@ -323,10 +330,30 @@ fn an_incoming_link_from_an_older_peer_is_refused_with_upgrade_advice() {
 }
 
 #[test]
+fn the_recorded_hello_of_a_node_of_0_3_0_is_refused_with_upgrade_advice() {
+    let place = tempfile::tempdir().unwrap();
+    unpack("data-5-78b2d148.tar.gz", place.path());
+    let [_, mut node, _] = trio(place.path());
+    node.serve();
+    let mut line = Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, node.peer_port)).unwrap());
+    line.say(0, &frames("hello-0.3.0.txt", "handshake")[0]);
+    let (step, advice) = (line.hear_step(), ADVICE.replace("other", "frozen-1"));
+    assert!(
+        matches!(&step, HandshakeStep::Refused(why) if why.to_string().starts_with(&advice)),
+        "{step:?}"
+    );
+}
+
+#[test]
 fn an_outgoing_link_to_an_older_peer_is_closed_with_upgrade_advice() {
+    check_outgoing_link_to(&V0_2_0);
+    check_outgoing_link_to(&V0_3_0);
+}
+
+fn check_outgoing_link_to(old: &Program) {
     let dir = tempfile::tempdir().unwrap();
-    let (node, listener, mut membership) = joined_by(&V0_3_0, dir.path());
-    membership.members.get_mut(&OTHER).unwrap().features = V0_2_0.features;
+    let (node, listener, mut membership) = joined_by(&V0_4_0, dir.path());
+    membership.members.get_mut(&OTHER).unwrap().features = old.features;
     let address = listener.local_addr().unwrap().to_string();
     let is_hung_up_on = |membership: &Membership| welcome(&listener, membership).hear().is_none();
     assert!(is_hung_up_on(&membership), "a member sends it no request");
@@ -378,30 +405,30 @@ fn a_fully_stopped_0_1_0_cluster_restarts_on_this_version() {
     cluster.wait_until_whole();
     for node in &cluster.nodes {
         assert_eq!(node.wire().say("GET k"), "v".into());
-        assert!(!node.log().contains("before 0.3.0"), "{}", node.log());
+        assert!(!node.log().contains("before 0.4.0"), "{}", node.log());
     }
 }
 
+/// A node of 0.4.0 sends such messages until it learns that the receiver no longer runs an earlier release.
 #[test]
-fn cursors_are_long_while_a_member_runs_0_3_0() {
-    let mut cluster = Cluster::of(3, &["--partitions", "16"]);
-    fill_collections(&mut cluster.nodes[0].wire(), &long_names(9));
-    for node in &mut cluster.nodes {
-        assert_eq!(node.terminate().code(), Some(0));
-        store_features(node, FEATURES_OF_0_3_0);
-    }
-    let mut are_short = |started: &[usize], expected: bool| {
-        for at in started {
-            cluster.nodes[*at].serve();
-        }
-        let mut wire = cluster.nodes[0].wire();
-        for command in ["SCAN"].into_iter().chain(OF_COLLECTIONS) {
-            eventually(command, || {
-                let page = wire.say(&format!("{command} 0 COUNT 1"));
-                !page.is_error() && is_short(page.items()[0].text().parse().unwrap()) == expected
-            });
-        }
+fn a_message_without_a_number_reaches_its_subscribers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, listener, membership) = joined_by(&V0_4_0, dir.path());
+    let mut subscriber = node.wire();
+    subscriber.say("SUBSCRIBE news");
+    let port = listener.local_addr().unwrap().port();
+    let (mut line, _) = V0_4_0.dial(node.peer_port, port, Some(membership.cluster), "node");
+    let news = News {
+        shard: false,
+        channel: "news".into(),
+        message: "hello".into(),
     };
-    are_short(&[0, 1], false);
-    are_short(&[2], true);
+    let mut body = BytesMut::new();
+    Request::Client(ClientRequest::Publish(news)).put(FEATURES_OF_0_4_0, &mut body);
+    line.say(1, &body);
+    let message = subscriber.read().unwrap();
+    assert_eq!(
+        message.items(),
+        ["message", "news", "hello"].map(Value::from)
+    );
 }

@@ -436,8 +436,8 @@ mod long {
     use super::*;
 
     #[test]
-    #[ignore = "long: needs a build of 0.3.0 in REDYNAMO_FORMER"]
-    fn steps_stay_whole_while_their_coordinator_runs_0_3_0() {
+    #[ignore = "long: needs a build of the previous release in REDYNAMO_FORMER"]
+    fn steps_stay_whole_while_their_coordinator_runs_the_previous_release() {
         let former = std::env::var_os("REDYNAMO_FORMER").unwrap();
         let cluster = Cluster::placed(3, &[], |node| {
             node.build = (node.name == "node-1").then(|| former.clone().into())

@@ -151,7 +151,7 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
     })
 }
 
-/// Asks one node for a backup, or several at about the same time, as the command line of 0.3.0 does.
+/// Asks one node for a backup, or several at about the same time.
 async fn back_up(run: &Run, vault: &Arc<Vault>, count: usize) -> Taken {
     let (world, name) = (&run.world, format!("backup-{count}"));
     let (mut rng, mut members) = (world.fork(), world.members());

@@ -40,7 +40,7 @@ use super::wire::Value;
 const SENT_AGAIN: &str = "SentAgain";
 const WATCH_MISSED: &str = "WatchMissed";
 
-/// A behaviour of version 0.3.0, which the checkers must find.
+/// A deliberate bug of connections, which the checkers must find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
     /// Pipelined commands wait only for earlier ones on the same key.
@@ -49,8 +49,8 @@ pub enum Flaw {
     CoordinatorsRunApart,
     /// Commands do not learn that their connection has closed.
     CloseUnnoticed,
-    /// All absent keys have one fingerprint.
-    NoWatches,
+    /// A transaction does not check the keys that its connection watches.
+    WatchesForgotten,
 }
 
 /// What these clients have found in a run.
@@ -75,7 +75,7 @@ fn the_checker_finds_commands_that_are_sent_again_after_their_client_left() {
 
 #[test]
 fn the_checker_finds_a_watch_that_misses_a_key_that_came_and_went() {
-    assert_found(Flaw::NoWatches, WATCH_MISSED);
+    assert_found(Flaw::WatchesForgotten, WATCH_MISSED);
 }
 
 fn assert_found(flaw: Flaw, wanted: &str) {

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use redynamo::base::id::{Db, NodeId};
-use redynamo::cluster::{FEATURES, Member};
+use redynamo::base::id::Db;
 use redynamo::config::StrictDatabases;
 use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
@@ -341,33 +340,6 @@ fn a_write_is_not_hidden_by_a_passed_expiry_from_a_clock_that_was_ahead() {
         assert_eq!(run(&world, 0, key, written).await, Reply::Int(3));
         sleep(Duration::from_secs(6)).await;
         assert_eq!(run(&world, 0, key, "HLEN k").await, Reply::Int(2));
-        world.end();
-    });
-}
-
-#[test]
-fn rows_that_0_3_0_would_misread_are_not_written_while_it_is_a_member() {
-    simulate(async {
-        let world = started(config(3, 3, 8), 1).await;
-        let (node, key) = (world.node(0).unwrap().0, coordinated_by(&world, 0).next());
-        let key = &key.unwrap();
-        world.set_clock(0, HOURS_AHEAD);
-        run(&world, 0, key, "ZADD k 1 m").await;
-        world.set_clock(0, 0);
-        let former = Member {
-            id: NodeId(77),
-            name: "former".into(),
-            features: FEATURES & ((1 << 27) - 1),
-            ..node.own_member().unwrap()
-        };
-        node.members.admit(former, true).await.unwrap();
-        let ttl = run(&world, 0, key, "EXPIRE k 1;TTL k").await;
-        assert!(matches!(ttl, Reply::Int(7_000..)), "{ttl:?}");
-        let long = format!("ZADD {key} 1 {}", "m".repeat(70_000));
-        assert!(matches!(
-            send(&world, 0, Db(0), &long).await,
-            Reply::Error(_)
-        ));
         world.end();
     });
 }

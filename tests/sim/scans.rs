@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use redynamo::cluster::SCANS_OF_REGIONS;
 use redynamo::peer::{CommandRequest, Request, SyncRequest, TermRequest};
 use redynamo::resp::Reply;
 use redynamo::resp::parts::items;
@@ -19,11 +18,9 @@ const LISTINGS: [&str; 2] = ["SCAN 0 COUNT 100", "KEYS *"];
 
 /// Asserts that `words` at node 0 lists the keys of all coordinators. Returns how many scan requests each node received, in
 /// ascending order. The node that runs the listing needs none.
-fn requests_of(words: &str, hidden_features: u64) -> Vec<usize> {
+fn requests_of(words: &str) -> Vec<usize> {
     simulate(async {
-        let mut config = config(NODES, 3, 32);
-        config.hidden_features = hidden_features;
-        let world = started(config, 1).await;
+        let world = started(config(NODES, 3, 32), 1).await;
         let keys = Vec::from_iter((0..NODES).flat_map(|at| coordinated_by(&world, at).take(3)));
         for key in &keys {
             assert_eq!(send(&world, 0, &format!("SET {key} v")).await, Reply::ok());
@@ -64,15 +61,7 @@ fn requests_of(words: &str, hidden_features: u64) -> Vec<usize> {
 #[test]
 fn a_listing_of_few_keys_sends_one_scan_request_to_each_coordinator() {
     for words in LISTINGS {
-        assert_eq!(requests_of(words, 0), [0, 1, 1, 1, 1], "{words}");
-    }
-}
-
-#[test]
-fn a_listing_returns_all_keys_from_members_that_scan_one_region_at_a_time() {
-    for words in LISTINGS {
-        let requests = requests_of(words, SCANS_OF_REGIONS);
-        assert!(requests.iter().any(|it| *it > 1), "{words}: {requests:?}");
+        assert_eq!(requests_of(words), [0, 1, 1, 1, 1], "{words}");
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
-use redynamo::cluster::DEMOTIONS;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::RowKey;
@@ -32,7 +31,7 @@ const LONG: Duration = Duration::from_secs(30);
 pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     let majority = replicas.min(nodes as u8) / 2 + 1;
     SimConfig {
-        hidden_features: 0,
+        without_demotions: false,
         nodes,
         replicas,
         unbatched: false,
@@ -82,9 +81,9 @@ pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
 }
 
 /// Starts a cluster whose nodes ignore their peers' reachability reports. Two coordinators can then coexist for as long as a link
-/// is broken, instead of only briefly. As beside a member of 0.3.0, no pre-vote keeps them from deposing each other.
+/// is broken, instead of only briefly. No pre-vote keeps them from deposing each other.
 pub async fn started_deaf(mut config: SimConfig, seed: u64) -> Arc<World> {
-    config.hidden_features |= DEMOTIONS;
+    config.without_demotions = true;
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 

@@ -15,7 +15,6 @@ use futures_util::future::{join_all, join3};
 use parking_lot::Mutex;
 use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
-use redynamo::cluster::WATCHES;
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::commands::resolve;
@@ -211,9 +210,6 @@ impl Case {
         let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
         let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
         config.options.databases = 3;
-        if self.flaw == Some(Flaw::NoWatches) {
-            config.hidden_features = WATCHES;
-        }
         config.nodes = match self.shape {
             Shape::OneNode => 1,
             Shape::ThreeNodes | Shape::Unfenced => 3,
@@ -496,6 +492,9 @@ impl Connection for SimConnection {
         }
         let (executor, keys) = (self.node.executor.clone(), self.keys);
         let mut watched = std::mem::take(&mut self.watched);
+        if self.flaw == Some(Flaw::WatchesForgotten) {
+            watched.clear();
+        }
         let (tell, told) = oneshot::channel();
         self.env.spawn(Box::pin(async move {
             let finished = serve(&executor, keys, &mut watched, request).await;

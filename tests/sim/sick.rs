@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all, join3, join4};
 use redynamo::base::id::{NodeId, Term};
-use redynamo::cluster::{DEMOTIONS, DemotionPhase, DemotionReason};
+use redynamo::cluster::{DemotionPhase, DemotionReason};
 use redynamo::config::StrictDatabases;
 use redynamo::node::Failover;
 use redynamo::resp::Reply;
@@ -455,7 +455,7 @@ fn clients_are_served_while_a_node_hangs_again_and_again() {
 fn the_liveness_checker_finds_each_sickness_in_a_cluster_without_demotions() {
     for sickness in Sickness::ALL.into_iter().chain([Sickness::SlowDisk]) {
         let config = SimConfig {
-            hidden_features: DEMOTIONS,
+            without_demotions: true,
             ..Shape::Three.config()
         };
         let found = violations(config, sickness, 0, 0);
@@ -530,7 +530,7 @@ fn a_node_that_restarts_with_a_fast_clock_expires_nothing() {
 #[test]
 fn a_fast_clock_breaks_locks_in_a_cluster_without_demotions() {
     let config = SimConfig {
-        hidden_features: DEMOTIONS,
+        without_demotions: true,
         ..Shape::Three.config()
     };
     assert_ne!(locks_broken_by_a_fast_clock(config).0, 0);

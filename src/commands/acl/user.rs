@@ -235,8 +235,8 @@ impl User {
     /// Encodes the user for storage and replication: one line of flags and passwords, then one line per selector. Unlike in
     /// [`User::line`], quotes and parentheses are not special, because patterns may contain them.
     ///
-    /// A rule like `-@search`, which denies nothing that 0.3.0 has, is written `--@search`. A version that does not know the
-    /// category keeps that as it keeps an unknown command, whereas `-@search` would leave the user without any rights there.
+    /// A rule that denies a module's category, like `-@topk`, is written `--@topk`. A version that does not know the category
+    /// keeps that as it keeps an unknown command, whereas `-@topk` would leave the user without any rights there.
     pub fn encode(&self) -> Bytes {
         let tolerable = |rule: &[u8]| match rule {
             [b'-', name @ ..]

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
     use crate::core::errors::SYNTAX;
 
-    /// The texts must not change, because the CLI and nodes interoperate with those of 0.3.0.
+    /// The texts must not change, because the CLI and nodes interoperate with those of the previous release.
     #[test]
     fn error_texts_of_earlier_releases_are_formatted_and_parsed_unchanged() {
         let released = [

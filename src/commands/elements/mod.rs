@@ -23,7 +23,7 @@ use redynamo_causality::expiry::Deadline;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 pub use redynamo_model::name::with_hash_prefix;
 use redynamo_model::name::{self, ORDER, hash_prefix};
-use redynamo_model::{Draft, Element, Fault, KeyReader, ReadText, Ttl, View};
+use redynamo_model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use redynamo_resp::{Long, Reply, ReplyShape};
 
 /// Returns an element's member or field name.
@@ -271,8 +271,7 @@ pub(crate) fn scan(
         return Ok(page(0, found.collect()));
     }
     let count = options.count;
-    let are_short = reader.source().shared_features().short_cursors;
-    let start = ORDER.position_of(cursor, are_short);
+    let start = ORDER.position_of(cursor, true);
     let mut from = Some(Bytes::copy_from_slice(&start.to_be_bytes()));
     let mut found = Vec::new();
     let mut examined = 0u64;
@@ -285,7 +284,7 @@ pub(crate) fn scan(
         for element in elements {
             let hash = hash_prefix(&element.name);
             if examined >= count && ORDER.may_split(last, hash) {
-                return Ok(page(ORDER.cursor_at(hash, are_short), found));
+                return Ok(page(ORDER.cursor_at(hash, true), found));
             }
             examined += 1;
             last = hash;

@@ -40,12 +40,11 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
         return Err(SYNTAX.into());
     };
     let (db, now) = (view.db(), view.now());
-    let are_short = view.source().shared_features().short_cursors;
     let (mut keys, next) = match kind.as_deref().map(Kind::named) {
         // An unknown type matches no key.
         Some(None) => KeyPage::default(),
         kind => {
-            let from = Token::ORDER.position_of(cursor, are_short);
+            let from = Token::ORDER.position_of(cursor, true);
             let count = usize::try_from(count).unwrap_or(usize::MAX);
             let filter = KeyFilter::by_kind(db, kind.flatten());
             list_from(view.source(), filter, (from, count), now)?
@@ -54,7 +53,7 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
     if let Some(filter) = pattern.map(|pattern| KeyFilter::matching(db, &pattern)) {
         keys.retain(|(_, key)| filter.matches_name(key));
     }
-    let cursor = next.map_or(0, |token| Token::ORDER.cursor_at(token, are_short));
+    let cursor = next.map_or(0, |token| Token::ORDER.cursor_at(token, true));
     let keys = Reply::array(keys.into_iter().map(|(_, key)| Reply::Bulk(key)));
     Ok(Reply::array([Reply::bulk(cursor.to_string()), keys]))
 }

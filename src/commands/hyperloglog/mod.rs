@@ -134,19 +134,6 @@ fn pfcount(call: &Call, view: &mut View) -> Answer {
     Ok(int_reply(all.estimate()))
 }
 
-/// Takes the arguments `key value`, and merges the HyperLogLog `value` into `key`: the write phase of `PFMERGE`.
-///
-/// # Errors
-/// Fails if the key or the value is not a valid HyperLogLog.
-pub fn merge_given(call: &Call, draft: &mut Draft) -> Answer {
-    let mut all = Registers::decode(call.arg(2))?;
-    if let Some(registers) = noted_in(draft, call.arg(1))? {
-        all.merge(&registers);
-    }
-    put(draft, call.arg(1), &all)?;
-    Ok(Reply::ok())
-}
-
 fn pfmerge(call: &Call, draft: &mut Draft) -> Answer {
     let mut all = Registers::default();
     for key in call.keys() {

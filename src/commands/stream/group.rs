@@ -145,7 +145,7 @@ pub(crate) struct ConsumerGroup {
     pub(crate) ordered_after: Option<Id>,
 }
 
-/// `ordered_after` is stored as the entry of this actor in `passed`, where 0.3.0 can read it.
+/// `ordered_after` is stored as the entry of this actor in `passed`.
 const NO_ACTOR: ActorId = ActorId(0);
 
 impl ConsumerGroup {

@@ -7,7 +7,7 @@ use super::group::{ConsumerGroup, PendingEntry};
 use super::id::Id;
 use super::opened::{Opened, pending_of, write_order};
 use crate::elements::break_if;
-use redynamo_model::{Draft, Element, Fault, RowSource};
+use redynamo_model::{Draft, Element, Fault};
 
 /// With fewer pending entries, reading them all is cheaper than tracking their order.
 const MANY_PENDING: usize = if cfg!(test) { 2 } else { 32 };
@@ -48,8 +48,7 @@ fn idle_pending(
     least_idle: u64,
     wanted: usize,
 ) -> Result<Vec<(Id, PendingEntry)>, Fault> {
-    // A node of 0.3.0 does not note its redeliveries.
-    let tracks_order = stream.gaps.is_none() && draft.shared_features().new_rows;
+    let tracks_order = stream.gaps.is_none();
     let (known, now) = (group.ordered_after.filter(|_| tracks_order), draft.now());
     let (mut idle, mut previous, mut ordered_after) = (Vec::new(), None, Id::MIN);
     let (mut read, mut in_order) = (0, 0);

@@ -141,7 +141,7 @@ impl Log {
             writer.since.put(&mut out);
             put_varint(&mut out, writer.added);
         }
-        // Version 0.3.0 ignores this byte.
+        // The rows that 0.3.0 wrote lack this byte.
         out.extend(self.has_marks.then_some(1u8));
         out
     }

@@ -12,7 +12,6 @@ use bytes::BytesMut;
 use super::Publisher;
 use redynamo_base::id::NodeId;
 use redynamo_base::wire::Wire;
-use redynamo_cluster::NUMBERED_MESSAGES;
 use redynamo_model::intent::{Intent, IntentPart, put_pubsub_messages};
 use redynamo_replication::shared::effects::{PendingEffects, PubSubBatch};
 use redynamo_replication::shared::hooks::{StepPubSub, Subscribers};
@@ -78,7 +77,6 @@ impl StepPubSub for Publisher {
         }
         let sizes = batch.news.iter().map(|it| it.weight());
         if sizes.sum::<usize>() <= MAX_INTENT_MESSAGE_BYTES
-            && self.core.view().load().all_support(NUMBERED_MESSAGES)
             && batch.news.iter().any(|it| self.subscriber_count(it) > 0)
         {
             batch.step = Some(new_id());

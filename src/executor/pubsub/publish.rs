@@ -15,7 +15,6 @@ use super::subscriber_counts::SubscriberCounts;
 use redynamo_base::id::{Db, NodeId};
 use redynamo_base::metrics;
 use redynamo_base::wire::Wire;
-use redynamo_cluster::NUMBERED_MESSAGES;
 use redynamo_commands::Call;
 use redynamo_commands::core::call::int_reply;
 use redynamo_commands::core::session::ClientMode;
@@ -200,19 +199,12 @@ impl Subscribers for Publisher {
         let here = self.deliver_batch(view.me, batch);
         let encoded = LazyCell::new(|| batch.to_bytes());
         for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
-            if view.supports(peer, NUMBERED_MESSAGES) {
-                let counts = self.audience.get().map(|it| it.cluster_subscriber_counts());
-                let is_wanted =
-                    |news| counts.is_none_or(|it| it.count_matching_on_peer(peer, news) > 0);
-                let run = (peer, standing.member.incarnation);
-                let has_subscribers = || batch.news.iter().any(is_wanted);
-                self.outboxes.send(run, &encoded, has_subscribers);
-                continue;
-            }
-            for news in &batch.news {
-                let request = Request::Client(ClientRequest::Publish(news.clone()));
-                drop(self.core.env().call(peer, &request));
-            }
+            let counts = self.audience.get().map(|it| it.cluster_subscriber_counts());
+            let is_wanted =
+                |news| counts.is_none_or(|it| it.count_matching_on_peer(peer, news) > 0);
+            let run = (peer, standing.member.incarnation);
+            let has_subscribers = || batch.news.iter().any(is_wanted);
+            self.outboxes.send(run, &encoded, has_subscribers);
         }
         here
     }

@@ -159,7 +159,7 @@ pub fn build_eval_task(
 }
 
 /// Lets a script that may write do so even if the node that runs it takes the data limit to be reached. This is encoded as the
-/// access flag `o`, which an older node reads as `w`.
+/// access flag `o`.
 pub fn exempt_from_max_data(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some(function) = rights.strip_prefix(b"w")
@@ -179,7 +179,7 @@ pub fn enable_read_key_reporting(task: &mut Task) {
 }
 
 /// Splits argument 3 of `.EVAL` into the offset at which the Lua code starts in the script's text and, if ACL rules restrict the
-/// user, the encoded [`caller`](redynamo_commands::core::session::Session::caller). They share one argument, as in 0.3.0.
+/// user, the encoded [`caller`](redynamo_commands::core::session::Session::caller).
 pub(crate) fn split_lua_offset_and_caller_arg<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())

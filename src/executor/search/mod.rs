@@ -16,7 +16,6 @@ use self::index_catalog::Catalog;
 use super::Executor;
 use redynamo_base::id::Partition;
 use redynamo_base::timeouts::replication::SEARCH_QUERY;
-use redynamo_cluster::SEARCH;
 use redynamo_commands::acl::needs::{READ, WRITE};
 use redynamo_commands::core::credential::Rights;
 use redynamo_commands::core::requests::SearchCommand;
@@ -127,11 +126,6 @@ impl Searcher<'_> {
                 return Err(Reply::error("Cannot create index on db != 0").into());
             }
             _ if task.db != INDEXED_DB => return Err(no_such_index(name).into()),
-            SearchCommand::Create if !self.0.view().load().all_support(SEARCH) => {
-                return Err(
-                    Reply::error("ERR search needs version 0.4.0 or later on all nodes").into(),
-                );
-            }
             SearchCommand::Create => return self.change_catalog(&|it| it.create(args)).await,
             SearchCommand::DeleteAlias => {
                 return self.change_catalog(&|it| it.delete_alias(name)).await;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::Searcher;
-use redynamo_cluster::SEARCH;
 use redynamo_peer::{CommandRequest, Request};
 use redynamo_replication::CommandResult;
 use redynamo_replication::shared::throttle::WorkPriority;
@@ -78,7 +77,7 @@ impl Searcher<'_> {
             .nodes
             .keys()
             .nth(self.0.env().random() as usize % view.nodes.len().max(1));
-        if let Some(&peer) = peer.filter(|it| **it != view.me && view.supports(**it, SEARCH)) {
+        if let Some(&peer) = peer.filter(|it| **it != view.me) {
             drop(
                 self.0
                     .env()
@@ -88,13 +87,8 @@ impl Searcher<'_> {
     }
 
     pub(super) async fn announce_catalog(self) {
-        if self.0.view().load().all_support(SEARCH) {
-            let _ = tokio::join!(
-                self.follow_catalog(),
-                self.0
-                    .call_live_peers(&Request::Command(CommandRequest::ReadIndexes))
-            );
-        }
+        let request = Request::Command(CommandRequest::ReadIndexes);
+        let _ = tokio::join!(self.follow_catalog(), self.0.call_live_peers(&request));
     }
 
     /// Creates and drops this node's indexes as the catalog says.

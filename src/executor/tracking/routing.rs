@@ -25,7 +25,7 @@ impl Routing {
         let ids = coordinators.iter().copied().chain(live().map(Some));
         let bytes = ids.flat_map(|id| id.map_or(0, |id| id.0).to_be_bytes());
         Routing {
-            // The last byte is part of the digest that 0.3.0 computes.
+            // The last byte is part of the digest that peers of 0.4.0 compute.
             digest: xxh3_64(&bytes.chain([1]).collect::<Vec<u8>>()),
             peers: live().filter(|it| *it != view.me).collect(),
             is_healthy: view

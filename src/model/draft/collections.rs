@@ -201,11 +201,10 @@ impl Draft<'_> {
         name: &[u8],
         deadline: Deadline,
     ) -> Result<bool, Fault> {
-        let shared = self.row_source.shared_features();
         self.editor().change_element(key, kind.tag(), name, |edit| {
             let there = edit.visible().is_some();
             if there {
-                edit.set_deadline(deadline, None, shared);
+                edit.set_deadline(deadline, None);
             }
             there
         })
@@ -258,9 +257,8 @@ impl Draft<'_> {
         // Counter tombstones keep the summary of an earlier collection, and with it that collection's last write time.
         let parts = self.editor().kind_summaries(key)?;
         let latest = parts.iter().map(|part| part.latest).max().unwrap_or(0);
-        let shared = self.row_source.shared_features();
         self.edit_head_row(key)?
-            .write_expiry(deadline, generations, latest, shared);
+            .write_expiry(deadline, generations, latest);
         Ok(())
     }
 
@@ -324,9 +322,7 @@ impl Draft<'_> {
         if !text && latest.is_none() {
             return Ok(false);
         }
-        let shared = self.row_source.shared_features();
-        self.edit_head_row(key)?
-            .set_deadline(deadline, latest, shared);
+        self.edit_head_row(key)?.set_deadline(deadline, latest);
         Ok(true)
     }
 

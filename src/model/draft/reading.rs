@@ -237,10 +237,6 @@ impl RowSource for Draft<'_> {
         self.count_keys_including_draft(db)
     }
 
-    fn shared_features(&self) -> ClusterWideFeatures {
-        self.row_source.shared_features()
-    }
-
     fn type_settings(&self) -> TypeSettings {
         self.row_source.type_settings()
     }

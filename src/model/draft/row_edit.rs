@@ -68,12 +68,7 @@ impl RowEdit<'_> {
 
     /// Sets the deadline of the visible values. `last_element_write_ms` is the last write time of the key's collections, if it
     /// has any.
-    pub(super) fn set_deadline(
-        &mut self,
-        deadline: Deadline,
-        last_element_write_ms: Option<u64>,
-        features: ClusterWideFeatures,
-    ) {
+    pub(super) fn set_deadline(&mut self, deadline: Deadline, last_element_write_ms: Option<u64>) {
         let values = self.visible().into_iter().flat_map(|it| it.values());
         let mut generations: Vec<Dot> = values
             .map(|(version, value)| expiry::dot_of_last_ttl_reset(version, value))
@@ -88,22 +83,17 @@ impl RowEdit<'_> {
             .unwrap_or_default();
         self.row
             .supersede(|version| matches!(version.payload, Payload::Expiry(_)));
-        self.write_expiry(deadline, generations, latest, features);
+        self.write_expiry(deadline, generations, latest);
     }
 
     /// Writes an expiry for versions that were written up to `last_write_ms`. If their clock was ahead, that may be after the
-    /// deadline. The expiry then takes their stamp, so that they expire too. A node of 0.3.0 ignores it, and needs the deadline
-    /// raised.
+    /// deadline. The expiry then takes their stamp, so that they expire too.
     pub(super) fn write_expiry(
         &mut self,
-        mut deadline: Deadline,
+        deadline: Deadline,
         ttl_generations: Vec<Dot>,
         last_write_ms: u64,
-        features: ClusterWideFeatures,
     ) {
-        if !features.new_rows {
-            deadline = deadline.max(Deadline::At(last_write_ms));
-        }
         let expiry = Expiry {
             deadline: deadline.ms(),
             generations: ttl_generations,

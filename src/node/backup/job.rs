@@ -11,7 +11,6 @@ use tokio::time::sleep;
 
 use super::{BackupError, BackupResult, BackupStage, Backups};
 use redynamo_base::id::NodeId;
-use redynamo_cluster::BACKUP_CUT;
 use redynamo_executor::export::{ClusterCut, ExportError, ReplicaSnapshot};
 use redynamo_peer::{FetchRequest, Response};
 use redynamo_storage::backup::catalog::BackupCut;
@@ -31,8 +30,7 @@ pub enum BackupTrigger {
 /// A snapshot to write.
 pub(super) struct SnapshotToWrite {
     pub(super) copy: ReplicaSnapshot,
-    /// `None` while a member runs a version without cuts for backups.
-    pub(super) cut: Option<BackupCut>,
+    pub(super) cut: BackupCut,
     /// The nodes in the cut; `None` if this node copied its regions alone.
     pub(super) nodes: Option<Vec<NodeId>>,
 }
@@ -81,7 +79,7 @@ impl Backups {
         let copy = ReplicaSnapshot::take_from_cut(&self.core.executor, cut.number);
         let order = SnapshotToWrite {
             copy: copy.ok_or(ExportError::Lost)?,
-            cut: Some(cut),
+            cut,
             nodes: Some(nodes),
         };
         self.queue_snapshot_write(name, order)
@@ -110,7 +108,7 @@ impl Backups {
         if !self.is_backing_up(name) {
             self.start_job(&mut job, name)?;
         }
-        self.backup.lock().cut = snapshot.cut.as_ref().map(|cut| cut.number);
+        self.backup.lock().cut = Some(snapshot.cut.number);
         job.outdated = snapshot.copy.serial;
         job.next = Some(NextBackupAction::Write(snapshot));
         Ok(())
@@ -150,12 +148,6 @@ impl Backups {
 
     /// Takes a cut, and has its nodes write it.
     async fn take_cluster_snapshot(self: &Arc<Self>, name: &str) -> BackupResult<()> {
-        if !self.core.view().all_support(BACKUP_CUT) {
-            tracing::warn!(
-                "The backup {name} may hold parts of transactions, since a member runs 0.3.0 or older"
-            );
-            return self.take_local_snapshot(name, None).await;
-        }
         let is_wanted = || self.job.lock().next.is_none();
         let taken = match ClusterCut::for_backup(&self.core.executor, is_wanted).await {
             // With too few nodes for a complete backup, save what this one has. No set of files makes such a cut whole.
@@ -164,7 +156,8 @@ impl Backups {
                     number: self.core.env.random(),
                     holders: vec![Vec::new()],
                 };
-                return self.take_local_snapshot(name, Some(cut)).await;
+                let (copy, nodes) = (ReplicaSnapshot::take(&self.core.executor).await?, None);
+                return self.queue_snapshot_write(name, SnapshotToWrite { copy, cut, nodes });
             }
             taken => taken?,
         };
@@ -185,16 +178,6 @@ impl Backups {
             holders: taken.holders.clone(),
         };
         self.queue_cluster_snapshot_write(name, cut, taken.nodes.clone())
-    }
-
-    async fn take_local_snapshot(
-        self: &Arc<Self>,
-        name: &str,
-        cut: Option<BackupCut>,
-    ) -> BackupResult<()> {
-        let copy = ReplicaSnapshot::take(&self.core.executor).await?;
-        let nodes = None;
-        self.queue_snapshot_write(name, SnapshotToWrite { copy, cut, nodes })
     }
 
     /// Fails if the file that is being written has been superseded, or the store has failed: open snapshots prevent reopening it.

@@ -41,7 +41,7 @@ impl Backups {
             format!("{me}.unverified")
         };
         let mut manifest = self.build_manifest(file.clone(), began_ms);
-        (manifest.cut, manifest.settings) = (snapshot.cut, settings);
+        (manifest.cut, manifest.settings) = (Some(snapshot.cut), settings);
         if catalog::is_scheduled(cluster, &site.name) {
             manifest.keep = Some(self.scheduled_backups_keep_count(site, &config).await?);
         } else {

@@ -11,7 +11,6 @@ use futures_util::future::{join, join_all};
 
 use super::{Evictor, turns};
 use redynamo_base::id::NodeId;
-use redynamo_cluster::NEW_ROWS;
 use redynamo_peer::{ClusterRequest, Request, Response};
 
 impl Evictor {
@@ -76,9 +75,6 @@ impl Evictor {
     async fn fetch_coordinated_bytes(&self, node: NodeId) -> Option<Vec<(NodeId, u64)>> {
         if node == self.core.me {
             return Some(self.coordinated_bytes_by_owner());
-        }
-        if !self.core.view().supports(node, NEW_ROWS) {
-            return None;
         }
         let request = Request::Cluster(ClusterRequest::Coordinated);
         match self.core.call_peer(node, request).await? {

@@ -173,7 +173,7 @@ fn build_command_response(
 ) -> Response {
     if finished.lacked_replicas() {
         let view = executor.view().load();
-        if view.all_support_demotions() && view.is_member(from) && !view.is_live(from) {
+        if view.has_demotions() && view.is_member(from) && !view.is_live(from) {
             finished = CommandError::from(Obstacle::TooLate).into();
         }
     }

@@ -8,7 +8,7 @@ use super::respond_after_commit;
 use crate::Node;
 use redynamo_base::id::{NodeId, Partition, Term};
 use redynamo_peer::response::{failure_response, respond_now};
-use redynamo_peer::{PeerRefusal, PendingResponse, Response, TermRequest};
+use redynamo_peer::{PendingResponse, Response, TermRequest};
 
 pub(super) fn answer_term_request(
     node: &Arc<Node>,
@@ -20,7 +20,6 @@ pub(super) fn answer_term_request(
         TermRequest::PreVote(partitions) => respond_now(Response::Terms(
             node.terms().answer_pre_vote(from, &partitions),
         )),
-        TermRequest::Written { .. } => respond_now(Response::Refused(PeerRefusal::TermsForgotten)),
         TermRequest::Writing(partitions) => respond_now(Response::Terms(
             node.terms().partitions_with_large_writes(&partitions),
         )),

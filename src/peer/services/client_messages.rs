@@ -24,7 +24,8 @@ codec!(struct BatchPosition { series, number as Compact, confirmed as Compact, o
 messages! {
     #[derive(Debug, Clone)]
     pub enum ClientRequest: "request" {
-        /// Delivers a published message to the receiver's subscribers. Only for nodes that do not know `Messages`.
+        /// Delivers a published message to the receiver's subscribers. Sent only by 0.4.0, while its record of the receiver
+        /// dates from an earlier release.
         32 => Publish(news: News),
         /// Delivers an encoded batch of messages to the receiver's subscribers. The response is the number of the batch that it
         /// expects next.

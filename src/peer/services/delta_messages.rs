@@ -45,7 +45,7 @@ messages! {
 
 /// The message number of [`DeltaRequest::Apply`].
 pub(crate) const APPLY: u8 = 4;
-/// The only flag that is read. A node of 0.3.0 may also set the next bit.
+/// The only flag. Other bits are ignored.
 const CONDITIONAL: u8 = 1;
 
 fn put_apply(request: &DeltaRequest, out: &mut BytesMut) {

@@ -8,7 +8,7 @@
 //! All services share one range of message numbers, so no byte identifies the service. [`StepRequest`] and [`ServerRequest`] have
 //! one number each, followed by a byte for the variant.
 //!
-//! Requests 9, 41 and 42 and response 10 are retired: their numbers are never reused.
+//! Requests 9, 41, 42 and 46 and response 10 are retired: their numbers are never reused.
 
 mod client_messages;
 mod cluster_messages;

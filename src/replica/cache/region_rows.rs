@@ -25,7 +25,7 @@ use redynamo_causality::text::PagedString;
 use redynamo_causality::{Cell, Clock, KeySummary, KindSummary, StringData};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::key_reader::RowPage;
-use redynamo_model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
+use redynamo_model::view::{KeyUsage, KeyedCellIter};
 use redynamo_model::{
     Fault, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
 };
@@ -228,10 +228,6 @@ impl RowSource for RegionRows<'_> {
 
     fn set_key_access_stats(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
         self.cache.access_stats().set_usage(db, key, now, usage);
-    }
-
-    fn shared_features(&self) -> ClusterWideFeatures {
-        self.cache.shared_features()
     }
 
     fn type_settings(&self) -> TypeSettings {

@@ -63,7 +63,6 @@ pub struct RowCache {
     /// The number of random numbers generated so far.
     draws: AtomicU64,
     access_stats: AccessStats,
-    shared_features: RwLock<ClusterWideFeatures>,
     type_settings: RwLock<TypeSettings>,
     compact_limits: RwLock<CompactLimits>,
 }
@@ -149,7 +148,6 @@ impl RowCache {
             is_cold: AtomicBool::new(false),
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
-            shared_features: RwLock::default(),
             type_settings: RwLock::default(),
             compact_limits: RwLock::default(),
         }
@@ -159,12 +157,8 @@ impl RowCache {
         &self.access_stats
     }
 
-    pub fn set_shared_features(&self, features: ClusterWideFeatures) {
-        *self.shared_features.write() = features;
-    }
-
     pub fn shared_features(&self) -> ClusterWideFeatures {
-        *self.shared_features.read()
+        ClusterWideFeatures::default()
     }
 
     pub fn set_type_settings(&self, settings: TypeSettings) {

@@ -22,7 +22,7 @@ use redynamo_model::draft::RegionChanges;
 use redynamo_model::intent::KeyId;
 use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
 use redynamo_model::key_reader::{PAGE_ROWS, RowPage};
-use redynamo_model::view::{ClusterWideFeatures, KeyUsage, KeyedCellIter};
+use redynamo_model::view::{KeyUsage, KeyedCellIter};
 use redynamo_model::{DraftContext, Fault, RowKey, RowSource, SizeThresholds};
 use redynamo_ring::Token;
 
@@ -349,10 +349,6 @@ impl RowSource for HeldRegions<'_> {
 
     fn next_random(&mut self) -> u64 {
         self.evaluator.row_cache.next_random()
-    }
-
-    fn shared_features(&self) -> ClusterWideFeatures {
-        self.evaluator.row_cache.shared_features()
     }
 
     fn type_settings(&self) -> TypeSettings {

@@ -102,7 +102,7 @@ pub(super) fn start_after_takeover(
             let view = router.view.load();
             task.hops > 0
                 && !is_invited
-                && view.all_support_demotions()
+                && view.has_demotions()
                 && view.has_other_healthy_coordinator(region.partition, view.me)
                 && !may_go_further()
         };

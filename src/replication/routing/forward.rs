@@ -127,11 +127,7 @@ impl Router {
                 .ask_coordinator(node, region, request, (time_limit, resent))
                 .await
             {
-                Ok(
-                    response @ (Response::Finished { .. }
-                    | Response::Reply { .. }
-                    | Response::Step(_)),
-                ) => {
+                Ok(response @ (Response::Finished { .. } | Response::Step(_))) => {
                     let unfold = |reply| {
                         if quorum.trace {
                             trace::move_peer_events_into_trace(reply)

@@ -26,7 +26,7 @@ use redynamo_base::id::{NodeId, Region};
 use redynamo_base::limits::MAX_KEY_BYTES;
 use redynamo_base::metrics;
 use redynamo_base::timeouts::replication::SLOW_REFUSAL;
-use redynamo_cluster::{ClusterView, SHORT_STEPS};
+use redynamo_cluster::ClusterView;
 use redynamo_commands::Call;
 use redynamo_commands::core::handling::Mark;
 use redynamo_commands::core::outcome::CommandOutcome;
@@ -185,14 +185,12 @@ impl Command {
         all - text + text / 4
     }
 
-    /// Returns whether the command gives the same result as part of a step, and whether such a step can run now. `has_short_steps`
-    /// says whether all nodes have [`SHORT_STEPS`].
-    fn can_run_in_batch(&self, router: &Router, view: &ClusterView, has_short_steps: bool) -> bool {
+    /// Returns whether the command gives the same result as part of a step, and whether such a step can run now.
+    fn can_run_in_batch(&self, router: &Router, view: &ClusterView) -> bool {
         let task = &self.task;
         let node = coordinator_of(view, &self.regions);
         // A script that is killed would fail only itself in a batch, but must fail its whole transaction.
-        let is_plain = (has_short_steps || task.is_plain_command())
-            && task.is_script() == task.has_script()
+        let is_plain = task.is_script() == task.has_script()
             && task
                 .calls()
                 .all(|(_, call)| gives_same_result_in_batch(&call));
@@ -206,8 +204,9 @@ impl Command {
                 && router.quorums.for_read_task(task, owners).replicas <= owners / 2 + 1
                 && !(node == Some(view.me) && is_weak())
         };
-        (is_plain && !view.is_sole_member_and_owner() && !task.quorum.report)
-            && (has_short_steps || node.is_some() || !self.is_write())
+        is_plain
+            && !view.is_sole_member_and_owner()
+            && !task.quorum.report
             && self.regions.iter().all(suits)
     }
 }
@@ -239,9 +238,8 @@ impl LaneRunner<'_, '_> {
         let is_weak = |it: &Command| {
             entry::lacks_quorum_overlap(self.router, &view, it.regions[0], it.task.quorum, false)
         };
-        let keeps_order = self.mode == ClientMode::Standalone
-            && view.all_support(SHORT_STEPS)
-            && !remaining.first().is_some_and(is_weak);
+        let keeps_order =
+            self.mode == ClientMode::Standalone && !remaining.first().is_some_and(is_weak);
         if keeps_order {
             return [(None, std::mem::take(remaining).iter().collect())].into();
         }
@@ -304,12 +302,11 @@ impl LaneRunner<'_, '_> {
     /// Returns how many of the leading commands, up to `max_commands`, can form a batch.
     fn batch_length(self, lane: &[&Command], max_commands: usize) -> usize {
         let (view, mut bytes) = (self.router.view.load(), 0);
-        let has_short_steps = view.all_support(SHORT_STEPS);
         let joins = |command: &&&Command| {
             bytes += command.args_size_bytes();
             bytes <= BATCH_BYTES
                 && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
-                && command.can_run_in_batch(self.router, &view, has_short_steps)
+                && command.can_run_in_batch(self.router, &view)
         };
         lane.iter().take(max_commands).take_while(joins).count()
     }

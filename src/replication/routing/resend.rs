@@ -22,8 +22,7 @@ use crate::{CommandResult, Task};
 use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::metrics;
 use redynamo_base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_POLL};
-use redynamo_cluster::{ClusterView, Health, SHORT_STEPS};
-use redynamo_commands::CommandError;
+use redynamo_cluster::{ClusterView, Health};
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use redynamo_commands::core::spec::{Flags, Handler};
 use redynamo_peer::Attempt;
@@ -53,13 +52,6 @@ pub(crate) async fn forward_with_retries(
             && runner.is_none()
             && should_run_locally(router, region, task, was_late)
         {
-            if task.is_batch()
-                && task.spec.flags.has(Flags::WRITE)
-                && !router.view.load().all_support(SHORT_STEPS)
-            {
-                // Have the pipeline route its commands anew, so that blocked clients are served between them.
-                return CommandError::from(Obstacle::OtherRegion).into();
-            }
             if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
                 router.gate.wait_until_open().await;
             }
@@ -180,7 +172,7 @@ fn has_majority_without_coordinator(
     let mut regions = entry::key_ids(task)
         .into_iter()
         .map(|it| it.region(partitions));
-    view.all_support_demotions()
+    view.has_demotions()
         && is_commit_enough_to_ack(router, &view, region, task)
         && view.is_majority(region, is_well)
         && regions.all(|it| view.has_live_majority(it))

@@ -21,7 +21,7 @@ use crate::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
 use redynamo_base::id::NodeId;
 use redynamo_base::metrics;
 use redynamo_base::timeouts::replication::LIVENESS_CHECK;
-use redynamo_cluster::{ClusterView, SHORT_STEPS};
+use redynamo_cluster::ClusterView;
 use redynamo_commands::Call;
 use redynamo_commands::core::spec::{Combine, Handler, KeyByKey};
 use redynamo_peer::{StepRequest, StepResponse};
@@ -63,8 +63,7 @@ pub(super) fn divide(router: &Router, view: &ClusterView, task: &Task) -> Option
             .any(|(_, call)| call.keys().any(&mut is_elsewhere))
         && task.queued_commands().is_none_or(|it| !it.has_watches())
         && router.leases.is_enabled()
-        && !trace::is_active()
-        && view.all_support(SHORT_STEPS);
+        && !trace::is_active();
     let mut reads = is_possible.then(|| DividedReads {
         shares: BTreeMap::new(),
         sources: Vec::new(),

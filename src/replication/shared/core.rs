@@ -25,10 +25,9 @@ use crate::{CommandResult, StartedCommand, Task};
 use redynamo_base::id::{ActorId, Db, NodeId, Region};
 use redynamo_base::timeouts::node::slowest_transfer;
 use redynamo_base::timeouts::replication::FRESH_VIEW;
-use redynamo_cluster::{ClusterView, Health, NEW_ROWS};
+use redynamo_cluster::{ClusterView, Health};
 use redynamo_commands::Call;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
-use redynamo_model::ClusterWideFeatures;
 use redynamo_peer::env::{CallError, Env};
 use redynamo_peer::{Request, Response};
 use redynamo_replica::Replica;
@@ -71,15 +70,6 @@ pub struct Replicator {
     batches: AtomicBool,
 }
 
-fn update_cluster_feature_flags(replica: &Replica, view: &ClusterView) {
-    replica
-        .row_cache()
-        .set_shared_features(ClusterWideFeatures {
-            short_cursors: view.all_support_short_cursors(),
-            new_rows: view.all_support(NEW_ROWS),
-        });
-}
-
 impl Replicator {
     pub fn new(
         env: Arc<dyn Env>,
@@ -90,7 +80,6 @@ impl Replicator {
         timeout: Duration,
     ) -> Arc<Replicator> {
         let progress = LongOperationTracker::new(timeout);
-        update_cluster_feature_flags(&replica, &view);
         replica.access_stats().begin_tracking(env.now_ms());
         let (reporter, aside) = (progress.clone(), env.clone());
         replica
@@ -168,7 +157,6 @@ impl Replicator {
     /// Installs a new view, and calls `on_replaced` with it before another can be installed.
     pub fn replace_view(&self, view: ClusterView, on_replaced: impl FnOnce(&ClusterView)) {
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
-        update_cluster_feature_flags(&self.replica, &view);
         let former = self.view.swap(view.clone());
         let is_gained =
             |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);

@@ -13,7 +13,6 @@ use super::{script_call, transaction};
 use crate::{Replicator, Task};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::timeouts::replication::PUBLISH_TURN;
-use redynamo_cluster::SHORT_STEPS;
 use redynamo_commands::core::call::int_reply;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::questions::Questions;
@@ -157,12 +156,6 @@ impl Evaluator {
             }
             None => change(&task.as_call(), draft, effects),
         }?;
-        // A node of 0.3.0 expects all replies of its batch.
-        let has_ended_early = task.is_batch()
-            && matches!(&answer, Reply::Array(all) if task.calls().nth(all.len()).is_some());
-        if has_ended_early && !self.core.view.load().all_support(SHORT_STEPS) {
-            return Err(Obstacle::OtherRegion.into());
-        }
         if questions.is_some_and(Questions::has_guessed) {
             return Err(Obstacle::OtherRegion.into());
         }

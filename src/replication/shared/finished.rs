@@ -112,15 +112,6 @@ impl CommandResult {
                 wrote,
                 outcome,
             } => (map_reply(reply), wrote, outcome),
-            // A node of 0.3.0 omits the outcome for a sender that it does not know as a member.
-            Response::Reply { reply, wrote } => match map_reply(reply) {
-                reply @ Reply::Error(_) => (
-                    reply,
-                    wrote,
-                    CommandOutcome::Unknown(Uncertainty::Unconfirmed),
-                ),
-                reply => (reply, wrote, CommandOutcome::Done),
-            },
             Response::Step(step) => {
                 let StepResponse::Wrote { reply, dots } = *step else {
                     return None;
@@ -175,18 +166,16 @@ mod tests {
             let mut frame = BytesMut::new();
             response.put(&mut frame);
             let read = Response::read(frame.freeze()).unwrap();
-            CommandResult::from_response(read, identity)
-                .unwrap()
-                .outcome
+            CommandResult::from_response(read, identity).map(|it| it.outcome)
         };
         let CommandResult { reply, wrote, .. } =
             CommandResult::too_few_replicas("1 of 2 replicas reachable");
         let wrote = wrote.last();
-        let released = Response::Reply {
+        let bare = Response::Reply {
             reply: reply.clone(),
             wrote,
         };
-        assert!(outcome_of(released).may_be_done());
+        assert_eq!(outcome_of(bare), None);
         let outcome = CommandOutcome::Done;
         assert_eq!(
             outcome_of(Response::Finished {
@@ -194,7 +183,7 @@ mod tests {
                 wrote,
                 outcome
             }),
-            outcome
+            Some(outcome)
         );
     }
 }

@@ -19,7 +19,6 @@ use crate::Replicator;
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::kind::Kind;
 use redynamo_base::timeouts::replication::WATCH_COPY;
-use redynamo_cluster::WATCHES;
 use redynamo_commands::events::{has_changed_nothing, may_change_nothing};
 use redynamo_commands::{Answer, Call};
 use redynamo_model::intent::KeyId;
@@ -84,12 +83,7 @@ impl KeyWatcher {
         if kind_of_head(&cell, now) == Some(Kind::Text) {
             return Ok(Reply::Bulk(fingerprint(&cell, now, 0)));
         }
-        // A node of 0.3.0 that evaluates the `EXEC` would take the offset of an absent key for a change, at every try.
-        let fresh = if self.core.view.load().all_support(WATCHES) {
-            1 << 64 | u128::from(self.core.env.random())
-        } else {
-            0
-        };
+        let fresh = 1 << 64 | u128::from(self.core.env.random());
         let id = KeyId(db, Token::of(key));
         let offset = self
             .core
@@ -104,10 +98,10 @@ impl KeyWatcher {
     /// enough: after a failover, nobody could vouch for a write that only an owner without the watch has seen.
     pub(crate) async fn copy_watch_to_owners(&self, key: KeyId) {
         let (region, mut copies) = (key.region(self.core.replica.partitions()), Vec::new());
-        let view = self.core.view.load_full();
-        if !view.all_support(WATCHES) || self.core.replica.watches().digest_offset(key).is_none() {
+        if self.core.replica.watches().digest_offset(key).is_none() {
             return;
         }
+        let view = self.core.view.load_full();
         for peer in view.live_joint_peers(region) {
             let (copying, ended) = oneshot::channel::<()>();
             let copy = send_watch(self.core.clone(), peer, key).map(move |()| drop(copying));
@@ -129,14 +123,12 @@ impl KeyWatcher {
         let (core, own) = (self.core.clone(), self.in_use.clone());
         self.core.env.spawn(Box::pin(async move {
             let mut in_use = HashSet::new();
-            if core.view.load().all_support(WATCHES) {
-                let request = Request::Step(Box::new(StepRequest::WatchedKeys));
-                for response in core.call_live_peers(&request).await {
-                    if let Response::Step(response) = response
-                        && let StepResponse::WatchedKeys { keys } = *response
-                    {
-                        in_use.extend(keys);
-                    }
+            let request = Request::Step(Box::new(StepRequest::WatchedKeys));
+            for response in core.call_live_peers(&request).await {
+                if let Response::Step(response) = response
+                    && let StepResponse::WatchedKeys { keys } = *response
+                {
+                    in_use.extend(keys);
                 }
             }
             in_use.extend(own.keys());
@@ -200,8 +192,8 @@ pub(crate) async fn fetch_watches(
 ) -> Vec<RegionWatches> {
     let regions = regions.to_vec();
     let request = Request::Step(Box::new(StepRequest::Watches { regions }));
-    let is_supported = core.view.load().supports(peer, WATCHES);
-    if is_supported
+    let is_member = core.view.load().is_member(peer);
+    if is_member
         && let Some(Response::Step(response)) = core.call_peer(peer, &request).await
         && let StepResponse::Watches { watches } = *response
     {

@@ -27,7 +27,8 @@ fn populate(node: &Node) {
         let reply = wire.call(&line.split(' ').chain(last).collect::<Vec<_>>());
         assert!(!reply.is_error(), "{line}: {reply:?}");
     };
-    let lines = [WRITTEN, WRITTEN_SINCE_0_3_0].map(|lines| lines.trim().lines());
+    let lines =
+        [WRITTEN, WRITTEN_SINCE_0_3_0, WRITTEN_SINCE_0_4_0].map(|lines| lines.trim().lines());
     for line in lines.into_iter().flatten().chain(USERS).chain([SETTING]) {
         write(line, None);
     }
@@ -37,6 +38,48 @@ fn populate(node: &Node) {
     }
     for key in ["paged", "blob"] {
         write(&format!("SETRANGE {key} {}", PATCH.0), Some(PATCH.1));
+    }
+    write("ZADD long 1 short 2", Some(&long_member()));
+    for id in 1..=CLAIMED {
+        write(&format!("XADD queue {id}-1 field value"), None);
+    }
+    write("XGROUP CREATE queue group 0", None);
+    for reader in ["first", "second COUNT 1 CLAIM 0"] {
+        write(
+            &format!("XREADGROUP GROUP group {reader} STREAMS queue >"),
+            None,
+        );
+    }
+    // A search waits until its index has all documents.
+    for index in ["books", "items"] {
+        write(&format!("FT.SEARCH {index} *"), None);
+    }
+}
+
+/// Makes a node write two sets in the next century, and give them earlier deadlines once its clock is set back. One deadline is so
+/// long ago that it has passed wherever the tests run.
+fn write_under_a_fast_clock(mut node: Node) {
+    for (shift, lines) in [
+        ("+100y", ["ZADD later 1 member", "ZADD brief 1 member"]),
+        ("-20y", ["EXPIREAT later 4102444800", "EXPIRE brief 60"]),
+    ] {
+        let variables = [
+            ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
+            ("FAKETIME", shift),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ];
+        node.variables = variables.map(|(name, it)| (name.into(), it.into())).into();
+        let mut wire = node.serve().wire();
+        let seconds: u64 = wire.say("TIME").items()[0].text().parse().unwrap();
+        assert_eq!(
+            seconds > 4_102_444_800,
+            shift == "+100y",
+            "needs libfaketime"
+        );
+        for line in lines {
+            assert_eq!(wire.say(line), Value::Int(1), "{line}");
+        }
+        assert_eq!(node.terminate().code(), Some(0));
     }
 }
 
@@ -73,7 +116,9 @@ fn converse(nodes: &[Node]) {
     }
     let lines = "PUBLISH news a; PUBSUB CHANNELS; RPUSH jobs a; CLIENT PAUSE 1 WRITE; CLIENT UNPAUSE; SCAN 0; DBSIZE; GET blob; \
                  WATCH text count; MULTI; ZRANK zset two; ZRANGE scores 3 4; SUNIONSTORE both set members; GETRANGE paged 0 9; \
-                 LRANGE list 0 -1; EXEC; WAIT 1 100; DYNAMO.SYNC NOW; DYNAMO.STATUS; SWAPDB 9 10";
+                 LRANGE list 0 -1; EXEC; WAIT 1 100; DYNAMO.SYNC NOW; DYNAMO.STATUS; SWAPDB 9 10; FT.SEARCH books run; \
+                 FT.AGGREGATE books *; FT.INFO books; FT.TAGVALS books genre; DYNAMO.OVERVIEW; DYNAMO.EVENTS; DYNAMO.ACTIVITY; \
+                 DYNAMO.SIBLINGS 0; DYNAMO.READY; MGET text count from to; MSET from 6 to 4; MULTI; INCR count; PUBLISH news b; EXEC";
     for node in nodes {
         let mut wire = node.wire();
         lines.split("; ").for_each(|line| drop(wire.say(line)));
@@ -86,7 +131,8 @@ fn converse(nodes: &[Node]) {
 ///
 /// - `data.tar.gz` has the data directories of a [`trio`]. Its third node stopped before the first write, so the others store
 ///   hints for it, whose number is in the file `hints`. The directory `killed` has the same data in the write-ahead log of a
-///   single node, and the file `scans` has the scans that this node began.
+///   single node, and the file `scans` has the scans that this node began. The directory `ahead` is that of a single node whose
+///   clock was fast.
 /// - `backup.tar.gz` has a backup of that trio, made once its third node had returned.
 /// - `frames.txt` has the messages between these nodes.
 pub fn freeze(into: &Path) {
@@ -97,6 +143,7 @@ pub fn freeze(into: &Path) {
     fs::write(place.join("scans"), begin_scans(&single)).unwrap();
     let version = info(&single, "redynamo_version");
     single.kill();
+    write_under_a_fast_clock(Node::new(place, "ahead", &["--partitions", "16"]));
 
     let (mut nodes, recording) = (trio(place), Recording::default());
     let backups = place.join("backups");
@@ -126,7 +173,7 @@ pub fn freeze(into: &Path) {
         assert_eq!(node.terminate().code(), Some(0));
     }
     let names = [
-        "hints", "scans", "killed", "frozen-1", "frozen-2", "frozen-3",
+        "hints", "scans", "killed", "ahead", "frozen-1", "frozen-2", "frozen-3",
     ];
     pack(place, &names, &into.join("data.tar.gz"));
 

@@ -159,6 +159,19 @@ fn exchange_large_values(cluster: &Cluster, round: usize) {
     }
 }
 
+/// Adds a document through each node, and checks that a search through each node then finds all so far.
+fn exchange_documents(cluster: &Cluster, round: usize) {
+    let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
+    for (at, wire) in wires.iter_mut().enumerate() {
+        let added = wire.say(&format!("HSET note:{round}:{at} text running"));
+        assert_eq!(added, Value::Int(1));
+    }
+    for wire in &mut wires {
+        let found = wire.say("FT.SEARCH notes run NOCONTENT");
+        assert_eq!(found.items()[0].int(), 3 * (round as i64 + 1), "{found:?}");
+    }
+}
+
 /// Checks that `doctor`, run against any node, lists the versions while they differ.
 fn check_builds(cluster: &Cluster, upgraded: usize) {
     let names: Vec<&str> = cluster.nodes.iter().map(|it| &it.name[..]).collect();
@@ -169,7 +182,7 @@ fn check_builds(cluster: &Cluster, upgraded: usize) {
     } else {
         let (old, new) = (old.join(", "), new.join(", "));
         vec![
-            "versions differ: \"0.3.0".to_owned(),
+            "versions differ: \"0.4.0".to_owned(),
             format!("\" at {old}; \"{build}\" at {new}"),
         ]
     };
@@ -219,6 +232,7 @@ fn upgrade(cluster: &mut Cluster, go_on: impl Fn()) {
         cluster.nodes[at].serve();
         cluster.wait_until_whole();
         exchange_large_values(cluster, at);
+        exchange_documents(cluster, at);
         check_builds(cluster, at + 1);
     }
     go_on();
@@ -230,11 +244,12 @@ fn upgrade(cluster: &mut Cluster, go_on: impl Fn()) {
 
 fn upgrade_under_load(words: &[&str]) {
     let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
-    let former = former.expect("REDYNAMO_FORMER names a build of 0.3.0 (commit 78b2d148)");
+    let former = former.expect("REDYNAMO_FORMER names a build of 0.4.0 (commit ef61f5ca)");
     let mut cluster = Cluster::placed(3, words, |node| node.build = Some(former.clone()));
     for line in [
         "ACL SETUSER reader on >secret ~* +get",
         "MSET a 0 b 0 c 0 d 0 watched 0",
+        "FT.CREATE notes PREFIX 1 note: SCHEMA text TEXT",
     ] {
         assert_eq!(cluster.nodes[0].wire().say(line), "OK".into());
     }
@@ -275,14 +290,14 @@ fn upgrade_under_load(words: &[&str]) {
 }
 
 #[test]
-#[ignore = "long: needs a build of 0.3.0 in REDYNAMO_FORMER"]
-fn a_cluster_of_0_3_0_is_upgraded_node_by_node_and_loses_nothing() {
+#[ignore = "long: needs a build of 0.4.0 in REDYNAMO_FORMER"]
+fn a_cluster_of_0_4_0_is_upgraded_node_by_node_and_loses_nothing() {
     upgrade_under_load(&[]);
 }
 
 /// Here old and new nodes coordinate at the same time, and take part in the same steps.
 #[test]
-#[ignore = "long: needs a build of 0.3.0 in REDYNAMO_FORMER"]
-fn a_cluster_of_0_3_0_with_several_coordinators_is_upgraded_and_loses_nothing() {
+#[ignore = "long: needs a build of 0.4.0 in REDYNAMO_FORMER"]
+fn a_cluster_of_0_4_0_with_several_coordinators_is_upgraded_and_loses_nothing() {
     upgrade_under_load(&SPREAD);
 }

@@ -22,8 +22,8 @@ pub struct SimConfig {
     pub replicas: u8,
     /// Disables batched replication and read leases.
     pub unbatched: bool,
-    /// The feature bits that the nodes do not announce.
-    pub hidden_features: u64,
+    /// Disables demotions and pre-votes, so that sick coordinators stay and rival ones depose each other.
+    pub without_demotions: bool,
     /// Enables `spread-coordinators`, so that each partition is coordinated by its own first owner.
     pub spread: bool,
     /// Monotonic clock drift in parts per million. A third of the nodes run fast by this much, and a third slow.
@@ -174,7 +174,7 @@ impl SimConfig {
             nodes,
             replicas,
             unbatched: false,
-            hidden_features: 0,
+            without_demotions: false,
             spread: rng.clone().fork().fork().chance(0.3),
             drift: 0,
             second: None,

@@ -24,7 +24,9 @@ use redynamo_base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use redynamo_base::rng::Rng;
 use redynamo_causality::Dot;
 use redynamo_causality::context::{ContextKey, ContextSigner};
-use redynamo_cluster::{DemotionPhase, FEATURES, Layouts, Member, MemberState, Membership};
+use redynamo_cluster::{
+    DEMOTIONS, DemotionPhase, FEATURES, Layouts, Member, MemberState, Membership,
+};
 use redynamo_node::{Failover, MEMBERSHIP_KEY, Node};
 use redynamo_peer::env::Env;
 use redynamo_replica::{Options, Replica};
@@ -664,7 +666,7 @@ impl World {
                 format!("z{}", at % self.config.zones)
             },
             weight: 1,
-            features: FEATURES & !self.config.hidden_features
+            features: FEATURES & !(u64::from(self.config.without_demotions) * DEMOTIONS)
                 | (u64::from(self.config.spread) * redynamo_cluster::SPREADS_COORDINATORS),
             state: MemberState::Up,
             decision: 0,

@@ -9,7 +9,7 @@ use redynamo_base::kind::RowTag;
 use redynamo_model::{Draft, DraftContext, Fault, ReplicaBacking};
 
 /// The prefix of the rows that mark entries which may arrive late. It is that of a producer with the empty name, which no client
-/// can use and version 0.3.0 ignores.
+/// can use.
 pub(super) const MARK_ROWS: &[u8] = &[PLACE_ROW, 0, 0];
 
 /// The most marks that one command removes.

@@ -43,9 +43,7 @@ impl RowEditor<'_> {
         let head = &self.set.rows[head_at].key;
         let row = long_member::element_row_key(head, tag, name);
         let long = long_member::member_if_long(head, tag, name);
-        let is_refused = |member: &[u8]| {
-            member.len() > MAX_SCORED_MEMBER_BYTES || !self.row_source.shared_features().new_rows
-        };
+        let is_refused = |member: &[u8]| member.len() > MAX_SCORED_MEMBER_BYTES;
         if row.len() > MAX_ROW_KEY_BYTES || long.is_some_and(is_refused) {
             return Err(Fault::LongName);
         }
@@ -85,7 +83,7 @@ impl RowEditor<'_> {
         let changed = change(&mut edit);
         // A version that had to be stamped after the element's own deadline expires only through an expiry with that stamp.
         if past.is_some() && edit.deadline() < Deadline::At(edit.earliest.ms()) {
-            edit.set_deadline(edit.deadline(), None, self.row_source.shared_features());
+            edit.set_deadline(edit.deadline(), None);
         }
         if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_index, at])
             && let Some(collections) = &mut head.collections

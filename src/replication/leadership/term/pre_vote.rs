@@ -31,7 +31,7 @@ impl HeldTerms {
         is_quorum: impl Fn(Partition, &[NodeId]) -> bool,
     ) -> Vec<Partition> {
         let view = self.core.view.load_full();
-        if !view.all_support_demotions() {
+        if !view.has_demotions() {
             return partitions.to_vec();
         }
         let mut by_peer = BTreeMap::<NodeId, Vec<Partition>>::new();

@@ -14,20 +14,18 @@ use redynamo_causality::expiry::Deadline;
 use redynamo_commands::core::errors::SYNTAX;
 use redynamo_commands::core::notify::Events;
 use redynamo_commands::core::spec::{Group, Handler, Keys, Spec};
-use redynamo_commands::{Answer, Call, hyperloglog};
+use redynamo_commands::{Answer, Call};
 use redynamo_model::key_reader::ExportedElement;
 use redynamo_model::{Draft, KeyReader, View, VisibleValues};
 use redynamo_resp::Reply;
 
-static INTERNAL_COMMANDS: [Spec; 6] = [
+static INTERNAL_COMMANDS: [Spec; 5] = [
     read_command_spec(".IMAGE", "key", export_key_without_elements).arity(2),
     read_command_spec(".PARCELS", "key from", export_element_page).arity(3),
     write_command_spec(".PUT", "key nx [value deadline ...]", put_string).arity(-3),
     write_command_spec(".FILL", "key over deadline text [parcel ...]", put_elements)
         .arity(-5)
         .events(Events::StoringInner),
-    // Sent only by 0.3.0.
-    write_command_spec(".PFMERGE", "key value", hyperloglog::merge_given).arity(3),
     write_command_spec(".REMOVE", "key context", remove_versions_in_context).arity(3),
 ];
 
