@@ -1,131 +1,20 @@
-//! The Redis client that the command-line tools use: a blocking [`Connection`] to a node or a Redis server, and authentication.
+//! The Redis client of the command-line tools: logs in, and gives advice when that fails.
 
-use std::io::{self, BufRead, BufReader, BufWriter, Error, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::os::unix::net::UnixStream;
+use std::io::{self, BufRead, Error, ErrorKind};
 use std::time::Duration;
 
-use rustls::pki_types::ServerName;
-use rustls::{ClientConnection, StreamOwned};
-
-use super::error_code::ErrorCode;
 use super::survey::{Entrance, Own};
 use redynamo_commands::core::session::DEFAULT_USER;
+pub(crate) use redynamo_import::is_true;
+use redynamo_import::{Connection, ErrorCode};
 use redynamo_resp::Reply;
-use redynamo_resp::client_side::{read_reply, write_command};
-pub use redynamo_resp::parts::{field, items};
-pub(crate) use redynamo_resp::parts::{int, text};
+pub(crate) use redynamo_resp::parts::{field, int, items, text};
 
-pub(crate) const BUFFER: usize = 64 << 10;
 /// The maximum length of a string in a reply to a subcommand.
 const MAX_BYTES: usize = 64 << 20;
 
 /// The error kind for a node that is still starting.
 pub(crate) const STARTING: ErrorKind = ErrorKind::ResourceBusy;
-
-/// Returns whether a field of a map is the boolean `true`.
-pub(crate) fn is_true(map: &Reply, name: &str) -> bool {
-    *field(map, name) == Reply::Bool(true)
-}
-
-/// A plaintext or TLS socket.
-pub trait Duplex: Read + Write + Send {}
-
-impl<T: Read + Write + Send> Duplex for T {}
-
-fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    let mut connected = Err(Error::new(ErrorKind::NotFound, "no such address"));
-    let unresolved = |error| Error::new(ErrorKind::NotFound, error);
-    for candidate in address.to_socket_addrs().map_err(unresolved)? {
-        connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, timeout));
-    }
-    connected
-}
-
-/// The host of `host:port`, without brackets.
-pub fn host(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_matches(['[', ']'])
-}
-
-enum Socket {
-    Tcp(TcpStream),
-    Unix(UnixStream),
-}
-
-/// A connection over TCP, TLS or a Unix socket.
-pub struct Connection {
-    pub input: BufReader<Box<dyn Duplex>>,
-    /// The most bytes that a string in a reply may have.
-    longest: usize,
-    /// A second handle to the socket, for setting timeouts.
-    socket: Socket,
-}
-
-impl Connection {
-    /// Connects without logging in. `timeout` applies to each socket operation.
-    pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Connection> {
-        let connection = if entrance.address.contains('/') {
-            Connection::over(UnixStream::connect(&entrance.address)?)?
-        } else {
-            let socket = dial(&entrance.address, timeout)?;
-            socket.set_nodelay(true)?;
-            let mut stream: Box<dyn Duplex> = Box::new(socket.try_clone()?);
-            if let Some(tls) = &entrance.tls {
-                let name = ServerName::try_from(host(&entrance.address).to_owned())
-                    .unwrap_or(socket.peer_addr()?.ip().into());
-                let session = ClientConnection::new(tls.clone(), name).map_err(Error::other)?;
-                stream = Box::new(StreamOwned::new(session, stream));
-            }
-            Connection::new(stream, Socket::Tcp(socket))
-        };
-        connection.set_timeouts(timeout, timeout)?;
-        Ok(connection)
-    }
-
-    /// Uses a socket that is connected already, without timeouts.
-    pub fn over(socket: UnixStream) -> io::Result<Connection> {
-        let stream = Box::new(socket.try_clone()?);
-        Ok(Connection::new(stream, Socket::Unix(socket)))
-    }
-
-    fn new(stream: Box<dyn Duplex>, socket: Socket) -> Connection {
-        Connection {
-            input: BufReader::with_capacity(BUFFER, stream),
-            longest: usize::MAX,
-            socket,
-        }
-    }
-
-    pub(crate) fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
-        let (read, write) = (Some(read), Some(write));
-        match &self.socket {
-            Socket::Tcp(it) => it.set_read_timeout(read).and(it.set_write_timeout(write)),
-            Socket::Unix(it) => it.set_read_timeout(read).and(it.set_write_timeout(write)),
-        }
-    }
-
-    pub fn output(&mut self) -> impl Write {
-        BufWriter::with_capacity(BUFFER, self.input.get_mut())
-    }
-
-    pub fn send<A: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[A]>]) -> io::Result<()> {
-        let mut out = self.output();
-        commands
-            .iter()
-            .try_for_each(|command| write_command(&mut out, command.as_ref()))?;
-        out.flush()
-    }
-
-    pub fn reply(&mut self) -> io::Result<Reply> {
-        read_reply(&mut self.input, self.longest)
-    }
-
-    pub fn ask(&mut self, command: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
-        self.send(&[command])?;
-        self.reply()
-    }
-}
 
 /// Adds advice to the error for a connection that the node closed at the first request.
 pub(crate) fn hung_up(entrance: &Entrance, error: Error) -> Error {
@@ -163,10 +52,7 @@ impl NodeClient {
     /// Connects and logs in. `timeout` applies to each socket operation.
     pub(crate) fn connect(entrance: &Entrance, timeout: Duration) -> io::Result<NodeClient> {
         let mut client = NodeClient {
-            connection: Connection {
-                longest: MAX_BYTES,
-                ..Connection::open(entrance, timeout)?
-            },
+            connection: Connection::open(entrance, timeout)?.with_longest_string(MAX_BYTES),
             timeout,
         };
         let mut words = vec!["HELLO", "3"];

@@ -13,12 +13,12 @@ use super::client::NodeClient;
 use super::output::eprint_line;
 use super::survey::Entrance;
 use super::{Refusal, help, take_positional, take_value, with_raw_words};
+use redynamo_admin::survey::status::bytes;
 use redynamo_base::crc64;
 use redynamo_base::timeouts::cli::EXPORT_SILENCE_TIMEOUT;
 use redynamo_commands::node::follow::ANY_VERSION;
 use redynamo_executor::export::ExportSummary;
 use redynamo_rdb::write::RdbVersion;
-use redynamo_server::observe::survey::status::bytes;
 
 const STDOUT: &str = "-";
 

@@ -160,7 +160,7 @@ mod tests {
     fn every_runbook_named_by_alerts_or_doctor_has_a_help_page() {
         let named = [
             include_str!("../../grafana/prometheus/alerts.yml"),
-            include_str!("../server/observe/survey/doctor.rs"),
+            include_str!("../admin/survey/doctor.rs"),
         ];
         let is_part = |c: char| !c.is_ascii_alphanumeric();
         let mut count = 0;

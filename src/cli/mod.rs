@@ -8,7 +8,6 @@ mod backup;
 mod client;
 mod completion;
 mod departure;
-mod error_code;
 pub mod export;
 mod help;
 pub mod import;
@@ -36,11 +35,11 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use tokio::runtime::{Builder, Runtime};
 
 use self::output::eprint_line;
+use redynamo_admin::survey::{doctor, status};
 use redynamo_base::program::{Program, VERSION};
 use redynamo_base::timeouts::cli::DEFAULT_WAIT;
 use redynamo_base::version::redis_version;
 use redynamo_config::{ConfigError, Settings, Sources};
-use redynamo_server::observe::survey::{doctor, status};
 use redynamo_storage::FORMAT_VERSION;
 use redynamo_tls::TlsError;
 
@@ -84,7 +83,7 @@ pub enum Invocation {
     /// Show the state of the cluster that a node belongs to.
     Show(SurveyView, survey::Entrance),
     /// Copy a Redis or a file into a cluster.
-    Import(import::Import, survey::Entrance),
+    Import(redynamo_import::Import, survey::Entrance),
     /// Write a cluster's data as an RDB file.
     Export(export::ExportOptions, survey::Entrance),
     /// Print a help page.
@@ -197,7 +196,7 @@ pub fn read(
                 }
             }
             let import = (name == "import")
-                .then(|| import::Import::take(&mut flags))
+                .then(|| import::take_import(&mut flags))
                 .transpose()?;
             let timeout = if name == "wait" {
                 take_seconds(&mut flags)?

@@ -16,10 +16,10 @@ use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
 use super::survey::{Entrance, connect, named};
 use super::{backup, report, with_raw_words};
+use redynamo_admin::survey::status::{bytes, duration, table};
 use redynamo_base::timeouts::cli::JOIN_TIMEOUT;
 use redynamo_commands::core::known_error::KnownError;
 use redynamo_resp::Reply;
-use redynamo_server::observe::survey::status::{bytes, duration, table};
 
 /// How often to poll the progress of a layout change.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(300);

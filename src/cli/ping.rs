@@ -4,11 +4,11 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::client::{Connection, hung_up, silent_for};
-use super::error_code::ErrorCode;
+use super::client::{hung_up, silent_for};
 use super::mistakes::with_cure;
 use super::output::eprint_line;
 use super::survey::{Entrance, Own, connect, probed_info};
+use redynamo_import::{Connection, ErrorCode};
 use redynamo_resp::Reply;
 use redynamo_resp::client_side::not_a_reply;
 

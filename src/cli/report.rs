@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use super::client::{NodeClient, field, int, is_true, items, text};
 use super::output::{eprint_line, print_line};
 use super::survey::{Entrance, SurveyedNode, connect_to, take_survey};
+use redynamo_admin::survey::{doctor, status};
 use redynamo_config as config;
 use redynamo_resp::Reply;
-use redynamo_server::observe::survey::{doctor, status};
 
 /// More events than the nodes keep.
 const ALL_EVENTS: &str = "100000";

@@ -1,79 +1,22 @@
 //! Queries the state of all nodes concurrently, for `status`, `top` and `doctor`.
 
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
 
 use super::client::{NodeClient, STARTING, is_true, items, text};
 use super::mistakes::with_cure;
+use redynamo_admin::survey::NoReport;
+pub(crate) use redynamo_admin::survey::{Own, Survey, SurveyedNode};
 use redynamo_base::timeouts::cli::NODE_REPLY_TIMEOUT;
-use redynamo_config::Config;
+pub use redynamo_import::Entrance;
 use redynamo_peer::HandshakeRefusal;
 use redynamo_resp::Reply;
-use redynamo_server::observe::survey::NoReport;
-pub(crate) use redynamo_server::observe::survey::{Own, Survey, SurveyedNode};
-use redynamo_tls::{self as tls, TlsError};
 
 /// The `CONFIG GET` pattern for the settings that `redynamo doctor` compares between nodes.
 const SETTINGS: &str = "*";
-
-/// The address, credentials and TLS settings for connecting to a node.
-#[derive(Debug, Clone, Default)]
-pub struct Entrance {
-    /// `host:port` of a node, or the path of its Unix socket, which has a slash.
-    pub address: String,
-    /// The user to log in as; none for `default`.
-    pub user: Option<String>,
-    pub password: Option<String>,
-    pub tls: Option<Arc<ClientConfig>>,
-}
-
-impl Entrance {
-    /// Returns the connection parameters for the node that `config` describes. Uses TLS if it has a TLS port or `wanted` is set.
-    pub fn of(config: &Config, wanted: bool) -> Result<Entrance, TlsError> {
-        let address = config.tls_address();
-        let mut entrance = Entrance {
-            tls: (wanted || address.is_some())
-                .then(|| tls::for_command_line(&config.tls))
-                .transpose()?,
-            address: address.unwrap_or_else(|| config.client_address()),
-            user: None,
-            password: config.requirepass.as_ref().map(|it| it.as_str().to_owned()),
-        };
-        if let Some(path) = &config.unix_socket
-            && !config.has_client_port()
-        {
-            entrance.use_socket(path);
-        }
-        Ok(entrance)
-    }
-
-    /// Replaces the address with the path of a Unix socket.
-    pub(crate) fn use_socket(&mut self, path: &Path) {
-        self.address = Path::new(".").join(path).display().to_string();
-    }
-
-    /// Returns the connection parameters for another node of the cluster.
-    pub fn at(&self, node: &SurveyedNode) -> Entrance {
-        let address = if self.tls.is_some() && !node.tls_address.is_empty() {
-            &node.tls_address
-        } else if node.address.ends_with(":0") {
-            // A node without a TCP port has no peers, so it must be the node that is already connected.
-            &self.address
-        } else {
-            &node.address
-        };
-        Entrance {
-            address: address.clone(),
-            ..self.clone()
-        }
-    }
-}
 
 /// Fetches the member list from the node at `entrance`, then queries each member.
 ///

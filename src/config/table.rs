@@ -43,7 +43,7 @@ pub struct Directive {
 /// The part of a running node that is updated when a setting changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reload {
-    /// No specific update: the setting is read on each use, or applied by `configure` in `server/cluster_settings.rs`.
+    /// No specific update: the setting is read on each use, or applied by `configure` in `server/shared/cluster_settings.rs`.
     General,
     /// The store's sync policy.
     SyncPolicy,

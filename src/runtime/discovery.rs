@@ -9,15 +9,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::founding::{ClusterClaim, Seeds};
-use super::meeting::{
-    DISMISSED_ERROR, HandshakeContext, NoClusterError, OTHER_CLUSTER_ERROR, Welcome, dial,
-};
-use super::peers::answer_without_cluster;
+use super::founding::Seeds;
 use super::sockets::Listeners;
 use redynamo_base::timeouts::server::{DIAL_TIMEOUT, IDENTIFY_TIMEOUT};
 use redynamo_cluster::{Member, Membership};
 use redynamo_config::Config;
+use redynamo_network::meeting::{
+    ClusterClaim, DISMISSED_ERROR, HandshakeContext, NoClusterError, OTHER_CLUSTER_ERROR, Welcome,
+    dial,
+};
+use redynamo_network::peers::answer_without_cluster;
 use redynamo_node::{CurrentNode, Node};
 
 /// The pause before a joining node tries its seed addresses again.

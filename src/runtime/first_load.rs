@@ -12,13 +12,14 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use super::StartError;
+use redynamo_admin::Operations;
 use redynamo_commands::Session;
 use redynamo_config::{Config, Requirement, Sources};
 use redynamo_server::Server;
 use redynamo_storage::format;
 use redynamo_tls::Stream;
 
-/// The blocking import function, supplied by the `cli` module.
+/// The blocking import function, which the crate `redynamo-import` supplies.
 pub type LoadFile = fn(&FirstLoad, LocalConnector) -> Result<(), StartError>;
 
 /// The Redis data file that a new node loads at its first start.
@@ -45,7 +46,13 @@ impl LocalConnector {
     fn for_server(public: &Arc<Server>) -> Result<LocalConnector, StartError> {
         let flags = [format!("--databases={}", public.node().options().databases)];
         let settings = Arc::new(Sources::load_flags(&[], &flags).map_err(StartError::from_error)?);
-        let server = Server::new(public.current().clone(), settings, Arc::default(), None);
+        let server = Server::new(
+            public.current().clone(),
+            settings,
+            Arc::default(),
+            None,
+            &Operations,
+        );
         // Creating the import's private server has applied its settings to the node, which both servers share. Restore the
         // settings of the public server.
         public.switch_to(public.node());
@@ -63,7 +70,7 @@ impl LocalConnector {
         let stream = Stream::Unix(tokio::net::UnixStream::from_std(served)?);
         let id = self.server.client_register().next_id();
         let session = Session::new(id, String::new(), String::new(), true);
-        tokio::spawn(self.server.clone().serve(stream, Requirement::No, session));
+        self.server.clone().serve(stream, Requirement::No, session);
         Ok(client)
     }
 }
@@ -102,7 +109,7 @@ impl FirstLoad {
         let own = LocalConnector::for_server(server)?;
         let (load, node) = (self.clone(), server.node());
         let dir = server.settings().config().dir.clone();
-        let memory = tokio::spawn(server.clone().watch_memory());
+        let memory = server.watch_memory();
         let loaded = spawn_blocking(move || {
             importer(&load, own)?;
             let committer = node.replica().committer();

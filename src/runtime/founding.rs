@@ -13,41 +13,17 @@
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::Arc;
-
-use tokio::sync::SetOnce;
 
 use super::keeper::OpenStore;
-use super::meeting::HandshakeContext;
 use super::{StartError, shut_down};
 use redynamo_cluster::Membership;
 use redynamo_config::Config;
-use redynamo_node::{CurrentNode, Node};
+use redynamo_network::meeting::ClusterClaim;
+use redynamo_node::Node;
 use redynamo_storage::{Change, Durability, Space, Store, StoreError, format};
 
 /// The key in [`Space::Node`] for the address of another cluster that claims this node as a member.
 const RIVAL_KEY: &[u8] = b"rival";
-
-/// Evidence that this node belongs to another cluster, from a peer's handshake or the `join` setting.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ClusterClaim {
-    /// The `host:peer-port` of a node in the other cluster.
-    pub(crate) at: String,
-    /// Text that identifies this node's cluster and the other one, for log and error messages.
-    pub(crate) clusters: String,
-}
-
-/// Records that another cluster has contacted this node as one of its own members. Only the first such claim is kept, and all
-/// clones see it.
-#[derive(Clone, Default)]
-pub(crate) struct Claims(Arc<SetOnce<ClusterClaim>>);
-
-impl Claims {
-    /// Records that another cluster has contacted this node as one of its own members. Only the first such claim is kept.
-    pub(crate) fn record(&self, claim: ClusterClaim) {
-        let _ = self.0.set(claim);
-    }
-}
 
 /// Why a node stopped without a shutdown request.
 #[derive(Debug)]
@@ -197,21 +173,4 @@ fn is_own_address(config: &Config, address: &str) -> bool {
     };
     let is_bound = |ip| config.peer_bind.iter().any(|bind| listens(&bind.host, ip));
     announced || addresses.any(|at| at.port() == config.peer_port && is_bound(at.ip()))
-}
-
-impl HandshakeContext {
-    /// Waits until a different cluster reports that this node is one of its members. If this node's own cluster has other members
-    /// too, logs a warning and never returns.
-    pub(crate) async fn wait_for_cluster_claim(&self, current: &CurrentNode) -> ClusterClaim {
-        let claim = self.claims.0.wait().await.clone();
-        if current.get().executor.view().load().is_sole_member() {
-            return claim;
-        }
-        tracing::warn!(
-            "This node is a member of two clusters, and both have other members: {}, at {}",
-            claim.clusters,
-            claim.at
-        );
-        std::future::pending().await
-    }
 }

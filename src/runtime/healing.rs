@@ -102,8 +102,7 @@ fn check_peers_can_refill(dir: &Path) -> Result<(), ReplacementRefusal> {
 /// Finds and repairs damage for as long as the process runs.
 pub async fn healing_loop(server: Arc<Server>) {
     HAS_STARTED.store(true, Ordering::Relaxed);
-    tokio::spawn(server.scrubs().clone().scrub_loop());
-    tokio::spawn(server.scrubs().clone().repair_loop());
+    server.scrubs().start();
     let (mut undamaged_at, mut failed_reads) = (Instant::now(), 0);
     loop {
         let (node, dir) = (server.node(), server.settings().config().dir.clone());

@@ -21,11 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::closable::ClosableStore;
 use super::disk_probe::{DiskCallRunner, probe};
-use super::env::{TokioEnv, random};
-use super::links::Links;
-use super::wait_group::WaitGroup;
 use super::write_limits::{DiskNeeds, IndexMemory, format_megabytes};
 use super::{StartError, node_options, open_replica, open_store, start_commit_threads};
 use redynamo_base::history::log_event;
@@ -36,12 +32,16 @@ use redynamo_base::timeouts::server::{
 };
 use redynamo_cluster::Membership;
 use redynamo_config::{Config, Settings};
+use redynamo_network::env::random;
+use redynamo_network::links::Links;
 use redynamo_node::{CurrentNode, DiskMeasurement, Node};
+use redynamo_peer::env::Env;
 use redynamo_replica::{AcceptedWrites, Replica};
 use redynamo_server::observe::system::now_ms;
 use redynamo_server::{DiskSpace, Server};
 use redynamo_storage::capacity::DiskCapacity;
-use redynamo_storage::{Store, StoreError, StoreUsage};
+use redynamo_storage::wait_group::WaitGroup;
+use redynamo_storage::{ClosableStore, Store, StoreError, StoreUsage};
 
 /// How often the store and the free disk space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ pub(crate) struct StoreMonitor {
     settings: Arc<Settings>,
     server: Arc<Server>,
     current: CurrentNode,
-    env: Arc<TokioEnv>,
+    env: Arc<dyn Env>,
     links: Arc<Links>,
     open: OpenStore,
     recovered: Option<Instant>,
@@ -96,7 +96,7 @@ pub(crate) struct StoreMonitor {
 impl StoreMonitor {
     pub(crate) fn new(
         server: Arc<Server>,
-        env: Arc<TokioEnv>,
+        env: Arc<dyn Env>,
         links: Arc<Links>,
         open: OpenStore,
     ) -> StoreMonitor {
@@ -380,7 +380,7 @@ fn reopen_and_verify_store(
     committed: u64,
 ) -> Result<(Arc<Replica>, OpenStore), StartError> {
     let store = open_store(config)?;
-    let opened = open_replica(config, store.clone(), membership, false).and_then(|replica| {
+    let opened = open_replica(config, store.share(), membership, false).and_then(|replica| {
         if replica.committer().current_batch() < committed {
             // The reopened store has fewer batches than were committed, which can happen after a failed fsync.
             tracing::error!("The store has lost committed writes: this node is excluded from quorums until it has recovered them from other nodes");

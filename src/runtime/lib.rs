@@ -1,5 +1,7 @@
 //! The node's process: threads, sockets, signals, and the order of startup and shutdown.
 //!
+//! It offers [`run_node`]. This crate is compiled without optimization: what runs for each request is in the crates below.
+//!
 //! ```text
 //! startup:  bind ports → pid file → reply LOADING → open store → identity, members (or join) → load rows
 //!           → committer threads → peer links → node → load Redis' files → serve clients → notify supervisor
@@ -8,11 +10,8 @@
 //! ```
 
 mod assertions;
-mod closable;
 mod discovery;
 mod disk_probe;
-pub mod env;
-mod files;
 pub mod first_load;
 mod founding;
 mod guard;
@@ -20,18 +19,12 @@ mod healing;
 mod history_file;
 mod keeper;
 pub(crate) mod lifeline;
-mod links;
-mod meeting;
-mod outbox;
-mod peers;
 mod pidfile;
-mod protection;
 mod schedule;
 mod sockets;
 pub mod supervisor;
 mod unix_socket;
 mod vacant;
-mod wait_group;
 mod write_limits;
 
 use std::fmt;
@@ -42,19 +35,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use self::closable::ClosableStore;
-use self::env::{TokioEnv, random};
+pub use redynamo_network::env;
+
 use self::first_load::{FirstLoad, LoadFile};
 use self::founding::{Halt, Seeds, log_overridden_settings, stop_on_cluster_claim};
 use self::healing::{handle_read_failure, mark_store_for_replacement};
 use self::keeper::{OpenStore, StopReason, StoreMonitor};
-use self::links::Links;
-use self::meeting::{HandshakeContext, Welcome};
 use self::pidfile::PidFile;
 use self::sockets::Listeners;
 use self::supervisor::Supervisor;
 use self::vacant::placeholder_node;
-use self::wait_group::WaitGroup;
+use redynamo_admin::{Operations, announce_writers};
 use redynamo_base::history::log_event;
 use redynamo_base::id::{ActorId, ClusterId, NodeId};
 use redynamo_base::memory::index_bytes;
@@ -66,17 +57,20 @@ use redynamo_causality::context::{ContextKey, ContextSigner};
 use redynamo_cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use redynamo_config::{Config, Settings};
 use redynamo_model::SizeThresholds;
+use redynamo_network::env::{random, system_env};
+use redynamo_network::links::Links;
+use redynamo_network::meeting::{HandshakeContext, Welcome};
 use redynamo_node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use redynamo_replica::{self as replica, Options, Replica};
 use redynamo_ring::Partitions;
-use redynamo_server::cluster_settings::sync_policy;
-use redynamo_server::memory_watch::memory_shares;
 use redynamo_server::observe::system::now_ms;
-use redynamo_server::rename::Renames;
-use redynamo_server::{self as server, Server};
+use redynamo_server::{
+    Renames, Server, allow_clients, memory_shares, store_joined_users, sync_policy,
+};
 use redynamo_storage::format::BACKUPS;
+use redynamo_storage::wait_group::WaitGroup;
 use redynamo_storage::{
-    Change, Committer, DiskOptions, DiskStore, Durability, OpenError, Space, Store, StoreError,
+    Change, ClosableStore, Committer, DiskOptions, Durability, OpenError, Space, Store, StoreError,
 };
 
 /// The key in [`Space::Node`] under which the node's id is stored.
@@ -167,7 +161,7 @@ fn run_node_once(
 /// descriptors.
 fn lower_maxclients(settings: &Settings) {
     let wanted = settings.config().maxclients;
-    let most = server::file_limit::allow(wanted);
+    let most = allow_clients(wanted);
     if most < wanted {
         tracing::warn!(
             "maxclients has been reduced from {wanted} to {most} to compensate for low ulimit. If you need higher maxclients \
@@ -205,9 +199,15 @@ async fn serve(
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
     let supervisor = Supervisor::detect(config.supervised);
     let links = Arc::new(Links::new(memory_shares(&config).peer_link));
-    let env = Arc::new(TokioEnv::new(links.clone()));
+    let env = system_env(links.clone());
     let current = CurrentNode::new(placeholder_node(&config, env.clone())?);
-    let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
+    let server = Server::new(
+        current.clone(),
+        settings.clone(),
+        stop.clone(),
+        renames,
+        &Operations,
+    );
     server
         .tls()
         .configure(&config.tls)
@@ -215,7 +215,7 @@ async fn serve(
     tokio::spawn(server.tls().clone().watch_files());
     server.keep_closed();
     listeners.serve_clients(&server);
-    tokio::spawn(server.logins().clone().watch_logins());
+    server.logins().start_watching();
     let store = open_store(&config)?;
     let introduction = HandshakeContext::for_server(&server);
     let me = own_member(&*store, &config)?;
@@ -229,7 +229,7 @@ async fn serve(
     let unreadable = |error| handle_read_failure(&config, &error);
     let shared = server.shared();
     shared.read(&*store).map_err(unreadable)?;
-    let replica = open_replica(&config, store.clone(), &membership, joined.returning)?;
+    let replica = open_replica(&config, store.share(), &membership, joined.returning)?;
     let replica = Arc::new(replica);
     let open = OpenStore {
         committing: start_commit_threads(replica.committer())?,
@@ -263,11 +263,12 @@ async fn serve(
     }
     let searching = discovery::member_search_loop(seeds, introduction.clone(), current.clone());
     tokio::spawn(searching);
-    tokio::spawn(Arc::clone(&links).maintain_links(current.clone(), introduction.clone()));
+    Arc::clone(&links).maintain_links(current.clone(), introduction.clone());
     shared.take_up(&*open.store).await.map_err(unreadable)?;
     history_file::load_and_keep_saved(&config.dir).map_err(StartError::from_error)?;
     server.open();
     server.spawn_background_tasks();
+    tokio::spawn(announce_writers(server.clone()));
     tokio::spawn(schedule::run_backup_schedule(server.clone()));
     tokio::spawn(healing::healing_loop(server.clone()));
     tracing::info!("Ready to accept connections");
@@ -408,7 +409,7 @@ fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
     // the node as soon as it is disconnected can therefore find the directory still locked.
     let began = Instant::now();
     let opened = loop {
-        match DiskStore::open(&config.dir, options()) {
+        match ClosableStore::open(&config.dir, options()) {
             Err(OpenError::InUse(_)) if began.elapsed() < DIRECTORY_LOCK_TIMEOUT => {
                 std::thread::sleep(DIRECTORY_LOCK_RETRY)
             }
@@ -424,7 +425,7 @@ fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
         config.dir.display(),
         store.usage().disk_bytes
     );
-    Ok(Arc::new(ClosableStore::new(Box::new(store))))
+    Ok(Arc::new(store))
 }
 
 fn open_replica(
@@ -606,7 +607,7 @@ async fn establish_membership(
         );
         log_overridden_settings(config, &membership);
         first_load::warn_not_loaded(config, "this node has joined a cluster");
-        server::users::store_joined(store, &users).map_err(StartError::from_error)?;
+        store_joined_users(store, &users).map_err(StartError::from_error)?;
         let me = adopt_replaced_id(store, &membership, me)?;
         let id = me.id;
         if former.is_some() {

@@ -9,14 +9,14 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use super::StartError;
-use super::links::Links;
-use super::meeting::HandshakeContext;
-use super::peers::accept_peers;
 use super::unix_socket::SocketFile;
+use redynamo_admin::AdminPort;
 use redynamo_config::{Bind, Config};
+use redynamo_network::links::Links;
+use redynamo_network::meeting::HandshakeContext;
+use redynamo_network::peers::listen_for_peers;
 use redynamo_node::CurrentNode;
-use redynamo_server::listener::{ClientPort, Listener};
-use redynamo_server::{Server, admin};
+use redynamo_server::{ClientPort, Listener, Server};
 
 pub(crate) struct Listeners {
     clients: Vec<(Listener, ClientPort)>,
@@ -96,12 +96,12 @@ impl Listeners {
         introduction: &HandshakeContext,
     ) {
         for listener in self.peers.drain(..) {
-            self.serving.push(tokio::spawn(accept_peers(
+            self.serving.push(listen_for_peers(
                 listener,
                 current.clone(),
                 links.clone(),
                 introduction.clone(),
-            )));
+            ));
         }
     }
 
@@ -115,13 +115,13 @@ impl Listeners {
 
     /// Starts accepting client and admin connections.
     pub(crate) fn serve_clients(&mut self, server: &Arc<Server>) {
+        let admin = AdminPort::new(server);
         for listener in self.admin.drain(..) {
             self.serving
-                .push(tokio::spawn(admin::serve(listener, server.clone())));
+                .push(tokio::spawn(admin.clone().serve(listener)));
         }
         for (listener, port) in self.clients.drain(..) {
-            self.serving
-                .push(tokio::spawn(server.clone().accept(listener, port)));
+            self.serving.push(server.clone().listen(listener, port));
         }
     }
 }

@@ -24,6 +24,7 @@ pub mod aside;
 pub mod backup;
 mod blobs;
 pub mod capacity;
+mod closable;
 pub(crate) mod committer;
 mod damage;
 pub(crate) mod disk;
@@ -41,6 +42,7 @@ mod staged;
 mod suite;
 mod tables;
 pub mod tree;
+pub mod wait_group;
 mod waiters;
 mod wal;
 
@@ -52,6 +54,7 @@ use bytes::Bytes;
 
 pub use blobs::BlobWriter;
 pub use blobs::Blobs;
+pub use closable::ClosableStore;
 pub use committer::{CommitTicket, CommitWait};
 pub use committer::{Committer, SyncPolicy};
 pub use damage::{DAMAGE_HELP, Damage, DamagedPart};

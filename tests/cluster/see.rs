@@ -364,7 +364,6 @@ fn top_lists_the_nodes_and_can_be_quit_while_its_node_hangs() {
     let screen = Screen::of(&words);
     screen.wait_for("node-2");
     signal(cluster.nodes[0].pid(), "STOP");
-    // Match a single word, because only the changed part of a line is redrawn.
     screen.wait_for("silent");
     screen.press_q();
     let (output, said) = shown(&["doctor"], cluster.nodes[1].port);

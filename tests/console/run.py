@@ -19,7 +19,7 @@ from libraries import INSTALLED, PIP, install_node, install_once, node_programs
 modules = install_node("console-node", HERE / "package.json") / "node_modules"
 environment = {**os.environ, "NODE_PATH": str(modules), "PYTHONPATH": str(ROOT / "tests" / "clients")}
 if sys.argv[1:] == ["--lint"]:
-    node, scripts = node_programs() / "node", sorted((ROOT / "src/server/console/assets").glob("*.js"))
+    node, scripts = node_programs() / "node", sorted((ROOT / "src/admin/port/console/assets").glob("*.js"))
     commands = [
         [node, modules / ".bin/eslint", "--config", HERE / "eslint.config.cjs", *scripts],
         [node, modules / ".bin/tsc", "--noEmit", "--checkJs", "--strict", "--skipLibCheck", "--target", "es2023", *scripts],

@@ -8,7 +8,7 @@ const TYPED: &[&str] = &["replication", "coordinator", "node", "peer"];
 /// The files allowed to parse message text from another process into a type. Each formats and parses with the same table.
 const BOUNDARIES: &[&str] = &[
     "src/base/wording.rs",
-    "src/cli/error_code.rs",
+    "src/import/error_code.rs",
     "src/commands/core/known_error.rs",
     "src/commands/core/outcome.rs",
     "src/peer/objection.rs",

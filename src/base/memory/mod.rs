@@ -20,7 +20,7 @@
 //!   is answered         Budget::force (unread replies) delays the client's next requests
 //! ```
 //!
-//! [`MemoryShares`] divides the memory, and `server/memory_watch.rs` applies the result. The [`HEADROOM`] bounds the whole
+//! [`MemoryShares`] divides the memory, and `server/upkeep/memory_watch.rs` applies the result. The [`HEADROOM`] bounds the whole
 //! process, so resident memory also counts against its limit. A [`Turnstile`] reserves no memory: it is a FIFO queue that
 //! limits how much work starts at once.
 

@@ -1,6 +1,6 @@
 //! All users as this node knows them: the cluster's [`UserRecord`]s, and the node's own `requirepass`.
 //!
-//! This module does no I/O. It records changes, and `server::users` stores and replicates them.
+//! This module does no I/O. It records changes, and `server/shared/users.rs` stores and replicates them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

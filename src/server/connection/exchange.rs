@@ -21,9 +21,9 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use super::listener::close_and_drain;
 use super::{Connection, End, FLUSH_BYTES, closing};
 use crate::clients::Unread;
-use crate::listener::close_and_drain;
 use redynamo_base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use redynamo_base::memory::{HEADROOM, Share};
 use redynamo_base::metrics;

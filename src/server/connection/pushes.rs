@@ -2,7 +2,7 @@
 //! subscribers and monitors use this code.
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::pubsub::Inbox;
+use crate::clients::pubsub::Inbox;
 use redynamo_commands::core::handling::Mark;
 use redynamo_commands::{Call, Spec};
 use redynamo_resp::Arguments;

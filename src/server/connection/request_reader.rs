@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use smallvec::SmallVec;
 
 use super::Called;
-use crate::Server;
+use crate::dispatch::Server;
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Session, Spec};
 use redynamo_node::Node;

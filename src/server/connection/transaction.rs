@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Called, Connection, Running, credit};
-use crate::tracking::lists_reads;
+use crate::dispatch::tracking::lists_reads;
 use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::num::parse_i64;

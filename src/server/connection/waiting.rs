@@ -8,8 +8,8 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::sleep;
 
 use super::{Connection, End, Running};
-use crate::Server;
 use crate::clients::Unblock;
+use crate::dispatch::Server;
 use crate::observe::slow::HeldArguments;
 use redynamo_commands::acl::CallSite;
 use redynamo_commands::core::spec::Flags;

@@ -25,7 +25,7 @@ const MAX_BYTES: usize = 64;
 
 /// An estimate of the most used keys.
 #[derive(Debug, Default)]
-pub(crate) struct HotKeys {
+pub struct HotKeys {
     commands: Lanes<AtomicU64>,
     kept: Mutex<Kept>,
 }
@@ -68,7 +68,7 @@ impl HotKeys {
     }
 
     /// Returns keys with their estimated commands per second, the hottest first.
-    pub(crate) fn hottest(&self, now: Instant) -> Vec<(Bytes, f64)> {
+    pub fn hottest(&self, now: Instant) -> Vec<(Bytes, f64)> {
         let mut kept = self.kept.lock();
         kept.fade(now);
         let each = ONE_IN as f64 * std::f64::consts::LN_2 / HALF_LIFE.as_secs_f64();

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::system::{Process, wall};
-use crate::operate::int;
 use redynamo_base::limits::MAX_KEY_BYTES;
 use redynamo_base::rng::Rng;
+use redynamo_commands::core::call::int_reply;
 use redynamo_commands::core::facts::CpuFacts;
 use redynamo_commands::core::operator::{HotkeysOptions, HotkeysRequest};
 use redynamo_commands::{Answer, Call};
@@ -220,11 +220,11 @@ impl Measurement {
         let samples = selects && options.sample > 1;
         let slots = options.slots.as_ref().unwrap_or(own_slots);
         let mut fields = vec![
-            ("tracking-active", int(self.ended.is_none().into())),
-            ("sample-ratio", int(options.sample)),
+            ("tracking-active", Reply::Int(self.ended.is_none().into())),
+            ("sample-ratio", int_reply(options.sample)),
             ("selected-slots", ranges(slots)),
         ];
-        let mut add = |name, number| fields.push((name, int(number)));
+        let mut add = |name, number| fields.push((name, int_reply(number)));
         if samples {
             add("sampled-commands-selected-slots-us", sampled[0]);
         }
@@ -286,7 +286,7 @@ impl Ranking {
         let mut keys = Vec::from_iter(self.keys.iter().map(|(key, (weight, _))| (*weight, key)));
         keys.sort_unstable();
         let top = keys.into_iter().rev().take(count);
-        Reply::array(top.flat_map(|(weight, key)| [Reply::Bulk(key.clone()), int(weight)]))
+        Reply::array(top.flat_map(|(weight, key)| [Reply::Bulk(key.clone()), int_reply(weight)]))
     }
 }
 
@@ -295,7 +295,7 @@ fn ranges(slots: &BTreeSet<u16>) -> Reply {
     let slots: Vec<u64> = slots.iter().copied().map(u64::from).collect();
     let runs = slots.chunk_by(|slot, next| slot + 1 == *next);
     Reply::array(runs.map(|run| match run {
-        [first, .., last] => Reply::array([int(*first), int(*last)]),
-        single => Reply::array(single.iter().copied().map(int)),
+        [first, .., last] => Reply::array([int_reply(*first), int_reply(*last)]),
+        single => Reply::array(single.iter().copied().map(int_reply)),
     }))
 }

@@ -1,14 +1,21 @@
-//! What a node reports about itself: statistics, metrics, the slow log, traces and cluster surveys.
+//! What a node records about its commands and its process: statistics, the slow log, hot keys, traces and latency spikes.
 
-pub mod facts;
-pub(crate) mod hot;
+pub mod hot;
 pub(crate) mod key_costs;
-mod measure;
-pub(super) mod monitor;
-pub(crate) mod sampler;
-pub(crate) mod slow;
+pub(crate) mod monitor;
+pub mod sampler;
+pub mod slow;
 pub(crate) mod spans;
 pub(crate) mod spikes;
-pub(crate) mod stats;
-pub mod survey;
+pub mod stats;
 pub mod system;
+
+/// An optional value as `INFO` shows it.
+pub(crate) fn or_empty(value: Option<impl ToString>) -> String {
+    value.map(|it| it.to_string()).unwrap_or_default()
+}
+
+/// A boolean as `INFO` shows it.
+pub(crate) fn flag(yes: bool) -> String {
+    u8::from(yes).to_string()
+}

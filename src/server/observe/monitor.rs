@@ -9,38 +9,34 @@ use std::fmt::Write;
 use bytes::Bytes;
 
 use super::{slow, system};
-use crate::Server;
 use redynamo_base::id::Db;
-use redynamo_commands::core::host::Host;
 use redynamo_commands::core::session::Session;
-use redynamo_commands::core::spec::Flags;
 use redynamo_commands::{Call, Spec};
 
-impl Server {
-    /// Reports a client's command in database `db` to the monitors.
-    pub(crate) fn show(&self, session: &Session, db: Db, spec: &'static Spec, args: &[Bytes]) {
-        // Do not check the `SKIP_MONITOR` flag. Only script commands have it, and Redis shows those to `MONITOR` clients despite
-        // the flag.
-        if !self.pubsub.is_monitored() || spec.flags.has(Flags::ADMIN) {
-            return;
-        }
-        let from = if session.addr.is_empty() {
-            "unknown"
-        } else if session.is_unix {
-            &format!("unix:{}", session.addr.trim_end_matches(":0"))
-        } else {
-            &session.addr
-        };
-        let line = line(self.now_us(), db, from, spec, args);
-        let node = self.node();
-        node.executor.publisher().send_to_monitors(&[line]);
-    }
+/// Formats the `MONITOR` line for a client's command in database `db`.
+pub(crate) fn line_of_client(
+    session: &Session,
+    db: Db,
+    spec: &'static Spec,
+    args: &[Bytes],
+) -> Bytes {
+    let from = if session.addr.is_empty() {
+        "unknown"
+    } else if session.is_unix {
+        &format!("unix:{}", session.addr.trim_end_matches(":0"))
+    } else {
+        &session.addr
+    };
+    line(now_us(), db, from, spec, args)
 }
 
 /// Formats the `MONITOR` line for a command called by a script.
 pub(crate) fn line_of_script(db: Db, call: &Call) -> Bytes {
-    let now_us = u64::try_from(system::wall().as_micros()).unwrap_or(u64::MAX);
-    line(now_us, db, "lua", call.spec, call.args)
+    line(now_us(), db, "lua", call.spec, call.args)
+}
+
+fn now_us() -> u64 {
+    u64::try_from(system::wall().as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Formats a `MONITOR` line, such as `1339518083.107412 [0 127.0.0.1:60866] "get" "key"`.

@@ -2,21 +2,16 @@
 //! key counts).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::sleep;
 
 use super::stats::Stats;
 use super::system::{self, now_ms};
-use crate::Server;
 use redynamo_base::id::{Db, Region};
 use redynamo_commands::core::facts::KeyspaceFacts;
 use redynamo_node::CurrentNode;
 use redynamo_replica::KeyCounts;
-
-const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Samples {
@@ -65,7 +60,7 @@ impl Samples {
     }
 
     /// Returns the commands, input bytes and output bytes per second.
-    pub(super) fn rates(&self) -> (u64, f64, f64) {
+    pub(crate) fn rates(&self) -> (u64, f64, f64) {
         (self.commands_per_s, self.input_per_s, self.output_per_s)
     }
 
@@ -105,7 +100,7 @@ impl Sums {
 }
 
 /// Collects this node's rates and peaks, and the cluster-wide key count of each database, once a second.
-pub(crate) struct Sampler {
+pub struct Sampler {
     current: CurrentNode,
     samples: Mutex<Samples>,
 }
@@ -153,7 +148,7 @@ impl Sampler {
 
     /// The databases that have keys: local counts on a single node, otherwise the latest sample of
     /// the cluster.
-    pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
+    pub fn keyspace(&self) -> Vec<KeyspaceFacts> {
         let mut tallies = if self.is_alone() {
             self.tallies(|_| true)
         } else {
@@ -172,7 +167,7 @@ impl Sampler {
     }
 
     /// Counts the keys that this node coordinates, per database. The counts of all nodes add up to the cluster's.
-    pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, KeyCounts> {
+    pub fn coordinated_keyspace(&self) -> BTreeMap<Db, KeyCounts> {
         let view = self.current.get().executor.view().load_full();
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
     }
@@ -236,21 +231,10 @@ impl Sampler {
     }
 }
 
-impl Server {
-    /// Takes samples and checks client buffers once a second.
-    pub(crate) async fn sample_loop(self: Arc<Self>) {
-        loop {
-            sleep(PAUSE).await;
-            self.pubsub.check_limits();
-            self.clients.wake_idle();
-            self.sampler.sample(&self.stats).await;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
     fn rates_are_computed_between_consecutive_samples() {

@@ -26,7 +26,7 @@ pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 
 /// The latest slow commands, and the settings that select them.
 #[derive(Debug, Default)]
-pub(crate) struct SlowLog {
+pub struct SlowLog {
     /// The minimum duration of a logged command, in microseconds; `u64::MAX` disables the log.
     threshold: AtomicU64,
     limit: AtomicUsize,
@@ -116,12 +116,13 @@ impl SlowLog {
     }
 
     /// Returns the latest `count` entries, newest first.
-    pub(crate) fn latest(&self, count: usize) -> Vec<SlowEntry> {
+    pub fn latest(&self, count: usize) -> Vec<SlowEntry> {
         let kept = self.kept.lock();
         kept.entries.iter().take(count).cloned().collect()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    #[allow(clippy::len_without_is_empty, reason = "no caller needs it")]
+    pub fn len(&self) -> usize {
         self.kept.lock().entries.len()
     }
 

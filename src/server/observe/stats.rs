@@ -48,13 +48,13 @@ pub struct CommandStats {
     /// Calls that ran.
     pub calls: Sum,
     /// The total duration of the calls, in microseconds.
-    pub(crate) usec: Sum,
+    pub usec: Sum,
     /// Calls that ran and returned an error.
     pub failed: Sum,
     /// Calls that were refused before they ran.
     pub rejected: Sum,
     /// The latency histogram: a call count for each bound in [`BUCKETS_US`], and one for longer calls.
-    pub(crate) buckets: [Sum; BUCKETS_US.len() + 1],
+    pub buckets: [Sum; BUCKETS_US.len() + 1],
 }
 
 /// Everything that a server counts.
@@ -72,11 +72,11 @@ pub struct ThreadCounts {
     /// Connections accepted.
     pub connections: Sum,
     /// Connections refused.
-    pub(crate) rejected_connections: Sum,
+    pub rejected_connections: Sum,
     /// Bytes read from clients.
-    pub(crate) input_bytes: Sum,
+    pub input_bytes: Sum,
     /// Bytes written to clients.
-    pub(crate) output_bytes: Sum,
+    pub output_bytes: Sum,
     /// The number of reads from client sockets.
     pub(crate) reads: Sum,
     /// The number of writes to client sockets.
@@ -84,9 +84,9 @@ pub struct ThreadCounts {
     /// The number of key lookups that found the key.
     pub hits: Sum,
     /// Keys that a command asked for and did not find.
-    pub(crate) misses: Sum,
+    pub misses: Sum,
     /// Requests with an unknown command.
-    pub(crate) unknown_commands: Sum,
+    pub unknown_commands: Sum,
 }
 
 /// The statistics of all commands, in the order of the command table.
@@ -123,7 +123,7 @@ impl Stats {
     }
 
     /// Counts a call that ran.
-    pub(crate) fn ran(&self, spec: &'static Spec, took: Duration, failed: bool) {
+    pub fn ran(&self, spec: &'static Spec, took: Duration, failed: bool) {
         let Some(stats) = self.of(spec).filter(|_| COUNTS_ANYTHING) else {
             return;
         };
@@ -135,7 +135,7 @@ impl Stats {
     }
 
     /// Counts keyspace hits and misses from the reply of a read. Integer replies (`EXISTS`, `STRLEN`) are not counted.
-    pub(crate) fn looked_up(&self, spec: &Spec, reply: &Reply) {
+    pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
         if !matches!(spec.run, Handler::Read(_)) {
             return;
         }
@@ -181,7 +181,7 @@ impl Stats {
     }
 
     /// Counts of error replies, by a fixed set of codes that no client can extend.
-    pub(crate) fn known_errors(&self) -> BTreeMap<&'static str, u64> {
+    pub fn known_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut known = BTreeMap::new();
         for error in &self.errors {
             let ours = CODES.split(' ').find(|code| code == error.key());

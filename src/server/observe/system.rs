@@ -22,14 +22,14 @@ pub struct Process {
     pub system_us: u64,
     pub user_us: u64,
     /// Resident memory, in bytes.
-    pub(crate) resident: u64,
+    pub resident: u64,
     /// Address space, in bytes.
-    pub(crate) virtual_memory: u64,
-    pub(crate) open_fds: u64,
+    pub virtual_memory: u64,
+    pub open_fds: u64,
     /// The limit on open file descriptors.
-    pub(crate) max_fds: u64,
+    pub max_fds: u64,
     /// The process start time, in seconds since the Unix epoch.
-    pub(crate) started_s: f64,
+    pub started_s: f64,
 }
 
 impl Process {
@@ -127,7 +127,7 @@ pub(crate) fn wall() -> std::time::Duration {
 }
 
 /// Bytes that the program has allocated.
-pub(crate) fn allocated() -> u64 {
+pub fn allocated() -> u64 {
     // jemalloc refreshes its statistics only when its epoch advances.
     let _ = epoch::advance();
     stats::allocated::read().unwrap_or_default() as u64
@@ -231,6 +231,14 @@ fn auxiliary(wanted: u64, otherwise: u64) -> u64 {
 /// The wall clock, in milliseconds since the epoch.
 pub fn now_ms() -> u64 {
     wall().as_millis() as u64
+}
+
+/// Returns 40 random hex digits.
+pub(crate) fn run_id() -> String {
+    let mut random = [0u8; 20];
+    // Without randomness the id is all zeros, which is acceptable because it is only informational.
+    let _ = getrandom::fill(&mut random);
+    random.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

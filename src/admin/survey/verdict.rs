@@ -1,0 +1,78 @@
+//! The first line of `status` and `doctor`: whether keys can be read and written, and how many more nodes may fail.
+
+use super::{Own, Survey};
+use crate::words::count_of_nodes;
+use redynamo_replication::routing::availability::{Availability, KeyspaceCoverage};
+
+impl Own {
+    /// Returns the availability that the node reports, if its report has one.
+    pub(crate) fn availability(&self) -> Option<Availability> {
+        Some(Availability {
+            serves: self.text("not_serving").is_empty(),
+            readable: KeyspaceCoverage::from_name(self.text("keys_readable"))?,
+            writable: KeyspaceCoverage::from_name(self.text("keys_writable"))?,
+            needs_stand_ins: self.is("stand_ins_needed"),
+            failures_tolerated: self.number("failures_tolerated") as usize,
+        })
+    }
+}
+
+impl Survey {
+    /// Returns the cluster's availability, on which the nodes may disagree. Among the nodes that can serve the most keys, uses
+    /// the report that tolerates the fewest further failures. Also returns how many nodes can serve fewer keys.
+    pub(crate) fn availability(&self) -> Option<(Availability, usize)> {
+        let all = || self.answered().filter_map(|(_, own)| own.availability());
+        let keys = |it: &Availability| (it.writable, it.readable);
+        let most = all().map(|it| keys(&it)).max()?;
+        let best = all().filter(|it| keys(it) == most);
+        let cautious = best.min_by_key(|it| (it.failures_tolerated, !it.needs_stand_ins))?;
+        Some((cautious, all().filter(|it| keys(it) < most).count()))
+    }
+
+    pub(super) fn attendance(&self) -> String {
+        let first = self.answered().next();
+        let name = first.map_or("?", |(_, own)| own.text("cluster_name"));
+        let (answered, nodes) = (self.answered().count(), self.nodes.len());
+        format!("{name}: {answered} of {nodes} nodes answer")
+    }
+
+    /// Returns the summary line of `status` and `doctor`.
+    pub fn verdict(&self) -> String {
+        let begin = self.attendance();
+        let Some((available, worse)) = self.availability() else {
+            return format!(
+                "{begin}, but their version is too old to report whether keys can be read and written"
+            );
+        };
+        let except = match worse {
+            0 => String::new(),
+            _ => format!(" (but not at {})", count_of_nodes(worse)),
+        };
+        let may_fail = count_of_nodes(available.failures_tolerated);
+        format!(
+            "{begin}, {}{except}, {may_fail} may fail",
+            served_keys(available)
+        )
+    }
+}
+
+/// Returns a phrase that says whether all, some or no keys can be read and written.
+pub(super) fn served_keys(available: Availability) -> String {
+    let keys = |share| match share {
+        KeyspaceCoverage::No => "NO keys",
+        KeyspaceCoverage::Some => "ONLY SOME keys",
+        KeyspaceCoverage::All => "all keys",
+    };
+    match (available.readable, available.writable) {
+        (KeyspaceCoverage::No, KeyspaceCoverage::No) => "NO keys can be read or written".to_owned(),
+        (KeyspaceCoverage::All, KeyspaceCoverage::All) if available.needs_stand_ins => {
+            "all keys can be written, but reads MAY MISS earlier writes".to_owned()
+        }
+        (read, written) if read == written => format!("{} can be read and written", keys(read)),
+        (read, written) => format!(
+            "{} can be read, {} can be written",
+            keys(read),
+            keys(written)
+        ),
+    }
+}

@@ -1,0 +1,114 @@
+//! Enforces ACL rights: before each command, and when a client's user changes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use super::Server;
+use redynamo_base::id::{Db, NodeId};
+use redynamo_commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
+use redynamo_commands::{Call, CommandError, Session};
+use redynamo_executor::access::AccessControl;
+use redynamo_peer::{Response, ServerRequest};
+use redynamo_storage::{CommitTicket, StoreError};
+
+impl Server {
+    /// Checks that the client may run this command in `db`.
+    ///
+    /// # Errors
+    /// The error reply for the client.
+    pub(crate) fn admits(
+        &self,
+        session: &mut Session,
+        call: &Call,
+        db: Db,
+    ) -> Result<(), CommandError> {
+        self.refresh(session);
+        session.admits(call.spec)?;
+        self.admits_while_starting(session, call)?;
+        session.may(call, db).map_err(|denial| {
+            let command = if session.executes {
+                "exec".to_owned()
+            } else {
+                call.spec.full_name()
+            };
+            self.log_and_describe_denial(session, &command, &denial, session.context())
+                .into()
+        })
+    }
+
+    /// Returns whether `protected-mode` rejects a client at `peer`: the address is not loopback, and no password is required.
+    pub fn is_protected_from(&self, peer: SocketAddr) -> bool {
+        !peer.ip().to_canonical().is_loopback()
+            && self.settings.config().protected_mode
+            && self.accounts.users().is_open()
+    }
+
+    /// Applies changes of the ACL user to a session. The session closes if the user was deleted or lost access to a subscribed
+    /// channel.
+    #[inline]
+    pub(crate) fn refresh(&self, session: &mut Session) {
+        if session.early.is_some() {
+            self.confirm_early_login(session);
+        }
+        if session.is_behind(self.accounts.users()) {
+            session.catch_up(self.accounts.users());
+            session.closing |= self.accounts.has_forbidden_subscription(session);
+        }
+    }
+
+    /// Resolves when the session's ACL user loses permission to run `call`.
+    pub(crate) async fn revoked(&self, session: &mut Session, call: &Call<'_>, db: Db) -> Denial {
+        let mut changes = self.accounts.changes();
+        loop {
+            self.refresh(session);
+            if let Err(denial) = session.may(call, db) {
+                return denial;
+            }
+            // This cannot fail, because the channel's sender lives as long as the server.
+            let _ = changes.changed().await;
+        }
+    }
+}
+
+impl AccessControl for Server {
+    fn all_users(&self) -> &Users {
+        self.accounts.users()
+    }
+
+    fn merge_peer_users(&self, records: &[UserRecord]) -> Result<Option<CommitTicket>, StoreError> {
+        self.accounts.merge_users(records)
+    }
+
+    fn store_and_broadcast_users(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.accounts.enforce(None);
+        Box::pin(self.accounts.spread_users())
+    }
+
+    fn answer_server_request(
+        self: Arc<Self>,
+        from: NodeId,
+        request: ServerRequest,
+    ) -> BoxFuture<'static, Response> {
+        match request {
+            ServerRequest::Inspect { request } => self.admin.answer_inspection(self, request),
+            request => self.shared.clone().answer(from, request),
+        }
+    }
+
+    fn log_and_describe_denial(
+        &self,
+        session: &Session,
+        command: &str,
+        denial: &Denial,
+        context: CallSite,
+    ) -> String {
+        // Redis treats a denied `SORT` pattern as an ordinary command error, and omits it from `ACL LOG`.
+        if denial.reason != DenialReason::UnnamedKeys {
+            self.accounts
+                .log_denial(session, &session.user, command, denial, context);
+        }
+        denial.error(&session.user, context)
+    }
+}

@@ -1,0 +1,316 @@
+//! Runs a script for a client, as one atomic step over any keys. A script that declares no keys is routed by the first that it uses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Server;
+use super::tracking::lists_reads;
+use redynamo_commands::core::errors::check_key_length;
+use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::spec::Handler;
+use redynamo_commands::script_host::verify::{forbidden, may_call, verify};
+use redynamo_commands::scripting::ScriptCall;
+use redynamo_commands::{Call, CommandError, Session, Spec};
+use redynamo_executor::scripts::read_keys;
+use redynamo_executor::scripts::script::{self, ResolvedScript};
+use redynamo_lua::{self as lua, Called, ScriptHost};
+use redynamo_node::Node;
+use redynamo_replication::shared::running_scripts;
+use redynamo_replication::{CommandResult, StartedCommand, Task};
+use redynamo_resp::{Arguments, Reply};
+
+/// A client's call of a script or function, with everything needed to run it.
+struct Calling {
+    server: Arc<Server>,
+    node: Arc<Node>,
+    found: ResolvedScript,
+    args: Arguments,
+    called: ScriptCall,
+    quorum: Quorum,
+}
+
+impl Server {
+    pub(crate) fn start_script(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        session: &Session,
+        called: ScriptCall,
+        args: Arguments,
+        quorum: Quorum,
+    ) -> StartedCommand {
+        let catalog = node.executor.script_catalog();
+        let known = catalog.resolve_locally(&called.script);
+        let (script, executor) = (called.script.clone(), node.executor.clone());
+        let (server, node) = (self.clone(), node.clone());
+        let calling = move |found| Calling {
+            server,
+            node,
+            found,
+            args,
+            called,
+            quorum,
+        };
+        match known {
+            Ok(found) => calling(found).start(session),
+            Err(Some(refused)) => StartedCommand::Done(refused.into()),
+            Err(None) => {
+                let session = session.clone();
+                StartedCommand::Later(Box::pin(async move {
+                    match executor.script_catalog().find_script(&script).await {
+                        Ok(found) => calling(found).run(session).await,
+                        Err(refused) => refused.into(),
+                    }
+                }))
+            }
+        }
+    }
+
+    /// Whether a command is a script that may write.
+    pub(crate) async fn is_writing_script(
+        &self,
+        node: &Node,
+        spec: &'static Spec,
+        args: &Arguments,
+    ) -> bool {
+        let Handler::Script(run) = spec.run else {
+            return false;
+        };
+        let Some(called) = run(&Call { spec, args }).ok().filter(|it| !it.read_only) else {
+            return false;
+        };
+        let catalog = node.executor.script_catalog();
+        let found = catalog.find_script(&called.script).await.ok();
+        !found.is_some_and(|found| found.permissions.no_writes)
+    }
+
+    /// Builds the internal `.EVAL` command that runs a script inside a transaction. Returns an error reply if the script is
+    /// unknown or not allowed to run.
+    pub(crate) async fn held_script(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        session: &Session,
+        called: ScriptCall,
+        args: &Arguments,
+    ) -> Result<Arguments, Reply> {
+        let catalog = node.executor.script_catalog();
+        let found = catalog.find_script(&called.script).await?;
+        let (server, node, args) = (self.clone(), node.clone(), args.clone());
+        let calling = Calling {
+            server,
+            node,
+            found,
+            args,
+            called,
+            quorum: session.quorum,
+        };
+        let place = calling.keys().first().cloned().unwrap_or_default();
+        match calling.refusal(session) {
+            Some(refused) => Err(refused),
+            None => Ok(calling.task(session, &place).args),
+        }
+    }
+}
+
+/// Returns the task of a script that can wait in a pipeline: this node knows it, it may run, and it names its first key.
+pub(crate) fn script_for_pipeline(
+    server: &Arc<Server>,
+    node: &Arc<Node>,
+    session: &Session,
+    spec: &'static Spec,
+    args: &Arguments,
+) -> Option<Task> {
+    let Handler::Script(parse) = spec.run else {
+        return None;
+    };
+    let call = Call { spec, args };
+    // Resolving an `EVAL` stores its script, which takes the right to call it.
+    if !spec.allows(args.len())
+        || !session.authenticated
+        || session.tracking.is_some()
+        || session.may(&call, session.db).is_err()
+    {
+        return None;
+    }
+    let called = parse(&call).ok()?;
+    let calling = Calling {
+        server: server.clone(),
+        node: node.clone(),
+        found: node
+            .executor
+            .script_catalog()
+            .resolve_locally(&called.script)
+            .ok()?,
+        args: args.clone(),
+        called,
+        quorum: session.quorum,
+    };
+    let place = calling.keys().first().filter(|key| !key.is_empty())?;
+    calling
+        .refusal(session)
+        .is_none()
+        .then(|| calling.task(session, place))
+}
+
+impl Calling {
+    fn keys(&self) -> &[Bytes] {
+        self.args.get(self.called.keys.clone()).unwrap_or_default()
+    }
+
+    fn rest(&self) -> &[Bytes] {
+        self.args.get(self.called.keys.end..).unwrap_or_default()
+    }
+
+    fn read_only(&self) -> bool {
+        self.called.read_only || self.found.permissions.no_writes
+    }
+
+    /// Returns the name of the invoking command, such as `EVAL`.
+    fn command(&self) -> &[u8] {
+        self.args.first().map_or(&[], |name| name)
+    }
+
+    /// The error if the script's flags forbid this call, or if a key is too long.
+    fn refusal(&self, session: &Session) -> Option<Reply> {
+        let too_long = || {
+            let checked = self.keys().iter().try_for_each(check_key_length);
+            checked.err().map(CommandError::into_reply)
+        };
+        forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(too_long)
+    }
+
+    async fn run(self, session: Session) -> CommandResult {
+        let node = self.node.clone();
+        node.executor.await_finished(self.start(&session)).await
+    }
+
+    fn start(self, session: &Session) -> StartedCommand {
+        if let Some(refused) = self.refusal(session) {
+            return StartedCommand::Done(refused.into());
+        }
+        let executor = self.node.executor.clone();
+        let place = match self.keys().first() {
+            None if self.quorum.report || !executor.view().load().is_sole_member() => {
+                match self.first_key(session) {
+                    Ok(place) => place,
+                    Err(reply) => return StartedCommand::Done(reply.into()),
+                }
+            }
+            first => first.cloned(),
+        };
+        let place = place.unwrap_or_default();
+        let started =
+            match executor.start_atomic_cross_slot_task(self.task(session, &place), session.mode) {
+                StartedCommand::Done(finished) if !finished.needs_other_regions() => {
+                    return StartedCommand::Done(self.for_client(session, finished));
+                }
+                StartedCommand::Committed(finished, ticket) => {
+                    return StartedCommand::Committed(self.for_client(session, finished), ticket);
+                }
+                started => started,
+            };
+        let session = session.clone();
+        StartedCommand::Later(Box::pin(async move {
+            let mut finished = executor.await_finished(started).await;
+            if finished.needs_other_regions() {
+                let task = self.task(&session, &place);
+                finished =
+                    Box::pin(self.server.run_with_questions(&self.node, &session, task)).await;
+            }
+            self.for_client(&session, finished)
+        }))
+    }
+
+    /// Finds the first key of a script that declares none; `None` if its first command has no key.
+    /// If the script calls no command, `Err` holds its reply.
+    fn first_key(&self, session: &Session) -> Result<Option<Bytes>, Reply> {
+        let mut probe = FirstKeyProbe {
+            session,
+            read_only: self.read_only(),
+            found: None,
+        };
+        let run = self.begin();
+        let input = lua::ScriptInput {
+            program: &self.found.program,
+            function: self.found.function.as_ref(),
+            keys: self.keys(),
+            args: self.rest(),
+            overseer: run.0.clone(),
+        };
+        let reply = lua::run(&input, &mut probe);
+        probe.found.ok_or(reply)
+    }
+
+    /// Registers the script as running, without locking any data.
+    fn begin(&self) -> running_scripts::RunGuard {
+        let (program, function) = (&self.found.program, &self.found.function);
+        let name = function.as_ref().unwrap_or(&program.sha).clone();
+        let executor = &self.node.executor;
+        let given = self.args.get(2..).unwrap_or_default();
+        let running = executor.scripts().running();
+        running.register_script_run(executor.env(), name, given, function.is_some())
+    }
+
+    /// Builds the task that runs the script. `place` is the key by which the task is routed.
+    fn task(&self, session: &Session, place: &Bytes) -> Task {
+        let (keys, rest) = (self.keys(), self.rest());
+        let mut task = script::build_eval_task(
+            session.db,
+            self.quorum,
+            &self.found,
+            self.read_only(),
+            session.caller(self.command()),
+            place,
+            (keys, rest),
+        );
+        // This node has just confirmed or withdrawn its finding that the data is too large; the coordinator's may be outdated.
+        let credit = self.node.executor.write_credit();
+        if self.found.permissions.allow_oom
+            || credit.is_throttling_writes() && !credit.is_data_limit_reached()
+        {
+            script::exempt_from_max_data(&mut task);
+        }
+        task.requester.clone_from(&session.requester);
+        if lists_reads(session, self.quorum) {
+            script::enable_read_key_reporting(&mut task);
+        }
+        task
+    }
+
+    /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
+    fn for_client(&self, session: &Session, mut finished: CommandResult) -> CommandResult {
+        if lists_reads(session, self.quorum) {
+            finished.reply = read_keys::track_and_strip_read_keys(
+                finished.reply,
+                &self.server.tracking,
+                session.id,
+            );
+        }
+        finished
+    }
+}
+
+/// Aborts a script at its first command, and records that command's first key.
+struct FirstKeyProbe<'a> {
+    session: &'a Session,
+    read_only: bool,
+    found: Option<Option<Bytes>>,
+}
+
+impl ScriptHost for FirstKeyProbe<'_> {
+    fn call(&mut self, args: Arguments) -> Called {
+        match verify(&args, self.read_only) {
+            Ok(spec) => {
+                let call = Call { spec, args: &args };
+                let first = call.keys().next();
+                self.found = Some(first.filter(|key| check_key_length(key).is_ok()).cloned());
+                Called::Ended
+            }
+            Err(refused) => Called::Answered(refused),
+        }
+    }
+
+    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+        may_call(Some(self.session), args, self.session.db)
+    }
+}
