@@ -2,15 +2,8 @@
 
 use super::source::{Source, check, sources};
 
-/// Markers of unfinished work that no file may contain.
-const BANNED: &[&str] = &[
-    "todo!",
-    "unimplemented!",
-    "dbg!",
-    "for now,",
-    "for now.",
-    "FIXME",
-];
+/// Markers of unfinished work that no file may contain. Clippy finds the macros for that.
+const BANNED: &[&str] = &["for now,", "for now.", "FIXME"];
 
 /// The soft and hard limits on a file's length, in lines.
 const LONG: usize = 600;
@@ -76,8 +69,8 @@ fn the_lints_detect_deliberate_violations() {
         |rule: fn(&Source) -> Vec<String>, path: &str, text: &str| rule(&Source::new(path, text));
 
     assert_eq!(
-        found(banned_words, "src/a.rs", "fn f() {\n    todo!()\n}"),
-        ["src/a.rs:2: 'todo!'"]
+        found(banned_words, "src/a.rs", "fn f() {\n    // FIXME\n}"),
+        ["src/a.rs:2: 'FIXME'"]
     );
     assert_eq!(
         found(banned_words, "src/a.rs", "// Good enough for now.").len(),

@@ -1,4 +1,4 @@
-//! Finds which file of `src/` imports which, outside of test code.
+//! Finds which file of a crate imports which, outside of test code.
 //!
 //! Every path counts, in a `use` or in an expression, and leads through re-exports to the file that
 //! defines the item. Not seen: method calls, and the names that a glob brings in.
@@ -43,13 +43,12 @@ struct Modules<'a> {
     mentions: Vec<Mention<'a>>,
 }
 
-/// Returns all imports among the files of one top-level module.
+/// Returns all imports among the files of the crate in `src/{room}`.
 pub fn imports_in<'a>(room: &str, sources: &'a [Source]) -> Vec<Import<'a>> {
     let mut modules = Modules::default();
     for source in sources {
         if source.room() == Some(room) && !source.is_test() {
-            let stem = source.path.trim_end_matches(".rs").trim_end_matches("/mod");
-            let module: Segments = stem.split('/').skip(1).collect();
+            let module: Segments = source.module().split('/').collect();
             modules.read(source, &module, &source.code_tokens());
         }
     }
@@ -138,12 +137,12 @@ impl<'a> Modules<'a> {
         at
     }
 
-    /// Turns a path as written in `module` into the one from the crate's root to the definition.
+    /// Turns a path as written in `module` into the one from `src/` to the definition.
     fn resolve(&self, module: &[&'a str], path: &[&'a str], depth: usize) -> Segments<'a> {
         let mut full = module.to_vec();
         for segment in path {
             match *segment {
-                "crate" => full.clear(),
+                "crate" => full.truncate(1),
                 "super" => {
                     full.pop();
                 }
@@ -192,28 +191,27 @@ fn the_import_scanner_resolves_paths_and_ignores_test_code() {
     for (text, imported) in [
         ("use super::b::B;", true),
         ("use super::b::*;", true),
-        ("use crate::ring::b;", true),
-        ("use super::super::ring::b::B;", true),
+        ("use crate::b;", true),
         (
             "use super::{\n    c::{self as d, C},\n    b::{B},\n};",
             true,
         ),
         ("fn f() { super::b::g::<u8>() }", true),
         ("use super::Renamed;", true),
-        ("use crate::ring::{self as r};\nfn f(_: r::b::B) {}", true),
+        ("use crate::{self as r};\nfn f(_: r::b::B) {}", true),
         ("mod inner { use super::super::b::B; }", true),
         ("#[cfg(test)]\nmod tests;\nuse super::b::B;", true),
         ("struct S { #[cfg(test)] a: u8, b: super::b::B }", true),
         ("mod inner { use super::b::B; }", false),
-        ("use crate::node::b::B;", false),
+        ("use redynamo_node::b::B;", false),
         ("use memchr::memchr;", false),
         ("/// [`super::b::B`]\nconst S: &str = \"super::b\";", false),
         ("#[cfg(test)]\nuse super::{c, b::B};", false),
         ("#[cfg(test)]\nfn f<T, U>() { super::b::g() }", false),
-        ("#[cfg(test)]\nmod tests { use crate::ring::b; }", false),
+        ("#[cfg(test)]\nmod tests { use crate::b; }", false),
     ] {
         let sources = [
-            Source::new("src/ring/mod.rs", "pub use b::B as Renamed;"),
+            Source::new("src/ring/lib.rs", "pub use b::B as Renamed;"),
             Source::new("src/ring/a.rs", text),
             Source::new("src/ring/b.rs", "pub struct B;"),
         ];

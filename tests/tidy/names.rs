@@ -33,6 +33,7 @@ const FOREIGN: &[&str] = &["manual_journal_persist"];
 
 /// File names that may occur three times or more in `src/`, because all such files are about the same topic.
 const SAME_TOPIC: &[&str] = &[
+    "lib.rs",
     "mod.rs",
     "tests.rs",
     "backup.rs",
@@ -54,7 +55,7 @@ fn public_type(line: &str) -> Option<&str> {
     (public && is_type && !name.is_empty()).then_some(name)
 }
 
-/// Reports public type names declared in more than one top-level module.
+/// Reports public type names declared in more than one crate.
 fn repeated_types(sources: &[Source]) -> Vec<String> {
     let mut declared = BTreeMap::new();
     let mut found = Vec::new();
@@ -134,7 +135,7 @@ fn identifiers_contain_no_deprecated_terms() {
 fn the_lint_detects_duplicate_names_and_deprecated_terms() {
     for (path, text, violations) in [
         ("src/node/a.rs", "pub enum Step {}", 1),
-        ("src/env.rs", "pub(crate) type Step<T> = T;", 1),
+        ("src/log.rs", "pub(crate) type Step<T> = T;", 1),
         ("src/node/a.rs", "pub(super) struct Step;", 0),
         ("src/ring/b.rs", "pub struct Step;", 0),
     ] {

@@ -2,8 +2,8 @@
 
 use super::source::{Source, Token, check, is_in_identifier};
 
-/// The modules whose errors are enums.
-const TYPED: &[&str] = &["replication", "coordinator", "node", "peer"];
+/// The crates whose errors are enums.
+const TYPED: &[&str] = &["replication", "executor", "node", "peer"];
 
 /// The files allowed to parse message text from another process into a type. Each formats and parses with the same table.
 const BOUNDARIES: &[&str] = &[

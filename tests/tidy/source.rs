@@ -17,7 +17,13 @@ impl Source {
         }
     }
 
-    /// Returns the top-level module of a file in `src/`.
+    /// The path of the file's module from `src/`, such as `replication/step`.
+    pub fn module(&self) -> &str {
+        let stem = self.path.trim_start_matches("src/").trim_end_matches(".rs");
+        stem.trim_end_matches("/mod").trim_end_matches("/lib")
+    }
+
+    /// Returns the crate of a file in `src/`, or its module in the top crate.
     pub fn room(&self) -> Option<&str> {
         let inner = self.path.strip_prefix("src/")?;
         let name = inner.split('/').next().unwrap_or(inner);

@@ -1,4 +1,4 @@
-//! The rules of this codebase that the compiler does not check, one module for each topic.
+//! The rules of this codebase that neither the compiler nor clippy checks, one module for each topic.
 //!
 //! Each check is a function of source text, and has a test with deliberate violations.
 
@@ -10,7 +10,6 @@ mod files;
 mod imports;
 mod names;
 mod outcomes;
-mod rooms;
 mod source;
 mod style;
 mod tiers;

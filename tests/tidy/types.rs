@@ -7,7 +7,7 @@ use super::source::{Source, Token, assert_none, group_length, item_length, sourc
 /// The limit for all inherent `impl` blocks of a type together, without test code.
 const MAX_METHODS: usize = 80;
 
-/// The types that consist of parts, each with its module. A part is a struct of that module that one of the fields names.
+/// The types that consist of parts, each with its crate. A part is a struct of that crate that one of the fields names.
 const COMPOSED: &[(&str, &str)] = &[
     ("replica", "Replica"),
     ("replica", "RowReader"),
@@ -16,7 +16,7 @@ const COMPOSED: &[(&str, &str)] = &[
     ("replica", "AntiEntropy"),
     ("replica", "Reclaimer"),
     ("replication", "Router"),
-    ("coordinator", "Coordinator"),
+    ("executor", "Executor"),
     ("server", "Server"),
     ("server", "Connection"),
 ];
@@ -97,7 +97,11 @@ impl<'a> Types<'a> {
     fn resolve(&self, name: &str, user: &Source) -> Option<&Item<'a>> {
         let named = self.declarations.iter().filter(|item| item.name == name);
         named.max_by_key(|item| {
-            let pairs = module(item.source).split('/').zip(module(user).split('/'));
+            let pairs = item
+                .source
+                .module()
+                .split('/')
+                .zip(user.module().split('/'));
             (
                 pairs.take_while(|(a, b)| a == b).count(),
                 is_within(user, item.source),
@@ -161,13 +165,9 @@ impl<'a> Types<'a> {
     }
 }
 
-fn module(source: &Source) -> &str {
-    source.path.trim_end_matches(".rs").trim_end_matches("/mod")
-}
-
 /// Whether `source` is the file `home`, or lies in the folder of its submodules.
 fn is_within(source: &Source, home: &Source) -> bool {
-    let rest = module(source).strip_prefix(module(home));
+    let rest = source.module().strip_prefix(home.module());
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -263,7 +263,7 @@ fn the_lint_detects_components_that_break_encapsulation() {
     ] {
         let sources = [
             Source::new(
-                "src/node/mod.rs",
+                "src/node/lib.rs",
                 &format!("pub struct Whole {{ {whole} }}"),
             ),
             Source::new("src/node/part.rs", &format!("pub struct Part {part}")),

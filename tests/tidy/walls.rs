@@ -1,104 +1,110 @@
-//! Walls inside the large rooms: `commands/core` stands alone, parts import nothing above them, and imports form no circles.
+//! Walls inside the large crates, where the compiler allows any import.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::imports::{Import, imports_in};
 use super::source::{Source, assert_none, sources};
 
-/// For each module, the files that must not form an import cycle. A name also covers the folder of that name.
-const NO_CIRCLE: &[(&str, &[&str])] = &[(
-    "replica",
-    &[
-        "region",
-        "cache/row_cache",
-        "cache/region_rows",
-        "cache/ranks",
-        "sync/in_flight",
-    ],
-)];
-
-/// A module, one of its files or folders, and the others that this one must not import.
-const ONE_WAY: &[(&str, &str, &[&str])] = &[
-    ("replica", "read", &["apply", "step", "reclaim"]),
-    (
-        "replica",
-        "long_work",
-        &["read", "apply", "step", "sync", "reclaim"],
-    ),
-    (
-        "replication",
-        "shared/fetch",
-        &["shared/core", "shared/large"],
-    ),
-    ("peer", "codec", &["mod", "services", "response"]),
-    ("server", "clients", ABOVE_SERVER_PARTS),
-    ("server", "users", ABOVE_SERVER_PARTS),
-    ("server", "logins", ABOVE_SERVER_PARTS),
-    ("server", "cluster_settings", ABOVE_SERVER_PARTS),
-    ("server", "shared_state", ABOVE_SERVER_PARTS),
-    ("server", "pause", ABOVE_SERVER_PARTS),
-    ("server", "handover", ABOVE_SERVER_PARTS),
-    ("server", "slots", ABOVE_SERVER_PARTS),
-    ("server", "sentinel", ABOVE_SERVER_PARTS),
-    ("server", "scrub", ABOVE_SERVER_PARTS),
-    ("server", "layouts", ABOVE_SERVER_PARTS),
+/// The folders of `src/` whose children import each other without a circle. A child is a file, or a folder with all that it
+/// holds. `/*` stands for each folder in the one before it.
+const WITHOUT_CIRCLES: &[&str] = &[
+    "admin",
+    "commands",
+    "executor",
+    "node",
+    "replication",
+    "replication/step",
+    "replication/step/*",
+    "server",
 ];
 
-/// The files that hold the whole `Server` and a request's path through it.
-const ABOVE_SERVER_PARTS: &[&str] = &["mod", "connection", "dispatch"];
+/// Modules that form no circle, although others in their folders do.
+const ROW_CACHE: &[&str] = &[
+    "replica/region",
+    "replica/cache/row_cache",
+    "replica/cache/region_rows",
+    "replica/cache/ranks",
+    "replica/sync/in_flight",
+];
 
-/// Returns whether `source` is the file `part` of the given module, or is in the folder of that name.
-fn is_in(source: &Source, room: &str, part: &str) -> bool {
-    source
+/// A module, and the others that it must not import. These are walls that [`WITHOUT_CIRCLES`] cannot draw.
+const ONE_WAY: &[(&str, &[&str])] = &[
+    ("commands/core", &["commands"]),
+    (
+        "peer/codec",
+        &["peer/lib", "peer/services", "peer/response"],
+    ),
+    (
+        "replica/read",
+        &["replica/apply", "replica/step", "replica/reclaim"],
+    ),
+    (
+        "replica/long_work",
+        &[
+            "replica/read",
+            "replica/apply",
+            "replica/step",
+            "replica/sync",
+            "replica/reclaim",
+        ],
+    ),
+    (
+        "replication/shared/fetch",
+        &["replication/shared/core", "replication/shared/large"],
+    ),
+];
+
+/// Whether `source` is the file at `path`, or lies in the folder of that name.
+fn is_in(source: &Source, path: &str) -> bool {
+    let rest = source
         .path
-        .strip_prefix(&format!("src/{room}/{part}"))
-        .is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
+        .strip_prefix("src/")
+        .and_then(|it| it.strip_prefix(path));
+    rest.is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
 }
 
-/// Imports by `commands/core` of anything else in `commands`.
-fn imports_of_core(sources: &[Source]) -> Vec<String> {
-    let in_core = |source: &Source| is_in(source, "commands", "core");
-    if !sources.iter().any(in_core) {
-        return vec!["src/commands/core does not exist".to_owned()];
+fn crate_of(path: &str) -> &str {
+    path.split('/').next().unwrap()
+}
+
+fn missing(paths: &[&str], sources: &[Source]) -> Vec<String> {
+    let gone = paths
+        .iter()
+        .filter(|path| !sources.iter().any(|source| is_in(source, path)));
+    gone.map(|path| format!("src/{path} does not exist"))
+        .collect()
+}
+
+/// Reports the imports by `part` of the modules `above` it.
+fn upward_imports(part: &str, above: &[&str], sources: &[Source]) -> Vec<String> {
+    let mut found = missing(&[&[part], above].concat(), sources);
+    for import in imports_in(crate_of(part), sources) {
+        let leaves = is_in(import.from, part) && !is_in(import.to, part);
+        if leaves && above.iter().any(|path| is_in(import.to, path)) {
+            found.push(import.report());
+        }
     }
-    imports_in("commands", sources)
+    found
+}
+
+/// The paths of the modules directly in the one at `path`.
+fn children<'a>(path: &str, sources: &'a [Source]) -> Vec<&'a str> {
+    let is_child = |it: &&str| {
+        it.rsplit_once('/')
+            .is_some_and(|(parent, _)| parent == path)
+    };
+    sources
         .iter()
-        .filter(|import| in_core(import.from) && !in_core(import.to))
-        .map(Import::report)
+        .map(Source::module)
+        .filter(is_child)
         .collect()
 }
 
-/// Imports by `part` of a file or folder that is forbidden to it.
-fn forbidden_imports(
-    room: &str,
-    part: &str,
-    forbidden: &[&str],
-    imports: &[Import],
-) -> Vec<String> {
-    let is_forbidden = |source| forbidden.iter().any(|other| is_in(source, room, other));
-    imports
-        .iter()
-        .filter(|import| is_in(import.from, room, part) && is_forbidden(import.to))
-        .map(Import::report)
-        .collect()
-}
-
-/// Returns the files and folders directly in a top-level module, except `mod.rs`.
-fn children<'a>(room: &str, sources: &'a [Source]) -> Vec<&'a str> {
-    let names: BTreeSet<&str> = sources
-        .iter()
-        .filter(|source| source.room() == Some(room))
-        .filter_map(|source| source.path.trim_end_matches(".rs").split('/').nth(2))
-        .filter(|name| *name != "mod")
-        .collect();
-    names.into_iter().collect()
-}
-
-/// Reports import cycles among these parts of a module, and parts that do not exist.
-fn circles(room: &str, parts: &[&str], sources: &[Source]) -> Vec<String> {
-    let part_of = |source: &Source| parts.iter().position(|part| is_in(source, room, part));
+/// Reports the circles of imports among these modules of one crate.
+fn circles(parts: &[&str], imports: &[Import]) -> Vec<String> {
+    let part_of = |source: &Source| parts.iter().position(|part| is_in(source, part));
     let mut edges = BTreeMap::new();
-    for import in imports_in(room, sources) {
+    for import in imports {
         if let Some(from) = part_of(import.from)
             && let Some(to) = part_of(import.to)
             && from != to
@@ -106,14 +112,8 @@ fn circles(room: &str, parts: &[&str], sources: &[Source]) -> Vec<String> {
             edges.entry((from, to)).or_insert_with(|| import.report());
         }
     }
-    let mut found = Vec::new();
-    for (at, part) in parts.iter().enumerate() {
-        if !sources.iter().any(|source| is_in(source, room, part)) {
-            found.push(format!("src/{room}/{part}.rs does not exist"));
-        }
-        found.extend(shortest_circle(at, &edges));
-    }
-    found
+    let circle = |start| shortest_circle(start, &edges);
+    (0..parts.len()).filter_map(circle).collect()
 }
 
 /// Finds the shortest import cycle through `start`. Visits only higher indexes, so that each cycle is reported once.
@@ -134,139 +134,97 @@ fn shortest_circle(start: usize, edges: &BTreeMap<(usize, usize), String>) -> Op
     None
 }
 
-#[test]
-fn commands_core_imports_no_other_submodule_of_commands() {
-    assert_none(&imports_of_core(&sources()));
-}
-
-#[test]
-fn no_import_inside_replication_runs_upwards() {
-    const LOWEST_FIRST: [&str; 8] = [
-        "shared",
-        "leadership",
-        "fan_out",
-        "repair",
-        "read",
-        "step",
-        "unfenced",
-        "routing",
-    ];
-    let sources = sources();
-    assert_eq!(
-        BTreeSet::from_iter(children("replication", &sources)),
-        LOWEST_FIRST.into()
-    );
-    let imports = imports_in("replication", &sources);
-    let upwards =
-        |(at, part)| forbidden_imports("replication", part, &LOWEST_FIRST[at + 1..], &imports);
-    assert_none(&Vec::from_iter(
-        LOWEST_FIRST.into_iter().enumerate().flat_map(upwards),
-    ));
-}
-
-#[test]
-fn imports_form_no_cycles() {
-    let sources = sources();
-    let mut found = circles("commands", &children("commands", &sources), &sources);
-    for (room, parts) in NO_CIRCLE {
-        found.extend(circles(room, parts, &sources));
+/// Reports the circles in an entry of [`WITHOUT_CIRCLES`], or that its folder is missing.
+fn circles_in(entry: &str, sources: &[Source]) -> Vec<String> {
+    let folder = entry.trim_end_matches("/*");
+    let parts = children(folder, sources);
+    if parts.is_empty() {
+        return vec![format!("src/{folder} holds no modules")];
     }
+    let imports = imports_in(crate_of(folder), sources);
+    if folder == entry {
+        return circles(&parts, &imports);
+    }
+    let inside = |part: &&str| circles(&children(part, sources), &imports);
+    parts.iter().flat_map(inside).collect()
+}
+
+#[test]
+fn the_children_of_listed_folders_import_each_other_without_a_circle() {
+    let sources = sources();
+    let found = WITHOUT_CIRCLES
+        .iter()
+        .flat_map(|it| circles_in(it, &sources));
+    assert_none(&Vec::from_iter(found));
+}
+
+#[test]
+fn the_lint_detects_circles_among_children() {
+    for (entry, file, text, violations) in [
+        ("node", "c/inner", "use crate::b::B;", 1),
+        ("node", "c/inner", "use crate::a::A;", 1),
+        ("node", "c/inner", "use super::C;", 0),
+        ("node", "c/tests", "use crate::a::A;", 0),
+        ("node", "c/laws", "use crate::a::A;", 0),
+        ("node", "cd", "use super::{a, b, c};", 0),
+        ("node", "c/inner", "use super::outer::O;", 0),
+        ("node/c", "c/inner", "use super::outer::O;", 1),
+        ("node/*", "c/inner", "use super::outer::O;", 1),
+        ("node/*", "c/inner", "use crate::a::A;", 0),
+        ("node/gone", "c/inner", "", 1),
+    ] {
+        let sources = [
+            Source::new("src/node/lib.rs", ""),
+            Source::new("src/node/a.rs", "use super::b::B;"),
+            Source::new("src/node/b.rs", "use super::c::C;"),
+            Source::new("src/node/c/mod.rs", "#[cfg(test)]\nmod laws;"),
+            Source::new("src/node/c/outer.rs", "use super::inner::I;"),
+            Source::new(&format!("src/node/{file}.rs"), text),
+        ];
+        let found = circles_in(entry, &sources);
+        assert_eq!(found.len(), violations, "{entry}, {file}: {text}");
+    }
+}
+
+#[test]
+fn a_region_and_its_caches_import_each_other_without_a_circle() {
+    let sources = sources();
+    let mut found = missing(ROW_CACHE, &sources);
+    found.extend(circles(ROW_CACHE, &imports_in("replica", &sources)));
     assert_none(&found);
 }
 
 #[test]
-fn the_lint_detects_forbidden_imports_in_commands_core() {
-    for (text, violations) in [
-        ("use crate::commands::hash::TABLE;", 1),
-        ("use super::super::hash;", 1),
-        ("fn f() { crate::commands::lookup() }", 1),
-        ("use crate::commands::Call;", 0),
-        ("use super::call::Call;\nuse crate::model::View;", 0),
-        ("pub(in crate::commands) fn f() {}", 0),
+fn lower_modules_import_none_that_is_forbidden_to_them() {
+    let sources = sources();
+    let found = ONE_WAY
+        .iter()
+        .flat_map(|(part, above)| upward_imports(part, above, &sources));
+    assert_none(&Vec::from_iter(found));
+}
+
+#[test]
+fn the_lint_detects_a_forbidden_import() {
+    for (above, text, violations) in [
+        ("commands", "use crate::hash::TABLE;", 1),
+        ("commands", "fn f() { crate::lookup() }", 1),
+        ("commands", "use crate::Call;", 0),
+        (
+            "commands",
+            "use super::call::Call;\nuse redynamo_model::View;",
+            0,
+        ),
+        ("commands/lib", "fn f() { crate::lookup() }", 1),
+        ("commands/lib", "use super::super::hash;", 0),
+        ("commands/gone", "", 1),
     ] {
         let sources = [
-            Source::new("src/commands/mod.rs", "pub use self::core::call::Call;"),
+            Source::new("src/commands/lib.rs", "pub use self::core::call::Call;"),
             Source::new("src/commands/hash/mod.rs", "use super::core::spec;"),
             Source::new("src/commands/core/call.rs", ""),
             Source::new("src/commands/core/spec.rs", text),
         ];
-        assert_eq!(imports_of_core(&sources).len(), violations, "{text}");
-    }
-    assert_eq!(imports_of_core(&[]).len(), 1);
-}
-
-#[test]
-fn the_lint_detects_import_cycles_among_submodules() {
-    for (file, text, violations) in [
-        ("c/inner", "use crate::commands::b::B;", 1),
-        ("c/inner", "use crate::commands::a::A;", 1),
-        ("c/inner", "use super::C;", 0),
-        ("c/tests", "use crate::commands::a::A;", 0),
-        ("c/laws", "use crate::commands::a::A;", 0),
-        ("cd", "use super::{a, b, c};", 0),
-    ] {
-        let sources = [
-            Source::new("src/commands/a.rs", "use super::b::B;"),
-            Source::new("src/commands/b.rs", "use super::c::C;"),
-            Source::new("src/commands/c/mod.rs", "#[cfg(test)]\nmod laws;"),
-            Source::new(&format!("src/commands/{file}.rs"), text),
-        ];
-        let found = circles("commands", &children("commands", &sources), &sources);
-        assert_eq!(found.len(), violations, "{file}: {text}");
-    }
-}
-
-#[test]
-fn the_lint_detects_import_cycles_among_listed_files() {
-    for (text, other, violations) in [
-        ("use ids::Id;", "write/ids", 1),
-        ("use super::route::Way;", "route", 0),
-        ("mod ids;", "write/ids", 0),
-        ("", "missing", 1),
-    ] {
-        let sources = [
-            Source::new("src/node/write/mod.rs", text),
-            Source::new("src/node/write/ids.rs", "use super::Write;"),
-            Source::new("src/node/route.rs", "use super::write::ids::Id;"),
-        ];
-        let found = circles("node", &["write/mod", other], &sources);
-        assert_eq!(found.len(), violations, "{other}: {text}");
-    }
-}
-
-#[test]
-fn submodules_do_not_import_higher_layers_of_their_module() {
-    let sources = sources();
-    let (mut imports, mut found) = (BTreeMap::new(), Vec::new());
-    for (room, part, forbidden) in ONE_WAY {
-        for name in forbidden.iter().chain([part]) {
-            if !sources.iter().any(|source| is_in(source, room, name)) {
-                found.push(format!("src/{room}/{name} does not exist"));
-            }
-        }
-        let imports = imports
-            .entry(room)
-            .or_insert_with(|| imports_in(room, &sources));
-        found.extend(forbidden_imports(room, part, forbidden, imports));
-    }
-    assert_none(&found);
-}
-
-#[test]
-fn the_lint_detects_a_submodule_that_imports_a_higher_layer() {
-    for (text, violations) in [
-        ("use super::Server;", 1),
-        ("fn f() { crate::server::dispatch::start() }", 1),
-        ("use super::clients::Clients;", 0),
-    ] {
-        let sources = [
-            Source::new("src/server/mod.rs", "use self::pause::Gate;"),
-            Source::new("src/server/dispatch.rs", ""),
-            Source::new("src/server/clients.rs", ""),
-            Source::new("src/server/pause.rs", text),
-        ];
-        let imports = imports_in("server", &sources);
-        let found = forbidden_imports("server", "pause", ABOVE_SERVER_PARTS, &imports);
-        assert_eq!(found.len(), violations, "{text}");
+        let found = upward_imports("commands/core", &[above], &sources);
+        assert_eq!(found.len(), violations, "{above}: {text}");
     }
 }
