@@ -2,6 +2,7 @@
 //! through its coordinator and through another node.
 //!
 //! ```text
+//! cargo build --release
 //! cargo bench --bench collections -- [--most 10000000] [--only SADD,ZADD] [--read 1000000]
 //! ```
 //!

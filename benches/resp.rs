@@ -11,6 +11,7 @@ const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$16\r\nkey:000000012345\r\n";
 const VALUE: [u8; 100] = [b'v'; 100];
 
 fn main() {
+    redynamo::base::invariant::stop_checking();
     divan::main();
 }
 

@@ -15,6 +15,7 @@ const REPLICAS: usize = 3;
 const RINGS: u64 = 20;
 
 fn main() {
+    redynamo::base::invariant::stop_checking();
     println!("{NODES} nodes, N = {REPLICAS}: mean load by the highest, mean of {RINGS} rings\n");
     println!(
         "| entries | 1: random tokens, cut by them | 2: random tokens, equal parts | 3: Q/S tokens each | redynamo |"

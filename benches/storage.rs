@@ -23,6 +23,7 @@ const TASKS: u64 = 50;
 const ROUNDS: u64 = 100;
 
 fn main() {
+    redynamo::base::invariant::stop_checking();
     divan::main();
 }
 

@@ -1,6 +1,7 @@
 //! Measures the cost of repair with three nodes on loopback and N = 3.
 //!
 //! ```text
+//! cargo build --release
 //! cargo bench --bench repair -- [--rows 1000000] [--rate 2000] [--seconds 20] [--throttle yes|no|both] [--rounds 5]
 //! cargo bench --bench repair -- --heal 10000 [--rows 1000000] [--bytes 100]
 //! ```

@@ -1,7 +1,7 @@
 //! Fuzzes the decoders and all other functions available to scripts. No input may panic, hang, use unbounded memory or affect the
 //! next script. Decoded values must round-trip through their encoder.
 //!
-//! `REDYNAMO_FUZZ=10000000 cargo test --release --lib lua::fuzz` sets the number of inputs per test.
+//! `REDYNAMO_FUZZ=10000000 cargo test --release -p redynamo-lua fuzz::` sets the number of inputs per test.
 
 use std::sync::Arc;
 use std::time::Duration;

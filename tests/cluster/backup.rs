@@ -3,26 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use redynamo::base::rng::Rng;
+pub use support::backups::{copy, wait_for_backup};
 
-use super::process::{Cluster, Node, TIMEOUT, program};
+use super::process::{Cluster, Node, program};
 use super::wire::{Value, Wire};
-
-/// Waits for the running backup or restore to finish, and returns its status.
-pub fn wait_for_backup(wire: &mut Wire) -> Value {
-    let began = Instant::now();
-    loop {
-        let status = wire.say("DYNAMO.BACKUP");
-        if matches!(status.field("running").text().as_str(), "0" | "f") {
-            return status;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{status:?}");
-        sleep(Duration::from_millis(20));
-    }
-}
 
 /// A text that LZ4 cannot compress.
 pub fn noise(seed: u64, len: usize) -> String {
@@ -100,14 +86,6 @@ fn collect(value: &Value, texts: &mut Vec<String>) {
         Value::Many(items) => items.iter().for_each(|item| collect(item, texts)),
         Value::Text(text) => texts.push(String::from_utf8_lossy(text).into_owned()),
         _ => {}
-    }
-}
-
-pub fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
     }
 }
 
@@ -358,26 +336,6 @@ fn restore_omits_keys_that_one_nodes_backup_holds_and_a_later_one_records_as_del
 
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-#[test]
-fn a_backup_copied_in_before_the_first_start_can_be_restored() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut old = Node::new(dir.path(), "old", &[]);
-    let mut wire = old.serve().wire();
-    wire.say("SET k v");
-    wire.say("DYNAMO.BACKUP b");
-    wait_for_backup(&mut wire);
-    old.kill();
-    let mut new = Node::new(dir.path(), "new", &[]);
-    copy(&old.dir.join("backups/b"), &new.dir.join("backups/b"));
-    let mut wire = new.serve().wire();
-    wire.say("DYNAMO.RESTORE b");
-    let restored = wait_for_backup(&mut wire);
-    assert_eq!(
-        (restored.field("stage").text(), wire.say("GET k")),
-        ("restored".to_owned(), Value::from("v"))
-    );
 }
 
 /// A single node's file of an earlier release may lack writes, so the restore must merge the files of all nodes.

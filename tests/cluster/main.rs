@@ -1,4 +1,5 @@
-//! End-to-end tests that run, kill, restart, corrupt and fuzz real node processes on loopback.
+//! End-to-end tests that run, kill, restart, corrupt and fuzz real node processes on loopback. A plain `cargo test` leaves
+//! them out: run `cargo test --release --test cluster`.
 //!
 //! `REDYNAMO_KILL_KEYS` sets the number of keys in the kill test, `REDYNAMO_KILLS` the number of kills, and `REDYNAMO_FUZZ` the
 //! number of random requests.
@@ -50,7 +51,6 @@ mod one_step;
 mod operate;
 mod order;
 mod pipelines;
-mod process;
 mod publish;
 mod redis_rs;
 mod replicas;
@@ -80,4 +80,4 @@ mod watch;
 mod whole_scripts;
 mod wiped;
 
-use support::{injection, place, ports, wire};
+use support::{injection, place, ports, process, wire};

@@ -128,7 +128,7 @@ fn every_link_and_source_file_cited_in_the_manual_exists() {
             assert!(dead.is_empty(), "{}: {dead:?}", page.display());
         }
     }
-    let planted = "[a](LICENSE) [b](gone.md) [c](#limits) [d](#gone) `base/mod.rs` `base/gone.rs`";
+    let planted = "[a](LICENSE) [b](gone.md) [c](#limits) [d](#gone) `base/lib.rs` `base/gone.rs`";
     assert_eq!(
         dead_references(&home.join("README.md"), planted),
         ["gone.md", "#gone", "base/gone.rs"]

@@ -172,18 +172,17 @@ fn overwritten_rows_have_their_latest_values_after_sigkill() {
             .args(["--exact", thread::current().name().unwrap(), "--nocapture"])
             .env(DIR, dir.path());
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let said = child.stdout.take().unwrap();
-        let reader = thread::spawn(move || {
-            let lines = BufReader::new(said).lines().map_while(Result::ok);
-            lines
-                .filter_map(|line| line.strip_prefix("batch ")?.parse::<u64>().ok())
-                .last()
-        });
+        let lines = BufReader::new(child.stdout.take().unwrap())
+            .lines()
+            .map_while(Result::ok);
+        let mut said = lines.filter_map(|line| line.strip_prefix("batch ")?.parse::<u64>().ok());
+        let first = said.next().expect("it writes something");
+        let reader = thread::spawn(move || said.last().unwrap_or(first));
         // Run long enough for table maintenance, which happens twice per second.
         thread::sleep(Duration::from_millis(700 + rng.below(600)));
         child.kill().unwrap();
         child.wait().unwrap();
-        let acknowledged = reader.join().unwrap().expect("it wrote something");
+        let acknowledged = reader.join().unwrap();
         let store = open_small(dir.path());
         let found = count_of(&store);
         assert!(

@@ -33,9 +33,9 @@ use super::list_append::requests::{self, Connection};
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::serializable::{Case, Keys, Run, Shape, is_calm};
 use super::wire::Value;
-use super::{log_if_asked, number, simulate};
+use super::{log_if_asked, number, seed_count, simulate};
 
-/// How many seeds of each test a plain `cargo test` runs.
+/// How many seeds of each test `.ci/run` runs.
 const SEEDS: u64 = 10;
 /// The most backups that clients take while the workload of one seed runs.
 const BACKUPS: usize = 5;
@@ -51,6 +51,7 @@ fn backups_of_larger_clusters_restore_a_state_that_once_existed() {
 }
 
 #[test]
+#[ignore = "slow: searches for a seed"]
 fn the_checker_detects_backups_for_which_coordinators_do_not_pause() {
     let skip_pauses = |world: &World| {
         intercept(world, |_, request| match feed_step(request)? {
@@ -70,7 +71,7 @@ fn the_checker_detects_backups_for_which_coordinators_do_not_pause() {
 
 fn run_seeds(shape: Shape) {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let mut seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let mut seeds = first..first + seed_count(SEEDS);
     if let Some(seed) = number("REDYNAMO_SEED") {
         log_if_asked();
         seeds = seed..seed + 1;

@@ -38,9 +38,9 @@ use tokio::time::{Instant, sleep};
 
 use super::campaign::{cpu_time, watchdog};
 use super::scenarios::{config, started};
-use super::{log_if_asked, number, simulate};
+use super::{log_if_asked, number, seed_count, simulate};
 
-/// How many seeds a plain `cargo test` runs.
+/// How many seeds `.ci/run` runs.
 const SEEDS: u64 = 30;
 /// A hash, a counter and three strings.
 const KEYS: [&str; 5] = ["h", "n", "a", "b", "c"];
@@ -82,7 +82,7 @@ struct Tally {
 fn no_client_side_cache_keeps_a_stale_value() {
     log_if_asked();
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let count = number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let count = seed_count(SEEDS);
     let (tally, mut failed) = (Arc::default(), Vec::new());
     for seed in first..first + count {
         let violations = run_seed(seed, None, &tally);
@@ -137,6 +137,7 @@ fn a_noloop_client_learns_promptly_that_its_write_expired_before_it_was_stored()
 }
 
 #[test]
+#[ignore = "slow: searches for a seed"]
 fn injected_invalidation_bugs_are_detected_as_stale_values() {
     for bug in [
         Bug::GapIgnored,

@@ -400,7 +400,7 @@ async fn one_region(seed: u64) -> Arc<World> {
 
 #[test]
 fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
-    for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(8) {
+    for seed in 0..super::seed_count(8) {
         simulate(async {
             let world = &one_region(seed).await;
             let end = Instant::now() + Duration::from_secs(4);
@@ -431,7 +431,7 @@ fn planned_handovers_under_load_abort_only_the_watches_of_written_keys() {
 /// As arq enqueues jobs. It takes an aborted transaction for a duplicate, and drops the job.
 #[test]
 fn a_watch_survives_a_coordinator_that_dies_at_any_moment() {
-    for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(200) {
+    for seed in 0..super::seed_count(200) {
         simulate(async {
             let (world, quorum) = (&one_region(seed).await, Quorum::default());
             let death = Instant::now() + Duration::from_millis(300 + world.below(200));
@@ -470,7 +470,7 @@ fn a_watch_survives_a_coordinator_that_dies_at_any_moment() {
 /// Anti-entropy runs several times between `WATCH` and the kill.
 #[test]
 fn the_death_of_a_busy_coordinator_aborts_only_the_watches_of_written_keys() {
-    for seed in 0..super::number("REDYNAMO_SEEDS").unwrap_or(8) {
+    for seed in 0..super::seed_count(8) {
         simulate(async {
             let world = &one_region(seed).await;
             let time = Duration::from_secs(3);

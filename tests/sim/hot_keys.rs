@@ -27,7 +27,7 @@ use super::growth::{cluster, eval, fails_only_with_bug, intercept, keys_at, ms, 
 use super::scenarios::send;
 use super::serializable::{Case, HEALING, Keys, Shape, TIMEOUT, has_step_faults, is_calm};
 use super::step_faults::StepFaults;
-use super::{number, simulate};
+use super::{number, seed_count, simulate};
 
 /// Takes the next number, which determines all that it reads except the field `outside`. The two sets stay equal.
 const NEXT: &str = "local n = redis.call('INCR', KEYS[1]) \
@@ -330,7 +330,7 @@ impl QueueHistory {
 #[test]
 fn a_busy_queue_is_strictly_serializable() {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(20);
+    let seeds = first..first + seed_count(20);
     let failed = seeds.filter(|&seed| {
         std::panic::catch_unwind(|| simulate(run_queue_under_faults(seed))).is_err()
     });

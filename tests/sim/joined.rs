@@ -27,7 +27,7 @@ use tokio::time::sleep;
 
 use super::plants::steps::Bug;
 use super::scenarios::{config, coordinated_by, send, started};
-use super::{number, simulate};
+use super::{number, seed_count, simulate};
 
 /// Adds a job and returns its id. It does not write its first key, and does not declare the job's.
 const ADD: &str = "local id = redis.call('INCR', KEYS[2]) redis.call('HSET', 'job:' .. id, 'by', ARGV[1]) \
@@ -314,7 +314,7 @@ fn joined_scripts_share_an_unknown_outcome_and_do_not_run_again() {
 #[test]
 fn each_script_runs_once_whichever_node_is_killed_during_its_round() {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    for seed in first..first + number("REDYNAMO_SEEDS").unwrap_or(20) {
+    for seed in first..first + seed_count(20) {
         simulate(async {
             let (queue, victim) = (Queue::start(seed).await, [0, 0, 1, 2, 3][seed as usize % 5]);
             let kill = async {

@@ -140,6 +140,7 @@ fn a_key_that_is_being_renamed_or_reloaded_is_listed_once_under_any_faults() {
 }
 
 #[test]
+#[ignore = "slow: searches for a seed"]
 fn the_checker_finds_a_listing_without_locks() {
     let is_found = |seed| {
         let violations = run_seed(Shape::Strict, seed, false, &mut [0; 2]);

@@ -1,6 +1,7 @@
 //! Deterministic simulation of whole clusters: each seed injects faults, heals them, and checks the result. See `simulator`.
 //!
 //! Environment variables:
+//! - `REDYNAMO_ALL_SEEDS=1` runs five times the seeds of a plain `cargo test`, as `.ci/run` does.
 //! - `REDYNAMO_SEEDS=n` runs n seeds, starting at `REDYNAMO_FIRST`.
 //! - `REDYNAMO_SEED=k` replays one seed and prints its configuration. With it, `REDYNAMO_LOG=1` logs all events,
 //!   `REDYNAMO_SHRINK=1` removes the faults that the failure does not need, and `REDYNAMO_BUG=Name` plants a bug.
@@ -80,7 +81,7 @@ use campaign::{choice, run_all, run_all_as, run_seed, shrink, tell};
 use simulator::{Choice, Plant, run};
 use support::{list_append, single_keys, wire};
 
-/// How many seeds a plain `cargo test` runs.
+/// How many seeds `.ci/run` runs.
 const SEEDS: u64 = 100;
 
 /// Runs `work` in simulated time, which advances only when all tasks are idle.
@@ -100,6 +101,12 @@ fn number(name: &str) -> Option<u64> {
     })
 }
 
+/// How many seeds a test of random faults runs: `all` in `.ci/run`, and a fifth of that in a plain `cargo test`.
+fn seed_count(all: u64) -> u64 {
+    let wants_all = number("REDYNAMO_ALL_SEEDS").is_some();
+    number("REDYNAMO_SEEDS").unwrap_or(if wants_all { all } else { all.div_ceil(5) })
+}
+
 #[test]
 fn random_simulation_seeds_keep_all_consistency_guarantees() {
     if let Some(seed) = number("REDYNAMO_SEED") {
@@ -113,7 +120,7 @@ fn random_simulation_seeds_keep_all_consistency_guarantees() {
 #[test]
 fn strict_quorums_stay_consistent_whatever_links_break() {
     let summary = run_all_as(
-        0..number("REDYNAMO_SEEDS").unwrap_or(SEEDS / 10),
+        0..seed_count(SEEDS / 10),
         &Choice {
             only_links: true,
             ..Choice::default()
@@ -125,10 +132,7 @@ fn strict_quorums_stay_consistent_whatever_links_break() {
 
 fn keep_promises(seeds: u64, collections: bool) {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let summary = run_all(
-        first..first + number("REDYNAMO_SEEDS").unwrap_or(seeds),
-        collections,
-    );
+    let summary = run_all(first..first + seed_count(seeds), collections);
     println!("{summary}");
     assert!(summary.failed.is_empty(), "seeds {:?}", summary.failed);
 }

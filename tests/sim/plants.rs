@@ -3,7 +3,7 @@
 //!
 //! `REDYNAMO_BUG=Name,Other` limits these tests to the named bugs. `REDYNAMO_COUNT=n` measures detection rates: each scenario
 //! runs with n seeds, and each search counts how many of n seeds expose the bug: `REDYNAMO_COUNT=100 cargo test --release --test
-//! sim plants:: -- --nocapture`.
+//! sim plants:: -- --include-ignored --skip long:: --nocapture`.
 
 mod amnesia;
 mod deposal;
@@ -158,6 +158,7 @@ fn scenarios_fail_with_their_injected_bug_and_pass_without_it() {
 }
 
 #[test]
+#[ignore = "slow: searches for a seed"]
 fn random_seeds_detect_every_injected_bug_that_has_no_scripted_scenario() {
     check_all(|plant| matches!(proof(plant), Proof::Search).then(|| search_suited(plant)));
 }

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 use super::scenarios::{config, send, started};
 use super::sloppy_steps::exec;
-use super::{number, simulate};
+use super::{number, seed_count, simulate};
 
 const ACCOUNTS: usize = 24;
 const SEEDS: u64 = 12;
@@ -114,7 +114,7 @@ fn the_checker_finds_split_transfers_if_intents_are_not_synced() {
 
 fn run_seeds(prelude: Prelude) {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let seeds = first..first + seed_count(SEEDS);
     let is_split = |seed: &u64| totals(*seed, SyncPolicy::EverySec, prelude) != [0, 0];
     let split = Vec::from_iter(seeds.filter(is_split));
     assert!(split.is_empty(), "{prelude:?}: seeds {split:?}");

@@ -41,7 +41,7 @@ use super::serializable::{Case, HEALING, Keys, Shape, TIMEOUT, has_step_faults, 
 use super::sloppy_steps::exec;
 use super::step_faults::StepFaults;
 use super::wire::Value;
-use super::{number, simulate};
+use super::{number, seed_count, simulate};
 
 const LASTING_KEYS: u64 = 24;
 const EXPIRING_KEYS: u64 = 4;
@@ -555,7 +555,7 @@ fn run_seed(seed: u64, lost: Option<Lost>) -> Verdict {
 #[test]
 fn each_search_equals_a_filter_over_the_keys_under_any_faults() {
     let first = number("REDYNAMO_FIRST").unwrap_or(1);
-    let (count, mut checked, mut failed) = (number("REDYNAMO_SEEDS").unwrap_or(9), 0, Vec::new());
+    let (count, mut checked, mut failed) = (seed_count(9), 0, Vec::new());
     for seed in first..first + count {
         let verdict = run_seed(seed, None);
         checked += verdict.checked as u64;

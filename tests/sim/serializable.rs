@@ -46,9 +46,9 @@ use super::plants::steps::Bug;
 use super::single_keys::plan::NOT_LINEARIZABLE;
 use super::step_faults::StepFaults;
 use super::wire::Value;
-use super::{log_if_asked, number, simulate};
+use super::{log_if_asked, number, seed_count, simulate};
 
-/// How many seeds of each test a plain `cargo test` runs.
+/// How many seeds of each test `.ci/run` runs.
 const SEEDS: u64 = 20;
 /// How long a client waits for an answer.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
@@ -128,7 +128,7 @@ fn run_seeds(shape: Shape, keys: Keys) {
         return case(seed).replay();
     }
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
-    let seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let seeds = first..first + seed_count(SEEDS);
     let (left, tally) = (Mutex::new(seeds.clone()), Mutex::default());
     let (failed, busy) = (Mutex::new(BTreeSet::new()), Mutex::new(Duration::ZERO));
     let work = || {

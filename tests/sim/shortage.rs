@@ -27,6 +27,7 @@ fn seeds() -> impl Iterator<Item = u64> {
 }
 
 #[test]
+#[ignore = "slow: searches for a seed"]
 fn simulations_trigger_every_kind_of_out_of_memory_refusal() {
     let mut left = BTreeSet::from(REFUSED);
     for seed in seeds().take(MOST) {

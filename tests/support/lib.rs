@@ -13,11 +13,13 @@ pub mod harness;
 #[path = "../../src/commands/testing.rs"]
 pub mod testing;
 
+pub mod backups;
 pub mod injection;
 pub mod launch;
 pub mod list_append;
 pub mod place;
 pub mod ports;
+pub mod process;
 pub mod program;
 pub mod single_keys;
 pub mod wire;

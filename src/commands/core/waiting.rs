@@ -2,7 +2,7 @@
 //!
 //! A blocking command is an ordinary command that replies `Nil` or `NilArray` when it finds no data. Inside a transaction that
 //! reply is final. Elsewhere the connection blocks, with the keys and timeout that the command's `Waits` specifies: see
-//! `coordinator/blocking/waiting.rs`.
+//! `executor/blocking/waiting.rs`.
 //!
 //! A command whose meaning depends on the time of the call (`$` in `XREAD`) returns `Reply::NotYet` with resolved arguments for
 //! its retries.

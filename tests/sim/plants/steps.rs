@@ -190,6 +190,7 @@ fn search(bug: Bug) -> Result<String, String> {
 }
 
 #[test]
+#[ignore = "slow: searches for a seed"]
 fn random_seeds_detect_the_common_bugs_of_the_commit_protocol() {
     check_each(&Bug::ALL, |bug| bug.is_common().then(|| search(bug)));
 }

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use super::launch::{Process, holds_within, send_signal, threads_are};
 pub use super::place::holdings;
 use super::place::{check_ready, coordinator, owners};
 pub use super::ports::free_ports;
+pub use super::program::program;
+use super::program::{binary, locate, with_test_settings, without_settings};
 use super::wire::{Value, Wire, page};
-use support::launch::{Process, holds_within, send_signal, threads_are};
-pub use support::program::program;
-use support::program::{binary, locate, with_test_settings, without_settings};
 
 /// Long enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
