@@ -16,7 +16,7 @@ from pathlib import Path
 from manual import ROOT, eventually, here
 
 sys.path.append(str(ROOT / "tests/clients"))
-import nodes  # noqa: E402
+import nodes
 
 
 def git(_: Path) -> str:
