@@ -1,6 +1,6 @@
 //! The single-key linearizability checker rejects small invalid histories, and accepts similar valid ones.
 
-use porcupine_rs::CheckResult;
+use support::single_keys::CheckResult;
 
 use super::list_append::history::Outcome;
 use super::single_keys::check::{Call, check};

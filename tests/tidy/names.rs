@@ -1,6 +1,6 @@
 //! Type and file names are unambiguous, and identifiers contain no deprecated terms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use super::source::{Source, Token, assert_none, check, is_in_identifier, sources};
 
@@ -101,11 +101,12 @@ fn snake_case(identifier: &str) -> String {
     snake
 }
 
-/// Reports deprecated terms in identifiers. String literals are exempt, since users, peers and stored data depend on them.
+/// Reports deprecated terms in identifiers, each once for a file. String literals are exempt, since users, peers and stored data
+/// depend on them.
 fn retired_words(source: &Source) -> Vec<String> {
-    let mut found = Vec::new();
+    let (mut found, mut seen) = (Vec::new(), HashSet::new());
     for Token { line, text: token } in source.tokens() {
-        if !token.chars().all(is_in_identifier) || FOREIGN.contains(&token) {
+        if !token.chars().all(is_in_identifier) || !seen.insert(token) || FOREIGN.contains(&token) {
             continue;
         }
         for word in snake_case(token).split('_') {

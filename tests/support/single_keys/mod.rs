@@ -6,3 +6,5 @@
 pub mod check;
 pub mod model;
 pub mod plan;
+
+pub use porcupine_rs::CheckResult;
