@@ -6,7 +6,7 @@ use support::process::{Cluster, eventually};
 use super::client::insist;
 
 const MEGABYTES: usize = 128;
-const VALUE_BYTES: usize = 20_000;
+const VALUE_BYTES: usize = 50_000;
 
 #[test]
 fn twice_maxmemory_of_data_is_stored_and_read_back() {
