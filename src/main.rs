@@ -13,12 +13,11 @@ use redynamo::config::{self, Settings};
 use redynamo::tls::Tls;
 use redynamo::{log, runtime};
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+use redynamo_allocator as _;
 
 fn main() -> ExitCode {
     cli::secrets::hide();
-    cli::PROGRAM.install();
+    cli::BUILD_INFO.install();
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();

@@ -3,8 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 // The tests in `fuzz` and `resp` measure allocations with jemalloc's counters.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+use redynamo_allocator as _;
 
 mod causality;
 mod damage;

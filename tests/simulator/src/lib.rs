@@ -49,5 +49,4 @@ pub use run::{Choice, Report, run};
 pub use world::World;
 
 // Here, because the code of the tests themselves is not optimized.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+use redynamo_allocator as _;
