@@ -3,6 +3,7 @@
 //! Like the metrics, both belong to the process, so any module can add to them. Nodes do not replicate their histories: most
 //! events are seen by all nodes, and a query [merges](merge) what those that answer have seen.
 
+use crate::sort::IndirectSort;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -206,7 +207,7 @@ fn one_short_line(text: &str) -> String {
 
 /// Turns the reports of several nodes into one history, oldest first, in which each event has the nodes that saw it.
 pub fn merge(mut reports: Vec<(HistoryEvent, String)>) -> Vec<(HistoryEvent, Vec<String>)> {
-    reports.sort_by_key(|(event, _)| event.at_ms);
+    reports.sort_indirect_by_key(|(event, _)| event.at_ms);
     let mut merged: Vec<(HistoryEvent, Vec<String>)> = Vec::new();
     for (event, node) in reports {
         let start = merged.partition_point(|(it, _)| event.at_ms - it.at_ms > SAME_EVENT_MS);

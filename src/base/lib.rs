@@ -31,6 +31,7 @@ pub mod scan_order;
 pub mod scratch;
 pub mod sha1;
 pub mod shared_runs;
+pub mod sort;
 pub mod store_error;
 pub mod tally;
 pub mod timeouts;

@@ -36,7 +36,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use self::output::eprint_line;
 use redynamo_admin::survey::{doctor, status};
-use redynamo_base::program::{Program, VERSION};
+use redynamo_base::program::{BuildInfo, VERSION};
 use redynamo_base::timeouts::cli::DEFAULT_WAIT;
 use redynamo_base::version::redis_version;
 use redynamo_config::{ConfigError, Settings, Sources};
@@ -47,7 +47,7 @@ use redynamo_tls::TlsError;
 const COMMIT: &str = env!("BUILT_FROM");
 
 /// What the lower crates show of this build.
-pub const PROGRAM: Program = Program {
+pub const BUILD_INFO: BuildInfo = BuildInfo {
     commit: COMMIT,
     runbooks: runbooks::RUNBOOKS,
 };

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 use super::member::SPREADS_COORDINATORS;
 use super::view::MemberStatus;
 use redynamo_base::id::{NodeId, Partition};
+use redynamo_base::sort::IndirectSort;
 use redynamo_ring::Ring;
 
 type Owners = SmallVec<[NodeId; 4]>;
@@ -29,7 +30,7 @@ impl CoordinatorOrder {
         if ring.dbs_with_own_n().is_empty() && !nodes.values().any(keeps_ring_order) {
             members.extend(ring.preference_list(Partition(0)));
         }
-        members.sort_by_key(|id| (nodes.get(id).map(|it| &it.member.name), *id));
+        members.sort_indirect_by_key(|id| (nodes.get(id).map(|it| &it.member.name), *id));
         CoordinatorOrder {
             ranks: members.into_iter().zip(0..).collect(),
         }
@@ -43,7 +44,7 @@ impl CoordinatorOrder {
         let (count, members) = (owners.len(), self.ranks.len());
         if members > 0 {
             let rank = |id: &NodeId| self.ranks.get(id).copied().unwrap_or(0);
-            owners.sort_by_key(rank);
+            owners.sort_indirect_by_key(rank);
             let gap = |at: usize| {
                 (members + rank(&owners[at % count]) - rank(&owners[(at + count - 1) % count]))
                     % members

@@ -14,6 +14,7 @@ use super::member::{Member, MemberState, Membership};
 use redynamo_base::codec::{Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::id::{Db, NodeId, Partition};
 use redynamo_base::invariant::check;
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_commands::core::known_error::KnownError;
 use redynamo_ring::{Layout, LayoutMember, Replicas, plan};
 
@@ -286,7 +287,7 @@ impl Membership {
         };
         let settled = &course.settled;
         let next = &course.next;
-        let kept: BTreeSet<Partition> = course.unswitched_partitions(change).collect();
+        let kept = set_of(course.unswitched_partitions(change));
         let pending_owners = course.changing.iter().map(|at| {
             let others = if kept.contains(at) { next } else { settled };
             (*at, others.owners(*at).to_vec())
@@ -300,10 +301,10 @@ impl Membership {
 
     /// Returns the members that take part in layout changes.
     pub fn layout_participants(&self) -> LayoutParticipants {
-        let incarnations: BTreeMap<NodeId, u64> = self
-            .current_members()
-            .map(|member| (member.id, member.incarnation))
-            .collect();
+        let incarnations = map_of(
+            self.current_members()
+                .map(|member| (member.id, member.incarnation)),
+        );
         LayoutParticipants {
             removed: (self.members.len() - incarnations.len()) as u64,
             incarnations,
@@ -429,9 +430,7 @@ impl Membership {
             return BTreeSet::new();
         };
         let present = &course.present;
-        let behind: BTreeSet<NodeId> = change
-            .members_behind(LayoutChangePhase::Joint, present)
-            .collect();
+        let behind = set_of(change.members_behind(LayoutChangePhase::Joint, present));
         if !behind.is_empty() {
             return behind;
         }

@@ -13,6 +13,7 @@ use super::layouts::CurrentOwners;
 use super::member::{DEMOTIONS, Member};
 use super::slots::SlotMap;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::sort::IndirectSort;
 use redynamo_ring::Ring;
 
 /// A member's status as this node sees it.
@@ -607,7 +608,8 @@ fn sort_demoted_last(
         kinds.filter(lacks).count()
     };
     let demotion = |id: &NodeId| nodes.get(id).and_then(|it| it.demotion);
-    owners.sort_by_key(|id| (databases_lacked(id), Demotion::owner_sort_key(demotion(id))));
+    owners
+        .sort_indirect_by_key(|id| (databases_lacked(id), Demotion::owner_sort_key(demotion(id))));
     owners
 }
 

@@ -9,13 +9,14 @@ use super::all;
 use super::core::call::signed;
 use super::core::spec::{Combine, KeyByKey, KeySearch, Keys, Spec};
 use super::core::syntax::{Argument, ArgumentKind, parse};
+use redynamo_base::sort::IndirectSort;
 use redynamo_resp::Reply;
 
 /// All commands, without subcommands, in the order of their names.
 pub fn commands() -> &'static [&'static Spec] {
     static ALL: LazyLock<Vec<&'static Spec>> = LazyLock::new(|| {
         let mut all: Vec<&'static Spec> = all().collect();
-        all.sort_by_key(|spec| spec.name);
+        all.sort_indirect_by_key(|spec| spec.name);
         all
     });
     &ALL

@@ -13,6 +13,7 @@ use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Spec};
 use redynamo_base::id::Db;
 use redynamo_base::kind::Kind;
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::Cell;
 use redynamo_causality::expiry::{Deadline, key_level_deadline};
 use redynamo_model::key_reader::kind_of_head;
@@ -155,7 +156,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     }
     // When a key is renamed or moved, the source key's event must precede the target's, whichever was modified first.
     if let Some(Events::Moves(from, to)) = call.spec.events {
-        events.sort_by_key(|event| [from, to].iter().position(|name| event.name == *name));
+        events.sort_indirect_by_key(|event| [from, to].iter().position(|name| event.name == *name));
     }
     events
 }

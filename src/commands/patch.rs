@@ -2,7 +2,7 @@
 
 /// Whether a collection's changes could be expressed as incremental commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patch {
+pub(crate) enum PatchOutcome {
     Written,
     Impossible,
 }

@@ -8,6 +8,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::state::{NEVER, Name};
 use super::wire::Args;
+use redynamo_base::sort::IndirectSort;
 use redynamo_resp::client_side::{stream_command, write_command};
 use redynamo_ring::slot::hashtag;
 
@@ -144,7 +145,7 @@ pub(crate) fn schedule(
     }
     planned
         .iter_mut()
-        .for_each(|lane| lane.sort_by_key(|(wave, unit)| (*wave, ops[unit[0]].db)));
+        .for_each(|lane| lane.sort_indirect_by_key(|(wave, unit)| (*wave, ops[unit[0]].db)));
     planned
         .into_iter()
         .map(|lane| lane.into_iter().map(|(_, unit)| unit).collect())

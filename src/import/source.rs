@@ -11,6 +11,7 @@ use super::wire::{
     Args, Connection, RedisVersion, args, bulk, describe, host, info_field, log_in, one_line,
     parse_version,
 };
+use redynamo_base::sort::IndirectSort;
 use redynamo_config::join_port;
 use redynamo_resp::Reply;
 use redynamo_resp::parts::{items, text};
@@ -75,10 +76,10 @@ impl Primary {
                 nodes.extend(servers.iter().filter_map(|server| self.address_of(server)));
             }
         }
-        nodes.sort();
+        nodes.sort_indirect();
         nodes.dedup();
         let primaries = slots.into_iter().map(|(address, mut slots)| {
-            slots.sort_by_key(|range| *range.start());
+            slots.sort_indirect_by_key(|range| *range.start());
             Primary {
                 slots,
                 nodes: nodes.clone(),
@@ -86,7 +87,7 @@ impl Primary {
             }
         });
         let mut primaries: Vec<_> = primaries.collect();
-        primaries.sort_by_key(|primary| primary.slots.first().map(|range| *range.start()));
+        primaries.sort_indirect_by_key(|primary| primary.slots.first().map(|range| *range.start()));
         if primaries.is_empty() {
             Err(self.unavailable("no primary in its cluster has any hash slots"))
         } else {

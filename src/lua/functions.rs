@@ -5,6 +5,7 @@ use mlua::{Table, Value};
 
 use super::program::{Permissions, Program};
 use redynamo_base::sha1::sha1_hex;
+use redynamo_base::sort::IndirectSort;
 use redynamo_resp::inline;
 
 /// A function registered by a library.
@@ -105,6 +106,6 @@ pub(super) fn read_functions(registered: &Table) -> mlua::Result<Vec<Function>> 
             permissions,
         });
     }
-    functions.sort_by(|one, other| one.name.cmp(&other.name));
+    functions.sort_indirect_by(|one, other| one.name.cmp(&other.name));
     Ok(functions)
 }

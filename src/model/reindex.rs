@@ -1,7 +1,6 @@
 //! Rebuilds index rows after a range tombstone. If the tombstone hides only some versions of an element, its index row may be
 //! wrong and is recomputed from the remaining versions.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use super::row::RowKey;
 use super::summarize::{TouchedRow, element_key_of_index_row, index_row_of, without_tombstoned};
 use super::view::{Fault, RowSource};
 use redynamo_base::kind::{RowRole, RowTag};
+use redynamo_base::sort::set_of;
 use redynamo_causality::{Cell, Clock};
 
 /// Rows to write. An empty cell deletes its row.
@@ -25,7 +25,7 @@ pub fn index_updates_for_key(
     touched: &[TouchedRow],
 ) -> Result<Rows, Fault> {
     let mut rebuilt = Vec::new();
-    let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
+    let changes = set_of(touched.iter().map(|touched| &touched.row));
     for tag in [
         RowTag::HASH_ENDS,
         RowTag::ZSET_INDEX,

@@ -41,6 +41,7 @@ use super::handoff::Handoff;
 use super::membership::Members;
 use super::shared::NodeCore;
 use redynamo_base::history::log_event;
+use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::operator::RestoredNames;
 use redynamo_config::BackupConfig;
 use redynamo_peer::env::blocking;
@@ -303,7 +304,7 @@ fn list_data_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files: Vec<PathBuf> = entries.collect::<io::Result<_>>()?;
     files.retain(|file| file.to_string_lossy().ends_with(DATA_SUFFIX));
-    files.sort();
+    files.sort_indirect();
     if files.is_empty() {
         let why = "the backup has no intact file";
         return Err(io::Error::new(io::ErrorKind::NotFound, why));

@@ -25,6 +25,7 @@ use super::shared::NodeCore;
 use super::verify::SyncSchedule;
 use super::watch::Liveness;
 use redynamo_base::id::{ActorId, NodeId, Partition, Region};
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_cluster::ClusterView;
 use redynamo_peer::env::blocking;
 use redynamo_replica::AcceptedWrites;
@@ -231,13 +232,13 @@ impl CatchUp {
     ) {
         let mut away = BTreeSet::new();
         for group in partitions.chunks(PARTITIONS_PER_BATCH) {
-            let mut responders: BTreeMap<Partition, Vec<NodeId>> =
-                group.iter().map(|at| (*at, Vec::new())).collect();
-            let needed: BTreeSet<Partition> = group
-                .iter()
-                .copied()
-                .filter(|at| self.must_pull_partition_again(*at, granted_terms))
-                .collect();
+            let mut responders = map_of(group.iter().map(|at| (*at, Vec::new())));
+            let needed = set_of(
+                group
+                    .iter()
+                    .copied()
+                    .filter(|at| self.must_pull_partition_again(*at, granted_terms)),
+            );
             for (peer, mut partitions) in self.partitions_by_live_owner(group) {
                 partitions.retain(|partition| {
                     needed.contains(partition) || !progress.has_pulled(peer, *partition)

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::shared::NodeCore;
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::metrics;
+use redynamo_base::sort::map_of;
 use redynamo_base::timeouts;
 use redynamo_cluster::ClusterView;
 use redynamo_model::Delta;
@@ -130,7 +131,7 @@ impl Handoff {
             after = Some(*last);
             let sent = hints.len();
             let rows = hints.iter().map(|(number, _, it)| (*number, it.rows.len()));
-            let rows: BTreeMap<u64, usize> = rows.collect();
+            let rows = map_of(rows);
             let delivered = self.deliver_hint_batch(owner, hints).await;
             let all = delivered.len() == sent;
             metrics::HINTS_DELIVERED.add(delivered.len() as u64);

@@ -2,7 +2,7 @@
 //!
 //! A node judges its own links, disk and clock. Whether it is unreachable or slow, a majority of the members judges.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use super::watch::Liveness;
 use redynamo_base::history::log_event;
 use redynamo_base::id::{NodeId, Partition};
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts;
 use redynamo_cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
 use redynamo_cluster::{
@@ -242,10 +243,11 @@ impl Leadership {
         let well: Vec<NodeId> = view.nodes.keys().copied().filter(is_well).collect();
         let co_owners = |node: NodeId| {
             let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
-            let mut shared: BTreeSet<NodeId> = owners
-                .filter(|owners| owners.contains(&node))
-                .flat_map(|owners| owners.iter().copied())
-                .collect();
+            let mut shared = set_of(
+                owners
+                    .filter(|owners| owners.contains(&node))
+                    .flat_map(|owners| owners.iter().copied()),
+            );
             shared.retain(|other| *other != node && well.contains(other));
             Vec::from_iter(shared)
         };

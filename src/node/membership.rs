@@ -20,6 +20,7 @@ use super::watch::Liveness;
 use redynamo_base::history::log_event;
 use redynamo_base::id::{NodeId, Partition};
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts;
 use redynamo_cluster::view::{MemberStatus, OwnershipEpoch};
 use redynamo_cluster::{ClusterView, Demotions, Health, Member, Membership, MembershipDigest};
@@ -239,7 +240,7 @@ impl Members {
             }
             return BTreeSet::new();
         }
-        let mut addresses: BTreeSet<String> = seeds.iter().cloned().chain(former.all()).collect();
+        let mut addresses = set_of(seeds.iter().cloned().chain(former.all()));
         for standing in view.nodes.values().filter(|it| it.live) {
             addresses.remove(&standing.member.peer_addr());
         }

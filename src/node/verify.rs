@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use super::shared::NodeCore;
 use redynamo_base::id::{NodeId, Partition};
+use redynamo_base::sort::IndirectSort;
 use redynamo_cluster::{FreeSpaceLevel, Health};
 use redynamo_replication::shared::throttle::WorkPriority;
 
@@ -113,7 +114,7 @@ impl SyncSchedule {
                 && (pair.age >= after && !postponed.contains(&pair.peer)
                     || wanted.contains(&(pair.partition, pair.peer)))
         });
-        due.sort_by_key(|pair| std::cmp::Reverse(pair.age));
+        due.sort_indirect_by_key(|pair| std::cmp::Reverse(pair.age));
         let mut batches: Vec<(NodeId, Vec<Partition>)> = Vec::new();
         for (partition, peer) in due.iter().map(|pair| (pair.partition, pair.peer)) {
             let mut open = batches.iter_mut();

@@ -11,6 +11,7 @@ use super::{
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
 use redynamo_base::kind::Kind;
+use redynamo_base::sort::set_of;
 use redynamo_base::wire::Wire;
 use redynamo_causality::cell::RowChange;
 use redynamo_causality::text::Loan;
@@ -50,7 +51,7 @@ codec! { PeerRefusal, |it, out| it.wire_text().put(out), |reader| PeerRefusal::f
 codec!(
     BTreeSet<u16>,
     |it, out| Vec::from_iter(it.iter().copied()).put(out),
-    |reader| BTreeSet::from_iter(Vec::<u16>::read(reader)?)
+    |reader| set_of(Vec::<u16>::read(reader)?)
 );
 codec!(struct FramePosition { at, frames });
 codec!(struct RegionSyncSnapshot { incarnation as Compact, clock, clear, branches });

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redynamo_base::invariant::check;
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::expiry::{key_level_deadline, latest_deadline};
 use redynamo_causality::{Cell, KeySummary};
 use redynamo_model::VisibleRow;
@@ -206,7 +207,7 @@ impl ExpiryIndex {
         let visited = spilled.visit.map(|(leaf, _)| leaf);
         let is_due = |leaf: &usize| spilled.earliest[*leaf] < now && visited != Some(*leaf);
         let mut due: Vec<usize> = (0..LEAVES).filter(is_due).collect();
-        due.sort_by_key(|leaf| spilled.earliest[*leaf]);
+        due.sort_indirect_by_key(|leaf| spilled.earliest[*leaf]);
         visited.into_iter().chain(due).collect()
     }
 

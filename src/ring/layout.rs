@@ -6,7 +6,7 @@
 //! members of non-zero weight, and the encoding is canonical. [`Layout::check`] also validates the load and zone balance, which a
 //! newer planner may define differently.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_128;
@@ -16,6 +16,7 @@ use super::partition::Partitions;
 use super::replicas::Replicas;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::sort::{map_of, set_of};
 
 /// The maximum replication factor. Dynamo typically used 3, and more than 5 brings no benefit.
 pub const MAX_REPLICAS: u8 = 16;
@@ -137,7 +138,7 @@ impl Layout {
 
     /// Returns each database that overrides the replication factor in either layout, preceded by `None` for all other databases.
     pub fn replication_classes(&self, other: &Layout) -> impl Iterator<Item = Option<Db>> + use<> {
-        let mut own: BTreeSet<Db> = self.replicas.overrides().keys().copied().collect();
+        let mut own = set_of(self.replicas.overrides().keys().copied());
         own.extend(other.replicas.overrides().keys());
         [None].into_iter().chain(own.into_iter().map(Some))
     }
@@ -170,7 +171,7 @@ impl Layout {
     /// rest use those of `next`. It has the members of both layouts.
     pub fn transitional(&self, next: &Layout, kept: &BTreeSet<Partition>) -> Layout {
         let members = self.members.iter().chain(&next.members);
-        let members: BTreeMap<_, _> = members.map(|it| (it.id, it.clone())).collect();
+        let members = map_of(members.map(|it| (it.id, it.clone())));
         let owners = self.partitions.iter().map(|at| {
             let layout = if kept.contains(&at) { self } else { next };
             layout.owners(at).to_vec()
@@ -361,10 +362,10 @@ impl Layout {
             || "partitions are missing".into(),
         )?;
         let weighted = self.members.iter().filter(|m| m.weight > 0);
-        let weighted: BTreeSet<NodeId> = weighted.map(|m| m.id).collect();
+        let weighted = set_of(weighted.map(|m| m.id));
         let due = weighted.len().min(self.replicas.max_factor().into());
         for (partition, owners) in self.owners.iter().enumerate() {
-            let distinct: BTreeSet<NodeId> = owners.iter().copied().collect();
+            let distinct = set_of(owners.iter().copied());
             ensure(distinct.len() == owners.len(), || {
                 format!("partition {partition} has an owner twice")
             })?;

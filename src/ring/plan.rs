@@ -44,6 +44,7 @@ use super::layout::{Layout, LayoutMember, MAX_REPLICAS};
 use super::partition::Partitions;
 use super::replicas::Replicas;
 use redynamo_base::id::{NodeId, Partition};
+use redynamo_base::sort::IndirectSort;
 
 /// Owners of each partition, in ring order.
 type Owners = Vec<Vec<NodeId>>;
@@ -58,7 +59,7 @@ pub fn plan(
     previous: Option<&Layout>,
 ) -> Layout {
     let mut members = members.to_vec();
-    members.sort();
+    members.sort_indirect();
     members.dedup_by_key(|member| member.id);
     let replicas = replicas.into().clamped(MAX_REPLICAS);
     let ideal = IdealLoads::new(&members, partitions, replicas.max_factor());

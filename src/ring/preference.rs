@@ -4,11 +4,12 @@
 //! Stand-ins are in ring order, with members of the least-used zone first, so that a stand-in is in another failure domain if
 //! possible. Members of weight 0 come last, and keep the store writable when no other node is reachable.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use super::layout::Layout;
 use super::partition::Partitions;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::sort::{IndirectSort, set_of};
 
 /// A member's role for a region or partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,8 +38,7 @@ pub struct Ring {
 impl Ring {
     /// Computes the preference lists of `layout`, with one entry per partition and member.
     pub fn new(layout: Layout) -> Ring {
-        let mut dbs_with_own_n: BTreeSet<Db> =
-            layout.replicas.overrides().keys().copied().collect();
+        let mut dbs_with_own_n = set_of(layout.replicas.overrides().keys().copied());
         let (mut next, mut turned) = (Vec::new(), Vec::new());
         if let Some((replicas, partitions)) = &layout.turning {
             next = replicas.factors_by_db();
@@ -197,7 +197,7 @@ struct StandInOrder {
 impl StandInOrder {
     fn new(layout: &Layout) -> StandInOrder {
         let members = layout.members().iter();
-        let zones: BTreeSet<&str> = members.clone().map(|m| m.zone.as_str()).collect();
+        let zones = set_of(members.clone().map(|m| m.zone.as_str()));
         let number: HashMap<&str, usize> = zones.iter().copied().zip(0..).collect();
         let of = members.map(|m| (m.id, (number[m.zone.as_str()], m.weight > 0)));
         StandInOrder {
@@ -220,7 +220,7 @@ impl StandInOrder {
             ((at >= owners, is_last, zone_uses), *node)
         });
         let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.sort_indirect_by_key(|(rank, _)| *rank);
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 }

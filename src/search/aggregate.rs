@@ -12,6 +12,7 @@ use super::reducer::Reducer;
 use super::refusals::{OptionValues, bad_arguments, over_limit, quoted};
 use super::search_request::{MAX_COLUMNS, property, read_page};
 use super::{Allowance, SearchResult};
+use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::call::Cursor;
 
 pub(super) enum Stage {
@@ -186,7 +187,7 @@ impl Stage {
             }
             Stage::Arrange { keys, page } => {
                 allowance.spend(rows.len())?;
-                rows.sort_by(|one, other| {
+                rows.sort_indirect_by(|one, other| {
                     let mut orders = keys.iter().map(|(name, descends)| {
                         compare_sort_keys(column(one, name), column(other, name), *descends)
                     });

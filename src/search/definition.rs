@@ -11,6 +11,7 @@ use super::refusals::{
 use super::vector::{COMPONENT_TYPES, METRICS, VectorSpace};
 use super::words::{ENGLISH, Language, STOP_WORDS, lowercase, term_of};
 use redynamo_base::kind::Kind;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::wire::Wire;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::call::{Cursor, is_one_of, keyword};
@@ -148,7 +149,7 @@ impl IndexDefinition {
                 "SCORE_FIELD" => score_field = Some(rest.value(option)?),
                 "STOPWORDS" => {
                     let words = rest.list(option)?.iter().map(|it| lowercase(&text_of(it)));
-                    self.stop_words.insert(words.collect()).sort();
+                    self.stop_words.insert(words.collect()).sort_indirect();
                 }
                 "NOFREQS" | "NOFIELDS" | "NOOFFSETS" | "NOHL" | "MAXTEXTFIELDS" => {
                     self.options.push(option.to_owned())

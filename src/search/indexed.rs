@@ -13,6 +13,7 @@ use super::vector::VectorSpace;
 use super::words::{Language, MIN_STEMMED_BYTES, STEM_MARK, lowercase, split_words, term_of};
 use redynamo_base::codec::{put_bytes, put_varint, split_varint};
 use redynamo_base::num::parse_f64;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::wire::wire;
 use redynamo_commands::CommandError;
 use redynamo_commands::geo::Point;
@@ -303,7 +304,7 @@ impl Analyzer<'_> {
         values
             .tags
             .retain(|it| !it.is_empty() || field.has("INDEXEMPTY"));
-        values.tags.sort();
+        values.tags.sort_indirect();
         values.tags.dedup();
         Ok(values)
     }

@@ -6,6 +6,7 @@ use super::search_request::{SCORE_COLUMN, SearchRequest};
 use super::shard::{SearchHit, ShardAnswer};
 use super::{Allowance, SearchResult};
 use redynamo_base::num::format_17;
+use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::call::int_reply;
 use redynamo_resp::Reply;
 
@@ -18,7 +19,7 @@ fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec<SearchHit>
         ..
     } = answer;
     if let Some((count, _)) = request.query.nearest {
-        hits.sort_by(|one, other| {
+        hits.sort_indirect_by(|one, other| {
             one.distance
                 .total_cmp(&other.distance)
                 .then_with(|| one.compare(other, request))
@@ -26,7 +27,7 @@ fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec<SearchHit>
         hits.truncate(count);
         total = hits.len() as u64;
     }
-    hits.sort_by(|one, other| one.compare(other, request));
+    hits.sort_indirect_by(|one, other| one.compare(other, request));
     hits.truncate(request.page.end);
     hits.drain(..request.page.start.min(hits.len()));
     if request.options.scorer == Scorer::Bm25Normalized && best_score > 0.0 {

@@ -17,6 +17,7 @@ use super::search_request::{Column, Origin, SearchRequest};
 use super::{Allowance, IndexDefinition, SearchResult};
 use redynamo_base::id::Partition;
 use redynamo_base::limits::MAX_KEY_BYTES;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::wire::{Wire, wire};
 use redynamo_model::score::{from_sort_key, to_sort_key};
 
@@ -422,7 +423,7 @@ impl Run<'_> {
 
     fn keep_best(&mut self) {
         self.found
-            .sort_by(|one, other| one.0.compare(&other.0, self.request));
+            .sort_indirect_by(|one, other| one.0.compare(&other.0, self.request));
         self.found.truncate(self.needed());
     }
 

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::TlsError;
 use super::trust::public_key;
+use redynamo_base::sort::IndirectSort;
 use redynamo_config::{KeyFiles, Secret, TlsConfig, decode};
 
 pub(crate) fn wrong(path: &Path, why: impl Display) -> TlsError {
@@ -164,7 +165,7 @@ fn hashed_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     };
     let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
     let mut files = Vec::from_iter(paths.filter(|path| is_hashed(path) && path.is_file()));
-    files.sort();
+    files.sort_indirect();
     Ok(files)
 }
 

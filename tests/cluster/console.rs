@@ -176,7 +176,8 @@ fn broken_and_oversized_posts_are_refused() {
 #[test]
 fn the_files_are_small_and_one_setting_turns_the_console_off_on_all_nodes() {
     let nodes = &Cluster::of(2, &[]).nodes;
-    let assets = files(concat!(env!("CARGO_MANIFEST_DIR"), "/src/admin/port/console/assets").as_ref());
+    let assets =
+        files(concat!(env!("CARGO_MANIFEST_DIR"), "/src/admin/port/console/assets").as_ref());
     let pages = assets
         .iter()
         .map(|it| nodes[1].page(&format!("/console/{}", it.file_name().unwrap().display())));

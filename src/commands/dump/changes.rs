@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::encode::{encode_key, expiry_of};
 use super::list_changes::list_changes;
-use crate::patch::{CommandSink, Patch};
+use crate::patch::{CommandSink, PatchOutcome};
 use crate::stream::stream_changes;
 use redynamo_base::id::Db;
 use redynamo_base::kind::Kind;
@@ -39,7 +39,7 @@ impl Changes {
     /// Adds the commands that bring a changed key up to date on the Redis replica.
     pub fn add(&mut self, view: &mut View, key: &[u8], dirty: &DirtyKey) -> Result<(), Fault> {
         let start = self.commands.len();
-        if self.patch(view, key, dirty)? == Patch::Impossible {
+        if self.patch(view, key, dirty)? == PatchOutcome::Impossible {
             self.commands.truncate(start);
             self.replace(view, key)?;
         }
@@ -58,14 +58,19 @@ impl Changes {
         out.extend_from_slice(&self.field_expiries);
     }
 
-    fn patch(&mut self, view: &mut View, key: &[u8], dirty: &DirtyKey) -> Result<Patch, Fault> {
+    fn patch(
+        &mut self,
+        view: &mut View,
+        key: &[u8],
+        dirty: &DirtyKey,
+    ) -> Result<PatchOutcome, Fault> {
         let DirtyKey::Rows {
             kind,
             deadline,
             former,
         } = dirty
         else {
-            return Ok(Patch::Impossible);
+            return Ok(PatchOutcome::Impossible);
         };
         let holds = view.contents(key)?;
         // An expired collection must be resent whole, because expiry hides its elements without changing their rows.
@@ -78,12 +83,12 @@ impl Changes {
             .last()
             .filter(|it| it.kind == *kind && !has_expired)
         else {
-            return Ok(Patch::Impossible);
+            return Ok(PatchOutcome::Impossible);
         };
         let patch = match kind {
             Kind::List => list_changes(view, key, held, former, self)?,
             Kind::Stream => stream_changes(view, key, former, self)?,
-            Kind::Json | Kind::Bloom => Patch::Impossible,
+            Kind::Json | Kind::Bloom => PatchOutcome::Impossible,
             _ => self.patch_members(view, key, held, former)?,
         };
         match holds.ends.ms() {
@@ -100,7 +105,7 @@ impl Changes {
         key: &[u8],
         held: CollectionInfo,
         former: &FormerRows,
-    ) -> Result<Patch, Fault> {
+    ) -> Result<PatchOutcome, Fault> {
         let now = view.now();
         for (row, before) in former {
             let cell = view.read_cell(row)?;
@@ -121,7 +126,7 @@ impl Changes {
                 (_, None) => self.command(&[b"SREM", key, &member]),
             }
         }
-        Ok(Patch::Written)
+        Ok(PatchOutcome::Written)
     }
 
     fn replace(&mut self, view: &mut View, key: &[u8]) -> Result<(), Fault> {

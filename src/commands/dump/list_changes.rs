@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::changes::Changes;
-use crate::patch::{CommandSink, Patch};
+use crate::patch::{CommandSink, PatchOutcome};
 use redynamo_base::kind::Kind;
 use redynamo_model::dirty::FormerRows;
 use redynamo_model::key_reader::PAGE_ROWS;
@@ -18,7 +18,7 @@ pub(super) fn list_changes(
     held: CollectionInfo,
     former: &FormerRows,
     out: &mut Changes,
-) -> Result<Patch, Fault> {
+) -> Result<PatchOutcome, Fault> {
     let mut added = Vec::new();
     let mut rewritten = Vec::new();
     let mut removed = Vec::new();
@@ -35,11 +35,11 @@ pub(super) fn list_changes(
         }
     }
     let Some((first, last)) = kept_ends(view, key, held, &added)? else {
-        return Ok(Patch::Impossible);
+        return Ok(PatchOutcome::Impossible);
     };
     let (left, right) = added.split_at(added.partition_point(|(position, _)| *position < first));
     if right.first().is_some_and(|(position, _)| *position < last) {
-        return Ok(Patch::Impossible);
+        return Ok(PatchOutcome::Impossible);
     }
 
     let popped_left = removed.extract_if(.., |position| *position < first).count();
@@ -73,7 +73,7 @@ pub(super) fn list_changes(
         let index = view.rank_of_element(key, held, Kind::List.tag(), &position)?;
         out.command(&[b"LSET", key, index.to_string().as_bytes(), &element]);
     }
-    Ok(Patch::Written)
+    Ok(PatchOutcome::Written)
 }
 
 /// Returns the positions of the first and last list elements that the Redis replica already has.

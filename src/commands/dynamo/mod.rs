@@ -28,6 +28,7 @@ use super::string::kept;
 use redynamo_base::kind::Kind;
 use redynamo_base::limits::MAX_SIBLINGS;
 use redynamo_base::num::{format_f64, parse_f64};
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::context::Context;
 use redynamo_causality::counter::counter_share_of;
 use redynamo_causality::expiry::Deadline;
@@ -245,7 +246,7 @@ impl Of {
 /// Lists the live values, starting with the one that `GET` returns.
 fn siblings(visible: &VisibleRow, kind: Kind) -> Reply {
     let mut values: Vec<_> = visible.values().collect();
-    values.sort_by_key(|(version, _)| std::cmp::Reverse((version.stamp, version.dot)));
+    values.sort_indirect_by_key(|(version, _)| std::cmp::Reverse((version.stamp, version.dot)));
     let show = |(version, value)| sibling(visible, version, value, kind);
     Reply::array(values.into_iter().map(show))
 }

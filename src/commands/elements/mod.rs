@@ -19,6 +19,7 @@ use redynamo_base::kind::Kind;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::rng::Rng;
 use redynamo_base::scan_order::parse_cursor;
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::expiry::Deadline;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 pub use redynamo_model::name::with_hash_prefix;
@@ -182,7 +183,7 @@ fn draw_one(
     follow(reader, key, held, &from, NEIGHBOURS, &mut near)?;
     if near.len() < NEIGHBOURS {
         follow(reader, key, held, &[], near.len() + NEIGHBOURS, &mut near)?;
-        near.sort_by(|a, b| a.name.cmp(&b.name));
+        near.sort_indirect_by(|a, b| a.name.cmp(&b.name));
         near.dedup_by(|a, b| a.name == b.name);
     }
     let at = rng.below(near.len().max(1) as u64) as usize;

@@ -10,6 +10,7 @@ use crate::core::errors::{Answer, CommandError, SYNTAX};
 use crate::zset::{RankWindow, Scored, place_at, replace, score};
 use redynamo_base::kind::{Kind, RowTag};
 use redynamo_base::num::parse_f64;
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::{CollectionInfo, PAGE_ROWS};
 use redynamo_model::score::to_sort_key;
 use redynamo_model::{Draft, Fault, KeyReader, View};
@@ -312,8 +313,12 @@ impl Asked {
             .order
             .or((self.count > 0 && !self.any).then_some(Order::Nearest));
         match order {
-            Some(Order::Nearest) => found.sort_by(|one, other| one.far.total_cmp(&other.far)),
-            Some(Order::Farthest) => found.sort_by(|one, other| other.far.total_cmp(&one.far)),
+            Some(Order::Nearest) => {
+                found.sort_indirect_by(|one, other| one.far.total_cmp(&other.far))
+            }
+            Some(Order::Farthest) => {
+                found.sort_indirect_by(|one, other| other.far.total_cmp(&one.far))
+            }
             None => {}
         }
         if self.count > 0 {

@@ -1,13 +1,12 @@
 //! Keyspace events of hash commands, with the affected fields for subkey notifications.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use smallvec::smallvec;
 
 use crate::core::call::Call;
 use crate::core::notify::{Events, FieldEvents};
 use redynamo_base::num::parse_i64;
+use redynamo_base::sort::set_of;
 use redynamo_model::KeyTransition;
 
 pub(super) const SET: Events = Events::Fields(|call, _, _| named("hset", call));
@@ -44,7 +43,7 @@ pub(super) fn of_expiry(call: &Call, became: &KeyTransition, now: u64) -> FieldE
     } else if has("NX") || has("GT") || has("LT") {
         ("hexpire", changed)
     } else {
-        let changed = BTreeSet::from_iter(changed);
+        let changed = set_of(changed);
         let named = named.into_iter().filter(|field| changed.contains(*field));
         ("hexpire", named.cloned().collect())
     }]

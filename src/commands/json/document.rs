@@ -11,6 +11,7 @@ use crate::core::errors::CommandError;
 use redynamo_base::kind::Kind;
 use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use redynamo_base::memory::{Growth, HEADROOM};
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
 use redynamo_model::{CollectionInfo, Element, Fault, KeyReader};
 
@@ -139,7 +140,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
             return Ok(Vec::new());
         }
         let mut rows = self.rows(&node.children())?;
-        rows.sort_by_key(|(_, record)| record.ordinal);
+        rows.sort_indirect_by_key(|(_, record)| record.ordinal);
         Ok(rows.into_iter().map(|row| child_of(node, row)).collect())
     }
 

@@ -20,6 +20,7 @@ use super::json_value::Json;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use redynamo_base::id::ActorId;
 use redynamo_base::scratch::carve;
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::Dot;
 use redynamo_causality::position::ListPosition;
 use redynamo_model::{Element, Fault};
@@ -260,7 +261,7 @@ fn fill(address: &Address, value: &mut Json, levels: &mut [&mut [(Address, Recor
     children
         .iter_mut()
         .for_each(|(child, record)| fill(child, &mut record.value, deeper));
-    children.sort_by_key(|it| it.1.ordinal);
+    children.sort_indirect_by_key(|it| it.1.ordinal);
     let children = children
         .iter_mut()
         .map(|(child, record)| (child, std::mem::replace(&mut record.value, Json::Null)));

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::client_list::{Kind, connections};
+use super::client_list::{ClientKind, connections};
 use crate::core::call::{Call, above_zero, int_reply, keyword};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
 use crate::core::facts::ClientFacts;
@@ -44,7 +44,7 @@ pub(super) fn kill(call: &Call, session: &mut Session, host: &dyn Host) -> Answe
 #[derive(Default)]
 struct Filter<'a> {
     id: Option<u64>,
-    kind: Option<Kind>,
+    kind: Option<ClientKind>,
     addr: Option<&'a [u8]>,
     laddr: Option<&'a [u8]>,
     user: Option<&'a [u8]>,
@@ -74,7 +74,7 @@ impl<'a> Filter<'a> {
                     filter.id =
                         Some(above_zero(value).ok_or("ERR client-id should be greater than 0")?)
                 }
-                b"type" => filter.kind = Some(Kind::read(value)?),
+                b"type" => filter.kind = Some(ClientKind::read(value)?),
                 b"addr" => filter.addr = Some(value),
                 b"laddr" => filter.laddr = Some(value),
                 b"user" => filter.user = Some(user(value, host)?),
@@ -93,7 +93,7 @@ impl<'a> Filter<'a> {
         let session = &facts.session;
         self.id.is_none_or(|id| id == session.id)
             && facts.age_s >= self.least_age_s
-            && self.kind.is_none_or(|kind| kind == Kind::of(facts))
+            && self.kind.is_none_or(|kind| kind == ClientKind::of(facts))
             && self.addr.is_none_or(|addr| addr == session.addr.as_bytes())
             && self.laddr.is_none_or(|it| it == session.laddr.as_bytes())
             && self.user.is_none_or(|user| user == session.user)

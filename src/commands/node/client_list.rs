@@ -12,11 +12,12 @@ use crate::core::facts::ClientFacts;
 use crate::core::host::Host;
 use crate::core::session::Session;
 use redynamo_base::num::parse_i64;
+use redynamo_base::sort::IndirectSort;
 use redynamo_resp::Reply;
 
 /// Redis' client types, for the `TYPE` filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ClientKind {
     /// A client that sends commands.
     Normal,
     /// A client with subscriptions.
@@ -27,13 +28,13 @@ pub(crate) enum Kind {
     Other,
 }
 
-impl Kind {
-    pub(crate) fn read(name: &[u8]) -> Result<Kind, CommandError> {
+impl ClientKind {
+    pub(crate) fn read(name: &[u8]) -> Result<ClientKind, CommandError> {
         match &name.to_ascii_lowercase()[..] {
-            b"normal" => Ok(Kind::Normal),
-            b"pubsub" => Ok(Kind::PubSub),
-            b"replica" | b"slave" => Ok(Kind::Follower),
-            b"master" => Ok(Kind::Other),
+            b"normal" => Ok(ClientKind::Normal),
+            b"pubsub" => Ok(ClientKind::PubSub),
+            b"replica" | b"slave" => Ok(ClientKind::Follower),
+            b"master" => Ok(ClientKind::Other),
             _ => Err(format!(
                 "ERR Unknown client type '{}'",
                 String::from_utf8_lossy(name)
@@ -42,13 +43,13 @@ impl Kind {
         }
     }
 
-    pub(crate) fn of(facts: &ClientFacts) -> Kind {
+    pub(crate) fn of(facts: &ClientFacts) -> ClientKind {
         if facts.session.follower.command.is_some() {
-            Kind::Follower
+            ClientKind::Follower
         } else if facts.session.subscribed.any() {
-            Kind::PubSub
+            ClientKind::PubSub
         } else {
-            Kind::Normal
+            ClientKind::Normal
         }
     }
 }
@@ -65,8 +66,10 @@ pub(crate) fn list(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let lines: String = match call.cursor(2).rest() {
         [] => connections.iter().map(line).collect(),
         [option, kind] if option.eq_ignore_ascii_case(b"TYPE") => {
-            let kind = Kind::read(kind)?;
-            let matching = connections.iter().filter(|facts| Kind::of(facts) == kind);
+            let kind = ClientKind::read(kind)?;
+            let matching = connections
+                .iter()
+                .filter(|facts| ClientKind::of(facts) == kind);
             matching.map(line).collect()
         }
         [option, ids @ ..] if option.eq_ignore_ascii_case(b"ID") && !ids.is_empty() => {
@@ -97,7 +100,7 @@ pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Ve
         own.query_buffer = request_bytes(call.args);
         own.idle_s = 0;
     }
-    all.sort_by_key(|facts| facts.session.id);
+    all.sort_indirect_by_key(|facts| facts.session.id);
     all
 }
 

@@ -9,6 +9,7 @@ use crate::core::call::{Call, above_zero, int_as, int_reply};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
 use crate::elements::{member_reply, piece, put_persistent};
 use redynamo_base::kind::Kind;
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
 use redynamo_resp::Reply;
@@ -96,7 +97,7 @@ pub(crate) fn combine(
         Operation::Diff => among(reader, &sets, false, most),
         Operation::Inter if sets.iter().any(|(_, held)| held.is_none()) => Ok(Vec::new()),
         Operation::Inter => {
-            sets.sort_by_key(|(_, held)| held.map(|held| held.count));
+            sets.sort_indirect_by_key(|(_, held)| held.map(|held| held.count));
             among(reader, &sets, true, most)
         }
     }

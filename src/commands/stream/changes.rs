@@ -6,7 +6,7 @@ use super::dump::log_of;
 use super::group::{LOG, SideRow};
 use super::id::Id;
 use super::opened::{Opened, field_texts};
-use crate::patch::{CommandSink, Patch};
+use crate::patch::{CommandSink, PatchOutcome};
 use redynamo_base::kind::RowTag;
 use redynamo_model::dirty::FormerRows;
 use redynamo_model::{Element, Fault, KeyReader, RowKey, View, VisibleRow};
@@ -23,9 +23,9 @@ pub(crate) fn stream_changes(
     key: &[u8],
     former: &FormerRows,
     out: &mut dyn CommandSink,
-) -> Result<Patch, Fault> {
+) -> Result<PatchOutcome, Fault> {
     let Some(stream) = Opened::read(view, key)? else {
-        return Ok(Patch::Impossible);
+        return Ok(PatchOutcome::Impossible);
     };
     let log_row = RowKey::element(&view.head_row_key(key), RowTag::STREAM_SIDE, LOG);
     let cell = view.read_cell(&log_row)?;
@@ -41,7 +41,7 @@ pub(crate) fn stream_changes(
     let goes_on =
         before.last <= after.last && before.deleted <= after.deleted && after.deleted <= after.last;
     if !goes_on || after.added < stream.len || had_parted.or(has_parted).is_some() {
-        return Ok(Patch::Impossible);
+        return Ok(PatchOutcome::Impossible);
     }
     let mut patcher = Patcher {
         view,
@@ -57,19 +57,19 @@ pub(crate) fn stream_changes(
         } else {
             patcher.side_row(SideRow::parse(&name)?, was_there)?
         };
-        if patch == Patch::Impossible {
+        if patch == PatchOutcome::Impossible {
             return Ok(patch);
         }
     }
-    Ok(Patch::Written)
+    Ok(PatchOutcome::Written)
 }
 
 impl Patcher<'_, '_> {
-    fn entry(&mut self, id: Id, was_there: bool, former_last: Id) -> Result<Patch, Fault> {
+    fn entry(&mut self, id: Id, was_there: bool, former_last: Id) -> Result<PatchOutcome, Fault> {
         let text = id.to_string();
         match self.stream.entry(self.view, id)? {
             Some(_) if was_there || id <= former_last || id > self.stream.log.last => {
-                return Ok(Patch::Impossible);
+                return Ok(PatchOutcome::Impossible);
             }
             Some(entry) => {
                 let fields: Vec<Bytes> =
@@ -91,13 +91,13 @@ impl Patcher<'_, '_> {
                     self.out
                         .command(&[b"XTRIM", self.key, b"MINID", next.to_string().as_bytes()])
                 }
-                None => return Ok(Patch::Impossible),
+                None => return Ok(PatchOutcome::Impossible),
             },
         }
-        Ok(Patch::Written)
+        Ok(PatchOutcome::Written)
     }
 
-    fn side_row(&mut self, row: SideRow, was_there: bool) -> Result<Patch, Fault> {
+    fn side_row(&mut self, row: SideRow, was_there: bool) -> Result<PatchOutcome, Fault> {
         match row {
             SideRow::Log => {
                 let log = &self.stream.log;
@@ -119,7 +119,7 @@ impl Patcher<'_, '_> {
             // Skip idempotent producer state, because the replica may be older than Redis 8.6.
             SideRow::Window | SideRow::Totals | SideRow::Queue | SideRow::Message { .. } => {}
         }
-        Ok(Patch::Written)
+        Ok(PatchOutcome::Written)
     }
 
     fn group(&mut self, name: &[u8], was_there: bool) -> Result<(), Fault> {
@@ -158,15 +158,17 @@ impl Patcher<'_, '_> {
         Ok(())
     }
 
-    fn pending(&mut self, group: &[u8], id: Id, was_there: bool) -> Result<Patch, Fault> {
+    fn pending(&mut self, group: &[u8], id: Id, was_there: bool) -> Result<PatchOutcome, Fault> {
         let Some(group) = self.stream.group(self.view, group)? else {
-            return Ok(Patch::Written);
+            return Ok(PatchOutcome::Written);
         };
         let text = id.to_string();
         match self.stream.pending(self.view, &group, id)? {
             // The entry is pending but has been deleted from the stream. No Redis command can add a deleted entry to a pending
             // list, so this change cannot be sent as commands.
-            Some(_) if self.stream.entry(self.view, id)?.is_none() => return Ok(Patch::Impossible),
+            Some(_) if self.stream.entry(self.view, id)?.is_none() => {
+                return Ok(PatchOutcome::Impossible);
+            }
             Some(pending) => {
                 let [time, count] = [pending.delivered, pending.times]
                     .map(|number| number.to_string().into_bytes());
@@ -188,6 +190,6 @@ impl Patcher<'_, '_> {
             }
             None => {}
         }
-        Ok(Patch::Written)
+        Ok(PatchOutcome::Written)
     }
 }

@@ -12,6 +12,7 @@ use super::producers::{Producers, Totals, is_recent, message_of, totals_of, wind
 use crate::CommandError;
 use crate::core::errors::BAD_FORMAT;
 use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::type_settings::IdempotencyWindow;
 use redynamo_model::{Draft, Element, Fault, View};
 use redynamo_rdb::write::{
@@ -116,7 +117,7 @@ impl StreamEncoder {
     }
 
     pub(crate) fn finish(mut self) -> EncodedValue {
-        self.released.sort_by_key(|(order, ..)| *order);
+        self.released.sort_indirect_by_key(|(order, ..)| *order);
         for (_, group, delivery) in self.released {
             let group = self.state.groups.entry(group).or_default();
             group.released.push(delivery);

@@ -11,6 +11,7 @@ use super::id::{ID_BYTES, Id};
 use super::log::Log;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
 use redynamo_base::id::ActorId;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::version;
 use redynamo_model::Fault;
 use redynamo_model::summarize::{PENDING_ROW, put_length_prefixed};
@@ -180,7 +181,7 @@ impl ConsumerGroup {
             Some((_, id)) => *id = until.max(*id),
             None => self.passed.push((actor, until)),
         }
-        self.passed.sort();
+        self.passed.sort_indirect();
     }
 
     /// Returns the group as `reader` sees it on a copy with gaps, where it continues after its own deliveries.

@@ -14,6 +14,7 @@ use tokio::sync::{Notify, oneshot};
 
 use redynamo_base::id::{Db, NodeId};
 use redynamo_base::kind::Kind;
+use redynamo_base::sort::set_of;
 use redynamo_peer::AwaitedKeys;
 
 /// Identifies a blocked client: the node to which it is connected, and an id assigned by that node.
@@ -175,8 +176,7 @@ impl WaitQueues {
     /// deleted, as in `XREADGROUP`.
     pub fn blocking_key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
-        let keys: BTreeSet<(Db, &Bytes)> =
-            state.queues.keys().map(|(db, key, _)| (*db, key)).collect();
+        let keys = set_of(state.queues.keys().map(|(db, key, _)| (*db, key)));
         let going = state.queues.keys().filter(|(_, _, kind)| kind.is_none());
         (keys.len() as u64, going.count() as u64)
     }

@@ -10,7 +10,7 @@
 //! An export needs only the coordinators' snapshots. In a backup the other nodes take part too, so that it survives the loss of
 //! a file. Such a node is left out if it fails.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::{ExportError, handle_feed_request, hold};
 use crate::Executor;
 use redynamo_base::id::{NodeId, Partition, Region};
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts;
 use redynamo_base::wire::Wire;
 use redynamo_causality::Clock;
@@ -171,14 +172,13 @@ impl ClusterCut {
         let replies = self
             .request_all_drop_failed_optional(partitions_by_node, limit, copy)
             .await?;
-        let mut holders: BTreeMap<Region, Vec<NodeId>> =
-            clocks.iter().map(|it| (it.0, Vec::new())).collect();
+        let mut holders = map_of(clocks.iter().map(|it| (it.0, Vec::new())));
         for (node, reply) in self.nodes.iter().zip(replies) {
             for region in decode_reply::<Vec<Region>>(reply)? {
                 holders.entry(region).or_default().push(*node);
             }
         }
-        self.holders = Vec::from_iter(BTreeSet::from_iter(holders.into_values()));
+        self.holders = Vec::from_iter(set_of(holders.into_values()));
         Ok(())
     }
 

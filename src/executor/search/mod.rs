@@ -15,6 +15,7 @@ use self::cursors::AggregateCursors;
 use self::index_catalog::Catalog;
 use super::Executor;
 use redynamo_base::id::Partition;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts::replication::SEARCH_QUERY;
 use redynamo_commands::acl::needs::{READ, WRITE};
 use redynamo_commands::core::credential::Rights;
@@ -180,7 +181,7 @@ impl Searcher<'_> {
                     .into_iter()
                     .map(|it| it.key),
                 );
-                tags.sort();
+                tags.sort_indirect();
                 tags.dedup();
                 Ok(Reply::Set(tags.into_iter().map(Reply::Bulk).collect()))
             }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::key_list::{KeyPage, PageRequest};
 use crate::key_reader::kind_of_head;
+use redynamo_base::sort::{IndirectSort, set_of};
 use redynamo_ring::Token;
 
 /// A key that the draft has changed.
@@ -31,7 +32,7 @@ impl Draft<'_> {
         let tokens = request.from..next.unwrap_or(u64::MAX);
         let changed = self.changed_keys(filter.db, |token| tokens.contains(&token))?;
         if !changed.is_empty() {
-            let names: std::collections::BTreeSet<_> = changed.iter().map(|it| &it.key).collect();
+            let names = set_of(changed.iter().map(|it| &it.key));
             keys.retain(|(_, key)| !names.contains(key));
             let is_listed = |it: &ChangedKey| {
                 it.kind.is_some()
@@ -40,7 +41,7 @@ impl Draft<'_> {
             };
             let listed = changed.into_iter().filter(is_listed);
             keys.extend(listed.map(|it| (it.token, it.key)));
-            keys.sort();
+            keys.sort_indirect();
         }
         Ok(Some((keys, next)))
     }

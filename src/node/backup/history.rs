@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::frame::Frame;
 use super::{BackupError, BackupResult, BackupSite, BackupStage, Backups};
 use redynamo_base::id::{Partition, Region};
+use redynamo_base::sort::map_of;
 use redynamo_base::timeouts;
 use redynamo_commands::acl::UserRecord;
 use redynamo_model::RowKey;
@@ -91,10 +92,11 @@ impl Backups {
             .clone()
             .map(|region| replica.pin_region(region))
             .collect();
-        let regions: BTreeMap<Region, u64> = regions
-            .filter(|region| replica.is_valid_region(*region))
-            .map(|region| (region, replica.anti_entropy().region_incarnation(region)))
-            .collect();
+        let regions = map_of(
+            regions
+                .filter(|region| replica.is_valid_region(*region))
+                .map(|region| (region, replica.anti_entropy().region_incarnation(region))),
+        );
         if regions.len() == usize::from(finer) {
             Ok(RegionRestore {
                 known: backup_snapshot,

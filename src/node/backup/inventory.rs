@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use super::frame::Frame;
 use super::{BackupResult, BackupSite, Backups};
 use redynamo_base::id::NodeId;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts;
 use redynamo_peer::{FetchRequest, Response};
 use redynamo_replication::shared::fetch::PeerChunkReader;
@@ -109,7 +110,7 @@ impl Backups {
                 found.entry.manifests.extend(entry.manifests);
             }
             let manifests = &mut found.entry.manifests;
-            manifests.sort_by_key(|manifest| (manifest.node, Reverse(manifest.began_ms)));
+            manifests.sort_indirect_by_key(|manifest| (manifest.node, Reverse(manifest.began_ms)));
             manifests.dedup_by_key(|manifest| manifest.node);
         }
         found.leading = found.choose_manifest().cloned();
@@ -175,8 +176,8 @@ impl Backups {
                 coverage.missing.push(name);
             }
         }
-        coverage.missing.sort();
-        coverage.unreachable.sort();
+        coverage.missing.sort_indirect();
+        coverage.unreachable.sort_indirect();
         let tolerates = |nodes: usize| (nodes as u64) < newest.write_quorum;
         let at_best = tolerates(coverage.missing.len())
             && inventory.covers_cluster_snapshot(newest, &inventory.away);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{BackupInventory, BackupResult, Backups};
+use redynamo_base::sort::IndirectSort;
 use redynamo_commands::dynamo::operate::names_backup;
 use redynamo_config::BackupConfig;
 
@@ -45,7 +46,7 @@ impl Backups {
         let root = self.open_site("", config, 0).await?;
         let mut names = self.with_location(&root, |it, _| it.backups()).await?;
         names.retain(|name| names_backup(name.as_bytes()));
-        names.sort();
+        names.sort_indirect();
         let mut all = Vec::new();
         for name in names {
             all.push(self.collect_inventory(&root.with_name(&name)).await?);

@@ -1,6 +1,6 @@
 //! Writes this node's file of a backup, verifies it by reading it back, publishes its manifest, and deletes old scheduled backups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 
 use futures_util::future::join;
@@ -10,6 +10,7 @@ use super::job::SnapshotToWrite;
 use super::{BackupError, BackupResult, BackupSite, Backups};
 use redynamo_base::history::log_event;
 use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::sort::set_of;
 use redynamo_replica::RegionCopy;
 use redynamo_storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
 use redynamo_storage::backup::{BackupDirectory, BackupWriter, FileSummary};
@@ -139,10 +140,10 @@ impl Backups {
     fn build_manifest(&self, file: String, began_ms: u64) -> Manifest {
         let members = self.members.membership();
         let view = self.core.executor.view().load_full();
-        let owners: BTreeSet<_> = view
-            .partitions()
-            .flat_map(|at| view.joint_partition_owners(at))
-            .collect();
+        let owners = set_of(
+            view.partitions()
+                .flat_map(|at| view.joint_partition_owners(at)),
+        );
         let replicas = view.ring.layout().replicas();
         let databases = (0..self.core.options.databases).map(|db| Db(db as u8));
         let quorums = self.core.executor.quorums();

@@ -12,6 +12,7 @@ use super::disk_bound::DiskDataLimit;
 use super::{Evictor, total_region_bytes};
 use redynamo_base::eviction::EvictionRules;
 use redynamo_base::id::{NodeId, Region};
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts;
 use redynamo_cluster::ClusterView;
 use redynamo_peer::env::blocking;
@@ -136,7 +137,7 @@ impl EvictionLoop {
         );
 
         fills.retain(|fill| fill.bytes_to_evict().is_some());
-        fills.sort_by_key(NodeDataUsage::bytes_to_evict);
+        fills.sort_indirect_by_key(NodeDataUsage::bytes_to_evict);
         let is_needed = !fills.is_empty() && coordinators.contains(&view.me);
         let victims = fills.into_iter().rev().find_map(|fill| {
             let bytes = fill.bytes_to_evict()?;

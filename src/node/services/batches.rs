@@ -17,6 +17,7 @@ use crate::Node;
 use redynamo_base::id::NodeId;
 use redynamo_base::invariant::check;
 use redynamo_base::metrics;
+use redynamo_base::sort::IndirectSort;
 use redynamo_peer::response::refuse;
 use redynamo_peer::{
     AckException, Acknowledgement, ChangeBatch, DeltaRequest, PeerRefusal, PendingResponse,
@@ -57,7 +58,7 @@ pub(super) fn receive_batch(
     // Group the changes by partition with a stable sort. The regions of a partition share one term, so reordering their changes
     // could apply a later term before an earlier one.
     let mut sorted: Vec<IndexedChange> = (0..).zip(&changes).collect();
-    sorted.sort_by_key(|(_, change)| change.region().map(|region| region.partition));
+    sorted.sort_indirect_by_key(|(_, change)| change.region().map(|region| region.partition));
     let mut outcome = BatchOutcome::default();
     for run in sorted.chunk_by(|a, b| a.1.region() == b.1.region()) {
         apply_region_changes(node, from, run, now_ms, &mut outcome);

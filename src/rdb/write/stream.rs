@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 
 use super::listpack::Listpack;
 use super::{EncodedValue, RdbVersion, put_length, put_string};
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::type_settings::IdempotencyWindow;
 
 /// The encoding of streams before Redis 7.
@@ -210,7 +211,7 @@ impl Node {
 fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
     let owned = group.consumers.values().flat_map(|it| &it.pending);
     let mut pending: Vec<&Delivery> = owned.chain(&group.released).collect();
-    pending.sort_by_key(|delivery| delivery.id);
+    pending.sort_indirect_by_key(|delivery| delivery.id);
     put_length(out, pending.len() as u64);
     for delivery in pending {
         out.put_u128(delivery.id);

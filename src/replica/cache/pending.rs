@@ -5,6 +5,7 @@ use std::ops::Bound::{Excluded, Included};
 
 use bytes::Bytes;
 
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::KeySet;
 use redynamo_model::row::next_row_key;
 use redynamo_storage::CommitTicket;
@@ -55,7 +56,7 @@ impl PendingRows {
         self.submitted = std::mem::take(self).submitted;
         self.submitted.append(&mut split_part.submitted);
         let all = self.submitted.make_contiguous();
-        all.sort_by_key(|(ticket, ..)| *ticket);
+        all.sort_indirect_by_key(|(ticket, ..)| *ticket);
     }
 
     /// Returns a pending row's encoded value, unless it was submitted after `latest_readable`.

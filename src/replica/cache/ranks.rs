@@ -8,11 +8,12 @@
 //! A lookup reads at most 64 rows and adds at most 512 counts, plus one per 18,000 rows. A write (`LSET`, `ZREMRANGEBYRANK`)
 //! keeps its key locked during the whole initial count. Storing the counts would add a row to every write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use redynamo_base::sort::set_of;
 use redynamo_model::rank::{nth_row, scan_elements};
 use redynamo_model::{Fault, KeySet, RowKey, RowSource};
 
@@ -144,11 +145,12 @@ impl RankIndex {
 
     /// Updates the rank counts for the added and removed rows in `updates`, and splits the chunks that have become too large.
     pub fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
-        let grown: BTreeSet<Bytes> = updates
-            .into_iter()
-            .filter(|(row, came)| self.adjust_count_and_check_oversized(row, *came))
-            .map(|(row, _)| row)
-            .collect();
+        let grown = set_of(
+            updates
+                .into_iter()
+                .filter(|(row, came)| self.adjust_count_and_check_oversized(row, *came))
+                .map(|(row, _)| row),
+        );
         for row in grown {
             // Splitting an oversized chunk reads rows, and a read error must not fail the write. Discard the collection's rank
             // counts instead; the next rank query rebuilds them and reports any error.

@@ -3,7 +3,6 @@
 
 mod ranges;
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -20,6 +19,7 @@ use crate::region::{RegionState, row_hash};
 use redynamo_base::id::Db;
 use redynamo_base::kind::Kind;
 use redynamo_base::memory::Budget;
+use redynamo_base::sort::set_of;
 use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::text::PagedString;
 use redynamo_causality::{Cell, Clock, KeySummary, KindSummary, StringData};
@@ -307,7 +307,7 @@ impl RegionRows<'_> {
         let end = RowKey::key_upper_bound(row);
         // Collect the changed row keys in a set for fast lookup. A change may touch every row of the key, so a linear search
         // would take quadratic time.
-        let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
+        let changes = set_of(touched.iter().map(|touched| &touched.row));
         loop {
             let (rows, next) =
                 self.read_stored_range(&RangeScan::new(&from, &end, false), RECOUNT_BATCH_ROWS)?;

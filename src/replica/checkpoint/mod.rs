@@ -31,6 +31,7 @@ use super::region::{RegionState, tokens_of_leaf};
 use super::{AcceptedWrites, Replica, ReplicaOpenError};
 use redynamo_base::codec::{DecodeError, Reader};
 use redynamo_base::id::Region;
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::Cell;
 use redynamo_model::delta::put_region;
 use redynamo_model::{Fault, RowKey};
@@ -194,7 +195,7 @@ impl Checkpoints<'_> {
             restored.push(bounds);
         }
         replica.row_cache.set_warming_up(!restored.is_empty());
-        restored.sort();
+        restored.sort_indirect();
         Ok(restored)
     }
 

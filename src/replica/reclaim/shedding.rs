@@ -13,6 +13,7 @@ use crate::expiry_index::{DEADLINE_BYTES, head_deadline};
 use crate::read::break_if;
 use crate::region::{merkle_leaf_of, tokens_of_leaf};
 use redynamo_base::id::Region;
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::{Fault, RowKey};
 use redynamo_ring::slot::Token;
 
@@ -36,7 +37,7 @@ impl Reclaimer<'_> {
         };
         let mut regions: Vec<(Region, usize)> = self.regions.all().filter_map(entries).collect();
         // Starting with the smallest, each region keeps at most an equal share of the remaining budget.
-        regions.sort_by_key(|(_, entries)| *entries);
+        regions.sort_indirect_by_key(|(_, entries)| *entries);
         let mut left = most;
         for (at, &(region, entries)) in regions.iter().enumerate() {
             let kept = entries.min(left / (regions.len() - at));

@@ -13,6 +13,7 @@ use crate::region::RegionState;
 use crate::{AcceptedWrites, view_of};
 use redynamo_base::id::Region;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
+use redynamo_base::sort::set_of;
 use redynamo_causality::{Cell, Clock, Dot, KindSummary};
 use redynamo_model::key_reader::{PAGE_ROWS, kind_of_head};
 use redynamo_model::row::next_row_key;
@@ -177,7 +178,7 @@ impl Reclaimer<'_> {
             let cell = self.reader.locked_region_rows(&state).read_row(head);
             cell.map_or(true, |cell| cell.needs_collection_cleanup())
         };
-        let ended: BTreeSet<Bytes> = state.ended.iter().filter(left).cloned().collect();
+        let ended = set_of(state.ended.iter().filter(left).cloned());
         state.ended = ended.clone();
         ended.into_iter().collect()
     }

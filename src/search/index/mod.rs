@@ -23,6 +23,7 @@ use self::snapshot_reader::{ChunkBytes, VectorCache};
 use super::indexed::Indexed;
 use super::{IndexDefinition, SearchResult};
 use redynamo_base::id::{Partition, Region};
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::Fault;
 use redynamo_replica::{AcceptedWrites, INDEXED_DB, LoggedChange, Replica};
 use redynamo_storage::Space;
@@ -400,7 +401,7 @@ fn visit_keys(
             }
             keys.push((token, name));
         }
-        keys.sort();
+        keys.sort_indirect();
         keys.dedup();
         for (token, key) in keys
             .iter()

@@ -9,7 +9,8 @@ use crate::observe::{flag, or_empty};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::memory::index_limit;
 use redynamo_base::metrics::{self, BUCKETS_US};
-use redynamo_base::program::{Program, VERSION};
+use redynamo_base::program::{BuildInfo, VERSION};
+use redynamo_base::sort::IndirectSort;
 use redynamo_cluster::DemotionReason;
 use redynamo_commands::core::facts::{
     ClientFacts, ClientsFacts, CommandFacts, EvictionFacts, Facts, Histogram, KeyspaceFacts,
@@ -207,7 +208,7 @@ fn commands(server: &Server) -> Vec<CommandFacts> {
             percentiles: asked.and_then(|asked| percentiles(&stats, asked)),
         })
         .collect();
-    facts.sort_by(|a, b| a.name.cmp(&b.name));
+    facts.sort_indirect_by(|a, b| a.name.cmp(&b.name));
     facts
 }
 
@@ -222,7 +223,7 @@ pub(crate) fn histograms(stats: &Stats) -> Vec<Histogram> {
             cumulative: grown(cumulative(&stats)),
         })
         .collect();
-    all.sort_by(|a, b| a.command.cmp(&b.command));
+    all.sort_indirect_by(|a, b| a.command.cmp(&b.command));
     all
 }
 
@@ -291,7 +292,7 @@ fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let seconds_left = || server.tls.expires().map(seconds_until);
     vec![
         ("redynamo_version", VERSION.to_owned()),
-        ("redynamo_commit", Program::running().commit.to_owned()),
+        ("redynamo_commit", BuildInfo::running().commit.to_owned()),
         ("redynamo_data_format", FORMAT_VERSION.to_string()),
         ("node_id", node.me.to_string()),
         ("node_name", text(|member| member.name)),

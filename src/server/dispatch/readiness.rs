@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use super::Server;
 use crate::observe::{flag, or_empty};
 use redynamo_base::id::NodeId;
+use redynamo_base::sort::IndirectSort;
 use redynamo_cluster::view::MemberStatus;
 use redynamo_cluster::{FreeSpaceLevel, Health, LayoutEditTarget, MemberState};
 use redynamo_node::Node;
@@ -142,7 +143,7 @@ impl Server {
         let view = node.executor.view().load();
         let members = view.nodes.values().filter(|it| chosen(it));
         let mut all: Vec<String> = members.filter_map(describe).collect();
-        all.sort();
+        all.sort_indirect();
         (!all.is_empty()).then(|| one_line(&all.join(", ")))
     }
 

@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use redynamo_base::lanes::Lanes;
 use redynamo_base::metrics::COUNTS_ANYTHING;
+use redynamo_base::sort::IndirectSort;
 use redynamo_commands::Spec;
 use redynamo_commands::core::spec::Handler;
 use redynamo_resp::Arguments;
@@ -74,7 +75,7 @@ impl HotKeys {
         let each = ONE_IN as f64 * std::f64::consts::LN_2 / HALF_LIFE.as_secs_f64();
         let rates = kept.seen.iter().map(|seen| seen * each);
         let mut keys: Vec<_> = kept.keys.iter().cloned().zip(rates).collect();
-        keys.sort_by(|a, b| b.1.total_cmp(&a.1));
+        keys.sort_indirect_by(|a, b| b.1.total_cmp(&a.1));
         keys
     }
 }

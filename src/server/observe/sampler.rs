@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::stats::Stats;
 use super::system::{self, now_ms};
 use redynamo_base::id::{Db, Region};
+use redynamo_base::sort::set_of;
 use redynamo_commands::core::facts::KeyspaceFacts;
 use redynamo_node::CurrentNode;
 use redynamo_replica::KeyCounts;
@@ -219,7 +220,7 @@ impl Sampler {
     /// discover databases that have keys only on other nodes.
     fn dbs_to_ask(&self) -> BTreeSet<Db> {
         let node = self.current.get();
-        let mut local: BTreeSet<Db> = node.replica().regions().map(|it| it.db).collect();
+        let mut local = set_of(node.replica().regions().map(|it| it.db));
         local.remove(&Db::OWN);
         let mut samples = self.samples.lock();
         let next = u16::from(samples.turn) + 1;

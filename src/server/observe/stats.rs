@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use redynamo_base::lanes::Lanes;
 use redynamo_base::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
+use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::spec::{Combine, Handler, KeyByKey};
 use redynamo_commands::{Spec, everything, place};
 use redynamo_resp::Reply;
@@ -176,7 +177,7 @@ impl Stats {
     /// The number of error replies for each code, sorted by code.
     pub fn errors(&self) -> Vec<(String, u64)> {
         let mut counts = Vec::from_iter(self.errors.clone());
-        counts.sort();
+        counts.sort_indirect();
         counts
     }
 

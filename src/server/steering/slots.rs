@@ -3,7 +3,7 @@
 //! wait for that node. Other clients, and other changes, rely on a `MOVED` for the next command
 //! ([`crate::connection`]).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::clients::Clients;
 use crate::observe::system::now_ms;
 use redynamo_base::id::NodeId;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::server::STABLE_SLOTS_TIMEOUT;
 use redynamo_cluster::view::MemberStatus;
 use redynamo_commands::Session;
@@ -56,8 +57,7 @@ impl Slots {
             return false;
         }
         let current = Arc::new(cluster_facts(node));
-        let serving =
-            |facts: &ClusterFacts| BTreeSet::from_iter(facts.slots.iter().map(|it| it.2)).len();
+        let serving = |facts: &ClusterFacts| set_of(facts.slots.iter().map(|it| it.2)).len();
         if latest.is_some_and(|before| serving(before) < serving(&current)) {
             *self.grew_at.lock() = Some(Instant::now());
         }

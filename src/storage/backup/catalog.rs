@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::{FileSummary, Location};
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::id::{ClusterId, NodeId};
+use redynamo_base::sort::{IndirectSort, map_of};
 
 /// The file name suffix of data files.
 pub const DATA_SUFFIX: &str = ".backup";
@@ -98,7 +99,7 @@ impl Manifest {
     /// Encodes the manifest as JSON.
     pub fn encode(&self) -> String {
         let names = self.names.iter().map(|(id, name)| (id.to_string(), name));
-        let names: BTreeMap<_, _> = names.collect();
+        let names = map_of(names);
         let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
         let cut = self.cut.as_ref().map(|cut| {
             let holders: Vec<_> = cut.holders.iter().map(|nodes| ids(nodes)).collect();
@@ -177,7 +178,7 @@ impl CatalogEntry {
     pub fn read(location: &dyn Location, name: &str) -> io::Result<CatalogEntry> {
         let mut files = location.files(name)?;
         let mut manifests = Vec::new();
-        files.sort();
+        files.sort_indirect();
         for file in files.iter().filter(|file| file.ends_with(MANIFEST_SUFFIX)) {
             let mut bytes = Vec::new();
             let opened = location.open(name, file);
@@ -251,7 +252,7 @@ pub fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
 pub fn list_scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
     let mut names = location.backups()?;
     names.retain(|name| is_scheduled(cluster, name));
-    names.sort();
+    names.sort_indirect();
     names.reverse();
     Ok(names)
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 pub(super) use self::sign_in::ConsoleLogins;
 use super::AdminPort;
 use super::http::{HttpRequest, Status, response_with_headers};
-use redynamo_base::program::Program;
+use redynamo_base::program::BuildInfo;
 use redynamo_base::timeouts::server::{ADMIN_REQUEST_TIMEOUT, CONSOLE_CALL_TIMEOUT};
 use redynamo_commands::Session;
 use redynamo_config::Requirement;
@@ -157,7 +157,7 @@ pub(super) async fn answer(
 
 fn file(name: &str) -> Option<(&'static str, &'static str)> {
     match name.strip_prefix("runbooks/") {
-        Some(name) => Program::running()
+        Some(name) => BuildInfo::running()
             .runbooks
             .iter()
             .find(|it| it.0 == name)

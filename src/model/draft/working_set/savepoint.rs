@@ -12,6 +12,7 @@ use crate::name::strip_hash_prefix;
 use crate::row::RowKey;
 use crate::visible::VisibleRow;
 use redynamo_base::kind::{Kind, RowTag};
+use redynamo_base::sort::IndirectSort;
 use redynamo_causality::Cell;
 
 /// The previous state of each row changed since the savepoint.
@@ -66,7 +67,7 @@ impl KeyTransition {
             .iter()
             .filter(|(_, before, after)| has_expired(before) && !has_expired(after))
             .collect();
-        rows.sort_by_key(|(_, before, _)| end(before));
+        rows.sort_indirect_by_key(|(_, before, _)| end(before));
         rows.iter()
             .filter_map(|(row, ..)| hash_field_of_row(row))
             .collect()
