@@ -166,12 +166,12 @@ impl Executor {
     fn is_any_read_without_majority(&self, view: &ClusterView, task: &Task) -> bool {
         !view.is_sole_member_and_owner()
             && view.ring.partitions().iter().any(|partition| {
-                let (steps, db) = (self.step_engine(), task.db);
+                let db = task.db;
                 let region = Region { db, partition };
                 entry::lacks_quorum_overlap(self, view, region, task.quorum, true)
                     || !view.has_live_or_relayed_majority(region)
                         && (view.ring.owner_count(region) <= 2
-                            || entry::may_run_without_majority(steps, region, task.quorum, true))
+                            || entry::may_run_without_majority(self, region, task.quorum, true))
             })
     }
 

@@ -33,7 +33,7 @@ use redynamo_replication::leadership::term::GrantedTerm;
 use redynamo_replication::repair::sync::SyncError;
 use redynamo_replication::shared::quorum::min_overlapping_owners;
 use redynamo_replication::shared::throttle::WorkPriority;
-use redynamo_replication::step::takeover;
+use redynamo_replication::step::consensus::takeover;
 
 /// How long the catch-up loop waits before it retries or checks for new work.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -248,7 +248,7 @@ impl CatchUp {
                 }
                 if !self.is_recovered()
                     && !takeover::try_copy_fences_and_intents(
-                        self.core.executor.step_engine(),
+                        self.core.executor.step_engine().consensus(),
                         peer,
                         &partitions,
                     )

@@ -21,7 +21,7 @@ use redynamo_cluster::{
 };
 use redynamo_replication::repair::sync::{PullResult, SyncVolume};
 use redynamo_replication::shared::throttle::WorkPriority;
-use redynamo_replication::step::takeover;
+use redynamo_replication::step::consensus::takeover;
 use redynamo_ring::Layout;
 
 /// The interval at which a layout change in progress is checked or retried, unless a notification arrives sooner.
@@ -223,7 +223,10 @@ impl LayoutChanges {
     /// members receive the progress reports that extend the timeout of a long operation.
     fn has_commands_blocking_leave(&self) -> bool {
         let executor = &self.core.executor;
-        executor.step_engine().is_driving_two_phase_commit()
+        executor
+            .step_engine()
+            .two_phase()
+            .is_driving_two_phase_commit()
             || executor.in_flight_budget().shares() > 0
                 && executor
                     .progress_tracker()
@@ -378,8 +381,12 @@ impl LayoutChanges {
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> PullResult {
         let executor = &self.core.executor;
         let syncs = executor.anti_entropy_puller();
-        let has_intents =
-            takeover::try_copy_fences_and_intents(executor.step_engine(), owner, partitions).await;
+        let has_intents = takeover::try_copy_fences_and_intents(
+            executor.step_engine().consensus(),
+            owner,
+            partitions,
+        )
+        .await;
         let mut pulled = syncs
             .sync_with(owner, partitions, WorkPriority::Repair)
             .await;

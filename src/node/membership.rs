@@ -482,7 +482,10 @@ impl Members {
         let mut ids = old.nodes.keys();
         let is_missed = ids.any(|id| serves(&old, id) && !serves(&view, id));
         self.update_terms_on_view_change(&old, &view);
-        executor.step_engine().on_view_change(&old, &view);
+        executor
+            .step_engine()
+            .consensus()
+            .on_view_change(&old, &view);
         executor.leases().on_view_change(&old, &view);
         executor.set_view(view);
         if is_missed || is_reranked {

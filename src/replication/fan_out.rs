@@ -135,7 +135,7 @@ pub(crate) struct DeltaSender {
     streams: Arc<ChangeStreams>,
     transfers: Arc<LargeTransfers>,
     peer_latencies: Arc<PeerLatencies>,
-    behind: Arc<Budget>,
+    backlog: Arc<Budget>,
 }
 
 impl DeltaSender {
@@ -153,7 +153,7 @@ impl DeltaSender {
             streams: streams.clone(),
             transfers: transfers.clone(),
             peer_latencies: peer_latencies.clone(),
-            behind: backlog_budget.clone(),
+            backlog: backlog_budget.clone(),
         })
     }
 
@@ -270,7 +270,7 @@ impl DeltaSender {
         let is_watched = has_stand_ins || !fan_out.has_no_pending_direct_calls();
         if is_watched
             && !fan_out.pending.is_empty()
-            && let Some(entered) = self.behind.enter(fan_out.delta.approx_bytes())
+            && let Some(entered) = self.backlog.enter(fan_out.delta.approx_bytes())
         {
             self.clone().collect_late_acks(fan_out, entered);
         }
@@ -376,18 +376,19 @@ impl FanOut {
     /// Waits until a quorum has stored the delta, or a replica reports a later term or a conflict.
     pub(crate) async fn await_acks(
         &mut self,
-        replicator: &DeltaSender,
+        delta_sender: &DeltaSender,
         need: RequiredQuorum,
         mut deadline: Instant,
     ) -> FanOutResult {
-        let (progress, region) = (&replicator.core.progress, Some(self.delta.region));
+        let (progress, region) = (&delta_sender.core.progress, Some(self.delta.region));
         loop {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
                 return FanOutResult::Doubted;
             }
             let enough =
                 need.is_met_by_ack_counts(self.owners, |side| self.ack_count(side, need.strict));
-            if enough && (need.zones <= 1 || !self.check_zone_shortfall_and_hint(replicator, need))
+            if enough
+                && (need.zones <= 1 || !self.check_zone_shortfall_and_hint(delta_sender, need))
             {
                 return FanOutResult::Enough;
             }
@@ -397,32 +398,32 @@ impl FanOut {
             let awaits_commit = self.stored.len() + 1 >= need.replicas;
             let timely =
                 poll_fn(
-                    |context| match self.poll_next_ack(replicator, awaits_commit, context) {
+                    |context| match self.poll_next_ack(delta_sender, awaits_commit, context) {
                         AckPoll::Answer(at, ack) => Poll::Ready(Some((at, ack))),
                         AckPoll::Timely => Poll::Pending,
                         AckPoll::Unwatched => Poll::Ready(None),
                     },
                 );
             if let Some((at, ack)) = timely.await {
-                self.handle_ack(replicator, at, ack);
+                self.handle_ack(delta_sender, at, ack);
                 continue;
             }
             let until = if self.hurried {
                 deadline
             } else {
-                self.stand_in_hedge_deadline(replicator).min(deadline)
+                self.stand_in_hedge_deadline(delta_sender).min(deadline)
             };
             let answer = poll_fn(
-                |context| match self.poll_next_ack(replicator, true, context) {
+                |context| match self.poll_next_ack(delta_sender, true, context) {
                     AckPoll::Answer(at, ack) => Poll::Ready((at, ack)),
                     _ => Poll::Pending,
                 },
             );
             match Box::pin(timeout_at(until, answer)).await {
-                Ok((at, ack)) => self.handle_ack(replicator, at, ack),
+                Ok((at, ack)) => self.handle_ack(delta_sender, at, ack),
                 Err(_) if until < deadline => match progress.extended_deadline(region) {
                     Some(later) if self.is_large => self.late_at = Some(later),
-                    _ => self.hedge_with_stand_ins(replicator),
+                    _ => self.hedge_with_stand_ins(delta_sender),
                 },
                 Err(_) => match progress.extended_deadline(region) {
                     Some(later) => deadline = later,
@@ -436,11 +437,11 @@ impl FanOut {
     /// only if it is already complete; waiting for it is left to the task that sends the batch of deltas.
     fn poll_next_ack(
         &mut self,
-        replicator: &DeltaSender,
+        delta_sender: &DeltaSender,
         awaits_local_commit: bool,
         context: &mut Context<'_>,
     ) -> AckPoll {
-        let (committer, mut polled) = (replicator.core.replica.committer(), AckPoll::Unwatched);
+        let (committer, mut polled) = (delta_sender.core.replica.committer(), AckPoll::Unwatched);
         for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
             let ack = match expected {
                 AckSource::Streamed(receipt) => match receipt.poll_delivery(context.waker()) {
@@ -469,13 +470,14 @@ impl FanOut {
         polled
     }
 
-    fn stand_in_hedge_deadline(&mut self, replicator: &DeltaSender) -> Instant {
+    fn stand_in_hedge_deadline(&mut self, delta_sender: &DeltaSender) -> Instant {
         let peers = self.pending.iter();
         let peers = peers.filter(|(_, expected)| !matches!(expected, AckSource::Committed(..)));
-        let late = peers.map(|(it, _)| replicator.peer_latencies.stand_in_fallback_delay(it.node));
+        let late =
+            peers.map(|(it, _)| delta_sender.peer_latencies.stand_in_fallback_delay(it.node));
         let late = late.max().unwrap_or(Duration::ZERO);
         // Cap the wait, so that enough time remains to try a stand-in.
-        let most = STAND_IN_AFTER.of(replicator.core.timeout);
+        let most = STAND_IN_AFTER.of(delta_sender.core.timeout);
         let late = if self.is_large { most } else { late.min(most) };
         *self.late_at.get_or_insert(self.began + late)
     }
@@ -496,10 +498,10 @@ impl FanOut {
     /// reached.
     fn check_zone_shortfall_and_hint(
         &mut self,
-        replicator: &DeltaSender,
+        delta_sender: &DeltaSender,
         need: RequiredQuorum,
     ) -> bool {
-        let view = replicator.core.view.load();
+        let view = delta_sender.core.view.load();
         let region = self.delta.region;
         if need.zone_shortfall(&view, region, &self.stored).is_none() {
             return false;
@@ -513,7 +515,7 @@ impl FanOut {
                 if reached.insert(view.zone_of(owner))
                     && let Some(slot) = view.stand_in_from_same_zone(region, owner, is_free)
                 {
-                    self.send_hint(replicator, slot, owner);
+                    self.send_hint(delta_sender, slot, owner);
                 }
             }
         }
@@ -528,10 +530,10 @@ impl FanOut {
     /// Returns the error that describes the missed quorum.
     pub(super) fn quorum_error(
         &self,
-        replicator: &DeltaSender,
+        delta_sender: &DeltaSender,
         need: RequiredQuorum,
     ) -> WriteError {
-        let view = replicator.core.view.load();
+        let view = delta_sender.core.view.load();
         let lacks = need.zone_shortfall(&view, self.delta.region, &self.stored);
         let (have, need) = (self.ack_count(0, need.strict), need.replicas);
         match lacks {
@@ -590,14 +592,14 @@ impl FanOut {
     }
 
     /// Sends the delta to a stand-in, as a hint for `owner`.
-    fn send_hint(&mut self, replicator: &DeltaSender, slot: ReplicaSlot, owner: NodeId) {
+    fn send_hint(&mut self, delta_sender: &DeltaSender, slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Delta(DeltaRequest::Keep {
             owner,
             delta: self.delta.clone(),
             conditional: self.stand_ins_check,
         });
-        let call = replicator
+        let call = delta_sender
             .transfers
             .call_peer_chunked_if_large(slot.node, &request);
         self.used.push(slot.node);
@@ -605,7 +607,7 @@ impl FanOut {
     }
 
     /// Handles the response of the replica at index `pending_index` of `pending`.
-    fn handle_ack(&mut self, replicator: &DeltaSender, pending_index: usize, ack: Ack) {
+    fn handle_ack(&mut self, delta_sender: &DeltaSender, pending_index: usize, ack: Ack) {
         let (slot, expected) = self.pending.remove(pending_index);
         let node = slot.node;
         check!(
@@ -614,11 +616,13 @@ impl FanOut {
         );
         if let Ok(Some(AckException::Delayed(number))) = ack {
             let request = Request::Delta(DeltaRequest::Delayed(number));
-            let call = replicator.core.env.call(node, &request);
+            let call = delta_sender.core.env.call(node, &request);
             return self.pending.push((slot, AckSource::Called(call)));
         }
         if ack.is_ok() && matches!(expected, AckSource::Called(_)) && !self.is_large {
-            replicator.peer_latencies.record(node, self.began.elapsed());
+            delta_sender
+                .peer_latencies
+                .record(node, self.began.elapsed());
         }
         trace::record_event(match (ack, expected) {
             (Ok(None), AckSource::Committed(..)) => TraceEvent::Stored,
@@ -637,36 +641,36 @@ impl FanOut {
                 // The replica stored the delta but reports that it does not count towards the quorum, so send the delta to a
                 // stand-in too. Skip this if that was known beforehand, because a stand-in was chosen then.
                 if slot.votes {
-                    self.send_to_next_stand_in(replicator, slot);
+                    self.send_to_next_stand_in(delta_sender, slot);
                 }
             }
-            _ => self.send_to_next_stand_in(replicator, slot),
+            _ => self.send_to_next_stand_in(delta_sender, slot),
         }
     }
 
     /// Sends the delta to a stand-in for each replica that has not responded. Late responses still count.
-    fn hedge_with_stand_ins(&mut self, replicator: &DeltaSender) {
+    fn hedge_with_stand_ins(&mut self, delta_sender: &DeltaSender) {
         self.hurried = true;
-        let me = replicator.core.view.load().me;
+        let me = delta_sender.core.view.load().me;
         let pending = self.pending.iter().map(|(slot, _)| *slot);
         let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
         for slot in late {
-            self.send_to_next_stand_in(replicator, slot);
+            self.send_to_next_stand_in(delta_sender, slot);
         }
     }
 
     /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
-    fn send_to_next_stand_in(&mut self, replicator: &DeltaSender, slot: ReplicaSlot) {
+    fn send_to_next_stand_in(&mut self, delta_sender: &DeltaSender, slot: ReplicaSlot) {
         if self.replaced.contains(&slot.node) {
             return;
         }
         self.replaced.push(slot.node);
-        let view = replicator.core.view.load();
+        let view = delta_sender.core.view.load();
         let stand_ins = view.ring.stand_ins_of(self.delta.region);
         let is_free = |node: &NodeId| view.counts_in_quorum(*node) && !self.used.contains(node);
         if let Some(node) = stand_ins.iter().copied().find(is_free) {
             let owner = slot.stands_in_for.unwrap_or(slot.node);
-            self.send_hint(replicator, slot.with_stand_in(node), owner);
+            self.send_hint(delta_sender, slot.with_stand_in(node), owner);
         }
     }
 }

@@ -58,7 +58,7 @@ fn check_reply(reply: &Reply) -> (i64, i64) {
 }
 
 /// Returns the keys of a queue that node 0 has just used many times, for a client of node 4.
-async fn busy_queue(world: &World) -> [String; 6] {
+pub async fn busy_queue(world: &World) -> [String; 6] {
     let [a, b, c, d] = keys_at(world, [0, 1, 2, 3]).await;
     let keys = [
         (&a, "n"),
@@ -78,7 +78,7 @@ async fn busy_queue(world: &World) -> [String; 6] {
     keys
 }
 
-async fn next(world: &World, keys: &[String; 6]) -> (i64, i64) {
+pub async fn next(world: &World, keys: &[String; 6]) -> (i64, i64) {
     check_reply(&eval(world, 4, NEXT, &keys.each_ref().map(String::as_str)).await)
 }
 

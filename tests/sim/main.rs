@@ -48,6 +48,7 @@ mod messages;
 mod outcomes;
 mod plants;
 mod power_cuts;
+mod predictions;
 mod ranked;
 mod reads;
 mod removals;

@@ -25,7 +25,6 @@ use redynamo_rdb::write::RdbVersion;
 use redynamo_replica::{ChangeTracker, RegionPin};
 use redynamo_replication::Replicator;
 use redynamo_replication::shared::fetch::TransferTable;
-use redynamo_replication::step::sloppy;
 use redynamo_resp::Reply;
 
 /// The maximum number of exports that a node serves at once. Each keeps the store from dropping old tables, and may buffer
@@ -213,7 +212,11 @@ async fn snapshot_for_backup(
     feed: &Arc<ExportFeed>,
     clocks: &[(Region, Clock)],
 ) -> Result<Reply, ExportError> {
-    if sloppy::has_undelivered_sloppy_intents(executor.step_engine()) {
+    if executor
+        .step_engine()
+        .consensus()
+        .has_undelivered_sloppy_intents()
+    {
         return Err(ExportError::Unsettled);
     }
     copies::await_regions_caught_up(executor, clocks).await;

@@ -15,8 +15,9 @@ use redynamo_replication::Replicator;
 use redynamo_replication::repair::sync::CatchUpError;
 use redynamo_replication::shared::gate::WritePauseGuard;
 use redynamo_replication::shared::quorum::min_overlapping_owners;
+use redynamo_replication::step::consensus::takeover;
 pub(crate) use redynamo_replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
-use redynamo_replication::step::{entry, takeover};
+use redynamo_replication::step::rounds::lock_requests;
 
 /// Pauses this node's commands while it exists.
 pub(super) struct CommandPause {
@@ -33,7 +34,8 @@ impl CommandPause {
         regions: &[Region],
     ) -> Result<(), ExportError> {
         check_owner_quorums_up(executor, regions)?;
-        if !takeover::await_earlier_steps_applied(executor.step_engine(), regions).await {
+        if !takeover::await_earlier_steps_applied(executor.step_engine().consensus(), regions).await
+        {
             return Err(CatchUpError::TooMuch.into());
         }
         Ok(executor.anti_entropy_puller().catch_up(regions).await?)
@@ -48,13 +50,17 @@ impl CommandPause {
             executor.step_engine(),
             Instant::now() + executor.peer_timeout(),
         );
-        let guard =
-            entry::lock_keys_with_deadline(steps, KeyIds::new(), KeyLockMode::Everything, deadline)
-                .await;
+        let guard = lock_requests::lock_keys_with_deadline(
+            steps.rounds(),
+            KeyIds::new(),
+            KeyLockMode::Everything,
+            deadline,
+        )
+        .await;
         Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
             _closed: executor.write_gate().close(),
-            terms: takeover::terms_if_all_steps_applied(steps, regions)
+            terms: takeover::terms_if_all_steps_applied(steps.consensus(), regions)
                 .ok_or(ExportError::Unsettled)?,
         })
     }
@@ -64,7 +70,7 @@ impl CommandPause {
         let terms = std::mem::take(&mut self.terms);
         drop(self);
         let is_confirmed =
-            takeover::confirm_terms_are_current(executor.step_engine(), &terms).await;
+            takeover::confirm_terms_are_current(executor.step_engine().consensus(), &terms).await;
         is_confirmed.then_some(()).ok_or(ExportError::Unsettled)
     }
 }

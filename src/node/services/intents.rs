@@ -18,7 +18,9 @@ use redynamo_model::intent::{Intent, IntentPart};
 use redynamo_model::{Delta, RowKey};
 use redynamo_peer::response::{failure_response, respond_now};
 use redynamo_peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
-use redynamo_replication::step::{self, acceptor, sloppy, verdict};
+use redynamo_replication::step::consensus::{apply, calls, verdict};
+use redynamo_replication::step::requests;
+use redynamo_replication::step::two_phase::sloppy;
 
 /// The intervals between checks for unresolved intents. The first applies while a recent intent keeps keys locked on this node,
 /// and the second otherwise.
@@ -44,12 +46,17 @@ pub(super) fn answer_step_request(
                 Response::Step(Box::new(response)),
             )
         };
-        return acceptor::handle_request(node.executor.step_engine(), from, request)
+        return requests::handle_request(node.executor.step_engine(), from, request)
             .map(send)
             .boxed();
     };
     let done = || Response::Step(Box::new(StepResponse::Done));
-    let Some(waiting) = node.executor.step_engine().wait_for_delayed_intents(from) else {
+    let Some(waiting) = node
+        .executor
+        .step_engine()
+        .consensus()
+        .wait_for_delayed_intents(from)
+    else {
         spawn_finish_intent(node, from, id, committed);
         return respond_now(done());
     };
@@ -77,13 +84,13 @@ pub(crate) async fn resolve_intents_loop(node: Arc<Node>) {
     let mut since = BTreeMap::<IntentPart, Instant>::new();
     let asking = Arc::new(ResolvingIntents::default());
     while !node.is_stopping() {
-        let (steps, now) = (node.executor.step_engine(), Instant::now());
+        let (consensus, now) = (node.executor.step_engine().consensus(), Instant::now());
         let (before, mut pause) = (std::mem::take(&mut since), IDLE_CHECK_INTERVAL);
         for intent in node.replica().intents().all() {
             let first_seen = *since
                 .entry(intent.id)
                 .or_insert(*before.get(&intent.id).unwrap_or(&now));
-            let is_awaited = steps.awaits_outcome_of(&intent);
+            let is_awaited = consensus.awaits_outcome_of(&intent);
             if is_awaited && now < first_seen + node.options.failure_timeout {
                 pause = LOCKED_CHECK_INTERVAL;
             }
@@ -97,22 +104,22 @@ pub(crate) async fn resolve_intents_loop(node: Arc<Node>) {
                 );
             }
         }
-        let _ = timeout(pause, steps.await_takeover_found_intents()).await;
+        let _ = timeout(pause, consensus.await_takeover_found_intents()).await;
     }
 }
 
 async fn resolve_intent(node: Arc<Node>, intent: Arc<Intent>) {
-    let steps = node.executor.step_engine();
-    if steps.is_proposing(&intent) {
+    let consensus = node.executor.step_engine().consensus();
+    if consensus.is_proposing(&intent) {
         return;
     }
     let Some(committed) =
-        verdict::query_commit_decision(steps, &intent.parts_needing_majority()).await
+        verdict::query_commit_decision(consensus, &intent.parts_needing_majority()).await
     else {
-        return sloppy::unlock_keys_if_majority_lost(steps, &intent);
+        return sloppy::unlock_keys_if_majority_lost(consensus, &intent);
     };
     if committed {
-        steps.republish_pubsub_if_deposed(&intent);
+        consensus.republish_pubsub_if_deposed(&intent);
     }
     finish_intent(node.clone(), None, intent, committed).await;
 }
@@ -129,7 +136,7 @@ async fn finish_intent(
     }
     let executor = &node.executor;
     let applying = async {
-        match acceptor::decode_intent_deltas(executor.step_engine(), &intent).await {
+        match calls::decode_intent_deltas(executor.step_engine().consensus(), &intent).await {
             Ok(deltas) => apply_intent_deltas(&node, reporter, deltas).await,
             Err(_) => false,
         }
@@ -138,7 +145,7 @@ async fn finish_intent(
         _ if !committed => true,
         _ if !intent.id.needs_majority() => {
             Box::pin(sloppy::try_redeliver_committed_intent(
-                executor.step_engine(),
+                executor.step_engine().consensus(),
                 &intent,
             ))
             .await
@@ -151,7 +158,7 @@ async fn finish_intent(
     };
     // An intent that could not be applied is kept and retried later.
     if is_done {
-        let _ = step::remove_intent(executor.step_engine(), &intent, committed);
+        let _ = apply::remove_intent(executor.step_engine().consensus(), &intent, committed);
     } else {
         // No retry mends damage, and peers remove their copies of a committed intent. Only a refill brings its writes.
         for blob in node.replica().large_values().damaged_intent_blobs(&intent) {
@@ -185,7 +192,7 @@ async fn apply_intent_deltas(
         let partition = delta.region.partition;
         let coordinator = || node.executor.view().load().coordinator(partition);
         let source = reporter.or_else(coordinator).unwrap_or(node.me);
-        acceptor::drop_patches_with_stale_base(node.replica(), &mut delta);
+        apply::drop_patches_with_stale_base(node.replica(), &mut delta);
         let request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,

@@ -76,7 +76,11 @@ fn respond_when_stored(
     if !repairs {
         return committed;
     }
-    let syncing = node.executor.step_engine().sync_disk_before_repair();
+    let syncing = node
+        .executor
+        .step_engine()
+        .consensus()
+        .sync_disk_before_repair();
     syncing.then(|()| committed).boxed()
 }
 

@@ -118,7 +118,11 @@ fn answer_compare_ranges(
                 throttle
                     .acquire_rows_within(priority, rows, bytes, node.options.peer_timeout)
                     .await;
-                node.executor.step_engine().sync_disk_before_repair().await;
+                node.executor
+                    .step_engine()
+                    .consensus()
+                    .sync_disk_before_repair()
+                    .await;
                 let transfers = node.executor.transfers();
                 transfers.replace_large_data_with_handles(
                     from,

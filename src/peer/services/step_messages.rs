@@ -1,4 +1,4 @@
-//! The requests and responses of [steps](redynamo_replication::step).
+//! The requests and responses of steps, which `replication::step` sends and answers.
 
 use std::sync::Arc;
 
@@ -129,7 +129,7 @@ messages! {
         1 => Never,
         /// For a few round trips, since the wait may be part of a deadlock. A step's first request then keeps its place in the queue.
         2 => Briefly,
-        /// While the queue advances. The runner holds no locks at higher nodes, so there is no deadlock.
+        /// As long as the lock queue advances. The runner holds no locks at higher nodes, so there is no deadlock.
         3 => InOrder,
     }
 }

@@ -130,11 +130,11 @@ pub(crate) struct QuorumReader {
     core: Arc<Replicator>,
     load: Arc<Budget>,
     leases: Arc<HeldLeases>,
-    syncs: Arc<AntiEntropyPuller>,
+    anti_entropy: Arc<AntiEntropyPuller>,
     streams: Arc<ChangeStreams>,
     transfers: Arc<LargeTransfers>,
     peer_latencies: Arc<PeerLatencies>,
-    watched: Arc<KeyWatcher>,
+    key_watcher: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
     lost_copies: Arc<ReplicaLossTracker>,
 }
@@ -145,7 +145,7 @@ impl QuorumReader {
         core: &Arc<Replicator>,
         in_flight_budget: &Arc<Budget>,
         leases: &Arc<HeldLeases>,
-        syncs: &Arc<AntiEntropyPuller>,
+        anti_entropy: &Arc<AntiEntropyPuller>,
         streams: &Arc<ChangeStreams>,
         transfers: &Arc<LargeTransfers>,
         peer_latencies: &Arc<PeerLatencies>,
@@ -157,11 +157,11 @@ impl QuorumReader {
             core: core.clone(),
             load: in_flight_budget.clone(),
             leases: leases.clone(),
-            syncs: syncs.clone(),
+            anti_entropy: anti_entropy.clone(),
             streams: streams.clone(),
             transfers: transfers.clone(),
             peer_latencies: peer_latencies.clone(),
-            watched: key_watcher.clone(),
+            key_watcher: key_watcher.clone(),
             publisher: publisher.clone(),
             lost_copies: lost_copies.clone(),
         })
@@ -193,7 +193,7 @@ impl QuorumReader {
         let this = self.clone();
         StartedCommand::Later(Box::pin(async move {
             let _entered = entered;
-            let _pinned = this.syncs.pin_unowned_regions(&[region]);
+            let _pinned = this.anti_entropy.pin_unowned_regions(&[region]);
             let rows = head_rows_of(region, &task);
             let began = Instant::now();
             let was_sound = this
@@ -367,7 +367,7 @@ impl QuorumReader {
                         None
                     } else if transaction::is_watch_fingerprint_command(call.spec) {
                         Some((
-                            self.watched.watch_key(&call, view),
+                            self.key_watcher.watch_key(&call, view),
                             view.has_read_expired_key(),
                         ))
                     } else {
@@ -530,7 +530,7 @@ impl QuorumReader {
         if head_rows.is_empty() {
             return Ok(Ok(()));
         }
-        let levelling = self.syncs.sync_keys(peer, region, head_rows);
+        let levelling = self.anti_entropy.sync_keys(peer, region, head_rows);
         let progress = &self.core.progress;
         Box::pin(progress.timeout_at(Some(region), deadline, levelling)).await
     }

@@ -30,19 +30,19 @@ const COUNTERS_PER_BATCH: usize = 200;
 pub struct TombstoneCleaner<'a> {
     core: &'a Replicator,
     terms: &'a HeldTerms,
-    replicator: &'a Arc<DeltaSender>,
+    delta_sender: &'a Arc<DeltaSender>,
 }
 
 impl<'a> TombstoneCleaner<'a> {
     pub(crate) fn new(
         core: &'a Arc<Replicator>,
         terms: &'a Arc<HeldTerms>,
-        replicator: &'a Arc<DeltaSender>,
+        delta_sender: &'a Arc<DeltaSender>,
     ) -> Self {
         TombstoneCleaner {
             core,
             terms,
-            replicator,
+            delta_sender,
         }
     }
 
@@ -78,7 +78,7 @@ impl<'a> TombstoneCleaner<'a> {
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
                 let now = self.core.env.now_ms();
-                let replicate = Some(|delta, _| self.replicator.replicate_best_effort(delta));
+                let replicate = Some(|delta, _| self.delta_sender.replicate_best_effort(delta));
                 let remove =
                     |draft: &mut Draft| draft.editor().remove_range_tombstones(head, &dots);
                 self.core.replica.update(region, now, remove, replicate)?;
@@ -126,11 +126,12 @@ impl<'a> TombstoneCleaner<'a> {
             };
             let mut more = owners.iter().all(is_known);
             while more {
-                let (replica, replicator) = (self.core.replica.clone(), self.replicator.clone());
+                let (replica, delta_sender) =
+                    (self.core.replica.clone(), self.delta_sender.clone());
                 let head = head.clone();
                 let now = self.core.env.now_ms();
                 let taken = blocking(&*self.core.env, move || {
-                    let replicate = |delta, _| replicator.replicate_best_effort(delta);
+                    let replicate = |delta, _| delta_sender.replicate_best_effort(delta);
                     replica
                         .subtract_deleted_counter_totals(
                             region,

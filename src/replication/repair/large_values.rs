@@ -29,19 +29,19 @@ pub enum ValueScrubScope {
 #[derive(Clone, Copy)]
 pub struct ValueScrubber<'a> {
     core: &'a Replicator,
-    syncs: &'a AntiEntropyPuller,
+    anti_entropy: &'a AntiEntropyPuller,
     transfers: &'a LargeTransfers,
 }
 
 impl<'a> ValueScrubber<'a> {
     pub(crate) fn new(
         core: &'a Arc<Replicator>,
-        syncs: &'a Arc<AntiEntropyPuller>,
+        anti_entropy: &'a Arc<AntiEntropyPuller>,
         transfers: &'a Arc<LargeTransfers>,
     ) -> Self {
         ValueScrubber {
             core,
-            syncs,
+            anti_entropy,
             transfers,
         }
     }
@@ -142,7 +142,7 @@ impl<'a> ValueScrubber<'a> {
         row: &Bytes,
     ) -> Result<bool, SyncError> {
         let mut delta = self
-            .syncs
+            .anti_entropy
             .fetch_row_delta(peer, region, row, Vec::new())
             .await?;
         self.transfers

@@ -12,13 +12,15 @@ use crate::shared::core::NextHop;
 use crate::shared::hooks::ReadyKeys;
 use crate::shared::load::LoadGuard;
 use crate::step::entry::{
-    self, KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_run_without_majority,
+    KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_run_without_majority,
     no_majority_error, timeout_error,
 };
-use crate::step::locks::{KeyIds, KeyLockMode};
-pub(crate) use crate::step::round::{self, QueuedTaskOutcome};
-use crate::step::takeover::TakeoverError;
-use crate::step::{across, is_overdue, leased_reads, resend, takeover};
+use crate::step::locks::{KeyIds, KeyLockMode, QueuedTaskOutcome};
+
+use crate::step::across;
+use crate::step::consensus::resend;
+use crate::step::consensus::takeover::{self, TakeoverError};
+use crate::step::rounds::{leased_reads, lock_requests, round};
 use crate::unfenced::UnfencedWrite;
 use crate::{CommandResult, MAX_HOPS, StartedCommand, Task};
 use redynamo_base::id::{Region, Term};
@@ -48,7 +50,7 @@ pub(super) fn read_and_confirm_term(
     StartedCommand::Later(Box::pin(async move {
         let finished = router.await_finished(reading).await;
         let is_confirmed =
-            takeover::confirm_terms_are_current(&router.steps, &[(region, term)]).await;
+            takeover::confirm_terms_are_current(router.steps.consensus(), &[(region, term)]).await;
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
             (true, true) if !router.must_query_replicas(&router.view.load(), region, &task) => {
@@ -87,7 +89,7 @@ pub(super) fn start_after_takeover(
     let (router, began) = (router.clone(), Instant::now());
     StartedCommand::Later(Box::pin(async move {
         let may_go_on = may_run_without_majority(
-            &router.steps,
+            &router.core,
             region,
             task.quorum,
             lock_mode_of(&task) == KeyLockMode::Shared,
@@ -108,7 +110,7 @@ pub(super) fn start_after_takeover(
         };
         let is_here = || !may_go_further() && !is_stranded();
         let waited = takeover::await_takeover(
-            &router.steps,
+            router.steps.consensus(),
             region,
             (deadline, !may_go_on),
             is_invited,
@@ -135,12 +137,12 @@ pub(super) fn start_after_takeover(
                     && entered.is_some()
                     && !router.view.load().is_sole_member_and_owner() =>
             {
-                across::spawn_cross_node_step(&router.steps, region, task, entered.take())
+                across::spawn_cross_node_step(router.steps.across(), region, task, entered.take())
             }
             Err(_) if may_go_on || is_read && may_read_locally(&router, region, &task) => {
                 start_unfenced_task(&router, &router.core.view.load(), region, task, None)
             }
-            Err(_) => return no_majority_error(&router.steps, region, &task),
+            Err(_) => return no_majority_error(&router.core, region, &task),
         };
         drop(entered);
         router.await_finished(started).await
@@ -170,7 +172,7 @@ pub(super) fn reroute(router: &Arc<Router>, mut task: Task, began: Instant) -> S
     let reroutes = state.reroutes;
     StartedCommand::Later(Box::pin(async move {
         if let Some(tried) = reroutes.checked_sub(3) {
-            if reroutes > MAX_REROUTES || is_overdue(&router.core, deadline) {
+            if reroutes > MAX_REROUTES || router.is_overdue(deadline) {
                 return timeout_error(&task, NO_TAKEOVER_ERROR);
             }
             router.terms.back_off_before_next_claim(tried).await;
@@ -192,13 +194,13 @@ pub(super) fn start_in_commit_round(
 ) -> StartedCommand {
     if let Handler::Read(read) = task.spec.in_step()
         && let Some(finished) =
-            leased_reads::try_read_without_locks(&router.steps, view, &task, &keys, read)
+            leased_reads::try_read_without_locks(router.steps.rounds(), view, &task, &keys, read)
     {
         return StartedCommand::Done(finished);
     }
     let ended = match LoadGuard::admit(&router.load, view, &task.args) {
         Ok(entered) => {
-            round::queue_task_for_round(&router.steps, view, region, task, keys, entered)
+            round::queue_task_for_round(router.steps.rounds(), view, region, task, keys, entered)
         }
         Err(overloaded) => return StartedCommand::Done(overloaded),
     };
@@ -240,7 +242,9 @@ pub(super) fn start_unfenced_task(
     }
     let (router, deadline) = (router.clone(), task.deadline(router, Instant::now()));
     StartedCommand::Later(Box::pin(async move {
-        let Some(guard) = entry::lock_keys_with_deadline(&router.steps, keys, mode, deadline).await
+        let Some(guard) =
+            lock_requests::lock_keys_with_deadline(router.steps.rounds(), keys, mode, deadline)
+                .await
         else {
             return timeout_error(&task, KEYS_LOCKED_ERROR);
         };

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::Router;
 use crate::fan_out::{DeltaSender, FanOut, FanOutResult, SendOptions};
-use crate::step::flush;
+use crate::step::databases::flush;
+use crate::step::databases::sweep_error::KeyspaceCommandError;
 use crate::step::scanner::{ScanScope, regions_by_node};
-use crate::step::sweep_error::KeyspaceCommandError;
 use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{Db, NodeId, Region, Term};
 use redynamo_base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
@@ -39,7 +39,7 @@ type PeerClearFuture = BoxFuture<'static, Result<FlushMarkerDots, KeyspaceComman
 #[derive(Clone, Copy)]
 pub struct DatabaseFlusher<'a> {
     router: &'a Arc<Router>,
-    replicator: &'a Arc<DeltaSender>,
+    delta_sender: &'a Arc<DeltaSender>,
     core: &'a Replicator,
 }
 
@@ -47,7 +47,7 @@ impl Router {
     pub fn database_flusher(self: &Arc<Self>) -> DatabaseFlusher<'_> {
         DatabaseFlusher {
             router: self,
-            replicator: &self.replicator,
+            delta_sender: &self.delta_sender,
             core: &self.core,
         }
     }
@@ -64,13 +64,16 @@ impl DatabaseFlusher<'_> {
             Err(why) => return CommandResult::too_few_replicas(why),
         };
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
-        let fenced =
-            match flush::flush_regions_atomically(self.router.step_engine(), &mut left, Some(task))
-                .await
-            {
-                Ok(dots) => dots,
-                Err(failed) => return *failed,
-            };
+        let fenced = match flush::flush_regions_atomically(
+            self.router.step_engine().two_phase(),
+            &mut left,
+            Some(task),
+        )
+        .await
+        {
+            Ok(dots) => dots,
+            Err(failed) => return *failed,
+        };
         left.sort_unstable();
         shares.retain(|_, regions| {
             regions.retain(|region| left.binary_search(region).is_ok());
@@ -145,14 +148,23 @@ impl DatabaseFlusher<'_> {
         known.retain(|region| self.core.replica.is_valid_region(*region));
         let deadline = Instant::now() + CLEAR.of(self.core.timeout);
         let _epoch = self.core.view.load().epoch.clone();
-        let _pinned = self.router.syncs.pin_unowned_regions(&known);
+        let _pinned = self.router.anti_entropy.pin_unowned_regions(&known);
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
-            let cleared =
-                flush::flush_regions_atomically(self.router.step_engine(), &mut left, None).await;
+            let cleared = flush::flush_regions_atomically(
+                self.router.step_engine().two_phase(),
+                &mut left,
+                None,
+            )
+            .await;
             dots.extend(cleared.map_err(|_| KeyspaceCommandError::StepFailed)?);
             forwarded.extend(self.forward_to_new_coordinators(&mut left, until_ms));
-            let whole = match self.router.syncs.claim_terms_and_catch_up(&left).await {
+            let whole = match self
+                .router
+                .anti_entropy
+                .claim_terms_and_catch_up(&left)
+                .await
+            {
                 // Catching up can fail if this node briefly considered its peers down, or has much to sync. Retry.
                 Err(_) if Instant::now() < deadline => {
                     self.router.terms.back_off_before_next_claim(tried).await;
@@ -230,15 +242,16 @@ impl DatabaseFlusher<'_> {
                 continue;
             }
             let under = SendOptions::without_stand_in_conflict_check(term);
-            let replicate = |delta| self.replicator.start_fan_out(&slots, delta, under, false);
+            let replicate = |delta| self.delta_sender.start_fan_out(&slots, delta, under, false);
             let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
             let replica = &self.core.replica;
             match replica.clear_region(*region, issues_dot, replicate)? {
                 Some((ticket, mut fan_out)) => {
-                    self.replicator
+                    self.delta_sender
                         .add_local_commit_as_ack(&mut fan_out, &slots, ticket);
                     if let Some(term) = term {
-                        self.replicator.mark_if_deposed(*region, term, &mut fan_out);
+                        self.delta_sender
+                            .mark_if_deposed(*region, term, &mut fan_out);
                     }
                     dots.extend(
                         fan_out
@@ -283,10 +296,10 @@ impl DatabaseFlusher<'_> {
                 let region = one.fan_out.delta().region;
                 let owners = self.core.view.load().ring.owner_count(region);
                 let need = self.core.quorums.default_write_quorum(region.db, owners);
-                let acks = one.fan_out.await_acks(self.replicator, need, deadline);
+                let acks = one.fan_out.await_acks(self.delta_sender, need, deadline);
                 match acks.await {
                     FanOutResult::Enough => {
-                        self.replicator.finish_fan_out_in_background(one.fan_out)
+                        self.delta_sender.finish_fan_out_in_background(one.fan_out)
                     }
                     FanOutResult::Doubted => {
                         if let Some(term) = one.fan_out.deposing_term() {
@@ -315,10 +328,10 @@ impl DatabaseFlusher<'_> {
             sleep(CLEAR_BACKOFF.of(self.core.timeout) * (1 << tried.min(3))).await;
             tried += 1;
             for one in &mut short {
-                let (replicator, delta) = (self.replicator, one.fan_out.delta().clone());
+                let (delta_sender, delta) = (self.delta_sender, one.fan_out.delta().clone());
                 let slots = self.core.view.load().replica_slots(delta.region);
-                one.fan_out = replicator.start_fan_out(&slots, delta, one.under, false);
-                replicator.add_local_commit_as_ack(&mut one.fan_out, &slots, one.ticket);
+                one.fan_out = delta_sender.start_fan_out(&slots, delta, one.under, false);
+                delta_sender.add_local_commit_as_ack(&mut one.fan_out, &slots, one.ticket);
             }
             pending = short;
         }

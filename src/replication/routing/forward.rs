@@ -60,11 +60,11 @@ impl Router {
         match finished.outcome {
             // The coordinators may still be able to run it, so have it sent again.
             CommandOutcome::NotDone(Obstacle::NoReplicas | Obstacle::TooLate) => {
-                self.steps.forget_shared_runner(runner);
+                self.steps.across().forget_shared_runner(runner);
                 CommandError::from(Obstacle::TooLate).into()
             }
             CommandOutcome::Unknown(_) => {
-                self.steps.forget_shared_runner(runner);
+                self.steps.across().forget_shared_runner(runner);
                 finished
             }
             _ => finished,

@@ -117,14 +117,14 @@ async fn fetch_row_lacking_patch_base(
     patch_dots: Vec<Dot>,
 ) -> Result<(), SyncError> {
     let env = &router.env;
-    let syncs = &router.syncs;
+    let anti_entropy = &router.anti_entropy;
     let own = router
         .replica
         .reader()
         .read_cell(region, row)?
         .dots()
         .collect();
-    let mut delta = syncs.fetch_row_delta(from, region, row, own).await?;
+    let mut delta = anti_entropy.fetch_row_delta(from, region, row, own).await?;
     let transfers = &router.transfers;
     transfers
         .fetch_large_values((from, region), &mut delta, false)
@@ -136,7 +136,9 @@ async fn fetch_row_lacking_patch_base(
     }
     // Some versions that arrived as patches are still missing here. Ask the sender whether they have been superseded. Ignore any
     // newer versions in its response, since queued deltas will deliver them.
-    let mut later = syncs.fetch_row_delta(from, region, row, patch_dots).await?;
+    let mut later = anti_entropy
+        .fetch_row_delta(from, region, row, patch_dots)
+        .await?;
     transfers.release_unfetched_values(from, &mut later);
     let Some((_, mut gone)) = later.rows.pop() else {
         return Ok(());

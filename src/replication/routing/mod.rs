@@ -39,8 +39,8 @@ use super::shared::large::long_replies::LongReplies;
 use super::shared::lost_copies::ReplicaLossTracker;
 use super::shared::peer_latency::PeerLatencies;
 use super::shared::watched::KeyWatcher;
-use super::step::StepEngine;
 use super::step::scanner::KeyScanner;
+use super::step::{StepDependencies, StepEngine};
 use super::unfenced::UnfencedWriter;
 use redynamo_base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
@@ -60,7 +60,7 @@ pub struct Router {
     /// Limits the commands being coordinated or forwarded.
     load: Arc<Budget>,
     /// Limits the number and total size of the deltas that are still being replicated after their clients have had a reply.
-    behind: Arc<Budget>,
+    backlog: Arc<Budget>,
     /// The clients that wait for keys that this node coordinates.
     waiters: Arc<dyn BlockedClients>,
     /// Long replies that clients of other nodes are reading.
@@ -73,10 +73,10 @@ pub struct Router {
     steps: Arc<StepEngine>,
     caches: Arc<dyn ClientCaches>,
     /// Anti-entropy with other replicas.
-    syncs: Arc<AntiEntropyPuller>,
+    anti_entropy: Arc<AntiEntropyPuller>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
-    replicator: Arc<DeltaSender>,
+    delta_sender: Arc<DeltaSender>,
     writer: Arc<UnfencedWriter>,
     publisher: Arc<dyn Subscribers>,
 }
@@ -100,12 +100,12 @@ impl Router {
         let terms = HeldTerms::new(&core, &given_leases);
         let leases = HeldLeases::new(&core, &terms);
         let transfers = LargeTransfers::new(&core);
-        let syncs = Arc::new(AntiEntropyPuller::new(&core, &terms, &leases, &transfers));
+        let anti_entropy = Arc::new(AntiEntropyPuller::new(&core, &terms, &leases, &transfers));
         let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
-        let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
+        let backlog = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
         let lost_copies = Arc::default();
-        let watched = KeyWatcher::new(&core);
-        let evaluator = Evaluator::new(&core, &hooks, &watched);
+        let key_watcher = KeyWatcher::new(&core);
+        let evaluator = Evaluator::new(&core, &hooks, &key_watcher);
         let Hooks {
             publisher,
             waiters,
@@ -116,51 +116,51 @@ impl Router {
             &core,
             &load,
             &leases,
-            &syncs,
+            &anti_entropy,
             &streams,
             &transfers,
             &peer_latencies,
-            &watched,
+            &key_watcher,
             &publisher,
             &lost_copies,
         );
-        let replicator = DeltaSender::new(
+        let delta_sender = DeltaSender::new(
             &core,
             &terms,
             &streams,
             &transfers,
             &peer_latencies,
-            &behind,
+            &backlog,
         );
-        let steps = Arc::new(StepEngine::new(
-            &core,
-            &behind,
-            &terms,
-            &leases,
-            &given_leases,
-            &syncs,
-            &transfers,
-            &lost_copies,
-            &watched,
-            &waiters,
-            &reader,
-            &evaluator,
-            &replicator,
-            &publisher,
-        ));
+        let steps = StepEngine::new(&StepDependencies {
+            core: &core,
+            backlog: &backlog,
+            terms: &terms,
+            leases: &leases,
+            given_leases: &given_leases,
+            anti_entropy: &anti_entropy,
+            transfers: &transfers,
+            lost_copies: &lost_copies,
+            key_watcher: &key_watcher,
+            waiters: &waiters,
+            reader: &reader,
+            evaluator: &evaluator,
+            delta_sender: &delta_sender,
+            publisher: &publisher,
+        });
         let writer = UnfencedWriter::new(
             &core,
             &load,
-            &behind,
+            &backlog,
             &terms,
             &leases,
             &given_leases,
-            &syncs,
+            &anti_entropy,
             &reader,
             &evaluator,
-            &replicator,
+            &delta_sender,
             &publisher,
-            &steps,
+            steps.rounds(),
             &transfers,
         );
         Router {
@@ -174,15 +174,15 @@ impl Router {
             peer_latencies,
             lost_copies,
             load,
-            behind,
-            syncs,
+            backlog,
+            anti_entropy,
             leases,
             given_leases,
             transfers,
             terms,
             reader,
             evaluator,
-            replicator,
+            delta_sender,
             writer,
             publisher,
             core,
@@ -192,7 +192,7 @@ impl Router {
     /// Sets the byte limits for commands in progress, and for deltas still replicating after their reply.
     pub fn set_in_flight_limits(&self, command_bytes: usize, replication_backlog_bytes: usize) {
         self.load.set_limit(command_bytes.min(MAX_BYTES_UNDER_WAY));
-        self.behind
+        self.backlog
             .set_limit(replication_backlog_bytes.min(MAX_BYTES_BEHIND));
     }
 
@@ -201,15 +201,15 @@ impl Router {
     }
 
     pub fn scanner(&self) -> KeyScanner<'_> {
-        self.steps.scanner()
+        self.steps.databases().scanner()
     }
 
     pub fn tombstone_cleaner(&self) -> TombstoneCleaner<'_> {
-        TombstoneCleaner::new(&self.core, &self.terms, &self.replicator)
+        TombstoneCleaner::new(&self.core, &self.terms, &self.delta_sender)
     }
 
     pub fn value_scrubber(&self) -> ValueScrubber<'_> {
-        ValueScrubber::new(&self.core, &self.syncs, &self.transfers)
+        ValueScrubber::new(&self.core, &self.anti_entropy, &self.transfers)
     }
 
     pub fn peer_latencies(&self) -> &Arc<PeerLatencies> {
@@ -245,7 +245,7 @@ impl Router {
     }
 
     pub fn anti_entropy_puller(&self) -> &Arc<AntiEntropyPuller> {
-        &self.syncs
+        &self.anti_entropy
     }
 
     pub fn unfenced_writer(&self) -> &Arc<UnfencedWriter> {

@@ -1,4 +1,14 @@
-//! Decides how a task runs: [`Router::choose_path`]. Only a task that then lacks memory or a majority falls back to another path.
+//! Decides how a task runs: [`Router::choose_path`]. It is called anew after each wait, and after a try without effect. What shows
+//! only once a task has started changes its path in these places:
+//!
+//! | where | when | the task then runs |
+//! |---|---|---|
+//! | `single_node` | a quick script or transaction runs on a single node | in a round with others |
+//! | `at_coordinator` | a quorum read fails, or meets expired data | in a round |
+//! | `at_coordinator` | a takeover finds no majority | on stand-ins: across coordinators, or unfenced |
+//! | `at_coordinator` | a read of several keys finds them unlocked and leased | at once, instead of in a round |
+//! | `resend` | this node coordinates one of its keys, or it has timed out on a peer | across coordinators, from here |
+//! | `key_by_key` | it lacks memory for one step | in pieces |
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -9,12 +19,13 @@ use super::{Router, unlocked_reads};
 use crate::shared::core::{NextHop, PASSED_TO_RUNNER};
 use crate::shared::quorum::check_quorum;
 use crate::shared::write_error::WriteError;
+use crate::step::consensus::{leftovers, resend};
+use crate::step::entry;
 use crate::step::locks::KeyIds;
-use crate::step::{entry, leftovers, resend};
 use crate::{CommandResult, MAX_HOPS, Task};
 use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::metrics;
-use redynamo_cluster::{ClusterView, LISTINGS};
+use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::errors::check_key_length;
 use redynamo_commands::core::handling::Mark;
@@ -96,7 +107,7 @@ impl Router {
                 .slow_rows_of(task)
                 .map(|rows| ExecutionPath::Wait(TaskWaitReason::Disk(rows)))
         };
-        if leftovers::must_await_unfinished_steps(&self.steps, view, task) {
+        if leftovers::must_await_unfinished_steps(self.steps.consensus(), view, task) {
             return ExecutionPath::Wait(TaskWaitReason::Leftovers);
         }
         if is_single && options.attempt.is_some() {
@@ -114,7 +125,7 @@ impl Router {
                 Ok(regions) if is_single => {
                     return disk().unwrap_or(ExecutionPath::SingleNode(regions));
                 }
-                Ok(_) if must_run_here(view, task) => {
+                Ok(_) if must_run_here(task) => {
                     return shortfall().unwrap_or(ExecutionPath::RunHere);
                 }
                 Ok(_) => {}
@@ -124,7 +135,11 @@ impl Router {
             if let Some(reads) = unlocked_reads::divide(self, view, task) {
                 return ExecutionPath::ReadWithoutLocks(reads);
             }
-            match self.steps.shared_runner_for(view, first_key_region, task) {
+            match self
+                .steps
+                .across()
+                .shared_runner_for(view, first_key_region, task)
+            {
                 Some(runner) if runner != view.me => return ExecutionPath::Forward(Some(runner)),
                 Some(_) if task.hops == 0 && !is_gated() => {
                     return shortfall().unwrap_or(ExecutionPath::RunHere);
@@ -170,7 +185,10 @@ impl Router {
             return ExecutionPath::Coordinate(LocalExecutionPath::Unfenced);
         }
 
-        let term = self.steps.own_coordinator_term(first_key_region);
+        let term = self
+            .steps
+            .consensus()
+            .own_coordinator_term(first_key_region);
         let Some(term) = term.filter(|_| {
             view.has_live_majority(first_key_region)
                 || is_read && can_confirm_term(view, first_key_region)
@@ -204,7 +222,11 @@ impl Router {
             let region = key.region(self.replica.partitions());
             region == first_key_region
                 || view.has_live_majority(region)
-                    && self.steps.own_coordinator_term(region).is_some()
+                    && self
+                        .steps
+                        .consensus()
+                        .own_coordinator_term(region)
+                        .is_some()
         };
         let spans = task.step.as_ref().is_some_and(|it| it.spans)
             || task.spec.has(Mark::UsesAllKeys)
@@ -289,16 +311,14 @@ impl Router {
     }
 }
 
-/// Returns whether this node must evaluate a step. For a client in cluster mode a database consists of its own node's
-/// slots, and a node of 0.3.0 cannot list one in a step.
-fn must_run_here(view: &ClusterView, task: &Task) -> bool {
+/// Returns whether this node must evaluate a step. For a client in cluster mode a database consists of its own node's slots.
+fn must_run_here(task: &Task) -> bool {
     task.hops == PASSED_TO_RUNNER
         || task.step.as_ref().is_some_and(|it| it.runs_here)
         || task
             .calls()
             .any(|(_, call)| call.spec.has(Mark::AskedWithinStep))
-        || task.operates_on_whole_database()
-            && (task.step_options().one_database || !view.all_support(LISTINGS))
+        || task.operates_on_whole_database() && task.step_options().one_database
 }
 
 /// Returns whether a majority of the current owners can confirm this node's term. A read needs no pending owners.

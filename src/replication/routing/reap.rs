@@ -21,7 +21,8 @@ use crate::read::QuorumReadPlan;
 use crate::shared::effects::PendingEffects;
 use crate::shared::lost_copies::{HintedHandoffStatus, ReplicaLossTracker};
 use crate::shared::quorum::{Nodes, min_overlapping_owners};
-use crate::step::{entry, leftovers, takeover};
+use crate::step::consensus::{leftovers, takeover};
+use crate::step::rounds::lock_requests;
 use crate::{Replicator, Task, arguments};
 use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::kind::Kind;
@@ -173,11 +174,16 @@ impl ExpiredKeyReaper<'_> {
     ) -> Result<bool, Fault> {
         // Delete no expired keys until the intents of earlier terms are resolved. An unapplied intent may extend a key's TTL, and
         // querying the owners' rows would not reveal that.
-        let fence = match (!view.is_sole_member_and_owner())
-            .then(|| takeover::term_or_start_takeover(self.router.step_engine(), region))
-        {
+        let fence = match (!view.is_sole_member_and_owner()).then(|| {
+            takeover::term_or_start_takeover(self.router.step_engine().consensus(), region)
+        }) {
             Some(None) => return Ok(false),
-            None if leftovers::has_unfinished_step_in(&self.router.steps, view, region) => {
+            None if leftovers::has_unfinished_step_in(
+                self.router.steps.consensus(),
+                view,
+                region,
+            ) =>
+            {
                 return Ok(false);
             }
             term => term.flatten().map(|term| (region, term)),
@@ -194,14 +200,16 @@ impl ExpiredKeyReaper<'_> {
         if !self
             .try_sync_expired_keys(view, region, &expired, stand_in_regions)
             .await?
-            || !takeover::confirm_terms_are_current(&self.router.steps, fence.as_slice()).await
+            || !takeover::confirm_terms_are_current(self.router.steps.consensus(), fence.as_slice())
+                .await
             || self.lost_copies.may_delete_expired(self.router, region)
                 && !self.try_expire_keys_by_reading(region.db, &expired).await
         {
             return Ok(false);
         }
         for ExpiredKey { key, fields } in expired {
-            let Some(_guard) = entry::try_lock(&self.router.steps, region.db, &key) else {
+            let Some(_guard) = lock_requests::try_lock(self.router.steps.rounds(), region.db, &key)
+            else {
                 continue;
             };
             self.reap_key(region, now, |draft| {
@@ -347,7 +355,7 @@ impl ExpiredKeyReaper<'_> {
             noted.events = events::of_reaping(draft);
             Ok::<(), Fault>(())
         };
-        let replicate = Some(|delta, _| self.router.replicator.replicate_best_effort(delta));
+        let replicate = Some(|delta, _| self.router.delta_sender.replicate_best_effort(delta));
         self.core.replica.update(region, now, reap, replicate)?;
         self.router.publisher.publish_effects(noted);
         Ok(())

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Router;
 use crate::shared::script_call;
-use crate::step::resend::{
+use crate::step::consensus::resend::{
     OWNERS_UNREACHABLE, negotiate_term_for_retry, recover_forwarded_write_outcome,
 };
-use crate::step::runner::LockDeadline;
+use crate::step::two_phase::runner::LockDeadline;
 use crate::step::{across, entry};
 use crate::{CommandResult, Task};
 use redynamo_base::id::{NodeId, Region, Term};
@@ -56,14 +56,15 @@ pub(crate) async fn forward_with_retries(
                 router.gate.wait_until_open().await;
             }
             task.step_state_mut().options.attempt = None;
-            let started = across::spawn_cross_node_step(&router.steps, region, task.clone(), None);
+            let started =
+                across::spawn_cross_node_step(router.steps.across(), region, task.clone(), None);
             return Box::pin(router.await_finished(started)).await;
         }
         let (view, sent) = (router.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
         is_fenced = is_fenced && is_fenced_write(router, &view, region, task);
         let attempt = (is_fenced && can_recover_lost_reply(&view, task)).then(|| Attempt {
-            number: router.steps.next_step_or_attempt_id(),
+            number: router.steps.consensus().next_step_or_attempt_id(),
             term: router.replica.terms().latest(region.partition).max(learned),
         });
         if attempt != task.step_options().attempt {
@@ -89,7 +90,7 @@ pub(crate) async fn forward_with_retries(
             (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
                 Reply::Bulk(term) => {
                     learned = Box::pin(negotiate_term_for_retry(
-                        &router.steps,
+                        router.steps.consensus(),
                         region,
                         attempt,
                         term,
@@ -105,7 +106,7 @@ pub(crate) async fn forward_with_retries(
                 if awaits_successor() && !router.must_query_replicas(&view, region, task) => {}
             (SILENT, Some(attempt)) => {
                 match Box::pin(recover_forwarded_write_outcome(
-                    &router.steps,
+                    router.steps.consensus(),
                     &view,
                     region,
                     attempt,

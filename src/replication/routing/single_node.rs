@@ -157,7 +157,8 @@ fn evaluate_writes(
         let before = std::mem::replace(&mut spent, began.elapsed());
         router
             .steps
-            .script_turns()
+            .rounds()
+            .script_turns
             .record_duration(task, &answer, spent - before);
         replies.push(answer.map_err(|error| StepFailure(error, Some(at)))?);
         if spent > ROUND_SLICE {

@@ -15,7 +15,8 @@ use super::{Router, key_by_key, single_node, unlocked_reads};
 use crate::shared::load::LoadGuard;
 use crate::shared::trace::{self, TraceEvent};
 use crate::shared::transaction::is_watch_fingerprint_command;
-use crate::step::{across, entry, leftovers};
+use crate::step::consensus::leftovers;
+use crate::step::{across, entry};
 use crate::{CommandResult, MANY_ARGUMENTS, MAX_HOPS, StartedCommand, Task};
 use redynamo_base::id::Region;
 use redynamo_cluster::ClusterView;
@@ -37,7 +38,7 @@ impl Router {
             self.env.step_aside();
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
-            return self.start_in_region(entry::first_key_region(&self.steps, &task), task);
+            return self.start_in_region(entry::first_key_region(&self.core, &task), task);
         }
         match self.single_region_of_keys(&task) {
             Ok(Some(region)) => self.start_in_region(region, task),
@@ -130,7 +131,7 @@ impl Router {
                 return single_node::start_task(self, regions, task);
             }
             ExecutionPath::RunHere => {
-                return across::spawn_cross_node_step(&self.steps, home, task, None);
+                return across::spawn_cross_node_step(self.steps.across(), home, task, None);
             }
             ExecutionPath::ReadWithoutLocks(reads) => {
                 return unlocked_reads::start(self, &view, task, reads);
@@ -212,7 +213,7 @@ impl Router {
             LocalExecutionPath::Round(keys) => start_in_commit_round(self, view, home, keys, task),
             LocalExecutionPath::Across => match LoadGuard::admit(&self.load, view, &task.args) {
                 Ok(entered) => {
-                    across::spawn_cross_node_step(&self.steps, home, task, Some(entered))
+                    across::spawn_cross_node_step(self.steps.across(), home, task, Some(entered))
                 }
                 Err(overloaded) => StartedCommand::Done(overloaded),
             },
@@ -234,7 +235,8 @@ impl Router {
                     task.step_state_mut().has_read_ahead = true;
                 }
                 TaskWaitReason::Leftovers
-                    if !leftovers::try_await_unfinished_steps(&this.steps, &task).await =>
+                    if !leftovers::try_await_unfinished_steps(this.steps.consensus(), &task)
+                        .await =>
                 {
                     return entry::timeout_error(&task, entry::KEYS_LOCKED_ERROR);
                 }

@@ -14,9 +14,9 @@ use super::Router;
 use super::pipeline::{Pipeline, gives_same_result_in_batch};
 use crate::shared::load::LoadGuard;
 use crate::shared::{trace, transaction};
-use crate::step::calls::send_step_request;
-use crate::step::leased_reads::reaches_back_to;
-use crate::step::round::answer_to_result;
+use crate::step::consensus::calls::send_step_request;
+use crate::step::rounds::leased_reads::reaches_back_to;
+use crate::step::rounds::on_draft::answer_to_result;
 use crate::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
 use redynamo_base::id::NodeId;
 use redynamo_base::metrics;
@@ -131,8 +131,12 @@ async fn read(router: &Router, task: &Task, reads: DividedReads) -> Option<Reply
         let args = transaction::encode_reads(db, commands.iter())
             .into_iter()
             .collect();
-        let response =
-            send_step_request(&router.steps, node, StepRequest::ReadUnlocked { db, args }).await;
+        let response = send_step_request(
+            router.steps.consensus(),
+            node,
+            StepRequest::ReadUnlocked { db, args },
+        )
+        .await;
         match response {
             StepResponse::Unchanged { replies, micros } if reaches_back_to(sent, micros) => {
                 Ok((node, replies.into_iter()))

@@ -25,7 +25,12 @@ impl Router {
         keys: &[Bytes],
     ) -> Result<Vec<WatchedKey>, CommandResult> {
         let ids = keys.iter().map(|key| KeyId(db, Token::of(key))).collect();
-        let in_use = &self.steps.key_watcher().in_use.register_until_dropped(ids);
+        let in_use = &self
+            .steps
+            .rounds()
+            .key_watcher
+            .in_use
+            .register_until_dropped(ids);
         let reads = keys.iter().map(|key| async move {
             let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
             let quorum = Quorum {
@@ -60,7 +65,11 @@ impl Router {
         StartedCommand::Later(Box::pin(async move {
             let finished = this.await_finished(started).await;
             if !finished.reply.is_error() {
-                this.steps.key_watcher().copy_watch_to_owners(key).await;
+                this.steps
+                    .rounds()
+                    .key_watcher
+                    .copy_watch_to_owners(key)
+                    .await;
             }
             finished
         }))

@@ -1,4 +1,4 @@
-//! What all parts of the coordinator share: environment, replica, view, quorums and timeouts.
+//! What all parts of replication share: environment, replica, view, quorums and timeouts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,17 +43,16 @@ pub(crate) const PASSED_TO_RUNNER: u8 = u8::MAX;
 /// The processing cost of one argument, expressed in bytes, since each may be a collection element.
 const ARGUMENT_BYTES: usize = 100;
 
-/// The state shared by all components of the coordinator. It holds no reference to any component.
+/// The state shared by all parts of replication. It holds no reference to any of them.
 pub struct Replicator {
     /// Time, randomness, tasks and the network.
     pub(crate) env: Arc<dyn Env>,
     pub(crate) replica: Arc<Replica>,
     /// The members, their liveness, and the owners of each partition.
     pub(crate) view: ArcSwap<ClusterView>,
-    /// When the view was last replaced.
-    swapped: Mutex<Instant>,
+    view_replaced_at: Mutex<Instant>,
     /// Notified when the view is replaced, and when this node becomes authoritative.
-    standing_changed: Notify,
+    view_or_authority_change: Notify,
     pub(crate) quorums: Quorums,
     pub(crate) databases: u16,
     /// How long a peer may take to answer.
@@ -67,7 +66,7 @@ pub struct Replicator {
     pub(crate) gate: Arc<WriteGate>,
     disk_reads: DiskReads,
     /// Whether deltas and row queries are batched.
-    batches: AtomicBool,
+    is_batching: AtomicBool,
 }
 
 impl Replicator {
@@ -97,12 +96,12 @@ impl Replicator {
             gate: Arc::default(),
             disk_reads: DiskReads::new(&env, &replica),
             progress,
-            batches: AtomicBool::new(true),
+            is_batching: AtomicBool::new(true),
             env,
             replica,
             view: ArcSwap::from_pointee(view),
-            swapped: Mutex::new(Instant::now()),
-            standing_changed: Notify::new(),
+            view_replaced_at: Mutex::new(Instant::now()),
+            view_or_authority_change: Notify::new(),
             quorums,
             databases,
             timeout,
@@ -156,7 +155,7 @@ impl Replicator {
 
     /// Installs a new view, and calls `on_replaced` with it before another can be installed.
     pub fn replace_view(&self, view: ClusterView, on_replaced: impl FnOnce(&ClusterView)) {
-        let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
+        let (view, mut replaced_at) = (Arc::new(view), self.view_replaced_at.lock());
         let former = self.view.swap(view.clone());
         let is_gained =
             |it| view.coordinator(it) == Some(view.me) && former.coordinator(it) != Some(view.me);
@@ -166,22 +165,22 @@ impl Replicator {
                 .begin_tracking(self.env.now_ms());
         }
         on_replaced(&view);
-        *swapped = Instant::now();
+        *replaced_at = Instant::now();
         self.notify_view_or_authority_change();
     }
 
     /// Resolves at the first change of the view or of this node's authority after this call.
     pub fn view_or_authority_changed(&self) -> Notified<'_> {
-        self.standing_changed.notified()
+        self.view_or_authority_change.notified()
     }
 
     pub(crate) fn notify_view_or_authority_change(&self) {
-        self.standing_changed.notify_waiters();
+        self.view_or_authority_change.notify_waiters();
     }
 
     /// Sends each delta and row query separately, for simulations that tamper with single messages.
     pub fn disable_peer_batching(&self) {
-        self.batches.store(false, Ordering::Relaxed);
+        self.is_batching.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether deltas and row queries for `node` are batched. They are not while it is catching up, since many deltas
@@ -190,7 +189,7 @@ impl Replicator {
         let standing = view.nodes.get(&node);
         standing.is_some_and(|it| it.health == Health::HEALTHY)
             && view.is_member(view.me)
-            && self.batches.load(Ordering::Relaxed)
+            && self.is_batching.load(Ordering::Relaxed)
     }
 
     /// Returns whether the view changed very recently. Another change often follows, for example when a new member first
@@ -200,7 +199,7 @@ impl Replicator {
     }
 
     pub(crate) fn view_considered_stable_at(&self) -> Instant {
-        *self.swapped.lock() + FRESH_VIEW.of(self.timeout)
+        *self.view_replaced_at.lock() + FRESH_VIEW.of(self.timeout)
     }
 
     /// Returns the peer timeout for a command, extended by the time to transfer and store its arguments.
@@ -362,6 +361,11 @@ impl Replicator {
             call.keys()
                 .for_each(|key| stats.record_access(db, key, now, call.spec.counts_as_write()));
         }
+    }
+
+    /// Returns whether `deadline` has passed. It is extended while a large command or transfer is making progress in any region.
+    pub(crate) fn is_overdue(&self, deadline: Instant) -> bool {
+        Instant::now() >= deadline && self.progress.extended_deadline(None).is_none()
     }
 
     /// Returns the response deadline for a request sent at this moment.

@@ -27,7 +27,7 @@ use redynamo_resp::Reply;
 pub(crate) struct Evaluator {
     core: Arc<Replicator>,
     scripts: Arc<dyn ScriptRunner>,
-    watched: Arc<KeyWatcher>,
+    key_watcher: Arc<KeyWatcher>,
     publisher: Arc<dyn Subscribers>,
     turn: Mutex<()>,
 }
@@ -48,12 +48,12 @@ impl Evaluator {
     pub(crate) fn new(
         core: &Arc<Replicator>,
         hooks: &Hooks,
-        watched: &Arc<KeyWatcher>,
+        key_watcher: &Arc<KeyWatcher>,
     ) -> Arc<Self> {
         Arc::new(Evaluator {
             core: core.clone(),
             scripts: hooks.scripts.clone(),
-            watched: watched.clone(),
+            key_watcher: key_watcher.clone(),
             publisher: hooks.publisher.clone(),
             turn: Mutex::default(),
         })
@@ -127,7 +127,7 @@ impl Evaluator {
         effects: &mut PendingEffects,
     ) -> Answer {
         let facts = KeyFacts {
-            digest_offset: &|head| self.watched.watch_digest_offset(head),
+            digest_offset: &|head| self.key_watcher.watch_digest_offset(head),
             is_awaited: None,
             has_missing_rows: false,
         };
@@ -217,8 +217,8 @@ impl Evaluator {
             if classes.has_misses() && matches!(call.spec.run, Handler::Read(_)) {
                 events.extend(draft.with_read_view(|view| events::of_misses(call, view)));
             }
-            if self.watched.may_be_no_op_on_watched_key(call, draft) {
-                self.watched
+            if self.key_watcher.may_be_no_op_on_watched_key(call, draft) {
+                self.key_watcher
                     .hide_no_op_writes_from_watch(call, draft, offsets);
             }
         };
@@ -238,7 +238,7 @@ impl Evaluator {
         };
         if !has_events
             && facts.is_awaited.is_none()
-            && !self.watched.may_be_no_op_on_watched_key(call, draft)
+            && !self.key_watcher.may_be_no_op_on_watched_key(call, draft)
         {
             return command(call, draft);
         }

@@ -1,19 +1,13 @@
-//! What a task needs before it can be a step: a quorum that overlaps all others, and the locks on its keys.
+//! What a task needs before it can be a step: a quorum that overlaps all others, its keys, and the mode of their locks.
 
-use std::sync::Arc;
-
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-
-use super::locks::{KeyIds, KeyLockGuard, KeyLockMode, LockWaiter};
-use super::{StepEngine, round};
+use super::locks::{KeyIds, KeyLockMode};
 use crate::shared::quorum::check_quorum;
 use crate::shared::script_call;
 use crate::shared::transaction::QueuedCommands;
 use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::metrics;
-use redynamo_cluster::{ClusterView, INTERNAL_STEPS};
+use redynamo_cluster::ClusterView;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::{Group, Handler};
@@ -28,10 +22,10 @@ pub(crate) const NO_TAKEOVER_ERROR: &str = "no node could take over these keys i
 const ARGUMENT_BYTES: usize = 128;
 
 /// Returns the region whose coordinator runs a step: that of its first key.
-pub(crate) fn first_key_region(steps: &StepEngine, task: &Task) -> Region {
+pub(crate) fn first_key_region(core: &Replicator, task: &Task) -> Region {
     match task.named_keys().first() {
-        Some((db, key)) => steps.core.region_of(*db, key),
-        None => steps.core.region_of(task.db, b""),
+        Some((db, key)) => core.region_of(*db, key),
+        None => core.region_of(task.db, b""),
     }
 }
 
@@ -56,7 +50,7 @@ pub fn lacks_quorum_overlap(
     is_read: bool,
 ) -> bool {
     if region.db == Db::OWN {
-        return !view.all_support(INTERNAL_STEPS);
+        return false;
     }
     let (quorums, owners) = (&core.quorums, view.ring.owner_count(region));
     if is_read {
@@ -70,17 +64,15 @@ pub fn lacks_quorum_overlap(
 
 /// Returns whether a read or write may run without consensus when no majority of the region's owners is available.
 pub fn may_run_without_majority(
-    steps: &StepEngine,
+    core: &Replicator,
     region: Region,
     quorum: Quorum,
     is_read: bool,
 ) -> bool {
-    let view = steps.core.view.load();
-    let is_strict = quorum
-        .strict
-        .unwrap_or(steps.core.quorums.is_strict(region.db));
+    let view = core.view.load();
+    let is_strict = quorum.strict.unwrap_or(core.quorums.is_strict(region.db));
     view.is_sole_member_and_owner()
-        || lacks_quorum_overlap(&steps.core, &view, region, quorum, is_read)
+        || lacks_quorum_overlap(core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)
 }
 
@@ -94,10 +86,10 @@ pub(crate) fn timeout_error(task: &Task, why: &str) -> CommandResult {
 
 /// Counts a quorum failure, and returns the error for a command that cannot run because no majority of its region's owners is
 /// available.
-pub(crate) fn no_majority_error(steps: &StepEngine, region: Region, task: &Task) -> CommandResult {
-    let view = steps.core.view.load();
+pub(crate) fn no_majority_error(core: &Replicator, region: Region, task: &Task) -> CommandResult {
+    let view = core.view.load();
     let owners = view.ring.owner_count(region);
-    let need = steps.core.quorums.for_write_task(task, owners);
+    let need = core.quorums.for_write_task(task, owners);
     match task.spec.in_step() {
         Handler::Read(_) => metrics::READ_QUORUM_FAILURES.increment(),
         _ => metrics::WRITE_QUORUM_FAILURES.increment(),
@@ -141,14 +133,13 @@ pub(crate) fn bytes_in_round(task: &Task) -> usize {
 /// Returns whether a power cut could keep one intent of a task and lose another without splitting a command or transaction. `keys` are
 /// all that it uses, if they are known. Regions lie in one intent if `intent_of` is the same for them.
 pub(super) fn is_divisible<T: PartialEq>(
-    steps: &StepEngine,
+    core: &Replicator,
     task: &Task,
     keys: Option<&KeyIds>,
     intent_of: impl Fn(Region) -> T,
 ) -> bool {
-    let regions_of = |(db, call): (Db, Call)| {
-        Vec::from_iter(call.keys().map(|key| steps.core.region_of(db, key)))
-    };
+    let regions_of =
+        |(db, call): (Db, Call)| Vec::from_iter(call.keys().map(|key| core.region_of(db, key)));
     match task
         .queued_commands()
         .filter(|_| task.is_batch() && !task.has_script())
@@ -159,7 +150,7 @@ pub(super) fn is_divisible<T: PartialEq>(
         None => keys.is_some_and(|keys| {
             are_all_equal(
                 keys.iter()
-                    .map(|key| intent_of(key.region(steps.replica.partitions()))),
+                    .map(|key| intent_of(key.region(core.replica.partitions()))),
             )
         }),
     }
@@ -168,38 +159,4 @@ pub(super) fn is_divisible<T: PartialEq>(
 pub(super) fn are_all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) -> bool {
     let first = items.next();
     items.all(|it| Some(it) == first)
-}
-
-/// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.
-pub async fn lock_keys_with_deadline(
-    steps: &Arc<StepEngine>,
-    keys: KeyIds,
-    mode: KeyLockMode,
-    deadline: Instant,
-) -> Option<KeyLockGuard> {
-    if let Some(guard) = steps.locks.try_lock(&keys, mode) {
-        return Some(guard);
-    }
-    let granted = queue_lock_request(steps, keys, mode, false);
-    let in_time = steps.core.progress.timeout_at(None, deadline, granted);
-    in_time.await.ok()?.ok()
-}
-
-pub(super) fn queue_lock_request(
-    steps: &Arc<StepEngine>,
-    keys: KeyIds,
-    mode: KeyLockMode,
-    at_front: bool,
-) -> oneshot::Receiver<KeyLockGuard> {
-    metrics::STEP_WAITS.increment();
-    let (turn, granted) = oneshot::channel();
-    round::enqueue_lock_waiter(steps, LockWaiter::Turn(keys, mode, turn), at_front);
-    granted
-}
-
-/// Locks a key if it is free.
-pub(crate) fn try_lock(steps: &StepEngine, db: Db, key: &[u8]) -> Option<KeyLockGuard> {
-    steps
-        .locks
-        .try_lock(&[KeyId(db, Token::of(key))], KeyLockMode::Exclusive)
 }

@@ -41,8 +41,9 @@ use super::shared::quorum::{
 };
 use super::shared::trace::{self, TraceEvent};
 use super::shared::write_error::WriteError;
+use super::step::entry;
 use super::step::locks::KeyLockMode;
-use super::step::{StepEngine, entry};
+use super::step::rounds::{Rounds, lock_requests};
 use super::{CommandResult, Replicator, StartedCommand, Task};
 use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::memory::{Budget, COUNTED_FROM};
@@ -108,16 +109,16 @@ pub(super) struct ReplicationAttempt {
 pub struct UnfencedWriter {
     core: Arc<Replicator>,
     load: Arc<Budget>,
-    behind: Arc<Budget>,
+    backlog: Arc<Budget>,
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
-    syncs: Arc<AntiEntropyPuller>,
+    anti_entropy: Arc<AntiEntropyPuller>,
     reader: Arc<QuorumReader>,
     evaluator: Arc<Evaluator>,
-    replicator: Arc<DeltaSender>,
+    delta_sender: Arc<DeltaSender>,
     publisher: Arc<dyn Subscribers>,
-    steps: Arc<StepEngine>,
+    rounds: Arc<Rounds>,
     transfers: Arc<LargeTransfers>,
 }
 
@@ -130,27 +131,27 @@ impl UnfencedWriter {
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
         given_leases: &Arc<GivenLeases>,
-        syncs: &Arc<AntiEntropyPuller>,
+        anti_entropy: &Arc<AntiEntropyPuller>,
         reader: &Arc<QuorumReader>,
         evaluator: &Arc<Evaluator>,
-        replicator: &Arc<DeltaSender>,
+        delta_sender: &Arc<DeltaSender>,
         publisher: &Arc<dyn Subscribers>,
-        steps: &Arc<StepEngine>,
+        rounds: &Arc<Rounds>,
         transfers: &Arc<LargeTransfers>,
     ) -> Arc<Self> {
         Arc::new(UnfencedWriter {
             core: core.clone(),
             load: in_flight_budget.clone(),
-            behind: backlog_budget.clone(),
+            backlog: backlog_budget.clone(),
             terms: terms.clone(),
             leases: leases.clone(),
             given_leases: given_leases.clone(),
-            syncs: syncs.clone(),
+            anti_entropy: anti_entropy.clone(),
             reader: reader.clone(),
             evaluator: evaluator.clone(),
-            replicator: replicator.clone(),
+            delta_sender: delta_sender.clone(),
             publisher: publisher.clone(),
-            steps: steps.clone(),
+            rounds: rounds.clone(),
             transfers: transfers.clone(),
         })
     }
@@ -184,7 +185,7 @@ impl UnfencedWriter {
             reevaluated: false,
             repeats: 0,
             _entered: entered,
-            _pinned: self.syncs.pin_unowned_regions(&[region]),
+            _pinned: self.anti_entropy.pin_unowned_regions(&[region]),
         };
         let authoritative = self
             .terms
@@ -281,8 +282,8 @@ impl UnfencedWriter {
             Err(_) => return Ok(quorum_failure(WriteError::SlowTakeover)),
         };
         let keys = entry::key_ids(&writing.task);
-        let Some(guard) = entry::lock_keys_with_deadline(
-            &self.steps,
+        let Some(guard) = lock_requests::lock_keys_with_deadline(
+            &self.rounds,
             keys,
             KeyLockMode::Exclusive,
             writing.deadline,
@@ -366,7 +367,7 @@ impl UnfencedWriter {
         if self.core.view.load().owns_partition_but_not_region(region) {
             // This node does not own the region, and coordinates it only because no owner is ready. It never becomes
             // authoritative, so it must pull the region from peers before every script.
-            let _ = timeout_at(latest, self.syncs.catch_up(&[region])).await;
+            let _ = timeout_at(latest, self.anti_entropy.catch_up(&[region])).await;
             return;
         }
         while Instant::now() < latest {
@@ -494,7 +495,7 @@ impl UnfencedWriter {
         };
         let mut noted = PendingEffects::default();
         let replicate = |delta, conditional| {
-            self.replicator
+            self.delta_sender
                 .start_fan_out(slots, delta, under, conditional)
         };
         let change = |draft: &mut Draft| {
@@ -553,9 +554,10 @@ impl UnfencedWriter {
         else {
             return (reply, None);
         };
-        self.replicator
+        self.delta_sender
             .add_local_commit_as_ack(&mut fan_out, slots, ticket);
-        self.replicator.mark_if_deposed(region, term, &mut fan_out);
+        self.delta_sender
+            .mark_if_deposed(region, term, &mut fan_out);
         let attempt = ReplicationAttempt {
             reply,
             outcome: CommandOutcome::Done,
@@ -575,11 +577,13 @@ impl UnfencedWriter {
     ) -> CommandResult {
         let WriteInProgress { need, deadline, .. } = writing;
         for tried in 0.. {
-            let acks = attempt.fan_out.await_acks(&self.replicator, need, deadline);
+            let acks = attempt
+                .fan_out
+                .await_acks(&self.delta_sender, need, deadline);
             match acks.await {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
-                    let why = attempt.fan_out.quorum_error(&self.replicator, need);
+                    let why = attempt.fan_out.quorum_error(&self.delta_sender, need);
                     return self.give_up_with_unknown_outcome(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
@@ -601,7 +605,7 @@ impl UnfencedWriter {
         let stored = fan_out.acked_slots().iter().copied();
         let mut finished = self.build_result(&writing, attempt.reply, Some(attempt.last), stored);
         finished.outcome = attempt.outcome;
-        self.replicator.finish_fan_out_in_background(fan_out);
+        self.delta_sender.finish_fan_out_in_background(fan_out);
         finished
     }
 
@@ -632,7 +636,7 @@ impl UnfencedWriter {
         }
         metrics::UNKNOWN_OUTCOMES.increment();
         let weight = attempt.fan_out.delta().approx_bytes().min(COUNTED_FROM);
-        if let Some(entered) = self.behind.enter(weight) {
+        if let Some(entered) = self.backlog.enter(weight) {
             let deadline = Instant::now() + ABANDONED_WRITE.of(self.core.timeout);
             let writing = WriteInProgress {
                 deadline,

@@ -226,13 +226,13 @@ impl UnfencedWriter {
             self.mark_local_siblings_as_seen(&mut delta);
         }
         let region = delta.region;
-        let replicator = &self.replicator;
-        let mut fan_out = replicator.start_fan_out(slots, delta, options, conditional);
+        let delta_sender = &self.delta_sender;
+        let mut fan_out = delta_sender.start_fan_out(slots, delta, options, conditional);
         // Count this node towards the quorum once the delta is committed here. The delta is already in the commit queue, so
         // waiting for the queue's last ticket suffices.
         let ticket = self.core.replica.committer().last_submitted();
-        replicator.add_local_commit_as_ack(&mut fan_out, slots, ticket);
-        replicator.mark_if_deposed(region, term, &mut fan_out);
+        delta_sender.add_local_commit_as_ack(&mut fan_out, slots, ticket);
+        delta_sender.mark_if_deposed(region, term, &mut fan_out);
         ReplicationAttempt {
             reply: reply.unwrap_or_else(|| attempt.reply.clone()),
             term,
@@ -274,9 +274,9 @@ impl UnfencedWriter {
             answer
         };
         let under = SendOptions::without_stand_in_conflict_check(Some(term));
-        let (replica, replicator) = (&self.core.replica, &self.replicator);
+        let (replica, delta_sender) = (&self.core.replica, &self.delta_sender);
         let replicate =
-            Some(|delta, conditional| replicator.start_fan_out(slots, delta, under, conditional));
+            Some(|delta, conditional| delta_sender.start_fan_out(slots, delta, under, conditional));
         let now = self.core.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
             // The client has stopped waiting for this write, so do not evaluate it again. This error causes the first attempt to

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::{Router, StepFailure, run_writes};
 use crate::shared::trace::Trace;
 use crate::step::entry;
-use crate::step::round::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
+use crate::step::locks::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
 use crate::{CommandResult, StartedCommand, Task};
 use redynamo_base::id::Region;
 use redynamo_commands::CommandError;
@@ -58,7 +58,11 @@ pub(super) fn should_join(router: &Router, task: &Task) -> bool {
             .is_some_and(|it| !it.runs_here && !it.runs_alone)
         && (task.quorum == Quorum::PLAIN && task.hops == 0 && Trace::current().is_none())
         && task.is_script() == task.has_script()
-        && router.steps.script_turns().is_fast_enough_to_batch(task)
+        && router
+            .steps
+            .rounds()
+            .script_turns
+            .is_fast_enough_to_batch(task)
         && !(entry::needs_stored_rows(task) || task.operates_on_whole_database())
         && entry::bytes_in_round(task) <= MAX_ROUND_BYTES / 4
         && rounds.open.lock().len() < MAX_OPEN_ROUNDS

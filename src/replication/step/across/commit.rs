@@ -7,23 +7,21 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use super::evaluate::StepEvaluation;
-use super::one_try::CrossNodeStep;
+use super::open_rounds::JoinOutcome;
+use super::try_state::CrossNodeStep;
 use crate::shared::effects::PendingEffects;
+use crate::step::consensus::resend;
 use crate::step::entry;
-use crate::step::kept_rows::KeptKey;
 use crate::step::locks::KeyLockMode;
-use crate::step::open_rounds::JoinOutcome;
-use crate::step::runner::CrossNodeStepError;
-use crate::step::{resend, round};
+use crate::step::rounds::on_draft;
+use crate::step::two_phase::runner::CrossNodeStepError;
 use crate::{CommandResult, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::invariant::{check, enforce};
 use redynamo_causality::Dot;
 use redynamo_commands::Answer;
 use redynamo_model::RowKey;
-use redynamo_model::draft::RegionChanges;
-use redynamo_model::intent::use_dots_up_to;
-use redynamo_model::intent::{IntentPart, build_region_delta};
+use redynamo_model::intent::{IntentPart, build_region_delta, use_dots_up_to};
 
 impl CrossNodeStep<'_> {
     /// Ends a step that has changed nothing.
@@ -38,26 +36,11 @@ impl CrossNodeStep<'_> {
         Ok(self.reply_to_tasks(evaluated, &[]))
     }
 
-    /// `changes` must have committed: the dots of a step that was never proposed are issued again, for other values.
-    pub(super) fn keep_hot_rows(&mut self, changes: &BTreeMap<Region, RegionChanges>) {
-        let replica = &self.steps.replica;
-        for head in &self.hot {
-            let changed =
-                RowKey::region_of(head, replica.partitions()).and_then(|it| changes.get(&it));
-            if let Some(rows) = self.runner.rows.take_key(head)
-                && let Some(kept) =
-                    KeptKey::after_step(replica, head, rows, changed.map_or(&[], |it| &it.0))
-            {
-                self.steps.kept_keys.put(head, kept);
-            }
-        }
-    }
-
     /// Publishes the effects of a step that has committed, or changed nothing.
     fn publish_effects(&mut self) {
         self.noted
             .drain(..)
-            .for_each(|it| self.steps.publisher.publish_effects(it));
+            .for_each(|it| self.across.consensus.publisher.publish_effects(it));
     }
 
     /// Replies to the joined tasks, and returns the result of the first.
@@ -95,7 +78,7 @@ impl CrossNodeStep<'_> {
         &mut self,
         mut evaluated: StepEvaluation,
     ) -> Result<CommandResult, CrossNodeStepError> {
-        let (steps, task, in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
+        let (across, task, in_progress) = (self.across, self.task, self.extend_timeouts_if_large());
         let (mut deltas, mut replies) = (Vec::new(), BTreeMap::<NodeId, BytesMut>::new());
         for (region, mut changes) in std::mem::take(&mut evaluated.changes) {
             let (term, dots) = self
@@ -145,9 +128,13 @@ impl CrossNodeStep<'_> {
                 .ok_or(CrossNodeStepError::Aborted)
         };
         let first = replies.entry(coordinator(self.home)?).or_default();
-        let messages = steps
-            .publisher
-            .take_messages_for_intent(&mut self.noted, first, &|| steps.next_step_or_attempt_id());
+        let messages =
+            across
+                .consensus
+                .publisher
+                .take_messages_for_intent(&mut self.noted, first, &|| {
+                    across.consensus.next_step_or_attempt_id()
+                });
         resend::append_recoverable_reply(task, &evaluated.answer, first);
         for (joined, answer) in self.joined.iter().zip(&evaluated.joined_answers) {
             resend::append_recoverable_reply(
@@ -159,13 +146,13 @@ impl CrossNodeStep<'_> {
         let intent_of = |region| {
             (
                 self.runner.coordinators.get(&region),
-                steps.core.view.load().owner_set_key(region),
+                across.core.view.load().owner_set_key(region),
             )
         };
-        let is_divisible = self.is_short
+        let is_divisible = self.locks_single_keys()
             && self
                 .tasks()
-                .all(|it| entry::is_divisible(steps, it, None, intent_of));
+                .all(|it| entry::is_divisible(&across.core, it, None, intent_of));
         let mut packed = self
             .runner
             .group_deltas_into_intents(deltas, replies, is_divisible)?;
@@ -184,9 +171,10 @@ impl CrossNodeStep<'_> {
             fed = BTreeSet::from_iter(targets).into_iter().collect();
         }
         let have_fed = self.which_tasks_have_fed(&fed);
-        steps.publisher.publish_batch(&messages);
+        across.consensus.publisher.publish_batch(&messages);
         self.publish_effects();
-        if !self.reserves_early || is_large || !self.runner.may_reply_before_apply(&packed) {
+        if !self.dots.comes_with_rows() || is_large || !self.runner.may_reply_before_apply(&packed)
+        {
             self.round = None;
             self.runner.commit(&packed, &fed, is_blocking).await?;
             return Ok(self.reply_to_tasks(evaluated, &packed.dots));
@@ -210,7 +198,7 @@ impl CrossNodeStep<'_> {
             let finished =
                 JoinOutcome::Finished(Box::new(result_of(&joined.task, answer, &packed.dots)));
             if *has_fed {
-                steps
+                across
                     .core
                     .env
                     .spawn(served.clone().map(|()| joined.end(finished)).boxed());
@@ -229,6 +217,6 @@ fn result_of(task: &Task, answer: Answer, dots: &[(Region, Dot)]) -> CommandResu
     let dots = if answer.is_ok() { dots } else { &[] };
     CommandResult {
         wrote: dots.to_vec().into(),
-        ..round::answer_to_result(task, answer)
+        ..on_draft::answer_to_result(task, answer)
     }
 }

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::one_try::CrossNodeStep;
+use super::dot_supply::DotSupply;
+use super::open_rounds::JoinOutcome;
+use super::try_state::CrossNodeStep;
 use crate::Task;
 use crate::shared::effects::PendingEffects;
 use crate::shared::evaluator::KeyFacts;
-use crate::step::footprints::DotsOfKeys;
-use crate::step::open_rounds::JoinOutcome;
-use crate::step::round;
+use crate::step::predictions::footprints::DotsOfKeys;
+use crate::step::rounds::on_draft;
 use redynamo_base::id::{Region, Term};
 use redynamo_base::timeouts::replication::ROUND_SLICE;
 use redynamo_causality::Moment;
@@ -41,7 +42,9 @@ pub(super) struct StepEvaluation {
 impl CrossNodeStep<'_> {
     /// Runs the tasks on the rows fetched so far.
     pub(super) fn run_tasks_on_fetched_rows(&mut self, moment: Moment) -> Result<Evaluated, Fault> {
-        let (steps, task, _in_progress) = (self.steps, self.task, self.extend_timeouts_if_large());
+        let (across, task, _in_progress) =
+            (self.across, self.task, self.extend_timeouts_if_large());
+        let locks_single_keys = self.locks_single_keys();
         self.discard_effects();
         let arguments = self.tasks().map(|it| it.args.len()).sum();
         self.runner
@@ -57,15 +60,15 @@ impl CrossNodeStep<'_> {
         let reapable = self.runner.rows.reapable.clone();
         let draft = Draft::new(
             &mut self.runner.rows,
-            steps.replica.causal_context_sealer(),
+            across.replica.causal_context_sealer(),
             context,
         );
-        let mut draft = draft.allow_any_region(task.selectable_database_count(&steps.core));
+        let mut draft = draft.allow_any_region(task.selectable_database_count(&across.core));
         let is_awaited = |db, key: &Bytes| awaited.contains(&RowKey::head(db, key));
         let facts = KeyFacts {
             digest_offset: &|head| offsets.get(head).copied().unwrap_or(0),
             is_awaited: (!awaited.is_empty()).then_some(&is_awaited),
-            has_missing_rows: self.is_short,
+            has_missing_rows: locks_single_keys,
         };
         let mut stopped_at = None;
         let (began, mut answers, mut durations) = (Instant::now(), Vec::new(), Vec::new());
@@ -76,7 +79,8 @@ impl CrossNodeStep<'_> {
             .take_while(|_| began.elapsed() <= ROUND_SLICE);
         let mut performed = [task].into_iter().chain(joined).try_for_each(|task| {
             let (began, mut effects) = (Instant::now(), PendingEffects::default());
-            let answer = round::execute_on_draft(steps, task, &mut draft, &mut effects, &facts);
+            let answer =
+                on_draft::execute_on_draft(&across.rounds, task, &mut draft, &mut effects, &facts);
             self.noted.push(effects);
             answers.push(match answer {
                 // The later tasks may lack other rows, which can be fetched together with these.
@@ -92,7 +96,8 @@ impl CrossNodeStep<'_> {
         });
         let failed_at = stopped_at.or(performed.is_err().then_some(answers.len()));
         if let (Ok(()), Some(effects)) = (&performed, self.noted.first_mut()) {
-            performed = steps
+            performed = across
+                .consensus
                 .publisher
                 .delete_accessed_expired_keys(&mut draft, effects, |region| {
                     reapable.contains(&region)
@@ -136,7 +141,10 @@ impl CrossNodeStep<'_> {
             return Err(Fault::Stopped);
         }
         for ((task, answer), took) in self.tasks().zip(&answers).zip(durations) {
-            steps.script_turns.record_duration(task, answer, took);
+            across
+                .rounds
+                .script_turns
+                .record_duration(task, answer, took);
         }
         let answer = performed.and_then(|()| answers.remove(0));
         for (region, (_, dots)) in &rows.regions {
@@ -167,9 +175,9 @@ impl CrossNodeStep<'_> {
             .rows
             .used
             .iter()
-            .filter(|_| self.is_short && !changes.is_empty());
+            .filter(|_| locks_single_keys && !changes.is_empty());
         let read = BTreeSet::from_iter(
-            read.filter_map(|head| RowKey::region_of(head, steps.replica.partitions())),
+            read.filter_map(|head| RowKey::region_of(head, across.replica.partitions())),
         );
         for (region, (term, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region)
@@ -195,7 +203,8 @@ impl CrossNodeStep<'_> {
     /// Records what a complete evaluation has used, if later rounds cannot tell that from their arguments.
     pub(super) fn record_footprint(&self, evaluated: &StepEvaluation) {
         let (mut named, used) = (BTreeSet::new(), &self.runner.rows.used);
-        if !self.reserves_early || !self.has_predicted && !self.tasks().any(Task::has_script) {
+        let has_predicted = self.dots == DotSupply::Predicted;
+        if !self.dots.comes_with_rows() || !has_predicted && !self.tasks().any(Task::has_script) {
             return;
         }
         named.extend(
@@ -205,7 +214,7 @@ impl CrossNodeStep<'_> {
                 .chain(self.joined.iter().flat_map(|it| &it.heads))
                 .cloned(),
         );
-        if self.has_predicted || !self.joined.is_empty() || !used.is_subset(&named) {
+        if has_predicted || !self.joined.is_empty() || !used.is_subset(&named) {
             let mut dots = DotsOfKeys::from_iter(used.iter().map(|head| (head.clone(), 0)));
             for changed in evaluated.changes.values().flat_map(|it| &it.0) {
                 // A key's rows follow its head row.
@@ -213,7 +222,7 @@ impl CrossNodeStep<'_> {
                     *count += changed.made.len() as u64;
                 }
             }
-            self.steps.footprints.record(&named, dots);
+            self.across.predictions.footprints.record(&named, dots);
         }
     }
 

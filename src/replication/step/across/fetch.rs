@@ -2,23 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::dot_supply::DotEvent;
 use super::evaluate::DotCounts;
-use super::one_try::CrossNodeStep;
+use super::retries::LockOrder;
+use super::try_state::CrossNodeStep;
 use crate::shared::script_call;
 use crate::shared::write_error::WriteError;
+use crate::step::databases::scanner::ScanScope;
+use crate::step::databases::{flush, listings};
 use crate::step::entry;
 use crate::step::locks::KeyLockMode;
-use crate::step::runner::CrossNodeStepError;
-use crate::step::scanner::ScanScope;
-use crate::step::{StepEngine, flush, listings};
-use crate::{CommandResult, Task};
+use crate::step::two_phase::runner::CrossNodeStepError;
+use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::memory::HEADROOM;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::{Group, Handler};
 use redynamo_model::RowKey;
-use redynamo_peer::LockWait;
-use redynamo_peer::{Action, Query};
+use redynamo_peer::{Action, LockWait, Query};
 
 /// A step's memory use (draft, deltas and intents) as a multiple of the size of its rows.
 const MEMORY_FACTOR: usize = 8;
@@ -35,50 +36,60 @@ impl CrossNodeStep<'_> {
     pub(super) async fn lock_named_keys(&mut self) -> Result<(), CrossNodeStepError> {
         let is_whole =
             !self.plan.databases.is_empty() && Box::pin(self.try_lock_whole_databases()).await?;
-        let (steps, plan) = (self.steps, &mut *self.plan);
+        let (across, plan) = (self.across, &mut *self.plan);
         let (mut counts, mut calls_on_ends) = (DotCounts::new(), count_calls_on_ends(self.task));
-        if self.reserves_early && !plan.is_ahead {
-            guess_dots(steps, self.task, &mut counts);
+        if self.dots.comes_with_rows() && !plan.is_ahead() {
+            guess_dots(&across.core, self.task, &mut counts);
         }
         if plan.databases.is_empty()
-            && (plan.class.is_some() || self.task.has_script() && self.reserves_early)
+            && (plan.admitted_class().is_some()
+                || self.task.has_script() && self.dots.comes_with_rows())
         {
-            let round = steps.open_rounds.open(
+            let round = across.open_rounds.open(
                 self.runner.number,
-                plan.class,
+                plan.admitted_class(),
                 plan.heads.clone(),
-                !plan.has_keys_of_others,
+                !plan.retries.sharing.has_keys_of_others(),
             );
             let round = self.round.insert(round);
-            if !plan.waits && !plan.is_ahead {
-                round.gather_unrelated_batches(steps, self.task).await;
+            if plan.retries.order == LockOrder::AtOnce {
+                round
+                    .gather_unrelated_batches(&across.two_phase, self.task)
+                    .await;
             }
             round
-                .await_turn(plan.deadline.at.min(steps.core.call_deadline()))
+                .await_turn(plan.deadline.at.min(across.core.call_deadline()))
                 .await;
             round.with_waiting(|waiting| {
                 for joined in waiting {
-                    plan.has_keys_of_others = true;
+                    plan.retries.sharing.add_keys_of_others();
                     calls_on_ends += count_calls_on_ends(&joined.task);
                     plan.heads.extend(joined.heads.iter().cloned());
-                    guess_dots(steps, &joined.task, &mut counts);
+                    guess_dots(&across.core, &joined.task, &mut counts);
                 }
             });
         }
-        if self.reserves_early && plan.class.is_some() && !plan.waits {
-            let view = steps.core.view.load();
-            self.hot = steps.footprints.steady_keys(&plan.heads);
-            self.expected = steps.footprints.take_expected_tasks(&plan.heads);
+        if self.dots.comes_with_rows()
+            && plan.admitted_class().is_some()
+            && !plan.locks_node_by_node()
+        {
+            let view = across.core.view.load();
+            self.hot = across.predictions.footprints.steady_keys(&plan.heads);
+            self.expected = across
+                .predictions
+                .footprints
+                .take_expected_tasks(&plan.heads);
             calls_on_ends = calls_on_ends.max(self.expected.map_or(0, |it| it.count));
-            for (head, dots) in steps.footprints.predict(&plan.heads) {
-                if let Some(region) = RowKey::region_of(&head, steps.replica.partitions())
+            for (head, dots) in across.predictions.footprints.predict(&plan.heads) {
+                if let Some(region) = RowKey::region_of(&head, across.replica.partitions())
                     .filter(|it| view.has_live_majority(*it))
                 {
                     *counts.entry(region).or_default() += dots;
-                    let is_further = plan.heads.insert(head);
-                    calls_on_ends += usize::from(is_further);
-                    plan.has_keys_of_others |= is_further;
-                    self.has_predicted = true;
+                    if plan.heads.insert(head) {
+                        calls_on_ends += 1;
+                        plan.retries.sharing.add_keys_of_others();
+                    }
+                    self.dots.advance(DotEvent::KeyPredicted);
                 }
             }
         }
@@ -89,7 +100,7 @@ impl CrossNodeStep<'_> {
         kept.extend(
             self.hot
                 .iter()
-                .filter_map(|head| Some((head.clone(), steps.kept_keys.take(head)?))),
+                .filter_map(|head| Some((head.clone(), across.predictions.kept_keys.take(head)?))),
         );
         let query = |row| match kept.get(&row) {
             Some(kept) => Query::HeadAndEnds {
@@ -97,7 +108,7 @@ impl CrossNodeStep<'_> {
                 row,
                 count: 2 * count,
             },
-            None if self.reserves_early && calls_on_ends > 0 => Query::HeadAndEnds {
+            None if self.dots.comes_with_rows() && calls_on_ends > 0 => Query::HeadAndEnds {
                 row,
                 count,
                 unless: None,
@@ -108,12 +119,12 @@ impl CrossNodeStep<'_> {
         for region in plan
             .heads
             .iter()
-            .filter(|_| self.reserves_early)
-            .filter_map(|head| RowKey::region_of(head, steps.replica.partitions()))
+            .filter(|_| self.dots.comes_with_rows())
+            .filter_map(|head| RowKey::region_of(head, across.replica.partitions()))
         {
             counts.entry(region).or_insert(DOTS_OF_DERIVED_KEY);
         }
-        let in_order = plan.waits && !is_whole;
+        let in_order = plan.locks_node_by_node() && !is_whole;
         self.fetch(queries, counts, in_order).await
     }
 
@@ -126,7 +137,9 @@ impl CrossNodeStep<'_> {
             .round
             .as_ref()
             .map_or_else(Vec::new, |it| it.admit(fewest));
-        self.plan.has_keys_of_others |= !admitted.is_empty();
+        if !admitted.is_empty() {
+            self.plan.retries.sharing.add_keys_of_others();
+        }
         let further = admitted
             .iter()
             .flat_map(|it| it.heads.difference(&self.plan.heads));
@@ -135,11 +148,11 @@ impl CrossNodeStep<'_> {
         if !queries.is_empty() {
             admitted
                 .iter()
-                .for_each(|it| guess_dots(self.steps, &it.task, &mut guessed));
+                .for_each(|it| guess_dots(&self.across.core, &it.task, &mut guessed));
         }
         for region in queries
             .iter()
-            .filter_map(|it| RowKey::region_of(it.row(), self.steps.replica.partitions()))
+            .filter_map(|it| RowKey::region_of(it.row(), self.across.replica.partitions()))
         {
             let reserved = self.runner.rows.reserved.get(&region).unwrap_or(&0);
             counts.insert(
@@ -154,7 +167,7 @@ impl CrossNodeStep<'_> {
     /// Locks all keys at the coordinators of the step's databases. For a client in cluster mode, a database consists of the slots
     /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
     async fn try_lock_whole_databases(&mut self) -> Result<bool, CrossNodeStepError> {
-        let (steps, task) = (self.steps, self.task);
+        let (across, task) = (self.across, self.task);
         let scope = if !task.step_options().one_database {
             ScanScope::Everywhere
         } else if task.hops > 0 && task.named_keys().is_empty() {
@@ -166,7 +179,8 @@ impl CrossNodeStep<'_> {
         for &db in &self.plan.databases {
             sources.insert(
                 db,
-                steps
+                across
+                    .databases
                     .scanner()
                     .node_for_each_region(scope, db)
                     .map_err(listings::to_step_error)?,
@@ -174,19 +188,25 @@ impl CrossNodeStep<'_> {
         }
         let regions = Vec::from_iter(sources.values().flatten().map(|(region, _)| *region));
         let has_owners = {
-            let view = steps.core.view.load();
+            let view = across.core.view.load();
             if view.is_sole_member_and_owner() {
                 return Err(Obstacle::OtherRegion.into());
             }
             regions.iter().all(|it| {
                 view.has_live_or_relayed_majority(*it)
-                    || !entry::may_run_without_majority(steps, *it, task.quorum, false)
+                    || !entry::may_run_without_majority(&across.core, *it, task.quorum, false)
             })
         };
         let runner = &mut self.runner;
         if has_owners {
-            flush::lock_all_keys_in_regions(steps, runner, regions, &mut self.plan.deadline, None)
-                .await?;
+            flush::lock_all_keys_in_regions(
+                &across.core,
+                runner,
+                regions,
+                &mut self.plan.deadline,
+                None,
+            )
+            .await?;
             // Read the regions that were ever written, at the nodes that hold their locks.
             for (db, sources) in &mut sources {
                 let written = runner.rows.regions.keys().filter(|region| region.db == *db);
@@ -214,11 +234,11 @@ impl CrossNodeStep<'_> {
             // dots stay the same: some row keys contain them, so new ones could make the step need yet more rows.
             if RowKey::head_of(query.row()).is_some_and(|head| self.plan.heads.insert(head))
                 && let Some(region) =
-                    RowKey::region_of(query.row(), self.steps.replica.partitions())
+                    RowKey::region_of(query.row(), self.across.replica.partitions())
             {
                 self.runner.rows.regions.remove(&region);
                 self.runner.rows.reserved.remove(&region);
-                self.are_reads_confirmed = false;
+                self.dots.advance(DotEvent::KeyAdded);
             }
             by_node
                 .entry(self.coordinator_of(query.row())?)
@@ -229,13 +249,13 @@ impl CrossNodeStep<'_> {
         if let Some(snapshot) = &mut self.snapshot {
             let queries = by_node.into_iter().map(|(node, it)| (node, it.0)).collect();
             snapshot
-                .fetch(self.steps, queries, &mut self.runner.rows)
+                .fetch(&self.across.consensus, queries, &mut self.runner.rows)
                 .await
                 .ok_or(CrossNodeStepError::Contended)?;
             return Ok(HEADROOM.check(self.runner.rows.bytes * MEMORY_FACTOR)?);
         }
         counts.retain(|region, count| {
-            self.reserves_early && self.runner.rows.reserved.get(region) < Some(&*count)
+            self.dots.comes_with_rows() && self.runner.rows.reserved.get(region) < Some(&*count)
         });
         for (region, count) in &counts {
             if let Some(node) = self.runner.coordinators.get(region) {
@@ -254,7 +274,7 @@ impl CrossNodeStep<'_> {
         let mut actions = Vec::new();
         for (node, (queries, counts)) in by_node {
             let is_first = self.runner.add_participant_if_new(node);
-            let action = if self.is_short {
+            let action = if self.locks_single_keys() {
                 Action::LockAndReserve {
                     is_first,
                     wait,
@@ -279,31 +299,34 @@ impl CrossNodeStep<'_> {
             self.runner
                 .await_locks(actions, &mut self.plan.deadline)
                 .await?;
-        } else if self.is_short && !holds_locks {
+        } else if self.locks_single_keys() && !holds_locks {
             self.runner
                 .await_locks_in_parallel(actions, &mut self.plan.deadline)
                 .await?;
         } else {
             self.runner.send_actions(actions).await?;
         }
-        self.reserves_early &= counts
+        if !counts
             .keys()
-            .all(|it| self.runner.rows.reserved.contains_key(it));
+            .all(|it| self.runner.rows.reserved.contains_key(it))
+        {
+            self.dots.advance(DotEvent::DotsWithheld);
+        }
         Ok(HEADROOM.check(self.runner.rows.bytes * MEMORY_FACTOR)?)
     }
 
     /// Returns the node that coordinates a row in this step.
     fn coordinator_of(&mut self, row: &[u8]) -> Result<NodeId, CrossNodeStepError> {
-        let steps = self.steps;
-        let region = RowKey::region_of(row, steps.replica.partitions())
+        let across = self.across;
+        let region = RowKey::region_of(row, across.replica.partitions())
             .ok_or(CrossNodeStepError::Aborted)?;
         if let Some(node) = self.runner.coordinators.get(&region) {
             return Ok(*node);
         }
-        let view = steps.core.view.load();
+        let view = across.core.view.load();
         let may_serve = view.has_live_or_relayed_majority(region)
             || entry::may_run_without_majority(
-                steps,
+                &across.core,
                 region,
                 self.task.quorum,
                 self.plan.mode == KeyLockMode::Shared,
@@ -311,7 +334,7 @@ impl CrossNodeStep<'_> {
         match view.coordinator(region.partition).filter(|_| may_serve) {
             _ if view.is_sole_member_and_owner() => Err(Obstacle::OtherRegion.into()),
             Some(node) => Ok(*self.runner.coordinators.entry(region).or_insert(node)),
-            None if steps.core.has_view_changed_recently() => Err(CrossNodeStepError::Aborted),
+            None if across.core.has_view_changed_recently() => Err(CrossNodeStepError::Aborted),
             None => Err(CrossNodeStepError::from_result(
                 CommandResult::too_few_replicas(WriteError::NoMajority),
             )),
@@ -332,7 +355,7 @@ fn count_calls_on_ends(task: &Task) -> usize {
 }
 
 /// Adds the dots that a task will probably use, judging by its arguments.
-fn guess_dots(steps: &StepEngine, task: &Task, counts: &mut DotCounts) {
+fn guess_dots(core: &Replicator, task: &Task, counts: &mut DotCounts) {
     for (db, call) in task.calls() {
         let is_script = script_call::is_eval(call.spec);
         let each = match call.spec.in_step() {
@@ -342,7 +365,7 @@ fn guess_dots(steps: &StepEngine, task: &Task, counts: &mut DotCounts) {
             _ => (call.args.len() / call.keys().count().max(1)) as u64,
         };
         for key in call.keys().filter(|key| !is_script || !key.is_empty()) {
-            let count = counts.entry(steps.core.region_of(db, key)).or_default();
+            let count = counts.entry(core.region_of(db, key)).or_default();
             *count = if is_script {
                 each.max(*count)
             } else {

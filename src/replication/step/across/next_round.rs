@@ -16,14 +16,15 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use tokio::time::{Duration, Instant};
 
-use super::LockPlan;
-use super::one_try::{CrossNodeStep, outcome_after_failure};
+use super::CrossNodeRunner;
+use super::lock_plan::LockPlan;
+use super::open_rounds::JoinOutcome;
+use super::retries::{LockOrder, Retries, Sharing};
+use super::try_state::{CrossNodeStep, outcome_after_failure};
 use crate::Task;
-use crate::step::StepEngine;
-use crate::step::footprints::ExpectedTasks;
 use crate::step::locks::KeyLockMode;
-use crate::step::open_rounds::JoinOutcome;
-use crate::step::runner::LockDeadline;
+use crate::step::predictions::footprints::ExpectedTasks;
+use crate::step::two_phase::runner::LockDeadline;
 use redynamo_base::id::Region;
 use redynamo_base::timeouts::replication::AWAIT_CLIENTS;
 
@@ -31,9 +32,10 @@ impl CrossNodeStep<'_> {
     /// Waits for the clients that the round before has answered, so that they do not miss this one by a moment.
     pub(super) async fn await_expected_tasks(&self) {
         if let (Some(round), Some(expected)) = (&self.round, self.expected) {
-            let count = expected.count - usize::from(!self.plan.is_ahead);
+            let count = expected.count - usize::from(!self.plan.is_ahead());
             let have_come = round.try_await_tasks(count, expected.until).await;
-            self.steps
+            self.across
+                .predictions
                 .footprints
                 .record_wait(&self.plan.heads, have_come);
         }
@@ -41,14 +43,14 @@ impl CrossNodeStep<'_> {
 
     /// Prepares the next round on the hot keys. Call it when this one has ended, and before it replies.
     pub(super) fn expect_next_round(&self, prepare_time: Duration) {
-        let (steps, heads) = (
-            self.steps,
+        let (across, heads) = (
+            self.across,
             BTreeSet::<Bytes>::from_iter(self.hot.iter().cloned()),
         );
-        let waiting = steps.open_rounds.count_tasks_on(&heads);
+        let waiting = across.open_rounds.count_tasks_on(&heads);
         // A prepare takes two round trips, and a client one.
         let until = Instant::now() + AWAIT_CLIENTS.min(prepare_time * 3 / 4);
-        let is_expected = steps.footprints.try_expect_tasks(
+        let is_expected = across.predictions.footprints.try_expect_tasks(
             &self.plan.heads,
             ExpectedTasks {
                 count: waiting + 1 + self.joined.len(),
@@ -58,21 +60,20 @@ impl CrossNodeStep<'_> {
         if is_expected
             && waiting == 0
             && self.expected.is_some()
-            && steps.footprints.are_named_keys_steady(&heads)
+            && across.predictions.footprints.are_named_keys_steady(&heads)
         {
             let plan = LockPlan {
                 heads,
                 expected: BTreeSet::new(),
                 databases: BTreeSet::new(),
                 mode: KeyLockMode::Exclusive,
-                waits: false,
-                deadline: LockDeadline::new(steps.core.call_deadline(), true),
+
+                deadline: LockDeadline::new(across.core.call_deadline(), true),
                 class: self.plan.class,
-                has_keys_of_others: false,
-                is_ahead: true,
+                retries: Retries::new(Sharing::Joins, LockOrder::Ahead),
             };
-            steps.core.env.spawn(run_round_ahead(
-                steps.clone(),
+            across.core.env.spawn(run_round_ahead(
+                across.clone(),
                 self.home,
                 self.task.clone(),
                 plan,
@@ -83,17 +84,17 @@ impl CrossNodeStep<'_> {
 
 /// Locks the keys of `plan`, and runs the tasks that join meanwhile. `former` only supplies their quorum.
 fn run_round_ahead(
-    steps: Arc<StepEngine>,
+    across: Arc<CrossNodeRunner>,
     home: Region,
     former: Task,
     mut plan: LockPlan,
 ) -> BoxFuture<'static, ()> {
     async move {
-        if steps.open_rounds.count_tasks_on(&plan.heads) > 0 {
+        if across.open_rounds.count_tasks_on(&plan.heads) > 0 {
             return;
         }
         let first;
-        let mut step = CrossNodeStep::new(&steps, home, &former, &mut plan);
+        let mut step = CrossNodeStep::new(&across, home, &former, &mut plan);
         if step.lock_and_admit_tasks().await.is_err() || step.joined.is_empty() {
             return step.dismiss_joined_from(0);
         }

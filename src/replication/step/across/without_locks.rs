@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use super::LockPlan;
+use super::lock_plan::LockPlan;
 use crate::shared::{trace, transaction};
-use crate::step::StepEngine;
-use crate::step::calls::send_step_request;
-use crate::step::leased_reads::reaches_back_to;
+use crate::step::consensus::Consensus;
+use crate::step::consensus::calls::send_step_request;
 use crate::step::locks::KeyLockMode;
-use crate::step::remote_rows::RemoteRows;
+use crate::step::rounds::leased_reads::reaches_back_to;
+use crate::step::two_phase::remote_rows::RemoteRows;
 use crate::{MANY_ARGUMENTS, Task};
 use redynamo_base::id::NodeId;
 use redynamo_base::timeouts::replication::LIVENESS_CHECK;
@@ -35,9 +35,9 @@ pub(super) struct UnlockedSnapshot {
 
 impl UnlockedSnapshot {
     /// Returns `None` if the task needs locks.
-    pub(super) fn begin(steps: &StepEngine, task: &Task, plan: &LockPlan) -> Option<Self> {
+    pub(super) fn begin(consensus: &Consensus, task: &Task, plan: &LockPlan) -> Option<Self> {
         let is_possible = plan.mode == KeyLockMode::Shared
-            && !plan.waits
+            && !plan.locks_node_by_node()
             && !task.step.as_ref().is_some_and(|it| it.needs_locks)
             && !transaction::is_watch_fingerprint_command(task.spec)
             && task.queued_commands().is_none_or(|it| !it.has_watches())
@@ -45,14 +45,14 @@ impl UnlockedSnapshot {
                 .calls()
                 .all(|(_, call)| call.spec.group != Group::Dynamo)
             && !task.has_script()
-            && steps.leases.is_enabled()
+            && consensus.leases.is_enabled()
             && !trace::is_active();
         is_possible.then(|| UnlockedSnapshot {
             began: Instant::now(),
-            moment: steps
+            moment: consensus
                 .replica
                 .evaluator()
-                .next_timestamp(steps.core.env.now_ms()),
+                .next_timestamp(consensus.core.env.now_ms()),
             digests: BTreeMap::new(),
         })
     }
@@ -60,7 +60,7 @@ impl UnlockedSnapshot {
     /// Adds the answers to `rows`. Returns `None` if one may show another moment.
     pub(super) async fn fetch(
         &mut self,
-        steps: &Arc<StepEngine>,
+        consensus: &Arc<Consensus>,
         queries: Vec<(NodeId, Vec<Query>)>,
         rows: &mut RemoteRows,
     ) -> Option<()> {
@@ -69,9 +69,9 @@ impl UnlockedSnapshot {
             return None;
         }
         let calls = queries.into_iter().map(|(node, queries)| {
-            send_step_request(steps, node, StepRequest::QueryUnlocked { queries })
+            send_step_request(consensus, node, StepRequest::QueryUnlocked { queries })
         });
-        for response in timeout(LIVENESS_CHECK.of(steps.core.timeout), join_all(calls))
+        for response in timeout(LIVENESS_CHECK.of(consensus.core.timeout), join_all(calls))
             .await
             .ok()?
         {

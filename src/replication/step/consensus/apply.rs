@@ -1,0 +1,85 @@
+//! What follows the outcome of a step: its deltas are applied if it has committed, and its intents are removed.
+
+use std::collections::BTreeSet;
+
+use super::Consensus;
+use crate::MANY_ARGUMENTS;
+use crate::shared::effects::WriterScope;
+use redynamo_commands::core::caching::WriterId;
+use redynamo_model::intent::Intent;
+use redynamo_model::{Delta, Fault};
+use redynamo_replica::Replica;
+
+/// Applies committed deltas at their coordinator.
+pub(crate) async fn apply_committed_deltas(
+    consensus: &Consensus,
+    deltas: &[Delta],
+    writer: Option<WriterId>,
+) -> Result<(), Fault> {
+    let now = consensus.core.env.now_ms();
+    let rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
+    let _in_progress = deltas
+        .first()
+        .filter(|_| rows >= MANY_ARGUMENTS)
+        .map(|delta| consensus.core.begin_large_operation(delta.region));
+    deltas
+        .chunks(16)
+        .for_each(|some| consensus.replica.reader().prefetch_deltas(some.iter()));
+    for delta in deltas {
+        consensus
+            .core
+            .running_scripts
+            .await_no_slow_script_in(delta.region)
+            .await;
+        consensus
+            .transfers
+            .await_keys_released(delta.region, || delta.keys())
+            .await;
+        let _writer = writer.map(WriterScope::enter);
+        consensus.replica.apply(delta, now, false)?;
+    }
+    Ok(())
+}
+
+/// Drops the patches that can never apply because their base version was superseded, for example by an unfenced write. A
+/// patch's dot stays unseen, so anti-entropy fetches the result if any replica has it.
+pub fn drop_patches_with_stale_base(replica: &Replica, delta: &mut Delta) {
+    let region = delta.region;
+    let overtaken = delta.large_values().filter_map(|(row, dot, text)| {
+        let base = text.as_patch()?.base?;
+        let is_gone = !replica.has_seen_dot(region, dot)
+            && replica.has_seen_dot(region, base)
+            && !replica
+                .reader()
+                .read_cell(region, row)
+                .ok()?
+                .contains_dot(base);
+        is_gone.then(|| row.clone())
+    });
+    let overtaken: BTreeSet<_> = overtaken.collect();
+    if overtaken.is_empty() {
+        return;
+    }
+    let mut rows = std::mem::take(&mut delta.rows);
+    for (_, change) in rows.iter_mut().filter(|(row, _)| overtaken.contains(row)) {
+        change.new.clear();
+        // The marker among these dots tells a takeover that the part has committed. See rule 18 (fences).
+        change.superseded.retain(|dot| delta.has_issued_dot(*dot));
+    }
+    delta.rows = rows;
+}
+
+/// Removes an intent whose deltas are applied, or whose step is aborted.
+pub fn remove_intent(consensus: &Consensus, intent: &Intent, committed: bool) -> Result<(), Fault> {
+    // Save the replies of forwarded commands before removing the intent that holds them. A concurrent lookup of a lost reply
+    // checks intents first and saved replies second, and could otherwise find it in neither.
+    if committed {
+        consensus.recent_replies.store_replies_of(intent);
+    }
+    consensus.replica.intents().remove(&intent.id)?;
+    consensus
+        .publisher
+        .on_intent_stored_or_removed(intent, false);
+    consensus.locks.unlock_decided_intent_keys(&intent.id);
+    Ok(())
+}
