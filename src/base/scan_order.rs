@@ -31,18 +31,14 @@ impl ScanOrder {
         last >> self.low_bits != next >> self.low_bits
     }
 
-    /// Returns the cursor that resumes at `position`. `are_short` tells whether all members know short cursors.
-    pub fn cursor_at(self, position: u64, are_short: bool) -> u64 {
-        if are_short {
-            position >> self.low_bits
-        } else {
-            position
-        }
+    /// Returns the cursor that resumes at `position`.
+    pub fn cursor_at(self, position: u64) -> u64 {
+        position >> self.low_bits
     }
 
     /// Returns the position at which `cursor` resumes.
-    pub fn position_of(self, cursor: u64, are_short: bool) -> u64 {
-        if are_short && cursor < 1 << BUCKET_BITS {
+    pub fn position_of(self, cursor: u64) -> u64 {
+        if cursor < 1 << BUCKET_BITS {
             cursor << self.low_bits
         } else {
             cursor

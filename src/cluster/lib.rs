@@ -26,9 +26,6 @@ pub use member::{
     DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
     WATCHES,
 };
-pub use member::{
-    INSPECTIONS, INTERNAL_STEPS, LISTINGS, NUMBERED_MESSAGES, SHORT_STEPS, SYNCED_STEPS,
-};
 pub use member::{MembershipDigest, has_required_features};
 pub use outlook::PeerUptimes;
 pub use outlook::PingReport;

@@ -37,14 +37,6 @@ pub const WATCHES: u64 = 1 << 29;
 /// Feature bit: the node scans several regions in one request. Every peer has it; the name is part of the library's interface.
 pub const SCANS_OF_REGIONS: u64 = 1 << 35;
 
-// Required bits that `replication::step` and `server` still ask for.
-pub const SYNCED_STEPS: u64 = 1 << 28;
-pub const NUMBERED_MESSAGES: u64 = 1 << 32;
-pub const LISTINGS: u64 = 1 << 34;
-pub const INTERNAL_STEPS: u64 = 1 << 36;
-pub const INSPECTIONS: u64 = 1 << 37;
-pub const SHORT_STEPS: u64 = 1 << 39;
-
 /// The node has `spread-coordinators` enabled. This bit reflects a setting, so it is not in [`FEATURES`].
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 

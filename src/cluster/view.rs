@@ -474,11 +474,6 @@ impl ClusterView {
         self.nodes.get(&node).is_some_and(|standing| standing.live)
     }
 
-    /// Whether all members know the short cursors of scans.
-    pub fn all_support_short_cursors(&self) -> bool {
-        true
-    }
-
     /// Returns the owners of a region, in the order in which they become its coordinator.
     pub fn coordinator_order(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         let usual =
@@ -489,11 +484,6 @@ impl ClusterView {
     /// Returns whether this node takes part in [demotions](super::demotions) and pre-votes. A single node does not. Nor do the nodes
     /// of some simulations, which let coordinators compete in order to show that safety depends on neither.
     pub fn has_demotions(&self) -> bool {
-        self.has_demotions
-    }
-
-    /// The same as [`ClusterView::has_demotions`].
-    pub fn all_support_demotions(&self) -> bool {
         self.has_demotions
     }
 

@@ -45,7 +45,7 @@ impl ErrorCode {
     }
 }
 
-/// Returns whether an error says that there is no such search index. A node of 0.3.0 does not know the command.
+/// Returns whether an error says that there is no such search index. A target without search does not know the command.
 pub(super) fn is_missing_index(text: &[u8]) -> bool {
     text.starts_with(b"SEARCH_INDEX_NOT_FOUND") || text.starts_with(b"ERR unknown command")
 }

@@ -272,7 +272,7 @@ pub(crate) fn scan(
         return Ok(page(0, found.collect()));
     }
     let count = options.count;
-    let start = ORDER.position_of(cursor, true);
+    let start = ORDER.position_of(cursor);
     let mut from = Some(Bytes::copy_from_slice(&start.to_be_bytes()));
     let mut found = Vec::new();
     let mut examined = 0u64;
@@ -285,7 +285,7 @@ pub(crate) fn scan(
         for element in elements {
             let hash = hash_prefix(&element.name);
             if examined >= count && ORDER.may_split(last, hash) {
-                return Ok(page(ORDER.cursor_at(hash, true), found));
+                return Ok(page(ORDER.cursor_at(hash), found));
             }
             examined += 1;
             last = hash;

@@ -44,7 +44,7 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
         // An unknown type matches no key.
         Some(None) => KeyPage::default(),
         kind => {
-            let from = Token::ORDER.position_of(cursor, true);
+            let from = Token::ORDER.position_of(cursor);
             let count = usize::try_from(count).unwrap_or(usize::MAX);
             let filter = KeyFilter::by_kind(db, kind.flatten());
             list_from(view.source(), filter, (from, count), now)?
@@ -53,7 +53,7 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
     if let Some(filter) = pattern.map(|pattern| KeyFilter::matching(db, &pattern)) {
         keys.retain(|(_, key)| filter.matches_name(key));
     }
-    let cursor = next.map_or(0, |token| Token::ORDER.cursor_at(token, true));
+    let cursor = next.map_or(0, |token| Token::ORDER.cursor_at(token));
     let keys = Reply::array(keys.into_iter().map(|(_, key)| Reply::Bulk(key)));
     Ok(Reply::array([Reply::bulk(cursor.to_string()), keys]))
 }

@@ -39,7 +39,7 @@ use redynamo_base::tally::Tallied;
 use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::{Cell, Clock, StringData};
 use redynamo_model::compact::CompactLimits;
-use redynamo_model::{ClusterWideFeatures, Fault, RowKey};
+use redynamo_model::{Fault, RowKey};
 use redynamo_storage::{CommitTicket, Committer, Space, Store};
 
 pub struct RowCache {
@@ -155,10 +155,6 @@ impl RowCache {
 
     pub fn access_stats(&self) -> &AccessStats {
         &self.access_stats
-    }
-
-    pub fn shared_features(&self) -> ClusterWideFeatures {
-        ClusterWideFeatures::default()
     }
 
     pub fn set_type_settings(&self, settings: TypeSettings) {

@@ -11,7 +11,6 @@ use crate::dispatch::tracking::lists_reads;
 use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::num::parse_i64;
-use redynamo_cluster::NUMBERED_MESSAGES;
 use redynamo_commands::core::caching::TrackingMode;
 use redynamo_commands::core::errors::{check_key_length, miscounted};
 use redynamo_commands::core::handling::{InMulti, Mark};
@@ -248,8 +247,7 @@ impl Connection {
             return false;
         }
         self.refresh();
-        let publishes = publishes_in_step(&self.queue)
-            && node.executor.view().load().all_support(NUMBERED_MESSAGES);
+        let publishes = publishes_in_step(&self.queue);
         let fits = |call: Call| {
             (Pipeline::can_queue(&call) || publishes && News::of(&call).is_some())
                 && call.keys().all(|key| check_key_length(key).is_ok())
@@ -298,8 +296,7 @@ impl Connection {
                 Err(failed) => return (failed, None),
             }
         }
-        let publishes =
-            publishes_in_step(&queue) && executor.view().load().all_support(NUMBERED_MESSAGES);
+        let publishes = publishes_in_step(&queue);
         let mut selected = db;
         for (at, queued) in queue.iter_mut().enumerate() {
             self.refresh();

@@ -84,7 +84,7 @@ impl KeyScanner<'_> {
         let pattern = pattern.filter(|pattern| !glob::is_everything(pattern));
 
         let (mut from, mut left, mut found) = (
-            Some(Token::ORDER.position_of(cursor, true)),
+            Some(Token::ORDER.position_of(cursor)),
             count.clamp(1, u64::from(MAX_PAGE_KEYS)) as u32,
             Vec::new(),
         );
@@ -99,7 +99,7 @@ impl KeyScanner<'_> {
             found.retain(|key| glob::matches(&pattern, key));
         }
         let keys = found.into_iter().map(Reply::bulk).collect();
-        let next = from.map_or(0, |token| Token::ORDER.cursor_at(token, true));
+        let next = from.map_or(0, |token| Token::ORDER.cursor_at(token));
         Ok(reply(next, keys))
     }
 

@@ -24,7 +24,7 @@ use redynamo_model::intent::DotSource;
 use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
 use redynamo_model::key_reader::RowPage;
 use redynamo_model::rank::{RankedRows, holds_element};
-use redynamo_model::view::{ClusterWideFeatures, KeyUsage};
+use redynamo_model::view::KeyUsage;
 use redynamo_model::{DraftContext, Fault, ReplicaBacking, RowKey, RowSource, SizeThresholds};
 use redynamo_peer::{Found, Query};
 use redynamo_replica::Replica;
@@ -438,10 +438,6 @@ impl RowSource for RemoteRows {
 
     fn next_random(&mut self) -> u64 {
         self.rng.next_u64()
-    }
-
-    fn shared_features(&self) -> ClusterWideFeatures {
-        self.replica.row_cache().shared_features()
     }
 
     fn type_settings(&self) -> TypeSettings {

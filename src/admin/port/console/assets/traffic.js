@@ -29,7 +29,7 @@ export function measure(overview) {
   const rates = new Map();
   for (const { name, report } of overview.nodes) {
     const old = before.get(name);
-    // Counters begin anew after a restart, and nodes of 0.3.0 have none.
+    // Counters begin anew after a restart.
     if (!report || !old?.client_latencies.length || report.client_commands < old.client_commands) continue;
     const commands = ((report.client_commands - old.client_commands) * 1000) / elapsed;
     const errors = (Math.max(0, report.client_errors - old.client_errors) * 1000) / elapsed;
