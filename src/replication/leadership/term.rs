@@ -22,7 +22,7 @@ mod handover;
 mod pre_vote;
 mod succession;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +41,7 @@ use crate::shared::quorum::{Nodes, min_overlapping_owners};
 use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
 use redynamo_base::invariant::check;
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::{CLAIM, CLAIM_BACKOFF};
 use redynamo_cluster::ClusterView;
 use redynamo_peer::{Request, Response, TermRequest};
@@ -346,7 +347,7 @@ impl HeldTerms {
         if doubted.is_empty() {
             return;
         }
-        let claims: BTreeSet<(Partition, Term)> = doubted.values().flatten().copied().collect();
+        let claims = set_of(doubted.values().flatten().copied());
         let claimed = self.ask_for_grants(doubted, |_| false).await;
         for (partition, term) in claims {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
@@ -445,7 +446,7 @@ impl HeldTerms {
         &self,
         terms_and_acks_needed: &[(Region, Term, usize)],
     ) -> Vec<Region> {
-        let claims = BTreeSet::from_iter(
+        let claims = set_of(
             terms_and_acks_needed
                 .iter()
                 .map(|(at, term, _)| (at.partition, *term)),

@@ -11,6 +11,7 @@ use crate::shared::large::LargeTransfers;
 use crate::shared::throttle::WorkPriority;
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_model::Fault;
 use redynamo_model::text::split_range;
 use redynamo_peer::env::blocking;
@@ -53,10 +54,10 @@ impl<'a> ValueScrubber<'a> {
         scope: ValueScrubScope,
     ) -> Result<BTreeSet<DamagedPart>, Fault> {
         let damage = self.core.replica.known_damage();
-        let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
+        let mut met = set_of(damage.parts().into_keys());
         met.retain(|part| matches!(part, DamagedPart::Value(_)));
         // Read the intents before the rows, to which their blobs pass.
-        let mut left = BTreeSet::from_iter(self.core.replica.intents().damaged_blobs());
+        let mut left = set_of(self.core.replica.intents().damaged_blobs());
         for region in self.core.replica.regions().collect::<Vec<_>>() {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {

@@ -24,6 +24,7 @@ use crate::shared::throttle::WorkPriority;
 use crate::shared::watched::fetch_watches;
 use redynamo_base::id::{NodeId, Partition, Region, Term};
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::PULL;
 use redynamo_model::{Fault, RowKey};
 use redynamo_peer::env::{CallError, blocking};
@@ -289,7 +290,7 @@ impl AntiEntropyPuller {
         let strict = all_regions
             .iter()
             .any(|it| self.core.quorums.is_strict(it.db));
-        let partitions = BTreeSet::from_iter(stale_regions.iter().map(|region| region.partition));
+        let partitions = set_of(stale_regions.iter().map(|region| region.partition));
         let partitions: Vec<Partition> = partitions.into_iter().collect();
         let claiming = claim(partitions.clone());
         let pulling = async {
@@ -620,7 +621,7 @@ impl AntiEntropyPuller {
             .await_pending_writes_stored()
             .await
             .map_err(Fault::from)?;
-        let keys: BTreeSet<&Bytes> = head_rows.iter().collect();
+        let keys = set_of(head_rows.iter());
         let key_ranges = keys.into_iter().map(|head| KeyRange {
             from: head.clone(),
             to: RowKey::key_upper_bound(head),

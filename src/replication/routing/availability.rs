@@ -9,6 +9,7 @@ use super::Router;
 use crate::shared::quorum::RequiredQuorum;
 use crate::step::entry::lacks_quorum_overlap;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::sort::set_of;
 use redynamo_cluster::{ClusterView, FreeSpaceLevel, Health};
 use redynamo_commands::core::session::Quorum;
 use redynamo_ring::Layout;
@@ -163,10 +164,10 @@ impl Router {
                 let owners = layout.owners_of(Region { db, partition }).iter();
                 Vec::from_iter(owners.filter_map(|it| Some(layout.member(*it)?.zone.as_str())))
             };
-            for zones in BTreeSet::from_iter(layout.partitions().iter().map(zones_of)) {
+            for zones in set_of(layout.partitions().iter().map(zones_of)) {
                 let read = self.quorums.for_read(db, Quorum::PLAIN, zones.len());
                 let mut write = self.quorums.default_write_quorum(db, zones.len());
-                let distinct = BTreeSet::from_iter(&zones).len();
+                let distinct = set_of(&zones).len();
                 write.zones = write.zones.min(u8::try_from(distinct).unwrap_or(u8::MAX));
                 write.replicas = write.replicas.max(read.replicas);
                 let without = |lost: Option<&str>| {
@@ -273,7 +274,7 @@ impl Router {
             }
             let placed = view.ring.preference_list(region.partition).iter();
             let nodes = placed.chain(view.pending_owners(region));
-            let anyone: BTreeSet<NodeId> = nodes.copied().filter(helps).collect();
+            let anyone = set_of(nodes.copied().filter(helps));
             if !need.strict
                 && view.has_stand_ins(region)
                 && tolerable_failures(anyone.into_iter().map(|it| view.zone_of(it)), need).is_some()

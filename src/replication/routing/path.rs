@@ -25,6 +25,7 @@ use crate::step::locks::KeyIds;
 use crate::{CommandResult, MAX_HOPS, Task};
 use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::errors::check_key_length;
@@ -292,7 +293,7 @@ impl Router {
                 regions.push(self.region_of(db, key));
             }
         }
-        Ok(BTreeSet::from_iter(regions))
+        Ok(set_of(regions))
     }
 
     /// Returns whether a slow script holds one of `regions`, or a long command holds one of `keys` there.

@@ -3,7 +3,7 @@
 //! A probe is a transaction that only watches a key. It is routed, locked and confirmed like any write, and changes nothing. Where
 //! writes are known to fail, as on full disks, it is a read instead. Probes are sent only when someone asks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use super::Router;
 use crate::shared::transaction;
 use crate::{Task, arguments};
 use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::{PROBE, PROBE_KEPT, PROBE_PAUSE};
 use redynamo_cluster::Health;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
@@ -50,8 +51,7 @@ impl Router {
             partition,
         });
         let unwritable = regions.filter(|it| !self.has_write_quorum(own_health, *it));
-        let only_read =
-            BTreeSet::from_iter(unwritable.filter_map(|it| view.coordinator(it.partition)));
+        let only_read = set_of(unwritable.filter_map(|it| view.coordinator(it.partition)));
         drop(view);
         for (node, key) in self.probe_key_per_node() {
             self.start_probe(node, probe_task(key, only_read.contains(&node)));
@@ -93,7 +93,7 @@ impl Router {
         let view = self.view.load();
         let partitions = view.ring.partitions();
         let coordinators = partitions.iter().filter_map(|at| view.coordinator(at));
-        let mut keys: BTreeMap<_, _> = coordinators.map(|node| (node, Bytes::new())).collect();
+        let mut keys = map_of(coordinators.map(|node| (node, Bytes::new())));
         keys.retain(|_, _| !view.is_sole_member());
         let latest = &self.probes.latest;
         latest.lock().retain(|node, _| keys.contains_key(node));

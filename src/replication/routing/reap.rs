@@ -24,8 +24,9 @@ use crate::shared::quorum::{Nodes, min_overlapping_owners};
 use crate::step::consensus::{leftovers, takeover};
 use crate::step::rounds::lock_requests;
 use crate::{Replicator, Task, arguments};
-use redynamo_base::id::{Db, NodeId, Partition, Region};
+use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::kind::Kind;
+use redynamo_base::sort::set_of;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::{events, resolve};
@@ -299,7 +300,7 @@ impl ExpiredKeyReaper<'_> {
         let removed = placed.filter(|node| !view.nodes.contains_key(node));
         let nodes = view.nodes.keys().chain(removed);
         let silent = nodes.filter(|node| !has_responded(node) && !has_nothing(node));
-        let mut unanswered: BTreeSet<NodeId> = silent.copied().collect();
+        let mut unanswered = set_of(silent.copied());
         if !unanswered.is_empty() {
             // Also count restarted nodes as missing, since they may have lost their disks. A restarted owner is exempt if no
             // stand-in is missing, because it has then recovered its data.
@@ -323,7 +324,7 @@ impl ExpiredKeyReaper<'_> {
         let peers = view.nodes.keys().copied().filter(is_asked);
         let asked = peers.filter_map(|node| {
             let foreign = loose().filter(|region| !view.joint_owners(**region).contains(&node));
-            let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
+            let foreign = set_of(foreign.map(|region| region.partition));
             (!foreign.is_empty()).then_some(async move {
                 let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
                 match self.core.call_peer(node, &request).await? {

@@ -3,7 +3,7 @@
 //! Each coordinator runs its share of the commands, and says for how long their keys have been unchanged. If that reaches back to
 //! before the requests were sent, all replies show that moment. Otherwise the task runs again as a step.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use crate::step::rounds::on_draft::answer_to_result;
 use crate::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
 use redynamo_base::id::NodeId;
 use redynamo_base::metrics;
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::LIVENESS_CHECK;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::Call;
@@ -144,8 +145,7 @@ async fn read(router: &Router, task: &Task, reads: DividedReads) -> Option<Reply
             _ => Err(()),
         }
     };
-    let mut shares =
-        BTreeMap::from_iter(try_join_all(reads.shares.into_iter().map(ask)).await.ok()?);
+    let mut shares = map_of(try_join_all(reads.shares.into_iter().map(ask)).await.ok()?);
     let mut next_of = |node: NodeId| shares.get_mut(&node)?.next();
     let mut replies = reads.sources.into_iter().map(|source| match source {
         ReplySource::One(node) => next_of(node),
@@ -163,7 +163,7 @@ fn combine_replies(
     mut next_of: impl FnMut(NodeId) -> Option<Reply>,
 ) -> Option<Reply> {
     let (mut arrays, mut sum) = (BTreeMap::new(), 0i64);
-    for node in BTreeSet::from_iter(nodes) {
+    for node in set_of(nodes) {
         match next_of(*node)? {
             Reply::Array(values) => drop(arrays.insert(node, values.into_iter())),
             Reply::Int(count) => sum = sum.checked_add(count)?,

@@ -5,7 +5,6 @@
 //!
 //! The result counts distinct nodes, because during a layout change one node may fill two replica slots.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,6 +14,7 @@ use super::Router;
 use crate::Replicator;
 use crate::shared::wrote::{ConnectionWrites, DotSpan, RegionAndActor};
 use redynamo_base::id::{ActorId, Db, NodeId, Partition, Region};
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::{LOCAL_SYNC, WAIT_POLL};
 use redynamo_causality::{Clock, Dot};
 use redynamo_peer::{
@@ -119,7 +119,7 @@ impl WriteReplicaCounter<'_> {
         let (region, actor) = origin;
         let (nodes, owners) = {
             let view = self.core.view.load();
-            let nodes = BTreeSet::from_iter(view.replica_slots(region).iter().map(|it| it.node));
+            let nodes = set_of(view.replica_slots(region).iter().map(|it| it.node));
             (nodes, view.joint_owners(region))
         };
         // Confirm a sole owner's writes directly: it has no replicas to wait for, and its deletions have no dots to look up.

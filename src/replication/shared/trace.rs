@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::{CommandResult, Replicator, StartedCommand};
 use redynamo_base::id::{NodeId, Partition, Region};
+use redynamo_base::sort::IndirectSort;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::core::facts::FormattedTraceEvent;
 use redynamo_resp::Reply;
@@ -273,7 +274,7 @@ pub fn sorted_formatted_events(core: &Replicator, trace: &Trace) -> Vec<Formatte
         },
     };
     let mut all: Vec<FormattedTraceEvent> = steps.into_iter().map(traced).collect();
-    all.sort_by_key(|step| step.at_us);
+    all.sort_indirect_by_key(|step| step.at_us);
     all
 }
 

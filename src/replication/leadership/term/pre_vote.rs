@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{HeldTerms, Nodes, other_live_owners};
 use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_base::sort::map_of;
 use redynamo_base::timeouts::replication::CLAIM;
 use redynamo_peer::{Request, Response, TermRequest};
 
@@ -47,8 +48,7 @@ impl HeldTerms {
             async move { (peer, call.await) }
         };
         let mut answers: FuturesUnordered<_> = by_peer.into_iter().map(ask).collect();
-        let mut supporters: BTreeMap<Partition, Nodes> =
-            partitions.iter().map(|at| (*at, Nodes::new())).collect();
+        let mut supporters = map_of(partitions.iter().map(|at| (*at, Nodes::new())));
         let deadline = Instant::now() + CLAIM.of(self.core.timeout);
         while !supporters.iter().all(|(at, by)| is_quorum(*at, by))
             && let Ok(Some((peer, answer))) = timeout_at(deadline, answers.next()).await

@@ -4,14 +4,13 @@
 //! the terms that were granted in its place, and a term claimed during an ownership change needs grants from both old and new
 //! owners.
 
-use std::collections::BTreeMap;
-
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::HeldTerms;
 use crate::shared::quorum::min_overlapping_owners;
 use redynamo_base::id::{NodeId, Partition, Region, Term};
+use redynamo_base::sort::map_of;
 use redynamo_peer::Response;
 
 impl HeldTerms {
@@ -51,7 +50,7 @@ impl HeldTerms {
             ))
         };
         let answers = join_all(peers.iter().copied().map(ask)).await;
-        let reported: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
+        let reported = map_of(answers.into_iter().flatten());
         let view = self.core.view.load();
         let is_enough = |owners: &[NodeId], write: usize| {
             let is_awaited = |id: &NodeId| {

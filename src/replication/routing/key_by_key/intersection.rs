@@ -8,6 +8,7 @@ use super::KeyByKeyRunner;
 use crate::CommandResult;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::parse_i64;
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::name::strip_hash_prefix;
 use redynamo_resp::Reply;
 
@@ -30,7 +31,7 @@ impl KeyByKeyRunner<'_> {
         for key in keys {
             inputs.push(self.read_kind_and_size(key, kind).await?);
         }
-        inputs.sort_by_key(|input| input.count);
+        inputs.sort_indirect_by_key(|input| input.count);
         let Some((smallest, others)) = inputs.split_first() else {
             return Ok(Reply::Int(0).into());
         };

@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 
 use redynamo_base::id::Region;
 use redynamo_base::ongoing::{Ending, Ongoing};
+use redynamo_base::sort::IndirectSort;
 use redynamo_model::KeySet;
 
 /// The maximum number of queued requests. Further deltas are refused, and anti-entropy repairs their rows.
@@ -93,7 +94,7 @@ impl ChangeQueues {
         rows: impl Iterator<Item = Bytes>,
     ) -> QueuePosition {
         let mut lines: SmallVec<[ChangeQueueKey; 1]> = rows.map(|row| (region, row)).collect();
-        lines.sort();
+        lines.sort_indirect();
         lines.dedup();
         let own = Ongoing::new();
         let mut last = self.last.lock();

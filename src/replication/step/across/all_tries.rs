@@ -18,6 +18,7 @@ use crate::step::two_phase::runner::{CrossNodeStepError, LockDeadline};
 use crate::{CommandResult, StartedCommand, Task};
 use redynamo_base::id::Region;
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::URGENT_AFTER;
 use redynamo_commands::Prefixed;
 use redynamo_commands::core::handling::Mark;
@@ -105,11 +106,11 @@ async fn run_step_with_retries(
 }
 
 fn named_heads(task: &Task) -> BTreeSet<Bytes> {
-    let mut named: BTreeSet<Bytes> = task
-        .named_keys()
-        .into_iter()
-        .map(|(db, key)| RowKey::head(db, key))
-        .collect();
+    let mut named = set_of(
+        task.named_keys()
+            .into_iter()
+            .map(|(db, key)| RowKey::head(db, key)),
+    );
     if named.is_empty() {
         named.insert(RowKey::head(task.db, b""));
     }

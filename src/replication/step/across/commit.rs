@@ -1,6 +1,6 @@
 //! Commits an evaluated step, and replies to its tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -18,6 +18,7 @@ use crate::step::two_phase::runner::CrossNodeStepError;
 use crate::{CommandResult, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::invariant::{check, enforce};
+use redynamo_base::sort::set_of;
 use redynamo_causality::Dot;
 use redynamo_commands::Answer;
 use redynamo_model::RowKey;
@@ -168,7 +169,7 @@ impl CrossNodeStep<'_> {
             let targets = self
                 .tasks()
                 .flat_map(|it| it.rows_that_may_unblock_clients(fed.clone()));
-            fed = BTreeSet::from_iter(targets).into_iter().collect();
+            fed = set_of(targets).into_iter().collect();
         }
         let have_fed = self.which_tasks_have_fed(&fed);
         across.consensus.publisher.publish_batch(&messages);

@@ -14,6 +14,7 @@ use crate::shared::evaluator::KeyFacts;
 use crate::step::predictions::footprints::DotsOfKeys;
 use crate::step::rounds::on_draft;
 use redynamo_base::id::{Region, Term};
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::ROUND_SLICE;
 use redynamo_causality::Moment;
 use redynamo_commands::{Answer, CommandError};
@@ -168,7 +169,7 @@ impl CrossNodeStep<'_> {
             .filter(|it| is_forwarded(&it.task))
             .map(|it| it.home);
         let homes = homes.chain((is_forwarded(task) || has_messages).then_some(self.home));
-        let homes = BTreeSet::from_iter(homes.filter(|_| !changes.is_empty()));
+        let homes = set_of(homes.filter(|_| !changes.is_empty()));
         // A part in a region that was only read proves that its coordinator still has the locks. See rule 28 (early dots).
         let read = self
             .runner
@@ -176,9 +177,8 @@ impl CrossNodeStep<'_> {
             .used
             .iter()
             .filter(|_| locks_single_keys && !changes.is_empty());
-        let read = BTreeSet::from_iter(
-            read.filter_map(|head| RowKey::region_of(head, across.replica.partitions())),
-        );
+        let read =
+            set_of(read.filter_map(|head| RowKey::region_of(head, across.replica.partitions())));
         for (region, (term, dots)) in &self.runner.rows.regions {
             if changes.contains_key(region)
                 || homes.contains(region)

@@ -16,6 +16,7 @@ use crate::step::two_phase::runner::CrossNodeStepError;
 use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::memory::HEADROOM;
+use redynamo_base::sort::set_of;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::{Group, Handler};
 use redynamo_model::RowKey;
@@ -143,7 +144,7 @@ impl CrossNodeStep<'_> {
         let further = admitted
             .iter()
             .flat_map(|it| it.heads.difference(&self.plan.heads));
-        let queries = BTreeSet::from_iter(further.map(|row| Query::Row { row: row.clone() }));
+        let queries = set_of(further.map(|row| Query::Row { row: row.clone() }));
         let (mut counts, mut guessed) = (DotCounts::new(), DotCounts::new());
         if !queries.is_empty() {
             admitted

@@ -1,6 +1,5 @@
 //! An owner's side of consensus: it stores intents and fences, and reports them to a new coordinator.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::FutureExt;
@@ -10,6 +9,7 @@ use super::calls::{self, StepResponseFuture, ready_response};
 use super::{Consensus, takeover};
 use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_model::intent::{Fence, Intent};
 use redynamo_peer::{Gathered, StepResponse};
 use redynamo_replica::Rejection;
@@ -86,7 +86,7 @@ pub(crate) async fn grant_terms_and_report_intents(
     if db.is_some() && terms != claims {
         return Some(StepResponse::Deposed { terms });
     }
-    let partitions: BTreeSet<Partition> = terms.iter().map(|(partition, _)| *partition).collect();
+    let partitions = set_of(terms.iter().map(|(partition, _)| *partition));
     let is_wanted = |region: Region| {
         db.is_none_or(|db| db == region.db) && partitions.contains(&region.partition)
     };

@@ -1,10 +1,9 @@
 //! What follows the outcome of a step: its deltas are applied if it has committed, and its intents are removed.
 
-use std::collections::BTreeSet;
-
 use super::Consensus;
 use crate::MANY_ARGUMENTS;
 use crate::shared::effects::WriterScope;
+use redynamo_base::sort::set_of;
 use redynamo_commands::core::caching::WriterId;
 use redynamo_model::intent::Intent;
 use redynamo_model::{Delta, Fault};
@@ -56,7 +55,7 @@ pub fn drop_patches_with_stale_base(replica: &Replica, delta: &mut Delta) {
                 .contains_dot(base);
         is_gone.then(|| row.clone())
     });
-    let overtaken: BTreeSet<_> = overtaken.collect();
+    let overtaken = set_of(overtaken);
     if overtaken.is_empty() {
         return;
     }

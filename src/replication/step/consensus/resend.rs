@@ -1,6 +1,6 @@
 //! Finds out whether a forwarded write has committed after its response was lost. See rule 19 (attempts).
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -15,6 +15,7 @@ use crate::{CommandResult, Task};
 use redynamo_base::codec::put_bytes;
 use redynamo_base::id::{Region, Term};
 use redynamo_base::invariant::check;
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
 use redynamo_base::wire::Wire;
 use redynamo_causality::Dot;
@@ -114,7 +115,7 @@ impl RecentReplies {
 impl StoredReplies {
     /// Returns whether one of the last few steps, other than the one with `dots`, has answered an attempt in `replies`.
     fn other_step_answered_attempt(&self, dots: &StepDots, replies: &Bytes) -> bool {
-        let attempts = BTreeSet::from_iter(replies_by_attempt(replies).map(|it| it.0));
+        let attempts = set_of(replies_by_attempt(replies).map(|it| it.0));
         let last = self.steps.iter().rev().take(CHECKED_STEPS);
         last.filter(|(_, known, _)| !dots.iter().any(|dot| known.contains(dot)))
             .any(|(_, _, known)| replies_by_attempt(known).any(|it| attempts.contains(&it.0)))

@@ -29,6 +29,7 @@ use crate::shared::watched::fetch_watches;
 use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
 use redynamo_base::invariant::{check, enforce};
 use redynamo_base::metrics;
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
 use redynamo_cluster::{ClusterView, DemotionReason};
 use redynamo_model::KeySet;
@@ -498,7 +499,7 @@ async fn sync_regions_from_majority(
             .buffer_unordered(MAX_CONCURRENT_PULLS)
             .collect()
             .await;
-        Some((peer, BTreeSet::from_iter(missed.into_iter().flatten())))
+        Some((peer, set_of(missed.into_iter().flatten())))
     };
     let peers = view.live_joint_peers(target_region);
     let mut pulls: FuturesUnordered<_> = peers.into_iter().map(pull).collect();
@@ -512,7 +513,7 @@ async fn sync_regions_from_majority(
             let has_sent = |node| responders.get(&node).is_some_and(|it| !it.contains(region));
             view.is_majority(*region, has_sent)
         };
-        let whole: BTreeMap<Region, Term> = terms.filter(is_whole).collect();
+        let whole = map_of(terms.filter(is_whole));
         if whole.len() == claims.len() {
             return whole;
         }
@@ -609,7 +610,7 @@ async fn compute_fences(
     let log = consensus.replica.intents();
     let (former, mut intents) =
         log.snapshot_fences_and_intents(|region| terms.contains_key(&region));
-    let former = BTreeMap::from_iter(former);
+    let former = map_of(former);
     terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
     let mut fences = BTreeMap::new();
     for (region, term) in terms {

@@ -20,6 +20,7 @@ use redynamo_base::glob;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::kind::Kind;
 use redynamo_base::memory::HEADROOM;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts::replication::{SCAN_PAGE, STEP};
 use redynamo_cluster::ClusterView;
 use redynamo_model::key_list::KeyPage;
@@ -251,7 +252,7 @@ impl KeyScanner<'_> {
         let next = pages.iter().filter_map(|(_, next)| *next).min();
         let mut keys = Vec::from_iter(pages.into_iter().flat_map(|(keys, _)| keys));
         keys.retain(|(token, _)| next.is_none_or(|next| *token < next));
-        keys.sort();
+        keys.sort_indirect();
         Ok((keys, next))
     }
 

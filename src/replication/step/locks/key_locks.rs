@@ -18,6 +18,7 @@ use super::queued_task::{KeyIds, QueuedTask};
 use super::write_times::WriteTimes;
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::invariant::enforce;
+use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts::replication::{READS_PASS_LOCK, STEP_POLL};
 use redynamo_model::KeySet;
 use redynamo_model::intent::{IntentPart, KeyId};
@@ -244,7 +245,7 @@ impl KeyLocks {
             // commands keep their order of arrival.
             if let Some(last) = table.queue.iter().rposition(goes_first) {
                 table.queue.make_contiguous()[..=last]
-                    .sort_by_key(|waiter| matches!(waiter, LockWaiter::Turn(..)));
+                    .sort_indirect_by_key(|waiter| matches!(waiter, LockWaiter::Turn(..)));
             }
 
             let (mut pass, mut is_closed) = (LockGrants::default(), table.everything.1);

@@ -1,7 +1,5 @@
 //! Reads of several keys that their coordinator serves under its leases, without key locks.
 
-use std::collections::BTreeSet;
-
 use tokio::time::{Duration, Instant};
 
 use super::Rounds;
@@ -14,6 +12,7 @@ use crate::step::rows::row_answers;
 use crate::{CommandResult, Task};
 use redynamo_base::id::Region;
 use redynamo_base::metrics;
+use redynamo_base::sort::set_of;
 use redynamo_causality::KeySummary;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::{Answer, Call};
@@ -39,10 +38,10 @@ pub(crate) fn try_read_without_locks(
     {
         return None;
     }
-    let regions: BTreeSet<Region> = keys
-        .iter()
-        .map(|key| key.region(rounds.replica.partitions()))
-        .collect();
+    let regions = set_of(
+        keys.iter()
+            .map(|key| key.region(rounds.replica.partitions())),
+    );
     let is_leased = |region: &Region| holds_leases(rounds, view, *region);
     let scope = StepScope {
         db: task.db,
@@ -140,7 +139,7 @@ pub(crate) fn answer_queries(rounds: &Rounds, queries: &[Query]) -> Option<StepR
         });
         keys.push(key);
     }
-    for region in BTreeSet::from_iter(keys.iter().map(|key| key.region(replica.partitions()))) {
+    for region in set_of(keys.iter().map(|key| key.region(replica.partitions()))) {
         holds_leases(rounds, &view, region).then_some(())?;
         found.extend(
             rounds

@@ -31,6 +31,7 @@ use crate::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use crate::step::rows::row_answers;
 use crate::{CommandResult, Replicator, StartedCommand};
 use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
 use redynamo_causality::{Dot, KeySummary};
 use redynamo_commands::CommandError;
@@ -259,9 +260,7 @@ impl Participant {
             }
             Action::TakeOver { regions } => self.become_coordinator_of(regions).await,
             Action::LockAll { regions } => self.lock_all_keys(regions).await,
-            Action::Reserve { counts, grows } => {
-                self.reserve_dots(BTreeMap::from_iter(counts), grows).await
-            }
+            Action::Reserve { counts, grows } => self.reserve_dots(map_of(counts), grows).await,
             Action::Prepare { intents } => self.prepare(intents, false).await,
             Action::PrepareDivisible { intents } => self.prepare(intents, true).await,
             Action::Commit {
@@ -360,7 +359,7 @@ impl Participant {
         &mut self,
         regions: Vec<Region>,
     ) -> Result<StepResponse, CommandError> {
-        let regions = BTreeSet::from_iter(regions);
+        let regions = set_of(regions);
         let deadline = self.two_phase.core.call_deadline();
         let has_all = self
             .try_acquire_coordinator_terms(&regions, deadline)
@@ -372,7 +371,7 @@ impl Participant {
     }
 
     async fn lock_all_keys(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
-        let mut regions = BTreeSet::from_iter(regions);
+        let mut regions = set_of(regions);
         let deadline = self.two_phase.core.call_deadline();
         if !self
             .try_acquire_coordinator_terms(&regions, deadline)
@@ -412,7 +411,7 @@ impl Participant {
         {
             Box::pin(two_phase.core.disk_reads().read_ahead(rows)).await;
         }
-        let regions = BTreeSet::from_iter(keys.iter().map(|key| key.region(replica.partitions())));
+        let regions = set_of(keys.iter().map(|key| key.region(replica.partitions())));
         if !self
             .try_acquire_coordinator_terms(&regions, deadline)
             .await?
@@ -526,7 +525,7 @@ impl Participant {
                 sloppy::read_and_merge_sloppy_quorum(two_phase, (region, &heads), quorum, writes);
             Ok((region, merged.await?))
         });
-        try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
+        try_join_all(reading).map(|responders| responders.map(map_of))
     }
 
     /// Builds a read response from `query_results` and each region's term and dot counter.
@@ -567,7 +566,7 @@ impl Participant {
             return;
         }
         self.proposal = None;
-        let mut all = BTreeMap::from_iter(regions.drain(..));
+        let mut all = map_of(regions.drain(..));
         for &(region, count) in counts.iter().filter(|it| is_valid_count(it.1)) {
             if let Some(&term) = self.terms.get(&region)
                 && let Ok(dots) = self.reserved.reserve(two_phase, (region, term), count)
