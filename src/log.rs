@@ -130,7 +130,7 @@ impl MakeWriter<'_> for Output {
 
 /// Scripts can log anything, and imports and the lower levels may name keys.
 fn is_free_of_data(line: &Metadata<'_>) -> bool {
-    let may_show_data = ["redynamo_lua", "redynamo::cli"];
+    let may_show_data = ["redynamo_lua", "redynamo_import", "redynamo::cli"];
     *line.level() <= Level::INFO && !may_show_data.iter().any(|it| line.target().starts_with(it))
 }
 

@@ -69,7 +69,7 @@ impl Extended {
     }
 
     /// Parses `text` like C's `strtold`, with correct rounding. Returns `None` for invalid text, spaces, overflow and underflow.
-    pub fn parse(text: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let (negative, literal) = Literal::parse(text)?;
         let (mantissa, exponent) = match literal {
             Literal::Infinity => {

@@ -31,7 +31,7 @@ thread_local! {
 #[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
 pub struct Violation {
     pub place: &'static Location<'static>,
-    pub message: String,
+    pub(crate) message: String,
 }
 
 /// Asserts an invariant. Unlike `check!`, it cannot be turned off. The message describes the violation.

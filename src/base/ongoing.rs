@@ -12,6 +12,12 @@ pub struct Ongoing(Arc<Semaphore>);
 /// The end of an [`Ongoing`] operation: a semaphore that has no permits, and is then closed.
 pub struct Ending(Arc<Semaphore>);
 
+impl Default for Ongoing {
+    fn default() -> Ongoing {
+        Ongoing::new()
+    }
+}
+
 impl Ongoing {
     pub fn new() -> Ongoing {
         Ongoing(Arc::new(Semaphore::new(0)))

@@ -15,6 +15,12 @@ pub struct SharedRuns<K, T> {
     runs: Mutex<BTreeMap<K, Weak<LastRun<T>>>>,
 }
 
+impl<K: Ord, T: Clone> Default for SharedRuns<K, T> {
+    fn default() -> Self {
+        SharedRuns::new()
+    }
+}
+
 impl<K: Ord, T: Clone> SharedRuns<K, T> {
     pub fn new() -> Self {
         SharedRuns {

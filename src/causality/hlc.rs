@@ -41,7 +41,7 @@ pub struct Moment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a timestamp is {ahead_ms} ms ahead of this node's clock")]
 pub struct TooFarAhead {
-    pub ahead_ms: u64,
+    pub(crate) ahead_ms: u64,
 }
 
 /// A node's hybrid logical clock. Concurrent threads receive distinct stamps.

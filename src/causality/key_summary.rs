@@ -51,7 +51,7 @@ pub struct KindSummary {
     /// The XOR of the hashes of all rows.
     pub digest: u128,
     /// For each actor, an upper bound on the dot counters in these rows.
-    pub highest: SmallVec<[(ActorId, u64); 1]>,
+    pub(crate) highest: SmallVec<[(ActorId, u64); 1]>,
     /// For a non-empty list, bounds on the positions of its elements.
     pub bounds: Option<Arc<Bounds>>,
 }

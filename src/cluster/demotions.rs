@@ -115,7 +115,7 @@ pub struct Demotion {
     /// How often the node has failed recently, including this time.
     pub failures: u64,
     /// The wall time of the demotion.
-    pub at_ms: u64,
+    pub(crate) at_ms: u64,
 }
 
 wire!(struct Demotion { number, phase, reason, failures, at_ms });

@@ -125,7 +125,7 @@ pub struct PeerDiagnosis {
     /// The time since the peer's last reply; `None` if it never replied or refuses connections.
     pub silence: Option<Duration>,
     /// The health that the peer last reported.
-    pub health: Health,
+    pub(crate) health: Health,
     /// How far the peer's clock is ahead of this node's; `None` if the peer never replied.
     pub ahead_ms: Option<i64>,
     /// The nodes that reported that they can reach the peer.
@@ -427,7 +427,7 @@ impl Detector {
     }
 
     /// Returns -log10 of the probability that a live `node` stays silent this long.
-    pub fn phi(&self, node: NodeId, now: Duration) -> f64 {
+    pub(crate) fn phi(&self, node: NodeId, now: Duration) -> f64 {
         let (Some(peer), Some(silence)) = (self.peers.get(&node), self.time_since_reply(node, now))
         else {
             return MAX_PHI;

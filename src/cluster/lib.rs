@@ -6,14 +6,14 @@
 // The simulator runs this crate: see `clippy.toml`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
-pub(crate) mod change;
-pub(crate) mod demotions;
-pub(crate) mod detector;
+mod change;
+mod demotions;
+mod detector;
 mod groups;
 pub mod layouts;
-pub(crate) mod member;
-pub(crate) mod outlook;
-pub(crate) mod slots;
+mod member;
+mod outlook;
+mod slots;
 pub mod symptoms;
 pub mod view;
 

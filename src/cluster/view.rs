@@ -428,7 +428,7 @@ impl ClusterView {
     }
 
     /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
-    pub fn supports(&self, node: NodeId, feature: u64) -> bool {
+    pub(crate) fn supports(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.member.features & feature != 0)

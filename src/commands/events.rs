@@ -55,7 +55,7 @@ impl Classes {
     /// `e`: evicted keys.
     const EVICTED: Classes = Classes(1 << 25);
     /// `t`: stream events.
-    pub const STREAM: Classes = Classes(1 << 9);
+    pub(crate) const STREAM: Classes = Classes(1 << 9);
     /// `n`: newly created keys.
     const NEW: Classes = Classes(1 << 10);
     /// `m`: reads of keys that do not exist.

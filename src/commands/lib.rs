@@ -18,7 +18,7 @@
 pub mod absent;
 pub mod acl;
 pub mod bitmap;
-pub(crate) mod bloom;
+mod bloom;
 pub mod core;
 pub mod describe;
 pub mod docs;
@@ -29,7 +29,7 @@ pub mod events;
 pub mod generic;
 pub mod geo;
 pub mod hash;
-pub(crate) mod help;
+mod help;
 pub mod hyperloglog;
 pub mod json;
 pub mod list;

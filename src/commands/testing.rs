@@ -249,6 +249,12 @@ pub struct Bench {
     pub session: Session,
 }
 
+impl Default for Bench {
+    fn default() -> Bench {
+        Bench::new()
+    }
+}
+
 impl Bench {
     pub fn new() -> Bench {
         Bench {

@@ -25,7 +25,7 @@ mod rewrite;
 mod role;
 mod schedule;
 mod settings;
-pub mod source;
+mod source;
 mod special;
 mod statement;
 pub mod table;

@@ -13,7 +13,7 @@ pub struct Schedule(Box<Cron>);
 
 impl Schedule {
     /// Returns the first scheduled time after `second`.
-    pub fn after(&self, second: u64) -> Option<u64> {
+    pub(crate) fn after(&self, second: u64) -> Option<u64> {
         to_second(self.0.find_next_occurrence(&to_utc(second)?, false).ok()?)
     }
 

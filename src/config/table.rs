@@ -9,16 +9,16 @@ use Mutability::{Fixed, Live, Protected};
 #[derive(Clone, Copy, Debug)]
 pub struct Directive {
     pub name: &'static str,
-    pub alias: Option<&'static str>,
+    pub(crate) alias: Option<&'static str>,
     pub kind: SettingKind,
     /// The default value, as `CONFIG GET` prints it.
-    pub default: &'static str,
+    pub(crate) default: &'static str,
     /// Whether `CONFIG SET` may change the setting.
     pub change: Mutability,
     /// Which nodes `CONFIG SET` changes.
     pub scope: SettingScope,
     /// Whether the setting is implemented, ignored or refused.
-    pub meaning: Meaning,
+    pub(crate) meaning: Meaning,
     /// A one-line description, or the reason why the directive is refused.
     pub doc: &'static str,
     /// Whether `CONFIG GET` returns the setting only by its exact name, not by pattern.
@@ -31,7 +31,7 @@ pub struct Directive {
     /// Whether a statement without arguments stands for the empty value.
     pub(crate) may_be_bare: bool,
     /// Whether `CONFIG SET` parses the value as one argument instead of splitting it at spaces.
-    pub unsplit: bool,
+    pub(crate) unsplit: bool,
     /// Whether the slow log and `MONITOR` hide the setting's value, although `CONFIG GET` shows it.
     pub redacted: bool,
     /// The number of arguments per line written by `CONFIG REWRITE`; `None` for a single line.
@@ -81,7 +81,7 @@ pub enum SettingScope {
 
 /// Whether a setting is implemented, ignored or refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Meaning {
+pub(crate) enum Meaning {
     /// Implemented as documented.
     Ours,
     /// A Redis directive without effect. It is accepted, returned by `CONFIG GET`, and logged once.

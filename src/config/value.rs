@@ -72,7 +72,7 @@ impl SettingKind {
     }
 
     /// Formats a byte size with the largest unit that divides it. Other values are returned unchanged.
-    pub fn readable(&self, text: &str) -> String {
+    pub(crate) fn readable(&self, text: &str) -> String {
         let SettingKind::Bytes { .. } = self else {
             return text.to_owned();
         };

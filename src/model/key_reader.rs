@@ -186,13 +186,13 @@ pub struct ExportedElement {
 }
 
 /// A key's summaries, one per data type.
-pub type KindSummaries = SmallVec<[KindSummary; 1]>;
+pub(crate) type KindSummaries = SmallVec<[KindSummary; 1]>;
 
 /// A key's head row with the summaries of its collections.
 pub struct HeadWithSummaries {
     pub head: Arc<Cell>,
     /// The collection summaries including a draft's uncommitted changes. If `None`, the summary stored in the head row applies.
-    pub changed: Option<KindSummaries>,
+    pub(crate) changed: Option<KindSummaries>,
 }
 
 impl HeadWithSummaries {

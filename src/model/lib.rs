@@ -6,15 +6,15 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod compact;
-pub(crate) mod conflict;
+mod conflict;
 pub mod delta;
 pub mod dirty;
 pub mod draft;
-pub(crate) mod image;
+mod image;
 pub mod intent;
 pub mod key_list;
 pub mod key_reader;
-pub(crate) mod key_set;
+mod key_set;
 pub mod long_member;
 pub mod name;
 pub mod order;
@@ -25,7 +25,7 @@ pub mod score;
 pub mod summarize;
 pub mod text;
 pub mod view;
-pub(crate) mod visible;
+mod visible;
 
 pub use conflict::ConflictStatus;
 pub use delta::Delta;

@@ -239,9 +239,9 @@ fn read_all_pages(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterWideFeatures {
     /// The short cursors of scans.
-    pub short_cursors: bool,
+    pub(crate) short_cursors: bool,
     /// Long members of sorted sets, and expiries that are stamped after their deadline.
-    pub new_rows: bool,
+    pub(crate) new_rows: bool,
 }
 
 impl Default for ClusterWideFeatures {

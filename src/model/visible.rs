@@ -111,7 +111,7 @@ impl<'a> VisibleRow<'a> {
     }
 
     /// Returns the value as an integer, without formatting it as a string first.
-    pub fn integer(&self) -> Option<i64> {
+    pub(crate) fn integer(&self) -> Option<i64> {
         match (self.winner, self.shares) {
             (Some((_, value)), None) => parse_i64(value.data.inline_bytes()),
             (None, shares) => i64::try_from(shares.unwrap_or(0)).ok(),

@@ -36,7 +36,7 @@ pub const DISMISSED_ERROR: ErrorKind = ErrorKind::AlreadyExists;
 pub const OTHER_CLUSTER_ERROR: ErrorKind = ErrorKind::Unsupported;
 
 /// Returns whether a handshake failed because either side rejected the other.
-pub fn is_refusal(error: &Error) -> bool {
+pub(crate) fn is_refusal(error: &Error) -> bool {
     [ErrorKind::PermissionDenied, OTHER_CLUSTER_ERROR].contains(&error.kind())
 }
 

@@ -32,7 +32,7 @@ pub struct BloomHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BloomScaling {
     /// The filter's option bits, as RedisBloom stores them.
-    pub options: u32,
+    pub(crate) options: u32,
     /// The factor by which each new sub-filter's capacity exceeds that of the previous one.
     pub expansion: u32,
 }

@@ -12,7 +12,7 @@ const VERSION_BYTES: usize = 18;
 
 /// The size totals of a region's rows, or a change in those totals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DataSize {
+pub(crate) struct DataSize {
     /// Bytes of the visible head rows.
     head_bytes: i64,
     /// The number of visible element rows, according to the key summaries.
@@ -71,7 +71,7 @@ impl DataSize {
     }
 
     #[inline]
-    pub fn add(&mut self, change: &DataSize) {
+    pub(crate) fn add(&mut self, change: &DataSize) {
         self.head_bytes += change.head_bytes;
         self.visible_elements += change.visible_elements;
         self.stored_elements += change.stored_elements;
@@ -85,7 +85,7 @@ impl DataSize {
     }
 
     /// Bytes of the visible rows.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.estimate_bytes_with_elements(self.head_bytes, self.visible_elements)
     }
 

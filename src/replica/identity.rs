@@ -88,15 +88,15 @@ pub(crate) struct StartupConditions {
 
 /// The state of the current actor, from startup or its creation until shutdown or its replacement.
 #[derive(Debug)]
-pub struct ActorIncarnation {
-    pub actor: ActorId,
+pub(crate) struct ActorIncarnation {
+    pub(crate) actor: ActorId,
     /// In every region, the dots issued after this startup have counters above this value, so that no dot is issued twice.
-    pub floor: u64,
+    pub(crate) floor: u64,
     /// The inclusive range of dot counters that this node skipped when it started after a crash; empty if the end is below the
     /// start. A dot of this actor in the range can exist only if the disk was rolled back.
-    pub skipped: (u64, u64),
+    pub(crate) skipped: (u64, u64),
     /// A number unique to this opening of the store. It is the initial incarnation number of every region.
-    pub nonce: u64,
+    pub(crate) nonce: u64,
     ceiling: AtomicU64,
     proven: AtomicBool,
     doubted: AtomicBool,
@@ -180,7 +180,7 @@ impl Identity {
         self.incarnation.load()
     }
 
-    pub fn actor(&self) -> ActorId {
+    pub(crate) fn actor(&self) -> ActorId {
         self.incarnation().actor
     }
 

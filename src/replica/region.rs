@@ -38,50 +38,50 @@ use redynamo_storage::{Change, CommitTicket, HashTree, Space};
 #[derive(Debug, Default)]
 pub struct RegionState {
     /// The dots that this replica has seen in the region.
-    pub clock: Clock,
+    pub(crate) clock: Clock,
     /// The region's range tombstone: the dots that a flush superseded. It is kept until the clock covers it and the hidden rows
     /// are purged. See rule 2 (range tombstones).
-    pub clear: Option<Clock>,
+    pub(crate) clear: Option<Clock>,
     /// Set while rows hidden by the range tombstone remain to be purged. Once this ticket is committed, all those rows have
     /// reached the store, where the purge can find them.
     pub(crate) hidden_until: Option<CommitTicket>,
     /// The actor that issues dots here; `None` in a record of the old format.
-    pub actor: Option<ActorId>,
+    pub(crate) actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
-    pub counter: u64,
+    pub(crate) counter: u64,
     /// The value of `counter` when another actor's change last arrived. It shows whether such a change may have arrived since a
     /// given local write.
-    pub learned: u64,
+    pub(crate) learned: u64,
     /// This node must not add to its counter shares whose first dot is at or below this dot counter: peers may hold later sums of
     /// them, which this node lost in a crash or dropped. See rule 3 (counters).
-    pub forgot: u64,
+    pub(crate) forgot: u64,
     /// The inclusive range of dot counters that the node skipped at startup after a crash.
     skipped: (u64, u64),
     /// Changes when the region is dropped, wiped, rolled back or reopened, which invalidates any sync in progress. See rule 1
     /// (clock join).
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// The Merkle tree of the visible rows.
-    pub tree: HashTree,
+    pub(crate) tree: HashTree,
     /// Counts of the visible keys. `next_deadline` is filled in only by [`RegionState::key_counts`].
     counts: KeyCounts,
-    pub size: DataSize,
+    pub(crate) size: DataSize,
     pub(crate) expiry_index: ExpiryIndex,
     /// Whether the clock or dot counter has changed since the region was last checkpointed.
-    pub noted: bool,
+    pub(crate) noted: bool,
     /// A hash of the region's range tombstone; 0 if there is none. Each key summary stores the hash that was current when it was
     /// computed, so a mismatch shows that it may still count rows that the tombstone has deleted.
-    pub under: u64,
+    pub(crate) under: u64,
     /// Rows of collections that the store may not have yet.
-    pub pending: RefCell<PendingRows>,
+    pub(crate) pending: RefCell<PendingRows>,
     pub(super) audited: AuditStatus,
     /// Cached row counts for finding an element by rank in a large collection. They are built by the first such read, hence the
     /// `RefCell`.
-    pub ranks: RefCell<RankIndex>,
+    pub(crate) ranks: RefCell<RankIndex>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
-    pub last: CommitTicket,
+    pub(crate) last: CommitTicket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
-    pub ended: BTreeSet<Bytes>,
+    pub(crate) ended: BTreeSet<Bytes>,
     /// Whether the list of keys that await tombstone cleanup was trimmed to save memory, and must be reloaded from the store.
     pub(crate) has_unlisted: bool,
     /// The anti-entropy pulls of this region that are in progress.
@@ -90,7 +90,7 @@ pub struct RegionState {
     pub(crate) has_pages: bool,
     /// The Merkle leaves whose rows may refer to blobs.
     pub(crate) blob_leaves: BTreeSet<usize>,
-    pub checkpoint: CheckpointState,
+    pub(crate) checkpoint: CheckpointState,
     /// Whether a read error interrupted a recount. The region then gets no checkpoint, so that the next start scans it.
     pub(crate) is_miscounted: bool,
     /// The number of rows processed and the memory used by the operation that holds the region's lock.
@@ -156,7 +156,7 @@ impl KeyCounts {
 }
 
 impl RegionState {
-    pub fn new(incarnation: &ActorIncarnation) -> Self {
+    pub(crate) fn new(incarnation: &ActorIncarnation) -> Self {
         RegionState {
             incarnation: incarnation.nonce,
             skipped: incarnation.skipped,
@@ -223,7 +223,7 @@ impl RegionState {
     }
 
     /// Returns whether another actor's change may have arrived since this node issued `dot`.
-    pub fn has_remote_changes_since(&self, dot: Dot) -> bool {
+    pub(crate) fn has_remote_changes_since(&self, dot: Dot) -> bool {
         self.actor != Some(dot.actor) || self.learned >= dot.counter
     }
 
@@ -237,7 +237,7 @@ impl RegionState {
     }
 
     /// Returns the region's clock together with the dots that range tombstones hide from a row.
-    pub fn known_dots<'a>(&'a self, range_tombstone: Option<&'a Clock>) -> KnownDots<'a> {
+    pub(crate) fn known_dots<'a>(&'a self, range_tombstone: Option<&'a Clock>) -> KnownDots<'a> {
         let clock = &self.clock;
         KnownDots {
             clock,
@@ -435,7 +435,7 @@ impl RegionState {
         self.checkpoint = self.checkpoint.max(split_part.checkpoint);
     }
 
-    pub fn key_counts(&self) -> KeyCounts {
+    pub(crate) fn key_counts(&self) -> KeyCounts {
         KeyCounts {
             next_deadline: self.expiry_index.earliest_deadline().unwrap_or(0),
             ..self.counts
@@ -503,7 +503,7 @@ impl RegionState {
     }
 
     /// Returns the change that stores the region's record.
-    pub fn to_store_change(&self, region: Region) -> Change {
+    pub(crate) fn to_store_change(&self, region: Region) -> Change {
         Change::put(Space::Clocks, region_record_key(region), self.to_record())
     }
 

@@ -139,7 +139,7 @@ pub(crate) struct DeltaSender {
 }
 
 impl DeltaSender {
-    pub fn new(
+    pub(crate) fn new(
         core: &Arc<Replicator>,
         terms: &Arc<HeldTerms>,
         streams: &Arc<ChangeStreams>,

@@ -19,14 +19,14 @@
 // The simulator runs this crate: see `clippy.toml`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
-pub(crate) mod fan_out;
+mod fan_out;
 pub mod leadership;
 mod read;
 pub mod repair;
 pub mod routing;
 pub mod shared;
 pub mod step;
-pub(crate) mod unfenced;
+mod unfenced;
 
 pub(crate) use self::shared::core::MAX_HOPS;
 pub use self::shared::core::Replicator;

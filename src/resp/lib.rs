@@ -11,7 +11,7 @@ pub mod client_side;
 pub mod decode;
 pub mod encode;
 pub mod inline;
-pub(crate) mod long;
+mod long;
 pub mod parts;
 pub mod reply;
 

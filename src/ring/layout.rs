@@ -59,7 +59,7 @@ pub struct NodeShare {
     /// The number of partitions that the node owns.
     pub owned: u64,
     /// The number of partitions whose owner list starts with this node.
-    pub coordinated: u64,
+    pub(crate) coordinated: u64,
 }
 
 /// The assignment of a partition, or one database's part of it, to a new owner.

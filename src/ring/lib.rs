@@ -18,9 +18,9 @@ mod ideal;
 pub mod layout;
 pub mod partition;
 pub mod plan;
-pub(crate) mod preference;
-pub(crate) mod replacements;
-pub(crate) mod replicas;
+mod preference;
+mod replacements;
+mod replicas;
 pub mod slot;
 
 #[cfg(test)]

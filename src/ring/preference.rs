@@ -329,7 +329,7 @@ mod tests {
             .collect();
         let ring = ring(&members, 3);
         for partition in ring.partitions().iter() {
-            let zones: BTreeSet<u64> = ring.preference_list(partition)[..4]
+            let zones: std::collections::BTreeSet<u64> = ring.preference_list(partition)[..4]
                 .iter()
                 .map(|node| node.0 % 4)
                 .collect();

@@ -18,7 +18,7 @@ mod guard;
 mod healing;
 mod history_file;
 mod keeper;
-pub(crate) mod lifeline;
+mod lifeline;
 mod pidfile;
 mod schedule;
 mod sockets;

@@ -87,7 +87,7 @@ impl Datum {
         }
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         2 * size_of::<Datum>()
             + match self {
                 Datum::Text(text) => text.len(),

@@ -71,7 +71,7 @@ pub struct SchemaField {
     pub name: Bytes,
     pub attribute: Attribute,
     pub kind: FieldType,
-    pub flags: Vec<&'static str>,
+    pub(crate) flags: Vec<&'static str>,
 }
 
 pub enum FieldType {
@@ -354,7 +354,7 @@ impl SchemaField {
 }
 
 impl FieldType {
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             FieldType::Text { .. } => "TEXT",
             FieldType::Tag { .. } => "TAG",

@@ -21,7 +21,7 @@ const STEP_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct BadFile {
     pub path: PathBuf,
-    pub source: io::Error,
+    pub(crate) source: io::Error,
 }
 
 impl Display for BadFile {

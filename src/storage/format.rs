@@ -108,7 +108,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    pub fn damaged(dir: &Path, what: impl Into<String>) -> Self {
+    pub(crate) fn damaged(dir: &Path, what: impl Into<String>) -> Self {
         OpenError::Damaged {
             dir: dir.to_owned(),
             what: what.into(),

@@ -9,9 +9,9 @@ pub(super) const MAX_HEAD: usize = 8 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpRequest<'a> {
-    pub method: &'a str,
+    pub(crate) method: &'a str,
     /// The path without the query string.
-    pub path: &'a str,
+    pub(crate) path: &'a str,
     headers: Vec<httparse::Header<'a>>,
     /// The length of the request line and headers, after which the body begins.
     pub(super) head_bytes: usize,

@@ -53,7 +53,7 @@ pub enum Grade {
 }
 
 impl Grade {
-    pub fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             Grade::Good => "ok",
             Grade::Doubtful => "warn",
@@ -66,9 +66,9 @@ impl Grade {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub grade: Grade,
-    pub what: String,
+    pub(crate) what: String,
     /// What to do; empty if nothing is to be done.
-    pub advice: String,
+    pub(crate) advice: String,
 }
 
 impl fmt::Display for Finding {

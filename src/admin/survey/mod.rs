@@ -80,21 +80,21 @@ pub struct Own {
 /// A node as another one sees it.
 #[derive(Debug, Clone, Default)]
 pub struct Peer {
-    pub name: String,
+    pub(crate) name: String,
     /// Whether the peer is reachable.
-    pub live: bool,
+    pub(crate) live: bool,
     /// How far the peer's clock is ahead of the reporting node's, in milliseconds.
-    pub ahead_ms: Option<i64>,
+    pub(crate) ahead_ms: Option<i64>,
 }
 
 impl Survey {
     /// The members that own data.
-    pub fn owners(&self) -> impl Iterator<Item = &SurveyedNode> {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &SurveyedNode> {
         self.nodes.iter().filter(|node| node.owned > 0)
     }
 
     /// Returns the nodes that responded, with their reports.
-    pub fn answered(&self) -> impl Iterator<Item = (&SurveyedNode, &Own)> {
+    pub(crate) fn answered(&self) -> impl Iterator<Item = (&SurveyedNode, &Own)> {
         self.nodes
             .iter()
             .filter_map(|node| Some((node, node.own.as_ref().ok()?)))
@@ -155,12 +155,12 @@ impl Own {
         }
     }
 
-    pub fn version(&self) -> &str {
+    pub(crate) fn version(&self) -> &str {
         self.text("redynamo_version")
     }
 
     /// Returns the node's version, with its Git commit if reported.
-    pub fn build(&self) -> String {
+    pub(crate) fn build(&self) -> String {
         match self.text("redynamo_commit") {
             "" => self.version().to_owned(),
             commit => format!("{} ({commit})", self.version()),
@@ -183,7 +183,7 @@ impl Own {
     }
 
     /// Returns whether the `INFO` field `name` is 1.
-    pub fn is(&self, name: &str) -> bool {
+    pub(crate) fn is(&self, name: &str) -> bool {
         self.text(name) == "1"
     }
 }

@@ -69,7 +69,7 @@ pub(super) fn state_of(node: &SurveyedNode) -> &str {
 }
 
 /// Returns a node's table row. An unreachable node shows only its state, zone and weight.
-pub fn line(node: &SurveyedNode) -> Vec<String> {
+pub(crate) fn line(node: &SurveyedNode) -> Vec<String> {
     match &node.own {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
@@ -82,7 +82,7 @@ pub fn line(node: &SurveyedNode) -> Vec<String> {
 }
 
 /// Summarizes the layout and key counts in one line.
-pub fn contents(survey: &Survey) -> String {
+pub(crate) fn contents(survey: &Survey) -> String {
     let first = survey.answered().next().map(|(_, own)| own);
     let own = |name: &str| first.map_or("?", |own| own.text(name));
     let apart = match first.map_or("", |own| own.text("database_replicas")) {

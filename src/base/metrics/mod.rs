@@ -76,7 +76,7 @@ impl Count {
         self.value.load(Ordering::Relaxed)
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.value.store(0, Ordering::Relaxed);
     }
 }
@@ -139,7 +139,7 @@ impl Split {
         }
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.counts
             .iter()
             .for_each(|count| count.store(0, Ordering::Relaxed));

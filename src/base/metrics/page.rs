@@ -28,7 +28,7 @@ pub struct MetricsPage {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Timings {
     /// Ascending bucket bounds in seconds, each with its cumulative count.
-    pub cumulative: Vec<(f64, u64)>,
+    pub(crate) cumulative: Vec<(f64, u64)>,
     pub count: u64,
     /// The sum of all observations, in seconds.
     pub sum: f64,

@@ -89,7 +89,7 @@ impl Times {
         self.series.iter().copied().zip(timings)
     }
 
-    pub fn reset(&self) {
+    pub(crate) fn reset(&self) {
         self.sets.iter().for_each(Set::reset);
     }
 }

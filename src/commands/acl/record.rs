@@ -17,7 +17,7 @@ pub struct UserRecord {
     pub name: Bytes,
     /// How many times the user was deleted. Connections store this count, so that they cannot inherit a recreated user of the
     /// same name.
-    pub removals: u64,
+    pub(crate) removals: u64,
     /// Each actor's last write: its sequence number and the encoded user (`None` once superseded, empty for a deletion).
     writes: BTreeMap<u64, (u64, Option<Bytes>)>,
 }

@@ -42,7 +42,7 @@ pub(crate) const MAX_RULES: usize = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadRule {
     pub(crate) rule: String,
-    pub why: RuleError,
+    pub(crate) why: RuleError,
 }
 
 impl BadRule {

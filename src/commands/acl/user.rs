@@ -126,7 +126,7 @@ impl User {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.enabled
     }
 
@@ -136,7 +136,7 @@ impl User {
     }
 
     /// Whether `given` is one of the user's passwords. Compares in constant time.
-    pub fn has_password(&self, given: &PasswordHash) -> bool {
+    pub(crate) fn has_password(&self, given: &PasswordHash) -> bool {
         let found = self.hashes().iter().fold(Choice::from(0), |found, known| {
             found | known.0.ct_eq(&given.0)
         });
@@ -149,12 +149,12 @@ impl User {
     }
 
     /// Returns whether the user may subscribe to a channel or pattern.
-    pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+    pub(crate) fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         self.all()
             .any(|selector| selector.has_channel(name, is_pattern))
     }
 
-    pub fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
+    pub(crate) fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
         self.all()
             .any(|selector| selector.has_keys_under(db, prefix, rights))
     }
@@ -288,7 +288,7 @@ impl User {
     }
 
     /// The reply to `ACL GETUSER`.
-    pub fn describe(&self) -> Reply {
+    pub(crate) fn describe(&self) -> Reply {
         let fields = |selector: &Selector| {
             let lists = [
                 ("commands", selector.commands.words()),

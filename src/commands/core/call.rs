@@ -55,7 +55,7 @@ impl<'a> Call<'a> {
     }
 }
 
-pub fn int(arg: &[u8]) -> Result<i64, CommandError> {
+pub(crate) fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
 }
 
@@ -128,7 +128,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// The next argument, or a syntax error.
-    pub fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
+    pub(crate) fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
         self.next_arg().ok_or(SYNTAX.into())
     }
 

@@ -64,7 +64,7 @@ pub struct ReplicationFacts {
 
 impl ReplicationFacts {
     /// Returns the single replication offset that Redis tools expect: the most bytes sent to any Redis replica.
-    pub fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.followers.iter().map(|it| it.sent).max().unwrap_or(0)
     }
 

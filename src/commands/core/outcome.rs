@@ -119,7 +119,7 @@ impl CommandOutcome {
     }
 
     /// Decodes an outcome from its number in the peer protocol.
-    pub fn of_number(number: u8) -> Option<CommandOutcome> {
+    pub(crate) fn of_number(number: u8) -> Option<CommandOutcome> {
         Self::ALL.into_iter().find(|it| it.number() == number)
     }
 

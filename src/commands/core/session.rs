@@ -20,7 +20,7 @@ pub use redynamo_resp::Protocol;
 pub const DEFAULT_USER: &str = "default";
 
 /// Maximum number of zones that a write quorum can require.
-pub const MAX_ZONES: u8 = 15;
+pub(crate) const MAX_ZONES: u8 = 15;
 
 /// Quorum options for a command. Fields that are `None` use the database's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -124,9 +124,9 @@ impl Subscription {
 /// How many subscriptions a connection has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Subscribed {
-    pub channels: u32,
-    pub patterns: u32,
-    pub shards: u32,
+    pub(crate) channels: u32,
+    pub(crate) patterns: u32,
+    pub(crate) shards: u32,
 }
 
 impl Subscribed {
@@ -288,7 +288,7 @@ impl Session {
     }
 
     /// Resets the session as Redis' `RESET` does. The client library's name and version stay.
-    pub fn reset(&mut self, authenticated: bool) {
+    pub(crate) fn reset(&mut self, authenticated: bool) {
         let fresh = Session::new(
             self.id,
             std::mem::take(&mut self.addr),

@@ -44,13 +44,13 @@ pub struct Spec {
     pub children: &'static [Spec],
     /// Redis' key specification flags, one list per key. The last list applies to all remaining keys. If empty, they are derived
     /// from `flags`.
-    pub access: &'static [&'static [&'static str]],
+    pub(crate) access: &'static [&'static [&'static str]],
     /// The command tips for `COMMAND INFO`. Routing tips for multi-key commands are added automatically.
     pub(crate) tips: &'static [&'static str],
     /// Overrides the family's ACL categories. Categories implied by `flags` are still added.
     pub(crate) categories: Option<&'static [&'static str]>,
     /// The version that deprecated the command, and its replacement.
-    pub deprecated: Option<(&'static str, &'static str)>,
+    pub(crate) deprecated: Option<(&'static str, &'static str)>,
     /// Whether `COMMAND DOCS` marks the command as internal (`syscmd`).
     pub internal: bool,
     /// How the command blocks; `None` if it never does.
@@ -78,7 +78,7 @@ pub struct Spec {
     /// Overrides the argument types that are inferred from argument names.
     pub(crate) argument_kinds: &'static [(&'static str, ArgumentKind)],
     /// The command's internal flags, as a bit set of [`Mark`] values.
-    pub marks: u32,
+    pub(crate) marks: u32,
 }
 
 /// A function that returns a key's access flags (such as `RW` and `update`), for a command where they depend on the arguments.
@@ -300,7 +300,7 @@ impl Keys {
     /// One key, the first argument.
     pub const FIRST: Keys = Keys::at(1);
     /// A key count, followed by the keys.
-    pub const COUNTED: Keys = Keys::Counted {
+    pub(crate) const COUNTED: Keys = Keys::Counted {
         at: 1,
         beside: false,
     };
@@ -319,7 +319,7 @@ impl Keys {
     }
 
     /// Every argument from `first` to `last`, which counts from the end if it is negative.
-    pub const fn between(first: usize, last: isize) -> Keys {
+    pub(crate) const fn between(first: usize, last: isize) -> Keys {
         Keys::Range {
             first,
             last,
@@ -425,7 +425,7 @@ impl Flags {
         .and(Flags::STALE);
 
     /// Returns the union of both sets.
-    pub const fn and(self, other: Flags) -> Flags {
+    pub(crate) const fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
     }
 
@@ -480,7 +480,7 @@ impl Spec {
         }
     }
 
-    pub const fn doc(
+    pub(crate) const fn doc(
         mut self,
         summary: &'static str,
         since: &'static str,
@@ -532,7 +532,7 @@ impl Spec {
 
     /// Sets the key specification flags: `RO`, `RW`, `OW` or `RM`, then `access`, `update`, `insert` or `delete`. Takes one list
     /// for all keys, or one per key.
-    pub const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
+    pub(crate) const fn access(mut self, access: &'static [&'static [&'static str]]) -> Spec {
         self.access = access;
         self
     }
@@ -549,7 +549,7 @@ impl Spec {
     }
 
     /// Marks the command as deprecated, and names its replacement.
-    pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
+    pub(crate) const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Spec {
         self.deprecated = Some((since, instead));
         self
     }
@@ -561,14 +561,14 @@ impl Spec {
     }
 
     /// Sets the test for whether a call reads keys that its arguments do not name.
-    pub const fn reads_undeclared_keys(mut self, reads: fn(&Call) -> bool) -> Spec {
+    pub(crate) const fn reads_undeclared_keys(mut self, reads: fn(&Call) -> bool) -> Spec {
         self.reads_undeclared_keys = Some(reads);
         self
     }
 
     /// Sets an alternative handler for a cluster-wide command. It is used when one draft covers all the command's keys: in a
     /// transaction, in a script, or on a node that has all keys.
-    pub const fn in_draft(mut self, run: WriteFn) -> Spec {
+    pub(crate) const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(Handler::Write(run));
         self
     }
@@ -603,12 +603,12 @@ impl Spec {
     }
 
     /// Sets the non-atomic fallback for keys that span partitions.
-    pub const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
+    pub(crate) const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
         self.key_by_key = key_by_key;
         self
     }
 
-    pub const fn in_multi(mut self, in_multi: InMulti) -> Spec {
+    pub(crate) const fn in_multi(mut self, in_multi: InMulti) -> Spec {
         self.in_multi = in_multi;
         self
     }
@@ -639,7 +639,7 @@ impl Spec {
         self
     }
 
-    pub const fn mark(mut self, mark: Mark) -> Spec {
+    pub(crate) const fn mark(mut self, mark: Mark) -> Spec {
         self.marks |= 1 << mark as u32;
         self
     }
@@ -654,7 +654,7 @@ impl Spec {
     }
 
     /// Marks the command as a system command (`syscmd`).
-    pub const fn internal(mut self) -> Spec {
+    pub(crate) const fn internal(mut self) -> Spec {
         self.internal = true;
         self
     }

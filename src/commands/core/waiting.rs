@@ -70,13 +70,13 @@ pub enum BlockTimeout {
 
 impl BlockTimeout {
     /// Parses a timeout in fractional seconds; 0 means no limit.
-    pub fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
+    pub(crate) fn seconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let seconds = parse_f64(arg).ok_or("ERR timeout is not a float or out of range")?;
         BlockTimeout::of((seconds * 1000.0).ceil())
     }
 
     /// Parses a timeout in milliseconds; 0 means no limit.
-    pub fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
+    pub(crate) fn milliseconds(arg: &[u8]) -> Result<BlockTimeout, CommandError> {
         let ms = redynamo_base::num::parse_i64(arg)
             .ok_or("ERR timeout is not an integer or out of range")?;
         BlockTimeout::of(ms as f64)

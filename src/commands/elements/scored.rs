@@ -11,8 +11,8 @@ use redynamo_resp::Reply;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Scored {
-    pub member: Bytes,
-    pub score: f64,
+    pub(crate) member: Bytes,
+    pub(crate) score: f64,
 }
 
 impl Scored {

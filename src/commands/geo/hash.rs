@@ -27,9 +27,9 @@ pub(super) const DEGREE: f64 = PI / 180.0;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Point {
     /// East of Greenwich, or west if negative.
-    pub longitude: f64,
+    pub(crate) longitude: f64,
     /// North of the equator, or south if negative.
-    pub latitude: f64,
+    pub(crate) latitude: f64,
 }
 
 impl Point {
@@ -60,7 +60,7 @@ impl Point {
     }
 
     /// Returns the `GEOHASH` string: a standard geohash (latitudes -90 to 90) of ten characters, plus one of padding.
-    pub fn text(self) -> String {
+    pub(crate) fn text(self) -> String {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleaved(self, (-90.0, 90.0), STEPS);
         let digits = (1..=10).map(|at| ALPHABET[(bits >> (2 * STEPS - at * 5)) as usize & 31]);

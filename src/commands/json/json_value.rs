@@ -94,7 +94,7 @@ impl Json {
     }
 
     /// Returns the nesting depth; 0 for a scalar.
-    pub fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         match self {
             Json::Array(items) => 1 + items.iter().map(Json::depth).max().unwrap_or(0),
             Json::Object(members) => 1 + members.values().map(Json::depth).max().unwrap_or(0),

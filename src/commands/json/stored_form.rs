@@ -34,19 +34,19 @@ const ELEMENT: u8 = 2;
 pub(super) struct Address(pub(crate) Bytes);
 
 impl Address {
-    pub fn root() -> Address {
+    pub(crate) fn root() -> Address {
         Address(Bytes::from_static(&[0]))
     }
 
-    pub fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         self.0.first().map_or(0, |depth| usize::from(*depth))
     }
 
-    pub fn member(&self, name: &str) -> Address {
+    pub(crate) fn member(&self, name: &str) -> Address {
         self.below(1, &[&[MEMBER], name.as_bytes(), &[0xff]])
     }
 
-    pub fn element(&self, position: &ListPosition) -> Address {
+    pub(crate) fn element(&self, position: &ListPosition) -> Address {
         self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
     }
 

@@ -22,7 +22,7 @@ pub struct Caller<'a> {
 
 impl Caller<'_> {
     /// Checks that the caller may run `call`. The error is the reply to pass to the script.
-    pub fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
+    pub(crate) fn may(&self, call: &Call, db: Db) -> Result<(), Reply> {
         self.session
             .may(call, db)
             .map_err(|denial| Reply::error((self.deny)(&denial)))

@@ -47,7 +47,7 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
-    pub fn previous(self) -> Option<Id> {
+    pub(crate) fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }
 

@@ -26,12 +26,12 @@ pub struct Log {
     /// The first entry's id. It is `0-0` if the stream is empty, or was empty in one of the merged concurrent versions.
     pub first: Id,
     /// The highest id that XDEL removed.
-    pub deleted: Id,
+    pub(crate) deleted: Id,
     /// How many entries were ever added.
     pub added: u64,
     /// The actors that most recently wrote to the stream, oldest first. A merge compares these lists to find where concurrent
     /// versions diverged.
-    pub writers: SmallVec<[Writer; 1]>,
+    pub(crate) writers: SmallVec<[Writer; 1]>,
     /// Whether an entry was ever marked as one that may arrive late. Other streams need no search for marks.
     pub(crate) has_marks: bool,
 }
@@ -129,7 +129,7 @@ impl Log {
     }
 
     /// Encodes the metadata row's value.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(48);
         [self.last, self.first, self.deleted]
             .into_iter()

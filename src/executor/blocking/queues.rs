@@ -142,7 +142,7 @@ impl WaitQueues {
     }
 
     /// Empties all queues, which notifies every blocked client that it must queue again.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.state.lock() = State::default();
         self.any.store(false, Ordering::SeqCst);
         self.moved.notify_waiters();
@@ -181,7 +181,7 @@ impl WaitQueues {
         (keys.len() as u64, going.count() as u64)
     }
 
-    pub fn waiters(&self) -> Vec<WaiterId> {
+    pub(crate) fn waiters(&self) -> Vec<WaiterId> {
         self.state.lock().waiters.keys().copied().collect()
     }
 

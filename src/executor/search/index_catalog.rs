@@ -34,7 +34,7 @@ fn alias_target(command: &[Bytes]) -> Option<&Bytes> {
 
 impl Catalog {
     /// Takes the values of the stored hash.
-    pub fn decode(values: impl IntoIterator<Item = Bytes>) -> Catalog {
+    pub(crate) fn decode(values: impl IntoIterator<Item = Bytes>) -> Catalog {
         let mut catalog = Catalog::default();
         let commands = values.into_iter().flat_map(Vec::<Bytes>::from_bytes);
         catalog

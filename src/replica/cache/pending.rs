@@ -15,7 +15,7 @@ const LINEAR_SEARCH_MAX_ROWS: usize = if cfg!(test) { 2 } else { 256 };
 
 /// Rows that were submitted to storage and may not be committed yet.
 #[derive(Debug, Default)]
-pub struct PendingRows {
+pub(crate) struct PendingRows {
     /// Commit ticket, row key and encoded row, in submission order. An empty row is a deletion.
     submitted: VecDeque<(CommitTicket, Bytes, Bytes)>,
     /// An index by row key over the first `sorted` entries of `submitted`, with each row's latest value. The remaining entries
@@ -26,7 +26,13 @@ pub struct PendingRows {
 
 impl PendingRows {
     /// Records a row submitted with `ticket`; an empty `cell` is a deletion. Drops the entries that are already `committed`.
-    pub fn put(&mut self, row: Bytes, cell: Bytes, ticket: CommitTicket, committed: CommitTicket) {
+    pub(crate) fn put(
+        &mut self,
+        row: Bytes,
+        cell: Bytes,
+        ticket: CommitTicket,
+        committed: CommitTicket,
+    ) {
         while matches!(self.submitted.front(), Some((oldest, ..)) if *oldest <= committed)
             && let Some((oldest, row, _)) = self.submitted.pop_front()
         {
@@ -41,7 +47,7 @@ impl PendingRows {
     }
 
     /// Removes and returns the rows of the given keys.
-    pub fn split_off(&mut self, keys: &KeySet) -> PendingRows {
+    pub(crate) fn split_off(&mut self, keys: &KeySet) -> PendingRows {
         let all = std::mem::take(self).submitted.into_iter();
         let (submitted, others) = all.partition(|(_, row, _)| keys.contains_key_of_row(row));
         self.submitted = others;
@@ -60,7 +66,7 @@ impl PendingRows {
     }
 
     /// Returns a pending row's encoded value, unless it was submitted after `latest_readable`.
-    pub fn get(&mut self, row: &[u8], latest_readable: CommitTicket) -> Option<Bytes> {
+    pub(crate) fn get(&mut self, row: &[u8], latest_readable: CommitTicket) -> Option<Bytes> {
         if self.submitted.len() > LINEAR_SEARCH_MAX_ROWS {
             let mut found = self.range(row, &next_row_key(row), latest_readable);
             return found.pop().map(|(_, cell)| cell);
@@ -70,7 +76,7 @@ impl PendingRows {
     }
 
     /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest_readable`.
-    pub fn range(
+    pub(crate) fn range(
         &mut self,
         from: &[u8],
         to: &[u8],

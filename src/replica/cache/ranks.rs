@@ -35,7 +35,7 @@ const MAX_CACHED_COLLECTIONS: usize = 64;
 
 /// Row counts per chunk of each collection in a region, which speed up rank queries. Keyed by the collection's row key prefix.
 #[derive(Debug, Default)]
-pub struct RankIndex {
+pub(crate) struct RankIndex {
     known: BTreeMap<Bytes, ChunkRowCounts>,
     asked: u64,
     in_turns: bool,
@@ -45,7 +45,7 @@ pub struct RankIndex {
 }
 
 impl RankIndex {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
@@ -57,7 +57,7 @@ impl RankIndex {
     }
 
     /// Returns the rank of `row` in its collection or index.
-    pub fn rank(&mut self, source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
+    pub(crate) fn rank(&mut self, source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::collection_bounds(row) else {
             return Ok(0);
         };
@@ -120,7 +120,7 @@ impl RankIndex {
     }
 
     /// Removes and returns the rank counts of the collections at `keys`.
-    pub fn split_off(&mut self, keys: &KeySet) -> RankIndex {
+    pub(crate) fn split_off(&mut self, keys: &KeySet) -> RankIndex {
         let all = std::mem::take(&mut self.known).into_iter();
         let (known, others) = all.partition(|(first, _)| keys.contains_key_of_row(first));
         self.known = others;
@@ -144,7 +144,7 @@ impl RankIndex {
     }
 
     /// Updates the rank counts for the added and removed rows in `updates`, and splits the chunks that have become too large.
-    pub fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
+    pub(crate) fn apply(&mut self, source: &mut impl RowSource, updates: RankUpdates) {
         let grown = set_of(
             updates
                 .into_iter()
@@ -193,7 +193,7 @@ impl RankIndex {
 }
 
 /// Rows that were added (true) or removed (false).
-pub type RankUpdates = Vec<(Bytes, bool)>;
+pub(crate) type RankUpdates = Vec<(Bytes, bool)>;
 
 /// Returns the rank count updates for a changed row key: the removal of `before` and the addition of `after`.
 pub(crate) fn rank_updates_for_moved_row(

@@ -41,7 +41,7 @@ pub struct RegionRows<'a> {
 }
 
 impl<'a> RegionRows<'a> {
-    pub fn new(
+    pub(crate) fn new(
         (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a LargeValueStore),
         state: &'a RegionState,
         long_work: &'a Arc<LongWorkRegistry>,

@@ -127,7 +127,7 @@ const MIN_SHARD_BYTES: u64 = 256 << 10;
 impl RowCache {
     /// Creates a cache of about `capacity_bytes` bytes. It initially treats uncached keys as absent, so the caller must load all stored
     /// keys with [`RowCache::preload_head`] before the first read.
-    pub fn new(capacity_bytes: u64, committer: Committer, seed: u64) -> Self {
+    pub(crate) fn new(capacity_bytes: u64, committer: Committer, seed: u64) -> Self {
         let count = ((capacity_bytes / MIN_SHARD_BYTES) as usize).clamp(1, MAX_SHARDS);
         let count = count.next_power_of_two();
         let shard = |_| Shard {
@@ -153,7 +153,7 @@ impl RowCache {
         }
     }
 
-    pub fn access_stats(&self) -> &AccessStats {
+    pub(crate) fn access_stats(&self) -> &AccessStats {
         &self.access_stats
     }
 
@@ -175,7 +175,7 @@ impl RowCache {
     }
 
     /// Returns a pseudo-random number.
-    pub fn next_random(&self) -> u64 {
+    pub(crate) fn next_random(&self) -> u64 {
         let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
@@ -385,7 +385,7 @@ impl RowCache {
 
     /// Returns the hash under which a key is cached, given its head row or the [key and tag prefix](RowKey::collection_prefix) of any of its
     /// rows.
-    pub fn hash(&self, row_prefix: &[u8]) -> u128 {
+    pub(crate) fn hash(&self, row_prefix: &[u8]) -> u128 {
         Tallied::Hashes.add(1);
         xxh3_128_with_seed(
             row_prefix.split_last().map_or(row_prefix, |(_, key)| key),

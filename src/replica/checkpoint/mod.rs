@@ -44,7 +44,7 @@ const WARM_UP_BATCH_ROWS: usize = if cfg!(test) { 3 } else { 256 };
 
 /// Whether a region has a stored checkpoint, and whether that checkpoint is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum CheckpointState {
+pub(crate) enum CheckpointState {
     #[default]
     Absent,
     Current,

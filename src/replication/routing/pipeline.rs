@@ -85,7 +85,7 @@ impl Pipeline {
     }
 
     #[inline]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.started.len() + self.queued.len()
     }
 

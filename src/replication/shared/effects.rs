@@ -24,7 +24,7 @@ pub struct PendingEffects {
     pub expired: usize,
     /// `WATCH` compares key digests, so a write without a visible effect applies an offset that cancels its change to the digest.
     /// These are the offsets applied, by head row, so that they can be undone if the write is discarded.
-    pub offsets: Vec<(Bytes, u128)>,
+    pub(crate) offsets: Vec<(Bytes, u128)>,
 }
 
 impl PendingEffects {
@@ -81,7 +81,7 @@ pub struct WriterScope(());
 
 impl WriterScope {
     #[cold]
-    pub fn enter(writer: WriterId) -> WriterScope {
+    pub(crate) fn enter(writer: WriterId) -> WriterScope {
         WRITER.set(Some(writer));
         WriterScope(())
     }

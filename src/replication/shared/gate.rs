@@ -24,7 +24,7 @@ impl WriteGate {
 
     /// Whether writes have to wait.
     #[inline]
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.closers.load(Ordering::SeqCst) > 0
     }
 

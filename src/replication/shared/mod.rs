@@ -13,7 +13,7 @@ pub mod large;
 pub(crate) mod load;
 pub(crate) mod lost_copies;
 pub mod peer_latency;
-pub mod progress;
+pub(crate) mod progress;
 pub mod quorum;
 pub mod row_queries;
 pub mod running_scripts;

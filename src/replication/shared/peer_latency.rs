@@ -47,7 +47,7 @@ pub struct PeerLatency {
 
 impl PeerLatency {
     /// Records a response time, or the time waited for a response that never came.
-    pub fn record(&mut self, took: Duration) {
+    pub(crate) fn record(&mut self, took: Duration) {
         if self.times.weight() >= WINDOW_SAMPLES {
             self.times.fade(0.5);
         }
@@ -98,7 +98,7 @@ impl PeerLatencies {
     }
 
     /// Records a response time of `peer`, or the time waited for a response that never came.
-    pub fn record(&self, peer: NodeId, took: Duration) {
+    pub(crate) fn record(&self, peer: NodeId, took: Duration) {
         self.peers.lock().entry(peer).or_default().record(took);
     }
 

@@ -93,7 +93,7 @@ impl LongOperationTracker {
     }
 
     /// Waits for `work` until `deadline`, which is extended while there is progress in `region` (anywhere for `None`).
-    pub async fn timeout_at<T>(
+    pub(crate) async fn timeout_at<T>(
         &self,
         region: Option<Region>,
         mut deadline: Instant,

@@ -111,7 +111,7 @@ impl Task {
     }
 
     /// Returns the commands of a transaction or batch, or else the task's single command, each with its database.
-    pub fn calls(&self) -> impl DoubleEndedIterator<Item = (Db, Call<'_>)> + Clone {
+    pub(crate) fn calls(&self) -> impl DoubleEndedIterator<Item = (Db, Call<'_>)> + Clone {
         let single = self
             .queued_commands()
             .is_none()
@@ -155,7 +155,7 @@ impl Task {
         matches!(self.kind, TaskKind::Command)
     }
 
-    pub fn is_script(&self) -> bool {
+    pub(crate) fn is_script(&self) -> bool {
         matches!(self.kind, TaskKind::Script)
     }
 

@@ -264,7 +264,7 @@ impl QueuedCommands {
             .filter_map(|&(db, at)| Some((db, args.get(at)?, args.get(at + 1)?)))
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.commands.len()
     }
 

@@ -12,7 +12,7 @@ const MAX_ROUNDS: usize = 4096;
 
 /// What a follower was sent, and what it has acknowledged. Offsets count the bytes after the snapshot.
 #[derive(Debug)]
-pub struct FollowerProgress {
+pub(crate) struct FollowerProgress {
     /// The replica state as `INFO replication` shows it.
     pub(crate) state: &'static str,
     sent: u64,
@@ -59,7 +59,7 @@ impl FollowerProgress {
     }
 
     /// Returns the follower's state for `INFO replication` and `ROLE`.
-    pub fn facts(&self, session: &Session) -> FollowerFacts {
+    pub(crate) fn facts(&self, session: &Session) -> FollowerFacts {
         let host = session.addr.rsplit_once(':').map_or("", |(host, _)| host);
         FollowerFacts {
             ip: host.trim_matches(['[', ']']).to_owned(),

@@ -13,7 +13,7 @@ use redynamo_resp::{Protocol, Reply};
 
 /// The invalidations queued for a connection. They are encoded only when written, since the protocol may change until then.
 #[derive(Default)]
-pub struct Mailbox {
+pub(crate) struct Mailbox {
     has_mail: AtomicBool,
     is_closed: AtomicBool,
     mail: Mutex<Option<Box<Mail>>>,

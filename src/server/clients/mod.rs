@@ -57,42 +57,42 @@ pub(crate) struct Unblock {
 }
 
 /// The state of a connection that is shared with other tasks.
-pub struct Client {
+pub(crate) struct Client {
     /// Notified to close the connection.
-    pub kill: Notify,
+    pub(crate) kill: Notify,
     /// Signalled to make the connection ask its client to move to another node.
-    pub moving: Notify,
+    pub(crate) moving: Notify,
     /// When the connection was accepted.
-    pub since: Instant,
+    pub(crate) since: Instant,
     /// Whether the client is waiting for a `CLIENT PAUSE` to end.
-    pub paused: AtomicBool,
+    pub(crate) paused: AtomicBool,
     /// Whether the client has sent nothing for a while.
-    pub is_idle: AtomicBool,
+    pub(crate) is_idle: AtomicBool,
     /// Wakes the connection's task.
-    pub task: OnceLock<Waker>,
+    pub(crate) task: OnceLock<Waker>,
     /// Invalidations that wait to be written.
-    pub mailbox: Mailbox,
+    pub(crate) mailbox: Mailbox,
     /// A snapshot of the connection for `CLIENT LIST`, updated after each batch of requests.
-    pub state: Mutex<ClientState>,
+    pub(crate) state: Mutex<ClientState>,
 }
 
 /// A snapshot of a connection after its last batch of requests.
-pub struct ClientState {
-    pub session: Session,
+pub(crate) struct ClientState {
+    pub(crate) session: Session,
     /// When the last batch of requests ended.
-    pub active: Instant,
+    pub(crate) active: Instant,
     /// The most recent command.
-    pub last: Option<&'static Spec>,
+    pub(crate) last: Option<&'static Spec>,
     /// The bytes of incomplete requests.
     pub(crate) query_buffer: usize,
     /// The bytes of replies that the client has not read.
-    pub output: usize,
+    pub(crate) output: usize,
     /// The peak size of the output buffer, in bytes.
     pub(crate) output_peak: usize,
     /// Set while the client is blocked.
     pub(crate) unblock: Option<Unblock>,
     /// The replication progress, if the client is a Redis replica.
-    pub progress: Option<Box<FollowerProgress>>,
+    pub(crate) progress: Option<Box<FollowerProgress>>,
 }
 
 /// Tracks how long a client's output buffer has exceeded its soft limit.
@@ -192,7 +192,7 @@ impl Clients {
     }
 
     /// Registers a connection by its session's id.
-    pub fn add(&self, session: Session) -> Arc<Client> {
+    pub(crate) fn add(&self, session: Session) -> Arc<Client> {
         let (id, now) = (session.id, Instant::now());
         let state = ClientState {
             session,
@@ -220,7 +220,7 @@ impl Clients {
         client
     }
 
-    pub fn remove(&self, id: u64) {
+    pub(crate) fn remove(&self, id: u64) {
         if self.entries.remove(&id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
             self.note_change();
@@ -255,7 +255,7 @@ impl Clients {
     }
 
     /// Closes the connections with these ids. As in Redis, the next command no longer lists or counts them.
-    pub fn kill(&self, ids: &[u64]) {
+    pub(crate) fn kill(&self, ids: &[u64]) {
         for &id in ids {
             if let Some(client) = self.get(id) {
                 client.kill.notify_one();
@@ -268,12 +268,12 @@ impl Clients {
         self.count.load(Ordering::Relaxed)
     }
 
-    pub fn get(&self, id: u64) -> Option<Arc<Client>> {
+    pub(crate) fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.entries.get(&id).map(|entry| entry.value().clone())
     }
 
     /// Returns all clients, ordered by id.
-    pub fn all(&self) -> Vec<Arc<Client>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         let mut all: Vec<_> = self
             .entries
             .iter()

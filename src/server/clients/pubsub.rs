@@ -37,7 +37,7 @@ use redynamo_resp::Reply;
 const MESSAGE_BYTES: usize = 64;
 
 /// All subscribers of a node.
-pub struct PubSub {
+pub(crate) struct PubSub {
     register: RwLock<Register>,
     /// Held while a message is added to the inboxes, so that all subscribers receive messages in the same order.
     delivering: Mutex<()>,
@@ -94,7 +94,7 @@ struct Queued {
 }
 
 impl PubSub {
-    pub fn new(settings: Arc<Settings>) -> PubSub {
+    pub(crate) fn new(settings: Arc<Settings>) -> PubSub {
         PubSub {
             register: RwLock::default(),
             delivering: Mutex::default(),
@@ -205,7 +205,7 @@ impl PubSub {
     }
 
     /// Removes a disconnected client. Returns whether it was ever a subscriber or monitor.
-    pub fn forget(&self, id: u64) -> bool {
+    pub(crate) fn forget(&self, id: u64) -> bool {
         if !self.register.read().clients.contains_key(&id) {
             return false;
         }
@@ -231,7 +231,7 @@ impl PubSub {
     }
 
     /// How many channels, patterns and shard channels have subscribers.
-    pub fn counts(&self) -> [u64; 3] {
+    pub(crate) fn counts(&self) -> [u64; 3] {
         let register = self.register.read();
         [
             register.channels.len(),

@@ -22,7 +22,7 @@ const AHEAD: usize = 64;
 /// A request whose command was looked up.
 pub(super) struct Decoded {
     pub(crate) called: Called,
-    pub args: Arguments,
+    pub(crate) args: Arguments,
 }
 
 impl Decoded {

@@ -206,7 +206,7 @@ impl Connection {
         args: &Arguments,
         began: &mut Instant,
     ) {
-        let is_pipelined = self.may_pipeline_transaction(node);
+        let is_pipelined = self.may_pipeline_transaction();
         if !is_pipelined {
             self.drain(node).await;
         }
@@ -238,7 +238,7 @@ impl Connection {
     }
 
     /// Returns whether the queued transaction comes with other requests, and consists only of commands that its step can run.
-    fn may_pipeline_transaction(&mut self, node: &Node) -> bool {
+    fn may_pipeline_transaction(&mut self) -> bool {
         if !self.has_other_requests()
             || self.session.watched.is_some()
             || self.session.tracking.is_some()

@@ -29,7 +29,7 @@ const CODE_BYTES: usize = 64;
 pub struct Sum(AtomicU64);
 
 impl Sum {
-    pub fn add(&self, n: u64) {
+    pub(crate) fn add(&self, n: u64) {
         if COUNTS_ANYTHING {
             self.0.fetch_add(n, Ordering::Relaxed);
         }
@@ -81,7 +81,7 @@ pub struct ThreadCounts {
     /// The number of reads from client sockets.
     pub(crate) reads: Sum,
     /// The number of writes to client sockets.
-    pub writes: Sum,
+    pub(crate) writes: Sum,
     /// The number of key lookups that found the key.
     pub hits: Sum,
     /// Keys that a command asked for and did not find.
@@ -110,7 +110,7 @@ impl CommandStats {
 
 impl Stats {
     /// Returns the calling thread's counters.
-    pub fn here(&self) -> &ThreadCounts {
+    pub(crate) fn here(&self) -> &ThreadCounts {
         self.counts.mine()
     }
 

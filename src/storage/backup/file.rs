@@ -63,7 +63,7 @@ const HEADER_BYTES: u64 = 12;
 pub struct FileSummary {
     pub bytes: u64,
     /// A hash chained over the checksums of all frames.
-    pub checksum: u64,
+    pub(crate) checksum: u64,
 }
 
 impl Default for FileSummary {

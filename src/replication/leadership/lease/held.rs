@@ -47,7 +47,7 @@ struct Lessor {
 /// The value of the lease invalidation counter when a lease was requested. If the counter has changed when the response arrives,
 /// the lease is outdated and is ignored.
 #[derive(Debug, Clone, Copy)]
-pub struct LeaseGeneration(u64);
+pub(crate) struct LeaseGeneration(u64);
 
 /// The leases that one peer is asked for.
 #[derive(Debug, Clone)]
@@ -79,7 +79,7 @@ impl HeldLeases {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    pub fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
     }
 
@@ -218,7 +218,7 @@ impl HeldLeases {
         }
     }
 
-    pub fn generation(&self) -> LeaseGeneration {
+    pub(crate) fn generation(&self) -> LeaseGeneration {
         LeaseGeneration(self.voided.load(Ordering::SeqCst))
     }
 

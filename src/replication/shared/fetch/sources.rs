@@ -52,7 +52,7 @@ impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
     }
 
     /// Drops each entry for which `keep`, given the entry and its idle time, returns false.
-    pub fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
+    pub(crate) fn retain(&self, keep: impl Fn(&T, Duration) -> bool) {
         let mut all = self.0.lock();
         all.retain(|_, (source, used)| keep(source, used.elapsed()));
     }
