@@ -20,8 +20,9 @@ use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{ClientRequest, ClusterRequest, DeltaRequest, PeerRefusal, Request, Response};
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
+use support::frozen::unpack;
 
-use super::frozen::{frames, trio, unpack};
+use super::frozen::{frames, trio};
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
 use super::wire::Value;
 

@@ -12,4 +12,5 @@ mod failover;
 mod features;
 mod growth;
 mod memory;
+mod releases;
 mod restart;

@@ -14,6 +14,7 @@ pub mod harness;
 pub mod testing;
 
 pub mod backups;
+pub mod frozen;
 pub mod injection;
 pub mod launch;
 pub mod list_append;

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::slice::from_ref;
 
 use redynamo::base::crc64::crc64;
+use support::frozen::unpack;
 
 use super::data::{NOT_LOGGED, assert_equal, change, fill};
 use super::files::aof;
 use super::rig::{Redis, run};
-use crate::frozen::unpack;
 use crate::process::{Cluster, Node, eventually, is_starting};
 use crate::wire::Value;
 
