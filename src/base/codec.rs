@@ -86,10 +86,12 @@ impl Reader {
         self.0.len()
     }
 
+    #[inline]
     pub fn u8(&mut self) -> Decoded<u8> {
         self.0.try_get_u8().map_err(|_| DecodeError::Truncated)
     }
 
+    #[inline]
     pub fn u16(&mut self) -> Decoded<u16> {
         self.0.try_get_u16().map_err(|_| DecodeError::Truncated)
     }
@@ -98,6 +100,7 @@ impl Reader {
         self.0.try_get_u32().map_err(|_| DecodeError::Truncated)
     }
 
+    #[inline]
     pub fn u64(&mut self) -> Decoded<u64> {
         self.0.try_get_u64().map_err(|_| DecodeError::Truncated)
     }
@@ -153,6 +156,7 @@ impl Reader {
     }
 
     /// Reads length-prefixed bytes without copying them.
+    #[inline]
     pub fn bytes(&mut self) -> Decoded<Bytes> {
         let len = self.count()?;
         Ok(self.0.split_to(len))
@@ -176,6 +180,7 @@ impl Reader {
     }
 
     /// Fails if unread bytes remain.
+    #[inline]
     pub fn finish(self) -> Decoded<()> {
         if self.0.is_empty() {
             Ok(())

@@ -102,6 +102,7 @@ impl RowTag {
     pub const SEEN: RowTag = RowTag(INDEX | 7);
 
     /// Returns the tag for `byte`, or `None` if it is unknown.
+    #[inline]
     pub fn of(byte: u8) -> Option<RowTag> {
         Some(RowTag(byte)).filter(|tag| tag.kind().is_some())
     }
@@ -111,6 +112,7 @@ impl RowTag {
     }
 
     /// Returns the data type of the rows with this tag.
+    #[inline]
     pub fn kind(self) -> Option<Kind> {
         match self {
             RowTag::STREAM_SIDE | RowTag::STREAM_PENDING => Some(Kind::Stream),

@@ -41,6 +41,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
+    #[inline]
     pub fn note(&self, took: Duration) {
         self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
     }

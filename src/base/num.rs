@@ -23,6 +23,7 @@ pub enum FloatError {
 }
 
 /// Parses an integer like Redis' `string2ll`: digits with an optional minus; no plus, space, leading zero or `-0`.
+#[inline]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     if text.len() > MAX_INTEGER_TEXT {
         return None;

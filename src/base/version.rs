@@ -10,6 +10,7 @@ pub fn announce_7_2() {
 }
 
 /// Returns whether replies follow Redis 7.2 rather than 8.8.
+#[inline]
 pub fn is_7_2() -> bool {
     IS_7_2.load(Ordering::Relaxed)
 }

@@ -27,6 +27,7 @@ pub struct Version {
 
 impl Version {
     /// Returns a copy that does not keep the receive buffer alive. A large value fills most of its buffer, so it is not copied.
+    #[inline]
     pub fn detached_from_receive_buffer(&self) -> Version {
         let mut version = self.clone();
         if let Some(StringData::Whole(bytes)) = version.payload.value_data_mut()
@@ -132,11 +133,13 @@ impl Cell {
     }
 
     /// Returns true if the cell has no versions. Replication treats such a row as absent.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty()
     }
 
     /// Prefetches the cell, which spans several CPU cache lines.
+    #[inline]
     pub fn prefetch_cache_lines(&self) -> usize {
         let first = self.versions.first();
         let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
@@ -144,6 +147,7 @@ impl Cell {
     }
 
     /// Returns true if the cell has neither versions nor a key summary, so the row need not be stored.
+    #[inline]
     pub fn has_nothing_to_store(&self) -> bool {
         self.versions.is_empty() && self.summary.is_none()
     }
@@ -173,6 +177,7 @@ impl Cell {
     }
 
     /// Returns the range tombstones in this cell, with their dots.
+    #[inline]
     pub fn range_tombstones(&self) -> impl Iterator<Item = (Dot, &Clock)> {
         self.versions
             .iter()
@@ -195,11 +200,13 @@ impl Cell {
     }
 
     /// Returns whether this head row records a deleted collection that still needs garbage collection.
+    #[inline]
     pub fn needs_collection_cleanup(&self) -> bool {
         self.summary().is_some_and(|summary| summary.remembers) || self.tombstoned_dots().is_some()
     }
 
     /// Returns the versions, sorted by dot.
+    #[inline]
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
@@ -242,6 +249,7 @@ impl Cell {
         self.versions.iter().map(|version| version.dot)
     }
 
+    #[inline]
     pub fn contains_dot(&self, dot: Dot) -> bool {
         self.dots().any(|held| held == dot)
     }

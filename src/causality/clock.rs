@@ -28,16 +28,19 @@ impl Clock {
         self.actors.is_empty()
     }
 
+    #[inline]
     pub fn contains(&self, dot: Dot) -> bool {
         contains_interval(self.intervals(dot.actor), dot.counter, dot.counter)
     }
 
     /// Adds a dot, and returns whether it was new.
+    #[inline]
     pub fn add(&mut self, dot: Dot) -> bool {
         self.add_interval(dot.actor, dot.counter, dot.counter)
     }
 
     /// Adds every counter in `low..=high`, and returns whether any was new.
+    #[inline]
     pub fn add_interval(&mut self, actor: ActorId, low: u64, high: u64) -> bool {
         if low > high {
             return false;
@@ -104,6 +107,7 @@ impl Clock {
     }
 
     /// Returns the highest counter of `actor` in this clock, or 0.
+    #[inline]
     pub fn highest_counter(&self, actor: ActorId) -> u64 {
         self.intervals(actor).last().map_or(0, |(_, high)| *high)
     }

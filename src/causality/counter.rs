@@ -103,6 +103,7 @@ pub fn counter_share_of(version: &Version) -> Option<(Dot, &CounterShare)> {
 }
 
 /// Returns the per-actor counter sums that `version` overwrote or deleted, if any.
+#[inline]
 pub fn cancelled_by_version(version: &Version) -> Option<&CancelledIncrements> {
     let seen = match &version.payload {
         Payload::Value(value) => &value.seen,

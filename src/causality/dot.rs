@@ -29,6 +29,7 @@ impl Dot {
     }
 
     /// Decodes the output of [`Dot::put`].
+    #[inline]
     pub fn read(reader: &mut Reader) -> Decoded<Dot> {
         Ok(Dot::new(ActorId(reader.u64()?), reader.varint()?))
     }

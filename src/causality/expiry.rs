@@ -34,6 +34,7 @@ impl Deadline {
 
     /// Returns the write time up to which this deadline hides a row's `versions` once it has passed. That is the deadline itself,
     /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
+    #[inline]
     pub fn expiry_cutoff_ms(self, versions: &[Version]) -> Option<u64> {
         let ahead = versions
             .iter()
@@ -48,11 +49,13 @@ impl Deadline {
 
     /// Returns the [reach](Self::expiry_cutoff_ms) of this deadline if it has passed at `now`. As in Redis, a deadline passes at the end of
     /// its millisecond, so a later write has a later stamp and stays visible.
+    #[inline]
     pub fn expiry_cutoff_ms_if_passed(self, versions: &[Version], now: u64) -> Option<u64> {
         (self < Deadline::At(now)).then(|| self.expiry_cutoff_ms(versions))?
     }
 
     /// Returns whether one of a row's `versions` that was written at `stamp` has expired at `now`.
+    #[inline]
     pub fn is_write_expired(self, stamp: Stamp, versions: &[Version], now: u64) -> bool {
         self.expiry_cutoff_ms_if_passed(versions, now)
             .is_some_and(|until| stamp.ms() <= until)
@@ -66,6 +69,7 @@ pub const WHOLE_KEY: Dot = Dot {
 };
 
 /// Returns the key-level deadline, which applies to collections and to counters without a base value.
+#[inline]
 pub fn key_level_deadline(versions: &[Version]) -> Deadline {
     let binds =
         |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE_KEY);
@@ -77,6 +81,7 @@ pub fn key_level_deadline(versions: &[Version]) -> Deadline {
 }
 
 /// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
+#[inline]
 pub fn elements_expired_up_to_ms(head: &[Version], now: u64) -> Option<u64> {
     key_level_deadline(head).expiry_cutoff_ms_if_passed(head, now)
 }
@@ -87,6 +92,7 @@ pub fn dot_of_last_ttl_reset(version: &Version, value: &Value) -> Dot {
 }
 
 /// Returns the effective deadline of a value, given all versions of its row.
+#[inline]
 pub fn value_deadline(version: &Version, value: &Value, versions: &[Version]) -> Deadline {
     let generation = dot_of_last_ttl_reset(version, value);
     expiries(versions)

@@ -9,11 +9,13 @@ pub struct Stamp(pub u64);
 
 impl Stamp {
     /// Returns the first stamp in millisecond `ms`.
+    #[inline]
     pub fn first_in_ms(ms: u64) -> Stamp {
         Stamp(ms.min(u64::MAX >> 16) << 16)
     }
 
     /// Returns the last stamp in millisecond `ms`.
+    #[inline]
     pub fn last_in_ms(ms: u64) -> Stamp {
         Stamp(Stamp::first_in_ms(ms).0 | 0xffff)
     }
@@ -50,6 +52,7 @@ pub struct Hlc(AtomicU64);
 
 impl Hlc {
     /// Issues a stamp at wall time `now` (milliseconds) that is greater than every stamp issued or observed so far.
+    #[inline]
     pub fn tick(&self, now: u64) -> Moment {
         let floor = Stamp::first_in_ms(now).0;
         let next = |last: u64| floor.max(last.saturating_add(1));
@@ -75,6 +78,7 @@ impl Hlc {
     }
 
     /// Returns the greatest stamp issued or observed.
+    #[inline]
     pub fn last(&self) -> Stamp {
         Stamp(self.0.load(Relaxed))
     }

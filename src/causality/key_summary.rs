@@ -87,6 +87,7 @@ impl KeySummary {
     }
 
     /// Returns the digest of all rows of the key except the head row.
+    #[inline]
     pub fn digest(&self) -> u128 {
         self.parts
             .iter()
@@ -125,6 +126,7 @@ impl KeySummary {
 }
 
 impl KindSummary {
+    #[inline]
     pub fn new(kind: Kind) -> KindSummary {
         KindSummary {
             kind,
@@ -164,6 +166,7 @@ impl KindSummary {
     }
 
     /// Raises the collection's highest dot and last write time to include a new version.
+    #[inline]
     pub fn record_write(&mut self, dot: Dot, ms: u64) {
         self.latest = self.latest.max(ms);
         match self.highest.iter_mut().find(|(id, _)| *id == dot.actor) {

@@ -44,6 +44,7 @@ impl Payload {
     }
 
     /// Returns the approximate size of the value's data ([`StringData::approx_bytes`]), or 0 for other payloads.
+    #[inline]
     pub fn data_len(&self) -> usize {
         self.value_data().map_or(0, StringData::approx_bytes)
     }

@@ -126,6 +126,7 @@ impl StringData {
         LargeString::Open(source).into()
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         match self {
             StringData::Whole(bytes) => bytes.len(),

@@ -184,6 +184,7 @@ impl Detector {
     }
 
     /// Records a reply from `node` and the health that it reported.
+    #[inline]
     pub fn note_health_reply(&mut self, node: NodeId, now: Duration, health: Health) {
         self.note_response(node, now);
         self.get_or_insert_peer(node).health = health;

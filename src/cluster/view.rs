@@ -293,6 +293,7 @@ impl ClusterView {
     }
 
     /// Returns the next hop to `node`: the node itself, or a relay if it is not directly reachable.
+    #[inline]
     pub fn next_hop(&self, node: NodeId) -> NodeId {
         self.nodes.get(&node).and_then(|it| it.via).unwrap_or(node)
     }
@@ -311,6 +312,7 @@ impl ClusterView {
 
     /// Returns the second set of owners that a region has during a layout change, or an empty list. A write needs a quorum in
     /// this set as well as among the current owners.
+    #[inline]
     pub fn pending_owners(&self, region: Region) -> &[NodeId] {
         let pending = self.epoch.pending_owners.get(&region.partition);
         pending.map_or(&[], |it| self.ring.owners_in_other_layout(region, it))
@@ -417,6 +419,7 @@ impl ClusterView {
     }
 
     /// Whether `node` is a member that has not been removed.
+    #[inline]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
@@ -440,6 +443,7 @@ impl ClusterView {
     }
 
     /// Whether `node` is live and counts in quorums.
+    #[inline]
     pub fn counts_in_quorum(&self, node: NodeId) -> bool {
         self.nodes
             .get(&node)
@@ -447,10 +451,12 @@ impl ClusterView {
     }
 
     /// Whether this node owns a region of `partition`.
+    #[inline]
     pub fn owns(&self, partition: Partition) -> bool {
         self.ring.owners(partition).contains(&self.me)
     }
 
+    #[inline]
     pub fn owns_region(&self, region: Region) -> bool {
         self.ring.owners_of(region).contains(&self.me)
     }
@@ -462,6 +468,7 @@ impl ClusterView {
     }
 
     /// Returns whether this node is the only replica of a region.
+    #[inline]
     pub fn is_sole_replica(&self, region: Region) -> bool {
         match self.sole.get(usize::from(region.partition.0)).copied() {
             None | Some(0) => false,
@@ -470,6 +477,7 @@ impl ClusterView {
         }
     }
 
+    #[inline]
     pub fn is_live(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|standing| standing.live)
     }
@@ -535,6 +543,7 @@ impl ClusterView {
     }
 
     /// Returns a key that is equal only for regions with the same owners.
+    #[inline]
     pub fn owner_set_key(&self, region: Region) -> (Partition, usize) {
         let group = self.first_partition_with_same_owners(region.partition);
         (group, self.ring.owner_count(region))

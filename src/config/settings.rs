@@ -72,6 +72,7 @@ impl Settings {
     }
 
     /// Returns the current snapshot. The guard is cheap, but should not be held for long.
+    #[inline]
     pub fn config(&self) -> Guard<Arc<Config>> {
         self.config.load()
     }

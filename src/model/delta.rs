@@ -65,6 +65,7 @@ impl Delta {
     /// Returns the counter rows that a replica with `clock` must fetch because it may have missed increments. If the delta's
     /// command read a version that is not in `clock`, these are all rows that the delta increments; otherwise there are none.
     /// Without the fetch, a later `INCR` on that replica could repeat an earlier reply.
+    #[inline]
     pub fn counter_rows_to_fetch(&self, clock: &Clock) -> impl Iterator<Item = &Bytes> + use<'_> {
         let rows = if self.kept.iter().all(|dot| clock.contains(*dot)) {
             &[][..]
@@ -85,6 +86,7 @@ impl Delta {
 
     /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
     /// version has this dot.
+    #[inline]
     pub fn dot_of_flush_or_empty_delta(&self) -> Option<Dot> {
         self.first
             .filter(|_| self.clear.is_some() || self.rows.is_empty())

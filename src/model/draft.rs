@@ -266,6 +266,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the state from which the draft writes the region of `key`.
+    #[inline]
     pub fn draft_context_of_key(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
         self.editor().draft_context_for(key)
     }
@@ -321,6 +322,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Replaces all content of `key` with a string.
+    #[inline]
     pub fn set(&mut self, key: &[u8], data: Bytes, ttl: Ttl) -> Result<(), Fault> {
         self.set_string_data(key, data.into(), ttl)
     }

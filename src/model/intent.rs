@@ -29,10 +29,12 @@ wire!(KeyId, |it, out| (it.0, it.1.raw()).encode(out), |reader| {
 
 impl KeyId {
     /// Returns the lock id of the key that `row` belongs to.
+    #[inline]
     pub fn of_row(row: &[u8]) -> Option<KeyId> {
         Some(KeyId(Db(*row.first()?), RowKey::token_of(row)?))
     }
 
+    #[inline]
     pub fn region(self, partitions: Partitions) -> Region {
         Region {
             db: self.0,
@@ -78,11 +80,13 @@ pub struct Intent {
 
 impl Intent {
     /// Returns the parts stored in this intent.
+    #[inline]
     pub fn parts(&self) -> impl Iterator<Item = &IntentPart> {
         std::iter::once(&self.id).chain(&self.further)
     }
 
     /// Returns the partition and term of each part in this intent that has a term.
+    #[inline]
     pub fn terms(&self) -> impl Iterator<Item = (Partition, Term)> {
         self.parts()
             .filter(|part| part.needs_majority())
@@ -105,6 +109,7 @@ impl Intent {
         !self.elsewhere.is_empty() || !self.id.needs_majority()
     }
 
+    #[inline]
     pub fn has_pubsub_messages(&self) -> bool {
         self.replies.starts_with(&MESSAGES_MARKER.to_be_bytes())
     }
@@ -119,6 +124,7 @@ impl Intent {
     }
 
     /// Returns whether any of the intent's data is in a local or remote blob.
+    #[inline]
     pub fn is_large(&self) -> bool {
         self.pieces.iter().any(|piece| piece.as_large().is_some())
     }

@@ -49,6 +49,7 @@ pub struct CollectionInfo {
 impl KeyContents {
     /// Returns the type that ordinary commands see, or `None` if the key is absent. If concurrent writes have left several types
     /// in the key, the greatest `Kind` wins.
+    #[inline]
     pub fn kind(&self) -> Option<Kind> {
         self.parts
             .last()
@@ -57,6 +58,7 @@ impl KeyContents {
     }
 
     /// Returns the key's collection of type `kind`, if it has one.
+    #[inline]
     pub fn collection(&self, kind: Kind) -> Option<CollectionInfo> {
         self.parts.iter().copied().find(|held| held.kind == kind)
     }

@@ -13,6 +13,7 @@ use super::visible::VisibleRow;
 use redynamo_causality::Cell;
 
 /// Returns whether a row holds an element, and so has a rank. An expired element keeps its rank until it is deleted.
+#[inline]
 pub fn holds_element(cell: &Cell) -> bool {
     VisibleRow::of(cell, 0).is_some()
 }

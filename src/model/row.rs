@@ -65,6 +65,7 @@ impl RowKey {
 
     /// Returns the prefix (key and row type) shared by all rows of this row's collection or index, which is also their lower
     /// bound. Returns `None` for an invalid row key.
+    #[inline]
     pub fn collection_prefix(row: &[u8]) -> Option<&[u8]> {
         row.get(..=Self::tag_offset(row)?)
     }
@@ -113,12 +114,14 @@ impl RowKey {
     }
 
     /// Returns whether `row` belongs to the key whose head row is `head`.
+    #[inline]
     pub fn belongs_to_key(row: &[u8], head: &[u8]) -> bool {
         head.split_last()
             .is_some_and(|(_, key)| row.starts_with(key))
     }
 
     /// Returns a row's tag and element. `None` for an invalid row key.
+    #[inline]
     pub fn tag_and_element(row: &[u8]) -> Option<(RowTag, &[u8])> {
         let (tag, element) = row.get(Self::tag_offset(row)?..)?.split_first()?;
         Some((RowTag::of(*tag)?, element))
@@ -129,12 +132,14 @@ impl RowKey {
         Self::tag_offset(row).map_or_else(Bytes::new, |at| row.slice(at + 1..))
     }
 
+    #[inline]
     pub fn is_head(row: &[u8]) -> bool {
         row.last() == Some(&RowTag::HEAD.byte())
             && Self::tag_offset(row).is_some_and(|at| at + 1 == row.len())
     }
 
     /// Returns the head row of a row's key. `None` for an invalid row key.
+    #[inline]
     pub fn head_of(row: &[u8]) -> Option<Bytes> {
         Self::collection_prefix(row).map(|prefix| with_last_byte(prefix, RowTag::HEAD.byte()))
     }
@@ -148,6 +153,7 @@ impl RowKey {
     }
 
     /// Returns the region of an encoded row key. `None` for an invalid one.
+    #[inline]
     pub fn region_of(row: &[u8], partitions: Partitions) -> Option<Region> {
         Some(Region {
             db: Db(*row.first()?),

@@ -35,6 +35,7 @@ pub(crate) fn normalize_zero(score: f64) -> f64 {
 }
 
 /// Encodes a score as a member's stored value.
+#[inline]
 pub fn to_stored_bytes(score: f64) -> Bytes {
     Bytes::copy_from_slice(&normalize_zero(score).to_be_bytes())
 }

@@ -102,6 +102,7 @@ pub fn add_row_to_summary(
 }
 
 /// Returns the range tombstones that a change of the head row adds.
+#[inline]
 pub fn added_tombstones<'a>(before: &'a Cell, after: &'a Cell) -> impl Iterator<Item = &'a Clock> {
     after
         .range_tombstones()

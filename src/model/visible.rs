@@ -123,6 +123,7 @@ impl<'a> VisibleRow<'a> {
     }
 
     /// Returns the expiry of the value that a plain read sees.
+    #[inline]
     pub fn deadline(&self) -> Deadline {
         match self.winner {
             Some((version, value)) => value_deadline(version, value, self.row),

@@ -175,6 +175,7 @@ fn read_compared(_number: u8, reader: &mut Reader) -> Decoded<Response> {
 
 impl Response {
     /// Encodes the message number and the fields into `out`.
+    #[inline]
     pub fn put(&self, out: &mut BytesMut) {
         Codec::put(self, out);
     }

@@ -60,6 +60,7 @@ impl Request {
     }
 
     /// Returns the approximate size of a command or delta in bytes, and 0 for other requests.
+    #[inline]
     pub fn approximate_bytes(&self) -> usize {
         match self {
             Request::Command(CommandRequest::Execute { args, .. }) => {

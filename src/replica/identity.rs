@@ -191,6 +191,7 @@ impl Identity {
 
     /// Returns whether this node may have lost acknowledged writes, or another node may be using its actor id. Such a node counts
     /// in no quorum until it has caught up and called [`Identity::mark_recovered`].
+    #[inline]
     pub fn is_amnesiac(&self) -> bool {
         self.amnesiac.load(Ordering::Acquire) || self.is_actor_suspended()
     }
@@ -203,6 +204,7 @@ impl Identity {
 
     /// Returns whether a peer or client has sent a dot of this actor that it never issued. If so, no dots are issued until
     /// [`Identity::switch_actor`].
+    #[inline]
     pub fn is_actor_suspended(&self) -> bool {
         self.incarnation().doubted.load(Ordering::Acquire)
     }

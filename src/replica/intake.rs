@@ -79,6 +79,7 @@ impl WriteAcceptance {
     }
 
     /// Returns whether the replica accepts at least the kinds of changes that `required` allows.
+    #[inline]
     pub fn accepts(&self, required: AcceptedWrites) -> bool {
         self.check_accepts(required).is_ok()
     }

@@ -214,6 +214,7 @@ impl Replica {
     }
 
     /// Returns the record of which parts of the store are known to be damaged.
+    #[inline]
     pub fn known_damage(&self) -> &Damage {
         self.pages.known_damage()
     }
@@ -228,6 +229,7 @@ impl Replica {
     }
 
     /// Returns whether accessing these keys would have to wait for a slow operation. May itself block briefly.
+    #[inline]
     pub fn is_held_by_long_work(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.is_valid_region(region) && self.regions.is_held_by_long_work(region, keys)
     }
@@ -484,6 +486,7 @@ impl Replica {
 
     /// Applies a peer's delta. Deltas are idempotent and may arrive in any order. `is_conditional_write` means that the write depended on
     /// data that it read; this replica then also reports conflicting versions that the write had not seen.
+    #[inline]
     pub fn apply(
         &self,
         delta: &Delta,
@@ -606,6 +609,7 @@ impl Replica {
     }
 
     /// Returns the commit ticket of a region's latest change.
+    #[inline]
     pub fn last_commit_ticket(&self, region: Region) -> CommitTicket {
         self.read_region_state(region, |state| state.last)
     }
@@ -636,6 +640,7 @@ impl Replica {
     }
 
     /// Returns whether a region lies within this node's databases and partitions. Validates peers' input.
+    #[inline]
     pub fn is_valid_region(&self, region: Region) -> bool {
         self.regions.is_valid_region(region)
     }
@@ -650,6 +655,7 @@ impl Replica {
     }
 
     /// Returns whether the commit queue is over its limit, so that new work must wait.
+    #[inline]
     pub fn is_commit_queue_full(&self) -> bool {
         self.committer.is_queue_over_limit() && !self.committer.has_failed()
     }

@@ -68,6 +68,7 @@ impl TermTable {
     }
 
     /// Returns the latest term of a partition that is known here; [`Term::NONE`] before the first.
+    #[inline]
     pub fn latest(&self, partition: Partition) -> Term {
         let known = self.latest.read().get(usize::from(partition.0)).copied();
         known.unwrap_or(Term::NONE)

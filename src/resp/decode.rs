@@ -167,6 +167,7 @@ impl Decoder {
 
     /// Returns the memory held by the arguments of an incomplete request, including overhead. The caller adds the buffer's length
     /// and enforces `client-query-buffer-limit`.
+    #[inline]
     pub fn held(&self) -> usize {
         self.held
             .saturating_add(self.counting.held())

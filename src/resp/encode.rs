@@ -20,6 +20,7 @@ pub enum Protocol {
 
 /// Encodes `reply` in `protocol`. CR and LF inside a line become spaces, as in Redis. Items nested deeper than [`MAX_DEPTH`] are
 /// replaced by an error.
+#[inline]
 pub fn encode(reply: &Reply, protocol: Protocol, out: &mut BytesMut) {
     encode_at(reply, protocol, 0, out);
 }

@@ -119,6 +119,7 @@ impl Reply {
     }
 
     /// Returns whether this is a map-like reply ([`Reply::Named`]) with a streamed value.
+    #[inline]
     pub fn has_long(&self) -> bool {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }
@@ -141,6 +142,7 @@ impl Reply {
     }
 
     /// Estimates the size in bytes, excluding streamed parts.
+    #[inline]
     pub fn weight(&self) -> usize {
         let pair = |(one, other): &(Reply, Reply)| one.weight() + other.weight();
         8 + match self {
@@ -206,6 +208,7 @@ impl Reply {
     ///
     /// # Errors
     /// [`DecodeError`] for an unknown tag, truncated input, or nesting deeper than [`MAX_DEPTH`].
+    #[inline]
     pub fn read(reader: &mut Reader) -> Decoded<Self> {
         Self::read_at(reader, 0)
     }

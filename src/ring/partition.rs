@@ -36,10 +36,12 @@ impl Partitions {
         Partition(slot.number() >> self.slot_bits())
     }
 
+    #[inline]
     pub fn of_token(self, token: Token) -> Partition {
         self.of_slot(token.slot())
     }
 
+    #[inline]
     pub fn of_key(self, key: &[u8]) -> Partition {
         self.of_slot(Slot::for_routing(key))
     }
@@ -54,6 +56,7 @@ impl Partitions {
     }
 
     /// Returns the tokens of `partition`, both ends included; none if there is no such partition.
+    #[inline]
     pub fn tokens(self, partition: Partition) -> Option<RangeInclusive<Token>> {
         let slots = self.slots(partition);
         let (first, last) = (Slot::new(slots.start)?, Slot::new(slots.end - 1)?);

@@ -91,17 +91,20 @@ impl Ring {
         &self.dbs_with_own_n
     }
 
+    #[inline]
     pub fn owner_count(&self, region: Region) -> usize {
         self.replicas(region, false)
             .min(self.owners(region.partition).len())
     }
 
     /// Returns every node that owns a region of `partition`, coordinator first.
+    #[inline]
     pub fn owners(&self, partition: Partition) -> &[NodeId] {
         self.layout.owners(partition)
     }
 
     /// Returns a region's owners: the first N owners of its partition, where N is its database's replication factor.
+    #[inline]
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
         self.first_n_owners(region, self.owners(region.partition), false)
     }

@@ -91,6 +91,7 @@ impl Token {
 
 /// Returns the part of `key` that determines its slot (Redis Cluster specification, "Hash tags"): the bytes between the first `{`
 /// and the next `}`, or the whole key if that tag is missing or empty.
+#[inline]
 pub fn hashtag(key: &[u8]) -> &[u8] {
     // Most keys are short and have no hash tag. Scanning two overlapping 16-byte blocks for `{` is faster than memchr.
     let has_brace = |block: &[u8; 16]| block.iter().fold(false, |has, byte| has | (*byte == b'{'));

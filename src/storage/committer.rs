@@ -245,16 +245,19 @@ impl Committer {
     }
 
     /// Returns the last ticket written to the store.
+    #[inline]
     pub fn committed(&self) -> CommitTicket {
         CommitTicket(self.0.committed.reached())
     }
 
     /// Returns the last ticket synced to disk.
+    #[inline]
     pub fn synced(&self) -> CommitTicket {
         CommitTicket(self.0.synced.reached())
     }
 
     /// Returns the ticket of the last submission.
+    #[inline]
     pub fn last_submitted(&self) -> CommitTicket {
         CommitTicket(self.0.last.load(Ordering::SeqCst))
     }
@@ -341,11 +344,13 @@ impl Committer {
     }
 
     /// Returns the error that stopped the committer, if any.
+    #[inline]
     pub fn failure(&self) -> Option<StoreError> {
         self.0.failure.get().cloned()
     }
 
     /// Whether a failure has ended all commits. Cheap enough for every read.
+    #[inline]
     pub fn has_failed(&self) -> bool {
         self.0.failure.get().is_some()
     }
@@ -377,6 +382,7 @@ impl Committer {
     }
 
     /// Returns whether the queue is so large that callers should refuse new writes. The committer does not enforce this limit.
+    #[inline]
     pub fn is_queue_over_limit(&self) -> bool {
         self.bytes_pending() > self.0.limit_bytes.load(Ordering::Relaxed)
     }

@@ -91,6 +91,7 @@ impl Damage {
     }
 
     /// Returns the number of reads that failed on damaged data.
+    #[inline]
     pub fn failed_reads(&self) -> u64 {
         self.failed_reads.load(Ordering::Relaxed)
     }

@@ -146,6 +146,7 @@ impl Change {
     }
 
     /// Returns the size of the key and value in bytes.
+    #[inline]
     pub fn size_bytes(&self) -> usize {
         self.key
             .len()
@@ -383,6 +384,7 @@ pub type RowIterator = Box<dyn Iterator<Item = RowResult> + Send>;
 pub type RowResult = Result<(Bytes, Bytes), StoreError>;
 
 /// The size at which a page of rows ends early. Unit tests use a small one, to check that all readers continue after a short page.
+#[inline]
 pub fn max_page_bytes() -> usize {
     if cfg!(test) || limits::are_shrunk() {
         2_000

@@ -37,6 +37,7 @@ impl HashTree {
     }
 
     /// Adds a row's hash, or removes it if present. `leaf` is taken modulo [`LEAVES`].
+    #[inline]
     pub fn xor_into_leaf(&mut self, leaf: usize, hash: u128) {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
@@ -55,6 +56,7 @@ impl HashTree {
     }
 
     /// Prefetches into the CPU cache the hashes that an update of `leaf` changes.
+    #[inline]
     pub fn prefetch(&self, leaf: usize) -> u128 {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
         let leaf = leaf % LEAVES_PER_BRANCH;
@@ -64,6 +66,7 @@ impl HashTree {
     }
 
     /// Returns the hash of all rows; 0 if there are none.
+    #[inline]
     pub fn root(&self) -> u128 {
         self.0.as_ref().map_or(0, |levels| levels.root)
     }

@@ -72,6 +72,7 @@ impl Stream {
     }
 
     /// Writes as much as can be written without waiting.
+    #[inline]
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Plain(socket) => socket.try_write(bytes),

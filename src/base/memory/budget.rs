@@ -99,6 +99,7 @@ impl Budget {
         self.limit.store(bytes, Relaxed);
     }
 
+    #[inline]
     pub fn used(&self) -> usize {
         self.used.load(Relaxed)
     }
@@ -121,6 +122,7 @@ impl Budget {
 
     /// Reserves `bytes` for one queue entry, or returns `None` if that would exceed the limit on bytes or entries. An entry
     /// larger than the byte limit is accepted if nothing else is reserved.
+    #[inline]
     pub fn enter(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         let fits =
             self.shares() < self.max_shares && (self.has_capacity(bytes) || self.used() == 0);

@@ -121,6 +121,7 @@ impl Headroom {
     }
 
     /// Fails if allocating `bytes` would exceed the memory limit. Less than [`STEP`] bytes always fit.
+    #[inline]
     pub fn check(&self, bytes: usize) -> Result<(), NoHeadroom> {
         (bytes < STEP || self.fits(bytes))
             .then_some(())

@@ -127,11 +127,13 @@ pub fn index_bytes(maxmemory: u64) -> u64 {
 
 /// Returns the size of table indexes at which only deletions are accepted; `None` without `maxmemory`. The store chooses block
 /// sizes for the limit that it was opened with (`at_start`), so a lower one applies only after a restart.
+#[inline]
 pub fn index_limit(maxmemory: Option<u64>, at_start: u64) -> Option<u64> {
     maxmemory.map(|all| index_bytes(all).max(at_start))
 }
 
 /// `maxclients`, or the lower number of clients that fit into `maxmemory`.
+#[inline]
 pub fn max_clients(maxmemory: Option<u64>, maxclients: u32) -> usize {
     let fitting = maxmemory.map_or(u64::MAX, |all| all.max(LEAST) / CLIENT_BYTES);
     as_size(fitting.min(maxclients.into()))

@@ -176,6 +176,7 @@ pub enum Acknowledged {
 }
 
 /// Counts a replica's acknowledgement of a write, received before the reply was sent to the client.
+#[inline]
 pub fn acknowledged(by: Acknowledged) {
     ACKNOWLEDGEMENTS.add(by as usize, 1);
 }

@@ -12,6 +12,7 @@ pub const BUCKETS_US: [u64; 16] = [
 ];
 
 /// The bucket that a time falls into.
+#[inline]
 pub fn bucket_of(micros: u64) -> usize {
     // Compute the index with a logarithm instead of searching `BUCKETS_US`, because this runs for every command. Each bound is
     // twice the previous one up to index `DOUBLING`, and four times after that.
@@ -75,6 +76,7 @@ impl Times {
     }
 
     /// Records a duration in the series with this index.
+    #[inline]
     pub fn note(&self, series: usize, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if let Some(set) = self.sets.get(series).filter(|_| COUNTS_ANYTHING) {

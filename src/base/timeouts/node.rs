@@ -81,6 +81,7 @@ pub fn hint_delivery(peer_timeout: Duration) -> Duration {
 }
 
 /// A response that took this long counts as a heartbeat, since pings may be queued behind it.
+#[inline]
 pub fn slow_response(peer_timeout: Duration) -> Duration {
     peer_timeout / 8
 }

@@ -37,6 +37,7 @@ impl Session {
     }
 
     /// Returns whether any ACL user has changed since the session last loaded its user's rights.
+    #[inline]
     pub fn is_behind(&self, users: &Users) -> bool {
         self.login.generation != users.generation()
     }

@@ -70,6 +70,7 @@ impl Users {
     }
 
     /// A counter that grows with each change of users.
+    #[inline]
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -213,6 +214,7 @@ impl Users {
     }
 
     /// Returns a hash of all records for comparison between nodes; 0 if there are none.
+    #[inline]
     pub fn digest(&self) -> u128 {
         self.table.lock().digest
     }

@@ -18,6 +18,7 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Returns whether the call reads keys that its arguments do not name.
+    #[inline]
     pub fn reads_undeclared_keys(&self) -> bool {
         self.spec
             .reads_undeclared_keys
@@ -42,6 +43,7 @@ impl<'a> Call<'a> {
         }
     }
 
+    #[inline]
     pub fn keys(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let args = self.args;
         let positions = self.spec.keys.positions(args);

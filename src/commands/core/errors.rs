@@ -197,6 +197,7 @@ pub fn wrong_arity(name: &str) -> CommandError {
     format!("ERR {}", KnownError::WrongArity.text(name.to_lowercase())).into()
 }
 
+#[inline]
 pub fn check_key_length(key: &Bytes) -> Result<(), CommandError> {
     if key.len() > MAX_KEY_BYTES {
         return Err(format!("ERR key is longer than {MAX_KEY_BYTES} bytes").into());

@@ -44,6 +44,7 @@ impl Requester {
     }
 
     /// Returns whether a retry was refused, so that no further command of the connection may start.
+    #[inline]
     pub fn is_abandoned(&self) -> bool {
         self.0.load(Ordering::SeqCst) == ABANDONED
     }

@@ -23,6 +23,7 @@ use redynamo_causality::{KeySummary, KindSummary};
 /// Deleting a collection must record how much of other actors' counter increments it deleted. Up to this many rows, the deletion
 /// replicates those amounts at once, as counter tombstones. For a larger collection, this replica saves them locally until it
 /// knows all concurrent increments: see `replica::apply::seen`.
+#[inline]
 pub fn eager_counter_delete_max_rows() -> u64 {
     if cfg!(test) || limits::are_shrunk() {
         64

@@ -161,6 +161,7 @@ impl Draft<'_> {
     }
 
     /// Returns the regions locked for this draft, in locking order.
+    #[inline]
     pub fn locked_regions(&self) -> &[Region] {
         if self.scope.covers_all_keys() {
             self.row_source.accessed_regions()

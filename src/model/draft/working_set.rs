@@ -220,6 +220,7 @@ impl WorkingSet {
     }
 
     /// Returns the head row keys of the collections that the draft has changed.
+    #[inline]
     pub fn changed_collection_head_keys(&self) -> impl Iterator<Item = &Bytes> {
         let heads = self.rows.iter().filter(|row| row.collections.is_some());
         heads.map(|head| &head.key)

@@ -88,6 +88,7 @@ impl AccessStats {
     }
 
     /// Records an access to a key.
+    #[inline]
     pub fn record_access(&self, db: Db, key: &[u8], now_ms: u64, is_write: bool) {
         let hash = hash(db, key);
         let (recent, new) = (

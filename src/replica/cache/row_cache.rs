@@ -414,6 +414,7 @@ impl RowCache {
     }
 
     /// Returns the capacity in bytes.
+    #[inline]
     pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }

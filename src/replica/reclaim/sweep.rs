@@ -115,6 +115,7 @@ impl Reclaimer<'_> {
 
     /// Returns the commit ticket to wait for before purging the rows that the region's range tombstone hides; by then all of them
     /// are in the store. Returns `None` if no purge is due.
+    #[inline]
     pub fn commit_to_await_before_purge(&self, region: Region) -> Option<CommitTicket> {
         self.regions.read(region, |state| state.hidden_until)
     }

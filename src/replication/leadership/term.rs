@@ -182,6 +182,7 @@ impl HeldTerms {
     }
 
     /// Returns whether this node has pulled `partition` from enough other owners since it last may have missed writes.
+    #[inline]
     pub fn is_caught_up(&self, partition: Partition) -> bool {
         self.with_partition(partition, |place| place.caught_up)
             .unwrap_or(false)

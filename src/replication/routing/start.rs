@@ -110,6 +110,7 @@ impl Router {
 
     /// Reports a client command's latency to the throttle, which slows background work when latency rises. Failed commands are
     /// not reported.
+    #[inline]
     pub fn record_latency(&self, took: Duration, reply: &Reply) {
         if !reply.is_error() {
             self.throttle.record_latency(took);

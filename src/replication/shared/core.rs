@@ -265,6 +265,7 @@ impl Replicator {
         write_quorum.min(owner_count / 2 + 1)
     }
 
+    #[inline]
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
         let partition = self.replica.partitions().of_key(key);
         Region { db, partition }

@@ -37,6 +37,7 @@ impl CommandResult {
     }
 
     /// Wraps the reply of a command that wrote nothing. The outcome is "not done" for an error reply, and "done" otherwise.
+    #[inline]
     pub fn from_reply(reply: Reply) -> CommandResult {
         let outcome = if reply.is_error() {
             CommandOutcome::NotDone(Obstacle::Rejected)

@@ -91,6 +91,7 @@ impl Drop for RunGuard {
 
 impl RunningScript {
     /// Records that the script has written, after which `SCRIPT KILL` cannot stop it.
+    #[inline]
     pub fn note_write(&self) {
         self.wrote.store(true, Ordering::Relaxed);
     }

@@ -47,6 +47,7 @@ pub(crate) fn text<'c>(call: &'c Call) -> &'c Bytes {
     call.arg(4)
 }
 
+#[inline]
 pub fn key_count(args: &[Bytes]) -> Option<usize> {
     let count = args
         .get(KEY_COUNT_INDEX)

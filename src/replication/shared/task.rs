@@ -359,6 +359,7 @@ pub struct StepState {
 
 impl StepState {
     /// Returns a task's initial step state, or `None` if `options` are the defaults, which need no allocation.
+    #[inline]
     pub fn from_options(options: StepOptions) -> Option<Box<StepState>> {
         (options != StepOptions::default()).then(|| {
             Box::new(StepState {

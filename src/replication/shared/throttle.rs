@@ -527,6 +527,7 @@ impl Throttle {
     }
 
     /// Records the latency of a client's command.
+    #[inline]
     pub fn record_latency(&self, took: Duration) {
         self.foreground.mine().note(took);
     }

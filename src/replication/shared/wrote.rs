@@ -15,6 +15,7 @@ use redynamo_causality::Dot;
 pub struct CommandWrites(SmallVec<[(Region, Dot); 1]>);
 
 impl CommandWrites {
+    #[inline]
     pub fn last(&self) -> Option<(Region, Dot)> {
         self.0.last().copied()
     }

@@ -108,6 +108,7 @@ fn hash_field_of_row(row: &Bytes) -> Option<Bytes> {
 
 impl RowEditor<'_> {
     /// Sets a savepoint, replacing the previous one.
+    #[inline]
     pub fn set_savepoint(&mut self) {
         self.scope.advance_stamp();
         self.set.saves += 1;

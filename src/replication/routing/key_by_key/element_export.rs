@@ -44,6 +44,7 @@ pub const fn write_command_spec(
 }
 
 /// Looks up an internal command by name.
+#[inline]
 pub fn find_internal_command(name: &[u8]) -> Option<&'static Spec> {
     INTERNAL_COMMANDS
         .iter()
