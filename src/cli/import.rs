@@ -10,7 +10,7 @@ use super::{Refusal, help, take_flag, take_value, with_raw_words};
 use redynamo_base::kind::Kind;
 use redynamo_config::KeyFiles;
 pub use redynamo_import::load_at_start;
-use redynamo_import::{Entrance, Filter, Import, Origin, Policy, RETRY};
+use redynamo_import::{Entrance, ExistingKeyPolicy, Filter, Import, ImportOrigin, RETRY};
 use redynamo_tls as tls;
 
 const HELP: &str = "\
@@ -46,13 +46,13 @@ pub(crate) fn subcommand() -> Command {
 pub(super) fn take_import(words: &mut Vec<String>) -> Result<Import, Refusal> {
     let mut filter = take_filter(words)?;
     let mut policies = vec![
-        ("--fail", Policy::Fail),
-        ("--skip", Policy::Skip),
-        ("--replace", Policy::Replace),
+        ("--fail", ExistingKeyPolicy::Fail),
+        ("--skip", ExistingKeyPolicy::Skip),
+        ("--replace", ExistingKeyPolicy::Replace),
     ];
     policies.retain(|(flag, _)| take_flag(words, flag));
     let policy = match policies[..] {
-        [] => Policy::Fail,
+        [] => ExistingKeyPolicy::Fail,
         [(_, policy)] => policy,
         _ => return Err(wrong("specify only one of --fail, --skip and --replace")),
     };
@@ -73,7 +73,7 @@ pub(super) fn take_import(words: &mut Vec<String>) -> Result<Import, Refusal> {
         source.insert_str(0, "redis://");
     }
     let origin = match source.split_once("://") {
-        None => Origin::File(source.into()),
+        None => ImportOrigin::File(source.into()),
         Some((scheme, rest)) => {
             let own = certificate.map(|certificate| KeyFiles {
                 key: key.unwrap_or_else(|| certificate.clone()),
@@ -91,7 +91,7 @@ pub(super) fn take_import(words: &mut Vec<String>) -> Result<Import, Refusal> {
             // The error omits the URL, which may contain a password.
             let (entrance, db) = parse_url(rest).ok_or_else(|| wrong(URL_FORM))?;
             filter.only_db = db;
-            Origin::Server(Entrance { tls, ..entrance })
+            ImportOrigin::Server(Entrance { tls, ..entrance })
         }
     };
     Ok(Import {

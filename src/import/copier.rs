@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::batch::{OnError, TargetCommand};
 use super::error::{ImportError, Result};
 use super::job::{Job, PAUSE, now};
-use super::options::{Filter, Policy};
+use super::options::{ExistingKeyPolicy, Filter};
 use super::progress::{ImportProgress, ImportStage};
 use super::state::{Checkpoint, Name, Phase, State, Table};
 use super::target::{Failure, ImportTarget, Sent};
@@ -27,7 +27,7 @@ pub(crate) struct Copier<'a> {
     pub(crate) progress: &'a Mutex<ImportProgress>,
     pub(crate) state: State,
     pub(crate) at: Checkpoint,
-    pub(crate) policy: Policy,
+    pub(crate) policy: ExistingKeyPolicy,
     /// Whether the target may have keys from before the import. If not, the conflict lookup for each key is skipped.
     pub(crate) has_existing: bool,
     /// Whether to copy function libraries and search indexes. All primaries of a cluster have the same, so only one copier does.

@@ -3,7 +3,7 @@
 use super::copier::Copier;
 use super::error::{ImportError, Result};
 use super::input::Input;
-use super::options::Policy;
+use super::options::ExistingKeyPolicy;
 use super::progress::ImportStage;
 use super::replay::read_batch;
 use super::snapshot::Checked;
@@ -29,11 +29,11 @@ impl Copier<'_> {
             self.check_commands(input, head_end)?
         };
         // A truncated file cannot be verified, so it must not overwrite existing keys.
-        if flaw.is_some() && self.policy == Policy::Replace {
+        if flaw.is_some() && self.policy == ExistingKeyPolicy::Replace {
             self.job.report(
                 "The end of the file is unreadable, so its data cannot be verified: no key is replaced in spite of --replace.",
             );
-            self.policy = Policy::Skip;
+            self.policy = ExistingKeyPolicy::Skip;
         }
         if self.at.phase != Phase::New {
             self.job.report("Continuing the import where it stopped.");

@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 
 use super::client::Entrance;
 use super::error::{ImportError, Result};
-use super::options::{Import, Origin};
+use super::options::{Import, ImportOrigin};
 use super::target::TargetFacts;
 use redynamo_runtime::first_load::LocalConnector;
 
@@ -33,7 +33,7 @@ pub struct Job {
 impl Job {
     /// Whether the source is a server, from which a key can be read again.
     pub fn is_live(&self) -> bool {
-        matches!(self.options.origin, Origin::Server(_))
+        matches!(self.options.origin, ImportOrigin::Server(_))
     }
 
     /// Whether the import has a target; a dry run needs none.

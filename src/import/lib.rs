@@ -65,7 +65,7 @@ use self::error::{ImportError, Result};
 pub use self::error_code::ErrorCode;
 use self::input::Input;
 use self::job::Job;
-pub use self::options::{Filter, Import, Origin, Policy, RETRY};
+pub use self::options::{ExistingKeyPolicy, Filter, Import, ImportOrigin, RETRY};
 use self::progress::{Display, ImportProgress, ImportStage, NODE_AWAY};
 use self::source::Primary;
 use self::state::Phase;
@@ -84,12 +84,14 @@ impl Import {
     /// Imports into the cluster of the node at `entrance`.
     pub fn run(self, entrance: Entrance) -> Result<(), impl std::error::Error> {
         let parts = match &self.origin {
-            Origin::Server(source) => Primary::discover(source)?
+            ImportOrigin::Server(source) => Primary::discover(source)?
                 .into_iter()
                 .map(Box::new)
                 .map(Part::Primary)
                 .collect(),
-            Origin::File(path) => vec![Part::File(Input::open(path, path.display().to_string())?)],
+            ImportOrigin::File(path) => {
+                vec![Part::File(Input::open(path, path.display().to_string())?)]
+            }
         };
         let facts = match TargetFacts::ask(&entrance, None) {
             Err(ImportError::TargetUnavailable(_)) if self.dry_run => TargetFacts::default(),
@@ -129,8 +131,8 @@ impl Import {
 fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
     let options = &job.options;
     let origin = match &options.origin {
-        Origin::Server(source) => source.address.clone(),
-        Origin::File(path) => std::path::absolute(path)?.display().to_string(),
+        ImportOrigin::Server(source) => source.address.clone(),
+        ImportOrigin::File(path) => std::path::absolute(path)?.display().to_string(),
     };
     let digest =
         xxh3_64(format!("{origin} {:?} {}", options.filter, job.facts.cluster_id).as_bytes());
@@ -149,7 +151,7 @@ fn prepare_directory(job: &Job, parts: &[Part]) -> Result<StateDirectory> {
     let identity = ImportIdentity {
         cluster_id: job.facts.cluster_id.clone(),
         source: format!("{:?} {}", options.filter, shapes.collect::<String>()),
-        skips: options.policy == Policy::Skip,
+        skips: options.policy == ExistingKeyPolicy::Skip,
     };
     let last = directory.identity()?;
     match last.filter(|last| last.cluster_id == identity.cluster_id && !options.dry_run) {

@@ -12,9 +12,9 @@ pub const RETRY: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct Import {
-    pub origin: Origin,
+    pub origin: ImportOrigin,
     pub filter: Filter,
-    pub policy: Policy,
+    pub policy: ExistingKeyPolicy,
     pub dry_run: bool,
     pub list_omitted: bool,
     pub partial: bool,
@@ -24,14 +24,14 @@ pub struct Import {
 }
 
 #[derive(Debug)]
-pub enum Origin {
+pub enum ImportOrigin {
     Server(Entrance),
     File(PathBuf),
 }
 
 /// What happens to a key that the target had before the import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Policy {
+pub enum ExistingKeyPolicy {
     Fail,
     Skip,
     Replace,
@@ -78,9 +78,9 @@ impl Import {
     /// Returns the default options for importing a file.
     pub(super) fn of_file(path: PathBuf) -> Import {
         Import {
-            origin: Origin::File(path),
+            origin: ImportOrigin::File(path),
             filter: Filter::default(),
-            policy: Policy::Fail,
+            policy: ExistingKeyPolicy::Fail,
             dry_run: false,
             list_omitted: false,
             partial: false,

@@ -7,7 +7,7 @@ use super::copier::{BATCH_OPS, Copier};
 use super::error::{ImportError, Result};
 use super::index_definitions::INDEX_MARK;
 use super::libraries::{LIBRARIES, library};
-use super::options::Policy;
+use super::options::ExistingKeyPolicy;
 use super::state::{Checkpoint, NEVER, Name, Note, Phase, Table};
 use super::target::ImportTarget;
 use super::wire::{args, bulk};
@@ -109,14 +109,14 @@ impl Copier<'_> {
         }
         let policy = self.policy;
         let reason = match policy {
-            Policy::Skip => KEPT,
-            Policy::Fail if self.job.options.dry_run => {
+            ExistingKeyPolicy::Skip => KEPT,
+            ExistingKeyPolicy::Fail if self.job.options.dry_run => {
                 "already in the target; pass --replace or --skip"
             }
-            Policy::Fail if self.is_still_there(name)? => {
+            ExistingKeyPolicy::Fail if self.is_still_there(name)? => {
                 return Err(ImportError::Conflict(self.show(name)));
             }
-            Policy::Fail | Policy::Replace => {
+            ExistingKeyPolicy::Fail | ExistingKeyPolicy::Replace => {
                 self.state.remove(Table::Existing, name)?;
                 return Ok(KeyClaim::Replaces);
             }

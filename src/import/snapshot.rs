@@ -8,7 +8,7 @@ use super::error::{ImportError, Result};
 use super::input::{Contents, Input};
 use super::job::now;
 use super::libraries::library_of;
-use super::options::Policy;
+use super::options::ExistingKeyPolicy;
 use super::progress::ImportStage;
 use super::state::{Name, Table};
 use super::values::{IncomingValue, pending_ids};
@@ -57,7 +57,7 @@ impl Copier<'_> {
                 }
                 // Valkey descends from Redis 7.2.
                 SnapshotRecord::Aux(name, _) if name == "valkey-ver" => self.writer = Some((7, 2)),
-                SnapshotRecord::Indexes(indexes, _) if self.policy == Policy::Fail => {
+                SnapshotRecord::Indexes(indexes, _) if self.policy == ExistingKeyPolicy::Fail => {
                     self.check_index_conflicts(indexes)?
                 }
                 _ => {}
@@ -65,7 +65,7 @@ impl Copier<'_> {
             if !pending.is_empty() {
                 self.state.set_pending(start, &pending)?;
             }
-            if self.policy == Policy::Fail && self.has_existing {
+            if self.policy == ExistingKeyPolicy::Fail && self.has_existing {
                 self.check_conflict(&record)?;
             }
             self.progress.lock().done = start;

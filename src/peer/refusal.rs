@@ -146,7 +146,6 @@ mod tests {
             "too many changes wait here",
             "too many requests wait here",
             "that was too long ago",
-            "forgotten",
             "not here",
             "the place is lost",
             "no users here",

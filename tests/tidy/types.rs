@@ -24,6 +24,9 @@ const COMPOSED: &[(&str, &str)] = &[
 /// Structs in those fields that are plain records, and may have public fields.
 const RECORDS: &[&str] = &["Client", "Replicator", "DiskSpace"];
 
+/// Composed types that belong to their whole crate. They would stand in its root, if the parts could import that without a circle.
+const CRATE_WIDE: &[&str] = &["Server"];
+
 /// The declaration of a type, or an inherent `impl` block.
 struct Item<'a> {
     source: &'a Source,
@@ -149,14 +152,21 @@ impl<'a> Types<'a> {
             .filter(in_room);
         let mut found = Vec::new();
         for item in parts.chain([whole]) {
-            if item.mentions("pub") && !RECORDS.contains(&item.name) {
+            let is_crate_wide = CRATE_WIDE.contains(&item.name);
+            let is_open = if is_crate_wide {
+                let is_public = |pair: &[Token]| pair[0].text == "pub" && pair[1].text != "(";
+                item.body.windows(2).any(is_public)
+            } else {
+                item.mentions("pub")
+            };
+            if is_open && !RECORDS.contains(&item.name) {
                 found.push(item.report("has a field that is not private"));
             }
             if item.name != name && item.mentions(name) {
                 found.push(item.report(&format!("is a part of '{name}' and holds it")));
             }
             for block in self.blocks_of(item) {
-                if !is_within(block.source, item.source) {
+                if !is_crate_wide && !is_within(block.source, item.source) {
                     found.push(block.report(&format!("belongs in {}", item.source.path)));
                 }
             }
@@ -271,6 +281,12 @@ fn the_lint_detects_components_that_break_encapsulation() {
         ];
         let found = Types::of(&sources).broken_walls("node", "Whole");
         assert_eq!(found.len(), violations, "{whole}, {part}, {file_of_impl}");
+    }
+    for (field, violations) in [("pub(crate) a", 0), ("pub a", 1)] {
+        let text = format!("pub struct Server {{ {field}: u8 }}");
+        let sources = [Source::new("src/server/a.rs", &text)];
+        let found = Types::of(&sources).broken_walls("server", "Server");
+        assert_eq!(found.len(), violations, "{field}");
     }
     assert_eq!(Types::of(&[]).broken_walls("node", "Whole").len(), 1);
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regex::{Regex, RegexBuilder};
+use regex_automata::meta::Regex;
 
 use super::document::{Document, Node, Result};
 use super::json_value::Json;
@@ -228,19 +228,19 @@ impl<L: KeyReader> Search<'_, '_, L> {
 
 /// Compiles a pattern, unless it is among the latest. `None` if it is malformed.
 fn compiled(pattern: &str) -> Option<Arc<Regex>> {
-    static LATEST: Mutex<VecDeque<Arc<Regex>>> = Mutex::new(VecDeque::new());
-    if let Some(known) = LATEST.lock().iter().find(|it| it.as_str() == pattern) {
+    static LATEST: Mutex<VecDeque<(String, Arc<Regex>)>> = Mutex::new(VecDeque::new());
+    if let Some((_, known)) = LATEST.lock().iter().find(|it| it.0 == pattern) {
         return Some(known.clone());
     }
-    let regex = match RegexBuilder::new(pattern)
-        .size_limit(KEPT_PATTERN_BYTES)
-        .build()
-    {
-        Err(regex::Error::CompiledTooBig(_)) => return Regex::new(pattern).ok().map(Arc::new),
+    let small = Regex::config().nfa_size_limit(Some(KEPT_PATTERN_BYTES));
+    let regex = match Regex::builder().configure(small).build(pattern) {
+        Err(error) if error.size_limit().is_some() => {
+            return Regex::new(pattern).ok().map(Arc::new);
+        }
         built => Arc::new(built.ok()?),
     };
     let mut latest = LATEST.lock();
-    latest.push_front(regex.clone());
+    latest.push_front((pattern.to_owned(), regex.clone()));
     latest.truncate(KEPT_PATTERNS);
     Some(regex)
 }

@@ -63,7 +63,7 @@ fn followers(server: &Server) -> ReplicationFacts {
     ReplicationFacts {
         role: ReportedRole::Master,
         followers: followers.collect(),
-        migrate_sockets: server.migrator.links.count(),
+        migrate_sockets: server.migrator.idle_links(),
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) struct Migrator {
     settings: Arc<Settings>,
     tls: Arc<Tls>,
     /// The connections to target servers that are kept open for reuse.
-    pub(crate) links: LinkPool,
+    links: LinkPool,
 }
 
 /// One call of `MIGRATE`.
@@ -69,6 +69,11 @@ pub(crate) struct Transfer {
 }
 
 impl Migrator {
+    /// Returns how many connections to target servers are kept open.
+    pub(crate) fn idle_links(&self) -> usize {
+        self.links.count()
+    }
+
     pub(crate) fn new(settings: &Arc<Settings>, tls: &Arc<Tls>) -> Self {
         Self {
             settings: settings.clone(),

@@ -1,1 +1,0 @@
-//! Replaces a dependency that `porcupine-rs` declares and does not use. See `[patch]` in the top `Cargo.toml`.
