@@ -105,6 +105,7 @@ impl Reader {
         self.0.try_get_u64().map_err(|_| DecodeError::Truncated)
     }
 
+    #[inline]
     pub fn u128(&mut self) -> Decoded<u128> {
         self.0.try_get_u128().map_err(|_| DecodeError::Truncated)
     }
@@ -167,6 +168,7 @@ impl Reader {
         String::from_utf8(self.bytes()?.to_vec()).map_err(|_| DecodeError::Invalid("text"))
     }
 
+    #[inline]
     pub fn take(&mut self, len: usize) -> Decoded<Bytes> {
         if self.0.len() < len {
             return Err(DecodeError::Truncated);

@@ -74,6 +74,7 @@ impl Kind {
         all.find(|kind| kind.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
+    #[inline]
     pub fn of_number(number: u8) -> Option<Kind> {
         [Kind::Text]
             .into_iter()

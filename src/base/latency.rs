@@ -11,6 +11,7 @@ const PARTS: u64 = 8;
 const OCTAVES: u64 = 23;
 pub(crate) const BUCKETS: usize = ((OCTAVES + 1) * PARTS) as usize;
 
+#[inline]
 fn bucket_of(took: Duration) -> usize {
     let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     if micros < PARTS {
@@ -35,6 +36,7 @@ fn upper_bound(bucket: usize) -> Duration {
 pub struct Latencies([AtomicU32; BUCKETS]);
 
 impl Default for Latencies {
+    #[inline]
     fn default() -> Self {
         Latencies([const { AtomicU32::new(0) }; BUCKETS])
     }
@@ -47,6 +49,7 @@ impl Latencies {
     }
 
     /// Returns the counts and resets them.
+    #[inline]
     pub fn take(&self) -> BucketCounts {
         let mut counts = BucketCounts::default();
         for (bucket, count) in self.0.iter().enumerate() {

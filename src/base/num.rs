@@ -46,6 +46,7 @@ pub fn parse_u64(text: &[u8]) -> Option<u64> {
     }
 }
 
+#[inline]
 fn magnitude(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0u64, |value, &byte| {
         let digit = char::from(byte).to_digit(10)?;

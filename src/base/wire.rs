@@ -50,11 +50,13 @@ macro_rules! wire {
     };
     ($name:ty, |$it:ident, $out:ident| $encode:expr, |$reader:ident| $decode:expr) => {
         impl $crate::wire::Wire for $name {
+            #[inline]
             fn encode(&self, $out: &mut bytes::BytesMut) {
                 let $it = self;
                 $encode
             }
 
+            #[inline]
             fn decode($reader: &mut $crate::codec::Reader) -> $crate::codec::Decoded<Self> {
                 let value = $decode;
                 Ok(value)

@@ -153,6 +153,7 @@ impl Cell {
     }
 
     /// Returns the counts and digests of the key's collections, if this is the key's head row.
+    #[inline]
     pub fn summary(&self) -> Option<&KeySummary> {
         self.summary.as_deref()
     }
@@ -212,6 +213,7 @@ impl Cell {
     }
 
     /// Returns the versions that hold a value. If there are several, they are siblings (concurrent writes).
+    #[inline]
     pub fn value_versions(&self) -> impl Iterator<Item = &Version> {
         self.versions
             .iter()

@@ -20,10 +20,12 @@ pub struct Clock {
 }
 
 impl Clock {
+    #[inline]
     pub fn new() -> Self {
         Self::default()
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.actors.is_empty()
     }
@@ -130,6 +132,7 @@ impl Clock {
         self.iter().map(|(_, intervals)| intervals.len()).sum()
     }
 
+    #[inline]
     fn intervals(&self, actor: ActorId) -> &[(u64, u64)] {
         // A clock has few actors, so a linear search is faster than a binary one.
         let found = self.actors.iter().find(|(id, _)| *id == actor);
@@ -171,6 +174,7 @@ impl Clock {
 }
 
 /// Returns whether the list is non-empty and ascending, with a gap between any two intervals.
+#[inline]
 fn is_in_order(intervals: &[(u64, u64)]) -> bool {
     !intervals.is_empty()
         && intervals.iter().all(|(low, high)| low <= high)
@@ -210,6 +214,7 @@ const MAX_INTERVALS_INSERTED_SINGLY: usize = 8;
 /// Returns whether a single interval contains all of `low..=high`. Uses binary search, because there can be as many intervals as
 /// rows: a sync delivers a large collection's dots out of order, which leaves gaps in the clock, and a range tombstone written
 /// meanwhile copies those gaps.
+#[inline]
 fn contains_interval(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
     // Nearly every lookup falls in the last interval.
     let last = intervals.last().filter(|(from, _)| *from <= low);

@@ -30,6 +30,7 @@ pub struct CancelledIncrements {
 }
 
 impl CancelledIncrements {
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.shares.is_none()
     }
@@ -60,6 +61,7 @@ impl CancelledIncrements {
 
     /// Returns the state in which the write saw the counter share whose first dot is `share`: the sequence number of the share's
     /// latest dot, and its sum.
+    #[inline]
     pub fn dot_counter_and_sum(&self, share: Dot) -> Option<(u64, i128)> {
         self.iter()
             .find(|(name, ..)| *name == share)

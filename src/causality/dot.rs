@@ -18,6 +18,7 @@ pub struct Dot {
 }
 
 impl Dot {
+    #[inline]
     pub fn new(actor: ActorId, counter: u64) -> Self {
         Dot { actor, counter }
     }

@@ -19,12 +19,14 @@ pub enum Deadline {
 }
 
 impl From<Option<u64>> for Deadline {
+    #[inline]
     fn from(ms: Option<u64>) -> Self {
         ms.map_or(Deadline::Never, Deadline::At)
     }
 }
 
 impl Deadline {
+    #[inline]
     pub fn ms(self) -> Option<u64> {
         match self {
             Deadline::At(ms) => Some(ms),
@@ -87,6 +89,7 @@ pub fn elements_expired_up_to_ms(head: &[Version], now: u64) -> Option<u64> {
 }
 
 /// Returns a value's generation: the dot of the write that last reset its time to live.
+#[inline]
 pub fn dot_of_last_ttl_reset(version: &Version, value: &Value) -> Dot {
     value.generation.unwrap_or(version.dot)
 }

@@ -20,6 +20,7 @@ impl Stamp {
         Stamp(Stamp::first_in_ms(ms).0 | 0xffff)
     }
 
+    #[inline]
     pub fn next(self) -> Stamp {
         Stamp(self.0.saturating_add(1))
     }

@@ -69,11 +69,13 @@ const HAS_HIDDEN_DOTS: u8 = 1;
 const HAS_CANCELLED_SUMS: u8 = 2;
 
 impl KeySummary {
+    #[inline]
     pub fn kind_summary(&self, kind: Kind) -> Option<&KindSummary> {
         self.parts.iter().find(|part| part.kind == kind)
     }
 
     /// Returns the summary of `kind`, creating it if necessary.
+    #[inline]
     pub fn kind_summary_mut(&mut self, kind: Kind) -> &mut KindSummary {
         let at = self.parts.iter().take_while(|it| it.kind < kind).count();
         if self.parts.get(at).is_none_or(|part| part.kind != kind) {

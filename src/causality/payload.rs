@@ -29,6 +29,7 @@ pub enum Payload {
 }
 
 impl Payload {
+    #[inline]
     pub fn value_data(&self) -> Option<&StringData> {
         match self {
             Payload::Value(value) => Some(&value.data),

@@ -158,6 +158,7 @@ impl StringData {
         }
     }
 
+    #[inline]
     pub fn as_large(&self) -> Option<&LargeString> {
         match self {
             StringData::Whole(_) => None,

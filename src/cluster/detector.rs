@@ -191,6 +191,7 @@ impl Detector {
     }
 
     /// Records the clock offset of `node`. Returns the previous offset.
+    #[inline]
     pub fn replace_clock_offset_ms(&mut self, node: NodeId, ahead_ms: i64) -> Option<i64> {
         self.get_or_insert_peer(node).ahead_ms.replace(ahead_ms)
     }
@@ -228,6 +229,7 @@ impl Detector {
     }
 
     /// Records which members `node` reported as unreachable. `unreachable` is `None` if its member list differs from this node's.
+    #[inline]
     pub fn note_unavailable_reported_by(
         &mut self,
         node: NodeId,
@@ -272,6 +274,7 @@ impl Detector {
 
     /// Records a ping from `node`; `sees_me_live` is whether it considers this node live. This does not make `node` live, since
     /// it may be unreachable from here.
+    #[inline]
     pub fn note_ping(&mut self, node: NodeId, now: Duration, health: Health, sees_me_live: bool) {
         let peer = self.get_or_insert_peer(node);
         if sees_me_live {

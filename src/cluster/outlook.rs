@@ -95,6 +95,7 @@ impl PeerUptimes {
     }
 
     /// Returns a lower bound on a peer's clock at local time `local_uptime_ms`; `None` without a sample.
+    #[inline]
     pub fn peer_uptime_lower_bound_ms(&self, node: NodeId, local_uptime_ms: u64) -> Option<u64> {
         let sights = self.0.lock();
         let OffsetBounds { ahead, before, .. } = sights.get(&node)?;

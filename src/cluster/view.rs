@@ -537,6 +537,7 @@ impl ClusterView {
 
     /// Returns the lowest-numbered partition with the same owners as `partition`. It identifies the group of partitions that
     /// share these owners.
+    #[inline]
     pub fn first_partition_with_same_owners(&self, partition: Partition) -> Partition {
         let group = self.epoch.groups.get(usize::from(partition.0));
         group.copied().unwrap_or(partition)
@@ -589,6 +590,7 @@ impl ClusterView {
     }
 
     /// Returns whether this node is the only member.
+    #[inline]
     pub fn is_sole_member(&self) -> bool {
         self.nodes.len() == 1
     }

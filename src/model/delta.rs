@@ -92,6 +92,7 @@ impl Delta {
             .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
 
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.clear.is_none() && self.rows.is_empty()
     }
@@ -161,6 +162,7 @@ impl Delta {
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// Returns whether a change increments a counter and sets no value.
+#[inline]
 pub(super) fn only_increments_counter(change: &RowChange) -> bool {
     let share = |version: &Version| matches!(version.payload, Payload::Share(_));
     let share_or_tombstone = |version: &Version| {

@@ -181,6 +181,7 @@ impl ChangedRow {
 }
 
 impl<'a> Draft<'a> {
+    #[inline]
     pub fn new(
         row_source: &'a mut dyn RowSource,
         signer: &'a ContextSigner,

@@ -57,6 +57,7 @@ pub struct IntentPart {
 impl IntentPart {
     /// Returns whether this part needs a majority of its region's owners to commit. A part written to a sloppy quorum does not,
     /// and has no term: see rule 20 (sloppy parts).
+    #[inline]
     pub fn needs_majority(&self) -> bool {
         self.term != Term::NONE
     }

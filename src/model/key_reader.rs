@@ -88,6 +88,7 @@ pub fn last_write_ms(head: &Cell) -> Option<u64> {
 }
 
 /// Returns whether a key has expired and has not been deleted or overwritten yet.
+#[inline]
 pub(crate) fn is_expired_key(head: &Cell, now: u64) -> bool {
     let may_end = |version: &Version| match &version.payload {
         Payload::Value(value) => value.deadline.is_some(),
@@ -199,6 +200,7 @@ pub struct HeadWithSummaries {
 
 impl HeadWithSummaries {
     /// Returns the summaries of the key's collections, ignoring expiry.
+    #[inline]
     pub fn kind_summaries(&self) -> &[KindSummary] {
         let stored = || summaries_of(&self.head);
         self.changed.as_deref().unwrap_or_else(stored)
@@ -692,6 +694,7 @@ impl KeyReader for View<'_> {
         self.source().compact_encoding_limits()
     }
 
+    #[inline]
     fn head_row_key(&self, key: &[u8]) -> Bytes {
         RowKey::head(self.db(), key)
     }
@@ -738,6 +741,7 @@ impl KeyReader for View<'_> {
         self.source().at_rank(row_prefix, rank)
     }
 
+    #[inline]
     fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault> {
         Ok(HeadWithSummaries {
             head: self.cell(key)?,
@@ -747,6 +751,7 @@ impl KeyReader for View<'_> {
 }
 
 /// Returns the summaries of the collections that a head row describes.
+#[inline]
 fn summaries_of(head: &Cell) -> &[KindSummary] {
     head.summary().map_or(&[], |summary| &summary.parts)
 }

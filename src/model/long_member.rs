@@ -57,6 +57,7 @@ pub(crate) fn restore_member_in_score_cell(cell: &mut Cell, member: &[u8]) {
 }
 
 /// Returns the member that is attached to a cell of a sorted set, if it has one.
+#[inline]
 pub fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
     let mut values = cell.value_data().map(StringData::inline_bytes);
     let value = values.find(|value| value.len() > SCORE_BYTES)?;
@@ -80,6 +81,7 @@ pub fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     Element { name, cell }
 }
 
+#[inline]
 fn is_sorted_set_tag(tag: RowTag) -> bool {
     tag == Kind::Zset.tag() || tag == RowTag::ZSET_INDEX
 }

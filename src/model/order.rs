@@ -39,6 +39,7 @@ pub fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
     }
 }
 
+#[inline]
 fn first_insertion(cell: &Cell) -> Option<(Dot, Stamp)> {
     cell.versions().iter().find_map(insertion_dot_and_stamp)
 }

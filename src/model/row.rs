@@ -88,6 +88,7 @@ impl RowKey {
     }
 
     /// Returns the offset of the tag byte, or `None` for an invalid row key.
+    #[inline]
     fn tag_offset(row: &[u8]) -> Option<usize> {
         Self::key_byte_range(row).map(|key| key.end)
     }
@@ -162,6 +163,7 @@ impl RowKey {
     }
 
     /// Returns the token of an encoded row key. `None` for an invalid one.
+    #[inline]
     pub fn token_of(row: &[u8]) -> Option<Token> {
         Token::from_raw(u64::from_be_bytes(*row.get(1..)?.first_chunk()?))
     }
@@ -176,6 +178,7 @@ pub fn next_row_key(row: &[u8]) -> Bytes {
     next.into()
 }
 
+#[inline]
 fn with_last_byte(row: &[u8], byte: u8) -> Bytes {
     let mut out = row.to_vec();
     if let Some(last) = out.last_mut() {

@@ -25,11 +25,13 @@ impl CurrentNode {
 
     /// Returns the current [`Node`]. It may be replaced at any time, so use the same reference for related operations, such as
     /// submitting a write and waiting for its commit.
+    #[inline]
     pub fn get(&self) -> Arc<Node> {
         self.node.load_full()
     }
 
     /// Borrows the current node briefly, which is cheaper than [`CurrentNode::get`].
+    #[inline]
     pub fn load(&self) -> Guard<Arc<Node>> {
         self.node.load()
     }

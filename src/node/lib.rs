@@ -137,6 +137,7 @@ pub struct Node {
 impl Deref for Node {
     type Target = NodeCore;
 
+    #[inline]
     fn deref(&self) -> &NodeCore {
         &self.core
     }

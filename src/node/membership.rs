@@ -295,6 +295,7 @@ impl Members {
     }
 
     /// Returns why this node's membership ended, or `None` while it is a member.
+    #[inline]
     pub fn why_membership_ended(&self) -> Option<&str> {
         self.dismissed.get().map(|departure| match departure {
             Departure::Left => LEFT_CLUSTER_MESSAGE,

@@ -97,6 +97,7 @@ impl NodeCore {
         self.stopping.load(Ordering::Relaxed)
     }
 
+    #[inline]
     pub fn replica(&self) -> &Arc<Replica> {
         self.executor.replica()
     }

@@ -15,6 +15,7 @@ const ARGUMENT_BYTES: usize = 16;
 
 impl Request {
     /// Returns the delta that the request carries.
+    #[inline]
     pub fn delta(&self) -> Option<&Delta> {
         match self {
             Request::Delta(

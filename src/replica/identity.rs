@@ -176,10 +176,12 @@ impl Identity {
         Ok(identity)
     }
 
+    #[inline]
     pub(super) fn incarnation(&self) -> Guard<Arc<ActorIncarnation>> {
         self.incarnation.load()
     }
 
+    #[inline]
     pub(crate) fn actor(&self) -> ActorId {
         self.incarnation().actor
     }
@@ -240,6 +242,7 @@ impl Identity {
     }
 
     /// Fails unless `actor` may issue dots up to `counter`.
+    #[inline]
     pub(super) fn check_may_issue_dots(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let incarnation = self.incarnation();
         let why = if incarnation.actor != actor {

@@ -185,6 +185,7 @@ impl Replica {
         self.partitions
     }
 
+    #[inline]
     pub fn committer(&self) -> &Committer {
         &self.committer
     }
@@ -276,6 +277,7 @@ impl Replica {
         region::row_hash(self.hash_seed, row, cell)
     }
 
+    #[inline]
     pub fn actor(&self) -> ActorId {
         self.identity.actor()
     }
@@ -625,6 +627,7 @@ impl Replica {
     }
 
     /// Calls `read` under the region's lock, without waiting for reserved keys. A region that does not exist gives the default.
+    #[inline]
     fn read_region_state<T: Default>(
         &self,
         region: Region,
@@ -635,6 +638,7 @@ impl Replica {
     }
 
     /// Returns the regions that have ever been used.
+    #[inline]
     pub fn regions(&self) -> impl Iterator<Item = Region> + '_ {
         self.regions.all()
     }
@@ -667,6 +671,7 @@ impl Replica {
     }
 }
 
+#[inline]
 fn view_of<'a>(
     rows: &'a mut dyn RowSource,
     sealer: &'a ContextSigner,

@@ -572,6 +572,7 @@ pub(crate) fn region_record_key(region: Region) -> Bytes {
 }
 
 /// Returns a token's Merkle leaf. The leaves divide a partition into equal token ranges.
+#[inline]
 pub(crate) fn merkle_leaf_of(partitions: Partitions, token: Token) -> usize {
     let (first, width) = token_span(partitions, partitions.of_token(token));
     // Divide by the number of tokens per leaf. That is a power of two, so a shift suffices.

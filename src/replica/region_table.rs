@@ -108,6 +108,7 @@ impl RegionTable {
     }
 
     /// Returns whether the region lies within this node's databases and partitions. Validates peers' input.
+    #[inline]
     pub(crate) fn is_valid_region(&self, region: Region) -> bool {
         let own = self.states.len() - usize::from(self.partitions.count());
         region.partition.0 < self.partitions.count()
@@ -155,6 +156,7 @@ impl RegionTable {
 
     /// Locks a region if it exists, without waiting for a long command to release its reserved keys. The caller must not read
     /// rows, since that command may be changing them.
+    #[inline]
     pub(crate) fn lock_existing_ignoring_reservation(
         &self,
         region: Region,
@@ -225,11 +227,13 @@ impl RegionTable {
     }
 
     /// Locks a region if it exists and is free. The caller must issue no dots, because the state's actor may be outdated.
+    #[inline]
     pub(crate) fn try_lock_existing(&self, region: Region) -> Option<LockedRegion<'_>> {
         self.existing_state(region)?.try_lock().map(LockedRegion)
     }
 
     /// Returns whether a slow operation holds the region's lock or any of these keys.
+    #[inline]
     pub(crate) fn is_held_by_long_work(&self, region: Region, keys: LazyKeys) -> bool {
         let state = self.existing_state(region);
         self.long_work.holds_keys(region, keys)
@@ -291,6 +295,7 @@ impl RegionTable {
     }
 
     /// Returns a region's index in `states`. The cluster's internal database always comes last.
+    #[inline]
     fn index_of(&self, region: Region) -> usize {
         let count = usize::from(self.partitions.count());
         let first = match region.db {
@@ -340,6 +345,7 @@ impl RegionTable {
         Ok(access)
     }
 
+    #[inline]
     fn state(&self, region: Region) -> &Mutex<RegionState> {
         self.states[self.index_of(region)]
             .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.incarnation()))))

@@ -22,6 +22,7 @@ impl HybridTimestampSource {
 
     /// Returns the time and hybrid timestamp for a new write. Stamps that are far ahead stem from a wall clock that has been
     /// corrected since. They are not continued, or writes would seem to come after deadlines that still lie in the future.
+    #[inline]
     pub(crate) fn tick(&self, now: u64) -> Moment {
         if self.latest().ms().saturating_sub(now) > self.max_skew_ms.saturating_add(LEEWAY_MS) {
             self.hlc.rewind(now);
@@ -29,6 +30,7 @@ impl HybridTimestampSource {
         self.hlc.tick(now)
     }
 
+    #[inline]
     pub(crate) fn latest(&self) -> Stamp {
         self.hlc.last()
     }

@@ -83,6 +83,7 @@ pub struct StepEvaluator<'a> {
 }
 
 impl Replica {
+    #[inline]
     pub fn evaluator(&self) -> StepEvaluator<'_> {
         StepEvaluator {
             reader: self.reader(),

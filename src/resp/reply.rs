@@ -89,6 +89,7 @@ impl Reply {
         Reply::Bulk(bytes.into())
     }
 
+    #[inline]
     pub fn bulk_or_nil(bytes: Option<Bytes>) -> Self {
         bytes.map_or(Reply::Nil, Reply::Bulk)
     }

@@ -107,6 +107,7 @@ impl Layout {
 
     /// Returns the owners of `partition`, coordinator first, or an empty list for an invalid partition. Any prefix is a valid
     /// list for a smaller N: it spans as many zones as possible, and each position is balanced across nodes.
+    #[inline]
     pub fn owners(&self, partition: Partition) -> &[NodeId] {
         self.owners
             .get(usize::from(partition.0))

@@ -19,6 +19,7 @@ impl Partitions {
     pub const ONE: Partitions = Partitions(1);
 
     /// Returns `None` unless `count` is a power of two up to 16384.
+    #[inline]
     pub fn new(count: u16) -> Option<Partitions> {
         (count.is_power_of_two() && count <= SLOTS).then_some(Partitions(count))
     }
@@ -47,6 +48,7 @@ impl Partitions {
     }
 
     /// Returns the slots of `partition`; empty if there is no such partition.
+    #[inline]
     pub fn slots(self, partition: Partition) -> Range<u16> {
         if partition.0 >= self.0 {
             return SLOTS..SLOTS;
@@ -64,6 +66,7 @@ impl Partitions {
     }
 
     /// log₂ of the slots in one partition.
+    #[inline]
     fn slot_bits(self) -> u32 {
         SLOT_BITS - self.0.ilog2()
     }

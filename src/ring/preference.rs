@@ -77,6 +77,7 @@ impl Ring {
 
     /// Returns a region's replication factor. During a layout change, `other` selects the layout that the partition does not use:
     /// the new one before it switches, and the old one afterwards.
+    #[inline]
     fn replicas(&self, region: Region, other: bool) -> usize {
         let turned = self.turned.get(usize::from(region.partition.0)) == Some(&true);
         let next = !self.turned.is_empty() && turned != other;
@@ -115,6 +116,7 @@ impl Ring {
         self.first_n_owners(region, others, true)
     }
 
+    #[inline]
     fn first_n_owners<'a>(
         &self,
         region: Region,

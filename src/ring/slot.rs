@@ -29,6 +29,7 @@ impl Slot {
 
     /// Returns the same as [`Slot::of`] in 28 ns instead of 82 (`benches/resp.rs`). Every command locates its key on the ring
     /// several times.
+    #[inline]
     pub fn for_routing(key: &[u8]) -> Slot {
         Slot(crc16(hashtag(key)) % SLOTS)
     }
@@ -60,11 +61,13 @@ impl Token {
     }
 
     /// Returns the lowest token of `slot`.
+    #[inline]
     pub fn first_of(slot: Slot) -> Token {
         Token(u64::from(slot.0) << HASH_BITS)
     }
 
     /// Returns the highest token of `slot`.
+    #[inline]
     pub fn last_of(slot: Slot) -> Token {
         Token(Token::first_of(slot).0 | ((1 << HASH_BITS) - 1))
     }

@@ -367,6 +367,7 @@ impl Committer {
     }
 
     /// Bytes submitted and not committed yet.
+    #[inline]
     pub fn bytes_pending(&self) -> usize {
         self.0.pending_bytes.load(Ordering::Relaxed)
     }
@@ -397,6 +398,7 @@ impl Committer {
         self.set_queue_limit(bytes.min(DEFAULT_LIMIT_BYTES));
     }
 
+    #[inline]
     pub fn policy(&self) -> SyncPolicy {
         self.0.policy()
     }

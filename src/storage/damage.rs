@@ -97,6 +97,7 @@ impl Damage {
     }
 
     /// Returns whether this store is being refilled to replace a [damaged one](super::aside).
+    #[inline]
     pub fn is_refilling(&self) -> bool {
         self.is_refilling.load(Ordering::Relaxed)
     }

@@ -72,6 +72,7 @@ impl HashTree {
     }
 
     /// Returns the hashes of the root's children.
+    #[inline]
     pub fn branches(&self) -> Hashes {
         self.0.as_ref().map_or([0; BRANCHES], |it| it.branches)
     }

@@ -18,6 +18,7 @@ pub(super) struct Waiters {
 
 impl Waiters {
     /// Returns the counter's current value.
+    #[inline]
     pub(crate) fn reached(&self) -> u64 {
         self.reached.load(Ordering::Acquire)
     }

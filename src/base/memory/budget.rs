@@ -55,6 +55,7 @@ impl Default for Budget {
 }
 
 impl Budget {
+    #[inline]
     pub(super) const fn new(max_shares: usize, max_bytes: usize) -> Budget {
         Budget {
             limit: AtomicUsize::new(max_bytes),
@@ -72,6 +73,7 @@ impl Budget {
     }
 
     /// Returns the number of active reservations.
+    #[inline]
     pub fn shares(&self) -> usize {
         self.shares.load(Relaxed)
     }
@@ -105,6 +107,7 @@ impl Budget {
     }
 
     /// Returns whether `bytes` more fit within the limit.
+    #[inline]
     pub fn has_capacity(&self, bytes: usize) -> bool {
         self.used().saturating_add(bytes) <= self.limit()
     }
@@ -130,6 +133,7 @@ impl Budget {
     }
 
     /// Reserves `bytes` even beyond the limit, for work that cannot be refused.
+    #[inline]
     pub fn force(self: &Arc<Self>, bytes: usize) -> Share {
         Share::new(self.clone(), bytes)
     }

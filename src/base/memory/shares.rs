@@ -139,6 +139,7 @@ pub fn max_clients(maxmemory: Option<u64>, maxclients: u32) -> usize {
     as_size(fitting.min(maxclients.into()))
 }
 
+#[inline]
 fn as_size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }

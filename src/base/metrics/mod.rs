@@ -72,6 +72,7 @@ impl Count {
         }
     }
 
+    #[inline]
     pub fn get(&self) -> u64 {
         self.value.load(Ordering::Relaxed)
     }
@@ -133,6 +134,7 @@ impl Split {
         }
     }
 
+    #[inline]
     fn add(&self, value: usize, n: u64) {
         if let Some(count) = self.counts.get(value).filter(|_| COUNTS_ANYTHING) {
             count.fetch_add(n, Ordering::Relaxed);
@@ -192,6 +194,7 @@ pub fn read_waited(replicas: usize, took: Duration) {
 }
 
 /// Records how long a coordinator waited for `replicas` replicas, itself included, in a write.
+#[inline]
 pub fn write_waited(replicas: usize, took: Duration) {
     QUORUM_DURATION.note(replicas.clamp(1, 4) + 3, took);
 }

@@ -151,6 +151,7 @@ pub fn next_write(failure_timeout: Duration) -> (Duration, Duration) {
 }
 
 /// A peer is slow only if most pings take this much longer than its fastest one.
+#[inline]
 pub fn slow_ping(failure_timeout: Duration) -> Duration {
     failure_timeout / 80
 }

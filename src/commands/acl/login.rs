@@ -60,6 +60,7 @@ impl Session {
     }
 
     /// Returns the user's rights, or `None` if the user is unrestricted.
+    #[inline]
     pub fn restricted(&self) -> Option<&dyn Rights> {
         self.login.restricted.as_deref()
     }

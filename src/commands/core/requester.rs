@@ -29,6 +29,7 @@ impl Requester {
     }
 
     /// Records that the commands for which the client waited have ended.
+    #[inline]
     pub fn end_wait(&self) {
         self.change(GAVE_UP, CLOSED);
     }
@@ -49,6 +50,7 @@ impl Requester {
         self.0.load(Ordering::SeqCst) == ABANDONED
     }
 
+    #[inline]
     fn change(&self, from: u8, to: u8) {
         let _ = (self.0).compare_exchange(from, to, Ordering::SeqCst, Ordering::SeqCst);
     }

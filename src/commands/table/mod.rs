@@ -66,6 +66,7 @@ fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
 ///
 /// # Errors
 /// Returns Redis' error for an unknown command or subcommand, or a wrong argument count.
+#[inline]
 pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = lookup(args)?;
     if spec.allows(args.len()) {

@@ -62,6 +62,7 @@ impl Publisher {
 
     /// Delays the response to a peer with monitors until it has received all earlier `MONITOR` lines. The lines use a separate
     /// connection, so a client's next command could otherwise appear before the commands of its script.
+    #[inline]
     pub fn respond_after_monitor_lines(
         self: &Arc<Self>,
         peer: NodeId,

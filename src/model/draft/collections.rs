@@ -468,6 +468,7 @@ fn with_summary(cell: &Arc<Cell>, summary: Option<KeySummary>) -> Arc<Cell> {
     Arc::new(cell)
 }
 
+#[inline]
 pub(super) fn kind_summary_mut(summaries: &mut KindSummaries, kind: Kind) -> &mut KindSummary {
     let at = summaries.iter().take_while(|part| part.kind < kind).count();
     if summaries.get(at).is_none_or(|part| part.kind != kind) {

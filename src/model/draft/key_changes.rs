@@ -15,7 +15,6 @@ use crate::row::{RowKey, next_row_key};
 use crate::summarize::index_row_of;
 use crate::view::{Fault, KeyedCellIter, RowSource};
 use redynamo_base::kind::{RowRole, RowTag};
-use redynamo_base::sort::IndirectSort;
 use redynamo_causality::Cell;
 
 /// The rows of `[from, to)`, and the direction in which they are read.
@@ -194,7 +193,7 @@ impl KeyChanges {
         limit: usize,
     ) -> RowPage {
         rows.extend(self.draft_rows(&range.truncated_at(next.as_ref()), limit.saturating_add(1)));
-        rows.sort_indirect_by(|a, b| a.0.cmp(&b.0));
+        rows.sort_by(|a, b| a.0.cmp(&b.0));
         if range.descends {
             rows.reverse();
         }

@@ -85,6 +85,7 @@ impl KeyReader for Draft<'_> {
         self.row_source.compact_encoding_limits()
     }
 
+    #[inline]
     fn head_row_key(&self, key: &[u8]) -> Bytes {
         self.rows.head_row_key(self.db(), key)
     }
@@ -160,6 +161,7 @@ impl KeyReader for Draft<'_> {
         changes.at_rank(self.row_source, row_prefix, rank)
     }
 
+    #[inline]
     fn head_with_summaries(&mut self, key: &[u8]) -> Result<HeadWithSummaries, Fault> {
         self.has_read = true;
         self.editor().head_with_summaries(key)

@@ -50,6 +50,7 @@ impl DraftScope {
     }
 
     /// Gives the next command a later stamp in the same millisecond. Only stamps show the order of writes to different regions.
+    #[inline]
     pub(super) fn advance_stamp(&mut self) {
         if self.any_region.is_some() {
             let stamp = &mut self.context.moment.stamp;
@@ -70,6 +71,7 @@ impl DraftScope {
     }
 
     /// Returns whether the draft can access every key of its database.
+    #[inline]
     pub fn covers_all_keys(&self) -> bool {
         self.any_region.is_some()
     }

@@ -80,6 +80,7 @@ impl Evictor {
     }
 
     /// Records a measurement of the disk. Nothing is evicted before the first.
+    #[inline]
     pub fn record_disk_measurement(self: &Arc<Self>, disk: DiskMeasurement) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {

@@ -174,6 +174,7 @@ impl AccessStats {
         usage
     }
 
+    #[inline]
     fn last_access_slot(&self, hash: u64) -> &AtomicU64 {
         &self.recent[hash as usize & (RECENT_KEYS - 1)]
     }
@@ -183,6 +184,7 @@ fn hash(db: Db, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, db.0.into())
 }
 
+#[inline]
 fn pack_hash_and_access_time(hash: u64, ms: u64) -> u64 {
     (hash & HASH_TAG_MASK) | (ms / 1000).min(u32::MAX.into())
 }

@@ -394,6 +394,7 @@ impl RowCache {
     }
 
     /// Returns the estimated memory usage in bytes.
+    #[inline]
     pub fn memory_bytes(&self) -> u64 {
         self.weight.load(Ordering::Relaxed)
     }

@@ -130,6 +130,7 @@ impl RowTable {
     }
 
     /// Looks up a key without marking it as used. An uncached key appears absent.
+    #[inline]
     pub(crate) fn peek(&self, hash: u128) -> &CachedKey {
         &self.places[self.find_slot(hash)].key
     }

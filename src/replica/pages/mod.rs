@@ -323,6 +323,7 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
 }
 
 /// Returns a buffer's address and length, which identify it for as long as it is alive.
+#[inline]
 fn buffer_address_and_len(bytes: &Bytes) -> (usize, usize) {
     (bytes.as_ptr().addr(), bytes.len())
 }

@@ -35,6 +35,7 @@ pub struct Reclaimer<'a> {
 }
 
 impl Replica {
+    #[inline]
     pub fn reclaimer(&self) -> Reclaimer<'_> {
         Reclaimer {
             reader: self.reader(),

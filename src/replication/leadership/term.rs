@@ -118,6 +118,7 @@ impl HeldTerms {
     }
 
     /// Returns whether this node may evaluate commands in its regions of `partition` without first reading from peers.
+    #[inline]
     pub fn is_authoritative(&self, partition: Partition) -> bool {
         self.authoritative_term(partition).is_some()
     }
@@ -625,6 +626,7 @@ impl HeldTerms {
             .adopt_term_if_newer(partition, term);
     }
 
+    #[inline]
     fn with_partition<T>(
         &self,
         partition: Partition,

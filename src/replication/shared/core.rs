@@ -121,6 +121,7 @@ impl Replicator {
         &self.disk_reads
     }
 
+    #[inline]
     pub fn view(&self) -> &ArcSwap<ClusterView> {
         &self.view
     }
@@ -356,6 +357,7 @@ impl Replicator {
     }
 
     /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
+    #[inline]
     pub fn record_key_access(&self, db: Db, call: &Call, now: u64) {
         if !call.spec.no_touch {
             let stats = self.replica.access_stats();
@@ -403,6 +405,7 @@ impl Replicator {
         self.next_hop_in_view(&self.view.load(), region, task)
     }
 
+    #[inline]
     pub(crate) fn next_hop_in_view(
         &self,
         view: &ClusterView,

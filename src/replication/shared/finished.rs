@@ -20,6 +20,7 @@ pub struct CommandResult {
 }
 
 impl CommandResult {
+    #[inline]
     fn without_writes(outcome: CommandOutcome, reply: Reply) -> CommandResult {
         CommandResult {
             outcome,

@@ -96,6 +96,7 @@ impl Task {
         }
     }
 
+    #[inline]
     pub fn as_call(&self) -> Call<'_> {
         Call {
             spec: self.spec,
@@ -103,6 +104,7 @@ impl Task {
         }
     }
 
+    #[inline]
     pub(crate) fn queued_commands(&self) -> Option<&QueuedCommands> {
         match &self.kind {
             TaskKind::Transaction(queue) | TaskKind::Batch(queue) => Some(queue),
@@ -278,6 +280,7 @@ impl Task {
         self.step.as_ref().map(|it| it.options).unwrap_or_default()
     }
 
+    #[inline]
     pub(crate) fn step_state_mut(&mut self) -> &mut StepState {
         self.step.get_or_insert_default()
     }
@@ -313,6 +316,7 @@ impl Task {
         requester.is_none_or(|it| it.allows_retry(after_failure))
     }
 
+    #[inline]
     pub(crate) fn is_abandoned_by_client(&self) -> bool {
         self.requester.as_ref().is_some_and(Requester::is_abandoned)
     }

@@ -31,11 +31,13 @@ pub(super) struct Counting {
 }
 
 impl Counting {
+    #[inline]
     pub(crate) fn is_refused(&self) -> bool {
         self.skipped.is_some()
     }
 
     /// Returns the number of bytes received of the current large argument.
+    #[inline]
     pub(crate) fn held(&self) -> usize {
         self.large.as_ref().map_or(0, |(bytes, _)| bytes.len())
     }

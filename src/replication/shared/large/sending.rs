@@ -41,6 +41,7 @@ pub(crate) struct LargeCommandGuard<'a> {
 
 impl LargeTransfers {
     /// Whether a delta is too large for one message, or has values that the peer must fetch separately.
+    #[inline]
     pub(crate) fn is_large(&self, delta: &Delta) -> bool {
         delta.approx_bytes() > self.max_message_bytes() || has_local_large_value(delta)
     }
@@ -237,6 +238,7 @@ impl LargeTransfers {
         budget.force(bytes.len()).attach(bytes)
     }
 
+    #[inline]
     fn max_message_bytes(&self) -> usize {
         self.core.replica.large_values().size_thresholds().message
     }
@@ -263,6 +265,7 @@ impl Drop for LargeCommandGuard<'_> {
     }
 }
 
+#[inline]
 fn has_local_large_value(delta: &Delta) -> bool {
     let mut pieces = delta
         .large_values()

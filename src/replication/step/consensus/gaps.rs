@@ -102,6 +102,7 @@ pub(super) async fn try_sync_disks_on_nodes(
 impl Consensus {
     /// If intents of `from` wait behind a gap, returns a future that resolves after they are stored. A step's outcome must not
     /// overtake its intent: it would be ignored, and later patches would then lack their base.
+    #[inline]
     pub fn wait_for_delayed_intents(
         &self,
         from: NodeId,

@@ -397,6 +397,7 @@ impl KeyLocks {
             .any(|doubts| doubts.contains_key(intent_id))
     }
 
+    #[inline]
     pub(crate) fn has_undecided_intent_locks(&self, region: Region) -> bool {
         self.table.lock().doubts.contains_key(&region)
     }
