@@ -7,7 +7,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `words` | counts in words |
+//! | `counts` | counts in words |
 //! | `probe` | tries each coordinator, for `/ready` and `DYNAMO.READY` |
 //! | `scrape` | the metrics |
 //! | `operate` | commands that need no other node: members, hints, layouts, backups |
@@ -15,6 +15,7 @@
 //! | `inspect` | gathers events, slow commands and siblings from all nodes |
 //! | `port` | HTTP: metrics, health and the console |
 
+mod counts;
 mod inspect;
 mod operate;
 mod port;
@@ -23,7 +24,6 @@ mod scrape;
 pub mod survey;
 #[cfg(test)]
 mod testing;
-mod words;
 
 use std::sync::Arc;
 

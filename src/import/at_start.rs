@@ -9,9 +9,9 @@ use std::time::Instant;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 
-use super::client::Entrance;
 use super::copier::Copier;
 use super::directory::StateDirectory;
+use super::entrance::Entrance;
 use super::error::{ImportError, Result};
 use super::input::Input;
 use super::job::{Job, PAUSE};

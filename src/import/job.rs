@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use indicatif::ProgressBar;
 
-use super::client::Entrance;
+use super::entrance::Entrance;
 use super::error::{ImportError, Result};
 use super::options::{Import, ImportOrigin};
 use super::target::TargetFacts;

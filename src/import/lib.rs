@@ -16,20 +16,20 @@
 
 mod at_start;
 mod batch;
-mod client;
 mod copier;
 mod directory;
+mod entrance;
 mod error;
 mod error_code;
 mod expiry;
 mod file;
-mod follow;
 mod footprint;
 mod index_definitions;
 mod input;
 mod job;
 mod libraries;
 mod link;
+mod live;
 mod logged_modules;
 mod logged_streams;
 mod options;
@@ -58,9 +58,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::at_start::load_at_start;
-pub use self::client::{Connection, Entrance, is_true};
 use self::copier::Copier;
 use self::directory::{ImportIdentity, StateDirectory};
+pub use self::entrance::{Connection, Entrance, is_true};
 use self::error::{ImportError, Result};
 pub use self::error_code::ErrorCode;
 use self::input::Input;

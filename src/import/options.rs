@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::client::Entrance;
+use super::entrance::Entrance;
 use redynamo_base::glob;
 use redynamo_base::kind::Kind;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 
-use super::client::Entrance;
+use super::entrance::Entrance;
 use super::error::{ImportError, RESHARDED, Result};
 use super::error_code::ErrorCode;
 use super::wire::{

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::batch::{TargetCommand, Unit, queued, runs, schedule, write_lane};
-use super::client::{Entrance, is_true};
+use super::entrance::{Entrance, is_true};
 use super::error::{ImportError, Result};
 use super::error_code::ErrorCode;
 use super::job::Job;

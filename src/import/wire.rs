@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(crate) use super::client::BUFFER;
-use super::client::Entrance;
-pub(crate) use super::client::{Connection, host};
+pub(crate) use super::entrance::BUFFER;
+use super::entrance::Entrance;
+pub(crate) use super::entrance::{Connection, host};
 use super::error_code::ErrorCode;
 use redynamo_base::num::parse_u64;
 use redynamo_base::timeouts::cli::IMPORT_CONNECT_TIMEOUT;

@@ -152,11 +152,9 @@ fn a_coordinator_that_gets_little_cpu_time_is_replaced() {
         beside(starve, || {
             await_coordinator(third, "node-2");
             eventually("it knows", || info(first, "sick") == "slow");
-            assert!(
-                first
-                    .page("/metrics")
-                    .contains("redynamo_sick{reason=\"slow\"} 1")
-            );
+            // The node is paused several times during a scrape, and its state can change meanwhile.
+            let metric = "redynamo_sick{reason=\"slow\"} 1";
+            eventually("it reports it", || first.page("/metrics").contains(metric));
         });
         eventually("it is well", || info(first, "sick").is_empty());
     });

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::removal_loss::{RemovalLoss, removal_loss};
 use super::{find_member, int, millis, name_of, names, node_or_nil};
-use crate::words::{count_of_copies, count_of_nodes};
+use crate::counts::{count_of_copies, count_of_nodes};
 use redynamo_base::id::{Db, NodeId, Partition};
 use redynamo_cluster::{ClusterView, LayoutEditTarget, Member, Membership};
 use redynamo_commands::core::errors::DB_OUT_OF_RANGE;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::doctor::{self, Grade, findings};
 use super::{NoReport, Own, Survey, SurveyedNode};
-use crate::words::count_of_copies;
+use crate::counts::count_of_copies;
 
 /// A column's title, and the function that formats its cells.
 type Column = (&'static str, fn(&SurveyedNode, &Own) -> String);

@@ -1,7 +1,7 @@
 //! The first line of `status` and `doctor`: whether keys can be read and written, and how many more nodes may fail.
 
 use super::{Own, Survey};
-use crate::words::count_of_nodes;
+use crate::counts::count_of_nodes;
 use redynamo_replication::routing::availability::{Availability, KeyspaceCoverage};
 
 impl Own {

@@ -7,10 +7,10 @@ mod admin;
 mod backup;
 pub mod facts;
 mod host;
+mod node_server;
 mod questions;
 pub(crate) mod readiness;
 pub(crate) mod scripts;
-mod server;
 mod starting;
 pub(crate) mod tracking;
 
@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
 pub use self::admin::Admin;
-pub use self::server::{DiskSpace, Server};
+pub use self::node_server::{DiskSpace, Server};
 use crate::observe::monitor;
 use crate::shared::SharedChange;
 use redynamo_base::id::Db;

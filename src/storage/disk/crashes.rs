@@ -287,7 +287,7 @@ fn assert_seeds_keep_the_promises(seeds: u64, least_cuts: u64, cut_chance: f64) 
 
 /// The name of the test that also serves as the child process's entry point.
 const CHILD: &str =
-    "storage::disk::crashes::recovery_yields_a_prefix_of_the_commits_that_includes_all_synced_ones";
+    "disk::crashes::recovery_yields_a_prefix_of_the_commits_that_includes_all_synced_ones";
 
 #[test]
 #[ignore = "needs strace"]
