@@ -79,7 +79,7 @@ OVERVIEW = {
     ],
     "Client requests": [
         graph("Commands", "Client commands by outcome. Rejected commands were invalid or not permitted; errors ran and failed.", "ops", ("{{outcome}}", "sum by (outcome) (rate(redynamo_commands_total{S}[R]))"), stacked=True),
-        graph("Command latency", "Latency percentiles of commands on keys, over all nodes.", "s", *quantiles("redynamo_command_duration_seconds", ', class=~"read|write"')),
+        graph("Command latency", "Latency percentiles of commands on keys, scripts and transactions, over all nodes.", "s", *quantiles("redynamo_command_duration_seconds", ', class=~"read|write"')),
         graph("Failed commands", "Reads and writes refused for lack of replicas, writes with an unknown outcome, and commands refused due to overload. 0 on a healthy cluster.", "ops",
               ("reads refused", "sum(rate(redynamo_read_quorum_failures_total{S}[R]))"), ("writes refused", "sum(rate(redynamo_write_quorum_failures_total{S}[R]))"),
               ("outcome unknown", "sum(rate(redynamo_unknown_outcomes_total{S}[R]))"), ("overloaded", "sum(rate(redynamo_overloads_total{S}[R]))")),
@@ -119,6 +119,7 @@ NODE = {
     ],
     "Background work": [
         graph("Background rate limit", "Bytes per second allowed for repairs, hints and clean-ups. The limit falls when client latency exceeds its target.", "Bps", by_instance("redynamo_admission_slice_bytes{S} < 1e12")),
+        graph("Backlog of search", "Changes of documents that the search indexes have yet to follow. Searches wait for them, and writers are slowed to keep them few.", "none", by_instance("redynamo_search_backlog{S}")),
         graph("Reason for the rate limit", "The reason for the background rate limit: idle, growing, latency, floor, listening, unlimited.", "none", ("{{reason}} {{instance}}", "redynamo_admission_reason{S} == 1"), stacked=True),
         graph("Client p99 latency", "Recent p99 command latency, its baseline without background work, and its target.", "s",
               ("now {{instance}}", "redynamo_foreground_p99_seconds{S}"), ("baseline {{instance}}", "redynamo_foreground_calm_p99_seconds{S}"), ("limit {{instance}}", "redynamo_foreground_limit_p99_seconds{S}")),
@@ -144,6 +145,10 @@ INTERNALS = {
         graph("Changes of coordinator", "Coordinator terms claimed, writes that found a newer coordinator, and conditional writes that conflicted with unseen versions.", "ops",
               ("terms claimed", "sum(rate(redynamo_terms_claimed_total{S}[R]))"), ("deposed", "sum(rate(redynamo_deposals_total{S}[R]))"), ("conflicts", "sum(rate(redynamo_conflicts_total{S}[R]))")),
         graph("Partitions changing coordinator", "Partitions whose new coordinator must still consult the other owners before it executes commands.", "none", by_instance("redynamo_partitions_unsettled{S}")),
+    ],
+    "Tombstones": [
+        graph("Tombstones", "Rows kept for deleted collections and counters. They stay while a node is down.", "none", ("{{kind}}", "sum by (kind) (redynamo_tombstones{S})")),
+        graph("Search for tombstones", "Rows read in search of tombstones to remove.", "ops", ("{{instance}}", "rate(redynamo_tombstone_search_rows_total{S}[R])")),
     ],
     "Siblings": [
         graph("Siblings created", "Rows that gained siblings (concurrent values), by key type.", "ops", ("{{type}}", "sum by (type) (rate(redynamo_siblings_made_total{S}[R]))")),
@@ -181,7 +186,9 @@ CLIENTS = {
         graph("By name", "The ten commands that are called most.", "ops", ("{{cmd}}", "topk(10, sum by (cmd) (rate(redynamo_commands_total{S}[R])))"), width=12, stacked=True),
         graph("Errors by code", "Error replies by their first word.", "ops", ("{{code}}", "sum by (code) (rate(redynamo_error_replies_total{S}[R]))"), width=12),
         graph("Reads", "Latency of read commands.", "s", *quantiles("redynamo_command_duration_seconds", ', class="read"')),
-        graph("Writes", "Latency of write commands.", "s", *quantiles("redynamo_command_duration_seconds", ', class="write"')),
+        graph("Writes", "Latency of write commands, scripts and transactions.", "s", *quantiles("redynamo_command_duration_seconds", ', class="write"')),
+        graph("Commands by user", "The ten users that send most commands.", "ops", ("{{user}}", "topk(10, sum by (user) (rate(redynamo_user_commands_total{S}[R])))"), stacked=True),
+        graph("Time by user", "Mean number of a user's connections that have commands in progress, or wait because of user-rate.", "none", ("{{user}}", "topk(10, sum by (user) (rate(redynamo_user_command_seconds_total{S}[R])))"), ("waiting {{user}}", "topk(10, sum by (user) (rate(redynamo_user_rate_wait_seconds_total{S}[R])))")),
         graph("Slow log", "Commands in the slow log: SLOWLOG GET shows them, DYNAMO.TRACE explains one.", "none", by_instance("redynamo_slow_log_entries{S}")),
     ],
     "Keys": [
@@ -190,6 +197,8 @@ CLIENTS = {
         graph("Expired", "Keys deleted because they expired.", "ops", by_instance("rate(redynamo_expired_keys_total{S}[R])")),
         graph("Evicted", "Keys evicted to free space.", "ops", by_instance("rate(redynamo_evicted_keys_total{S}[R])")),
         graph("Data size and limit", "Bytes of data before compression, and the bound above which keys are evicted (0: none).", "bytes", ("{{instance}}", "redynamo_data_bytes{S}"), ("limit {{instance}}", "redynamo_data_limit_bytes{S}")),
+        graph("Data by database", "Bytes of each database on the fullest node, and its own limit (0: none).", "bytes", ("db {{db}}", "max by (db) (redynamo_database_bytes{S})"), ("limit of db {{db}}", "max by (db) (redynamo_database_limit_bytes{S})")),
+        graph("Full databases", "1 while a database refuses new data because of database-max-data.", "none", ("db {{db}}", "max by (db) (redynamo_database_limit_reached{S})")),
         graph("Messages", "Messages published, keyspace events among them.", "ops", by_instance("rate(redynamo_published_total{S}[R])")),
     ],
 }

@@ -1,4 +1,4 @@
-//! What one operation of each kind costs a single node, in counts that do not depend on the machine. `--nocapture` prints them.
+//! What one operation of each kind costs a node, in counts that do not depend on the machine. `--nocapture` prints them.
 //!
 //! The node runs in this process, whose allocator counts. Each figure is the least of several samples, which leaves out periodic work.
 
@@ -8,12 +8,15 @@
 use std::alloc::System;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::tally;
 use redynamo::cli::{self, Invocation, Surroundings};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+use support::process::{Node, eventually, program};
+use support::wire::Wire;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -23,17 +26,17 @@ const OPERATIONS_OF_SAMPLE: usize = 50;
 
 /// Commands that are sent together, in which `#` is a serial number and `~` a long list of floats. Then their allocations, the bytes
 /// that they write to files, the system calls for that, and the bytes copied, rows encoded and hashes of [`tally`].
-const COSTS: [(&str, [usize; 6]); 17] = [
+const COSTS: [(&str, [usize; 6]); 24] = [
     ("SET page:# value EX 600", [13, 125, 1, 53, 1, 6]),
-    ("GET page:#", [2, 0, 0, 53, 0, 4]),
+    ("GET page:#", [1, 0, 0, 53, 0, 4]),
     (
         "MGET page:# page:1000 page:1001 page:1002",
-        [21, 0, 0, 212, 0, 16],
+        [13, 0, 0, 212, 0, 16],
     ),
     ("INCR visits", [9, 117, 1, 74, 1, 6]),
     (
         "MULTI\nHSET login:# a 1 b 2 c 3\nEXPIRE login:# 600\nSADD team #\nEXEC",
-        [102, 492, 1, 345, 6, 24],
+        [85, 492, 1, 345, 6, 27],
     ),
     (
         "HGETALL login:#\nEXPIRE login:# 600",
@@ -50,8 +53,25 @@ const COSTS: [(&str, [usize; 6]); 17] = [
     (
         "EVAL redis.call('RPUSH',KEYS[1],ARGV[1]);redis.call('LMOVE',KEYS[1],KEYS[2],'LEFT','RIGHT');\
          redis.call('LREM',KEYS[2],1,ARGV[1]) 2 ready busy #",
-        [149, 194, 1, 251, 4, 20],
+        [107, 194, 1, 251, 4, 23],
     ),
+    ("EVAL return(1) 0", [14, 0, 0, 0, 0, 0]),
+    // A command's arguments, a collection as its reply, and the libraries.
+    (
+        "EVAL for\tat=1,10\tdo\tredis.call('EXISTS',KEYS[1],KEYS[1],'a','b',at)end 1 page:#",
+        [54, 0, 0, 794, 0, 65],
+    ),
+    (
+        "EVAL return(redis.call('HGETALL',KEYS[1])) 1 login:#",
+        [41, 0, 0, 216, 0, 7],
+    ),
+    (
+        "EVAL return(cjson.encode(cmsgpack.unpack(cmsgpack.pack(cjson.decode(ARGV[1]))))) 0 {\"a\":[1,2,3],\"b\":\"#\"}",
+        [57, 0, 0, 0, 0, 0],
+    ),
+    ("INFO server", [7, 0, 0, 0, 0, 0]),
+    ("INFO", [237, 0, 0, 0, 0, 0]),
+    ("INFO replication", [18, 0, 0, 0, 0, 0]),
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one STREAMS feed >",
         [113, 594, 1, 846, 8, 35],
@@ -80,6 +100,15 @@ const COSTS: [(&str, [usize; 6]); 17] = [
         "JSON.SET wide:# $ [~~0.5]",
         [8710, 127_354, 3, 139_286, 1537, 6151],
     ),
+];
+
+/// Commands of a pipeline of this depth in a cluster of three. Then the allocations of each at its coordinator, and at a node that
+/// forwards it and stores a copy. A task or a channel would be one.
+const CLUSTER_COSTS: [(&str, usize, [usize; 2]); 4] = [
+    ("GET page:#", 32, [1, 0]),
+    ("SET page:# value", 32, [14, 8]),
+    ("GET page:#", 1, [1, 12]),
+    ("SET page:# value", 1, [93, 50]),
 ];
 
 fn counts() -> [usize; 6] {
@@ -128,6 +157,89 @@ fn exchange(client: &mut BufReader<UnixStream>, commands: &str, line: &mut Strin
     }
 }
 
+/// Returns the hashes that a node computes in a second in which nothing is written, while a client is blocked on `keys` keys.
+fn hashes_while_blocked(socket: &Path, keys: usize) -> usize {
+    let keys = String::from_iter((0..keys).map(|n| format!(" idle:{n}")));
+    let mut client = UnixStream::connect(socket).unwrap();
+    let request = encode(&format!("BLPOP{keys} 0"));
+    client.write_all(request.as_bytes()).unwrap();
+    let (mut asker, mut line) = (
+        BufReader::new(UnixStream::connect(socket).unwrap()),
+        String::new(),
+    );
+    while !line.starts_with("total_blocking_keys:1") {
+        asker.get_mut().write_all(b"INFO clients\n").unwrap();
+        let mut lines = (&mut asker).lines().map(Result::unwrap);
+        line = lines
+            .find(|it| it.starts_with("total_blocking_keys:"))
+            .unwrap();
+    }
+    let of_a_second = |_| {
+        let before = tally::counts()[2];
+        std::thread::sleep(Duration::from_secs(1));
+        tally::counts()[2] - before
+    };
+    (0..2).map(of_a_second).min().unwrap()
+}
+
+/// Lets two further nodes join, and returns the rows of [`CLUSTER_COSTS`] that take more allocations than recorded.
+fn dearer_in_cluster(
+    client: &mut BufReader<UnixStream>,
+    dir: &Path,
+    [port, peer_port]: [u16; 2],
+) -> Vec<(&'static str, usize)> {
+    let (mut wire, mut line, mut dearer) = (Wire::to(port), String::new(), Vec::new());
+    wire.say("FLUSHALL");
+    let seed = format!("127.0.0.1:{peer_port}");
+    let mut nodes = ["second", "third"].map(|name| Node::new(dir, name, &["--join", &seed]));
+    nodes.iter_mut().for_each(|node| _ = node.serve());
+    for (role, coordinator) in ["counted", "second"].into_iter().enumerate() {
+        for port in [nodes[0].port, nodes[1].port, port] {
+            let waited = program()
+                .args(["wait", "--port", &port.to_string()])
+                .output();
+            assert!(waited.unwrap().status.success());
+        }
+        eventually("the coordinator takes over", || {
+            !wire
+                .say(&format!("DYNAMO.FAILOVER TO {coordinator}"))
+                .is_error()
+        });
+        exchange(
+            client,
+            &encode(&String::from_iter(
+                (0..32).map(|n| format!("SET page:{n} value\n")),
+            )),
+            &mut line,
+        );
+        eventually("reads have their leases", || {
+            let trace = wire.say("DYNAMO.TRACE GET page:0");
+            let mut steps = trace.field("steps").items().iter();
+            steps.any(|step| step.items()[2].text().starts_with("holds read leases"))
+        });
+        for (command, depth, recorded) in CLUSTER_COSTS {
+            let lines = (0..depth).map(|n| command.replace('#', &n.to_string()) + "\n");
+            let requests = encode(&String::from_iter(lines));
+            let allocations = |_| {
+                let before = ALLOCATOR.stats();
+                exchange(client, &requests, &mut line);
+                let after = ALLOCATOR.stats() - before;
+                (after.allocations + after.reallocations) / depth
+            };
+            let mut all = Vec::from_iter((0..SAMPLES * OPERATIONS_OF_SAMPLE).map(allocations));
+            // The least would be a sample that left its write to the next one.
+            let usual = *all
+                .select_nth_unstable(SAMPLES * OPERATIONS_OF_SAMPLE / 10)
+                .1;
+            println!("{usual} {command:?} at depth {depth}, coordinated by {coordinator}");
+            if usual > recorded[role] + recorded[role] / 5 {
+                dearer.push((command, usual));
+            }
+        }
+    }
+    dearer
+}
+
 #[test]
 fn no_operation_costs_a_fifth_more_than_recorded() {
     let dir = tempfile::tempdir().unwrap();
@@ -135,7 +247,7 @@ fn no_operation_costs_a_fifth_more_than_recorded() {
     let free = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let [port, peer_port] = free.map(|it| it.local_addr().unwrap().port());
     let words = format!(
-        "redynamo --bind 127.0.0.1 --port {port} --peer-port {peer_port} --admin-port off --io-threads 1 --dir"
+        "redynamo --bind 127.0.0.1 --port {port} --peer-port {peer_port} --admin-port off --io-threads 1 --node-name counted --dir"
     );
     let paths = [
         data.into_os_string(),
@@ -166,11 +278,24 @@ fn no_operation_costs_a_fifth_more_than_recorded() {
     let (mut client, mut line) = ((0..600).find_map(connect).unwrap(), String::new());
     let mut dearer = Vec::new();
     for (commands, recorded) in COSTS {
-        let numbers = (1_000..).take(SAMPLES * OPERATIONS_OF_SAMPLE);
-        let requests =
-            Vec::from_iter(numbers.map(|n| encode(&commands.replace('#', &n.to_string()))));
-        let mut least = [usize::MAX; 6];
-        for sample in requests.chunks(OPERATIONS_OF_SAMPLE) {
+        let is_dearer = |least: &[usize; 6]| {
+            least
+                .iter()
+                .zip(recorded)
+                .any(|(now, then)| *now > then + then / 5)
+        };
+        let (mut numbers, mut least) = (1_000.., [usize::MAX; 6]);
+        for taken in 0..2 * SAMPLES {
+            // On a busy machine, the flushes that large values cause may last through all samples, unless they get time to end.
+            if taken >= SAMPLES {
+                if !commands.contains('~') || !is_dearer(&least) {
+                    break;
+                }
+                std::thread::sleep(Duration::from_secs(2));
+            }
+            let numbers = numbers.by_ref().take(OPERATIONS_OF_SAMPLE);
+            let sample =
+                Vec::from_iter(numbers.map(|n| encode(&commands.replace('#', &n.to_string()))));
             let before = counts();
             sample
                 .iter()
@@ -180,15 +305,15 @@ fn no_operation_costs_a_fifth_more_than_recorded() {
             }
         }
         println!("{least:?} {commands:?}");
-        if least
-            .iter()
-            .zip(recorded)
-            .any(|(now, then)| *now > then + then / 5)
-        {
+        if is_dearer(&least) {
             dearer.push((commands, least));
         }
     }
+    let idle_hashes = hashes_while_blocked(&socket, 1_000);
+    let dearer_in_cluster = dearer_in_cluster(&mut client, dir.path(), [port, peer_port]);
     client.get_mut().write_all(b"SHUTDOWN\n").unwrap();
     assert!(node.join().unwrap());
     assert_eq!(dearer, []);
+    assert_eq!(dearer_in_cluster, []);
+    assert!(idle_hashes < 100, "{idle_hashes} hashes for idle keys");
 }

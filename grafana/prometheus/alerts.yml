@@ -45,7 +45,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Other nodes do not reach {{ $labels.node }}, which runs
-          description: The network between nodes is cut, in one direction at least. A minority refuses commands, except in sloppy databases, which keep conflicting writes as siblings.
+          description: The network between nodes is cut, in one direction at least. A minority refuses commands, except those that stand-ins serve. Conflicting writes are merged or kept as siblings.
           runbook_url: http://localhost:9090/user/RedynamoNetworkCut.md
 
       - alert: RedynamoQuorumAtRisk
@@ -98,11 +98,13 @@ groups:
           runbook_url: http://localhost:9090/user/RedynamoDiskNearlyFull.md
 
       - alert: RedynamoDataLimitReached
-        expr: max_over_time(redynamo_data_limit_reached{job="redynamo"}[1m]) == 1
+        expr: >-
+          max_over_time(redynamo_data_limit_reached{job="redynamo"}[1m]) == 1
+          or max_over_time(redynamo_database_limit_reached{job="redynamo"}[1m]) == 1
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses new data, because max-data is reached"
+          summary: "{{ $labels.instance }} refuses new data{{ with $labels.db }} in database {{ . }}{{ end }}, because max-data is reached"
           description: Commands that add data get OOM. Reads and deletions still work.
           runbook_url: http://localhost:9090/user/RedynamoDataLimitReached.md
 

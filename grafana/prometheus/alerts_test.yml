@@ -31,6 +31,17 @@ tests:
         exp_samples: [{labels: '{alertname="RedynamoDataLimitReached"}', value: 1}]
       - {expr: 'count(ALERTS)', eval_time: 2m30s, exp_samples: []}
 
+  - name: one database is at its own limit
+    interval: 5s
+    input_series:
+      - {series: 'redynamo_database_limit_reached{job="redynamo", instance="a:1", db="0"}', values: "0x40"}
+      - {series: 'redynamo_database_limit_reached{job="redynamo", instance="a:1", db="2"}', values: "0x5 1x8 0x30"}
+    promql_expr_test:
+      - expr: count by (alertname, db) (ALERTS{alertstate="firing"})
+        eval_time: 1m10s
+        exp_samples: [{labels: '{alertname="RedynamoDataLimitReached", db="2"}', value: 1}]
+      - {expr: 'count(ALERTS)', eval_time: 2m30s, exp_samples: []}
+
   - name: a slow node, and a wrong clock, which has an alert of its own
     interval: 5s
     input_series:

@@ -1,4 +1,4 @@
-//! Gathers from all nodes what each knows only of itself: its history, slow log, hot keys and siblings.
+//! Gathers from all nodes what each knows only of itself: its history, slow log, hot keys, usage and siblings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,12 @@ use tokio::time::{sleep, timeout};
 use crate::operate::{self, hot_keys, name_of, slow_with_steps};
 use crate::scrape::metrics;
 use crate::survey::overview;
+use crate::usage;
 use redynamo_base::history::{self, HISTORY, HistoryEvent, HistoryKind};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::kind::Kind;
 use redynamo_base::timeouts::server::{SIBLINGS_CALL_SLICE, SIBLINGS_PAGE_TIMEOUT};
+use redynamo_cluster::QUOTAS;
 use redynamo_commands::core::operator::Inspection;
 use redynamo_commands::{Call, Session};
 use redynamo_peer::env::blocking;
@@ -42,7 +44,7 @@ pub(crate) fn start_inspection(
     let needed: &[&[&'static str]] = match asked {
         Inspection::Overview => &[&["DYNAMO.STATUS"]],
         Inspection::Activity => &[&["DYNAMO.SLOW"], &["DYNAMO.HOT"]],
-        Inspection::Siblings { .. } => &[&["SCAN", "0"]],
+        Inspection::Siblings { .. } | Inspection::Largest { .. } => &[&["SCAN", "0"]],
         _ => &[],
     };
     for words in needed {
@@ -64,6 +66,24 @@ pub(crate) fn start_inspection(
                 cursor,
                 in_collections,
             } => siblings(&server, &session, cursor, in_collections).await,
+            Inspection::Usage => {
+                let (answers, missing) = ask_all(&server, InspectRequest::Usage).await;
+                usage::total_usage(&server, &answers, missing).into()
+            }
+            Inspection::Largest {
+                prefix,
+                count,
+                samples,
+            } => {
+                let db = session.db;
+                let request = InspectRequest::Largest {
+                    db,
+                    prefix,
+                    samples,
+                };
+                let (answers, missing) = ask_all(&server, request).await;
+                usage::total_largest(&answers, count, missing).into()
+            }
         }
     }))
 }
@@ -95,6 +115,12 @@ pub(crate) async fn answer(server: &Server, request: InspectRequest) -> Reply {
             from,
             in_collections,
         } => local_siblings(server, region, from, in_collections).await,
+        InspectRequest::Usage => usage::local_usage(server),
+        InspectRequest::Largest {
+            db,
+            prefix,
+            samples,
+        } => usage::local_largest(server, db, prefix, samples).await,
         InspectRequest::Writers { names } => {
             for (actor, name) in names {
                 HISTORY.record_writer(actor, String::from_utf8_lossy(&name).into_owned());
@@ -108,12 +134,19 @@ async fn ask(server: &Server, id: NodeId, request: InspectRequest) -> Result<Rep
     let node = server.node();
     let (name, is_live) = {
         let view = node.executor.view().load();
-        (name_of(&view, id), view.is_live(id))
+        let is_new = matches!(
+            request,
+            InspectRequest::Usage | InspectRequest::Largest { .. }
+        );
+        (
+            name_of(&view, id),
+            view.is_live(id) && (!is_new || view.supports(id, QUOTAS)),
+        )
     };
     let limit = match request {
         _ if id == node.me => return Ok(answer(server, request).await),
         _ if !is_live => return Err(Unreachable(name)),
-        InspectRequest::Siblings { .. } => SIBLINGS_PAGE_TIMEOUT,
+        InspectRequest::Siblings { .. } | InspectRequest::Largest { .. } => SIBLINGS_PAGE_TIMEOUT,
         _ => node.options().peer_timeout,
     };
     let call = node
@@ -163,8 +196,15 @@ async fn events(server: &Server, session: &Session, count: usize) -> Reply {
             reports.push((event, node.clone()));
         }
     }
-    if !may_run(server, session, &["CONFIG", "GET", "*"].map(Bytes::from)) {
-        reports.retain(|(event, _)| event.kind != HistoryKind::Setting.name());
+    let guarded: [(_, &[&'static str]); 2] = [
+        (HistoryKind::Setting, &["CONFIG", "GET", "*"]),
+        (HistoryKind::User, &["ACL", "USERS"]),
+    ];
+    for (kind, words) in guarded {
+        let args = Vec::from_iter(words.iter().copied().map(Bytes::from));
+        if !may_run(server, session, &args) {
+            reports.retain(|(event, _)| event.kind != kind.name());
+        }
     }
     let mut merged = history::merge(reports);
     let latest = merged.split_off(merged.len().saturating_sub(count));

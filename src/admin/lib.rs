@@ -8,14 +8,17 @@
 //! | Module | Job |
 //! |---|---|
 //! | `counts` | counts in words |
+//! | `figures` | an hour of this node's work, for charts |
 //! | `probe` | tries each coordinator, for `/ready` and `DYNAMO.READY` |
 //! | `scrape` | the metrics |
 //! | `operate` | commands that need no other node: members, hints, layouts, backups |
 //! | `survey` | the reports of all nodes: `status`, `doctor`, `top` |
-//! | `inspect` | gathers events, slow commands and siblings from all nodes |
+//! | `usage` | what databases, users and prefixes use |
+//! | `inspect` | gathers events, slow commands, usage and siblings from all nodes |
 //! | `port` | HTTP: metrics, health and the console |
 
 mod counts;
+mod figures;
 mod inspect;
 mod operate;
 mod port;
@@ -24,11 +27,13 @@ mod scrape;
 pub mod survey;
 #[cfg(test)]
 mod testing;
+mod usage;
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
+pub use self::figures::keep_figures;
 pub use self::inspect::announce_writers;
 pub use self::port::AdminPort;
 use redynamo_commands::Session;

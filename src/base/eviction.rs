@@ -1,5 +1,7 @@
 //! The eviction settings.
 
+use crate::id::Db;
+
 /// Which keys are evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvictionOrder {
@@ -69,10 +71,21 @@ impl MaxData {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+/// A database's entry in `database-max-data`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DatabaseRule {
+    pub db: Db,
+    /// `None` if the database only has a policy of its own.
+    pub max_data: Option<MaxData>,
+    /// The name of the policy, which replaces `maxmemory-policy` for this database.
+    pub policy: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EvictionRules {
     pub policy: Option<EvictionPolicy>,
     pub max_data: Option<MaxData>,
+    pub databases: Vec<DatabaseRule>,
     /// `maxmemory-samples`: the number of keys sampled when choosing a key to evict.
     pub samples: u64,
     /// `lfu-log-factor`: the higher it is, the more accesses are needed to increment a key's LFU counter.
@@ -82,8 +95,34 @@ pub struct EvictionRules {
 }
 
 impl EvictionRules {
-    /// Returns whether an eviction policy or `max-data` is set, so that the size of the data must be monitored.
+    /// Returns whether any policy or limit is set, so that the size of the data must be monitored.
     pub fn is_on(&self) -> bool {
-        self.policy.is_some() || self.max_data.is_some()
+        self.policy.is_some() || self.max_data.is_some() || !self.databases.is_empty()
+    }
+
+    /// Returns whether the keys of some database may be evicted.
+    pub fn evicts(&self) -> bool {
+        let evicts = |rule: &DatabaseRule| EvictionPolicy::named(&rule.policy).is_some();
+        self.policy.is_some() || self.databases.iter().any(evicts)
+    }
+
+    pub fn rule_of(&self, db: Db) -> Option<&DatabaseRule> {
+        self.databases.iter().find(|rule| rule.db == db)
+    }
+
+    pub fn policy_of(&self, db: Db) -> Option<EvictionPolicy> {
+        let own = self.rule_of(db);
+        own.map_or(self.policy, |rule| EvictionPolicy::named(&rule.policy))
+    }
+
+    /// Returns the rules that keep one database within its own limit. They are off if it has none.
+    pub fn of_database(&self, db: Db) -> EvictionRules {
+        let max_data = self.rule_of(db).and_then(|rule| rule.max_data);
+        EvictionRules {
+            policy: max_data.and(self.policy_of(db)),
+            max_data,
+            databases: Vec::new(),
+            ..*self
+        }
     }
 }

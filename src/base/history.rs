@@ -15,7 +15,13 @@ const EVENTS_PER_KIND: usize = 200;
 const MAX_LOG_LINES: usize = 1_000;
 const MAX_TEXT_CHARS: usize = 500;
 /// Equal reports from different nodes are one event if they are at most this far apart.
-const SAME_EVENT_MS: u64 = 10_000;
+pub const SAME_EVENT_MS: u64 = 10_000;
+/// What a client does again within this time is a repetition.
+const REPETITION_MS: u64 = 3_600_000;
+/// Precedes the client of an event. Only the client's node knows that part.
+const BY: &str = ", by ";
+/// Precedes the cause of a failover, on which its witnesses may differ.
+const BECAUSE: &str = ", because ";
 
 pub static HISTORY: History = History::new();
 
@@ -30,7 +36,7 @@ macro_rules! log_event {
 }
 pub use log_event;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryKind {
     Failover,
     /// A node started, failed or returned.
@@ -38,6 +44,9 @@ pub enum HistoryKind {
     /// A node joined or left, or partitions moved.
     Layout,
     Setting,
+    User,
+    /// A command removed or replaced whole databases, indexes, scripts or functions.
+    Flush,
     Backup,
     Disk,
 }
@@ -49,6 +58,8 @@ impl HistoryKind {
             HistoryKind::Node => "node",
             HistoryKind::Layout => "layout",
             HistoryKind::Setting => "setting",
+            HistoryKind::User => "user",
+            HistoryKind::Flush => "flush",
             HistoryKind::Backup => "backup",
             HistoryKind::Disk => "disk",
         }
@@ -64,6 +75,68 @@ pub struct HistoryEvent {
     pub text: String,
 }
 
+impl HistoryEvent {
+    /// Returns whether another node's report describes the same event.
+    fn is_same_as(&self, other: &HistoryEvent) -> bool {
+        let extends = |long: &str, short: &str| {
+            (long.strip_prefix(short)).is_some_and(|rest| rest.is_empty() || rest.starts_with(BY))
+        };
+        match (
+            self.text.split_once(BECAUSE),
+            other.text.split_once(BECAUSE),
+        ) {
+            _ if self.kind != other.kind => false,
+            (Some((one, _)), Some((other, _))) if self.kind == HistoryKind::Failover.name() => {
+                one == other
+            }
+            _ => extends(&self.text, &other.text) || extends(&other.text, &self.text),
+        }
+    }
+}
+
+/// Something that a client did.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientEvent {
+    kind: HistoryKind,
+    what: String,
+    user: String,
+    address: String,
+}
+
+impl ClientEvent {
+    /// `what` must hold no key, value or secret. It is cut so that the line keeps room for the client.
+    pub fn new(kind: HistoryKind, what: &str, user: &[u8], address: &str) -> ClientEvent {
+        ClientEvent {
+            kind,
+            what: one_line(what, MAX_TEXT_CHARS / 2),
+            user: one_line(&String::from_utf8_lossy(user), MAX_TEXT_CHARS / 8),
+            address: one_line(address, MAX_TEXT_CHARS / 8),
+        }
+    }
+
+    pub fn remarking(mut self, remark: &str) -> ClientEvent {
+        self.what = format!("{} {remark}", self.what);
+        self
+    }
+
+    /// Logs the event, and adds it to the history.
+    pub fn record(&self) {
+        tracing::info!("{}", self.text());
+        HISTORY.record_client_event(self, wall_ms());
+    }
+
+    fn text(&self) -> String {
+        format!("{}{BY}{} at {}", self.what, self.user, self.address)
+    }
+
+    /// Ignores the port, since a program may connect anew each time.
+    fn repeats(&self, earlier: &ClientEvent) -> bool {
+        let [host, earlier_host] = [self, earlier].map(|it| it.address.rsplit_once(':'));
+        (&self.what, &self.user) == (&earlier.what, &earlier.user)
+            && host.map(|it| it.0) == earlier_host.map(|it| it.0)
+    }
+}
+
 pub struct History {
     state: Mutex<State>,
     changed: Condvar,
@@ -72,21 +145,41 @@ pub struct History {
 
 struct State {
     /// Oldest first.
-    events: VecDeque<HistoryEvent>,
+    events: VecDeque<KeptEvent>,
     /// The name of the node behind each actor id. A version names only its actor, and may outlive the node.
     writers: BTreeMap<u64, String>,
     is_saved: bool,
 }
 
+struct KeptEvent {
+    event: HistoryEvent,
+    /// For a client's event of this run: the event, and how often it had happened before.
+    repetition: Option<(ClientEvent, u64)>,
+}
+
 impl State {
-    fn push(&mut self, event: HistoryEvent) {
-        let is_of_kind = |it: &HistoryEvent| it.kind == event.kind;
+    fn push(&mut self, event: HistoryEvent, repetition: Option<(ClientEvent, u64)>) {
+        let is_of_kind = |it: &KeptEvent| it.event.kind == event.kind;
         if self.events.iter().filter(|it| is_of_kind(it)).count() >= EVENTS_PER_KIND
             && let Some(oldest) = self.events.iter().position(is_of_kind)
         {
             self.events.remove(oldest);
         }
-        self.events.push_back(event);
+        self.events.push_back(KeptEvent { event, repetition });
+    }
+
+    /// Returns how often a client's event has happened before, and removes the line of its last repetition.
+    fn take_repetitions(&mut self, event: &ClientEvent, now_ms: u64) -> Option<u64> {
+        let mut latest_first = self.events.iter().enumerate().rev();
+        let (at, before) = latest_first.find_map(|(at, kept)| {
+            let (earlier, before) = kept.repetition.as_ref()?;
+            let is_recent = now_ms.abs_diff(kept.event.at_ms) <= REPETITION_MS;
+            (is_recent && event.repeats(earlier)).then_some((at, *before))
+        })?;
+        if before > 0 {
+            self.events.remove(at);
+        }
+        Some(before + 1)
     }
 }
 
@@ -104,15 +197,29 @@ impl History {
     }
 
     pub fn record(&self, kind: HistoryKind, text: &str) {
-        let now = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
+        self.add(&mut self.state.lock(), (wall_ms(), kind, text), None);
+    }
+
+    /// Of a client that does the same again and again, keeps only the first and the latest time.
+    fn record_client_event(&self, event: &ClientEvent, now_ms: u64) {
         let mut state = self.state.lock();
-        state.push(HistoryEvent {
-            at_ms: now.as_millis() as u64,
-            kind: kind.name().to_owned(),
-            text: one_short_line(text),
-        });
+        let before = state.take_repetitions(event, now_ms).unwrap_or(0);
+        let text = match before {
+            0 | 1 => event.text(),
+            _ => format!("{} (the latest of {} times)", event.text(), before + 1),
+        };
+        let repetition = Some((event.clone(), before));
+        self.add(&mut state, (now_ms, event.kind, &text), repetition);
+    }
+
+    fn add(
+        &self,
+        state: &mut State,
+        (at_ms, kind, text): (u64, HistoryKind, &str),
+        repetition: Option<(ClientEvent, u64)>,
+    ) {
+        let (kind, text) = (kind.name().to_owned(), one_short_line(text));
+        state.push(HistoryEvent { at_ms, kind, text }, repetition);
         state.is_saved = false;
         self.changed.notify_one();
     }
@@ -120,11 +227,8 @@ impl History {
     /// Returns up to `count` of the latest events, oldest first.
     pub fn latest(&self, count: usize) -> Vec<HistoryEvent> {
         let events = &self.state.lock().events;
-        events
-            .iter()
-            .skip(events.len().saturating_sub(count))
-            .cloned()
-            .collect()
+        let latest = events.iter().skip(events.len().saturating_sub(count));
+        latest.map(|it| it.event.clone()).collect()
     }
 
     pub fn record_writer(&self, actor: u64, node_name: String) {
@@ -166,7 +270,8 @@ impl History {
     pub fn encode(&self) -> String {
         let mut state = self.state.lock();
         state.is_saved = true;
-        let (events, writers) = (state.events.clone(), state.writers.clone());
+        let events = Vec::from_iter(state.events.iter().map(|it| it.event.clone()));
+        let writers = state.writers.clone();
         drop(state);
         let events = events
             .iter()
@@ -189,18 +294,29 @@ impl History {
             if let (Some(at_ms), Some(kind), Some(text)) =
                 (line["at_ms"].as_u64(), text("kind"), text("text"))
             {
-                state.push(HistoryEvent { at_ms, kind, text });
+                state.push(HistoryEvent { at_ms, kind, text }, None);
             }
             state
                 .writers
                 .extend(line["actor"].as_u64().zip(text("node")));
         }
-        later.into_iter().for_each(|event| state.push(event));
+        for kept in later {
+            state.push(kept.event, kept.repetition);
+        }
     }
 }
 
+fn wall_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default().as_millis() as u64
+}
+
 fn one_short_line(text: &str) -> String {
-    let kept = text.chars().take(MAX_TEXT_CHARS);
+    one_line(text, MAX_TEXT_CHARS)
+}
+
+fn one_line(text: &str, max_chars: usize) -> String {
+    let kept = text.chars().take(max_chars);
     kept.map(|it| if it.is_control() { ' ' } else { it })
         .collect()
 }
@@ -212,8 +328,13 @@ pub fn merge(mut reports: Vec<(HistoryEvent, String)>) -> Vec<(HistoryEvent, Vec
     for (event, node) in reports {
         let start = merged.partition_point(|(it, _)| event.at_ms - it.at_ms > SAME_EVENT_MS);
         let mut recent = merged.iter_mut().skip(start);
-        match recent.find(|(it, nodes)| it.text == event.text && !nodes.contains(&node)) {
-            Some((_, nodes)) => nodes.push(node),
+        match recent.find(|(it, nodes)| it.is_same_as(&event) && !nodes.contains(&node)) {
+            Some((known, nodes)) => {
+                nodes.push(node);
+                if event.text.starts_with(&known.text) {
+                    known.text = event.text;
+                }
+            }
             None => merged.push((event, vec![node])),
         }
     }
@@ -251,6 +372,54 @@ mod tests {
         assert_eq!(
             Vec::from_iter(shown),
             ["0 down ab", "9 up a", "20 down ab", "60000 down c"]
+        );
+    }
+
+    #[test]
+    fn reports_merge_if_only_one_names_the_client_or_their_causes_differ() {
+        let reports = [
+            ("setting", "x was set", "a"),
+            ("setting", "x was set, by ann at h:1", "b"),
+            ("setting", "x was set, by bob at h:2", "c"),
+            ("failover", "from d to a, because d stopped", "a"),
+            ("failover", "from d to a, because d was away", "b"),
+            ("failover", "from d to c, because d stopped", "c"),
+        ];
+        let reports = (0..).zip(reports).map(|(at_ms, (kind, text, node))| {
+            let (kind, text) = (kind.into(), text.into());
+            (HistoryEvent { at_ms, kind, text }, node.to_owned())
+        });
+        let merged = merge(reports.collect()).into_iter();
+        assert_eq!(
+            Vec::from_iter(merged.map(|(it, nodes)| format!("{} {}", nodes.concat(), it.text))),
+            [
+                "ab x was set, by ann at h:1",
+                "c x was set, by bob at h:2",
+                "ab from d to a, because d stopped",
+                "c from d to c, because d stopped"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_client_that_repeats_itself_takes_two_lines() {
+        let history = History::new();
+        let flush = |at_ms: u64, user: &str| {
+            let address = format!("h:{}", at_ms % 1_000);
+            let event = ClientEvent::new(HistoryKind::Flush, "FLUSHALL", user.as_bytes(), &address);
+            history.record_client_event(&event, at_ms);
+        };
+        flush(0, "in\ntern");
+        (1..=500).for_each(|at_ms| flush(at_ms, "tests"));
+        flush(501 + REPETITION_MS, "tests");
+        assert_eq!(
+            Vec::from_iter(history.latest(9).into_iter().map(|it| it.text)),
+            [
+                "FLUSHALL, by in tern at h:0",
+                "FLUSHALL, by tests at h:1",
+                "FLUSHALL, by tests at h:500 (the latest of 500 times)",
+                "FLUSHALL, by tests at h:501"
+            ]
         );
     }
 

@@ -22,16 +22,19 @@
 //! | requests queued behind large work | 65,536 | refused; anti-entropy repairs |
 //! | deltas replicated after their reply | 65,536, or 128 MiB | dropped; anti-entropy repairs |
 //! | changes waiting for the store | 64 MiB | clients and peers are not read |
+//! | changes waiting for the search indexes | a quarter of a second's work, and 4,096 | writers of documents wait |
 //! | requests to one peer | 64 MiB unsent, 65,536 unanswered | fail at once, as not sent |
 //! | answers to one peer | 16 MiB | its requests are not read |
 //! | peer handshakes; scrapes of metrics | 64, of 5 s each | the listener's backlog |
 //! | rows to fetch after a missed update | 256 at once, 65,536 noted | not acknowledged; anti-entropy repairs |
+//! | applied steps that a node keeps while it catches up | 2 MiB | a new coordinator compares rows instead |
 //! | stored hints | `hint-limit` | no hint; the whole region is handed off |
 //! | hints in flight to one owner | 256 KiB | the next window waits |
 //! | pages of a sync with one peer | 4 regions, 16 in a catch-up; one page each | the next waits |
 //! | blocking work | 32 threads | waits; each caller has one piece at a time |
 //! | expired keys; purged rows | 200; 1,000 per iteration and region | the next iteration, 0.1 s later |
-//! | published messages that a peer has not confirmed | 8 MiB | the oldest are dropped; the peer disconnects its subscribers |
+//! | messages that a live peer has not confirmed | 2 MiB from `PUBLISH`; 8 MiB from writes | their senders wait |
+//! | all messages for one peer | 512 MiB; 8 MiB while it is down | the oldest are dropped; the peer disconnects its subscribers |
 //! | lines of `MONITOR` of one script; in transit to peers | 8 MiB each | left out, and logged |
 //! | changed keys for polling peers; invalidations for one client | 8 MiB each | all keys are invalidated |
 //! | tracked keys | `tracking-table-max-keys`; 1/16 of `maxmemory` | some are invalidated |
@@ -126,3 +129,6 @@ pub fn shrink_in_this_thread() {
 pub fn are_shrunk() -> bool {
     ARE_SHRUNK.get()
 }
+
+/// The bytes of applied steps that a node keeps for a new coordinator while it is catching up. Beyond that, the oldest are dropped.
+pub const MAX_RECENT_STEP_BYTES: usize = 2 << 20;

@@ -33,6 +33,17 @@ impl Rng {
         items.get(self.below(items.len() as u64) as usize)
     }
 
+    /// Picks an item with a chance that is proportional to its weight. Returns `None` if all weights are 0.
+    pub fn pick_by_weight<T: Copy>(&mut self, items: &[(T, u64)]) -> Option<(T, u64)> {
+        let weights = items.iter().map(|(_, weight)| *weight);
+        let mut rest = self.below(weights.fold(0, u64::saturating_add).max(1));
+        items.iter().copied().find(|(_, weight)| {
+            let is_picked = rest < *weight;
+            rest = rest.saturating_sub(*weight);
+            is_picked
+        })
+    }
+
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for i in (1..items.len()).rev() {
             items.swap(i, self.below(i as u64 + 1) as usize);

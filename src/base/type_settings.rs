@@ -1,4 +1,4 @@
-//! Settings that commands read: the trimming and deduplication of streams, and the defaults of Bloom filters.
+//! Settings that commands read: the trimming and deduplication of streams, the defaults of Bloom filters, and vector search.
 
 use std::ops::RangeInclusive;
 
@@ -10,6 +10,8 @@ pub struct TypeSettings {
     /// The default deduplication window of a new stream.
     pub window: IdempotencyWindow,
     pub bloom: BloomDefaults,
+    /// `search-exact-vectors`: whether fields that are declared approximate are searched exactly too.
+    pub has_exact_vectors: bool,
 }
 
 /// The parameters of a new Bloom filter that its command does not give.
@@ -57,6 +59,7 @@ impl Default for TypeSettings {
                 capacity: 100,
                 expansion: 2,
             },
+            has_exact_vectors: false,
         }
     }
 }

@@ -41,14 +41,15 @@ impl Version {
     fn put(&self, out: &mut impl BufMut) {
         self.dot.put(out);
         out.put_u64(self.stamp.0);
-        self.payload.put(out);
+        self.payload.put(self.dot, out);
     }
 
     fn read(reader: &mut Reader) -> Decoded<Version> {
+        let dot = Dot::read(reader)?;
         Ok(Version {
-            dot: Dot::read(reader)?,
+            dot,
             stamp: Stamp(reader.u64()?),
-            payload: Payload::read(reader)?,
+            payload: Payload::read(dot, reader)?,
         })
     }
 }

@@ -127,6 +127,13 @@ impl Clock {
             .map(|(actor, intervals)| (*actor, intervals.as_slice()))
     }
 
+    pub fn dot_count(&self) -> u64 {
+        let intervals = self.iter().flat_map(|(_, intervals)| intervals);
+        intervals.fold(0, |count, (low, high)| {
+            count.saturating_add(high - low).saturating_add(1)
+        })
+    }
+
     /// Returns the total number of intervals, a measure of the clock's size.
     pub fn interval_count(&self) -> usize {
         self.iter().map(|(_, intervals)| intervals.len()).sum()

@@ -6,8 +6,8 @@
 //! `value = base + Σ over shares (sum − latest recorded sum)`. If a share has several live versions, the highest dot counts. A
 //! version at or before the recorded dot contributes nothing.
 //!
-//! If only one coordinator ever writes a key, SET and DEL leave no metadata. Otherwise they record the sums of the other actors'
-//! shares (in a counter tombstone, or a value's `seen`), and those records are never garbage-collected.
+//! SET and DEL record a share (in a counter tombstone, or a value's `seen`) only if it may have increments that they have not
+//! seen. A tombstone is collected once no member can bring such a share back.
 
 use bytes::BufMut;
 use smallvec::SmallVec;

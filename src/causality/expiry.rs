@@ -34,6 +34,16 @@ impl Deadline {
         }
     }
 
+    /// Returns the deadline of data that is visible at `now`. If this one has passed, the data was written after it.
+    #[inline]
+    pub fn unless_passed(self, now: u64) -> Deadline {
+        if self < Deadline::At(now) {
+            Deadline::Never
+        } else {
+            self
+        }
+    }
+
     /// Returns the write time up to which this deadline hides a row's `versions` once it has passed. That is the deadline itself,
     /// unless EXPIRE met versions from a clock that was ahead of it. The expiry then has their stamp, so that they expire too.
     #[inline]
@@ -70,16 +80,45 @@ pub const WHOLE_KEY: Dot = Dot {
     counter: 0,
 };
 
+/// A sentinel in `Expiry::generations` that marks an expiry which no client has asked for. It repeats the deadline that a write
+/// found, in case a concurrent removal takes the original away.
+pub const INHERITED: Dot = Dot {
+    actor: ActorId(0),
+    counter: 1,
+};
+
+impl Expiry {
+    /// Creates an [`INHERITED`] expiry for the whole key.
+    pub fn inherited(deadline: Deadline) -> Expiry {
+        Expiry {
+            deadline: deadline.ms(),
+            generations: vec![WHOLE_KEY, INHERITED],
+        }
+    }
+
+    #[inline]
+    pub fn is_inherited(&self) -> bool {
+        self.generations.contains(&INHERITED)
+    }
+
+    /// Returns whether the expiry applies to collections, and to counters without a base value.
+    #[inline]
+    pub fn is_key_level(&self) -> bool {
+        self.generations.is_empty() || self.generations.contains(&WHOLE_KEY)
+    }
+}
+
+/// Returns the deadline that wins among concurrent expiries. Inherited ones count only if there is no other.
+#[inline]
+fn winning_deadline<'a>(expiries: impl Iterator<Item = &'a Expiry>) -> Option<Deadline> {
+    let ranked = expiries.map(|it| (!it.is_inherited(), Deadline::from(it.deadline)));
+    ranked.max().map(|(_, deadline)| deadline)
+}
+
 /// Returns the key-level deadline, which applies to collections and to counters without a base value.
 #[inline]
 pub fn key_level_deadline(versions: &[Version]) -> Deadline {
-    let binds =
-        |expiry: &&Expiry| expiry.generations.is_empty() || expiry.generations.contains(&WHOLE_KEY);
-    expiries(versions)
-        .filter(binds)
-        .map(|expiry| Deadline::from(expiry.deadline))
-        .max()
-        .unwrap_or(Deadline::Never)
+    winning_deadline(expiries(versions).filter(|it| it.is_key_level())).unwrap_or(Deadline::Never)
 }
 
 /// Returns the write time up to which a key's elements have expired with it, given the versions of its head row.
@@ -98,10 +137,7 @@ pub fn dot_of_last_ttl_reset(version: &Version, value: &Value) -> Dot {
 #[inline]
 pub fn value_deadline(version: &Version, value: &Value, versions: &[Version]) -> Deadline {
     let generation = dot_of_last_ttl_reset(version, value);
-    expiries(versions)
-        .filter(|expiry| expiry.generations.contains(&generation))
-        .map(|expiry| Deadline::from(expiry.deadline))
-        .max()
+    winning_deadline(expiries(versions).filter(|it| it.generations.contains(&generation)))
         .unwrap_or_else(|| value.deadline.into())
 }
 
@@ -117,13 +153,16 @@ pub fn latest_deadline(versions: &[Version]) -> Deadline {
     values.max().unwrap_or_else(|| key_level_deadline(versions))
 }
 
-fn expiries(versions: &[Version]) -> impl Iterator<Item = &Expiry> {
-    versions
-        .iter()
-        .filter_map(|version| match &version.payload {
-            Payload::Expiry(expiry) => Some(expiry),
-            _ => None,
-        })
+/// Returns the write time up to which a row's counter shares have expired at `now`. Shares that outlive all values are a counter
+/// without a base value from then on.
+pub fn shares_expired_up_to_ms(versions: &[Version], now: u64) -> Option<u64> {
+    let with_values = latest_deadline(versions).expiry_cutoff_ms_if_passed(versions, now)?;
+    Some(with_values).max(elements_expired_up_to_ms(versions, now))
+}
+
+#[inline]
+pub fn expiries(versions: &[Version]) -> impl Iterator<Item = &Expiry> {
+    versions.iter().filter_map(|it| it.payload.expiry())
 }
 
 #[cfg(test)]

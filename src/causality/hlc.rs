@@ -20,9 +20,10 @@ impl Stamp {
         Stamp(Stamp::first_in_ms(ms).0 | 0xffff)
     }
 
+    /// Returns the next even stamp. A counter share may then set the lowest bit without changing the order of writes.
     #[inline]
     pub fn next(self) -> Stamp {
-        Stamp(self.0.saturating_add(1))
+        Stamp((self.0 | 1).saturating_add(1))
     }
 
     /// Returns the wall time in milliseconds.
@@ -56,7 +57,7 @@ impl Hlc {
     #[inline]
     pub fn tick(&self, now: u64) -> Moment {
         let floor = Stamp::first_in_ms(now).0;
-        let next = |last: u64| floor.max(last.saturating_add(1));
+        let next = |last: u64| floor.max(Stamp(last).next().0);
         let (Ok(last) | Err(last)) = self.0.fetch_update(Relaxed, Relaxed, |it| Some(next(it)));
         let stamp = Stamp(next(last));
         Moment { now, stamp }

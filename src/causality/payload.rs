@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 
 use super::clock::Clock;
 use super::counter::CancelledIncrements;
+use super::decimal::{Decimal, share_to_value, value_to_share};
 use super::dot::{Dot, put_dots, read_dots};
 use super::score::ScoreAfterIncrement;
 use super::text::StringData;
@@ -50,6 +51,24 @@ impl Payload {
         self.value_data().map_or(0, StringData::approx_bytes)
     }
 
+    #[inline]
+    pub fn expiry(&self) -> Option<&Expiry> {
+        match self {
+            Payload::Expiry(expiry) => Some(expiry),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub fn is_inherited_expiry(&self) -> bool {
+        self.expiry().is_some_and(Expiry::is_inherited)
+    }
+
+    #[inline]
+    pub fn is_decimal_share(&self) -> bool {
+        matches!(self, Payload::Share(share) if share.is_decimal())
+    }
+
     pub fn is_tombstone(&self) -> bool {
         matches!(
             self,
@@ -90,11 +109,32 @@ pub struct CounterShare {
     pub first: Option<Dot>,
     /// The sum so far, in 128 bits so that no merge order can overflow it. For a sorted-set score, the bits of an `f64`.
     pub sum: i128,
-    /// For a sorted-set member, the score after the last increment.
-    pub reached: Option<ScoreAfterIncrement>,
+    /// The result of the last increment, unless the share counts integers.
+    pub reached: Option<Reached>,
+}
+
+/// The result of a share's last increment, which also tells what the share counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reached {
+    Score(ScoreAfterIncrement),
+    /// The share's sum is a [`Decimal`] too. Only release 0.4.0 reads the result.
+    Decimal(Decimal),
 }
 
 impl CounterShare {
+    #[inline]
+    pub fn is_decimal(&self) -> bool {
+        matches!(self.reached, Some(Reached::Decimal(_)))
+    }
+
+    #[inline]
+    pub fn score(&self) -> Option<ScoreAfterIncrement> {
+        match self.reached {
+            Some(Reached::Score(score)) => Some(score),
+            _ => None,
+        }
+    }
+
     pub fn new(first: Option<Dot>, sum: i128) -> Self {
         CounterShare {
             first,
@@ -126,11 +166,16 @@ const SHARE_OF_SCORE: u8 = 9;
 const LARGE_VALUE: u8 = 10;
 
 impl Payload {
-    /// Encodes a type tag, then the content.
-    pub fn put(&self, out: &mut impl BufMut) {
+    /// Encodes a type tag, then the content, for the version `dot`.
+    pub fn put(&self, dot: Dot, out: &mut impl BufMut) {
         match self {
             Payload::Value(value) => put_value(value, out),
-            Payload::Share(share) => put_share(share, out),
+            Payload::Share(share) => match share.reached {
+                Some(Reached::Decimal(result)) => {
+                    put_value(&share_to_value(dot, share, result), out)
+                }
+                _ => put_share(share, out),
+            },
             Payload::CounterTombstone(seen) => {
                 out.put_u8(COUNTER_TOMBSTONE);
                 seen.put(out);
@@ -148,29 +193,32 @@ impl Payload {
     }
 
     /// Decodes the output of [`Payload::put`].
-    pub fn read(reader: &mut Reader) -> Decoded<Payload> {
+    pub fn read(dot: Dot, reader: &mut Reader) -> Decoded<Payload> {
         let share = |first, sum| Payload::Share(CounterShare::new(first, sum));
         Ok(match reader.u8()? {
             VALUE => Payload::Value(Value::without_expiry(reader.bytes()?)),
-            tag @ (VALUE_WITH_METADATA | LARGE_VALUE) => Payload::Value(Value {
-                data: match tag {
-                    LARGE_VALUE => StringData::decode(reader)?,
-                    _ => reader.bytes()?.into(),
-                },
-                deadline: read_deadline(reader)?,
-                generation: read_optional_dot(reader)?,
-                seen: CancelledIncrements::read(reader)?,
-            }),
+            tag @ (VALUE_WITH_METADATA | LARGE_VALUE) => {
+                let value = Value {
+                    data: match tag {
+                        LARGE_VALUE => StringData::decode(reader)?,
+                        _ => reader.bytes()?.into(),
+                    },
+                    deadline: read_deadline(reader)?,
+                    generation: read_optional_dot(reader)?,
+                    seen: CancelledIncrements::read(reader)?,
+                };
+                value_to_share(dot, &value).map_or(Payload::Value(value), Payload::Share)
+            }
             SHARE_FIRST => share(None, reader.signed()?.into()),
             SHARE => share(Some(Dot::read(reader)?), reader.signed()?.into()),
             SHARE_WIDE => share(read_optional_dot(reader)?, reader.i128()?),
             SHARE_OF_SCORE => Payload::Share(CounterShare {
                 first: read_optional_dot(reader)?,
                 sum: reader.u64()?.into(),
-                reached: Some(ScoreAfterIncrement {
+                reached: Some(Reached::Score(ScoreAfterIncrement {
                     score: reader.u64()?,
                     beside: reader.u64()?,
-                }),
+                })),
             }),
             COUNTER_TOMBSTONE => Payload::CounterTombstone(CancelledIncrements::read(reader)?),
             EXPIRY => Payload::Expiry(Expiry {
@@ -205,7 +253,7 @@ fn put_value(value: &Value, out: &mut impl BufMut) {
 }
 
 fn put_share(share: &CounterShare, out: &mut impl BufMut) {
-    if let Some(ScoreAfterIncrement { score, beside }) = share.reached {
+    if let Some(ScoreAfterIncrement { score, beside }) = share.score() {
         out.put_u8(SHARE_OF_SCORE);
         put_optional_dot(share.first, out);
         [share.sum as u64, score, beside]
@@ -297,7 +345,7 @@ pub(crate) mod tests {
                     Payload::Share(CounterShare {
                         first,
                         sum: sum.into(),
-                        reached: Some(ScoreAfterIncrement { score, beside }),
+                        reached: Some(Reached::Score(ScoreAfterIncrement { score, beside })),
                     })
                 }
             ),
@@ -317,17 +365,17 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn payload_encoding_round_trips(payload in any_payload()) {
+        fn payload_encoding_round_trips(dot in any_dot(), payload in any_payload()) {
             let mut out = Vec::new();
-            payload.put(&mut out);
+            payload.put(dot, &mut out);
             let mut reader = Reader::new(out.into());
-            prop_assert_eq!(Payload::read(&mut reader), Ok(payload));
+            prop_assert_eq!(Payload::read(dot, &mut reader), Ok(payload));
             prop_assert_eq!(reader.finish(), Ok(()));
         }
 
         #[test]
-        fn any_bytes_decode_to_a_payload_or_an_error(raw: Vec<u8>) {
-            let _ = Payload::read(&mut Reader::new(raw.into()));
+        fn any_bytes_decode_to_a_payload_or_an_error(dot in any_dot(), raw: Vec<u8>) {
+            let _ = Payload::read(dot, &mut Reader::new(raw.into()));
         }
     }
 }

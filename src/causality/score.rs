@@ -40,7 +40,7 @@ pub fn hash_dots_except(versions: &[Version], excluded: Option<Dot>) -> u64 {
 pub fn score_of(versions: &[Version], base: Option<f64>) -> f64 {
     let mut shares = versions
         .iter()
-        .filter_map(|version| Some((version.dot, counter_share_of(version)?.1.reached?)))
+        .filter_map(|version| Some((version.dot, counter_share_of(version)?.1.score()?)))
         .peekable();
     if shares.peek().is_none() {
         return base.unwrap_or(0.0);
@@ -66,7 +66,7 @@ pub fn add_scores(score: f64, more: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::payload::{CounterShare, Payload, Value};
+    use super::super::payload::{CounterShare, Payload, Reached, Value};
     use super::super::{Cell, Stamp};
     use super::*;
     use redynamo_base::id::ActorId;
@@ -75,7 +75,7 @@ mod tests {
         let share = CounterShare {
             first: None,
             sum: sum.to_bits().into(),
-            reached: Some(reached),
+            reached: Some(Reached::Score(reached)),
         };
         Version {
             dot: Dot::new(ActorId(actor), counter),

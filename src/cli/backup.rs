@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::client::{NodeClient, field, is_true, items, text};
+use super::client::{NodeClient, field, int, is_true, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use redynamo_commands::core::known_error::KnownError;
 use redynamo_node::{BackupCoverage, BackupStage};
@@ -16,10 +16,15 @@ use redynamo_resp::Reply;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) const RESTORE_USAGE: &str =
-    "NAME [missing|replace|users|settings] [match PATTERN] [partial]";
+    "NAME [missing|replace|users|settings] [match PATTERN] [partial] [--db NUMBER] [--dry-run]";
 
 /// The counters reported by a restore in `missing` or `replace` mode.
-const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
+const KEY_COUNTS: &[&str] = &[
+    "keys-written",
+    "keys-existing",
+    "keys-ended",
+    "keys-forbidden",
+];
 
 /// The outcome of a backup or a restore.
 pub(super) struct Report {
@@ -186,22 +191,25 @@ pub(super) async fn restore(
 ) -> io::Result<Report> {
     let usage = || {
         io::Error::other(format!(
-            "redynamo restore {RESTORE_USAGE}; 'match' requires 'missing' or 'replace'"
+            "redynamo restore {RESTORE_USAGE}; 'match', --db and --dry-run require 'missing' or 'replace'"
         ))
     };
     let (name, options) = words.split_first().ok_or_else(usage)?;
-    let (columns, rest) = match options {
-        ["missing" | "anew" | "replace", "match", _, rest @ ..]
-        | ["missing" | "anew" | "replace", rest @ ..] => (Some(KEY_COUNTS), rest),
+    let (columns, mut rest) = match options {
+        ["missing" | "anew" | "replace", rest @ ..] => (Some(KEY_COUNTS), rest),
         ["users", rest @ ..] => (Some(&["users-written"][..]), rest),
         ["settings", rest @ ..] => (Some(&["settings-written"][..]), rest),
         rest => (None, rest),
     };
-    let partial = match rest {
-        [] => false,
-        ["partial"] => true,
-        _ => return Err(usage()),
-    };
+    let (mut partial, takes_keys) = (false, columns == Some(KEY_COUNTS));
+    while !rest.is_empty() {
+        partial |= rest.first() == Some(&"partial");
+        rest = match rest {
+            ["partial", rest @ ..] => rest,
+            ["match" | "db", _, rest @ ..] | ["dryrun", rest @ ..] if takes_keys => rest,
+            _ => return Err(usage()),
+        };
+    }
     let shared = is_true(&client.ask(&["DYNAMO.BACKUP"])?, "shared");
     let members = client.ask(&["DYNAMO.NODES"])?;
     let reads_all = shared || columns.is_some();
@@ -228,6 +236,13 @@ pub(super) async fn restore(
     }
     let restored = outcomes.iter().find(|one| one.error.is_none());
     if let Some(restored) = restored {
+        warnings.extend(describe_keys(&restored.status));
+        let forbidden = restored.list("forbidden").join(", ");
+        if !forbidden.is_empty() {
+            warnings.push(format!(
+                "Left out, since this user may not change them: {forbidden}"
+            ));
+        }
         let skipped = outcomes.iter().flat_map(|one| one.list("skipped"));
         warnings.extend(skipped.map(|file| format!("{file} is damaged and was left out")));
         for (what, mode) in [
@@ -261,6 +276,37 @@ pub(super) async fn restore(
         warnings,
         failure: why.map(|why| format!("the backup was not fully restored: {why}")),
     })
+}
+
+/// Returns a line for each key that a restore has skipped, or that a dry run would write.
+fn describe_keys(status: &Reply) -> Vec<String> {
+    let describe = |entry: &Reply| {
+        let key = match field(entry, "key") {
+            Reply::Bulk(key) => key.escape_ascii().to_string(),
+            other => text(other),
+        };
+        let key = format!("\"{key}\" in database {}", text(field(entry, "db")));
+        match text(field(entry, "outcome")).as_str() {
+            "due" => format!("Would write {key}"),
+            "exists" => format!("Skipped {key}: it exists"),
+            "ended" => format!("Skipped {key}: it has expired, or was deleted before the backup"),
+            _ => format!("Skipped {key}: this user may not write it"),
+        }
+    };
+    let mut lines = Vec::from_iter(items(field(status, "keys")).iter().map(describe));
+    let is_dry_run = is_true(status, "dry-run");
+    let counts = KEY_COUNTS
+        .iter()
+        .filter(|it| is_dry_run || **it != "keys-written");
+    let count: i64 = counts.filter_map(|it| int(field(status, it))).sum();
+    let unnamed = count - lines.len() as i64;
+    if unnamed > 0 {
+        lines.push(format!("{unnamed} more keys are not named here"));
+    }
+    if is_dry_run {
+        lines.push("This was a dry run: nothing was written".to_owned());
+    }
+    lines
 }
 
 fn begin(entrance: &Entrance, node: &SurveyedNode, words: &[&str]) -> io::Result<NodeClient> {

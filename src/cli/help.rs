@@ -5,7 +5,7 @@ mod man_pages;
 
 use std::fmt::Write;
 
-use super::runbooks::RUNBOOKS;
+use super::runbooks::{RUNBOOKS, SHARING, runbook_of};
 use super::{Invocation, Refusal, command, shown};
 use redynamo_config::{example, nearest_of, table};
 
@@ -84,7 +84,8 @@ It also prints files to install:
 /// Returns the topics that `redynamo help` accepts besides subcommand names.
 fn topics<'a>() -> impl Iterator<Item = &'a str> + Clone {
     let generated = GENERATED.into_iter().map(|(name, _)| -> &'a str { name });
-    generated.chain(RUNBOOKS.iter().map(|(name, _)| -> &'a str { name }))
+    let alerts = RUNBOOKS.iter().chain(&SHARING);
+    generated.chain(alerts.map(|(name, _)| -> &'a str { name }))
 }
 
 /// The usage of a command, without clap's heading.
@@ -100,11 +101,8 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     let Some(word) = words.first() else {
         return Err(shown("--help"));
     };
-    let runbook = RUNBOOKS
-        .iter()
-        .find(|page| page.0.eq_ignore_ascii_case(word));
-    if let Some((_, page)) = runbook {
-        return Ok(Invocation::Explain((*page).to_owned()));
+    if let Some(page) = runbook_of(word) {
+        return Ok(Invocation::Explain(page.to_owned()));
     }
     if let Some((_, render)) = GENERATED.iter().find(|(name, _)| name == word) {
         return Ok(Invocation::Explain(render()));
@@ -177,6 +175,38 @@ mod tests {
             }
         }
         assert!(count > RUNBOOKS.len());
+    }
+
+    #[test]
+    fn help_explains_every_alert_by_the_runbook_that_it_links_to() {
+        let alerts = include_str!("../../grafana/prometheus/alerts.yml");
+        let alerts: Vec<_> = alerts.split("- alert: ").skip(1).collect();
+        assert_eq!(alerts.len(), RUNBOOKS.len() + SHARING.len());
+        for alert in alerts {
+            let name = alert.lines().next().unwrap();
+            let Ok(Invocation::Explain(page)) = about(&[name.to_lowercase()]) else {
+                panic!("no help for {name}");
+            };
+            let title = page.lines().next().unwrap().trim_start_matches("# ");
+            assert!(alert.contains(&format!("/{title}.md")), "{name}");
+            assert!(page.contains(name), "{title} does not name {name}");
+        }
+    }
+
+    #[test]
+    fn help_explains_every_alert_that_the_manual_names() {
+        for directory in ["", "docs", "docs/runbooks"] {
+            let directory = format!("{}/{directory}", env!("CARGO_MANIFEST_DIR"));
+            let files = std::fs::read_dir(directory).unwrap();
+            let paths = files.map(|file| file.unwrap().path());
+            for page in paths.filter(|it| it.extension().is_some_and(|it| it == "md")) {
+                let text = std::fs::read_to_string(&page).unwrap();
+                let words = text.split(|c: char| !c.is_ascii_alphabetic());
+                for name in words.filter(|it| it.starts_with("Redynamo") && *it != "Redynamo") {
+                    assert!(runbook_of(name).is_some(), "{page:?}: {name}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -32,9 +32,10 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 /// Settings that each node needs its own value of, so one value for all nodes is refused.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Settings whose environment variables are not passed to the nodes, since each node gets its own value.
-const PLANNED: [&str; 7] = [
+const PLANNED: [&str; 8] = [
     "port",
     "sentinel-port",
+    "sentinel-data-port",
     "tls-port",
     "cluster-port",
     "peer-port",
@@ -192,11 +193,15 @@ fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
     };
     let peer_port = given("peer-port").then_some(config.peer_port);
     let admin_port = config.admin_port.filter(|_| given("admin-port"));
+    let data_port = config
+        .sentinel_data_port
+        .filter(|_| config.needs_sentinel_data_port);
     let ports = [
         ("port", config.port.or(Some(0))),
         ("tls-port", config.tls.port),
         ("cluster-port", config.cluster_port),
         ("sentinel-port", config.sentinel_port),
+        ("sentinel-data-port", data_port),
         ("peer-port", peer_port),
         ("admin-port", admin_port),
     ];

@@ -15,7 +15,7 @@ use super::completion::{until_compared, until_known_to_all};
 use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
 use super::survey::{Entrance, connect, named};
-use super::{backup, report, with_raw_words};
+use super::{backup, report, take_flag, take_value, with_raw_words};
 use redynamo_admin::survey::status::{bytes, duration, table};
 use redynamo_base::timeouts::cli::JOIN_TIMEOUT;
 use redynamo_commands::core::known_error::KnownError;
@@ -81,7 +81,7 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     (
         "events",
         "[COUNT]",
-        "Show the cluster's history: failovers, joins, changed settings and backups",
+        "Show the cluster's history: failovers, joins, flushes, backups, and changes of users and settings",
     ),
     (
         "report",
@@ -154,6 +154,15 @@ pub struct Order {
 impl Order {
     /// Removes and parses the subcommand's arguments from `words`, leaving the connection settings.
     pub(super) fn take(name: &str, words: &mut Vec<String>) -> Order {
+        let mut options = Vec::new();
+        if name == "restore" {
+            options.extend(
+                take_value(words, "--db")
+                    .into_iter()
+                    .flat_map(|db| ["db".to_owned(), db]),
+            );
+            options.extend(take_flag(words, "--dry-run").then(|| "dryrun".to_owned()));
+        }
         let own = words.iter().take_while(|it| !it.starts_with("--")).count();
         let has_flag = |flag: &str| words.iter().skip(own).any(|word| word == flag);
         let mut order = Order {
@@ -162,7 +171,7 @@ impl Order {
             partial: has_flag("--partial"),
             json: has_flag("--json"),
         };
-        order.words.extend(words.drain(..own));
+        order.words.extend(words.drain(..own).chain(options));
         // For backup and restore, `--partial` is an alias of the `partial` argument.
         if order.partial && matches!(name, "backup" | "restore") && own > 0 {
             order.words.push("partial".to_owned());

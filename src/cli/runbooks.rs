@@ -32,3 +32,18 @@ pages!(
     "RedynamoTooManySiblings",
     "RedynamoWritesFailing",
 );
+
+/// The alerts that share the runbook of another.
+pub(super) const SHARING: [(&str, &str); 2] = [
+    ("RedynamoDiskFillingUp", "RedynamoDiskNearlyFull"),
+    ("RedynamoNodeMissing", "RedynamoNodeSilent"),
+];
+
+/// Returns the runbook of an alert, whose name may be in any case.
+pub(super) fn runbook_of(alert: &str) -> Option<&'static str> {
+    let look_up = |table: &[(&str, &'static str)], name: &str| {
+        let found = table.iter().find(|it| it.0.eq_ignore_ascii_case(name));
+        found.map(|it| it.1)
+    };
+    look_up(RUNBOOKS, look_up(&SHARING, alert).unwrap_or(alert))
+}

@@ -30,7 +30,7 @@ pub enum DemotionReason {
     Slow,
     /// It could not reach owners that were running.
     CutOff,
-    /// Its disk stored nothing although writes were waiting.
+    /// Its disk stored or synced nothing although writes were waiting.
     StalledDisk,
     /// Its clock disagreed with those of a majority.
     WrongClock,
@@ -139,22 +139,84 @@ impl Demotion {
 
 /// The latest demotion of each member that has had one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Demotions(BTreeMap<NodeId, Demotion>);
+pub struct Demotions {
+    latest: BTreeMap<NodeId, Demotion>,
+    /// The latest report of each member that is cut off.
+    reports: BTreeMap<NodeId, ReachReport>,
+}
 
+// The reports end their message, and are left out if there are none, as for a node of 0.4.0.
 wire!(
     Demotions,
-    |it, out| Vec::from_iter(it.0.clone()).encode(out),
-    |reader| Demotions(Vec::decode(reader)?.into_iter().collect())
+    |it, out| {
+        Vec::from_iter(it.latest.clone()).encode(out);
+        if !it.reports.is_empty() {
+            Vec::from_iter(it.reports.clone()).encode(out);
+        }
+    },
+    |reader| Demotions {
+        latest: Vec::decode(reader)?.into_iter().collect(),
+        reports: match reader.remaining() {
+            0 => BTreeMap::new(),
+            _ => Vec::decode(reader)?.into_iter().collect(),
+        },
+    }
 );
+
+/// The members that a node's writes do not reach. Of two reports, the greater is the later one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct ReachReport {
+    /// The number of the demotion during which it holds.
+    number: u64,
+    revision: u64,
+    unreached: Vec<NodeId>,
+}
+
+wire!(struct ReachReport { number, revision, unreached });
 
 impl Demotions {
     pub fn get(&self, node: NodeId) -> Option<Demotion> {
-        self.0.get(&node).copied()
+        self.latest.get(&node).copied()
     }
 
     /// Returns why `node` is sick, if it is.
     pub fn active_demotion_reason(&self, node: NodeId) -> Option<DemotionReason> {
         self.get(node)?.active_demotion_reason()
+    }
+
+    /// Returns the members that the writes of `node` do not reach, if it is cut off and has named them.
+    pub fn unreached_by(&self, node: NodeId) -> Option<&[NodeId]> {
+        Some(&self.reports.get(&node)?.unreached)
+    }
+
+    /// Records which members the writes of `node` do not reach. It has no effect unless the node is cut off.
+    pub fn report_unreached(&mut self, node: NodeId, unreached: Vec<NodeId>) {
+        if let Some(Demotion { number, .. }) = self.get(node)
+            && self.unreached_by(node) != Some(&unreached)
+        {
+            let report = self.reports.entry(node).or_default();
+            *report = ReachReport {
+                number,
+                revision: report.revision.saturating_add(1),
+                unreached,
+            };
+            self.drop_outdated_reports();
+        }
+    }
+
+    /// Drops all reports, so that this node chooses coordinators as one of 0.4.0 does.
+    pub fn clear_reports(&mut self) {
+        self.reports.clear();
+    }
+
+    fn drop_outdated_reports(&mut self) {
+        self.reports.retain(|node, report| {
+            let demotion = self
+                .latest
+                .get(node)
+                .filter(|it| it.number == report.number);
+            demotion.and_then(|it| it.active_demotion_reason()) == Some(DemotionReason::CutOff)
+        });
     }
 
     /// Returns whether a slow node lately recovered without its role, and another became slow instead. Then the load is too much
@@ -166,7 +228,7 @@ impl Demotions {
     ) -> bool {
         let (in_a_row, lately) = timeouts::node::overload(failure_timeout);
         let apart = |a: u64, b: u64| Duration::from_millis(a.abs_diff(b));
-        let slow = self.0.values().filter(|it| {
+        let slow = self.latest.values().filter(|it| {
             it.reason == DemotionReason::Slow
                 && it.phase != DemotionPhase::Lifted
                 && apart(it.at_ms, now_ms) < lately
@@ -181,20 +243,27 @@ impl Demotions {
 
     /// Keeps the later state of each demotion.
     pub fn merge(&mut self, other: &Demotions) {
-        for (node, theirs) in &other.0 {
-            let own = self.0.entry(*node).or_insert(*theirs);
+        for (node, theirs) in &other.latest {
+            let own = self.latest.entry(*node).or_insert(*theirs);
             *own = (*own).max(*theirs);
         }
+        for (node, theirs) in &other.reports {
+            if self.reports.get(node) < Some(theirs) {
+                self.reports.insert(*node, theirs.clone());
+            }
+        }
+        self.drop_outdated_reports();
     }
 
     /// Drops the demotions of nodes that are not members.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.0.retain(|node, _| is_member(*node));
+        self.latest.retain(|node, _| is_member(*node));
+        self.drop_outdated_reports();
     }
 
     /// Moves `nodes` behind all others, and keeps their order among themselves equal to the usual one.
     pub fn demote(&mut self, nodes: &[NodeId], reason: DemotionReason, now_ms: u64) {
-        let latest = self.0.values().map(|it| it.number).max().unwrap_or(0);
+        let latest = self.latest.values().map(|it| it.number).max().unwrap_or(0);
         for node in nodes {
             let former = self.get(*node);
             let recent = former.filter(|it| now_ms.abs_diff(it.at_ms) < FAILURES_KEPT_MS);
@@ -212,15 +281,17 @@ impl Demotions {
                     .saturating_add(is_new_failure.into()),
                 at_ms: now_ms,
             };
-            self.0.insert(*node, demotion);
+            self.latest.insert(*node, demotion);
         }
+        self.drop_outdated_reports();
     }
 
     /// Moves the demotion of `node` on to `phase`, unless it is already further.
     pub fn advance_to_phase(&mut self, node: NodeId, phase: DemotionPhase) {
-        if let Some(demotion) = self.0.get_mut(&node) {
+        if let Some(demotion) = self.latest.get_mut(&node) {
             demotion.phase = demotion.phase.max(phase);
         }
+        self.drop_outdated_reports();
     }
 }
 
@@ -319,6 +390,7 @@ mod tests {
                     DemotionReason::RUNNING_FAULTS[reason],
                     now_ms,
                 );
+                demotions.report_unreached(NodeId(node), vec![NodeId(now_ms)]);
                 let phase = [
                     DemotionPhase::Sick,
                     DemotionPhase::Recovered,

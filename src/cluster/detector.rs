@@ -139,6 +139,8 @@ pub struct PeerDiagnosis {
 struct Peer {
     /// The local time of the peer's last reply; `None` if it never replied or has since been found down.
     at: Option<Duration>,
+    /// The time of the first reply after the peer's last outage.
+    up_since: Duration,
     /// At least one attempt to contact the peer has succeeded or failed.
     tried: bool,
     /// Milliseconds between the peer's recent replies.
@@ -216,6 +218,8 @@ impl Detector {
             if peer.intervals.len() > INTERVALS_KEPT {
                 peer.intervals.pop_front();
             }
+        } else {
+            peer.up_since = now;
         }
         (peer.doubted, peer.unsent, peer.probed, peer.tried) = (false, None, None, true);
         peer.refused = None;
@@ -289,6 +293,13 @@ impl Detector {
     pub fn sees_me_live(&self, node: NodeId, now: Duration) -> bool {
         self.sees_me_live_until(node)
             .is_some_and(|expiry| now <= expiry)
+    }
+
+    /// Returns whether `node` has responded for long enough to have found this node, if its link worked.
+    pub fn has_had_time_to_connect(&self, node: NodeId, now: Duration) -> bool {
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| now >= peer.up_since + self.timeout)
     }
 
     /// Returns until when `node` is assumed to consider this node live: one failure timeout after it last said so.

@@ -9,6 +9,7 @@
 mod change;
 mod demotions;
 mod detector;
+pub mod fitness;
 mod groups;
 pub mod layouts;
 mod member;
@@ -21,12 +22,15 @@ pub use demotions::{Demotion, DemotionPhase, DemotionReason, Demotions, HealthAs
 pub use detector::{Detector, FreeSpaceLevel, PeerDiagnosis, SuspicionCause};
 pub use detector::{Health, PeerLiveness};
 pub use layouts::{CurrentOwners, LayoutEditTarget, Layouts, Placement, ProposalError};
-pub use member::SPREADS_COORDINATORS;
 pub use member::{
-    DEMOTIONS, FEATURES, Member, MemberState, Membership, REQUIRED_FEATURES, SCANS_OF_REGIONS,
-    WATCHES,
+    APPLIED_WRITES, CLEAN_DELETIONS, DEMOTIONS, FEATURES, Member, MemberState, Membership,
+    REPORTS_REACH, REQUIRED_FEATURES, SCANS_OF_REGIONS, SHARES_CLIENTS, WATCHES,
 };
-pub use member::{MembershipDigest, has_required_features};
+pub use member::{
+    COMMAND_BATCHES, DRAWS_KEYS, ORDERS_TURNS, QUOTAS, SCRIPT_CLIENTS, SCRIPT_SEEDS,
+    SPREADS_COORDINATORS,
+};
+pub use member::{MembershipDigest, SEARCHES_IN_STEPS, SentinelPorts, has_required_features};
 pub use outlook::PeerUptimes;
 pub use outlook::PingReport;
 pub use view::ClusterView;

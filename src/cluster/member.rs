@@ -25,7 +25,53 @@ const FORMAT_WITHOUT_LAYOUTS: u8 = 2;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::supports`]). No bit is ever cleared or reused.
-pub const FEATURES: u64 = REQUIRED_FEATURES;
+pub const FEATURES: u64 = REQUIRED_FEATURES
+    | CLEAN_DELETIONS
+    | APPLIED_WRITES
+    | REPORTS_REACH
+    | SCRIPT_SEEDS
+    | SCRIPT_CLIENTS
+    | SHARES_CLIENTS
+    | DRAWS_KEYS
+    | ORDERS_TURNS
+    | QUOTAS
+    | COMMAND_BATCHES
+    | SEARCHES_IN_STEPS;
+
+/// Feature bit: the node keeps unfenced increments out of the counter shares of steps, and answers questions about deleted
+/// counters and lost copies.
+pub const CLEAN_DELETIONS: u64 = 1 << 40;
+
+/// Feature bit: the node reports which writes it has applied, and its latest steps. See rule 31 (applied writes).
+pub const APPLIED_WRITES: u64 = 1 << 41;
+
+/// Feature bit: the node takes one that is cut off as fit for the partitions whose owners it still reaches.
+pub const REPORTS_REACH: u64 = 1 << 42;
+
+/// Feature bit: the node takes a seed with a script, and understands a runner that reports a busy script.
+pub const SCRIPT_SEEDS: u64 = 1 << 43;
+
+/// Feature bit: the node takes the name and address of a script's client, after the seed.
+pub const SCRIPT_CLIENTS: u64 = 1 << 49;
+
+/// Feature bit: the node takes leases on its peers' subscriptions, and lists, kills and unblocks its clients for them.
+pub const SHARES_CLIENTS: u64 = 1 << 44;
+
+/// Feature bit: the node draws random keys for its peers.
+pub const DRAWS_KEYS: u64 = 1 << 45;
+
+/// Feature bit: the node wakes blocked clients together or on request, and keeps their retries in order.
+pub const ORDERS_TURNS: u64 = 1 << 46;
+
+/// Feature bit: the node reports what databases and users use, and keeps them within their limits.
+pub const QUOTAS: u64 = 1 << 47;
+
+/// Feature bit: the node takes the commands of several clients in one request.
+pub const COMMAND_BATCHES: u64 = 1 << 50;
+
+/// Feature bit: the node takes a step's own writes with a search, lists matches for a cursor, builds indexes with a `FILTER`, and
+/// follows `FT.CONFIG`.
+pub const SEARCHES_IN_STEPS: u64 = 1 << 52;
 
 /// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers pre-votes. Only the simulator clears it
 /// ([`super::ClusterView::has_demotions`]).
@@ -82,6 +128,17 @@ impl MemberState {
     }
 }
 
+/// A node's ports for Sentinel clients; 0 for one that it does not have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct SentinelPorts {
+    /// `sentinel-port`.
+    pub queries: u16,
+    /// `sentinel-data-port`.
+    pub data: u16,
+    /// Whether Sentinel names `data` also while the node is the master, and not only while it is a replica.
+    pub data_serves_master: bool,
+}
+
 /// A node's self-reported description and its administrative state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -98,6 +155,8 @@ pub struct Member {
     pub cluster_port: u16,
     /// Port for TLS clients; 0 if disabled.
     pub tls_port: u16,
+    /// `None` if the node runs 0.4.0, or if the record has only come through such nodes, which drop this field.
+    pub sentinel: Option<SentinelPorts>,
     pub peer_port: u16,
     /// The node's failure domain. The owners of a partition are spread over zones.
     pub zone: String,
@@ -125,9 +184,14 @@ impl Member {
         put_varint(&mut own, self.decision);
         own.put_u16(self.cluster_port);
         // Omit empty optional fields: older releases drop them, and would then compute a different membership digest.
-        if self.tls_port != 0 || !extension.is_empty() {
+        if self.tls_port != 0 || !extension.is_empty() || self.sentinel.is_some() {
             put_bytes(&mut own, extension);
             own.put_u16(self.tls_port);
+        }
+        if let Some(ports) = self.sentinel {
+            own.put_u16(ports.queries);
+            own.put_u16(ports.data);
+            own.put_u8(ports.data_serves_master.into());
         }
         put_bytes(out, &own);
     }
@@ -149,6 +213,13 @@ impl Member {
             return Ok((member, Bytes::new()));
         };
         member.tls_port = own.u16().unwrap_or(0);
+        if let (Ok(queries), Ok(data), Ok(flag)) = (own.u16(), own.u16(), own.u8()) {
+            member.sentinel = Some(SentinelPorts {
+                queries,
+                data,
+                data_serves_master: flag != 0,
+            });
+        }
         Ok((member, more))
     }
 
@@ -173,6 +244,7 @@ impl Member {
             port: reader.u16()?,
             cluster_port: 0,
             tls_port: 0,
+            sentinel: None,
             peer_port: reader.u16()?,
             zone: reader.text()?,
             weight: u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("weight"))?,
@@ -199,9 +271,13 @@ impl Member {
             let ports = (it.cluster_port, it.tls_port);
             (it.incarnation, out, it.features, ports)
         };
+        // The record that wins a tie may have lost the Sentinel ports on its way.
+        let ports = |it: &Member| (it.incarnation, it.sentinel);
+        let (_, sentinel) = ports(self).max(ports(other));
         if described(other) > described(self) {
             *self = other.clone();
         }
+        self.sentinel = sentinel;
         (_, self.decision, self.state) = decision;
     }
 
@@ -313,8 +389,13 @@ impl Membership {
 
     /// Returns a digest with which nodes compare their membership and layout.
     pub fn digest(&self, layout: &Layout) -> MembershipDigest {
+        // Nodes of 0.4.0 must compute the same digest. The Sentinel ports need no gossip: each handshake carries those of both ends.
+        let mut common = self.clone();
+        for member in common.members.values_mut() {
+            member.sentinel = None;
+        }
         MembershipDigest {
-            members: xxh3_64(&self.encode()),
+            members: xxh3_64(&common.encode()),
             layout_version: layout.version(),
             layout: layout.hash(),
         }
@@ -431,6 +512,7 @@ mod tests {
             port: 1,
             cluster_port: 0,
             tls_port: 0,
+            sentinel: None,
             peer_port: 2,
             zone: "z".into(),
             weight: 1,
@@ -585,6 +667,36 @@ mod tests {
             ..member(id)
         }));
         assert_eq!(read, expected);
+    }
+
+    #[test]
+    fn sentinel_ports_survive_a_peer_that_drops_them_and_do_not_change_the_digest() {
+        let own = of([Member {
+            sentinel: Some(SentinelPorts {
+                queries: 3,
+                data: 4,
+                data_serves_master: true,
+            }),
+            ..member(1)
+        }]);
+        assert_eq!(
+            Membership::read(&mut Reader::new(own.encode())),
+            Ok(own.clone())
+        );
+        let layout = own.active_layout();
+        assert_eq!(own.digest(&layout), of([member(1)]).digest(&layout));
+        let relayed = of([Member {
+            host: "seen elsewhere".into(),
+            ..member(1)
+        }]);
+        let ports = |it: &Membership| it.members[&NodeId(1)].sentinel;
+        assert_eq!(ports(&merged([&own, &relayed])), ports(&own));
+        assert_eq!(ports(&merged([&relayed, &own])), ports(&own));
+        let downgraded = of([Member {
+            incarnation: 2,
+            ..member(1)
+        }]);
+        assert_eq!(ports(&merged([&own, &downgraded])), None);
     }
 
     #[test]

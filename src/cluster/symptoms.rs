@@ -56,6 +56,17 @@ impl PingDelays {
         }
     }
 
+    /// Records a ping that got no response within `failure_timeout`. All of that time counts as delay, whatever the distance.
+    pub fn record_timeout(&mut self, peer: NodeId, sent: Duration, failure_timeout: Duration) {
+        self.record_ping(
+            peer,
+            (failure_timeout, true),
+            failure_timeout,
+            sent,
+            failure_timeout,
+        );
+    }
+
     /// Returns those of `peers` that usually respond late, and much later than the promptest of them.
     pub fn slow_among(&self, peers: &[NodeId], failure_timeout: Duration) -> Vec<NodeId> {
         let measured = |peer: &NodeId| Some((*peer, self.0.get(peer)?.median_delay()?));

@@ -7,43 +7,15 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::demotions::{Demotion, DemotionReason};
-use super::detector::Health;
+pub use super::fitness::MemberStatus;
+use super::fitness::{OwnerSets, choose_coordinator, is_majority_of};
 use super::groups::{CoordinatorOrder, first_partitions_with_same_owners};
 use super::layouts::CurrentOwners;
-use super::member::{DEMOTIONS, Member};
+use super::member::DEMOTIONS;
 use super::slots::SlotMap;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::sort::IndirectSort;
 use redynamo_ring::Ring;
-
-/// A member's status as this node sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberStatus {
-    pub member: Member,
-    pub live: bool,
-    /// The health that the member last reported.
-    pub health: Health,
-    /// If this node cannot reach the member: a relay node that reaches it and reports it ready.
-    pub via: Option<NodeId>,
-    pub demotion: Option<Demotion>,
-}
-
-impl MemberStatus {
-    /// Returns whether the member can coordinate: it has caught up, and has found no fault in itself that would stop commands or
-    /// make them wrong. A member that only a third node reaches can too. If this node chose another, the two coordinators would
-    /// keep deposing each other.
-    fn can_coordinate(&self) -> bool {
-        use DemotionReason::{CutOff, StalledDisk, WrongClock};
-        let sickness = self.demotion.and_then(Demotion::active_demotion_reason);
-        (self.live && self.health.ready || self.via.is_some())
-            && !matches!(sickness, Some(CutOff | StalledDisk | WrongClock))
-    }
-
-    /// Of all unfit coordinators this is the worst: the others only delay commands, and it would delete keys.
-    fn has_wrong_clock(&self) -> bool {
-        self.demotion.and_then(Demotion::active_demotion_reason) == Some(DemotionReason::WrongClock)
-    }
-}
 
 /// One of the N replica positions in a quorum, filled by an owner or a stand-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,6 +154,11 @@ impl OwnershipEpoch {
         }
     }
 
+    pub fn owner_sets(&self, partition: Partition) -> OwnerSets<'_> {
+        let pending = self.pending_owners.get(&partition);
+        [self.ring.owners(partition), pending.map_or(&[], |it| it)]
+    }
+
     /// Returns whether a layout change is in progress.
     pub fn is_changing(&self) -> bool {
         self.change.is_some()
@@ -219,26 +196,14 @@ impl ClusterView {
         let ring = epoch.ring.clone();
         let succession = CoordinatorOrder::new(&ring, &nodes);
         let coordinators = ring.partitions().iter().map(|partition| {
-            let first = |list: &[NodeId], fits: fn(&MemberStatus) -> bool| {
-                let mut list = list.iter().copied();
-                list.find(|id| nodes.get(id).is_some_and(fits))
-            };
-            let votes = |it: &MemberStatus| it.live && it.health.votes;
-            let owners = &sort_demoted_last(
-                succession.sort_owners(ring.owners(partition)),
-                (&ring, partition),
+            let usual = succession.sort_owners(ring.owners(partition));
+            let order = sort_demoted_last(usual, (&ring, partition), &nodes);
+            choose_coordinator(
                 &nodes,
-            );
-            // An owner that has not caught up coordinates only if no owner is fit. See rule 25 (leadership).
-            first(owners, MemberStatus::can_coordinate)
-                .or_else(|| {
-                    first(owners, |it| {
-                        it.live && it.health.votes && !it.has_wrong_clock()
-                    })
-                })
-                .or_else(|| first(owners, votes))
-                .or_else(|| first(ring.stand_ins(partition), votes))
-                .or_else(|| first(owners, |it| it.live))
+                epoch.owner_sets(partition),
+                &order,
+                ring.stand_ins(partition),
+            )
         });
         let coordinators: Vec<Option<NodeId>> = coordinators.collect();
         let of = |partition: Partition| *coordinators.get(usize::from(partition.0))?;
@@ -337,8 +302,8 @@ impl ClusterView {
 
     /// Returns the owners of `partition` in any database; during a layout change, both the old and the new ones.
     pub fn joint_partition_owners(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
-        let pending = self.epoch.pending_owners.get(&partition);
-        union(self.ring.owners(partition), pending.map_or(&[], |it| it))
+        let [current, pending] = self.epoch.owner_sets(partition);
+        union(current, pending)
     }
 
     /// Returns the replicas for a command in `region`: the live owners in order, then an available stand-in for each owner that
@@ -431,7 +396,7 @@ impl ClusterView {
     }
 
     /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
-    pub(crate) fn supports(&self, node: NodeId, feature: u64) -> bool {
+    pub fn supports(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.member.features & feature != 0)
@@ -448,6 +413,11 @@ impl ClusterView {
         self.nodes
             .get(&node)
             .is_some_and(|standing| standing.live && standing.health.votes)
+    }
+
+    pub fn is_voting_owner(&self, node: NodeId, region: Region) -> bool {
+        self.ring.owners_of(region).contains(&node)
+            && (self.counts_in_quorum(node) || self.next_hop(node) != node)
     }
 
     /// Whether this node owns a region of `partition`.
@@ -504,17 +474,27 @@ impl ClusterView {
         self.demotion(node)?.active_demotion_reason()
     }
 
-    /// Returns whether `node` is reachable, has caught up, and has no fault that keeps it from coordinating.
+    /// Returns whether `node` is fit to coordinate a partition, whichever its owners are.
     pub fn can_coordinate(&self, node: NodeId) -> bool {
-        self.nodes
-            .get(&node)
-            .is_some_and(MemberStatus::can_coordinate)
+        let status = self.nodes.get(&node);
+        status.is_some_and(|it| it.unreached.is_none() && it.is_fit([&[node], &[]]))
+    }
+
+    /// Returns whether `node` is fit to coordinate the owners of `partition`.
+    pub fn is_fit_for(&self, node: NodeId, partition: Partition) -> bool {
+        let status = self.nodes.get(&node);
+        status.is_some_and(|it| it.is_fit(self.epoch.owner_sets(partition)))
+    }
+
+    #[inline]
+    pub fn is_self_ready(&self) -> bool {
+        self.nodes.get(&self.me).is_some_and(|it| it.health.ready)
     }
 
     /// Returns whether a fit node other than `candidate` coordinates `partition`.
     pub fn has_other_healthy_coordinator(&self, partition: Partition, candidate: NodeId) -> bool {
         let coordinator = self.coordinator(partition);
-        coordinator.is_some_and(|node| node != candidate && self.can_coordinate(node))
+        coordinator.is_some_and(|node| node != candidate && self.is_fit_for(node, partition))
     }
 
     pub fn is_member_majority_live(&self) -> bool {
@@ -552,11 +532,10 @@ impl ClusterView {
 
     /// Returns whether the nodes selected by `is_counted` are a majority of both the active and the pending owners of a region.
     pub fn is_majority(&self, region: Region, is_counted: impl Fn(NodeId) -> bool) -> bool {
-        let is_met = |owners: &[NodeId]| {
-            owners.iter().filter(|it| is_counted(**it)).count() > owners.len() / 2
-        };
-        let pending = self.pending_owners(region);
-        is_met(self.ring.owners_of(region)) && (pending.is_empty() || is_met(pending))
+        is_majority_of(
+            [self.ring.owners_of(region), self.pending_owners(region)],
+            is_counted,
+        )
     }
 
     /// Returns whether a majority of a region's owners is live and counts in quorums.
@@ -565,12 +544,21 @@ impl ClusterView {
         self.is_whole || self.is_majority(region, |node| self.counts_in_quorum(node))
     }
 
-    /// Returns whether a majority of a region's owners is available, either directly or through a relay node.
+    /// Returns whether this node reaches a majority of a region's owners. Those behind a relay count unless they are all cut off
+    /// from each other.
     pub fn has_live_or_relayed_majority(&self, region: Region) -> bool {
-        self.is_whole
-            || self.is_majority(region, |node| {
-                self.counts_in_quorum(node) || self.next_hop(node) != node
-            })
+        let is_reached = |node| self.counts_in_quorum(node) || self.next_hop(node) != node;
+        let is_fit = |node: &NodeId| self.is_fit_for(*node, region.partition);
+        self.has_live_majority(region)
+            || self.is_majority(region, is_reached)
+                && self.ring.owners_of(region).iter().any(is_fit)
+    }
+
+    /// Returns the only evidence on which stand-ins may replace a majority of the owners. See rule 20 (sloppy parts).
+    pub fn is_majority_out_of_reach(&self, region: Region) -> bool {
+        // Without demotions, a coordinator that is cut off never gets a successor.
+        !(self.has_live_majority(region)
+            || self.has_demotions && self.has_live_or_relayed_majority(region))
     }
 
     /// Whether this node reaches a member, directly or through another.
@@ -582,6 +570,11 @@ impl ClusterView {
     pub fn has_stand_ins(&self, region: Region) -> bool {
         let is_new = |node| !self.ring.owners_of(region).contains(node);
         !self.ring.stand_ins_of(region).is_empty() || self.pending_owners(region).iter().any(is_new)
+    }
+
+    /// Returns whether two or more members are out of reach, and so could form a write quorum of their own.
+    pub fn may_be_partitioned(&self) -> bool {
+        self.nodes.values().filter(|it| !it.live).count() >= 2
     }
 
     /// Returns whether this node is the only member and the only owner in the layout.
@@ -623,8 +616,8 @@ fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Demotions;
     use crate::member::MemberState;
+    use crate::{Demotions, Health, Member};
     use redynamo_ring::partition::Partitions;
     use redynamo_ring::{LayoutMember, plan};
 
@@ -637,6 +630,7 @@ mod tests {
             port: 1,
             cluster_port: 0,
             tls_port: 0,
+            sentinel: None,
             peer_port: 2,
             zone: "z".into(),
             weight: 1,
@@ -655,6 +649,7 @@ mod tests {
                 },
                 via: None,
                 demotion: None,
+                unreached: None,
             },
         )
     }

@@ -36,7 +36,7 @@ fn exchange([one, other]: &mut [TestReplica; 2]) {
     other.send_to(one);
 }
 
-fn shown(reply: &Reply) -> String {
+pub(crate) fn shown(reply: &Reply) -> String {
     let many = |items: &[Reply]| items.iter().map(shown).collect::<Vec<_>>().join(" ");
     match reply {
         Reply::Int(number) => number.to_string(),

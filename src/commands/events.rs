@@ -324,7 +324,7 @@ fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
     let text = || VisibleRow::from_versions(cell.versions(), now).map(|visible| visible.deadline());
     match kind_of_head(cell, now)? {
         Kind::Text => text(),
-        _ => Some(key_level_deadline(cell.versions())),
+        _ => Some(key_level_deadline(cell.versions()).unless_passed(now)),
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use redynamo_base::glob;
 use redynamo_base::id::{ActorId, ClusterId, Db, Partition, Region};
-use redynamo_base::kind::Kind;
+use redynamo_base::kind::{Kind, RowRole};
 use redynamo_causality::context::{ContextKey, ContextSigner};
 use redynamo_causality::{Cell, Clock, Dot, Hlc, Moment, RowChange};
 use redynamo_commands::core::errors::DB_OUT_OF_RANGE;
@@ -21,12 +21,13 @@ use redynamo_commands::scripting::{
 };
 use redynamo_commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo_lua::{self as lua, Called, Program};
+use redynamo_model::draft::Remnant;
 use redynamo_model::key_reader::{RowPage, kind_of_head};
 use redynamo_model::{
-    Draft, DraftContext, Fault, KeyReader, ReplicaBacking, RowKey, RowSource, View, reindex,
-    summarize,
+    Draft, DraftContext, Fault, Fencing, KeyReader, ReplicaBacking, RowKey, RowSource, View,
+    reindex, summarize,
 };
-use redynamo_resp::{Arguments, Reply, inline};
+use redynamo_resp::{Reply, inline};
 use redynamo_ring::partition::Partitions;
 
 use super::testing::FakeHost;
@@ -183,14 +184,14 @@ struct Plain<'a> {
 }
 
 impl lua::ScriptHost for Plain<'_> {
-    fn call(&mut self, args: Arguments) -> Called {
-        Called::Answered(match verify(&args, self.read_only) {
-            Ok(_) => self.replica.call(&args),
+    fn call(&mut self, args: &[Bytes]) -> Called {
+        Called::Answered(match verify(args, self.read_only) {
+            Ok(_) => self.replica.call(args),
             Err(refused) => refused,
         })
     }
 
-    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+    fn may_call(&mut self, args: &[Bytes]) -> Option<bool> {
         may_call(None, args, self.replica.session.db)
     }
 }
@@ -203,6 +204,10 @@ pub struct TestReplica {
     pub backing: ReplicaBacking,
     /// The actor id under which this replica writes.
     pub actor: ActorId,
+    /// The shares up to this dot counter are not extended.
+    forgot: u64,
+    fencing: Fencing,
+    pub may_be_partitioned: bool,
     /// Wall time in milliseconds.
     pub now: u64,
     /// The session of the only client.
@@ -226,6 +231,9 @@ impl TestReplica {
             actor: ActorId(actor),
             backing: ReplicaBacking::Owners,
             now: 1_000_000,
+            forgot: 0,
+            fencing: Fencing::Unfenced,
+            may_be_partitioned: false,
             session: Session::new(1, String::new(), String::new(), true),
             host: FakeHost::default(),
             untold: Vec::new(),
@@ -262,6 +270,17 @@ impl TestReplica {
             Ok(events::of(&call, draft))
         });
         events.unwrap_or_default()
+    }
+
+    /// Makes later writes those of a cluster's node: steps if it has the owners, and otherwise unfenced.
+    pub fn rest_on(&mut self, backing: ReplicaBacking) {
+        if std::mem::replace(&mut self.backing, backing) != ReplicaBacking::Owners {
+            self.forgot = self.rows(self.session.db).counter;
+        }
+        self.fencing = match backing {
+            ReplicaBacking::Owners => Fencing::Serial,
+            _ => Fencing::Unfenced,
+        };
     }
 
     /// Sends all unsent changes to `other`.
@@ -357,7 +376,9 @@ impl TestReplica {
             moment,
             actor: self.actor,
             counter: before,
-            forgot: 0,
+            forgot: self.forgot,
+            fencing: self.fencing,
+            may_be_partitioned: self.may_be_partitioned,
             backing: self.backing,
         };
         let mut draft = Draft::new(rows, &self.sealer, context);
@@ -459,7 +480,8 @@ impl TestReplica {
             function: None,
             keys: &args[called.keys],
             args: &args[end..],
-            overseer: Arc::new(Nobody),
+            seed: 0,
+            overseer: &Nobody,
         };
         let reply = lua::run(
             &run,
@@ -556,12 +578,28 @@ impl TestReplica {
         let databases: Vec<Db> =
             which.map_or_else(|| self.databases.keys().copied().collect(), |db| vec![db]);
         for db in databases {
-            let keys = self.keys(db);
-            self.edit(db, |draft| {
-                Ok(keys
-                    .iter()
-                    .try_for_each(|(_, key)| draft.remove(key).map(drop))?)
-            })?;
+            // Like a range tombstone, this removes every version and records nothing.
+            let mut remnants = Vec::new();
+            for row in Vec::from_iter(self.rows(db).cells.keys().cloned()) {
+                let shown = self.rows(db).shown(&row);
+                remnants.extend(Remnant::of(&row, &shown, self.now));
+            }
+            for (row, cell) in std::mem::take(&mut self.rows(db).cells).into_iter().rev() {
+                if RowKey::tag_and_element(&row)
+                    .is_some_and(|(tag, _)| tag.role() != RowRole::Index)
+                {
+                    let change = RowChange {
+                        superseded: cell.dots().collect(),
+                        ..RowChange::default()
+                    };
+                    self.untold.push((db, row, change));
+                }
+            }
+            if self.backing != ReplicaBacking::Owners {
+                self.edit(db, |draft| {
+                    Ok(remnants.iter().try_for_each(|it| it.leave_in(draft))?)
+                })?;
+            }
         }
         Ok(Reply::ok())
     }
@@ -614,6 +652,7 @@ impl TestReplica {
                 return Ok(false);
             }
             draft.remove(name)?;
+            draft.open_key_for_write(name, Kind::Text)?;
             if let Some(image) = &image {
                 draft.put_string_siblings(name, image)?;
             }

@@ -63,6 +63,8 @@ mod harness;
 #[cfg(test)]
 mod laws;
 #[cfg(test)]
+mod merge_tests;
+#[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;

@@ -2,6 +2,7 @@
 
 use super::core::requests::SearchCommand;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Spec};
+use crate::core::handling::Mark;
 
 const CHANGES: Flags = Flags::WRITE.and(Flags::NOSCRIPT);
 const BY_MATCHES: &str =
@@ -34,18 +35,30 @@ pub static TABLE: &[Spec] = &[
     declare!("FT.ALIASUPDATE", "alias index", UpdateAlias, CHANGES)
         .doc("Creates an alias, or moves it to another search index.", "8.0.0", "O(1)"),
     declare!("FT.ALTER", "index SCHEMA ADD field option [option ...]", Alter, CHANGES)
-        .doc("Adds fields to a search index, and builds it again.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
+        .doc("Adds fields to a search index.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
+    declare!("FT.CONFIG", "<GET | SET> option [value]", Config, Flags::ADMIN.and(Flags::NOSCRIPT))
+        .doc("Returns or changes the options of search.", "8.0.0", "O(1)")
+        .categories(&["search", "admin"]),
     declare!("FT.CREATE", "index option [option ...]", Create, CHANGES)
         .doc("Creates a search index on hashes or JSON documents.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
     declare!("FT.CURSOR", "<READ | DEL> index cursor [COUNT count]", Cursor, Flags::READONLY)
         .doc("Returns or discards further rows of an aggregation.", "8.0.0", "O(N), N the number of rows")
         .categories(&["search", "read"]),
     declare!("FT.DROP", "index [KEEPDOCS]", DropWithDocuments, CHANGES)
+        .mark(Mark::Flushes)
         .doc("Deletes a search index and its documents.", "8.0.0", "O(N), N the number of documents")
         .categories(&["search", "write", "dangerous"]),
     declare!("FT.DROPINDEX", "index [DD]", Drop, CHANGES)
+        .mark(Mark::Flushes)
         .doc("Deletes a search index, and optionally its documents.", "8.0.0", "O(1), or O(N) with N documents")
         .categories(&["search", "write", "dangerous"]),
+    declare!("FT.EXPLAIN", "index query [option [option ...]]", Explain, Flags::READONLY)
+        .doc("Shows how a query is understood.", "8.0.0", "O(N), N the length of the query"),
+    declare!("FT.EXPLAINCLI", "index query [option [option ...]]", ExplainInLines, Flags::READONLY)
+        .doc("Shows how a query is understood, as a list of lines.", "8.0.0", "O(N), N the length of the query"),
+    declare!("FT.HYBRID", "index SEARCH query VSIM field vector [option [option ...]]", Hybrid, Flags::READONLY)
+        .doc("Ranks documents by both a query and the distance from a vector.", "8.4.0", BY_MATCHES)
+        .categories(&["search", "read"]),
     declare!("FT.INFO", "index", Info, Flags::READONLY)
         .doc("Returns the definition, size and progress of a search index.", "8.0.0", "O(1)"),
     declare!("FT.SEARCH", "index query [option [option ...]]", Search, Flags::READONLY)

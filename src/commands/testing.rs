@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use redynamo_base::glob;
 use redynamo_commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
 use redynamo_commands::core::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
-    SlowEntry,
+    ClientFacts, ClusterFacts, FactTopic, Facts, Histogram, LatencyEvent, ReportedRole, RoleQuery,
+    SentinelFacts, SlowEntry,
 };
 use redynamo_commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use redynamo_commands::core::operator::HotkeysRequest;
@@ -171,7 +171,7 @@ impl Host for FakeHost {
             .map(|(name, value)| (name.into(), value.into()))
             .collect()
     }
-    fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
+    fn config_set(&self, _: &Session, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         match pairs.iter().find(|(name, _)| name != "maxmemory") {
             Some((name, _)) => Err(format!(
                 "ERR Unknown option or number of arguments for CONFIG SET - '{}'",
@@ -189,14 +189,18 @@ impl Host for FakeHost {
     fn cluster(&self) -> ClusterFacts {
         self.cluster.clone()
     }
-    fn role(&self, _: &Session) -> ReportedRole {
+    fn role(&self, _: &Session, _: RoleQuery) -> ReportedRole {
         ReportedRole::Master
+    }
+
+    fn adopt_master_name(&self, _: &[u8]) -> bool {
+        true
     }
 
     fn sentinel(&self, _: &Session) -> SentinelFacts {
         SentinelFacts::default()
     }
-    fn facts(&self) -> Facts {
+    fn facts(&self, _: &[FactTopic]) -> Facts {
         self.facts.clone()
     }
     fn slow_commands(&self, count: usize) -> Vec<SlowEntry> {

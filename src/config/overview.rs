@@ -29,6 +29,7 @@ impl Config {
             ("clients with TLS", self.tls.port),
             ("cluster clients", self.cluster_port),
             ("Sentinel clients", self.sentinel_port),
+            ("data to Sentinel clients", self.sentinel_data_port),
         ];
         for (who, port) in modes {
             if let Some(port) = port {
@@ -110,6 +111,12 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
         (
             text("cluster-enabled") == "yes" && text("cluster-port") == "0",
             "cluster-enabled yes: cluster clients are served on a port of their own, set cluster-port".to_owned(),
+        ),
+        (
+            text("sentinel-port") != "0" && text("sentinel-data-port") == "0",
+            "sentinel-port: set sentinel-data-port too, and open it to applications. Until then a former master still reports as \
+             master, and StackExchange.Redis keeps using it"
+                .to_owned(),
         ),
         (
             text("min-replicas-to-write") != "0",

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::value;
+use super::{redis, value};
 
 /// Parses the arguments of one statement; see [`super::SettingKind::Words`].
 pub type WordsParser = fn(&[String], &str) -> Result<String, String>;
@@ -107,21 +107,71 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
 /// The largest allowed R or W, equal to the maximum replication factor.
 const MAX_QUORUM: u8 = 16;
 
-/// Parses the `database R W` triples of `database-quorum`, merges them into the `previous` value, and returns the result sorted
-/// by database. An empty value removes all triples.
-pub(super) fn database_quorums(words: &[String], previous: &str) -> Result<String, String> {
+/// Parses a list whose entries have `N` words, and merges them into the `previous` list. `read` returns an entry's key, and its
+/// canonical text unless it removes that key. An empty value removes all entries.
+fn entries<const N: usize, K: Ord>(
+    (words, previous): (&[String], &str),
+    shape: &str,
+    read: impl Fn(&[String; N]) -> Result<(K, Option<String>), String>,
+) -> Result<String, String> {
     if words.iter().all(String::is_empty) {
         return Ok(String::new());
     }
     let previous: Vec<String> = previous.split_whitespace().map(str::to_owned).collect();
-    let (known, _) = previous.as_chunks::<3>();
-    let (given, []) = words.as_chunks::<3>() else {
-        return Err("Each database takes three numbers: database, R, W".to_owned());
+    let (known, _) = previous.as_chunks::<N>();
+    let (given, []) = words.as_chunks::<N>() else {
+        return Err(shape.to_owned());
     };
-    let quorums = known.iter().chain(given).map(database_quorum);
-    let quorums: BTreeMap<_, _> = quorums.collect::<Result<_, _>>()?;
-    let text = |(db, (read, write))| format!("{db} {read} {write}");
-    Ok(Vec::from_iter(quorums.into_iter().map(text)).join(" "))
+    let mut all = BTreeMap::new();
+    for entry in known.iter().chain(given) {
+        let (key, text) = read(entry)?;
+        all.insert(key, text);
+    }
+    Ok(Vec::from_iter(all.into_values().flatten()).join(" "))
+}
+
+/// Parses the `database R W` triples of `database-quorum`.
+pub(super) fn database_quorums(words: &[String], previous: &str) -> Result<String, String> {
+    let shape = "Each database takes three numbers: database, R, W";
+    entries((words, previous), shape, |entry| {
+        let (db, (read, write)) = database_quorum(entry)?;
+        Ok((db, Some(format!("{db} {read} {write}"))))
+    })
+}
+
+/// Parses the `database size policy` triples of `database-max-data`.
+pub(super) fn database_limits(words: &[String], previous: &str) -> Result<String, String> {
+    let shape = "Each database takes three words: database, size, policy";
+    entries((words, previous), shape, |[db, size, policy]| {
+        let Ok(db) = db.parse::<u8>() else {
+            return Err(format!("'{db}' is not a database: specify 0 to 255"));
+        };
+        let size = value::read_bytes_or_percent(size)?;
+        match (policy.eq_ignore_ascii_case("default"), size.as_str()) {
+            (true, "0") => Ok((db, None)),
+            (true, _) => Err(format!(
+                "The limit of database {db} needs a policy, such as noeviction"
+            )),
+            (false, _) => {
+                let policy = value::choose(redis::EVICTION, policy)?;
+                Ok((db, Some(format!("{db} {size} {policy}"))))
+            }
+        }
+    })
+}
+
+/// Parses the `user rate` pairs of `user-rate`.
+pub(super) fn user_rates(words: &[String], previous: &str) -> Result<String, String> {
+    let shape = "Each user takes two words: name, commands per second";
+    entries((words, previous), shape, |[user, rate]| {
+        if user.is_empty() || user.contains(|it: char| it.is_whitespace() || it == '\0') {
+            return Err("Usernames can't contain spaces or null characters".to_owned());
+        }
+        let Ok(rate) = rate.parse::<u32>() else {
+            return Err(format!("'{rate}' is not a number of commands per second"));
+        };
+        Ok((user.clone(), (rate > 0).then(|| format!("{user} {rate}"))))
+    })
 }
 
 fn database_quorum([db, read, write]: &[String; 3]) -> Result<(u8, (u8, u8)), String> {
@@ -138,8 +188,8 @@ fn database_quorum([db, read, write]: &[String; 3]) -> Result<(u8, (u8, u8)), St
     }
 }
 
-/// Parses `strict-databases` into a sorted list or `all`. Each statement replaces the list; `""` clears it.
-pub(super) fn strict_databases(words: &[String], _previous: &str) -> Result<String, String> {
+/// Parses `strict-databases` or `sloppy-databases` into a sorted list or `all`. Each statement replaces the list; `""` clears it.
+pub(super) fn databases(words: &[String], _previous: &str) -> Result<String, String> {
     if matches!(words, [word] if word.eq_ignore_ascii_case("all")) {
         return Ok("all".to_owned());
     }
@@ -334,6 +384,35 @@ mod tests {
             "0 1 x", "0  1",
         ] {
             assert!(run(database_quorums, wrong, "0 1 3").is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn database_limits_and_user_rates_merge_into_their_lists_and_can_be_removed() {
+        let limits = |line| run(database_limits, line, "2 1024 noeviction");
+        let both = "1 2147483648 allkeys-lru 2 1024 noeviction";
+        assert_eq!(limits("1 2GB AllKeys-LRU").as_deref(), Ok(both));
+        assert_eq!(
+            limits("2 5% volatile-ttl").as_deref(),
+            Ok("2 5% volatile-ttl")
+        );
+        assert_eq!(limits("2 0 default").as_deref(), Ok(""));
+        for wrong in [
+            "1",
+            "1 2gb",
+            "256 1 noeviction",
+            "1 x noeviction",
+            "1 1 lru",
+            "1 1 default",
+        ] {
+            assert!(limits(wrong).is_err(), "{wrong}");
+        }
+
+        let rates = |line| run(user_rates, line, "web 100");
+        assert_eq!(rates("batch 7").as_deref(), Ok("batch 7 web 100"));
+        assert_eq!(rates("web 0 Web 5").as_deref(), Ok("Web 5"));
+        for wrong in ["web", "web -1", "web 1.5", "web 10k", "a\tb 1", " 1"] {
+            assert!(rates(wrong).is_err(), "{wrong}");
         }
     }
 

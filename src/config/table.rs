@@ -57,6 +57,7 @@ pub enum Reload {
     /// The fraction of commands whose traces are exported (`trace-one-in`).
     Tracing,
     SlowLog,
+    UserRates,
 }
 
 /// Whether `CONFIG SET` may change a setting of a running node.
@@ -261,10 +262,16 @@ const NETWORK: &[Directive] = &[
     ours("unixsocketperm", SettingKind::Octal { max: 0o777 }, "0", Fixed)
         .doc("Permissions of the Unix socket, such as 770. 0: determined by the umask."),
     ours("sentinel-port", PORT, "0", Fixed)
-        .doc("Dedicated port for Sentinel clients, usually 26379. 0: none; the client port also serves them."),
+        .doc("Dedicated port for Sentinel clients, such as 26380; for Sentinel's usual 26379, move admin-port. 0: none; the client \
+              port also serves them."),
+    ours("sentinel-data-port", SettingKind::PortOrOff, "0", Fixed).doc(
+        "Port to which Sentinel sends clients, and on which the node reports as master or replica. It accepts what port and tls-port \
+         accept. 0: sentinel-port + 500 if that is free, but the master is named at its regular port. off: none.",
+    ),
     ours("sentinel-master-name", Words(special::master_names), "", Live)
         .cluster_wide()
-        .doc("Master names by which Sentinel clients know this cluster. Empty: mymaster, which is listed only to clients of sentinel-port."),
+        .doc("Master names by which Sentinel clients know this cluster. Empty: mymaster, which is listed only to clients of sentinel-port. \
+              The first 64 other names that clients ask for are answered too."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
     ours("peer-bind", Words(special::bind), "", Fixed)
         .doc("Addresses to listen on for other nodes. Empty: same as bind if cluster-secret is set, else loopback only."),
@@ -353,12 +360,19 @@ const QUORUMS: &[Directive] = &[
         .reload(Reload::Quorums)
         .doc("Per-database quorums: database number, R, W. May be repeated. Empty: none. R and W are capped at the number of \
              owners."),
-    ours("strict-databases", Words(special::strict_databases), "", Live)
+    ours("strict-databases", Words(special::databases), "", Live)
         .cluster_wide()
         .reload(Reload::StrictDatabases)
         .doc(
-        "Numbers of the databases, or all, in which only a key's owners count for R and W, and stand-ins do not. Then locks and \
-         counters stay exact while nodes come and go, and writes fail where fewer than W owners are reachable.",
+        "Numbers of the databases, or all, in which only a key's owners count for R and W, and stand-ins do not. Then no read \
+         misses a write, and all commands fail where too few owners are reachable. It overrides sloppy-databases.",
+    ),
+    ours("sloppy-databases", Words(special::databases), "", Live)
+        .cluster_wide()
+        .reload(Reload::StrictDatabases)
+        .doc(
+        "Numbers of the databases, or all, in which stand-ins also run conditions, increments, pops and scripts while a majority \
+         of a key's owners is out of reach. Both sides of a network partition may then grant one lock, or run one job.",
     ),
 ];
 
@@ -387,6 +401,11 @@ const DATA: &[Directive] = &[
     ours("maxmemory-policy", Choice(redis::EVICTION), "noeviction", Live)
         .cluster_wide()
         .doc("Which keys are evicted above max-data or on a nearly full disk, such as allkeys-lru. noeviction refuses writes."),
+    ours("database-max-data", Words(special::database_limits), "", Live)
+        .cluster_wide()
+        .words_per_line(3)
+        .doc("A database's own max-data and maxmemory-policy, such as 1 2gb allkeys-lru. A size of 0 sets only the policy, and the \
+              policy default removes the entry. May be repeated. Empty: none."),
     ours("maxmemory-samples", int(1, INT), "5", Live)
         .cluster_wide()
         .doc("Keys sampled for each eviction; capped at 64."),
@@ -489,6 +508,9 @@ const CLIENTS: &[Directive] = &[
     ours("bf-expansion-factor", int(0, 32_768), "2", Live)
         .cluster_wide()
         .doc("Factor by which a new Bloom filter grows when it is full. 0: it does not grow."),
+    ours("search-exact-vectors", Bool, "no", Live)
+        .cluster_wide()
+        .doc("Whether vector fields that are declared HNSW or SVS-VAMANA are searched exactly, like FLAT ones."),
     ours("redis-version", Choice(&["8.8", "7.2"]), "8.8", Fixed)
         .doc("Redis version reported to clients and scripts; with 7.2, XINFO STREAM returns only that version's fields."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)
@@ -556,12 +578,18 @@ const SECURITY: &[Directive] = &[
     ours("requirepass-file", Text, "", Live).doc("File that holds requirepass. The file is read at startup and on each CONFIG SET of this setting."),
     ours("sentinel-requirepass", Text, "", Live)
         .concealed()
-        .doc("Password for sentinel-port, where users and requirepass do not apply. Empty: none."),
+        .doc("Password for sentinel-port, where users and requirepass apply only to SENTINEL FAILOVER. Empty: none."),
     ours("aclfile", Text, "", Fixed)
         .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
     ours("acl-pubsub-default", Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
         .cluster_wide()
         .doc("Which channels a new user may use: allchannels, or none (resetchannels)."),
+    ours("user-rate", Words(special::user_rates), "", Live)
+        .cluster_wide()
+        .words_per_line(2)
+        .reload(Reload::UserRates)
+        .doc("A user's name and its commands per second on all nodes together, beyond which they wait. 0 removes the entry. May be \
+              repeated. Empty: none."),
     ours("acllog-max-len", int(0, LONG), "128", Live).doc("How many entries ACL LOG keeps."),
     ours("login-timeout", int(0, INT), "60", Live)
         .doc("Seconds after which a client that must log in, and has not, is disconnected. 0: never."),

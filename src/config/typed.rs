@@ -12,7 +12,8 @@ use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
 use super::value::read_path;
-use redynamo_base::eviction::{EvictionPolicy, EvictionRules, MaxData};
+use redynamo_base::eviction::{DatabaseRule, EvictionPolicy, EvictionRules, MaxData};
+use redynamo_base::id::Db;
 use redynamo_base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
 use redynamo_model::compact::{CompactLimits, ListpackLimits};
 
@@ -21,6 +22,7 @@ pub(super) const DEFAULT_PEER_PORT: u16 = 6379 + PEER_PORT_OFFSET;
 
 const PEER_PORT_OFFSET: u16 = 10_000;
 const ADMIN_PORT_OFFSET: u16 = 20_000;
+const SENTINEL_DATA_PORT_OFFSET: u16 = 500;
 const LOOPBACK: &str = "127.0.0.1 -::1";
 
 /// An immutable snapshot of the settings. [`super::Settings`] replaces it on each change.
@@ -37,6 +39,10 @@ pub struct Config {
     pub unix_socket_mode: Option<u32>,
     /// The port that serves only Sentinel clients.
     pub sentinel_port: Option<u16>,
+    /// The port to which Sentinel sends clients.
+    pub sentinel_data_port: Option<u16>,
+    /// Whether `sentinel-data-port` was set explicitly. Otherwise it may be taken, or closed by a firewall.
+    pub needs_sentinel_data_port: bool,
     pub sentinel_password: Option<Secret>,
     /// The master names reported to Sentinel clients.
     pub sentinel_names: Vec<String>,
@@ -99,6 +105,7 @@ pub struct Config {
     pub database_quorums: Vec<(u8, u8, u8)>,
     /// The databases with strict quorums, in which stand-ins do not count.
     pub strict_databases: StrictDatabases,
+    pub sloppy_databases: StrictDatabases,
     /// Directory of the data, absolute.
     pub dir: PathBuf,
     /// When writes are forced to disk.
@@ -183,6 +190,8 @@ pub struct Config {
     pub acl_file: Option<PathBuf>,
     /// Whether a new user may use all channels.
     pub acl_all_channels: bool,
+    /// The commands per second of each user that has a rate.
+    pub user_rates: Vec<(String, u32)>,
     /// How many entries ACL LOG keeps.
     pub acl_log_max_len: usize,
     /// How long a client may take to log in; `None`: for ever.
@@ -207,6 +216,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the name of the eviction policy that applies to a database.
+    pub fn policy_name_of(&self, db: Db) -> &str {
+        let own = self.eviction.rule_of(db);
+        own.map_or(&self.maxmemory_policy, |rule| &rule.policy)
+    }
+
     /// Builds and validates a snapshot of `values`.
     pub(super) fn from_values(values: &Values) -> Result<Config, Unfit> {
         let config = Config::read(values)?;
@@ -219,8 +234,9 @@ impl Config {
         let cluster_port = non_zero(values.number("cluster-port")?);
         let tls = TlsConfig::read(values)?;
         let base = port.or(tls.port).or(cluster_port);
+        let sentinel_port = non_zero(values.number("sentinel-port")?);
         let limit = |class| output_limit(values, class);
-        Ok(Config {
+        let mut config = Config {
             bind: Bind::list(values.named("bind")),
             port,
             cluster_port,
@@ -228,7 +244,17 @@ impl Config {
             unix_socket_mode: u32::from_str_radix(values.named("unixsocketperm"), 8)
                 .ok()
                 .filter(|mode| *mode != 0),
-            sentinel_port: non_zero(values.number("sentinel-port")?),
+            sentinel_port,
+            sentinel_data_port: match values.named("sentinel-data-port") {
+                "off" => None,
+                _ => derived_port(
+                    values,
+                    "sentinel-data-port",
+                    sentinel_port,
+                    SENTINEL_DATA_PORT_OFFSET,
+                )?,
+            },
+            needs_sentinel_data_port: !matches!(values.named("sentinel-data-port"), "0" | "off"),
             sentinel_password: values.secret("sentinel-requirepass"),
             sentinel_names: values.list("sentinel-master-name"),
             peer_bind: peer_bind(values),
@@ -267,7 +293,8 @@ impl Config {
             spread_coordinators: values.yes("spread-coordinators"),
             read_leases: values.yes("read-leases"),
             database_quorums: database_quorums(values),
-            strict_databases: strict_databases(values),
+            strict_databases: databases(values, "strict-databases"),
+            sloppy_databases: databases(values, "sloppy-databases"),
             dir: directory(values)?,
             fsync: Fsync::from_text(values.named("appendfsync")),
             disk_free_min: values.number("disk-free-min")?,
@@ -314,11 +341,13 @@ impl Config {
                     capacity: values.number("bf-initial-size")?,
                     expansion: values.number("bf-expansion-factor")?,
                 },
+                has_exact_vectors: values.yes("search-exact-vectors"),
             },
             compact_limits: compact_limits(values)?,
             eviction: EvictionRules {
                 policy: EvictionPolicy::named(values.named("maxmemory-policy")),
                 max_data: MaxData::parse(values.named("max-data")),
+                databases: database_rules(values),
                 samples: values.number("maxmemory-samples")?,
                 log_factor: values.number("lfu-log-factor")?,
                 decay_minutes: values.number("lfu-decay-time")?,
@@ -332,6 +361,7 @@ impl Config {
             tls,
             acl_file: values.file("aclfile"),
             acl_all_channels: values.named("acl-pubsub-default") == "allchannels",
+            user_rates: user_rates(values),
             acl_log_max_len: values.number("acllog-max-len")?,
             login_timeout: values.seconds("login-timeout")?,
             maxclients_unauthenticated: values.number("maxclients-unauthenticated")?,
@@ -344,7 +374,14 @@ impl Config {
             daemonize: values.yes("daemonize"),
             exit_with_stdin: values.yes("exit-with-stdin"),
             doubts: overview::doubts(values),
-        })
+        };
+        // The default gives way to the node's other ports.
+        if !config.needs_sentinel_data_port {
+            let ports = config.ports();
+            let is_free = |port: &u16| ports.iter().filter(|it| it.1 == Some(*port)).count() == 1;
+            config.sentinel_data_port = config.sentinel_data_port.filter(is_free);
+        }
+        Ok(config)
     }
 
     /// Checks the constraints between settings.
@@ -369,9 +406,17 @@ impl Config {
         for (db, ..) in &self.database_quorums {
             self.check_database("database-quorum", *db)?;
         }
-        if let StrictDatabases::These(named) = &self.strict_databases {
-            for db in named {
-                self.check_database("strict-databases", *db)?;
+        for rule in &self.eviction.databases {
+            self.check_database("database-max-data", rule.db.0)?;
+        }
+        for (name, databases) in [
+            ("strict-databases", &self.strict_databases),
+            ("sloppy-databases", &self.sloppy_databases),
+        ] {
+            if let StrictDatabases::These(named) = databases {
+                named
+                    .iter()
+                    .try_for_each(|db| self.check_database(name, *db))?;
             }
         }
         if self.found_by_majority && self.join.is_empty() {
@@ -386,6 +431,18 @@ impl Config {
         let count = self.databases;
         let why = format!("there is no database {db}: the setting 'databases' is {count}");
         require(u32::from(db) < count, name, &why)
+    }
+
+    fn ports(&self) -> [(&'static str, Option<u16>); 7] {
+        [
+            ("sentinel-port", self.sentinel_port),
+            ("port", self.port),
+            ("tls-port", self.tls.port),
+            ("cluster-port", self.cluster_port),
+            ("peer-port", Some(self.peer_port)),
+            ("admin-port", self.admin_port),
+            ("sentinel-data-port", self.sentinel_data_port),
+        ]
     }
 
     fn check_ports(&self) -> Result<(), Unfit> {
@@ -403,14 +460,11 @@ impl Config {
                 "sentinel-port is also the port of /metrics: set admin-port to a free one, such as 9121",
             ));
         }
-        let ports = [
-            ("sentinel-port", self.sentinel_port),
-            ("port", self.port),
-            ("tls-port", self.tls.port),
-            ("cluster-port", self.cluster_port),
-            ("peer-port", Some(self.peer_port)),
-            ("admin-port", self.admin_port),
-        ];
+        if self.needs_sentinel_data_port && self.sentinel_port.is_none() {
+            let why = "sentinel-data-port needs a sentinel-port";
+            return Err(Unfit::new("sentinel-data-port", why));
+        }
+        let ports = self.ports();
         for (i, (name, port)) in ports.iter().enumerate() {
             if let Some(number) = port
                 && let Some((other, _)) = ports.iter().take(i).find(|(_, other)| other == port)
@@ -503,10 +557,28 @@ fn database_quorums(values: &Values) -> Vec<(u8, u8, u8)> {
     triples.iter().map(|&triple| triple.into()).collect()
 }
 
-fn strict_databases(values: &Values) -> StrictDatabases {
-    match values.named("strict-databases") {
+fn database_rules(values: &Values) -> Vec<DatabaseRule> {
+    let words: Vec<String> = values.list("database-max-data");
+    let rule = |[db, size, policy]: &[String; 3]| {
+        Some(DatabaseRule {
+            db: Db(db.parse().ok()?),
+            max_data: MaxData::parse(size),
+            policy: policy.clone(),
+        })
+    };
+    words.as_chunks().0.iter().filter_map(rule).collect()
+}
+
+fn user_rates(values: &Values) -> Vec<(String, u32)> {
+    let words: Vec<String> = values.list("user-rate");
+    let rate = |[user, rate]: &[String; 2]| Some((user.clone(), rate.parse().ok()?));
+    words.as_chunks().0.iter().filter_map(rate).collect()
+}
+
+fn databases(values: &Values, name: &'static str) -> StrictDatabases {
+    match values.named(name) {
         "all" => StrictDatabases::All,
-        _ => StrictDatabases::These(values.list("strict-databases")),
+        _ => StrictDatabases::These(values.list(name)),
     }
 }
 
@@ -553,6 +625,16 @@ mod tests {
         .load()
         .unwrap()
         .config()
+    }
+
+    #[test]
+    fn the_default_sentinel_data_port_follows_sentinel_port_and_gives_way() {
+        let port = |text| config(text).sentinel_data_port;
+        assert_eq!(port(""), None);
+        assert_eq!(port("sentinel-port 26380"), Some(26880));
+        assert_eq!(port("sentinel-port 26380\nadmin-port 26880"), None);
+        assert_eq!(port("sentinel-port 26380\nsentinel-data-port off"), None);
+        assert_eq!(port("sentinel-port 26380\nsentinel-data-port 7"), Some(7));
     }
 
     #[test]
@@ -657,6 +739,7 @@ mod tests {
             .unwrap_err()
             .why
         };
+        assert!(why("sloppy-databases 16").contains("no database 16"));
         assert!(why("strict-databases 16").contains("no database 16"));
         assert!(why("strict-databases 1 all").contains("'all' is not a database"));
     }

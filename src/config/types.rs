@@ -156,11 +156,11 @@ pub struct OutputLimit {
     pub soft_for: Duration,
 }
 
-/// The databases with strict quorums, in which stand-ins do not count.
+/// The databases that `strict-databases` or `sloppy-databases` names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StrictDatabases {
     All,
-    /// Only these databases use strict quorums. The list is sorted, and usually empty.
+    /// The list is sorted, and usually empty.
     These(Vec<u8>),
 }
 

@@ -148,7 +148,7 @@ fn read_octal(word: &str, max: u32) -> Result<String, String> {
     }
 }
 
-fn read_bytes_or_percent(word: &str) -> Result<String, String> {
+pub(super) fn read_bytes_or_percent(word: &str) -> Result<String, String> {
     let wrong = || "argument must be a memory or percent value".to_owned();
     let Some(percent) = word.strip_suffix('%') else {
         return within(bytes(word).ok_or_else(wrong)?, 0, i128::from(i64::MAX));

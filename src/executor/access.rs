@@ -9,6 +9,7 @@ use super::Executor;
 use redynamo_base::id::NodeId;
 use redynamo_commands::Session;
 use redynamo_commands::acl::{CallSite, Denial, UserRecord, Users};
+use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_peer::{Response, ServerRequest};
 use redynamo_storage::{CommitTicket, StoreError};
 
@@ -28,6 +29,9 @@ pub trait AccessControl: Send + Sync {
         from: NodeId,
         request: ServerRequest,
     ) -> BoxFuture<'static, Response>;
+
+    /// Adds the calls of a script that has run on this node to its statistics.
+    fn count_script_calls(&self, calls: &ScriptCalls);
 
     /// Counts and logs an ACL denial of `command`. Returns the error text for the client.
     fn log_and_describe_denial(

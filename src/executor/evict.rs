@@ -8,6 +8,7 @@ use tokio::task::yield_now;
 
 use super::Executor;
 use redynamo_base::metrics;
+use redynamo_commands::core::kind;
 use redynamo_commands::core::notify::Events;
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::{Group, Handler, Keys, Spec};
@@ -30,6 +31,7 @@ pub(super) static EVICT: Spec = Spec::new(
 .arity(4)
 .no_touch()
 .events(Events::Evicts)
+.kind(kind::merges)
 .keys(Keys::FIRST);
 
 /// Evicts a key. Replies 1 on success, and 0 if the key was gone or had expired. Replies nil and keeps the key if it was written,
@@ -54,7 +56,6 @@ impl Executor {
     pub async fn try_evict_keys(
         self: &Arc<Self>,
         victims: &[Victim],
-        only_with_ttl: bool,
         even_if_rewritten: bool,
     ) -> bool {
         let number = |number: i64| Bytes::from(number.to_string());
@@ -70,7 +71,7 @@ impl Executor {
                     EVICT.name.into(),
                     victim.key.clone(),
                     number(written),
-                    number(only_with_ttl.into()),
+                    number(victim.needs_expiry.into()),
                 ]);
                 let task = Task::new(&EVICT, args, victim.db, Quorum::PLAIN);
                 deletions.push(self.await_finished(self.start(task)));

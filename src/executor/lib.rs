@@ -21,7 +21,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::blocking::waiting::Waiters;
+use self::blocking::waking::Waiters;
 use self::pubsub::Publisher;
 use self::scripts::functions::Libraries;
 use self::scripts::runner::LuaRunner;
@@ -53,7 +53,7 @@ pub struct Executor {
     /// This node's share of each running export: the snapshot and later changes of the regions that it coordinates.
     feeds: export::ExportFeeds,
     /// The bytes that clients may write before they must wait for eviction.
-    credit: Arc<write_credit::WriteCredit>,
+    credits: Arc<write_credit::WriteCredits>,
     access: Arc<access::AccessSlot>,
 }
 
@@ -79,10 +79,10 @@ impl Executor {
         let streams = ChangeStreams::new(env, committer, peer_latencies.clone(), timeout);
         let tracking = ClientCacheTracker::new(streams.clone(), replica.clone(), &view, timeout);
         let core = Replicator::new(streams.clone(), replica, view, quorums, databases, timeout);
-        let (publisher, waiters) = (Publisher::new(&core), Waiters::new(&core));
-        let (credit, access) = Default::default();
+        let (credits, access) = Default::default();
+        let (publisher, waiters) = (Publisher::new(&core, &access), Waiters::new(&core));
         let hooks = Hooks {
-            scripts: LuaRunner::new(&core, &publisher, &credit, &access),
+            scripts: LuaRunner::new(&core, &publisher, &credits, &access),
             publisher: publisher.clone(),
             waiters: waiters.clone(),
             caches: tracking.clone(),
@@ -96,7 +96,7 @@ impl Executor {
             waiters,
             publisher,
             tracking,
-            credit,
+            credits,
             access,
         }
     }
@@ -120,8 +120,9 @@ impl Executor {
         &self.tracking
     }
 
-    pub fn write_credit(&self) -> &Arc<write_credit::WriteCredit> {
-        &self.credit
+    #[inline]
+    pub fn write_credits(&self) -> &write_credit::WriteCredits {
+        &self.credits
     }
 
     pub fn scripts(&self) -> &Arc<Scripts> {

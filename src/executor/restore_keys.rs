@@ -75,6 +75,28 @@ impl Executor {
         Ok((!overwrites).then_some(true))
     }
 
+    /// Returns what [`Executor::restore_key`] would, and writes nothing.
+    pub async fn would_restore_key(
+        self: &Arc<Self>,
+        db: Db,
+        key: &Bytes,
+        rows: Vec<(Bytes, Cell)>,
+        replace: bool,
+    ) -> Result<Option<bool>, CommandResult> {
+        let holds = BackedUpKey::from_rows(rows).with_view(self, db, |view| view.contents(key));
+        let is_live = holds.map_err(unreadable_backup_error)?.kind().is_some();
+        if !is_live || replace {
+            return Ok(is_live.then_some(true));
+        }
+        let args = arguments(["EXISTS".into(), key.clone()]);
+        let spec = redynamo_commands::resolve(&args)?;
+        let found = Box::pin(self.run(Task::new(spec, args, db, Quorum::default()))).await;
+        match found.reply {
+            Reply::Int(count) => Ok(Some(count == 0)),
+            _ => Err(found),
+        }
+    }
+
     /// Restores function libraries from the backed-up rows of [`LIBRARIES_KEY`].
     pub async fn restore_libraries(
         self: &Arc<Self>,

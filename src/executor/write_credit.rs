@@ -6,18 +6,67 @@
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::{Arc, OnceLock};
 
+use redynamo_base::id::Db;
 use redynamo_base::timeouts::replication::CREDIT_WAIT;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use redynamo_commands::core::errors::{DATA_FULL, DATABASE_FULL};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 /// The estimated storage overhead per argument.
 const ARGUMENT_BYTES: usize = 24;
 
-/// The number of bytes that this node's clients may write before they must wait for eviction.
+/// The credits under the node's limit, and under the limits of single databases.
+pub struct WriteCredits {
+    node: Arc<WriteCredit>,
+    databases: [OnceLock<Arc<WriteCredit>>; 256],
+}
+
+impl Default for WriteCredits {
+    fn default() -> Self {
+        WriteCredits {
+            node: Arc::default(),
+            databases: [const { OnceLock::new() }; 256],
+        }
+    }
+}
+
+impl WriteCredits {
+    /// Returns the credit under the node's limit. It throttles whenever that of a database does.
+    #[inline]
+    pub fn of_node(&self) -> &Arc<WriteCredit> {
+        &self.node
+    }
+
+    /// Returns the credit of a database, if it has had a limit of its own.
+    pub fn of_database(&self, db: Db) -> Option<&Arc<WriteCredit>> {
+        self.databases[usize::from(db.0)].get()
+    }
+
+    pub fn open_for_database(&self, db: Db) -> &Arc<WriteCredit> {
+        self.databases[usize::from(db.0)].get_or_init(Arc::default)
+    }
+
+    /// Returns the refusal for a command that adds data to `db`, if a limit was reached when last measured.
+    pub fn refusal(&self, db: Db) -> Option<&'static str> {
+        if self.node.is_data_limit_reached() {
+            return Some(DATA_FULL);
+        }
+        self.refusal_of_database(db)
+    }
+
+    /// Like [`Self::refusal`], but only for the database's own limit.
+    pub fn refusal_of_database(&self, db: Db) -> Option<&'static str> {
+        let is_full = self.of_database(db)?.is_data_limit_reached();
+        is_full.then_some(DATABASE_FULL)
+    }
+}
+
+/// The number of bytes that this node's clients may write under one limit before they must wait for eviction.
 #[derive(Default)]
 pub struct WriteCredit {
     is_on: AtomicBool,

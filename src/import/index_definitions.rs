@@ -30,7 +30,7 @@ pub(crate) fn search_verb(command: &[u8]) -> Option<&[u8]> {
 }
 
 impl Copier<'_> {
-    fn copies_indexes(&self) -> bool {
+    pub(crate) fn copies_indexes(&self) -> bool {
         self.copies_libraries && self.filter().takes_db(0)
     }
 

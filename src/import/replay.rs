@@ -19,6 +19,7 @@ use super::job::now;
 use super::logged_modules::{DoubtWhen, ReplayDoubt, follow_writer};
 use super::logged_streams::as_client_commands;
 use super::ownership::KeyClaim;
+use super::snapshot::MEMBER_EXPIRY;
 use super::source::Primary;
 use super::state::{NEVER, Name, Note, Phase, Table};
 use super::values::LONG_VALUE;
@@ -147,6 +148,12 @@ impl Replay<'_, '_, '_> {
             }
             (b"RESTORE" | b"RESTORE-ASKING", [key, ttl, dump, options @ ..]) => {
                 self.restore(key, ttl, dump, options)?
+            }
+            // Copying the key again would not help, because KeyDB's `DUMP` lacks these times.
+            (b"PEXPIREMEMBERAT" | b"EXPIREMEMBERAT" | b"EXPIREMEMBER", [key, ..]) => {
+                if let Some(name) = copier.place(copier.at.db, key)? {
+                    copier.omit(MEMBER_EXPIRY, &name)?;
+                }
             }
             (b"XADD" | b"XTRIM", _) => as_client_commands(command)
                 .into_iter()

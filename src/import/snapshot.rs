@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use super::copier::{BATCH_OPS, Copier};
 use super::error::{ImportError, Result};
 use super::input::{Contents, Input};
@@ -12,12 +14,18 @@ use super::options::ExistingKeyPolicy;
 use super::progress::ImportStage;
 use super::state::{Name, Table};
 use super::values::{IncomingValue, pending_ids};
-use super::wire::{args, parse_version};
+use super::wire::{args, one_line, parse_version};
 use redynamo_base::kind::Kind;
 use redynamo_base::num::parse_u64;
 use redynamo_rdb::{self as rdb, SnapshotKey, SnapshotReader, SnapshotRecord, Type};
 
 const CHECKPOINT_EVERY: Duration = Duration::from_millis(500);
+
+/// The auxiliary fields of Redis, Valkey, KeyDB, Dragonfly and redynamo that describe the server or the file, and hold no data.
+const DESCRIPTIVE_FIELDS: &str = "aof-base aof-preamble cluster-slot-states ctime df-ver mvcc-tstamp redis-bits redis-ver \
+    redynamo-ver repl-id repl-masters repl-offset shard-count shard-id slot-info snapshot-id table-mem used-mem valkey-ver";
+
+pub(crate) const MEMBER_EXPIRY: &str = "KeyDB's expiry of members, which therefore stay";
 
 /// The result of validating an input file.
 #[derive(Default)]
@@ -86,8 +94,11 @@ impl Copier<'_> {
     /// Imports the snapshot's records from the saved checkpoint up to byte offset `end`.
     pub(crate) fn load_snapshot(&mut self, input: &Input, end: u64) -> Result<()> {
         self.begin_stage(ImportStage::Copying, end);
-        let mut saved = Instant::now();
+        let (mut saved, mut last_key) = (Instant::now(), None);
         each_record(input, end, |start, record, reader| {
+            if let SnapshotRecord::Key(key) = &record {
+                last_key = Some(key.clone());
+            }
             if start < self.at.position {
                 return self.job.check_abort();
             }
@@ -108,14 +119,9 @@ impl Copier<'_> {
                 }
                 SnapshotRecord::Library(code) => self.load_library(code)?,
                 SnapshotRecord::Indexes(indexes, unread) => self.load_indexes(&indexes, unread)?,
-                // If the source is a replica, its stream does not begin with SELECT; this field names the current database.
-                SnapshotRecord::Aux(name, db) if name == "repl-stream-db" => {
-                    self.at.db = parse_u64(&db).unwrap_or(0)
+                SnapshotRecord::Aux(name, value) => {
+                    self.load_field(&name, value, last_key.as_ref())?
                 }
-                SnapshotRecord::Aux(name, script) if name == "lua" => {
-                    drop(self.run_keyless(args!["SCRIPT", "LOAD", script])?)
-                }
-                SnapshotRecord::Aux(..) => {}
                 SnapshotRecord::Omitted(what) => self.state.omit("not supported", &what)?,
             }
             Ok(())
@@ -123,6 +129,44 @@ impl Copier<'_> {
         self.at.position = end;
         self.is_first_pass = false;
         self.save()
+    }
+
+    /// Applies an auxiliary field that follows `last_key`, or names it in the summary.
+    fn load_field(
+        &mut self,
+        name: &[u8],
+        value: Bytes,
+        last_key: Option<&SnapshotKey>,
+    ) -> Result<()> {
+        match (name, last_key) {
+            // If the source is a replica, its stream does not begin with SELECT; this field names the current database.
+            (b"repl-stream-db", _) => self.at.db = parse_u64(&value).unwrap_or(0),
+            (b"lua", _) => drop(self.run_keyless(args!["SCRIPT", "LOAD", value])?),
+            (b"keydb-subexpire-key" | b"keydb-subexpire-when", Some(key)) => {
+                if let Some(name) = self.wanted(key)?
+                    && !self.has_expired(key)
+                    && !self.is_existing(&name)?
+                {
+                    self.omit(MEMBER_EXPIRY, &name)?;
+                }
+            }
+            (b"search-index" | b"search-synonyms", _) => {
+                let index = value.split(|byte| *byte == b' ').next().unwrap_or_default();
+                if self.copies_indexes() {
+                    let reason = format!("Dragonfly's {} is not supported", one_line(name));
+                    self.state.omit(&reason, &one_line(index))?;
+                }
+            }
+            _ if DESCRIPTIVE_FIELDS
+                .split(' ')
+                .any(|it| it.as_bytes() == name) => {}
+            // The format lets a reader skip such a field, so this does not fail the import.
+            _ => {
+                let reason = "an unknown field of the snapshot was skipped";
+                self.state.remark(Table::Doubted, reason, &one_line(name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Rewrites from the snapshot the keys whose earlier writes to the target failed.

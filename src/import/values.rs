@@ -129,6 +129,9 @@ impl Copier<'_> {
         match pending.and_then(|pending| Ok((pending, DumpPayload::open(dump)?))) {
             Ok((pending, mut payload)) => {
                 let kind = payload.kind.clone();
+                if payload.has_metadata {
+                    self.omit("metadata that a module attached to the key", name)?;
+                }
                 let items = &mut || {
                     payload.next_item().map_err(|why| ImportError::Unreadable {
                         what: "a value".into(),

@@ -1,37 +1,31 @@
 //! The per-thread Lua interpreter. It is created on first use, and reused together with its cache of compiled scripts.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use mlua::{
-    FromLuaMulti, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table,
-    Value, VmState,
+    FromLuaMulti, Function, IntoLuaMulti, Lua, LuaOptions, RegistryKey, StdLib, Table, Value,
 };
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
+use super::bridge::{Bridge, hosted};
 use super::functions::read_functions;
 use super::json::Json;
+use super::limits::{Ending, MEMORY, Watch, lift_memory_limit, overseen};
 use super::random::Random;
-use super::values::{arguments, from_reply, most_taken, number, strings, to_reply};
+use super::values::strings;
 use super::{
-    Called, OUTGROWN, Overseer, Program, Raised, ScriptHost, ScriptInput, bits, msgpack, structs,
+    OUTGROWN, Overseer, Program, Raised, ScriptHost, ScriptInput, ScriptLog, bits, msgpack, structs,
 };
-use redynamo_base::memory::{Growth, HEADROOM};
+use redynamo_base::memory::HEADROOM;
 use redynamo_base::sha1::sha1_hex;
 use redynamo_base::version;
 use redynamo_resp::{Protocol, Reply};
 
-/// The memory limit of an interpreter, in bytes. Beyond it, the script fails with "not enough memory".
-const MEMORY: usize = if cfg!(test) { 32 } else { 512 } * 1024 * 1024;
-/// An interpreter may always grow by this many bytes, so that small scripts run even when no memory is free.
-const LEAST_MORE: usize = 4 * 1024 * 1024;
 /// The capacity of the compiled-script cache, in bytes of source text.
 const COMPILED: u64 = 8 * 1024 * 1024;
-/// The number of Lua instructions between checks whether to stop the script: a fraction of a millisecond.
-const PACE: u32 = 10_000;
 
 /// A script whose source contains `unpack` may pass thousands of arguments to `redis.call`, so it gets a variant of that function
 /// that accepts so many.
@@ -40,17 +34,15 @@ const SPREADS: &[u8] = b"unpack";
 /// An interpreter that holds more bytes than this after a script is discarded, so that the next script has nearly the full limit.
 const KEPT: usize = MEMORY / 8;
 
-/// The error that every instruction raises once a script is being aborted.
-const ENDED: &str = "Script must end";
-
 thread_local! {
     /// This thread's idle Lua interpreter. `None` while a script runs, so that a nested run creates its own.
-    static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
+    static ENGINE: RefCell<Option<Box<Engine>>> = const { RefCell::new(None) };
 }
 
 /// Runs a script to completion, and returns the reply for the client.
 pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
-    with_engine(|engine| engine.run(run, host))
+    overseen(run.overseer, || with_engine(|engine| engine.run(run, host)))
+        .unwrap_or_else(Reply::error)
 }
 
 /// Compiles a script.
@@ -58,12 +50,7 @@ pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
 /// # Errors
 /// Returns the compile error with Redis' wording.
 pub fn check(program: &Program) -> Result<(), String> {
-    let mut failed = Ok(());
-    with_engine(|engine| {
-        failed = engine.made(program, false).map(drop);
-        Reply::Nil
-    });
-    failed
+    with_engine(|engine| engine.compiled(program, false).map(drop))
 }
 
 /// Loads a library, and returns the functions that it registers, sorted by name.
@@ -72,120 +59,68 @@ pub fn check(program: &Program) -> Result<(), String> {
 /// Returns Redis' error message if the library is invalid or `overseer` reports a timeout.
 pub fn load(
     program: &Program,
-    overseer: Arc<dyn Overseer>,
+    overseer: &dyn Overseer,
 ) -> Result<Vec<super::functions::Function>, String> {
-    let mut functions = Ok(Vec::new());
-    with_engine(|engine| {
-        *engine.watch.overseer.borrow_mut() = Some(overseer);
-        let made = engine.made(program, true);
-        *engine.watch.overseer.borrow_mut() = None;
-        functions = made.and_then(|made| match made {
-            Made::Library(registered) => {
-                read_functions(&registered).map_err(|error| format!("ERR {error}"))
-            }
-            Made::Script(_) => Ok(Vec::new()),
-        });
-        Reply::Nil
+    let functions = with_engine(|engine| {
+        let compiled = overseen(overseer, || engine.compiled(program, true));
+        engine.log.take().write();
+        let registered = engine.lua.registry_value(&compiled?.made);
+        let functions = registered.and_then(|it| read_functions(&it));
+        functions.map_err(|error| format!("ERR {error}"))
     });
     let found = Some(functions?).filter(|found| !found.is_empty());
     found.ok_or_else(|| "ERR No functions registered".into())
 }
 
-fn with_engine(work: impl FnOnce(&mut Engine) -> Reply) -> Reply {
-    let taken = ENGINE.with(RefCell::take);
-    let mut engine = match taken.map_or_else(Engine::new, Ok) {
-        Ok(engine) => engine,
-        Err(error) => return failed(&error),
+fn with_engine<T>(work: impl FnOnce(&mut Engine) -> Result<T, String>) -> Result<T, String> {
+    let mut engine = match ENGINE.take() {
+        Some(engine) => engine,
+        None => Box::new(Engine::new().map_err(|error| failed(&error))?),
     };
-    let reply = work(&mut engine);
+    let result = work(&mut engine);
     if engine.is_clean() {
-        ENGINE.with(|slot| *slot.borrow_mut() = Some(engine));
+        ENGINE.set(Some(engine));
     }
-    reply
+    result
 }
 
-/// Converts an internal interpreter error to an error reply.
-fn failed(error: &mlua::Error) -> Reply {
+/// Converts an internal interpreter error to the text of an error reply.
+fn failed(error: &mlua::Error) -> String {
     let text = error.to_string();
     let line = text.lines().next().unwrap_or_default();
-    Reply::error(format!("ERR Error running script: {line}"))
-}
-
-/// Why a script is aborted.
-#[derive(Clone, Copy)]
-enum Ending {
-    Outgrown,
-    ByHost,
-    ByOverseer(&'static str),
-}
-
-/// The state that the instruction hook uses to decide whether to abort the running script.
-#[derive(Default)]
-struct Watch {
-    overseer: RefCell<Option<Arc<dyn Overseer>>>,
-    /// Set once the script is being aborted. The script cannot catch the abort.
-    ended: Cell<Option<Ending>>,
-    /// Tracks the memory used by the interpreter and by the script's uncommitted writes.
-    growth: RefCell<Option<Growth>>,
-}
-
-impl Watch {
-    fn has_outgrown(&self) -> bool {
-        let mut growth = self.growth.borrow_mut();
-        let is_refused = growth.as_mut().is_some_and(|it| it.measure().is_err());
-        if is_refused {
-            self.ended.set(Some(Ending::Outgrown));
-        }
-        is_refused
-    }
-
-    fn must_end(&self) -> bool {
-        if self.ended.get().is_none() && !self.has_outgrown() {
-            let overseer = self.overseer.borrow();
-            let why = overseer.as_ref().and_then(|it| it.must_end());
-            self.ended.set(why.map(Ending::ByOverseer));
-        }
-        self.has_ended()
-    }
-
-    fn has_ended(&self) -> bool {
-        self.ended.get().is_some()
-    }
+    format!("ERR Error running script: {line}")
 }
 
 struct Engine {
     lua: Lua,
     launch: Function,
     load_library: Function,
-    compiled: Cache<Bytes, Compiled, BySize>,
+    /// The globals of a script.
+    environment: Table,
+    compiled: Cache<Bytes, Rc<Compiled>, BySize>,
     watch: Rc<Watch>,
+    bridge: Rc<Bridge>,
     json: Json,
-    /// The RESP version in which the script receives command replies.
-    protocol: Rc<Cell<Protocol>>,
-    native: Table,
-    /// A sentinel first argument of `redis.call`. It signals that the real arguments follow as a count and a table.
-    many: Table,
-}
-
-/// A compiled script, with the size of its text.
-struct Compiled {
-    made: Made,
-    size: usize,
+    random: Rc<Random>,
+    log: Rc<RefCell<ScriptLog>>,
 }
 
 /// A compiled script or a loaded library.
-#[derive(Clone)]
-enum Made {
-    Script(Function),
-    /// The functions that a library has registered.
-    Library(Table),
+struct Compiled {
+    /// The script's function, or the table of the functions that the library has registered. It is in the registry, because mlua
+    /// has only 8,000 handles, and a command's arguments need them.
+    made: RegistryKey,
+    /// The length of the text.
+    size: usize,
+    /// Whether the text contains [`SPREADS`].
+    may_give_many: bool,
 }
 
 #[derive(Clone)]
 struct BySize;
 
-impl Weighter<Bytes, Compiled> for BySize {
-    fn weight(&self, _: &Bytes, compiled: &Compiled) -> u64 {
+impl Weighter<Bytes, Rc<Compiled>> for BySize {
+    fn weight(&self, _: &Bytes, compiled: &Rc<Compiled>) -> u64 {
         compiled.size as u64 + 1024
     }
 }
@@ -196,48 +131,52 @@ impl Engine {
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let json = Json::default();
         let watch = Rc::<Watch>::default();
-        let protocol = Rc::<Cell<Protocol>>::default();
-        let native = native(&lua, &json, &watch, &protocol)?;
+        let bridge = Rc::new(Bridge::new(&lua, &watch)?);
+        let (random, log) = (Rc::default(), Rc::default());
+        let native = native(&lua, &json, &watch, &bridge, &random, &log)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
-        let (launch, load_library): (Function, Function) = prelude.call(&native)?;
-        check_every(&lua, &watch, PACE)?;
-        lua.set_memory_limit(MEMORY)?;
+        let (launch, load_library, environment) = prelude.call(&native)?;
+        watch.reset(&lua)?;
         Ok(Engine {
             lua,
             launch,
             load_library,
+            environment,
             compiled: Cache::with_weighter(500, COMPILED, BySize),
             watch,
+            bridge,
             json,
-            protocol,
-            many: native.raw_get("many")?,
-            native,
+            random,
+            log,
         })
     }
 
     /// Compiles a script or loads a library, unless it is cached.
-    fn made(&mut self, program: &Program, is_library: bool) -> Result<Made, String> {
+    fn compiled(&mut self, program: &Program, is_library: bool) -> Result<Rc<Compiled>, String> {
         if let Some(known) = self.compiled.get(&program.sha) {
-            return Ok(known.made.clone());
+            return Ok(known.clone());
         }
-        // Reset the memory limit, which may be left over from the previous script.
-        let limited = self.lua.set_memory_limit(most_memory(&self.lua));
-        limited.map_err(|error| format!("ERR {error}"))?;
+        let internal = |error| format!("ERR {error}");
+        self.watch.limit_memory(&self.lua).map_err(internal)?;
         let code = program.text.get(program.code..).unwrap_or_default();
         let made = if is_library {
-            Made::Library(self.loaded(code)?)
+            self.lua.create_registry_value(self.loaded(code)?)
         } else {
-            Made::Script(
-                compile(&self.lua, code, "@user_script")
-                    .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?,
-            )
+            let body = compile(&self.lua, code, "@user_script")
+                .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?;
+            body.set_environment(self.environment.clone())
+                .and_then(|_| self.lua.create_registry_value(body))
         };
-        let compiled = Compiled {
-            made: made.clone(),
+        let compiled = Rc::new(Compiled {
+            made: made.map_err(internal)?,
             size: program.text.len(),
-        };
-        self.compiled.insert(program.sha.clone(), compiled);
-        Ok(made)
+            may_give_many: memchr::memmem::find(code, SPREADS).is_some(),
+        });
+        // A copy, because the original may keep the buffer of a request alive.
+        let sha = Bytes::copy_from_slice(&program.sha);
+        self.compiled.insert(sha, compiled.clone());
+        self.lua.expire_registry_values();
+        Ok(compiled)
     }
 
     fn loaded(&self, code: &[u8]) -> Result<Table, String> {
@@ -254,190 +193,66 @@ impl Engine {
     }
 
     /// Returns the Lua function to call: the script body, or the named library function.
-    fn called(&mut self, run: &ScriptInput) -> Result<Function, String> {
-        let made = self.made(run.program, run.function.is_some())?;
-        match (made, run.function) {
-            (Made::Script(body), None) => Ok(body),
-            (Made::Library(registered), Some(name)) => {
-                let name = self.lua.create_string(name);
-                let found = name.and_then(|name| registered.raw_get(name));
-                found.map_err(|_| "ERR Function not found".to_owned())
-            }
-            _ => Err("ERR Function not found".into()),
-        }
+    fn called(&self, compiled: &Compiled, function: Option<&Bytes>) -> mlua::Result<Function> {
+        let Some(name) = function else {
+            return self.lua.registry_value(&compiled.made);
+        };
+        let registered: Table = self.lua.registry_value(&compiled.made)?;
+        registered.raw_get(self.lua.create_string(name)?)
     }
 
-    fn run(&mut self, run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
-        *self.watch.overseer.borrow_mut() = Some(run.overseer.clone());
-        let body = match self.called(run) {
-            Ok(body) => body,
-            Err(why) => return Reply::error(why),
-        };
+    fn run(&mut self, run: &ScriptInput, host: &mut dyn ScriptHost) -> Result<Reply, String> {
+        let compiled = self.compiled(run.program, run.function.is_some())?;
+        lift_memory_limit(&self.lua).map_err(|error| failed(&error))?;
+        let body = self.called(&compiled, run.function);
+        let body = body.map_err(|_| "ERR Function not found")?;
+        // Each interpreter loads a library for itself, but only `FUNCTION LOAD` logs that.
+        self.log.take();
+        self.random.start(run.seed);
         self.json.reset();
-        self.protocol.set(Protocol::Resp2);
-        *self.watch.growth.borrow_mut() = HEADROOM.is_limited().then(|| HEADROOM.growth());
-        let answer = self
-            .launch(&body, run, host)
-            .unwrap_or_else(|error| failed(&error));
-        *self.watch.overseer.borrow_mut() = None;
-        self.watch.growth.take();
-        match self.watch.ended.get() {
-            None => answer,
+        self.bridge.protocol.set(Protocol::Resp2);
+        let launch = || self.launch(&body, compiled.may_give_many, run);
+        let answer = self.watch.measuring(|| hosted(host, launch));
+        host.take_log(self.log.take());
+        match self.watch.ending() {
+            None => {}
             Some(Ending::Outgrown) => {
                 host.note_outgrown();
-                Reply::error(OUTGROWN)
+                return Err(OUTGROWN.into());
             }
             // The host aborted the script inside `redis.call`. No internal code was interrupted, so the interpreter can be
             // reused.
-            Some(Ending::ByHost) => {
-                if check_every(&self.lua, &self.watch, PACE).is_ok() {
-                    self.watch.ended.set(None);
-                }
-                answer
-            }
+            Some(Ending::ByHost) => drop(self.watch.reset(&self.lua)),
             Some(Ending::ByOverseer(why)) => {
-                Reply::error(format!("ERR {why} script: {}", name(run)))
+                return Err(format!("ERR {why} script: {}", name(run)));
             }
         }
+        answer.map_err(|error| failed(&error))
     }
 
     fn launch(
         &self,
         body: &Function,
+        may_give_many: bool,
         run: &ScriptInput,
-        host: &mut dyn ScriptHost,
     ) -> mlua::Result<Reply> {
-        let (lua, watch) = (&self.lua, &self.watch);
-        // Lift the memory limit while building KEYS and ARGV: under a limit, mlua wraps each allocation in a slow `pcall`.
-        lua.set_memory_limit(0)?;
+        let lua = &self.lua;
         let (keys, args) = (strings(lua, run.keys)?, strings(lua, run.args)?);
-        let (done, value): (bool, Value) = lua.scope(|scope| {
-            let call = scope.create_function_mut(|lua, args: MultiValue| {
-                let answer = if watch.has_outgrown() {
-                    None
-                } else {
-                    self.call(lua, host, args)?
-                };
-                if answer.is_none() {
-                    watch.ended.set(watch.ended.get().or(Some(Ending::ByHost)));
-                    arm(lua, watch)?;
-                }
-                answer.ok_or_else(|| mlua::Error::runtime(ENDED))
-            })?;
-            lua.set_memory_limit(most_memory(lua))?;
-            let may_give_many = memchr::memmem::find(&run.program.text, SPREADS).is_some();
-            let is_function = run.function.is_some();
-            self.launch
-                .call((body, call, keys, args, is_function, may_give_many))
-        })?;
+        let given = (body, &keys, &args, run.function.is_some(), may_give_many);
+        self.watch.limit_memory(lua)?;
+        let (done, value): (bool, Value) = self.launch.call(given)?;
+        lift_memory_limit(lua)?;
         if done {
-            to_reply(&value, self.protocol.get())
+            self.bridge.reply(&value)
         } else {
             Ok(Reply::Error(error_text(&value, run)))
         }
-    }
-
-    /// Implements `redis.call`. Returns `None` if the script must be aborted.
-    fn call(
-        &self,
-        lua: &Lua,
-        host: &mut dyn ScriptHost,
-        mut args: MultiValue,
-    ) -> mlua::Result<Option<Value>> {
-        let refused = |text: &'static str| Err(mlua::Error::external(Raised::Command(text.into())));
-        // Detect the sentinel arguments that only `prelude.lua` can pass: `native` requests an ACL check, and `many` means that
-        // the arguments come in a table.
-        let is =
-            |value: &Value, known: &Table| matches!(value, Value::Table(table) if table == known);
-        let (asks, args) = match args.make_contiguous() {
-            [marker, count, Value::Table(list)] if is(marker, &self.many) => {
-                // Convert the arguments one at a time, because the Lua stack may not hold references to all of them.
-                let given = |at: usize| list.raw_get(at).unwrap_or(Value::Nil);
-                let asks = is(&given(1), &self.native);
-                let count = number(count).unwrap_or(0.0) as usize;
-                (asks, arguments((1 + usize::from(asks)..=count).map(given)))
-            }
-            _ => {
-                let asks = args.front().is_some_and(|first| is(first, &self.native));
-                if asks {
-                    args.pop_front();
-                }
-                if args.is_empty() {
-                    return refused(
-                        "ERR Please specify at least one argument for this redis lib call",
-                    );
-                }
-                (asks, arguments(args))
-            }
-        };
-        let Some(args) = args else {
-            return refused("ERR Lua redis lib command arguments must be strings or integers");
-        };
-        if asks {
-            return match host.may_call(&args) {
-                Some(may) => Ok(Some(Value::Boolean(may))),
-                None => refused("ERR Invalid command passed to redis.acl_check_cmd()"),
-            };
-        }
-        let reply = match host.call(args) {
-            // Pick the reply for the script's protocol first, because it may be an error that must be raised.
-            Called::Answered(Reply::ByProtocol(both)) => {
-                let [resp2, resp3] = *both;
-                match self.protocol.get() {
-                    Protocol::Resp2 => resp2,
-                    Protocol::Resp3 => resp3,
-                }
-            }
-            Called::Answered(reply) => reply,
-            Called::Ended => return Ok(None),
-        };
-        if let Reply::Error(text) = reply {
-            return Err(mlua::Error::external(Raised::Command(text)));
-        }
-        // Lift Lua's memory limit while converting a reply that is certain to fit. This is faster, because under a limit
-        // mlua wraps each allocation in a `pcall`.
-        let most = most_memory(lua);
-        let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
-        lua.set_memory_limit(if fits { 0 } else { most })?;
-        let value = from_reply(lua, &reply, self.protocol.get());
-        lua.set_memory_limit(most_memory(lua))?;
-        value.map(Some)
     }
 
     /// Returns whether the interpreter can be reused for the next script.
     fn is_clean(&self) -> bool {
         !self.watch.has_ended() && self.lua.used_memory() < KEPT.min(HEADROOM.limit() / 64)
     }
-}
-
-/// Returns Lua's memory limit until the next periodic check. A hard limit is needed: one instruction can allocate any amount.
-fn most_memory(lua: &Lua) -> usize {
-    let more = (HEADROOM.free() / 2).max(LEAST_MORE);
-    MEMORY.min(lua.used_memory().saturating_add(more))
-}
-
-/// The instruction hook, which either continues or aborts the script.
-fn check_limits(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
-    if !watch.must_end() {
-        lua.set_memory_limit(most_memory(lua))?;
-        return Ok(VmState::Continue);
-    }
-    arm(lua, watch)?;
-    Err(mlua::Error::runtime(ENDED))
-}
-
-/// Installs the hook to run every `instructions` instructions. Coroutines inherit it.
-fn check_every(lua: &Lua, watch: &Rc<Watch>, instructions: u32) -> mlua::Result<()> {
-    let watched = watch.clone();
-    lua.set_global_hook(
-        HookTriggers::new().every_nth_instruction(instructions),
-        move |lua, _| check_limits(lua, &watched),
-    )
-}
-
-/// Makes every further instruction fail. Otherwise a `pcall` in a loop could catch the abort for ever.
-fn arm(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<()> {
-    check_every(lua, watch, 1)
 }
 
 /// Formats the error reply of a failed script, with its message and source location.
@@ -491,7 +306,9 @@ fn native(
     lua: &Lua,
     json: &Json,
     watch: &Rc<Watch>,
-    protocol: &Rc<Cell<Protocol>>,
+    bridge: &Rc<Bridge>,
+    random: &Rc<Random>,
+    log: &Rc<RefCell<ScriptLog>>,
 ) -> mlua::Result<Table> {
     let native = lua.create_table()?;
     native.raw_set("json", json.functions(lua)?)?;
@@ -514,12 +331,12 @@ fn native(
         let text = lua.coerce_string(text)?;
         Ok(text.map_or_else(|| sha1_hex(b""), |text| sha1_hex(&text.as_bytes())))
     })?;
-    define(lua, &native, "log", |_, (level, text)| {
-        log(level, &text);
+    let (log, next, random) = (log.clone(), random.clone(), random.clone());
+    define(lua, &native, "log", move |_, line| {
+        let (level, text): (i64, mlua::LuaString) = line;
+        log.borrow_mut().push(level, text.to_string_lossy());
         Ok(())
     })?;
-    let random = Rc::new(Random::default());
-    let next = random.clone();
     define(lua, &native, "random", move |_, ()| Ok(next.next()))?;
     define(lua, &native, "seed", move |_, seed: f64| {
         random.seed(seed as i64 as i32);
@@ -532,7 +349,10 @@ fn native(
         Ok(made.map_or_else(|why| (None, Some(why)), |made| (Some(made), None)))
     })?;
     define(lua, &native, "reveal", reveal)?;
-    let (watch, protocol) = (watch.clone(), protocol.clone());
+    native.raw_set("asks", &bridge.asks)?;
+    native.raw_set("many", &bridge.many)?;
+    let (watch, calls, bridge) = (watch.clone(), bridge.clone(), bridge.clone());
+    define(lua, &native, "call", move |lua, args| calls.call(lua, args))?;
     define(lua, &native, "ended", move |_, ()| Ok(watch.has_ended()))?;
     define(lua, &native, "speak", move |_, version: Option<f64>| {
         let chosen = match version {
@@ -540,10 +360,9 @@ fn native(
             Some(3.0) => Protocol::Resp3,
             _ => return Ok(false),
         };
-        protocol.set(chosen);
+        bridge.protocol.set(chosen);
         Ok(true)
     })?;
-    native.raw_set("many", lua.create_table()?)?;
     Ok(native)
 }
 
@@ -555,16 +374,6 @@ fn define<A: FromLuaMulti, R: IntoLuaMulti>(
     function: impl Fn(&Lua, A) -> mlua::Result<R> + 'static,
 ) -> mlua::Result<()> {
     table.raw_set(name, lua.create_function(function)?)
-}
-
-fn log(level: i64, text: &mlua::LuaString) {
-    let text = text.to_string_lossy();
-    match level {
-        0 => tracing::trace!("{text}"),
-        1 => tracing::debug!("{text}"),
-        2 => tracing::info!("{text}"),
-        _ => tracing::warn!("{text}"),
-    }
 }
 
 /// Converts an error raised in Rust to the string or table that Lua code expects.

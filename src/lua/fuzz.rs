@@ -3,7 +3,6 @@
 //!
 //! `REDYNAMO_FUZZ=10000000 cargo test --release -p redynamo-lua fuzz::` sets the number of inputs per test.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
 use redynamo_base::rng::Rng;
-use redynamo_resp::{Arguments, Reply};
+use redynamo_resp::Reply;
 
 /// The default number of inputs per test.
 const USUAL: u64 = 5_000;
@@ -147,9 +146,9 @@ struct Inputs {
 }
 
 impl ScriptHost for Inputs {
-    fn call(&mut self, args: Arguments) -> Called {
+    fn call(&mut self, args: &[Bytes]) -> Called {
         if args.len() != 1 || args[0] != "next" {
-            return Called::Answered(Reply::array(args.into_iter().map(Reply::Bulk)));
+            return Called::Answered(Reply::array(args.iter().cloned().map(Reply::Bulk)));
         }
         let Some(left) = self.left.checked_sub(1) else {
             return Called::Answered(Reply::Array(vec![Reply::Nil]));
@@ -159,7 +158,7 @@ impl ScriptHost for Inputs {
         Called::Answered(self.last.clone())
     }
 
-    fn may_call(&mut self, _: &Arguments) -> Option<bool> {
+    fn may_call(&mut self, _: &[Bytes]) -> Option<bool> {
         Some(true)
     }
 }
@@ -211,12 +210,13 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
         };
         loop {
             let left = inputs.left;
-            let overseer = Arc::new(RunTimeout(Instant::now()));
+            let overseer = &RunTimeout(Instant::now());
             let share_of = ScriptInput {
                 program: &program,
                 function: None,
                 keys: &[],
                 args: &functions,
+                seed: 0,
                 overseer,
             };
             let answer = run(&share_of, &mut inputs);
@@ -248,7 +248,7 @@ fn lua_functions_handle_random_arguments_without_affecting_later_scripts() {
     let program = Program::new(SEEN.into()).unwrap();
     let functions = [Bytes::from_static(FUNCTIONS.as_bytes())];
     let snapshot = || {
-        let overseer = Arc::new(RunTimeout(Instant::now()));
+        let overseer = &RunTimeout(Instant::now());
         let mut nobody = Inputs {
             rng: Rng::new(0),
             left: 0,
@@ -261,6 +261,7 @@ fn lua_functions_handle_random_arguments_without_affecting_later_scripts() {
                 function: None,
                 keys: &[],
                 args: &functions,
+                seed: 0,
                 overseer,
             },
             &mut nobody,

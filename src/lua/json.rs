@@ -82,13 +82,15 @@ impl Json {
         let json = self.clone();
         library(lua, &table, "encode", move |lua, args| {
             let value = exactly_one("encode", &args)?;
-            let mut writer = Writer {
-                array_metatable: lua.named_registry_value(ARRAY_MARK)?,
-                settings: json.settings(),
-                out: Vec::with_capacity(128),
-            };
-            writer.value(value, 0)?;
-            Ok(vec![Value::String(lua.create_string(&writer.out)?)])
+            let text = values::encoded(lua, || {
+                let mut writer = Writer {
+                    array_metatable: lua.named_registry_value(ARRAY_MARK)?,
+                    settings: json.settings(),
+                    out: Vec::with_capacity(128),
+                };
+                writer.value(value, 0).map(|()| writer.out)
+            });
+            Ok(vec![text?])
         })?;
         let json = self.clone();
         library(lua, &table, "decode", move |lua, args| {
@@ -106,7 +108,7 @@ impl Json {
                 settings: json.settings(),
             };
             let first = reader.token();
-            let value = reader.value(first)?;
+            let value = values::decoded(lua, &text, || reader.value(first))?;
             match reader.token() {
                 (_, Token::End) => Ok(vec![value]),
                 other => Err(reader.unexpected("the end", other)),

@@ -1,8 +1,10 @@
 //! Runs Lua 5.1 scripts as Redis does: with Redis' libraries and without access to the operating system.
 //!
 //! A [`ScriptHost`] executes the commands that a script calls; this module handles only arguments and replies. `prelude.lua`
-//! builds the sandbox. Each thread has its own interpreter, which caches compiled scripts. An interpreter is discarded if a
-//! script was interrupted in it or left too much memory in use.
+//! builds the sandbox, `bridge.rs` is `redis.call`, and `limits.rs` ends a script that takes too much.
+//!
+//! Each thread has its own interpreter, which caches compiled scripts. An interpreter is discarded if a script was interrupted in it
+//! or left too much memory in use.
 //!
 //! Scripts have no access to files, the operating system, the time of day, bytecode loading or the debugger.
 
@@ -10,28 +12,33 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod bits;
+mod bridge;
 mod engine;
 pub mod functions;
 mod json;
+mod limits;
 mod msgpack;
 mod number;
 mod parameters;
 mod program;
 mod random;
+mod script_log;
 mod structs;
+mod texts;
 mod values;
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
+use bytes::Bytes;
 use mlua::{Lua, MultiValue, Table, Value};
 
 pub use self::engine::load;
 pub use self::engine::{check, run};
 pub use self::program::Permissions;
 pub use self::program::Program;
+pub use self::script_log::ScriptLog;
 use redynamo_base::memory::HEADROOM;
-use redynamo_resp::{Arguments, Reply};
+use redynamo_resp::Reply;
 
 /// The maximum output of a library function, equal to the maximum length of a string value.
 const MAX_TEXT: usize = 512 * 1024 * 1024;
@@ -48,13 +55,19 @@ fn is_too_long(bytes: usize) -> bool {
 
 /// Runs the commands that a script calls.
 pub trait ScriptHost {
-    fn call(&mut self, args: Arguments) -> Called;
+    /// The arguments share buffers, so copy any that outlives the script.
+    fn call(&mut self, args: &[Bytes]) -> Called;
 
     /// Returns whether the script's user may run a command, or `None` for an unknown command.
-    fn may_call(&mut self, args: &Arguments) -> Option<bool>;
+    fn may_call(&mut self, args: &[Bytes]) -> Option<bool>;
 
     /// Called when the script was aborted for using too much memory, so that the host can discard its writes.
     fn note_outgrown(&mut self) {}
+
+    /// Receives what the script has logged, once it has ended.
+    fn take_log(&mut self, log: ScriptLog) {
+        log.write();
+    }
 }
 
 /// The result of a command that a script called.
@@ -65,7 +78,7 @@ pub enum Called {
 }
 
 /// Decides when a running script must be stopped.
-pub trait Overseer: Send + Sync {
+pub trait Overseer {
     /// Returns the reason to abort the script, if any. Polled about once per millisecond.
     fn must_end(&self) -> Option<&'static str>;
 }
@@ -75,11 +88,13 @@ pub struct ScriptInput<'a> {
     /// The script, or the library of a function.
     pub program: &'a Program,
     /// The library function to call, or `None` for a plain script.
-    pub function: Option<&'a bytes::Bytes>,
-    pub keys: &'a [bytes::Bytes],
-    pub args: &'a [bytes::Bytes],
+    pub function: Option<&'a Bytes>,
+    pub keys: &'a [Bytes],
+    pub args: &'a [Bytes],
+    /// Determines the results of `math.random`.
+    pub seed: u64,
     /// Decides when the script must be stopped.
-    pub overseer: Arc<dyn Overseer>,
+    pub overseer: &'a dyn Overseer,
 }
 
 /// Why a function of a built-in Lua library, such as `cjson`, failed.
@@ -116,7 +131,7 @@ enum Raised {
     Text(String),
     /// A command's error reply. The script catches it as a table.
     #[error("{}", String::from_utf8_lossy(.0))]
-    Command(bytes::Bytes),
+    Command(Bytes),
 }
 
 /// Registers a Rust function in a library table. Its errors are formatted like those of a Lua C function.

@@ -4,6 +4,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use super::parameters::{string, whole};
 use super::structs::unsigned;
+use super::values::{decoded, encoded};
 use super::{Failure, TOO_MUCH, is_too_long, library};
 
 /// Tables nested deeper than this are packed as nil, so that packing a cyclic table terminates.
@@ -20,9 +21,12 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
         if args.is_empty() {
             return Err("bad argument #0 to 'pack' (MessagePack pack needs input.)".into());
         }
-        let mut out = Vec::with_capacity(128);
-        args.iter().try_for_each(|value| pack(value, 0, &mut out))?;
-        Ok(vec![Value::String(lua.create_string(&out)?)])
+        let text = encoded(lua, || {
+            let mut out = Vec::with_capacity(128);
+            let packed = args.iter().try_for_each(|value| pack(value, 0, &mut out));
+            packed.map(|()| out)
+        });
+        Ok(vec![text?])
     })?;
     library(lua, &table, "unpack", |lua, args| {
         let text = string(lua, "unpack", &args, 0)?;
@@ -89,7 +93,7 @@ fn unpack_all(
         if values.len() >= MAX_RESULTS {
             return Err("too many results".into());
         }
-        values.push(reader.value(0)?);
+        values.push(decoded(lua, text, || reader.value(0))?);
     }
     if reader.at < text.len() && !too_many.is_empty() {
         Err(too_many.into())

@@ -54,9 +54,9 @@ local redis = {
   REDIS_VERSION = native.version, REDIS_VERSION_NUM = native.version_number,
 }
 
--- `redis.call` is a Rust function, created per script, that takes at most about 8,000 arguments. A script that may pass that many
--- uses this wrapper, which passes them as a table. If the script tail-calls the wrapper, errors lose their source location.
-local run
+-- `redis.call` is a Rust function that takes at most about 8,000 arguments. A script that may pass that many uses this wrapper,
+-- which passes them as a table. If the script tail-calls the wrapper, errors lose their source location.
+local run, select = native.call, select
 local function call_with_many(...)
   local count = select('#', ...)
   if count < 1000 then return run(...) end
@@ -67,7 +67,7 @@ function redis.pcall(...)
   if done then return reply end
   return reveal(reply)
 end
-function redis.acl_check_cmd(...) return redis.call(native, ...) end
+function redis.acl_check_cmd(...) return redis.call(native.asks, ...) end
 
 function redis.setresp(...)
   if select('#', ...) ~= 1 then error(problem 'redis.setresp() requires one argument.', 0) end
@@ -208,6 +208,7 @@ for _, name in ipairs { 'find', 'match', 'gmatch', 'gsub' } do
     return call_as(name, call, ...)
   end
 end
+string.gfind = string.gmatch
 
 -- A built-in call cannot be interrupted, so bound its work, even for repeating the empty string.
 local repeated = string.rep
@@ -452,17 +453,24 @@ local function report(what)
   return what
 end
 
+-- `xpcall` passes no arguments, and a closure for them would be garbage after each call.
+local called, called_keys, called_arguments
+local function call_function()
+  local body, keys, arguments = called, called_keys, called_arguments
+  called, called_keys, called_arguments = nil, nil, nil
+  return body(keys, arguments)
+end
+
 -- Runs `body` with its keys and arguments, and returns a success flag and the result. A library function receives the keys and
 -- arguments as parameters.
-local function launch(body, call, keys, arguments, is_function, may_give_many)
-  run = call
-  redis.call = may_give_many and call_with_many or call
+local function launch(body, keys, arguments, is_function, may_give_many)
+  redis.call = may_give_many and call_with_many or run
   if is_function then
     globals.KEYS, globals.ARGV = nil, nil
-    return xpcall(function() return body(keys, arguments) end, report)
+    called, called_keys, called_arguments = body, keys, arguments
+    return xpcall(call_function, report)
   end
   globals.KEYS, globals.ARGV = keys, arguments
-  setfenv(body, environment)
   return xpcall(body, report)
 end
 -- Redis exposes its error handler to scripts under this name.
@@ -471,4 +479,4 @@ globals.__redis__err__handler = report
 -- Empty the real globals: every error would search them for function names, for a traceback that is never shown.
 setfenv(0, {})
 
-return launch, load_library
+return launch, load_library, environment

@@ -3,19 +3,18 @@
 use std::cell::Cell;
 
 /// A 48-bit linear congruential generator.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Random(Cell<u64>);
 
 const MASK: u64 = (1 << 48) - 1;
 
-impl Default for Random {
-    fn default() -> Self {
-        Random(Cell::new(0x1234_ABCD_330E))
-    }
-}
-
 impl Random {
-    /// Restarts the sequence from `seed`.
+    /// Starts the sequence of a script's call.
+    pub(super) fn start(&self, seed: u64) {
+        self.0.set(seed & MASK);
+    }
+
+    /// Restarts the sequence, for `math.randomseed`.
     pub(super) fn seed(&self, seed: i32) {
         self.0.set(u64::from(seed as u32) << 16 | 0x330E);
     }

@@ -1,27 +1,26 @@
 //! Tests of the script environment, return values and sandbox, without a store.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 
 use super::{Called, Overseer, Program, ScriptHost, ScriptInput, run};
-use redynamo_resp::{Arguments, Reply};
+use redynamo_resp::Reply;
 
 /// A script host that echoes a command's arguments, or returns a fixed reply for a few command names.
 struct Echo;
 
 impl ScriptHost for Echo {
-    fn call(&mut self, args: Arguments) -> Called {
+    fn call(&mut self, args: &[Bytes]) -> Called {
         match &args[0][..] {
             b"end" => Called::Ended,
             b"fail" => Called::Answered(Reply::error("WRONGTYPE no")),
             b"map" => Called::Answered(Reply::Map(vec![(Reply::bulk("a"), Reply::Double(1.5))])),
-            _ => Called::Answered(Reply::array(args.into_iter().map(Reply::Bulk))),
+            _ => Called::Answered(Reply::array(args.iter().cloned().map(Reply::Bulk))),
         }
     }
 
-    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+    fn may_call(&mut self, args: &[Bytes]) -> Option<bool> {
         (args[0] != "nothing").then_some(true)
     }
 }
@@ -43,13 +42,14 @@ impl Overseer for After {
 fn answer_within(checks: u32, text: &str) -> Reply {
     let program = Program::new(Bytes::copy_from_slice(text.as_bytes())).unwrap();
     let (keys, args) = ([Bytes::from("k")], [Bytes::from("a"), Bytes::from("b")]);
-    let overseer = Arc::new(After(AtomicU32::new(checks)));
+    let overseer = &After(AtomicU32::new(checks));
     run(
         &ScriptInput {
             program: &program,
             function: None,
             keys: &keys,
             args: &args,
+            seed: 0,
             overseer,
         },
         &mut Echo,
@@ -291,5 +291,78 @@ fn table_functions_reject_huge_sparse_arrays() {
             "{text}: {}",
             refusal(&text)
         );
+    }
+}
+
+#[test]
+fn every_name_of_the_pattern_matcher_refuses_a_pattern_that_would_overflow_the_stack() {
+    for name in ["find", "match", "gmatch", "gfind"] {
+        let script = format!("return string.{name}('a', ('a?'):rep(2000))");
+        assert!(refusal(&script).contains("pattern too complex"), "{name}");
+    }
+}
+
+#[test]
+fn a_library_may_keep_redis_call_from_one_call_to_the_next() {
+    let text = "#!lua name=l\nlocal call\n\
+        redis.register_function('f', function(keys) call = call or redis.call return call(keys[1]) end)";
+    let (_, program) = super::functions::read_library(&text.into()).unwrap();
+    for key in ["first", "second"] {
+        let input = ScriptInput {
+            program: &program,
+            function: Some(&"f".into()),
+            keys: &[key.into()],
+            args: &[],
+            seed: 0,
+            overseer: &After(AtomicU32::new(10)),
+        };
+        assert_eq!(run(&input, &mut Echo), Reply::array([Reply::bulk(key)]));
+    }
+}
+
+#[test]
+fn cached_scripts_leave_room_for_the_arguments_of_a_command() {
+    for number in 0..7_800 {
+        super::check(&Program::new(format!("return {number}").into()).unwrap()).unwrap();
+    }
+    let text =
+        "local t = {} for at = 1, 900 do t[at] = 'w' .. at end return #redis.call(unpack(t))";
+    assert_eq!(answer(text), Reply::Int(900));
+}
+
+/// The collector frees these strings all the time, and new ones get their addresses.
+#[test]
+fn arguments_arrive_unchanged_whatever_was_passed_before() {
+    let text = "for at = 1, 3000 do
+        local word = ('x'):rep(at % 300) .. at
+        local said = redis.call('echo', word, '', at, word)
+        if table.concat(said, ' ') ~= 'echo ' .. word .. '  ' .. at .. ' ' .. word then return word end
+        if at % 20 == 0 then collectgarbage() end
+    end";
+    assert_eq!(answer(text), Reply::Nil);
+    assert!(refusal("redis.call('x', 'y', nil)").contains("must be strings"));
+    assert!(refusal("redis.acl_check_cmd()").contains("at least one argument"));
+    assert_eq!(answer("return #redis.call('x')"), Reply::Int(1));
+}
+
+#[test]
+fn the_memory_limit_holds_in_and_after_commands_and_libraries() {
+    for step in [
+        "redis.call('x', 'y')",
+        "redis.pcall('fail')",
+        "cjson.decode(cjson.encode({1}))",
+        "pcall(cjson.encode, redis.call)",
+        "pcall(cjson.decode, '[')",
+        "cmsgpack.unpack(cmsgpack.pack({1}))",
+    ] {
+        let text = format!("{step} return #('x'):rep(4e7)");
+        assert!(refusal(&text).contains("not enough memory"), "{step}");
+    }
+    for text in [
+        "return #cjson.decode('[' .. ('[],'):rep(1e6) .. '1]')",
+        "return #cmsgpack.unpack('\\221\\0\\15\\0\\0' .. ('\\144'):rep(1e6))",
+        "local s = ('x'):rep(1e6) local t = {} for at = 1, 40 do t[at] = s end return #cjson.encode(t)",
+    ] {
+        assert!(refusal(text).contains("memory"), "{text}");
     }
 }

@@ -3,10 +3,12 @@
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
 
+use super::limits::adding_at_most;
+use super::texts::Texts;
 use redynamo_base::memory::{HEADROOM, NoHeadroom};
 use redynamo_base::num::{format_f64, parse_f64};
 use redynamo_resp::reply::MAX_DEPTH;
-use redynamo_resp::{Arguments, Protocol, Reply};
+use redynamo_resp::{Protocol, Reply};
 
 /// The maximum number of values in a script's result. It bounds the expansion of cyclic tables.
 const MAX_VALUES: usize = 1_000_000;
@@ -16,6 +18,9 @@ const TOO_DEEP: &str = "ERR reached lua stack limit";
 
 /// 2^53. Integers up to this size are exact in an `f64`, and are formatted without an exponent.
 const MAX_WHOLE: f64 = 9_007_199_254_740_992.0;
+
+/// An upper bound on the bytes of a Lua value and its place in a table, apart from a string's text and a table's fields.
+const VALUE_BYTES: usize = 128;
 
 /// Returns the Lua name of a value's type.
 pub(super) fn type_name(value: &Value) -> &'static str {
@@ -41,28 +46,46 @@ pub(super) fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// Converts Lua values to command arguments. Returns `None` if one is neither a string nor a number.
-pub(super) fn arguments(values: impl IntoIterator<Item = Value>) -> Option<Arguments> {
-    let decimal = |whole: i64| Bytes::copy_from_slice(itoa::Buffer::new().format(whole).as_bytes());
-    let text = |value| match value {
-        Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
-        Value::Integer(whole) => Some(decimal(whole)),
+/// Converts a Lua value to a command's argument. Returns `None` if it is neither a string nor a number.
+pub(super) fn argument(value: Value, texts: &mut Texts) -> Option<Bytes> {
+    let whole = match value {
+        Value::String(text) => return Some(texts.copy_once(text)),
+        Value::Integer(whole) => whole,
         Value::Number(number) if number.fract() == 0.0 && number.abs() <= MAX_WHOLE => {
-            Some(decimal(number as i64))
+            number as i64
         }
-        Value::Number(number) => Some(Bytes::copy_from_slice(format_f64(number).as_bytes())),
-        _ => None,
+        Value::Number(number) => return Some(texts.copy(format_f64(number).as_bytes())),
+        _ => return None,
     };
-    values.into_iter().map(text).collect()
+    Some(texts.copy(itoa::Buffer::new().format(whole).as_bytes()))
 }
 
 /// Creates a Lua array of strings.
 pub(super) fn strings(lua: &Lua, texts: &[Bytes]) -> mlua::Result<Table> {
     let table = lua.create_table_with_capacity(texts.len(), 0)?;
     for (at, text) in texts.iter().enumerate() {
-        table.raw_set(at + 1, lua.create_string(text)?)?;
+        table.raw_seti(at + 1, lua.create_string(text)?)?;
     }
     Ok(table)
+}
+
+/// Runs an encoder, which only reads Lua values, and returns its output as a Lua string.
+pub(super) fn encoded<E: From<mlua::Error>>(
+    lua: &Lua,
+    encode: impl FnOnce() -> Result<Vec<u8>, E>,
+) -> Result<Value, E> {
+    let text = adding_at_most(lua, VALUE_BYTES, encode)?;
+    let create = || lua.create_string(&text).map(Value::String);
+    Ok(adding_at_most(lua, text.len() + VALUE_BYTES, create)?)
+}
+
+/// Runs a decoder of `text`, which creates at most one Lua value for each byte.
+pub(super) fn decoded<T, E: From<mlua::Error>>(
+    lua: &Lua,
+    text: &[u8],
+    decode: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    adding_at_most(lua, text.len().saturating_mul(2 * VALUE_BYTES), decode)
 }
 
 /// Creates a table with one field.
@@ -84,16 +107,20 @@ pub(super) fn error(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
 
 /// Returns an upper bound on a reply's size as a Lua value, or `usize::MAX` if there is no cheap estimate.
 pub(super) fn most_taken(reply: &Reply) -> usize {
-    const VALUE: usize = 128;
-    match reply {
-        Reply::Int(_) | Reply::Nil => VALUE,
-        Reply::Bulk(text) | Reply::Simple(text) => text.len().saturating_add(2 * VALUE),
-        Reply::Array(items) => items
+    let own = match reply {
+        Reply::Int(_) | Reply::Nil | Reply::NilArray | Reply::Bool(_) | Reply::Double(_) => 0,
+        Reply::Bulk(text) | Reply::Simple(text) | Reply::Decimal(text) => text.len(),
+        Reply::Array(items) | Reply::Set(items) => {
+            items.iter().map(most_taken).fold(0, usize::saturating_add)
+        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) => pairs
             .iter()
-            .map(most_taken)
-            .fold(VALUE, usize::saturating_add),
+            .flat_map(|(first, second)| [most_taken(first), most_taken(second), VALUE_BYTES])
+            .fold(0, usize::saturating_add),
         _ => usize::MAX,
-    }
+    };
+    // Many kinds are wrapped in a table.
+    own.saturating_add(2 * VALUE_BYTES)
 }
 
 /// Converts a command's reply to the value that a script using `protocol` sees.
@@ -101,7 +128,7 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
     let rich = protocol == Protocol::Resp3;
     let string = |text: &[u8]| lua.create_string(text).map(Value::String);
     match reply {
-        Reply::Bulk(text) => string(text),
+        Reply::Bulk(text) | Reply::Encoded(text) => string(text),
         Reply::Int(whole) => Ok(Value::Number(*whole as f64)),
         Reply::Simple(text) => single(lua, "ok", string(text)?),
         Reply::Error(text) => error(lua, text),
@@ -164,9 +191,15 @@ fn list<'r>(
     items: impl IntoIterator<Item = &'r Reply>,
     protocol: Protocol,
 ) -> mlua::Result<Value> {
-    let table = lua.create_table()?;
-    for (at, item) in items.into_iter().enumerate() {
-        table.raw_set(at + 1, from_reply(lua, item, protocol)?)?;
+    let items = items.into_iter();
+    // The size that appending would reach, since it decides the length of a table with holes. RESP3 has holes from the start.
+    let room = match (protocol, items.size_hint().0) {
+        (Protocol::Resp3, _) | (_, 0) => 0,
+        (Protocol::Resp2, count) => count.next_power_of_two(),
+    };
+    let table = lua.create_table_with_capacity(room, 0)?;
+    for (at, item) in items.enumerate() {
+        table.raw_seti(at + 1, from_reply(lua, item, protocol)?)?;
     }
     Ok(Value::Table(table))
 }
@@ -180,30 +213,45 @@ fn put(table: &Table, key: Value, value: Value) -> mlua::Result<()> {
 }
 
 /// Converts a script's result to a reply. `protocol` is the one that the script uses for commands.
-pub(super) fn to_reply(value: &Value, protocol: Protocol) -> mlua::Result<Reply> {
-    to_reply_at(value, protocol, 0, &mut 0)
-}
-
-fn to_reply_at(
+pub(super) fn to_reply(
     value: &Value,
     protocol: Protocol,
-    depth: usize,
-    count: &mut usize,
+    texts: &mut Texts,
 ) -> mlua::Result<Reply> {
-    *count += 1;
+    let mut conversion = Conversion {
+        protocol,
+        texts,
+        count: 0,
+    };
+    to_reply_at(value, 0, &mut conversion)
+}
+
+/// The state of [`to_reply`].
+struct Conversion<'a> {
+    protocol: Protocol,
+    texts: &'a mut Texts,
+    /// The values so far.
+    count: usize,
+}
+
+fn to_reply_at(value: &Value, depth: usize, all: &mut Conversion) -> mlua::Result<Reply> {
+    all.count += 1;
     Ok(match value {
-        // Check free memory before copying a string into the reply. A Lua table may reference one long string many times, so the
-        // reply can be far larger than the script's own memory.
-        Value::String(text) if HEADROOM.check(2 * text.as_bytes().len()).is_err() => {
-            NoHeadroom.into()
+        Value::String(text) => {
+            let text = text.as_bytes();
+            // Check free memory before copying a string into the reply. A Lua table may reference one long string many times,
+            // so the reply can be far larger than the script's own memory.
+            match HEADROOM.check(2 * text.len()) {
+                Ok(()) => Reply::Bulk(all.texts.copy(&text)),
+                Err(NoHeadroom) => NoHeadroom.into(),
+            }
         }
-        Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(whole) => Reply::Int(*whole),
         Value::Number(number) => Reply::Int(truncated(*number)),
-        Value::Boolean(truth) if protocol == Protocol::Resp3 => Reply::Bool(*truth),
+        Value::Boolean(truth) if all.protocol == Protocol::Resp3 => Reply::Bool(*truth),
         Value::Boolean(true) => Reply::Int(1),
-        Value::Table(_) if depth >= MAX_DEPTH || *count > MAX_VALUES => Reply::error(TOO_DEEP),
-        Value::Table(table) => return table_to_reply(table, protocol, depth, count),
+        Value::Table(_) if depth >= MAX_DEPTH || all.count > MAX_VALUES => Reply::error(TOO_DEEP),
+        Value::Table(table) => return table_to_reply(table, depth, all),
         _ => Reply::Nil,
     })
 }
@@ -217,12 +265,7 @@ fn truncated(number: f64) -> i64 {
     }
 }
 
-fn table_to_reply(
-    table: &Table,
-    protocol: Protocol,
-    depth: usize,
-    count: &mut usize,
-) -> mlua::Result<Reply> {
+fn table_to_reply(table: &Table, depth: usize, all: &mut Conversion) -> mlua::Result<Reply> {
     let text = |name: &str| match table.raw_get(name) {
         Ok(Value::String(text)) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         _ => None,
@@ -252,7 +295,7 @@ fn table_to_reply(
             text: Bytes::copy_from_slice(&text.as_bytes()),
         });
     }
-    let mut inner = |value: &Value| to_reply_at(value, protocol, depth + 1, count);
+    let mut inner = |value: &Value| to_reply_at(value, depth + 1, all);
     if let Value::Table(map) = table.raw_get("map")? {
         let pairs = map.pairs::<Value, Value>().map(|pair| {
             let (key, value) = pair?;
@@ -264,7 +307,8 @@ fn table_to_reply(
         let items = set.pairs::<Value, Value>().map(|pair| inner(&pair?.0));
         return Ok(Reply::Set(items.collect::<mlua::Result<_>>()?));
     }
-    let mut items = Vec::new();
+    // A sparse table can report a huge length.
+    let mut items = Vec::with_capacity(table.raw_len().min(64));
     for at in 1.. {
         match table.raw_get(at)? {
             Value::Nil => break,

@@ -4,7 +4,7 @@
 use super::delta::{Delta, only_increments_counter};
 use super::visible::VisibleRow;
 use redynamo_causality::counter::{cancelled_by_versions, counter_share_of};
-use redynamo_causality::expiry::latest_deadline;
+use redynamo_causality::expiry::shares_expired_up_to_ms;
 use redynamo_causality::{Cell, Dot, Payload, RowChange, Version};
 
 /// Whether the versions that a command wrote are still live, were replaced, or conflict with a concurrent write.
@@ -97,5 +97,5 @@ fn contributes_to_counter(version: &Version, cell: &Cell, now: u64) -> bool {
         .is_some_and(|(covered, _)| counter <= covered);
     !spent
         && !cell.versions().iter().any(later)
-        && !latest_deadline(cell.versions()).is_write_expired(version.stamp, cell.versions(), now)
+        && Some(version.stamp.ms()) > shares_expired_up_to_ms(cell.versions(), now)
 }

@@ -20,9 +20,9 @@ pub struct Delta {
     /// Versions that the command saw and left in place, such as an increment's base value or the target of an EXPIRE. They are
     /// not conflicts. Set only for conditional commands.
     pub kept: Vec<Dot>,
-    /// The first dot that the command issued, set if it overwrote versions that it had written itself. Those versions are never
-    /// sent, and this dot lets replicas distinguish them from writes that they missed. In the delta of a flush the field has
-    /// another use: see [`Delta::dot_of_flush_or_empty_delta`].
+    /// The first dot that the command issued. It lets replicas tell a whole write from a repair, which has none, and the versions
+    /// that the command itself overwrote from writes that they missed. A node of 0.4.0 sets it only for the latter. In the delta
+    /// of a flush the field has another use: see [`Delta::dot_of_flush_or_empty_delta`].
     pub first: Option<Dot>,
 }
 
@@ -54,12 +54,11 @@ impl Delta {
     /// Returns whether the delta contains only counter increments. Increments commute, so after a conflict such a write is kept,
     /// and only its reply to the client is recomputed.
     pub fn has_only_increments(&self) -> bool {
+        let only_inherits = |change: &RowChange| matches!(&change.new[..], [only] if only.payload.is_inherited_expiry());
+        let mut changes = self.rows.iter().map(|(_, change)| change);
         self.clear.is_none()
-            && !self.rows.is_empty()
-            && self
-                .rows
-                .iter()
-                .all(|(_, change)| only_increments_counter(change))
+            && changes.clone().any(only_increments_counter)
+            && changes.all(|it| only_increments_counter(it) || only_inherits(it))
     }
 
     /// Returns the counter rows that a replica with `clock` must fetch because it may have missed increments. If the delta's
@@ -82,6 +81,23 @@ impl Delta {
     pub fn has_issued_dot(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
+    }
+
+    /// Adds the dots that the delta's command issued to `clock`. A repair adds none.
+    #[inline]
+    pub fn add_issued_dots_to(&self, clock: &mut Clock) {
+        let dots = || {
+            self.rows.iter().flat_map(|(_, change)| {
+                let new = change.new.iter().map(|version| version.dot);
+                new.chain(change.superseded.iter().copied())
+            })
+        };
+        let after_flush = |clear: &Clock| dots().filter(|dot| !clear.contains(*dot)).min();
+        if let Some(first) = self.first.or_else(|| after_flush(self.clear.as_ref()?)) {
+            let own = dots().filter(|dot| dot.actor == first.actor);
+            let last = own.fold(first.counter, |last, dot| last.max(dot.counter));
+            clock.add_interval(first.actor, first.counter, last);
+        }
     }
 
     /// Returns the dot issued for a flush or a delta without rows, so that `WAIT` can check which replicas applied the delta. No
@@ -165,10 +181,12 @@ const ROW_OVERHEAD_BYTES: usize = 64;
 #[inline]
 pub(super) fn only_increments_counter(change: &RowChange) -> bool {
     let share = |version: &Version| matches!(version.payload, Payload::Share(_));
-    let share_or_tombstone = |version: &Version| {
-        share(version) || matches!(version.payload, Payload::CounterTombstone(_))
+    let belongs = |version: &Version| {
+        share(version)
+            || version.payload.is_inherited_expiry()
+            || matches!(version.payload, Payload::CounterTombstone(_))
     };
-    change.new.iter().any(share) && change.new.iter().all(share_or_tombstone)
+    change.new.iter().any(share) && change.new.iter().all(belongs)
 }
 
 /// Encodes the database (1 byte) and the partition (2 bytes).

@@ -5,11 +5,15 @@
 //! the same draft is not replicated. Its dot is sent as superseded, so that clocks have no gaps.
 
 mod collections;
+mod deadlines;
+mod decimals;
 mod expired;
+mod fencing;
 mod key_changes;
 mod key_list;
 mod reading;
 mod regions;
+mod remnants;
 mod row_edit;
 mod score;
 mod strings;
@@ -22,9 +26,11 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 pub use self::collections::eager_counter_delete_max_rows;
+pub use self::fencing::{Fencing, range_deletion_has_final_total};
 use self::key_changes::KeyChanges;
 pub(crate) use self::regions::DraftScope;
 pub use self::regions::RegionChanges;
+pub use self::remnants::Remnant;
 pub use self::working_set::KeyTransition;
 pub(crate) use self::working_set::WorkingSet;
 use super::delta::Delta;
@@ -67,6 +73,23 @@ pub struct DraftContext {
     /// of adding to one that it had started by then: see rule 3 (counters).
     pub forgot: u64,
     pub backing: ReplicaBacking,
+    pub fencing: Fencing,
+    /// Enough members are out of reach that they may be writing the same keys through stand-ins.
+    pub may_be_partitioned: bool,
+}
+
+impl DraftContext {
+    /// Returns whether the write lacks the owners, so that others may be writing the same keys.
+    #[inline]
+    pub fn is_sloppy(&self) -> bool {
+        self.backing != ReplicaBacking::Owners
+    }
+
+    /// Returns whether the write may be on either side of a network partition.
+    #[inline]
+    fn expects_merge(&self) -> bool {
+        self.may_be_partitioned || self.is_sloppy()
+    }
 }
 
 /// The replicas on which a write rests. See rule 26 (gaps).
@@ -342,11 +365,7 @@ impl<'a> Draft<'a> {
 
     /// Replaces the string that the command read with `data`, and keeps its time to live, as APPEND does. Its siblings are kept:
     /// they may be acknowledged writes, and `data` was not derived from them.
-    pub fn replace_winning_value(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
-        self.replace_winning_data(key, data.into())
-    }
-
-    fn replace_winning_data(&mut self, key: &[u8], data: StringData) -> Result<(), Fault> {
+    pub fn replace_winning_value(&mut self, key: &[u8], data: StringData) -> Result<(), Fault> {
         self.has_read = true;
         if self.load_head_row(key)?.more {
             self.delete_collections_carrying_ttl(key, Ttl::Keep)?;
@@ -357,11 +376,18 @@ impl<'a> Draft<'a> {
 
     /// Adds `by` to the integer at `key` (0 if absent), and returns the sum. Concurrent increments on other nodes are preserved.
     pub fn increment(&mut self, key: &[u8], by: i64) -> Result<i64, IncrError> {
+        self.edit_counter(key)?.increment(by)
+    }
+
+    /// Prepares `key` for an increment. Any collection that it has must have expired.
+    #[inline]
+    fn edit_counter(&mut self, key: &[u8]) -> Result<RowEdit<'_>, Fault> {
         self.has_read = true;
         if self.load_head_row(key)?.more {
             self.open_key_for_write(key, Kind::Text)?;
+            self.editor().delete_collections(key)?;
         }
-        self.edit_head_row(key)?.increment(by)
+        self.edit_head_row(key)
     }
 
     /// Removes `key`, and returns whether it existed.
@@ -374,7 +400,7 @@ impl<'a> Draft<'a> {
         if row.visible().is_none() {
             return Ok(false);
         }
-        row.delete_content();
+        row.remove();
         Ok(true)
     }
 
@@ -610,7 +636,7 @@ struct RowEdit<'d> {
     context: &'d mut DraftContext,
     /// For an element row, the expiry of its key.
     key_ends: Deadline,
-    /// For an element row, the first stamp that the passed deadline of its key does not hide, if that is still in the future.
+    /// The lowest stamp for new versions. For an element row, the passed deadline of its key may hide earlier ones.
     earliest: Stamp,
 }
 

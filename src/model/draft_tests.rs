@@ -88,6 +88,8 @@ impl Rows {
             actor: self.actor,
             counter: self.counter,
             forgot: self.forgot,
+            fencing: Fencing::Unfenced,
+            may_be_partitioned: false,
             backing: ReplicaBacking::Owners,
         }
     }
@@ -333,7 +335,10 @@ fn append_keeps_siblings_and_its_result_remains_the_winning_value() {
         one.edit(|draft| {
             let old = draft.string_bytes(b"k").unwrap().unwrap();
             draft
-                .replace_winning_value(b"k", [&old[..], word.as_bytes()].concat().into())
+                .replace_winning_value(
+                    b"k",
+                    Bytes::from([&old[..], word.as_bytes()].concat()).into(),
+                )
                 .unwrap();
         });
         assert_eq!(one.text("k").as_deref(), Some(value));
@@ -356,7 +361,9 @@ fn append_keeps_the_deadline_of_the_value_that_it_replaces() {
         draft
             .put_with_context(b"k", "b".into(), Deadline::At(NOW + 7), &Context::default())
             .unwrap();
-        draft.replace_winning_value(b"k", "bc".into()).unwrap();
+        draft
+            .replace_winning_value(b"k", Bytes::from("bc").into())
+            .unwrap();
         assert_eq!(draft.string_bytes(b"k"), Ok(Some("bc".into())));
         assert_eq!(draft.deadline(b"k"), Ok(Some(Deadline::At(NOW + 7))));
     });

@@ -245,13 +245,10 @@ pub fn use_dots_up_to(last: Dot, (changed, counter): &mut RegionChanges) {
 
 /// Builds the delta for a step's changed rows in one region. `first_dot` is the first dot that the step issued there.
 pub fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]) -> Delta {
-    let is_own = |dot: &Dot| dot.actor == first_dot.actor && dot.counter >= first_dot.counter;
-    let has_unused =
-        changed.is_empty() || changed.iter().any(|it| it.superseded.iter().any(is_own));
     let rows = changed.iter().map(|it| (it.row.clone(), it.change()));
     Delta {
         rows: rows.collect(),
-        first: has_unused.then_some(first_dot),
+        first: Some(first_dot),
         ..Delta::new(region)
     }
 }

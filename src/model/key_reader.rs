@@ -1,12 +1,17 @@
 //! [`KeyReader`] is the read interface that a [`View`] and a [`Draft`](super::Draft) share. It reads single elements, ordered
 //! pages and counts, and never loads a whole collection.
 
+mod json_export;
+mod outlived;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use self::outlived::score_index_rows;
+pub use self::outlived::unexpired_cell;
 use super::compact::CompactLimits;
 use super::image::VisibleValues;
 use super::long_member;
@@ -271,7 +276,7 @@ pub trait KeyReader: ReadText {
         for part in known.kind_summaries() {
             parts.extend(self.collection_info(key, part, past)?);
         }
-        if parts.is_empty() {
+        if parts.is_empty() || past.is_some() {
             ends = Deadline::Never;
         }
         Ok(KeyContents { text, parts, ends })
@@ -402,6 +407,10 @@ pub trait KeyReader: ReadText {
         limit: usize,
     ) -> Result<ElementPage, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row_key(key), tag), self.now());
+        if tag == RowTag::ZSET_INDEX && collection.hidden_until.is_some() {
+            let rows = score_index_rows(self, key, collection, from..to)?;
+            return Ok(visible_page((rows.collect(), None), collection, now));
+        }
         Ok(visible_page(
             self.read_row_page(&from, &to, limit)?,
             collection,
@@ -431,6 +440,10 @@ pub trait KeyReader: ReadText {
         limit: usize,
     ) -> Result<ElementPage, Fault> {
         let ((from, to), now) = (span.row_bounds(&self.head_row_key(key), tag), self.now());
+        if tag == RowTag::ZSET_INDEX && collection.hidden_until.is_some() {
+            let rows = score_index_rows(self, key, collection, from..to)?;
+            return Ok(visible_page((rows.rev().collect(), None), collection, now));
+        }
         Ok(visible_page(
             self.read_row_page_rev(&from, &to, limit)?,
             collection,
@@ -565,7 +578,11 @@ pub trait KeyReader: ReadText {
         };
         let (mut rows, next) =
             self.read_row_page(&first, &RowKey::key_upper_bound(&head), PAGE_ROWS)?;
-        order::sort_by_insertion(&mut rows, |(_, cell)| cell);
+        match holds.collection(Kind::Json) {
+            // These rows stay in their order, so that the dot of a container precedes those of its content.
+            Some(document) => json_export::hide_lost_writes(self, key, document, &mut rows)?,
+            None => order::sort_by_insertion(&mut rows, |(_, cell)| cell),
+        }
         let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, _) = RowKey::tag_and_element(&row)?;
             let held = holds
@@ -616,21 +633,6 @@ pub type RowPage = (Vec<KeyedCell>, Option<Bytes>);
 
 /// A row's key and content.
 pub type KeyedCell = (Bytes, Arc<Cell>);
-
-/// Returns an element's cell without the versions that expired with the key, or `None` if nothing is visible.
-pub fn unexpired_cell(
-    mut cell: Arc<Cell>,
-    collection: CollectionInfo,
-    now: u64,
-) -> Option<Arc<Cell>> {
-    if let Some(until) = collection.hidden_until
-        && cell.versions().iter().any(|it| it.stamp.ms() <= until)
-    {
-        Arc::make_mut(&mut cell).retain(|version| version.stamp.ms() > until);
-    }
-    VisibleRow::of(&cell, now)?;
-    Some(cell)
-}
 
 impl View<'_> {
     /// Iterates in order over a snapshot of the collection's rows with `tag` in `span`.

@@ -183,6 +183,11 @@ pub trait RowSource {
         Ok(None)
     }
 
+    /// Draws a key that exists at `now`, each with the same chance. `None` does not prove that there is none: only a listing does.
+    fn draw_key(&mut self, _db: Db, _now: u64) -> Result<Option<Bytes>, Fault> {
+        Ok(None)
+    }
+
     /// Has the step delete all stored rows of a database, if it can. This cannot be undone short of discarding the draft.
     fn flush(&mut self, _db: Db) -> Result<FlushMethod, Fault> {
         Ok(FlushMethod::ByListing)
@@ -191,6 +196,11 @@ pub trait RowSource {
     /// Returns the regions that were locked or read, in order of first access.
     fn accessed_regions(&self) -> &[Region] {
         &[]
+    }
+
+    /// Returns how many rows this evaluation has lacked. If any, it has read guesses, and will be repeated.
+    fn missing_row_count(&self) -> usize {
+        0
     }
 
     /// Returns a random number. The default is constant, so sources that serve clients override it.

@@ -42,6 +42,10 @@ impl Env for TokioEnv {
         Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
     }
 
+    fn thread_cpu_time(&self) -> Duration {
+        Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
+    }
+
     fn random(&self) -> u64 {
         random()
     }
@@ -76,6 +80,10 @@ impl Env for TokioEnv {
         request: &Request,
     ) -> BoxFuture<'static, Result<Response, CallError>> {
         self.links.call(to, request)
+    }
+
+    fn send(&self, to: NodeId, request: &Request) {
+        self.links.send(to, request);
     }
 }
 

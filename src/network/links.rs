@@ -32,9 +32,10 @@ use redynamo_base::timeouts::server::{
 use redynamo_cluster::{FEATURES, Member};
 use redynamo_node::{CurrentNode, Node};
 use redynamo_peer::env::CallError;
-use redynamo_peer::frame::take_frame;
+use redynamo_peer::frame::{UNANSWERED, take_frame};
 use redynamo_peer::{
-    ClusterRequest, DeltaRequest, LargeRequest, Request, Response, StepRequest, SyncRequest,
+    ClusterRequest, CommandRequest, DeltaRequest, LargeRequest, Request, Response, StepRequest,
+    SyncRequest,
 };
 use redynamo_tls::Stream;
 
@@ -121,12 +122,17 @@ impl Links {
 
     /// Sends a request and returns a future for the response, without a timeout.
     pub(crate) fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Answer> {
-        let link = self.links.get(&to).map(|link| link.value().clone());
-        match link.and_then(|link| link.send(request, self.most_waiting)) {
-            Some(answer) => answer
-                .map(|answer| answer.unwrap_or(Err(CallError::NoAnswer)))
-                .boxed(),
+        let link = self.links.get(&to);
+        match link.and_then(|link| link.call(request, self.most_waiting)) {
+            Some(answer) => await_answer(answer),
             None => ready(Err(CallError::NotSent)).boxed(),
+        }
+    }
+
+    /// Sends a request that is not to be answered.
+    pub(crate) fn send(&self, to: NodeId, request: &Request) {
+        if let Some(link) = self.links.get(&to) {
+            link.enqueue(request, self.most_waiting, |_| UNANSWERED);
         }
     }
 
@@ -185,7 +191,21 @@ impl Links {
     }
 }
 
+fn await_answer(answer: oneshot::Receiver<Answer>) -> BoxFuture<'static, Answer> {
+    answer
+        .map(|answer| answer.unwrap_or(Err(CallError::NoAnswer)))
+        .boxed()
+}
+
 impl LinkState {
+    /// Returns where the next response to request `id` arrives.
+    fn add_waiter(&mut self, id: u64) -> oneshot::Receiver<Answer> {
+        let (sender, receiver) = oneshot::channel();
+        self.waiting.insert(id, sender);
+        self.silent_since.get_or_insert_with(Instant::now);
+        receiver
+    }
+
     /// Returns whether another request may be queued. This bounds the memory used for an unresponsive peer.
     fn has_capacity(&mut self, most_bytes: usize) -> bool {
         if self.waiting.len() >= self.sweep_at.max(MIN_REQUESTS_TO_SWEEP) {
@@ -245,11 +265,26 @@ impl LinkState {
 }
 
 impl Link {
-    fn send(&self, request: &Request, most_bytes: usize) -> Option<oneshot::Receiver<Answer>> {
-        let (sender, receiver) = oneshot::channel();
+    fn call(&self, request: &Request, most_bytes: usize) -> Option<oneshot::Receiver<Answer>> {
+        let mut answer = None;
+        self.enqueue(request, most_bytes, |state| {
+            state.last_id += 1;
+            answer = Some(state.add_waiter(state.last_id));
+            state.last_id
+        });
+        answer
+    }
+
+    /// Queues a request under the id that `register` returns, unless the link is down or full.
+    fn enqueue(
+        &self,
+        request: &Request,
+        most_bytes: usize,
+        register: impl FnOnce(&mut LinkState) -> u64,
+    ) {
         let mut state = self.state.lock();
         if !state.has_capacity(most_bytes) {
-            return None;
+            return;
         }
         let step = match request {
             Request::Step(step) => Some(&**step),
@@ -262,8 +297,7 @@ impl Link {
                 .is_some_and(|last| last.elapsed() < COALESCE_DELAY);
         let wakes = state.out.is_empty() || state.may_wait && !may_wait;
         state.may_wait = may_wait && (state.may_wait || state.out.is_empty());
-        state.last_id += 1;
-        let id = state.last_id;
+        let id = register(&mut state);
         let features = state.features;
         let is_urgent = matches!(
             request,
@@ -275,18 +309,17 @@ impl Link {
             .push(id, is_urgent, |out| request.put(features, out));
         state.has_batch |= matches!(
             request,
-            Request::Delta(DeltaRequest::Changes(_)) | Request::Sync(SyncRequest::Rows(_))
+            Request::Delta(DeltaRequest::Changes(_))
+                | Request::Sync(SyncRequest::Rows(_))
+                | Request::Command(CommandRequest::Batch { .. })
         ) || matches!(
             step,
             Some(StepRequest::Accept { .. } | StepRequest::AcceptNumbered { .. })
         );
-        state.waiting.insert(id, sender);
-        state.silent_since.get_or_insert_with(Instant::now);
         drop(state);
         if wakes {
             self.bell.notify_one();
         }
-        Some(receiver)
     }
 
     /// Connects to the peer and serves the link, reconnecting after each failure.
@@ -471,7 +504,11 @@ impl Link {
             metrics::PEER_INPUT_BYTES.add(read as u64);
             while let Some(frame) = take_frame(input).map_err(invalid_data_error)? {
                 let response = Response::read(frame.body).map_err(invalid_data_error)?;
-                if let Some(sender) = self.state.lock().take_waiter(frame.id) {
+                let mut state = self.state.lock();
+                if let Some(sender) = state.take_waiter(frame.id) {
+                    if let Some(next) = response.next_response() {
+                        next.set(await_answer(state.add_waiter(frame.id)));
+                    }
                     let _ = sender.send(Ok(response));
                 }
             }
@@ -568,17 +605,17 @@ mod tests {
         let link = Link::default();
         link.state.lock().mark_up(None);
         let written = link
-            .send(&Request::Cluster(ClusterRequest::Describe), 100)
+            .call(&Request::Cluster(ClusterRequest::Describe), 100)
             .unwrap();
         assert!(!link.state.lock().take_output().is_empty());
         let left_behind = link
-            .send(&Request::Cluster(ClusterRequest::Describe), 100)
+            .call(&Request::Cluster(ClusterRequest::Describe), 100)
             .unwrap();
         link.state.lock().mark_down();
         assert_eq!(written.await.unwrap().unwrap_err(), CallError::NoAnswer);
         assert_eq!(left_behind.await.unwrap().unwrap_err(), CallError::NotSent);
         assert!(
-            link.send(&Request::Cluster(ClusterRequest::Describe), 100)
+            link.call(&Request::Cluster(ClusterRequest::Describe), 100)
                 .is_none()
         );
     }

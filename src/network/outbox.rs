@@ -17,7 +17,7 @@ const RESERVED_BYTES: usize = 1 << 10;
 #[derive(Default)]
 pub(super) struct Outbox {
     urgent: BytesMut,
-    /// Full batches, each with the id of its last frame.
+    /// Full batches, each with the highest id of its frames.
     closed: VecDeque<(BytesMut, u64)>,
     closed_bytes: usize,
     open: (BytesMut, u64),
@@ -31,14 +31,14 @@ impl Outbox {
         }
         self.open.0.reserve(RESERVED_BYTES);
         put_frame(&mut self.open.0, id, write);
-        self.open.1 = id;
+        self.open.1 = self.open.1.max(id);
         if self.open.0.len() >= BATCH_BYTES {
             self.closed_bytes += self.open.0.len();
             self.closed.push_back(std::mem::take(&mut self.open));
         }
     }
 
-    /// Removes the next batch to write, with the id of its last frame (0 for urgent frames).
+    /// Removes the next batch to write, with the highest id of its frames (0 for urgent frames).
     pub(crate) fn take(&mut self) -> (BytesMut, u64) {
         if !self.urgent.is_empty() {
             return (std::mem::take(&mut self.urgent), 0);

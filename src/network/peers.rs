@@ -28,8 +28,8 @@ use redynamo_base::memory::HEADROOM;
 use redynamo_base::metrics;
 use redynamo_base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT, PEER_TIME_SLICE};
 use redynamo_node::{CurrentNode, Node};
-use redynamo_peer::frame::take_frame;
-use redynamo_peer::{Request, Response};
+use redynamo_peer::frame::{UNANSWERED, take_frame};
+use redynamo_peer::{NextResponse, PendingResponse, Request, Response};
 use redynamo_tls::{Party, Refused, Stream};
 
 /// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
@@ -51,16 +51,35 @@ struct ResponseQueue {
 
 impl ResponseQueue {
     fn push(&self, id: u64, response: &Response) {
+        if id == UNANSWERED {
+            return;
+        }
         let mut out = self.out.lock();
         let was_empty = out.is_empty();
         let is_urgent = matches!(response, Response::Pong { .. });
-        if matches!(response, Response::Reply { .. } | Response::Finished { .. }) {
+        if matches!(
+            response,
+            Response::Reply { .. } | Response::Finished { .. } | Response::Replies(_)
+        ) {
             self.forwarded.store(true, Ordering::Relaxed);
         }
         out.push(id, is_urgent, |out| response.put(out));
         drop(out);
         if was_empty {
             self.bell.notify_one();
+        }
+    }
+
+    /// Queues a response when it is ready, and then those that follow it.
+    async fn push_when_ready(self: Arc<Self>, id: u64, answer: PendingResponse) {
+        let mut answer = Ok(answer.await);
+        while let Ok(response) = answer {
+            self.push(id, &response);
+            let Some(next) = response.next_response().and_then(NextResponse::take) else {
+                return;
+            };
+            drop(response);
+            answer = next.await;
         }
     }
 
@@ -249,16 +268,13 @@ fn answer_request(
         tokio::spawn(async move {
             let answer = node.answer_peer_request(from, request);
             drop(node);
-            answers.push(id, &answer.await);
+            answers.push_when_ready(id, answer).await;
         });
         return;
     }
     let mut answer = node.answer_peer_request(from, request);
     match (&mut answer).now_or_never() {
         Some(response) => answers.push(id, &response),
-        None => {
-            let answers = answers.clone();
-            tokio::spawn(async move { answers.push(id, &answer.await) });
-        }
+        None => drop(tokio::spawn(answers.clone().push_when_ready(id, answer))),
     }
 }

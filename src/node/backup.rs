@@ -12,6 +12,7 @@ mod frame;
 mod history;
 mod inventory;
 mod job;
+mod key_tally;
 mod listing;
 mod new_writes;
 mod restore;
@@ -35,6 +36,7 @@ pub(crate) use self::inventory::BackupInventory;
 pub(super) use self::inventory::read_catalog;
 use self::job::BackupJob;
 pub use self::job::BackupTrigger;
+use self::key_tally::KeyTally;
 pub(crate) use self::listing::Listing;
 use self::site::BackupSite;
 use super::handoff::Handoff;
@@ -42,7 +44,7 @@ use super::membership::Members;
 use super::shared::NodeCore;
 use redynamo_base::history::log_event;
 use redynamo_base::sort::IndirectSort;
-use redynamo_commands::core::operator::RestoredNames;
+use redynamo_commands::core::operator::{BackupPart, RestoredNames};
 use redynamo_config::BackupConfig;
 use redynamo_peer::env::blocking;
 use redynamo_storage::backup::catalog::DATA_SUFFIX;
@@ -96,12 +98,11 @@ pub struct BackupStatus {
     pub regions: u64,
     /// The number of rows processed.
     pub rows: u64,
-    /// Keys restored as new writes.
-    pub keys_written: u64,
-    /// Keys skipped because they already exist.
-    pub keys_existing: u64,
-    /// Keys skipped because they have expired, or one of the backup files records their deletion.
-    pub keys_ended: u64,
+    /// What a restore as new writes has done with the keys.
+    pub keys: KeyTally,
+    pub is_dry_run: bool,
+    /// What a restore leaves out, since its user may not change it.
+    pub forbidden: Vec<BackupPart>,
     /// The result of restoring ACL users.
     pub users: RestoredNames,
     /// The result of restoring function libraries as new writes.
@@ -272,6 +273,7 @@ impl Backups {
             &status.name,
         );
         match &result {
+            _ if status.is_dry_run => {}
             Ok(()) => log_event!(debug, Backup, "{work} {name} is done"),
             Err(error) => log_event!(debug, Backup, "{work} {name} failed: {error}"),
         }

@@ -175,8 +175,8 @@ impl CatchUp {
         if behind.is_empty() && coordinated.is_empty() && trusts_itself {
             return self.become_ready();
         }
-        if !behind.is_empty() && !self.liveness.is_seen_live_by_all() {
-            // Postpone the sync until all peers consider this node live. Until then they send it no new writes, so it would fall
+        if !behind.is_empty() && !self.liveness.is_seen_live_over_working_links() {
+            // Postpone the sync until the peers consider this node live. Until then they send it no new writes, so it would fall
             // behind again.
             return self.replace_unconfirmed_actor_id(progress).await;
         }

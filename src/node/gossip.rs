@@ -151,7 +151,8 @@ impl Gossip {
             Ok(Err(CallError::NoAnswer)) => {
                 self.liveness.mark_suspect(peer, SuspicionCause::Unanswered)
             }
-            _ => {}
+            Err(_) => self.leadership.note_ping_timeout(peer),
+            Ok(Ok(_)) => {}
         }
     }
 

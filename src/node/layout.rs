@@ -271,7 +271,7 @@ impl LayoutChanges {
         }
         let staged = membership.staged_edits();
         let removed = |id: &NodeId| !membership.is_current_member(*id);
-        // This node joins the layout only after all peers know its health. Otherwise they would count it as unavailable, and find
+        // This node joins the layout only after the peers know its health. Otherwise they would count it as unavailable, and find
         // too few of the new owners for a quorum.
         let has_met = self.liveness.now()
             >= timeouts::node::first_contact(self.core.options.failure_timeout)
@@ -279,7 +279,7 @@ impl LayoutChanges {
         let takes_place = !has_place
             && !self.core.options.joins_staged
             && has_met
-            && self.liveness.is_seen_live_by_all();
+            && self.liveness.is_seen_live_over_working_links();
         let joins = |id: &NodeId| *id == self.core.me && takes_place;
         let due = |subject: &LayoutEditTarget| matches!(subject, LayoutEditTarget::Member(id) if removed(id) || joins(id));
         let due: Vec<LayoutEditTarget> = staged.into_iter().filter(due).collect();

@@ -12,13 +12,14 @@ use tokio::time::{Instant, sleep};
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use redynamo_base::history::log_event;
-use redynamo_base::id::{NodeId, Partition};
-use redynamo_base::metrics;
+use redynamo_base::id::NodeId;
 use redynamo_base::sort::set_of;
 use redynamo_base::timeouts;
+use redynamo_cluster::fitness::is_majority_of;
 use redynamo_cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
 use redynamo_cluster::{
     ClusterView, Demotion, DemotionPhase, DemotionReason, Demotions, Detector, HealthAssessment,
+    REPORTS_REACH,
 };
 use redynamo_storage::CommitTicket;
 
@@ -46,6 +47,8 @@ struct LeadershipState {
     disk_wait: Duration,
     /// The last committed ticket, while later ones wait.
     stall: ConditionTimer<CommitTicket>,
+    /// The last synced ticket, while something waits for a sync.
+    sync_stall: ConditionTimer<CommitTicket>,
     /// When a healthy node would have stored the large data that this one has begun to store.
     bulk_due: Duration,
     bulk_checked: Duration,
@@ -56,16 +59,6 @@ struct LeadershipState {
     caught_up_for: u64,
     /// The number of the last demotion of an earlier run of this node.
     restarted_after: u64,
-    last_change: Option<CoordinatorChange>,
-}
-
-/// The latest change of a coordinator.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CoordinatorChange {
-    /// The wall time of the change.
-    pub at_ms: u64,
-    /// The old and the new coordinator, and the cause.
-    pub text: String,
 }
 
 /// An operator's request to move coordination.
@@ -143,6 +136,17 @@ impl Leadership {
             state
                 .delays
                 .record_ping(peer, (took, is_busy), disk_delay, sent, timeout);
+        }
+    }
+
+    /// Records a ping that got no response in time. Late responses to other requests may keep such a peer live, and no load excuses it.
+    pub(super) fn note_ping_timeout(&self, peer: NodeId) {
+        let (now, timeout) = (self.liveness.now(), self.core.options.failure_timeout);
+        let mut state = self.state.lock();
+        if !self.large_data_explains_delays(&mut state, now) {
+            state
+                .delays
+                .record_timeout(peer, now.saturating_sub(timeout), timeout);
         }
     }
 
@@ -274,50 +278,6 @@ impl Leadership {
         }
         Ok(())
     }
-
-    /// Records and logs that a partition has another coordinator in the `new` view, if one has.
-    pub(super) fn note_coordinator_change(&self, old: &ClusterView, new: &ClusterView) {
-        let moved = |at: Partition| Some((old.coordinator(at)?, new.coordinator(at)?));
-        let mut moves = new.ring.partitions().iter().filter_map(moved);
-        let Some((from, to)) = moves.find(|(from, to)| from != to) else {
-            return;
-        };
-        // The views of a starting or isolated node say nothing about the cluster.
-        if !old.can_coordinate(from) || !new.can_coordinate(to) || !new.is_member_majority_live() {
-            return;
-        }
-        let name = |node| {
-            let standing = new.nodes.get(&node).or(old.nodes.get(&node));
-            standing.map_or_else(|| node.to_string(), |it| it.member.name.clone())
-        };
-        let demotion = new
-            .demotion(from)
-            .filter(|it| it.phase != DemotionPhase::Lifted);
-        let cause = match demotion {
-            _ if !Arc::ptr_eq(&old.epoch, &new.epoch) => "the layout changed".to_owned(),
-            Some(it) if demotion != old.demotion(from) => {
-                format!("{} {}", name(from), it.reason.description())
-            }
-            _ if !new.is_live(from) => format!(
-                "{} {}",
-                name(from),
-                DemotionReason::Unreachable.description()
-            ),
-            _ if !new.can_coordinate(from) => {
-                format!("{} {}", name(from), DemotionReason::NotReady.description())
-            }
-            _ => format!("{} took its usual share", name(to)),
-        };
-        let text = format!("from {} to {}, because {cause}", name(from), name(to));
-        log_event!(info, Failover, "Coordination moved {text}");
-        metrics::COORDINATOR_CHANGES.increment();
-        let at_ms = self.core.env.now_ms();
-        self.state.lock().last_change = Some(CoordinatorChange { at_ms, text });
-    }
-
-    pub fn last_coordinator_change(&self) -> Option<CoordinatorChange> {
-        self.state.lock().last_change.clone()
-    }
 }
 
 /// One pass over the evidence.
@@ -384,6 +344,15 @@ impl DemotionReview<'_> {
     }
 
     fn update_own_demotion(&mut self, has_large_work: bool) {
+        if self
+            .core
+            .executor
+            .step_engine()
+            .consensus()
+            .take_far_behind_flag()
+        {
+            self.core.request_catch_up();
+        }
         let (me, is_ready) = (self.core.me, self.core.is_ready());
         let (ailment, own) = (
             self.reason_to_demote_self(has_large_work),
@@ -406,6 +375,12 @@ impl DemotionReview<'_> {
             (None, _) => {}
         }
         self.state.was_ready |= is_ready;
+        if !self.view.all_support(REPORTS_REACH) {
+            self.state.demotions.clear_reports();
+        } else if self.state.demotions.active_demotion_reason(me) == Some(DemotionReason::CutOff) {
+            let unreached = self.unreached_peers();
+            self.state.demotions.report_unreached(me, unreached);
+        }
     }
 
     /// Returns the fault that this node notices in itself, if any.
@@ -417,6 +392,14 @@ impl DemotionReview<'_> {
             .state
             .stall
             .update_time_in_state(waits.then_some(committed), self.now);
+        let syncs = self
+            .core
+            .executor
+            .step_engine()
+            .consensus()
+            .awaits_disk_sync();
+        let synced = syncs.then(|| committer.synced());
+        let stalled = stalled.max(self.state.sync_stall.update_time_in_state(synced, self.now));
         // Large data that arrives later does not make a stalled disk well.
         let was_stalled = self.state.demotions.active_demotion_reason(self.core.me)
             == Some(DemotionReason::StalledDisk);
@@ -444,29 +427,39 @@ impl DemotionReview<'_> {
         }
     }
 
+    /// Returns the peers that would not confirm a write of this node.
+    fn unreached_peers(&self) -> Vec<NodeId> {
+        let confirms = |node: &NodeId| {
+            self.live.contains(node)
+                && self.detector.health(*node).votes
+                && self.state.demotions.active_demotion_reason(*node)
+                    != Some(DemotionReason::StalledDisk)
+        };
+        let peers = self.view.nodes.keys().filter(|it| **it != self.core.me);
+        peers.copied().filter(|it| !confirms(it)).collect()
+    }
+
     /// Returns whether this node lacks a majority of some partition's owners only because of its own links: enough of them ping
     /// it, or respond to a third node.
     fn is_cut_off_from_owner_majority(&self) -> bool {
-        let (view, me) = (self.view, self.core.me);
+        let view = self.view;
         if self.live.len() + 1 == view.nodes.len() || !self.state.was_ready {
             return false;
         }
-        let is_reached = |node: &NodeId| *node == me || self.live.contains(node);
-        let is_running = |node: &NodeId| {
-            let is_relayed = view.next_hop(*node) != *node;
+        let unreached = self.unreached_peers();
+        let is_reached = |node| view.is_member(node) && !unreached.contains(&node);
+        let is_running = |node| {
+            let is_relayed = view.next_hop(node) != node;
             is_reached(node)
-                || self
-                    .detector
-                    .is_alive_but_unreachable(*node, is_relayed, self.now)
+                || !self.live.contains(&node)
+                    && self
+                        .detector
+                        .is_alive_but_unreachable(node, is_relayed, self.now)
         };
-        let owners = view.ring.partitions().iter().map(|at| view.ring.owners(at));
-        owners.filter(|it| it.contains(&me)).any(|owners| {
-            let (reached, running) = (
-                owners.iter().filter(|it| is_reached(it)).count(),
-                owners.iter().filter(|it| is_running(it)).count(),
-            );
-            reached <= owners.len() / 2 && running > owners.len() / 2
-        })
+        let owned = view.partitions().filter(|at| view.owns(*at));
+        let mut groups = owned.map(|at| view.epoch.owner_sets(at));
+        groups
+            .any(|owners| !is_majority_of(owners, is_reached) && is_majority_of(owners, is_running))
     }
 
     /// Catches up on what this node missed while it was sick, and ends the sickness once no peer sees a fault.
@@ -491,9 +484,10 @@ impl DemotionReview<'_> {
             .state
             .recovery
             .update_time_in_state(is_well.then_some(number), self.now);
-        // The demotion of a slow node can reach it before the complaints that caused it.
-        let is_settled =
-            reason != DemotionReason::Slow || well_for >= Some(self.core.options.failure_timeout);
+        // The demotion of a slow node can reach it before the complaints that caused it. And a peer that still complains would
+        // demote this node again, until it has heard that the others no longer do.
+        let is_settled = reason != DemotionReason::Slow && complaints == 0
+            || well_for >= Some(self.core.options.failure_timeout);
         if is_well && is_settled {
             log_event!(info, Node, "This node is well again");
             self.state

@@ -21,6 +21,7 @@ mod membership;
 mod missed_updates;
 mod replacement;
 mod resign;
+mod role_watch;
 mod services;
 mod shared;
 mod verify;
@@ -37,8 +38,8 @@ pub use self::backup::{BackupHost, BackupTrigger};
 pub(crate) use self::catch_up::CatchUp;
 pub use self::current::CurrentNode;
 pub use self::describe::StatusSource;
-pub use self::eviction::DiskMeasurement;
-pub(crate) use self::eviction::Evictor;
+pub(crate) use self::eviction::Evictors;
+pub use self::eviction::{DatabaseUsage, DiskMeasurement};
 pub(crate) use self::gossip::Gossip;
 pub(crate) use self::handoff::Handoff;
 pub(crate) use self::layout::LayoutChanges;
@@ -55,6 +56,7 @@ pub(crate) use self::watch::Liveness;
 
 use self::membership::{PeerStatus, member_statuses};
 use self::missed_updates::MissedUpdates;
+pub use self::role_watch::CoordinatorChange;
 use self::services::batches::DelayedAnswers;
 use self::services::intents;
 pub use self::verify::SyncAge;
@@ -82,6 +84,8 @@ pub struct NodeOptions {
     pub database_quorums: Vec<(u8, u8, u8)>,
     /// The databases whose quorums count only owners, not stand-ins.
     pub strict: StrictDatabases,
+    /// The databases in which stand-ins serve every command.
+    pub sloppy: StrictDatabases,
     /// How long a peer may take to answer.
     pub peer_timeout: Duration,
     /// How long a peer may be silent before it is considered down.
@@ -104,6 +108,7 @@ impl Default for NodeOptions {
             write_quorum: 2,
             database_quorums: Vec::new(),
             strict: StrictDatabases::These(Vec::new()),
+            sloppy: StrictDatabases::These(Vec::new()),
             peer_timeout: Duration::from_millis(1000),
             failure_timeout: Duration::from_millis(2000),
             max_skew: Duration::from_millis(500),
@@ -127,7 +132,7 @@ pub struct Node {
     pub handoff: Arc<Handoff>,
     pub backups: Arc<Backups>,
     pub chores: Arc<PeriodicJobs>,
-    pub evictor: Arc<Evictor>,
+    pub evictors: Evictors,
     missed_updates: MissedUpdates,
     delayed: DelayedAnswers,
     concluding: intents::ResolvingIntents,
@@ -170,6 +175,7 @@ impl Node {
         let quorums = Quorums::new(options.databases, read, write);
         quorums.set_r_and_w(read, write, &options.database_quorums);
         quorums.set_strict(|db| options.strict.contains(db.0));
+        quorums.set_sloppy(|db| options.sloppy.contains(db.0));
         let watch = SharedFailureDetector::new(options.failure_timeout);
         let watched = MonitoredEnv {
             env: env.clone(),
@@ -212,7 +218,7 @@ impl Node {
             catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
             backups: Backups::new(&core, &members, &handoff),
             chores: PeriodicJobs::new(&core),
-            evictor: Evictor::new(&core),
+            evictors: Evictors::new(&core),
             missed_updates: MissedUpdates::new(),
             delayed: DelayedAnswers::default(),
             concluding: Default::default(),
@@ -243,6 +249,7 @@ impl Node {
         self.spawn(self.handoff.clone().region_handoff_loop(is_restoring));
         self.spawn(self.chores.clone().expiry_loop());
         self.spawn(self.chores.clone().purge_deleted_rows_loop());
+        self.spawn(self.chores.clone().tombstone_collection_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
         self.spawn(self.chores.clone().disk_space_reclaim_loop());
         self.spawn(self.chores.clone().cache_warm_up_loop());

@@ -16,8 +16,8 @@ use redynamo_replication::shared::throttle::INTERVAL;
 use redynamo_storage::max_page_bytes;
 
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How often to check for blocked clients whose keys have data.
-const WAITER_REPAIR_INTERVAL: Duration = Duration::from_millis(500);
+/// How often to check for blocked clients whose keys have changed without a wake-up.
+const WAITER_REPAIR_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause between two batches of space reclamation: while work remains, and when idle.
 const RECLAIM_BUSY_PAUSE: Duration = Duration::from_millis(10);
 const RECLAIM_IDLE_PAUSE: Duration = Duration::from_millis(500);
@@ -25,8 +25,11 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 /// Housekeeping iterations between two checkpoints, which persist clocks and run store maintenance.
 const ITERATIONS_PER_CHECKPOINT: u32 = 240;
 const WARM_UP_RETRY: Duration = Duration::from_secs(10);
-/// The purge loop tries to drop range tombstones that are no longer needed once in this many iterations.
-const ITERATIONS_PER_TOMBSTONE_DROP: u32 = 10;
+/// The pause between two searches for tombstones. It grows with the rows that the last one read in vain, so that searching takes
+/// a small part of a core however large the collections are.
+const MIN_COLLECTION_PAUSE: Duration = Duration::from_secs(1);
+const MAX_COLLECTION_PAUSE: Duration = Duration::from_secs(600);
+const COLLECTION_PAUSE_PER_ROW: Duration = Duration::from_micros(100);
 /// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
 const PURGE_BATCH_ROWS: usize = 250;
 
@@ -54,7 +57,7 @@ impl PeriodicJobs {
     pub(super) async fn expiry_loop(self: Arc<Self>) {
         let executor = &self.core.executor;
         while !self.core.is_stopping() {
-            executor.reaper().record_restarted_or_left_nodes();
+            executor.reaper().record_restarted_or_left_nodes().await;
             let is_behind = self
                 .core
                 .replica()
@@ -76,10 +79,7 @@ impl PeriodicJobs {
 
     /// Removes the rows that range tombstones hide.
     pub(super) async fn purge_deleted_rows_loop(self: Arc<Self>) {
-        let mut turn = 0u32;
         while !self.core.is_stopping() {
-            turn = turn.wrapping_add(1);
-            let forgets = turn.is_multiple_of(ITERATIONS_PER_TOMBSTONE_DROP);
             let takes = self
                 .core
                 .replica()
@@ -91,11 +91,31 @@ impl PeriodicJobs {
                 if let Err(fault) = self.purge_tombstoned_rows(region).await {
                     tracing::debug!(%region, %fault, "could not purge deleted rows");
                 }
-                if let Err(fault) = self.purge_deleted_elements(region, forgets).await {
+                if let Err(fault) = self.purge_deleted_elements(region).await {
                     tracing::debug!(%region, %fault, "could not purge deleted keys");
                 }
             }
             sleep(EXPIRY_INTERVAL).await;
+        }
+    }
+
+    /// Removes the tombstones of deleted collections and counters once no node needs them.
+    pub(super) async fn tombstone_collection_loop(self: Arc<Self>) {
+        let (replica, collector) = (
+            self.core.replica(),
+            self.core.executor.tombstone_collector(),
+        );
+        while !self.core.is_stopping() {
+            let takes = replica.write_acceptance().accepts(AcceptedWrites::Removals);
+            let mut other_rows = 0;
+            for region in Vec::from_iter(replica.regions().filter(|_| takes)) {
+                match collector.collect_and_count_other_rows(region).await {
+                    Ok(rows) => other_rows += rows,
+                    Err(fault) => tracing::debug!(%region, %fault, "could not remove tombstones"),
+                }
+            }
+            let pause = COLLECTION_PAUSE_PER_ROW * u32::try_from(other_rows).unwrap_or(u32::MAX);
+            sleep(pause.clamp(MIN_COLLECTION_PAUSE, MAX_COLLECTION_PAUSE)).await;
         }
     }
 
@@ -134,29 +154,11 @@ impl PeriodicJobs {
         self.core.replica().reclaimer().drop_range_tombstone(region)
     }
 
-    /// Deletes the collection elements that range tombstones hide. If `remove_tombstones` is set, also removes the range
-    /// tombstones that every owner has seen.
-    async fn purge_deleted_elements(
-        self: &Arc<Self>,
-        region: Region,
-        remove_tombstones: bool,
-    ) -> Result<(), Fault> {
-        let ended = self
-            .core
-            .replica()
-            .reclaimer()
-            .keys_needing_tombstone_cleanup(region);
-        for head in &ended {
+    /// Deletes the collection elements that range tombstones hide.
+    async fn purge_deleted_elements(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
+        let heads = self.core.replica().reclaimer().keys_to_purge(region);
+        for head in &heads {
             self.purge_deleted_elements_of_key(region, head).await?;
-        }
-        if !ended.is_empty() && remove_tombstones {
-            let tombstones = self.core.executor.tombstone_cleaner();
-            tombstones
-                .reconcile_deleted_counters(region, &ended)
-                .await?;
-            tombstones
-                .remove_tombstones_seen_by_all(region, &ended)
-                .await?;
         }
         Ok(())
     }

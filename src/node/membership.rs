@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::former_addresses::FormerAddresses;
 use super::leadership::Leadership;
+use super::role_watch::RoleWatch;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use redynamo_base::history::log_event;
@@ -47,12 +48,15 @@ pub struct Members {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
     leadership: Arc<Leadership>,
+    pub roles: RoleWatch,
     membership: Mutex<Membership>,
     former_addresses: Mutex<FormerAddresses>,
     /// Digest of the membership, for pings.
     digest: Mutex<MembershipDigest>,
     /// Whether this node has lost contact with all its peers.
     lonely: AtomicBool,
+    /// The members that this node has seen go down. It finds the others up when it starts, or when they join, which is no event.
+    missed: Mutex<BTreeSet<NodeId>>,
     /// This node's previous incarnation, as recorded on its disk.
     last_incarnation: AtomicU64,
     /// Whether peers know a later incarnation of this node than its disk records.
@@ -80,10 +84,12 @@ impl Members {
             core: core.clone(),
             liveness: liveness.clone(),
             leadership: leadership.clone(),
+            roles: RoleWatch::new(core),
             membership: Mutex::new(membership),
             former_addresses: Mutex::new(former),
             digest: Mutex::new(digest),
             lonely: AtomicBool::new(false),
+            missed: Mutex::default(),
             last_incarnation: AtomicU64::new(u64::MAX),
             outlived: AtomicBool::new(false),
             predecessor: OnceLock::new(),
@@ -426,6 +432,7 @@ impl Members {
         let membership = self.membership.lock();
         let executor = &self.core.executor;
         let old = executor.view().load_full();
+        self.roles.observe(&self.core, &old);
         let demotions = self
             .leadership
             .update_demotions(&self.liveness.detector(), self.liveness.now());
@@ -456,7 +463,10 @@ impl Members {
             opinion.get(&standing.member.id) == Some(&PeerStatus { live, health, via })
         };
         let mut statuses = old.nodes.iter();
-        let is_reranked = statuses.any(|(id, it)| it.demotion != demotions.get(*id));
+        let is_reranked = statuses.any(|(id, it)| {
+            (it.demotion, it.unreached.as_deref())
+                != (demotions.get(*id), demotions.unreached_by(*id))
+        });
         if !members_changed && !is_reranked && old.nodes.values().all(same) {
             return;
         }
@@ -474,7 +484,6 @@ impl Members {
         let view = ClusterView::new(self.core.me, epoch, nodes);
         *self.digest.lock() = membership.digest(view.ring.layout());
         self.log_changes(&old, &view);
-        self.leadership.note_coordinator_change(&old, &view);
         let serves = |view: &ClusterView, id| {
             view.nodes
                 .get(id)
@@ -539,12 +548,18 @@ impl Members {
     }
 
     fn log_changes(&self, old: &ClusterView, new: &ClusterView) {
+        let mut missed = self.missed.lock();
+        missed.retain(|id| new.is_member(*id));
         for (id, standing) in &new.nodes {
             let name = &standing.member.name;
             match old.nodes.get(id).map(|before| before.live) {
                 None => log_event!(info, Layout, "Node {name} ({id}) joined"),
-                Some(false) if standing.live => log_event!(info, Node, "Node {name} ({id}) is up"),
+                Some(false) if standing.live && missed.remove(id) => {
+                    log_event!(info, Node, "Node {name} ({id}) is up")
+                }
+                Some(false) if standing.live => tracing::info!("Node {name} ({id}) is up"),
                 Some(true) if !standing.live => {
+                    missed.insert(*id);
                     log_event!(warn, Node, "Node {name} ({id}) is down")
                 }
                 _ => {}
@@ -571,6 +586,21 @@ impl Members {
                 debug,
                 Layout,
                 "Layout {version} is in force, with data on {owners} of the nodes"
+            );
+        }
+        let has_stand_ins = |view: &ClusterView| {
+            !self
+                .core
+                .executor
+                .dbs_with_stand_ins(view.ring.layout())
+                .is_empty()
+        };
+        if !Arc::ptr_eq(&old.ring, &new.ring) && has_stand_ins(new) && !has_stand_ins(old) {
+            let rule = self.core.executor.describe_stand_ins(new.ring.layout());
+            log_event!(
+                info,
+                Layout,
+                "The cluster has more nodes than copies of a key: {rule}"
             );
         }
         self.log_isolation(old, new);
@@ -732,6 +762,7 @@ pub(crate) fn member_statuses(
             health,
             via,
             demotion: demotions.get(member.id),
+            unreached: demotions.unreached_by(member.id).map(Vec::from),
         };
         (member.id, status)
     };

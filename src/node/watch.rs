@@ -115,6 +115,10 @@ impl Env for MonitoredEnv {
         self.env.uptime_ms()
     }
 
+    fn thread_cpu_time(&self) -> Duration {
+        self.env.thread_cpu_time()
+    }
+
     fn random(&self) -> u64 {
         self.env.random()
     }
@@ -151,6 +155,10 @@ impl Env for MonitoredEnv {
             waiting.record_outcome(&answer);
             answer
         })
+    }
+
+    fn send(&self, to: NodeId, request: &Request) {
+        self.env.send(to, request);
     }
 }
 
@@ -261,6 +269,15 @@ impl Liveness {
         let now = self.watch.now();
         let mut peers = self.core.peer_ids().into_iter();
         peers.all(|id| !view.is_live(id) || detector.sees_me_live(id, now))
+    }
+
+    /// Like [`Self::is_seen_live_by_all`], but up to half of the live peers may have failed to connect.
+    pub(super) fn is_seen_live_over_working_links(&self) -> bool {
+        let live = self.core.live_peers_except(self.core.me);
+        let (detector, now) = (self.detector(), self.now());
+        let mut blind = live.iter().filter(|id| !detector.sees_me_live(**id, now));
+        blind.clone().count() <= live.len() / 2
+            && blind.all(|id| detector.has_had_time_to_connect(*id, now))
     }
 
     /// Waits for a condition that depends only on the view and on the pings received.

@@ -19,12 +19,17 @@ pub struct AwaitedKeys {
     pub kind: Option<Kind>,
     /// Whether the client is already in the keys' wait queues, and is blocking again after it was woken.
     pub again: bool,
+    /// Whether the receiver coordinates all keys of the client's command, and so can start its retry in turn.
+    pub retries_here: bool,
     /// A hash of what the blocked command waits for. If one client finds no data, others with the same hash need not be woken.
     pub question: Option<u128>,
+    /// Clients compete for data only if this is equal. A node of 0.4.0 cannot read it.
+    pub rivals: Option<u64>,
 }
 
 const AGAIN: u8 = 1;
 const HAS_QUESTION: u8 = 2;
+const RETRIES_HERE: u8 = 4;
 
 impl Codec for AwaitedKeys {
     fn put(&self, out: &mut BytesMut) {
@@ -32,8 +37,14 @@ impl Codec for AwaitedKeys {
         out.put_u8(self.db.0);
         self.keys.put(out);
         self.kind.put(out);
-        out.put_u8(if self.again { AGAIN } else { 0 } | self.question.map_or(0, |_| HAS_QUESTION));
+        let flag = |is_set: bool, flag: u8| u8::from(is_set) * flag;
+        out.put_u8(
+            flag(self.again, AGAIN)
+                | flag(self.question.is_some(), HAS_QUESTION)
+                | flag(self.retries_here, RETRIES_HERE),
+        );
         Trailing::put(&self.question, out);
+        Trailing::put(&self.rivals, out);
     }
 
     fn read(reader: &mut Reader) -> Decoded<AwaitedKeys> {
@@ -47,7 +58,9 @@ impl Codec for AwaitedKeys {
             keys,
             kind,
             again: flags & AGAIN != 0,
+            retries_here: flags & RETRIES_HERE != 0,
             question,
+            rivals: Trailing::read(reader)?,
         })
     }
 }
@@ -65,7 +78,9 @@ mod tests {
                 keys: vec!["a".into(), "".into()],
                 kind,
                 again: true,
+                retries_here: kind.is_none(),
                 question: kind.map(|_| 9),
+                rivals: kind.map(|_| 5),
             };
             let mut wire = BytesMut::new();
             awaited.put(&mut wire);

@@ -40,6 +40,11 @@ pub trait Env: Send + Sync + 'static {
         Duration::ZERO
     }
 
+    /// Like [`Env::cpu_time`], for the calling thread. Reading it is a system call.
+    fn thread_cpu_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     fn random(&self) -> u64;
 
     /// Spawns a background task, which ends when the node does.
@@ -58,6 +63,11 @@ pub trait Env: Send + Sync + 'static {
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Result<Response, CallError>>;
+
+    /// Like [`Env::call`], for a request whose response nobody awaits. The peer then need not send one.
+    fn send(&self, to: NodeId, request: &Request) {
+        drop(self.call(to, request));
+    }
 }
 
 impl dyn Env {

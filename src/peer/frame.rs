@@ -10,6 +10,9 @@ use redynamo_base::limits::MAX_FRAME_BYTES;
 /// Bytes before the body.
 const HEADER_BYTES: usize = 16;
 
+/// The id of a request that is not to be answered. A node of 0.4.0 answers it, and the caller ignores that.
+pub const UNANSWERED: u64 = 0;
+
 /// A body with the id that ties an answer to its request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {

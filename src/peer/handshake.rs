@@ -272,6 +272,7 @@ mod tests {
             port: 1,
             cluster_port: 0,
             tls_port: 0,
+            sentinel: None,
             peer_port: 2,
             zone: "z".into(),
             weight: 1,

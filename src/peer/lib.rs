@@ -12,6 +12,7 @@ mod awaited;
 mod batch;
 mod changed_keys;
 mod codec;
+mod command_batch;
 pub mod env;
 mod export;
 mod fill;
@@ -32,6 +33,7 @@ pub use awaited::AwaitedKeys;
 pub use batch::Acknowledgement;
 pub use batch::{AckException, BatchWriter, ChangeBatch};
 pub use changed_keys::{ChangedKeys, KeyLogPage};
+pub use command_batch::{BatchReplies, ForwardedCommand, NextResponse, ReplyEncoding};
 pub use export::FeedPlan;
 pub use export::FeedStep;
 pub use fill::DataUsageReport;
@@ -42,8 +44,8 @@ pub use response::PendingResponse;
 pub use response::{GrantedLeases, Response};
 pub use services::{
     Action, BatchPosition, ClientRequest, ClusterRequest, CommandRequest, CountUpdate,
-    DeltaRequest, FetchRequest, Found, LargeRequest, PartState, Request, StepRequest, StepResponse,
-    SyncRequest, TermRequest,
+    DeltaRequest, FetchRequest, Found, LargeRequest, LeaseTerms, PartState, Request, StepRequest,
+    StepResponse, SyncRequest, TermRequest,
 };
 pub use services::{
     Attempt, Gathered, InspectRequest, LockWait, Query, ServerRequest, ShardQuery, ShardTask,

@@ -7,7 +7,9 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 
 use super::codec::{Codec, Trailing, codec, messages};
 use super::key_ranges::{put_findings, read_findings};
-use super::{Acknowledgement, DataUsageReport, KeyLogPage, PeerRefusal, StepResponse};
+use super::{
+    Acknowledgement, BatchReplies, DataUsageReport, KeyLogPage, PeerRefusal, StepResponse,
+};
 use redynamo_base::codec::{Decoded, Reader};
 use redynamo_base::id::{NodeId, Partition, Region, Term};
 use redynamo_causality::Dot;
@@ -80,6 +82,7 @@ messages! {
             wrote: Option<(Region, Dot)>,
             reply: Reply,
         },
+        122 => Replies(replies: BatchReplies),
         /// A reply too long for one message. The requester fetches its elements in parts, using `number`.
         19 => Long {
             /// The RESP type of the whole reply.
@@ -127,6 +130,8 @@ messages! {
         9 => Leaves(hashes: Vec<u128>),
         /// The subset of the requested versions that the responder holds as live versions.
         24 => Held(versions: HeldVersions),
+        /// Whether the responder agrees, for each item of the request.
+        98 => Agreed(answers: Vec<bool>),
         /// Elements of a long reply.
         20 => Part {
             /// The number of remaining elements, including those in this part.

@@ -10,6 +10,8 @@ use redynamo_base::limits::MAX_STRING_BYTES;
 /// An incremental decoder for a value in `DUMP` format.
 pub struct DumpPayload<'a> {
     pub kind: Type,
+    /// Whether a module had attached metadata to the key, which is skipped.
+    pub has_metadata: bool,
     input: Input<&'a [u8]>,
     value: Value,
 }
@@ -35,12 +37,18 @@ impl<'a> DumpPayload<'a> {
         let dialect = Dialect::of(version)?;
         let mut input = Input::new(body, MAX_STRING_BYTES.max(body.len()) as u64);
         let mut code = input.byte()?;
-        if code == KEY_METADATA && dialect == Dialect::Redis {
+        let has_metadata = code == KEY_METADATA && dialect == Dialect::Redis;
+        if has_metadata {
             foreign::skip_key_metadata(&mut input)?;
             code = input.byte()?;
         }
         let (kind, value) = Value::begin(&mut input, code, dialect)?;
-        Ok(DumpPayload { kind, input, value })
+        Ok(DumpPayload {
+            kind,
+            has_metadata,
+            input,
+            value,
+        })
     }
 
     pub fn next_item(&mut self) -> Result<Option<Item>> {

@@ -8,6 +8,7 @@
 //! | 22, 23 | 2.8 | a graph is wrapped in a tiered index; a shape has a coordinate system |
 //! | 24 | Redis 8.0 | `INDEXALL` |
 //! | 25 | 8.2 | `SVS-VAMANA` and `EPSILON`; no capacities |
+//! | 27 | 8.10 | `RERANK` of `HNSW` |
 
 use bytes::Bytes;
 
@@ -295,7 +296,8 @@ impl SavedIndexReader<'_> {
         let (start, has_capacities) = (self.words.len(), self.version < 25);
         self.skip_integer_if(self.version >= 20)?;
         let mut algorithm = self.integer()?;
-        if algorithm == TIERED {
+        let is_tiered = algorithm == TIERED;
+        if is_tiered {
             algorithm = self.integer()?;
             let _threshold = self.integer()?;
         }
@@ -327,6 +329,7 @@ impl SavedIndexReader<'_> {
         if algorithm != FLAT && self.version >= 25 {
             let _epsilon = self.double()?;
         }
+        self.skip_integer_if(is_tiered && algorithm == HNSW && self.version >= 27)?;
         let parameters = self.words.split_off(start);
         self.add_list(name, parameters);
         Some(())

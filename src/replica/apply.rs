@@ -173,6 +173,9 @@ impl RowWriter<'_> {
         )?;
         let ticket = self.apply_updates(state, region, updates, gained, None)?;
         state.counter = last_dot_counter;
+        if let Some(Dot { actor, counter }) = delta.first {
+            state.applied.add_interval(actor, counter, last_dot_counter);
+        }
         Ok((delta, ticket))
     }
 
@@ -207,8 +210,7 @@ impl RowWriter<'_> {
         let mut updates = RowUpdates::new();
         let first = state.own_actor_dot(state.counter + 1);
         let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
-        let mut superseded = changed.iter().flat_map(|it| &it.superseded);
-        delta.first = superseded.any(passed).then_some(first);
+        delta.first = (last_dot_counter > state.counter).then_some(first);
         let is_unseen = |dot: &&Dot| !state.clock.contains(**dot);
         for mut changed in changed {
             // Collect the superseded dots that the clock lacks, so that these versions are ignored if they arrive later. They
@@ -307,6 +309,10 @@ impl RowWriter<'_> {
                 .dot_of_flush_or_empty_delta()
                 .filter(|dot| !state.clock.contains(*dot)),
         );
+        // This node's step has held its keys, so it committed after any read of them began, and its elements are not late.
+        let is_own_step = delta
+            .first
+            .is_some_and(|it| Some(it.actor) == state.actor && it.counter > state.forgot);
         for (row, change) in head_rows_first(&delta.rows) {
             let before = self.reader.locked_region_rows(state).read_row(row)?;
             let hides = self.tombstoned_dots_after_updates(state, row, &updates)?;
@@ -328,7 +334,9 @@ impl RowWriter<'_> {
             }
             state.notify_syncs_of_new_versions(row, change, None);
             if let Some(after) = after {
-                self.count_remote_write(row, &before, &after);
+                if !is_own_step {
+                    self.count_remote_write(row, &before, &after);
+                }
                 updates.push(self.validated_row_update(
                     delta.region,
                     row.clone(),
@@ -345,6 +353,7 @@ impl RowWriter<'_> {
         if !updates.is_empty() || !gained.is_empty() || hint.is_some() {
             self.apply_updates(state, delta.region, updates, gained, hint)?;
         }
+        delta.add_issued_dots_to(&mut state.applied);
         // The clock must now contain every dot that the delta adds or supersedes, because the acknowledgement tells the sender
         // that they have been applied.
         check!(

@@ -114,6 +114,10 @@ impl Replica {
             "the counters of {region} show {counted:?}, but storage holds {stored:?}"
         );
         check!(
+            state.tombstones.agrees_with(&derived.tombstones),
+            "the tombstones of {region} are miscounted"
+        );
+        check!(
             state.tree.root() == derived.tree.root(),
             "the Merkle tree of {region} does not match its rows"
         );

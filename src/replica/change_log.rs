@@ -45,6 +45,8 @@ pub struct ChangeLog {
     is_active: AtomicBool,
     /// Whether the store has had an index before this start.
     was_used: bool,
+    /// Whether more entries are unread than the limit allows.
+    is_over_limit: AtomicBool,
     /// Entries are submitted under this lock, so they are stored in the order of their positions.
     state: Mutex<State>,
 }
@@ -52,6 +54,7 @@ pub struct ChangeLog {
 struct State {
     prefixes: Vec<Bytes>,
     unread: Range<u64>,
+    limit: u64,
 }
 
 fn entry_row(position: u64) -> Vec<u8> {
@@ -83,9 +86,11 @@ impl ChangeLog {
             intake,
             is_active: prefixes.as_ref().is_some_and(|it| !it.is_empty()).into(),
             was_used: prefixes.is_some(),
+            is_over_limit: false.into(),
             state: Mutex::new(State {
                 prefixes: prefixes.unwrap_or_default(),
                 unread: start..end,
+                limit: u64::MAX,
             }),
         })
     }
@@ -97,6 +102,40 @@ impl ChangeLog {
 
     pub fn was_used(&self) -> bool {
         self.was_used
+    }
+
+    /// Returns the number of unread entries.
+    pub fn backlog(&self) -> u64 {
+        let unread = self.unread();
+        unread.end - unread.start
+    }
+
+    /// Returns whether the writers of logged keys should wait for the indexer.
+    #[inline]
+    pub fn is_over_limit(&self) -> bool {
+        self.is_over_limit.load(Ordering::Relaxed)
+    }
+
+    /// Sets how many entries may be unread before writers should wait.
+    pub fn set_limit(&self, entries: u64) {
+        let mut state = self.state.lock();
+        state.limit = entries;
+        self.compare_with_limit(&state);
+    }
+
+    fn compare_with_limit(&self, state: &State) {
+        self.is_over_limit.store(
+            state.unread.end - state.unread.start > state.limit,
+            Ordering::Relaxed,
+        );
+    }
+
+    pub fn logs(&self, key: &[u8]) -> bool {
+        self.state
+            .lock()
+            .prefixes
+            .iter()
+            .any(|it| key.starts_with(it))
     }
 
     /// Sets the prefixes of the keys whose changes are logged.
@@ -185,6 +224,7 @@ impl ChangeLog {
             &[],
         )?;
         state.unread.end += 1;
+        self.compare_with_limit(state);
         Ok(())
     }
 
@@ -192,28 +232,31 @@ impl ChangeLog {
         self.state.lock().unread.clone()
     }
 
-    /// Returns the unread entries before `end` with their positions. The caller must have committed them.
-    pub fn entries_before(
+    /// Returns some unread entries with their positions. The caller must have committed them.
+    pub fn entries(
         &self,
         store: &dyn Store,
-        end: u64,
+        positions: Range<u64>,
     ) -> impl Iterator<Item = Result<(u64, LoggedChange), Fault>> + use<> {
         let rows = store.iter_range(
             Space::Search,
-            &entry_row(self.unread().start),
-            &entry_row(end),
+            &entry_row(positions.start),
+            &entry_row(positions.end),
         );
         rows.map(|row| Ok(row.and_then(|(name, raw)| Ok((position_in(&name), decode(raw)?)))?))
     }
 
-    pub fn discard_before(&self, end: u64) -> Result<(), Fault> {
+    /// `note` is stored in the same batch.
+    pub fn discard_before(&self, end: u64, note: Change) -> Result<(), Fault> {
         let read = (self.unread().start..end)
             .map(|position| Change::remove(Space::Search, entry_row(position)));
         self.intake.submit(
-            Vec::from_iter(read.chain([Change::put(Space::Search, CURSOR, end.to_bytes())])),
+            Vec::from_iter(read.chain([Change::put(Space::Search, CURSOR, end.to_bytes()), note])),
             &[],
         )?;
-        self.state.lock().unread.start = end;
+        let mut state = self.state.lock();
+        state.unread.start = end;
+        self.compare_with_limit(&state);
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ use redynamo_base::sort::IndirectSort;
 use redynamo_causality::expiry::{key_level_deadline, latest_deadline};
 use redynamo_causality::{Cell, KeySummary};
 use redynamo_model::VisibleRow;
+use redynamo_model::key_reader::kind_of_head;
 use redynamo_ring::slot::Token;
 use redynamo_storage::tree::LEAVES;
 
@@ -274,7 +275,7 @@ impl ExpiryIndex {
     }
 }
 
-/// Returns the deadline of a head row's key, or of its first expiring element; `None` if the key is absent or never expires.
+/// Returns the deadline of a head row's key, or of its first expiring element; `None` if nothing in it ever expires.
 pub(crate) fn head_deadline(row: &Cell) -> Option<u64> {
     let collections = row
         .summary()
@@ -297,9 +298,15 @@ fn earliest_collection_deadline(row: &Cell, summary: &KeySummary) -> Option<u64>
 
 fn string_deadline(row: &Cell) -> Option<u64> {
     let end = latest_deadline(row.versions()).ms()?;
-    // Return the expiry time only if the key really disappears then. A version written after that time is not affected by it, and
-    // keeps the key alive.
-    let ends = VisibleRow::from_versions(row.versions(), 0).is_some()
-        && VisibleRow::from_versions(row.versions(), u64::MAX).is_none();
-    ends.then_some(end)
+    let visible_at = |now| VisibleRow::from_versions(row.versions(), now);
+    if visible_at(0).is_none() {
+        // A removal may have left its expiry for concurrent writes.
+        return kind_of_head(row, 0).is_none().then_some(end);
+    }
+    // A version that was written after that time is not affected by it, and keeps the key alive.
+    visible_at(end.saturating_add(1)).map_or(Some(end), |left| {
+        left.deadline()
+            .ms()
+            .filter(|_| visible_at(u64::MAX).is_none())
+    })
 }

@@ -53,6 +53,9 @@ const FORMAT: u8 = 2;
 /// write-ahead log. Its value is the highest reserved dot counter, which is unique to that run of the node.
 pub const SHUTDOWN_MARKER_KEY: &[u8] = b"last";
 
+/// The key in [`Space::Node`] of a row that exists while [`Identity::knows_of_lost_copies`] holds.
+const LOST_COPIES_KEY: &[u8] = b"lost";
+
 /// The persisted identity: actor id, dot lease and shutdown state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct IdentityRecord {
@@ -110,6 +113,7 @@ pub struct Identity {
     boot: u128,
     continued: bool,
     amnesiac: AtomicBool,
+    has_lost_copies: AtomicBool,
     synced: AtomicBool,
     /// Serializes writes of the identity file, so that an older state never overwrites a newer one.
     marking: Mutex<()>,
@@ -162,6 +166,7 @@ impl Identity {
             doubted: AtomicBool::new(false),
         };
         let identity = Identity {
+            has_lost_copies: store.get(Space::Node, LOST_COPIES_KEY)?.is_some().into(),
             store,
             incarnation: ArcSwap::from_pointee(incarnation),
             fingerprint,
@@ -293,8 +298,28 @@ impl Identity {
         Ok(())
     }
 
+    /// Returns whether this node has lost data, or has seen a member go, since the cluster was last whole. Recovery does not end
+    /// this, because it cannot copy what only an unreachable node holds.
+    pub fn knows_of_lost_copies(&self) -> bool {
+        self.is_amnesiac() || self.has_lost_copies.load(Ordering::Acquire)
+    }
+
+    /// Durably sets [`Identity::knows_of_lost_copies`]. Blocks on the disk.
+    pub fn record_lost_copies(&self, are_lost: bool) -> Result<(), StoreError> {
+        let _one_at_a_time = self.marking.lock();
+        let change = if are_lost {
+            Change::put(Space::Node, LOST_COPIES_KEY, vec![1])
+        } else {
+            Change::remove(Space::Node, LOST_COPIES_KEY)
+        };
+        self.store.write(vec![change], Durability::Synced)?;
+        self.has_lost_copies.store(are_lost, Ordering::Release);
+        Ok(())
+    }
+
     /// Durably records that the node has recovered all acknowledged writes. Blocks on the disk.
     pub fn mark_recovered(&self) -> Result<(), StoreError> {
+        self.record_lost_copies(true)?;
         let _one_at_a_time = self.marking.lock();
         let mut mark = self.current_record();
         mark.amnesiac = false;

@@ -1,10 +1,11 @@
-//! Reports row changes to an observer, for client-side caching. Without an observer, a write pays only for checking a flag.
+//! Reports row changes to observers, for client-side caching and blocked clients. Without an observer, a write pays only for checking a flag.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use smallvec::SmallVec;
 
 use super::Replica;
 use super::apply::RowUpdate;
@@ -26,7 +27,7 @@ pub trait RowObserver: Send + Sync {
 #[derive(Default)]
 pub(super) struct ObserverSlot {
     is_set: AtomicBool,
-    observer: RwLock<Option<Weak<dyn RowObserver>>>,
+    observers: RwLock<Vec<Weak<dyn RowObserver>>>,
 }
 
 impl ObserverSlot {
@@ -39,7 +40,7 @@ impl ObserverSlot {
 
     #[cold]
     fn notify_row_changes(&self, region: Region, updates: &[RowUpdate]) {
-        if let Some(observer) = self.observer_for(region) {
+        for observer in self.observers_of(region) {
             // Skip purges and page repairs, which rewrite a row without changing its versions.
             let changed = updates
                 .iter()
@@ -50,23 +51,26 @@ impl ObserverSlot {
     }
 
     pub(crate) fn notify_region_cleared(&self, region: Region) {
-        if let Some(observer) = self.observer_for(region) {
+        for observer in self.observers_of(region) {
             observer.before_region_cleared(region);
         }
     }
 
-    fn observer_for(&self, region: Region) -> Option<Arc<dyn RowObserver>> {
-        let observer = self.observer.read().as_ref()?.upgrade();
-        observer.filter(|_| region.db != Db::OWN)
+    fn observers_of(&self, region: Region) -> SmallVec<[Arc<dyn RowObserver>; 2]> {
+        let observers = self.observers.read();
+        let interested = observers.iter().filter(|_| region.db != Db::OWN);
+        interested.filter_map(Weak::upgrade).collect()
     }
 }
 
 impl Replica {
-    pub fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
-        let mut slot = self.observer.observer.write();
+    /// Adds or removes an observer.
+    pub fn set_observing(&self, observer: Weak<dyn RowObserver>, is_observing: bool) {
+        let mut all = self.observer.observers.write();
+        all.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&observer));
+        all.extend(is_observing.then_some(observer));
         self.observer
             .is_set
-            .store(observer.is_some(), Ordering::SeqCst);
-        *slot = observer;
+            .store(!all.is_empty(), Ordering::SeqCst);
     }
 }

@@ -19,6 +19,7 @@ use super::expiry_index::{ExpiryIndex, head_deadline};
 use super::identity::ActorIncarnation;
 use super::long_work::{InterruptReason, WorkMeter};
 use super::sync::in_flight::ActiveAntiEntropyPulls;
+use super::tombstone_index::TombstoneIndex;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
 use redynamo_base::id::{ActorId, Partition, Region};
 use redynamo_base::invariant::{check, enforce};
@@ -28,7 +29,7 @@ use redynamo_causality::{
 };
 use redynamo_model::delta::put_region;
 use redynamo_model::key_reader::{earliest_deadline, kind_of_head};
-use redynamo_model::{DraftContext, Fault, KeySet, ReplicaBacking, VisibleRow};
+use redynamo_model::{DraftContext, Fault, Fencing, KeySet, ReplicaBacking, VisibleRow};
 use redynamo_ring::partition::Partitions;
 use redynamo_ring::slot::Token;
 use redynamo_storage::tree::LEAVES;
@@ -39,6 +40,8 @@ use redynamo_storage::{Change, CommitTicket, HashTree, Space};
 pub struct RegionState {
     /// The dots that this replica has seen in the region.
     pub(crate) clock: Clock,
+    /// The dots of the writes that are known to be applied in full. It is not stored. See rule 31 (applied writes).
+    pub(crate) applied: Clock,
     /// The region's range tombstone: the dots that a flush superseded. It is kept until the clock covers it and the hidden rows
     /// are purged. See rule 2 (range tombstones).
     pub(crate) clear: Option<Clock>,
@@ -80,9 +83,10 @@ pub struct RegionState {
     /// The ticket of the region's last change. Once that is committed, the store has the whole
     /// region.
     pub(crate) last: CommitTicket,
-    /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
+    pub(crate) tombstones: TombstoneIndex,
+    /// Head rows of keys with stored rows that a range tombstone hides.
     pub(crate) ended: BTreeSet<Bytes>,
-    /// Whether the list of keys that await tombstone cleanup was trimmed to save memory, and must be reloaded from the store.
+    /// Whether `ended` was trimmed to save memory, and must be reloaded from the store.
     pub(crate) has_unlisted: bool,
     /// The anti-entropy pulls of this region that are in progress.
     pub(crate) syncs_in_flight: ActiveAntiEntropyPulls,
@@ -298,10 +302,12 @@ impl RegionState {
         self.clear = range_tombstone;
     }
 
-    /// Adds a key to the list of keys that await range tombstone cleanup, or removes it if its head row shows that none is
-    /// needed.
+    /// Lists a key for the local work that its deleted collection needs, if any.
     pub(crate) fn update_tombstone_cleanup_list(&mut self, row: &Bytes, head: &Cell) {
-        if head.needs_collection_cleanup() {
+        if head.summary().is_some_and(|it| it.remembers) {
+            self.tombstones.with_saved_totals.insert(row.clone());
+        }
+        if head.unpurged_deleted_dots().is_some() {
             self.ended.insert(row.clone());
         } else if !self.ended.is_empty() {
             self.ended.remove(row);
@@ -350,6 +356,7 @@ impl RegionState {
         self.ended = others;
         RegionState {
             clock: self.clock.clone(),
+            applied: Clock::new(),
             clear: self.clear.clone(),
             hidden_until: self.hidden_until,
             actor: self.actor,
@@ -367,6 +374,7 @@ impl RegionState {
             pending: self.pending.get_mut().split_off(keys).into(),
             ranks: self.ranks.get_mut().split_off(keys).into(),
             last: self.last,
+            tombstones: self.tombstones.empty_copy_for_reservation(),
             ended,
             has_unlisted: false,
             syncs_in_flight: self.syncs_in_flight.empty_copy_for_reservation(),
@@ -400,6 +408,7 @@ impl RegionState {
             "a large write used version numbers that it had not reserved"
         );
         self.clock.join(&split_part.clock);
+        self.applied.join(&split_part.applied);
         if split_part.learned != NO_REMOTE_CHANGE {
             self.record_remote_change();
         }
@@ -427,6 +436,7 @@ impl RegionState {
             .merge_back(split_part.pending.get_mut());
         self.ranks.get_mut().merge_back(split_part.ranks.get_mut());
         self.last = self.last.max(split_part.last);
+        self.tombstones.merge_back(&mut split_part.tombstones);
         self.ended.append(&mut split_part.ended);
         self.syncs_in_flight
             .merge_back(&mut split_part.syncs_in_flight);
@@ -449,11 +459,12 @@ impl RegionState {
         before: &Cell,
         after: &Cell,
     ) -> bool {
-        let (changes @ [.., siblings], may_expire) = key_count_changes(before, after);
+        let (changes @ [.., siblings], is_more_than_string) = key_count_changes(before, after);
         if changes != [0; 4] {
             self.add_to_key_counts(changes);
         }
-        if may_expire {
+        if is_more_than_string {
+            self.tombstones.record_head_change(token, before, after);
             self.expiry_index
                 .update_deadline(token, head_deadline(before), head_deadline(after));
         }
@@ -481,6 +492,7 @@ impl RegionState {
     pub(crate) fn reset_derived_state(&mut self) {
         self.tree = HashTree::new();
         self.counts = KeyCounts::default();
+        self.tombstones.reset_counts();
         self.is_miscounted = false;
         self.size.reset_visible_row_totals();
         self.expiry_index = ExpiryIndex::default();
@@ -551,6 +563,8 @@ impl RegionState {
             actor: self.own_actor_dot(0).actor,
             counter: self.counter,
             forgot: self.forgot,
+            fencing: Fencing::Unfenced,
+            may_be_partitioned: false,
             backing: ReplicaBacking::Owners,
         }
     }
@@ -671,7 +685,7 @@ pub(crate) fn makes_siblings(before: &Cell, after: &Cell) -> bool {
 }
 
 /// Returns the amounts to add to the key counts ([`KeyCounts::to_array`]) when a head row changes from `before` to `after`, and whether
-/// the key's expiry time may have changed.
+/// the key's expiry time or tombstones may have changed.
 #[inline]
 pub(crate) fn key_count_changes(before: &Cell, after: &Cell) -> ([i64; 4], bool) {
     if is_plain_string(after) && (is_plain_string(before) || before.has_nothing_to_store()) {

@@ -18,8 +18,8 @@ use redynamo_model::{Fault, KeySet};
 use redynamo_ring::partition::Partitions;
 use redynamo_storage::Store;
 
-/// Returns the error text for a region's waiters if a script has held the region for too long.
-pub type BusyScriptCheck = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
+/// Returns whether a slow script holds a region, or the error text for the region's waiters if it has for too long.
+pub type BusyScriptCheck = Box<dyn Fn(Region) -> Result<bool, String> + Send + Sync>;
 
 /// Returns the keys that an operation needs. Called only if some keys of the region are reserved.
 type LazyKeys<'a> = &'a dyn Fn() -> KeySet;
@@ -263,7 +263,7 @@ impl RegionTable {
     /// Waits for a region's lock. Fails once a script has held it for too long.
     #[cold]
     fn wait_for_lock(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
-        let busy = || self.busy.get().and_then(|busy| busy(region));
+        let busy = || self.busy.get().and_then(|busy| busy(region).err());
         let wait = || loop {
             match (self.state(region).try_lock_for(USUAL_LOCK_HOLD), busy()) {
                 (Some(locked), _) => return Ok(locked),
@@ -276,12 +276,13 @@ impl RegionTable {
     }
 
     /// Tries to lock a region, waiting at most `USUAL_LOCK_HOLD`. Returns `None` on timeout, or as soon as a long-running
-    /// operation holds the whole region.
+    /// operation or a slow script holds the whole region: if each waiter held up its thread that long, the node would fall silent.
     pub(crate) fn lock_with_timeout(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         let turn = USUAL_LOCK_HOLD / LONG_WORK_CHECKS_PER_WAIT;
         let wait = || self.state(region).try_lock_for(turn);
         (0..LONG_WORK_CHECKS_PER_WAIT)
             .take_while(|_| !self.long_work.holds_whole_region(region))
+            .take_while(|_| self.busy.get().is_none_or(|busy| busy(region) == Ok(false)))
             .find_map(|_| {
                 // The holder may be waiting for the disk, which this thread's other tasks need not.
                 if self.store.has_waiting_read()

@@ -31,7 +31,7 @@ use redynamo_causality::Dot;
 use redynamo_causality::context::ContextSigner;
 use redynamo_model::draft::RegionChanges;
 use redynamo_model::intent::KeyId;
-use redynamo_model::{Draft, DraftContext, Fault, KeySet, ReplicaBacking, View};
+use redynamo_model::{Draft, DraftContext, Fault, Fencing, KeySet, ReplicaBacking, View};
 use redynamo_ring::partition::Partitions;
 use redynamo_storage::{CommitTicket, Committer};
 
@@ -155,6 +155,8 @@ impl StepEvaluator<'_> {
             actor: self.identity.actor(),
             counter: 0,
             forgot: 0,
+            fencing: Fencing::Unfenced,
+            may_be_partitioned: false,
             backing: ReplicaBacking::Owners,
         };
         let mut draft = Draft::new(held, self.sealer, context).allow_any_region(databases);

@@ -722,7 +722,8 @@ fn requests_for_a_region_locked_by_a_slow_script_fail_with_busy() {
     let (_, replica) = new(1);
     let delta = set(&replica, "k", "v");
     let busy = || Fault::Busy("BUSY".into());
-    replica.set_busy_script_check(Box::new(|region| (region == REGION).then(|| "BUSY".into())));
+    let check = |region| (region != REGION).then_some(false).ok_or("BUSY".into());
+    replica.set_busy_script_check(Box::new(check));
     let ((holds, held), (end, ended)) = (channel(), channel::<()>());
     std::thread::scope(|threads| {
         let script = move |_: &mut Draft| {

@@ -95,10 +95,25 @@ fn stored(replica: &Replica) -> usize {
     replica.reader().stored_row_keys(REGION).unwrap().len()
 }
 
+/// Returns the head rows of the deleted collections of which anything is left.
+pub(super) fn deleted_keys(replica: &Replica) -> BTreeSet<Bytes> {
+    replica.committer.commit_pending();
+    let reclaimer = replica.reclaimer();
+    let mut heads = BTreeSet::from_iter(reclaimer.keys_to_purge(REGION));
+    heads.extend(reclaimer.keys_with_saved_counter_totals(REGION));
+    let mut next = Some(Default::default());
+    while let Some(at) = next {
+        let page = reclaimer.find_tombstones(REGION, at, false).unwrap();
+        heads.extend(page.collections);
+        next = page.next;
+    }
+    heads
+}
+
 /// Purges the rows of all deleted collections.
 pub(super) fn sweep(replica: &Replica) {
     let reclaimer = replica.reclaimer();
-    for head in reclaimer.keys_needing_tombstone_cleanup(REGION) {
+    for head in reclaimer.keys_to_purge(REGION) {
         let Some(hidden) = reclaimer.unpurged_tombstoned_dots(REGION, &head).unwrap() else {
             continue;
         };
@@ -457,10 +472,7 @@ impl World {
     /// Removes the range tombstones that all replicas have seen.
     pub fn forget(&mut self, me: usize) {
         let clocks: Vec<Clock> = self.replicas.iter().map(clock).collect();
-        for head in self.replicas[me]
-            .reclaimer()
-            .keys_needing_tombstone_cleanup(REGION)
-        {
+        for head in deleted_keys(&self.replicas[me]) {
             let clears = self.replicas[me]
                 .reclaimer()
                 .removable_tombstones(REGION, &head)
@@ -493,7 +505,7 @@ impl World {
                 .map(|(dot, _)| *dot)
                 .collect();
             let outgoing = run(&self.replicas[me], |draft| {
-                draft.editor().remove_range_tombstones(&head, &dots)
+                draft.editor().remove_tombstones(&head, &dots)
             })
             .unwrap()
             .1;
@@ -674,10 +686,7 @@ fn check_losses(seeds: std::ops::Range<u64>) {
         for of in 0..3 {
             world.check_facts(of);
             assert!(
-                world.replicas[of]
-                    .reclaimer()
-                    .keys_needing_tombstone_cleanup(REGION)
-                    .is_empty(),
+                deleted_keys(&world.replicas[of]).is_empty(),
                 "seed {seed}, replica {of}"
             );
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");

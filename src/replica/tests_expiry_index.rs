@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cache::row_cache::copy_and_decode_cell;
+use redynamo_causality::expiry::key_level_deadline;
 
 /// An operation on one key or on the whole replica.
 #[derive(Debug, Clone, Copy)]
@@ -119,7 +120,7 @@ impl Side {
         panic!("something stays due after {reaped:?}");
     }
 
-    /// Returns the expired keys by scanning every row.
+    /// Returns the keys to reap by scanning every row: those that have expired, and those whose expiry has outlived a removal.
     fn scan(&self, now: u64) -> BTreeSet<Bytes> {
         let clear = self
             .replica
@@ -134,8 +135,9 @@ impl Side {
                     .as_ref()
                     .is_some_and(|clear| clear.contains(version.dot))
             });
-            VisibleRow::from_versions(cell.versions(), 0).is_some()
-                && VisibleRow::from_versions(cell.versions(), now).is_none()
+            let exists_at = |now| VisibleRow::from_versions(cell.versions(), now).is_some();
+            let is_left_over = key_level_deadline(cell.versions()) < Deadline::At(now);
+            !exists_at(now) && (exists_at(0) || is_left_over)
         });
         expired
             .map(|(row, _)| RowKey::decode(row).unwrap().key)
@@ -176,6 +178,22 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn an_expiry_that_outlives_its_key_is_reaped_at_its_deadline() {
+    let (mut here, mut there) = (Side::new(1), Side::new(2));
+    here.step(Step::Increment, "k", 0, &there);
+    here.step(Step::Broadcast, "k", 0, &there);
+    here.step(Step::Clear, "k", 0, &there);
+    there.step(Step::Expire(Some(5)), "k", 0, &here);
+    there.step(Step::Broadcast, "k", 0, &here);
+
+    assert_eq!(here.replica.key_counts(REGION).keys, 0);
+    assert_eq!((here.scan(5), here.reap_all(5)), Default::default());
+    let due = BTreeSet::from([Bytes::from("k")]);
+    assert_eq!((here.scan(6), here.reap_all(6)), (due.clone(), due));
+    assert_eq!(here.scan(u64::MAX), BTreeSet::new());
 }
 
 #[test]
@@ -284,38 +302,22 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
         run(&replica, add).unwrap();
         run(&replica, |draft| draft.remove(&key)).unwrap();
     }
-    let all = replica.reclaimer().keys_needing_tombstone_cleanup(REGION);
+    let all = replica.reclaimer().keys_to_purge(REGION);
     replica.reclaimer().shrink_region_caches();
     assert_eq!(
-        (
-            all.len(),
-            replica
-                .reclaimer()
-                .keys_needing_tombstone_cleanup(REGION)
-                .len()
-        ),
+        (all.len(), replica.reclaimer().keys_to_purge(REGION).len()),
         (7, 1)
     );
     let mut listed = BTreeSet::new();
     for _ in 0..7 {
+        listed.extend(replica.reclaimer().keys_to_purge(REGION));
         collections::sweep(&replica);
-        for head in replica.reclaimer().keys_needing_tombstone_cleanup(REGION) {
-            let clears = replica
-                .reclaimer()
-                .removable_tombstones(REGION, &head)
-                .unwrap();
-            let dots: Vec<_> = clears.iter().map(|(dot, _)| *dot).collect();
-            run(&replica, |draft| {
-                draft.editor().remove_range_tombstones(&head, &dots)
-            })
-            .unwrap();
-            listed.insert(head);
-        }
         assert_eq!(
-            replica.reclaimer().keys_needing_tombstone_cleanup(REGION),
+            replica.reclaimer().keys_to_purge(REGION),
             Vec::<Bytes>::new()
         );
-        replica.reclaimer().reload_tombstone_cleanup_list().unwrap();
+        replica.reclaimer().reload_purge_list().unwrap();
     }
+    assert_eq!(listed, collections::deleted_keys(&replica));
     assert_eq!(listed, all.into_iter().collect());
 }

@@ -155,7 +155,8 @@ fn coordinator_can_store_a_hint_for_a_write_while_it_is_committing_that_write() 
 fn hint_in_the_old_format_is_readable() {
     let ((_, writer), (store, stand_in)) = (new(1), new(2));
     drop(stand_in);
-    let (delta, mut kept) = (set(&writer, "k", "v"), 5u64.to_be_bytes().to_vec());
+    let (mut delta, mut kept) = (set(&writer, "k", "v"), 5u64.to_be_bytes().to_vec());
+    delta.first = None;
     delta.put(&mut kept);
     assert_eq!(kept.pop(), Some(0), "the empty list of `first`");
     let key = [OWNER.0.to_be_bytes(), 1u64.to_be_bytes()].concat();

@@ -177,7 +177,10 @@ fn later_append_supersedes_an_earlier_one_despite_a_missing_delta_between_them()
     let append = |replica: &Replica, word: &str| {
         let command = |draft: &mut Draft| {
             let before = draft.string_bytes(b"k")?.unwrap_or_default();
-            draft.replace_winning_value(b"k", [&before[..], word.as_bytes()].concat().into())
+            draft.replace_winning_value(
+                b"k",
+                Bytes::from([&before[..], word.as_bytes()].concat()).into(),
+            )
         };
         run(replica, command).unwrap().1.unwrap().0
     };

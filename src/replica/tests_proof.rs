@@ -83,7 +83,7 @@ fn collection_deleted_during_a_sync_is_not_reported_as_missing_once_its_tombston
     };
     apply(
         &me,
-        &change(&|draft| draft.editor().remove_range_tombstones(&head, &[dot])),
+        &change(&|draft| draft.editor().remove_tombstones(&head, &[dot])),
     );
     // The tombstone's clock covers the other key too, which must still count as missed.
     assert_eq!(missing(&pulling, &stand_in), missed);

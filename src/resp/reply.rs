@@ -63,6 +63,8 @@ pub enum Reply {
     Long(Long),
     /// Separate replies for RESP2 and RESP3, if neither can be derived from the other.
     ByProtocol(Box<[Reply; 2]>),
+    /// A reply that another node has already encoded in its client's protocol. It is copied to the socket unread.
+    Encoded(Bytes),
 }
 
 impl From<NoHeadroom> for Reply {
@@ -147,7 +149,9 @@ impl Reply {
     pub fn weight(&self) -> usize {
         let pair = |(one, other): &(Reply, Reply)| one.weight() + other.weight();
         8 + match self {
-            Reply::Bulk(bytes) | Reply::Verbatim { text: bytes, .. } => bytes.len(),
+            Reply::Bulk(bytes) | Reply::Encoded(bytes) | Reply::Verbatim { text: bytes, .. } => {
+                bytes.len()
+            }
             Reply::Array(items) | Reply::Set(items) => items.iter().map(Reply::weight).sum(),
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
                 pairs.iter().map(pair).sum()
@@ -173,6 +177,7 @@ impl Reply {
             Reply::Bulk(bytes) => put_tagged(tag::BULK, bytes, out),
             Reply::BigNumber(digits) => put_tagged(tag::BIG_NUMBER, digits, out),
             Reply::Decimal(digits) => put_tagged(tag::DECIMAL, digits, out),
+            Reply::Encoded(bytes) => put_tagged(tag::ENCODED, bytes, out),
             Reply::Nil => out.put_u8(tag::NIL),
             Reply::NilArray => out.put_u8(tag::NIL_ARRAY),
             Reply::Bool(value) => out.put_u8(if *value { tag::TRUE } else { tag::FALSE }),
@@ -221,6 +226,7 @@ impl Reply {
             tag::BULK => Reply::Bulk(reader.bytes()?),
             tag::BIG_NUMBER => Reply::BigNumber(reader.bytes()?),
             tag::DECIMAL => Reply::Decimal(reader.bytes()?),
+            tag::ENCODED => Reply::Encoded(reader.bytes()?),
             tag::NIL => Reply::Nil,
             tag::NIL_ARRAY => Reply::NilArray,
             tag::TRUE => Reply::Bool(true),
@@ -270,6 +276,7 @@ mod tag {
     pub(super) const DECIMAL: u8 = 18;
     pub(super) const NOT_YET: u8 = 19;
     pub(super) const BY_PROTOCOL: u8 = 20;
+    pub(super) const ENCODED: u8 = 21;
 }
 
 /// The maximum number of items to preallocate, because one byte on the wire takes forty in memory.

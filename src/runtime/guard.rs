@@ -11,7 +11,7 @@ use super::write_limits::Watchdog;
 use redynamo_base::timeouts::server::ORDERLY_EXIT_TIMEOUT;
 use redynamo_config::Settings;
 use redynamo_node::CurrentNode;
-use redynamo_server::observe::system::Process;
+use redynamo_server::observe::system;
 use redynamo_storage::{Committer, SyncPolicy};
 
 /// How often the watchdog checks for a stall.
@@ -57,7 +57,7 @@ fn watchdog_loop(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) 
         }
         let beats = pulse.load(Ordering::Relaxed);
         if std::mem::replace(&mut last_beats, beats) == beats {
-            let cpu = Process::read().cpu();
+            let cpu = system::cpu();
             let before = std::mem::replace(&mut computed_us, cpu.system_us + cpu.user_us);
             worked += u64::from(u128::from(computed_us - before) >= BUSY_CPU_TIME.as_micros());
         }

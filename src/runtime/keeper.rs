@@ -341,7 +341,7 @@ impl StoreMonitor {
         if !self.server.is_starting() {
             self.current
                 .get()
-                .evictor
+                .evictors
                 .record_disk_measurement(DiskMeasurement {
                     size: space.size,
                     free: space.free,
@@ -353,7 +353,7 @@ impl StoreMonitor {
         // A running compaction is counted twice: in the used disk space, and in the free space required to accept writes. Under
         // an eviction policy the disk stays nearly full, so every compaction would cause writes to be refused. In that case omit
         // it from the required space; writers wait for space instead.
-        let evicts = self.settings.config().eviction.policy.is_some();
+        let evicts = self.settings.config().eviction.evicts();
         if evicts && self.intake == AcceptedWrites::All && usage.compactions_running > 0 {
             needs = needs.without_merge_space();
         }

@@ -19,6 +19,7 @@ mod healing;
 mod history_file;
 mod keeper;
 mod lifeline;
+mod link_settings;
 mod pidfile;
 mod schedule;
 mod sockets;
@@ -45,7 +46,7 @@ use self::pidfile::PidFile;
 use self::sockets::Listeners;
 use self::supervisor::Supervisor;
 use self::vacant::placeholder_node;
-use redynamo_admin::{Operations, announce_writers};
+use redynamo_admin::{Operations, announce_writers, keep_figures};
 use redynamo_base::history::log_event;
 use redynamo_base::id::{ActorId, ClusterId, NodeId};
 use redynamo_base::memory::index_bytes;
@@ -217,8 +218,12 @@ async fn serve(
     listeners.serve_clients(&server);
     server.logins().start_watching();
     let store = open_store(&config)?;
+    link_settings::restore_and_keep(&settings, server.tls());
     let introduction = HandshakeContext::for_server(&server);
-    let me = own_member(&*store, &config)?;
+    let me = Member {
+        sentinel: Some(listeners.sentinel),
+        ..own_member(&*store, &config)?
+    };
     let seeds = Seeds::from_config(&config);
     let joined = tokio::select! {
         biased;
@@ -269,6 +274,7 @@ async fn serve(
     server.open();
     server.spawn_background_tasks();
     tokio::spawn(announce_writers(server.clone()));
+    tokio::spawn(keep_figures(server.clone()));
     tokio::spawn(schedule::run_backup_schedule(server.clone()));
     tokio::spawn(healing::healing_loop(server.clone()));
     tracing::info!("Ready to accept connections");
@@ -522,6 +528,7 @@ fn own_member(store: &dyn Store, config: &Config) -> Result<Member, StartError> 
         host: sockets::announced_host(config),
         port: config.client_port(),
         tls_port: config.tls.port.unwrap_or_default(),
+        sentinel: None,
         cluster_port: config
             .cluster_port
             .map_or(0, |port| config.announce_port.unwrap_or(port)),
@@ -723,6 +730,7 @@ fn node_options(config: &Config) -> NodeOptions {
         write_quorum: config.write_quorum,
         database_quorums: config.database_quorums.clone(),
         strict: config.strict_databases.clone(),
+        sloppy: config.sloppy_databases.clone(),
         peer_timeout: config.peer_timeout,
         failure_timeout: config.failure_timeout,
         max_skew: config.max_clock_skew,

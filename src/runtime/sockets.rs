@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use super::StartError;
 use super::unix_socket::SocketFile;
 use redynamo_admin::AdminPort;
+use redynamo_cluster::SentinelPorts;
 use redynamo_config::{Bind, Config};
 use redynamo_network::links::Links;
 use redynamo_network::meeting::HandshakeContext;
@@ -22,6 +23,8 @@ pub(crate) struct Listeners {
     clients: Vec<(Listener, ClientPort)>,
     peers: Vec<TcpListener>,
     admin: Vec<TcpListener>,
+    /// The Sentinel ports that could be bound.
+    pub(crate) sentinel: SentinelPorts,
     /// The tasks that accept connections on the listeners.
     serving: Vec<JoinHandle<()>>,
 }
@@ -40,9 +43,31 @@ impl Listeners {
             let bound = bind_all(&config.bind, port, backlog)?.into_iter();
             clients.extend(bound.map(|listener| (Listener::Tcp(listener), kind)));
         }
+        let data = match bind_all(&config.bind, config.sentinel_data_port, backlog) {
+            Err(error) if !config.needs_sentinel_data_port => {
+                tracing::warn!(
+                    "Cannot report as a replica to Sentinel clients: {error}. Set sentinel-data-port to a free port"
+                );
+                Vec::new()
+            }
+            data => data?,
+        };
+        let sentinel = SentinelPorts {
+            queries: config.sentinel_port.unwrap_or(0),
+            data: config
+                .sentinel_data_port
+                .filter(|_| !data.is_empty())
+                .unwrap_or(0),
+            data_serves_master: config.needs_sentinel_data_port,
+        };
+        clients.extend(
+            data.into_iter()
+                .map(|it| (Listener::Tcp(it), ClientPort::SentinelData)),
+        );
         let peer_port = config.has_client_port().then_some(config.peer_port);
         Ok(Listeners {
             clients,
+            sentinel,
             serving: Vec::new(),
             peers: bind_all(&config.peer_bind, peer_port, backlog)?,
             admin: match bind_all(&config.bind, config.admin_port, backlog) {

@@ -201,7 +201,7 @@ impl Stage {
     }
 }
 
-/// A row with a list among its keys joins one group for each item.
+/// A row with a list among its keys joins one group for each item, or that of null if there is none.
 fn group(
     rows: &[ResultRow],
     keys: &[Bytes],
@@ -211,10 +211,12 @@ fn group(
     let mut groups = BTreeMap::<Vec<&Datum>, Vec<&ResultRow>>::new();
     for row in rows {
         let mut combinations = vec![Vec::new()];
-        for items in keys
-            .iter()
-            .map(|key| column(row, key).unwrap_or(&Datum::Null).items())
-        {
+        for items in keys.iter().map(|key| {
+            column(row, key)
+                .map(Datum::items)
+                .filter(|it| !it.is_empty())
+                .unwrap_or(&[Datum::Null])
+        }) {
             allowance.keep(
                 combinations
                     .len()

@@ -25,6 +25,11 @@ impl<'a> Allowance<'a> {
         }
     }
 
+    /// For work that its input bounds.
+    pub(super) fn without_deadline() -> Self {
+        Allowance::new(&|| false)
+    }
+
     pub(super) fn spend(&mut self, work: usize) -> SearchResult<()> {
         self.unchecked_work += work;
         if self.unchecked_work >= WORK_PER_CHECK {

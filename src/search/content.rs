@@ -7,9 +7,11 @@ use bytes::Bytes;
 use super::SearchResult;
 use super::datum::{Datum, ResultRow};
 use super::refusals::{quoted, text_of};
+use redynamo_base::codec::DecodeError;
 use redynamo_base::id::Region;
 use redynamo_base::kind::Kind;
 use redynamo_base::memory::HEADROOM;
+use redynamo_base::wire::wire;
 use redynamo_commands::json::{Json, JsonPath};
 use redynamo_model::key_reader::earliest_deadline;
 use redynamo_model::name::{strip_hash_prefix, with_hash_prefix};
@@ -26,6 +28,10 @@ pub struct Attribute {
 }
 
 impl Attribute {
+    pub(super) fn is_json(&self) -> bool {
+        self.parsed.is_some()
+    }
+
     pub(super) fn new(kind: Kind, path: &Bytes) -> SearchResult<Attribute> {
         let invalid = || format!("SEARCH_PARSE_ARGS Invalid JSONPath '{}'", quoted(path));
         let parse = || {
@@ -41,11 +47,29 @@ impl Attribute {
 }
 
 /// What a document holds for an attribute.
+#[derive(Clone)]
 pub(super) enum Content {
     Field(Bytes),
     /// All values that the path selects; at least one.
     Json(Vec<Json>),
 }
+
+wire!(
+    Content,
+    |it, out| match it {
+        Content::Field(value) => Some(value.clone()).encode(out),
+        Content::Json(values) => {
+            let texts = Vec::from_iter(values.iter().map(|it| Bytes::from(it.compact())));
+            (None::<Bytes>, texts).encode(out)
+        }
+    },
+    |reader| match Option::decode(reader)? {
+        Some(value) => Content::Field(value),
+        None => Content::Json(reader.list(|reader| {
+            Json::of_compact(&reader.bytes()?).ok_or(DecodeError::Invalid("JSON value"))
+        })?),
+    }
+);
 
 fn size_of_json(value: &Json) -> usize {
     8 + match value {
@@ -71,14 +95,7 @@ impl Content {
     pub(super) fn first(&self) -> Datum {
         match self {
             Content::Field(value) => Datum::Text(value.clone()),
-            Content::Json(values) => match values.first() {
-                None | Some(Json::Null) => Datum::Null,
-                Some(Json::Bool(truth)) => Datum::of_truth(*truth),
-                Some(Json::String(text)) => Datum::Text(text.clone().into()),
-                Some(other) => other
-                    .as_f64()
-                    .map_or_else(|| Datum::Text(other.compact().into()), Datum::Number),
-            },
+            Content::Json(values) => values.first().map_or(Datum::Null, Datum::of_json),
         }
     }
 
@@ -91,11 +108,27 @@ impl Content {
     }
 }
 
-/// A document whose key is locked.
+/// What one search needs of a document that is not stored yet.
+pub(super) struct DocumentCopy {
+    /// By their paths.
+    pub(super) contents: Vec<(Bytes, Content)>,
+    pub(super) hash_fields: ResultRow,
+}
+
+wire!(struct DocumentCopy { contents, hash_fields });
+
+enum Backing<'a, 'v> {
+    Rows {
+        view: &'a mut View<'v>,
+        key: &'a [u8],
+        collection: CollectionInfo,
+    },
+    Copy(&'a DocumentCopy),
+}
+
+/// A document that cannot change while it is read.
 pub(super) struct OpenDocument<'a, 'v> {
-    view: &'a mut View<'v>,
-    key: &'a [u8],
-    collection: CollectionInfo,
+    backing: Backing<'a, 'v>,
     /// Differs after every change of the key.
     pub(super) fingerprint: Bytes,
     pub(super) written_ms: u64,
@@ -121,48 +154,85 @@ pub(super) fn read_document<T>(
         may_refuse: false,
     };
     replica.with_view_of_keys((region, access), now, |view| {
+        OpenDocument::open(view, key, kind)?
+            .as_mut()
+            .map(&mut read)
+            .transpose()
+    })
+}
+
+impl<'a, 'v> OpenDocument<'a, 'v> {
+    pub(super) fn open(
+        view: &'a mut View<'v>,
+        key: &'a [u8],
+        kind: Kind,
+    ) -> SearchResult<Option<Self>> {
         let collection = match view.open_collection(key, kind) {
             Ok(Some(collection)) => collection,
             Ok(None) | Err(Fault::WrongKind) => return Ok(None),
             Err(fault) => return Err(fault.into()),
         };
         let head = view.cell(key)?;
-        let written_ms = view.kind_summary(key, kind)?.map_or(0, |it| it.latest);
-        let (fingerprint, deadline) = (fingerprint(&head, 0, 0), earliest_deadline(&head, 0));
-        read(&mut OpenDocument {
-            view,
-            key,
-            collection,
-            fingerprint,
-            written_ms,
-            deadline,
-        })
-        .map(Some)
-    })
-}
+        Ok(Some(OpenDocument {
+            fingerprint: fingerprint(&head, 0, 0),
+            written_ms: view.kind_summary(key, kind)?.map_or(0, |it| it.latest),
+            deadline: earliest_deadline(&head, 0),
+            backing: Backing::Rows {
+                view,
+                key,
+                collection,
+            },
+        }))
+    }
 
-impl OpenDocument<'_, '_> {
+    /// The copy counts as newer than every stored document.
+    pub(super) fn of_copy(copy: &'a DocumentCopy) -> Self {
+        OpenDocument {
+            backing: Backing::Copy(copy),
+            fingerprint: Bytes::new(),
+            written_ms: u64::MAX,
+            deadline: None,
+        }
+    }
+
     pub(super) fn get(&mut self, attribute: &Attribute) -> SearchResult<Option<Content>> {
+        let (view, key, collection) = match &mut self.backing {
+            Backing::Rows {
+                view,
+                key,
+                collection,
+            } => (view, *key, *collection),
+            Backing::Copy(copy) => {
+                return Ok(copy
+                    .contents
+                    .iter()
+                    .find(|it| it.0 == attribute.path)
+                    .map(|it| it.1.clone()));
+            }
+        };
         if let Some(path) = &attribute.parsed {
-            let values = path.select(self.view, self.key, self.collection)?;
+            let values = path.select(view, key, collection)?;
             return Ok((!values.is_empty()).then_some(Content::Json(values)));
         }
-        let field = self.view.element(
-            self.key,
-            self.collection,
-            &with_hash_prefix(&attribute.path),
-        )?;
-        Ok(field.map(|it| Content::Field(it.visible_value(self.view.now()))))
+        let field = view.element(key, collection, &with_hash_prefix(&attribute.path))?;
+        Ok(field.map(|it| Content::Field(it.visible_value(view.now()))))
     }
 
     pub(super) fn hash_fields(&mut self) -> SearchResult<ResultRow> {
-        let (mut fields, now) = (Vec::new(), self.view.now());
+        let (view, key, collection) = match &mut self.backing {
+            Backing::Rows {
+                view,
+                key,
+                collection,
+            } => (view, *key, *collection),
+            Backing::Copy(copy) => return Ok(copy.hash_fields.clone()),
+        };
+        let (mut fields, now) = (Vec::new(), view.now());
         let mut growth = HEADROOM.growth();
-        self.view
-            .for_each_element(self.key, self.collection, |field| {
-                fields.push(field);
-                growth.measure().map_err(Fault::from)
-            })?;
+        view.for_each_element(key, collection, |field| {
+            fields.push(field);
+            growth.measure().map_err(Fault::from)
+        })?;
         sort_by_insertion(&mut fields, |it| &it.cell);
         Ok(fields
             .iter()

@@ -7,6 +7,7 @@ use bytes::{BufMut, Bytes};
 use redynamo_base::codec::DecodeError;
 use redynamo_base::num::{format_significant, parse_f64};
 use redynamo_base::wire::wire;
+use redynamo_commands::json::Json;
 use redynamo_resp::Reply;
 
 #[derive(Debug, Clone)]
@@ -16,6 +17,11 @@ pub enum Datum {
     Text(Bytes),
     /// Only an aggregation makes lists, so they are never stored or sent. They do not nest.
     List(Vec<Datum>),
+    /// The values of a JSON path in dialect 3. The reply shows the text of them all, but the stages see only the first.
+    Selected {
+        shown: Bytes,
+        first: Box<Datum>,
+    },
 }
 
 /// Values with their names, in the order of the reply.
@@ -50,8 +56,40 @@ impl Datum {
         Datum::Number(u8::from(truth).into())
     }
 
+    pub(super) fn of_json(value: &Json) -> Datum {
+        match value {
+            Json::Null => Datum::Null,
+            Json::Bool(truth) => Datum::of_truth(*truth),
+            Json::String(text) => Datum::Text(text.clone().into()),
+            other => other
+                .as_f64()
+                .map_or_else(|| Datum::Text(other.compact().into()), Datum::Number),
+        }
+    }
+
+    /// Takes the text in which a shard sends the values of a JSON path.
+    pub(super) fn select_first(&mut self) {
+        if let Datum::Text(shown) = self
+            && let Some(Json::Array(values)) = Json::of_compact(shown)
+        {
+            *self = Datum::Selected {
+                shown: shown.clone(),
+                first: Box::new(values.first().map_or(Datum::Null, Datum::of_json)),
+            };
+        }
+    }
+
+    /// Returns the value with which the stages compute.
+    pub(super) fn plain(&self) -> &Datum {
+        match self {
+            Datum::Selected { first, .. } => first,
+            plain => plain,
+        }
+    }
+
     pub(super) fn is_true(&self) -> bool {
         match self {
+            Datum::Selected { first, .. } => first.is_true(),
             Datum::Null => false,
             Datum::Number(number) => *number != 0.0,
             Datum::Text(text) => !text.is_empty(),
@@ -60,7 +98,7 @@ impl Datum {
     }
 
     pub(super) fn number(&self) -> Option<f64> {
-        match self {
+        match self.plain() {
             Datum::Number(number) => Some(*number),
             Datum::Text(text) => parse_f64(text),
             _ => None,
@@ -68,7 +106,7 @@ impl Datum {
     }
 
     pub(super) fn text(&self) -> Option<Bytes> {
-        match self {
+        match self.plain() {
             Datum::Number(number) if number.is_nan() => Some("nan".into()),
             Datum::Number(number) if *number as i64 as f64 == *number => {
                 Some((*number as i64).to_string().into())
@@ -92,6 +130,7 @@ impl Datum {
             + match self {
                 Datum::Text(text) => text.len(),
                 Datum::List(items) => items.iter().map(Datum::memory_bytes).sum(),
+                Datum::Selected { shown, first } => shown.len() + first.memory_bytes(),
                 _ => 0,
             }
     }
@@ -99,6 +138,7 @@ impl Datum {
     pub(super) fn to_reply(&self) -> Reply {
         match self {
             Datum::List(items) => Reply::array(items.iter().map(Datum::to_reply)),
+            Datum::Selected { shown, .. } => Reply::Bulk(shown.clone()),
             other => Reply::bulk_or_nil(other.text()),
         }
     }
@@ -109,13 +149,14 @@ impl Datum {
             Datum::Number(_) => 1,
             Datum::Text(_) => 2,
             Datum::List(_) => 3,
+            Datum::Selected { first, .. } => first.type_number(),
         }
     }
 }
 
 impl Ord for Datum {
     fn cmp(&self, other: &Datum) -> Ordering {
-        match (self, other) {
+        match (self.plain(), other.plain()) {
             // Adding zero makes -0 equal to 0.
             (Datum::Number(one), Datum::Number(other)) => (one + 0.0).total_cmp(&(other + 0.0)),
             (Datum::Text(one), Datum::Text(other)) => one.cmp(other),
@@ -143,10 +184,10 @@ wire!(
     Datum,
     |it, out| {
         out.put_u8(it.type_number());
-        match it {
+        match it.plain() {
             Datum::Number(number) => number.encode(out),
             Datum::Text(text) => text.encode(out),
-            Datum::Null | Datum::List(_) => {}
+            _ => {}
         }
     },
     |reader| match reader.u8()? {

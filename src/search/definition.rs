@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::SearchResult;
 use super::content::Attribute;
+use super::expression::Expression;
 use super::refusals::{
     OptionValues, bad_arguments, keyword_of, over_limit, quoted, text_of, unknown_argument,
     unsupported,
@@ -34,7 +35,7 @@ const FLAGS: [&str; 8] = [
     "INDEXMISSING",
 ];
 
-/// The parameters of approximate vector indexes, which an exact search has no use for.
+/// The parameters of Redis' approximate vector indexes. Only `EF_RUNTIME` has an effect here.
 const TUNING: &[&str] = &[
     "INITIAL_CAP",
     "BLOCK_SIZE",
@@ -56,6 +57,7 @@ pub struct IndexDefinition {
     pub name: Bytes,
     pub kind: Kind,
     pub prefixes: Vec<Bytes>,
+    pub filter: Option<IndexFilter>,
     pub language: Language,
     pub language_field: Option<Attribute>,
     pub score: f64,
@@ -67,11 +69,21 @@ pub struct IndexDefinition {
     pub fields: Vec<SchemaField>,
 }
 
+/// The condition under which a document belongs to the index.
+pub struct IndexFilter {
+    pub text: Bytes,
+    pub(super) expression: Expression,
+    /// The values of the document that the expression reads, by their names in it.
+    pub(super) inputs: Vec<(Bytes, Attribute)>,
+}
+
 pub struct SchemaField {
     pub name: Bytes,
     pub attribute: Attribute,
     pub kind: FieldType,
     pub(crate) flags: Vec<&'static str>,
+    /// The number of arguments that follow those of this field.
+    later_arguments: usize,
 }
 
 pub enum FieldType {
@@ -111,6 +123,7 @@ impl IndexDefinition {
             name: rest.value("FT.CREATE")?.clone(),
             kind: Kind::Hash,
             prefixes: Vec::new(),
+            filter: None,
             language: ENGLISH,
             language_field: None,
             score: 1.0,
@@ -119,18 +132,48 @@ impl IndexDefinition {
             options: Vec::new(),
             fields: Vec::new(),
         };
-        index.read_options(&mut rest)?;
+        let filter = index.read_options(&mut rest)?;
         while let Some(path) = rest.next_arg() {
             index.read_field(path, &mut rest)?;
         }
         if index.fields.is_empty() {
             return Err("SEARCH_PARSE_ARGS Fields arguments are missing".into());
         }
+        index.filter = filter.map(|it| index.read_filter(it)).transpose()?;
         Ok(index)
     }
 
-    fn read_options(&mut self, rest: &mut Cursor) -> SearchResult<()> {
-        let (mut language_field, mut score_field) = (None, None);
+    fn read_filter(&self, text: Bytes) -> SearchResult<IndexFilter> {
+        let expression = Expression::parse(&text)?;
+        let mut inputs: Vec<(Bytes, Attribute)> = Vec::new();
+        for name in expression
+            .properties()
+            .into_iter()
+            .filter(|it| *it != "__key")
+        {
+            if inputs.len() == MAX_FIELDS {
+                return Err(over_limit("The number of fields", MAX_FIELDS));
+            }
+            if inputs.iter().all(|it| it.0 != name) {
+                let declared = self
+                    .field_number(name)
+                    .map(|it| self.fields[it].attribute.clone());
+                inputs.push((
+                    name.clone(),
+                    declared.map_or_else(|| Attribute::new(self.kind, name), Ok)?,
+                ));
+            }
+        }
+        Ok(IndexFilter {
+            text,
+            expression,
+            inputs,
+        })
+    }
+
+    /// Returns the text of the filter, which can be understood only with the schema.
+    fn read_options(&mut self, rest: &mut Cursor) -> SearchResult<Option<Bytes>> {
+        let (mut language_field, mut score_field, mut filter) = (None, None, None);
         while !rest.take("SCHEMA") {
             let argument = rest.next_arg().ok_or("SEARCH_PARSE_ARGS No schema found")?;
             let option = &keyword_of(argument)[..];
@@ -155,7 +198,8 @@ impl IndexDefinition {
                     self.options.push(option.to_owned())
                 }
                 "INDEXALL" => _ = rest.value(option)?,
-                "FILTER" | "PAYLOAD_FIELD" | "TEMPORARY" | "SKIPINITIALSCAN" => {
+                "FILTER" => filter = Some(rest.value(option)?.clone()),
+                "PAYLOAD_FIELD" | "TEMPORARY" | "SKIPINITIALSCAN" => {
                     return Err(unsupported(format_args!("{option} in FT.CREATE")));
                 }
                 _ => return Err(unknown_argument(argument)),
@@ -170,7 +214,7 @@ impl IndexDefinition {
         let attribute = |path| Attribute::new(self.kind, path);
         self.language_field = language_field.map(attribute).transpose()?;
         self.score_field = score_field.map(attribute).transpose()?;
-        Ok(())
+        Ok(filter)
     }
 
     fn read_field(&mut self, path: &Bytes, rest: &mut Cursor) -> SearchResult<()> {
@@ -229,6 +273,7 @@ impl IndexDefinition {
             attribute: Attribute::new(self.kind, path)?,
             kind,
             flags: FLAGS.into_iter().filter(|it| flags.contains(it)).collect(),
+            later_arguments: rest.rest().len(),
         });
         Ok(())
     }
@@ -271,6 +316,39 @@ impl IndexDefinition {
 
     pub(super) fn field_number(&self, name: &[u8]) -> Option<usize> {
         self.fields.iter().position(|it| it.name == name)
+    }
+
+    /// Returns everything that is read of a document to index it.
+    pub(super) fn attributes(&self) -> impl Iterator<Item = &Attribute> {
+        let filtered = self.filter.iter().flat_map(|it| &it.inputs).map(|it| &it.1);
+        self.fields
+            .iter()
+            .map(|it| &it.attribute)
+            .chain(&self.language_field)
+            .chain(&self.score_field)
+            .chain(filtered)
+    }
+
+    /// Returns whether `FT.ALTER` can make this definition of an earlier one, without changing what that one indexes.
+    pub fn extends(&self, earlier: &IndexDefinition) -> bool {
+        if self.name != earlier.name || self.fields.len() <= earlier.fields.len() {
+            return false;
+        }
+        let mut args = Vec::<Bytes>::from_bytes(self.encoded.clone()).unwrap_or_default();
+        args.truncate(
+            args.len()
+                .saturating_sub(self.fields[earlier.fields.len() - 1].later_arguments),
+        );
+        let filtered = |index: &IndexDefinition| {
+            Vec::from_iter(
+                index
+                    .filter
+                    .iter()
+                    .flat_map(|it| &it.inputs)
+                    .map(|it| it.1.path.clone()),
+            )
+        };
+        args.to_bytes() == earlier.encoded && filtered(self) == filtered(earlier)
     }
 
     pub(super) fn covers(&self, key: &[u8]) -> bool {

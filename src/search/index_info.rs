@@ -14,22 +14,48 @@ use redynamo_commands::core::call::int_reply;
 use redynamo_resp::Reply;
 
 /// Figures about Redis' structures in memory, which do not exist here. Clients expect the names.
-const ALWAYS_ZERO: [&str; 12] = [
+const STRUCTURES: [&str; 16] = [
     "num_records",
     "inverted_sz_mb",
     "vector_index_sz_mb",
+    "total_inverted_index_blocks",
     "offset_vectors_sz_mb",
     "doc_table_size_mb",
     "sortable_values_size_mb",
     "key_table_size_mb",
+    "tag_overhead_sz_mb",
+    "text_overhead_sz_mb",
     "total_index_memory_sz_mb",
+    "geoshapes_sz_mb",
     "records_per_doc_avg",
     "bytes_per_record_avg",
     "offsets_per_term_avg",
     "offset_bits_per_record_avg",
 ];
+const GARBAGE_COLLECTION: [&str; 7] = [
+    "bytes_collected",
+    "total_ms_run",
+    "total_cycles",
+    "average_cycle_time_ms",
+    "last_run_time_ms",
+    "gc_numeric_trees_missed",
+    "gc_blocks_denied",
+];
 
-pub fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16) -> Reply {
+/// What the client's node alone reports of an index.
+pub struct NodeFigures {
+    pub backlog: u64,
+    pub all_cursors: usize,
+    pub own_cursors: usize,
+    pub most_cursors: usize,
+}
+
+pub fn info_reply(
+    index: &IndexDefinition,
+    answer: ShardAnswer,
+    partitions: u16,
+    node: NodeFigures,
+) -> Reply {
     let texts = |texts: &[String]| Reply::array(texts.iter().cloned().map(Reply::bulk));
     let (failed_key, cause) = answer.last_failure.unwrap_or(("N/A".into(), "N/A".into()));
     let errors = status_map([
@@ -40,7 +66,7 @@ pub fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16)
     ]);
     let mut pairs = vec![
         ("index_name", Reply::Bulk(index.name.clone())),
-        ("index_options", texts(&index.options)),
+        ("index_options", options_reply(index)),
         ("index_definition", definition_reply(index)),
         (
             "attributes",
@@ -50,10 +76,10 @@ pub fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16)
         ("max_doc_id", int_reply(answer.total)),
         ("num_terms", int_reply(answer.different_words)),
     ];
-    pairs.extend(ALWAYS_ZERO.map(|name| {
+    pairs.extend(STRUCTURES.map(|name| {
         (
             name,
-            if name == "num_records" {
+            if matches!(name, "num_records" | "total_inverted_index_blocks") {
                 Reply::Int(0)
             } else {
                 Reply::Double(0.0)
@@ -62,10 +88,26 @@ pub fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16)
     }));
     pairs.extend([
         ("hash_indexing_failures", int_reply(answer.failures)),
+        ("total_indexing_time", Reply::Double(0.0)),
         ("indexing", int_reply(answer.unbuilt_partitions > 0)),
         (
             "percent_indexed",
             Reply::Double(1.0 - answer.unbuilt_partitions as f64 / f64::from(partitions)),
+        ),
+        ("number_of_uses", Reply::Int(0)),
+        ("cleaning", Reply::Int(0)),
+        (
+            "gc_stats",
+            status_map(GARBAGE_COLLECTION.map(|name| (name, Reply::Double(0.0)))),
+        ),
+        (
+            "cursor_stats",
+            status_map([
+                ("global_idle", int_reply(node.all_cursors)),
+                ("global_total", int_reply(node.all_cursors)),
+                ("index_capacity", int_reply(node.most_cursors)),
+                ("index_total", int_reply(node.own_cursors)),
+            ]),
         ),
     ]);
     pairs.extend(
@@ -74,8 +116,37 @@ pub fn info_reply(index: &IndexDefinition, answer: ShardAnswer, partitions: u16)
             .as_deref()
             .map(|it| ("stopwords_list", texts(it))),
     );
-    pairs.push(("Index Errors", errors));
+    let dialects = ["dialect_1", "dialect_2", "dialect_3", "dialect_4"];
+    let names = |field: &SchemaField| {
+        status_map([
+            ("identifier", Reply::Bulk(field.attribute.path.clone())),
+            ("attribute", Reply::Bulk(field.name.clone())),
+        ])
+    };
+    pairs.extend([
+        (
+            "dialect_stats",
+            status_map(dialects.map(|name| (name, Reply::Int(0)))),
+        ),
+        ("Index Errors", errors),
+        (
+            "field statistics",
+            Reply::array(index.fields.iter().map(names)),
+        ),
+        ("backlog", int_reply(node.backlog)),
+    ]);
     status_map(pairs)
+}
+
+fn options_reply(index: &IndexDefinition) -> Reply {
+    let is_set = |name: &&str| {
+        index
+            .options
+            .iter()
+            .any(|it| it == name || *name == "NOHL" && it == "NOOFFSETS")
+    };
+    let options = ["NOFREQS", "NOFIELDS", "NOOFFSETS", "NOHL", "MAXTEXTFIELDS"];
+    Reply::array(options.into_iter().filter(is_set).map(Reply::bulk))
 }
 
 fn definition_reply(index: &IndexDefinition) -> Reply {
@@ -97,6 +168,10 @@ fn definition_reply(index: &IndexDefinition) -> Reply {
             "prefixes",
             Reply::array(index.prefixes.iter().cloned().map(Reply::Bulk)),
         )),
+        index
+            .filter
+            .as_ref()
+            .map(|it| ("filter", Reply::Bulk(it.text.clone()))),
         (index.language != ENGLISH).then(|| ("default_language", Reply::status(index.language.0))),
         path("language_field", &index.language_field),
         Some(("default_score", Reply::Double(index.score))),

@@ -1,6 +1,6 @@
-//! What an index keeps of one document: its record, and its vectors. The postings follow from the record.
+//! What an index keeps of one document: its record, and its vectors. Postings and columns follow from the record.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -10,10 +10,9 @@ use super::datum::Datum;
 use super::definition::{FieldType, IndexDefinition, SchemaField};
 use super::refusals::{quoted, text_of};
 use super::vector::VectorSpace;
-use super::words::{Language, MIN_STEMMED_BYTES, STEM_MARK, lowercase, split_words, term_of};
+use super::words::{Language, lowercase, split_words, term_of};
 use redynamo_base::codec::{put_bytes, put_varint, split_varint};
 use redynamo_base::num::parse_f64;
-use redynamo_base::sort::IndirectSort;
 use redynamo_base::wire::wire;
 use redynamo_commands::CommandError;
 use redynamo_commands::geo::Point;
@@ -24,7 +23,7 @@ use redynamo_replica::Replica;
 const MAX_BYTES: usize = 8 << 20;
 const MAX_TERMS: usize = 100_000;
 /// A longer value is read from the document for sorting, unless its field is `SORTABLE`.
-const MAX_SORT_KEY_BYTES: usize = 128;
+pub(super) const MAX_SORT_KEY_BYTES: usize = 128;
 /// The positions between two values of one field, so that no phrase spans them.
 const GAP_BETWEEN_VALUES: u64 = 99;
 
@@ -67,7 +66,7 @@ pub(super) struct Word<'a> {
     positions: &'a [u8],
 }
 
-fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+pub(super) fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let number;
     (number, *bytes) = split_varint(bytes)?;
     Some(number)
@@ -124,7 +123,7 @@ impl Indexed {
         let source = read_document(replica, (key, index.kind), now, |document| {
             Source::read(index, key, document)
         })?;
-        Ok(source.map(|it| it.analyze(index)))
+        Ok(source.flatten().map(|it| it.analyze(index)))
     }
 
     pub(super) fn vectors_of(&self, field: usize) -> Option<&Bytes> {
@@ -139,12 +138,18 @@ pub(super) struct Source {
     contents: Vec<Option<Content>>,
 }
 
+/// Returns the language that a document names, if it is a known one.
+pub(super) fn language_in(content: Option<Content>) -> Option<Language> {
+    Language::named(&content?.first().text()?).ok()
+}
+
 impl Source {
+    /// `None` if the filter of the index leaves the document out.
     pub(super) fn read(
         index: &IndexDefinition,
         key: &Bytes,
         document: &mut OpenDocument,
-    ) -> SearchResult<Source> {
+    ) -> SearchResult<Option<Source>> {
         let mut record = Record {
             key: key.clone(),
             fingerprint: document.fingerprint.clone(),
@@ -173,8 +178,16 @@ impl Source {
             });
             Ok(None)
         };
-        let language = get(index.language_field.as_ref())?
-            .and_then(|it| Language::named(&it.first().text()?).ok());
+        if let Some(filter) = &index.filter {
+            let mut row = vec![("__key".into(), Datum::Text(key.clone()))];
+            for (name, attribute) in &filter.inputs {
+                row.extend(get(Some(attribute))?.map(|it| (name.clone(), it.first())));
+            }
+            if !filter.expression.admits(&row) {
+                return Ok(None);
+            }
+        }
+        let language = language_in(get(index.language_field.as_ref())?);
         let score = get(index.score_field.as_ref())?.and_then(|it| it.first().number());
         let contents = index
             .fields
@@ -182,11 +195,11 @@ impl Source {
             .map(|it| get(Some(&it.attribute)))
             .collect::<SearchResult<_>>()?;
         record.score = score.unwrap_or(index.score);
-        Ok(Source {
+        Ok(Some(Source {
             record,
             language: language.unwrap_or(index.language),
             contents,
-        })
+        }))
     }
 
     pub(super) fn analyze(self, index: &IndexDefinition) -> Indexed {
@@ -201,7 +214,7 @@ impl Source {
             words: BTreeMap::new(),
             position: 0,
             length: 0,
-            other_terms: 0,
+            terms: 0,
             vectors: Vec::new(),
         };
         let mut analyze = |(number, content): (usize, Option<Content>)| {
@@ -247,8 +260,8 @@ struct Analyzer<'a> {
     words: BTreeMap<Bytes, Occurrences>,
     position: u64,
     length: u64,
-    /// The number of tags and numbers.
-    other_terms: usize,
+    /// The number of different words, tags and numbers. Stems do not count.
+    terms: usize,
     vectors: Vec<(usize, Bytes)>,
 }
 
@@ -265,6 +278,7 @@ impl Analyzer<'_> {
         if field.has("NOINDEX") && !field.has("SORTABLE") {
             return Ok(values);
         }
+        let mut tags = BTreeSet::new();
         let scalars = scalars_in(content, &field.kind)?;
         values.sort_key = scalars.first().and_then(|it| sort_key_of(field, it));
         for (at, scalar) in scalars.iter().enumerate().filter(|_| !field.has("NOINDEX")) {
@@ -281,13 +295,13 @@ impl Analyzer<'_> {
                 FieldType::Tag {
                     separator: Some(separator),
                 } => {
-                    values.tags.extend(
-                        text.split(separator)
-                            .take((MAX_TERMS + 1).saturating_sub(values.tags.len()))
-                            .map(|it| field.tag_term(it.trim_ascii())),
-                    );
+                    for tag in text.split(separator) {
+                        if tags.len() <= MAX_TERMS {
+                            tags.insert(field.tag_term(tag.trim_ascii()));
+                        }
+                    }
                 }
-                FieldType::Tag { separator: None } => values.tags.push(field.tag_term(&text)),
+                FieldType::Tag { separator: None } => _ = tags.insert(field.tag_term(&text)),
                 _ => values.numbers.push(
                     point_in(&text)
                         .ok_or("SEARCH_PARSE_ARGS Invalid geo string")?
@@ -295,17 +309,19 @@ impl Analyzer<'_> {
                 ),
             }
         }
-        self.other_terms += values.tags.len() + values.numbers.len();
-        if self.other_terms + self.words.len() > MAX_TERMS {
+        values.tags.extend(
+            tags.into_iter()
+                .filter(|it| !it.is_empty() || field.has("INDEXEMPTY")),
+        );
+        let mut numbers = Vec::from_iter(values.numbers.iter().map(|it| it.to_bits()));
+        numbers.sort_unstable();
+        numbers.dedup();
+        self.terms += values.tags.len() + numbers.len();
+        if self.terms > MAX_TERMS {
             return Err(format!(
                 "SEARCH_LIMIT_OVER The indexed fields exceed {MAX_TERMS} words, tags and numbers"
             ));
         }
-        values
-            .tags
-            .retain(|it| !it.is_empty() || field.has("INDEXEMPTY"));
-        values.tags.sort_indirect();
-        values.tags.dedup();
         Ok(values)
     }
 
@@ -316,16 +332,16 @@ impl Analyzer<'_> {
         }
         let (index, stems) = (self.index, !field.has("NOSTEM"));
         for word in split_words(text).filter(|it| !index.is_stop_word(it)) {
-            if self.words.len() > MAX_TERMS {
+            if self.terms > MAX_TERMS {
                 return;
             }
             self.position += 1;
             self.length += count(weight);
+            let known = self.words.len();
             self.add_word(field, &word, count(weight));
-            let stem =
-                (stems && word.len() >= MIN_STEMMED_BYTES).then(|| self.language.stem(&word));
-            if let Some(stem) = stem.filter(|it| *it != word) {
-                self.add_word(field, &format!("{STEM_MARK}{stem}"), count(weight / 5.0));
+            self.terms += self.words.len() - known;
+            if let Some(stem) = stems.then(|| self.language.marked_stem(&word)).flatten() {
+                self.add_word(field, &stem, count(weight / 5.0));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Decides whether a document matches a query, and gives it Redis' score.
 
 use std::cell::{Cell, OnceCell};
+use std::collections::BTreeMap;
 
 use super::indexed::{Record, Word};
 use super::query::{Clause, Probe, Proximity, Scope, Terms, Weighted};
@@ -48,6 +49,84 @@ pub(super) struct Scoring {
     pub(super) average_length: f64,
 }
 
+impl Scoring {
+    /// Returns the inverse document frequency as the older scorers have it.
+    fn plain_rarity(&self, documents_with_term: f64) -> f64 {
+        (1.0 + (self.documents + 1.0) / documents_with_term.max(1.0))
+            .log2()
+            .floor()
+    }
+
+    #[inline]
+    fn is_bm25(&self) -> bool {
+        matches!(
+            self.scorer,
+            Scorer::Bm25 | Scorer::Bm25Normalized | Scorer::Bm25Tanh
+        )
+    }
+
+    /// Returns the weight of a term that so many documents have.
+    pub(super) fn rarity(&self, documents: u64) -> f64 {
+        let with = documents as f64;
+        if self.is_bm25() {
+            (1.0 + (self.documents.max(with) - with + 0.5) / (with + 0.5)).ln()
+        } else {
+            self.plain_rarity(with)
+        }
+    }
+
+    /// Scores one term in a document of some length. The score is never negative, and does not rise with the length.
+    #[inline]
+    pub(super) fn term_score(&self, frequency: u64, rarity: f64, length: u64) -> f64 {
+        let (frequency, k1) = (frequency as f64, f64::from(K1));
+        match self.scorer {
+            Scorer::DisMax | Scorer::DocumentScore => frequency,
+            Scorer::TfIdf | Scorer::TfIdfByLength => frequency * rarity,
+            Scorer::LegacyBm25 => {
+                rarity * frequency / (frequency + k1 * (0.5 + 0.5 * self.average_length))
+            }
+            _ if self.average_length == 0.0 => 0.0,
+            _ => {
+                rarity * frequency * f64::from(K1 + 1.0)
+                    / (frequency + k1 * (1.0 - B + B * length as f64 / self.average_length))
+            }
+        }
+    }
+
+    /// Scores a match of a numeric range or of a place.
+    pub(super) fn number_score(&self) -> f64 {
+        if self.is_bm25() {
+            0.0
+        } else {
+            self.term_score(1, 1.0, 0)
+        }
+    }
+
+    /// Combines the scores of two alternatives that both match.
+    #[inline]
+    pub(super) fn either(&self, one: f64, other: f64) -> f64 {
+        if self.scorer == Scorer::DisMax {
+            one.max(other)
+        } else {
+            one + other
+        }
+    }
+
+    /// Returns the highest score of a document with this sum of term scores, own score and length. That is its score, unless the
+    /// scorer depends on positions or the own score is negative.
+    #[inline]
+    pub(super) fn upper_bound(&self, sum: f64, own: f64, length: u64) -> f64 {
+        let scaled = sum * if own < 0.0 { 0.0 } else { own };
+        match self.scorer {
+            Scorer::Bm25 | Scorer::Bm25Normalized | Scorer::LegacyBm25 | Scorer::TfIdf => scaled,
+            Scorer::Bm25Tanh => (scaled / self.tanh_factor).tanh(),
+            Scorer::TfIdfByLength => scaled / length.max(1) as f64,
+            Scorer::DisMax => sum,
+            Scorer::DocumentScore => own,
+        }
+    }
+}
+
 /// Returns whether the document is in a vector range, whose ids are given too.
 type RangeTest<'a> = &'a dyn Fn(&Probe, &[u64]) -> bool;
 
@@ -84,9 +163,41 @@ impl<'a> Matcher<'a> {
         allowance: &mut Allowance,
     ) -> SearchResult<Option<f64>> {
         let score = self.score_within_limit(query);
+        self.account(allowance).map(|()| score)
+    }
+
+    /// Fails if there has been too much work, which makes what was found incomplete.
+    pub(super) fn account(&self, allowance: &mut Allowance) -> SearchResult<()> {
         self.spend(0)
             .ok_or_else(|| over_limit("The number of comparisons with one document", MAX_WORK))?;
-        allowance.spend(self.work.get()).map(|()| score)
+        allowance.spend(self.work.get())
+    }
+
+    /// Adds the words and stems by which the document matches, each with its rarity.
+    pub(super) fn add_matched_words(&self, query: &Weighted, found: &mut BTreeMap<&'a [u8], f64>) {
+        match &query.clause {
+            _ if self.matches(query, false).is_none() => {}
+            Clause::Terms(Terms {
+                scope: Scope::Text(fields),
+                counts,
+                ..
+            }) => {
+                let words = self
+                    .words()
+                    .iter()
+                    .filter(|it| it.fields & fields != 0 && self.spend(1).is_some());
+                found.extend(words.filter_map(|it| {
+                    Some((
+                        it.text,
+                        self.scoring.plain_rarity(*counts.get(it.text)? as f64),
+                    ))
+                }));
+            }
+            clause => clause
+                .parts()
+                .iter()
+                .for_each(|it| self.add_matched_words(it, found)),
+        }
     }
 
     /// Returns `None` once there has been too much work. Nothing matches from then on.
@@ -129,50 +240,9 @@ impl<'a> Matcher<'a> {
         self.words.get_or_init(|| self.record.words().collect())
     }
 
-    fn is_bm25(&self) -> bool {
-        matches!(
-            self.scoring.scorer,
-            Scorer::Bm25 | Scorer::Bm25Normalized | Scorer::Bm25Tanh
-        )
-    }
-
-    /// Scores one term, which `documents` have. Without that number, its rarity counts as 1.
-    fn term_score(&self, frequency: u64, documents: Option<u64>) -> f64 {
-        let Scoring {
-            scorer,
-            documents: all,
-            average_length,
-            ..
-        } = *self.scoring;
-        let (frequency, k1) = (frequency as f64, f64::from(K1));
-        let rarity = documents.map(|it| it as f64).map_or(1.0, |with| {
-            if self.is_bm25() {
-                (1.0 + (all.max(with) - with + 0.5) / (with + 0.5)).ln()
-            } else {
-                (1.0 + (all + 1.0) / with.max(1.0)).log2().floor()
-            }
-        });
-        match scorer {
-            Scorer::DisMax | Scorer::DocumentScore => frequency,
-            Scorer::TfIdf | Scorer::TfIdfByLength => frequency * rarity,
-            Scorer::LegacyBm25 => {
-                rarity * frequency / (frequency + k1 * (0.5 + 0.5 * average_length))
-            }
-            _ if average_length == 0.0 => 0.0,
-            _ => {
-                rarity * frequency * f64::from(K1 + 1.0)
-                    / (frequency + k1 * (1.0 - B + B * self.record.length as f64 / average_length))
-            }
-        }
-    }
-
     fn add_alternative(&self, sum: &mut Option<Matched>, part: Matched) {
         let sum = sum.get_or_insert_default();
-        sum.score = if self.scoring.scorer == Scorer::DisMax {
-            sum.score.max(part.score)
-        } else {
-            sum.score + part.score
-        };
+        sum.score = self.scoring.either(sum.score, part.score);
         sum.positions.extend(part.positions);
     }
 
@@ -183,21 +253,16 @@ impl<'a> Matcher<'a> {
             positions: Vec::new(),
         };
         let has_number = |field: &usize, test: &dyn Fn(f64) -> bool| {
-            let score = if self.is_bm25() {
-                0.0
-            } else {
-                self.term_score(1, None)
-            };
             self.record
                 .field(*field)?
                 .numbers
                 .iter()
                 .copied()
                 .any(test)
-                .then(|| scored(score))
+                .then(|| scored(self.scoring.number_score()))
         };
         let mut matched = match &query.clause {
-            Clause::Everything => Some(scored(self.term_score(1, None))),
+            Clause::Everything => Some(scored(self.scoring.term_score(1, 1.0, self.record.length))),
             Clause::Terms(terms) => self.matches_terms(terms, needs_positions),
             Clause::Between { field, low, high } => {
                 has_number(field, &|it| *low <= it && it <= *high)
@@ -210,7 +275,9 @@ impl<'a> Matcher<'a> {
                 Point::of_score(it).distance(*centre) <= *metres
             }),
             Clause::Missing(field) => self.record.field(*field).is_none().then(Matched::default),
-            Clause::Within(probe, ids) => (self.is_within)(probe, ids).then(Matched::default),
+            Clause::Within(probe, ids) => {
+                (self.is_within)(probe, ids.as_deref().unwrap_or_default()).then(Matched::default)
+            }
             Clause::Not(inner) => self.matches(inner, false).is_none().then(Matched::default),
             Clause::Optional(inner) => {
                 Some(self.matches(inner, needs_positions).unwrap_or_default())
@@ -246,7 +313,9 @@ impl<'a> Matcher<'a> {
         let mut add = |count, frequency, positions| {
             // Of the terms that match a pattern, only one counts.
             let score = if sum.is_none() || patterns.is_empty() {
-                self.term_score(frequency, Some(count))
+                let rarity = self.scoring.rarity(count);
+                self.scoring
+                    .term_score(frequency, rarity, self.record.length)
             } else {
                 0.0
             };
@@ -355,7 +424,7 @@ impl<'a> Matcher<'a> {
 /// Returns whether one position can be chosen from each list, so that at most `slop` other words stand between them.
 fn are_close(
     lists: &[Vec<u64>],
-    Proximity { slop, in_order }: Proximity,
+    Proximity { slop, in_order, .. }: Proximity,
     spend: &dyn Fn() -> Option<()>,
 ) -> bool {
     let [first, _, ..] = lists else {

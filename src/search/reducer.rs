@@ -47,7 +47,12 @@ impl Reducer {
             "COUNT" => Function::Count,
             "COUNT_DISTINCT" | "COUNT_DISTINCTISH" => Function::CountDistinct,
             "TOLIST" => Function::ToList,
-            "SUM" => Function::OfNumbers(|all| all.iter().sum()),
+            "SUM" => Function::OfNumbers(|all| {
+                all.iter()
+                    .copied()
+                    .reduce(|sum, it| sum + it)
+                    .unwrap_or(f64::NAN)
+            }),
             "MIN" => Function::OfNumbers(|all| all.iter().copied().fold(f64::INFINITY, f64::min)),
             "MAX" => {
                 Function::OfNumbers(|all| all.iter().copied().fold(f64::NEG_INFINITY, f64::max))
@@ -104,6 +109,7 @@ impl Reducer {
             rows.iter()
                 .filter_map(|row| column(row, input))
                 .flat_map(Datum::items)
+                .map(Datum::plain)
                 .filter(|it| **it != Datum::Null)
         };
         let sorted = |mut values: Vec<Datum>| {

@@ -1,5 +1,10 @@
 //! Merges the answers of the shards, and gives them the shapes of RESP2 and RESP3.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::aggregate::Stage;
 use super::datum::{Datum, ResultRow, set_column};
 use super::matcher::Scorer;
 use super::search_request::{SCORE_COLUMN, SearchRequest};
@@ -11,7 +16,7 @@ use redynamo_commands::core::call::int_reply;
 use redynamo_resp::Reply;
 
 /// Returns the number of matches, and the page of them that was asked for.
-fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec<SearchHit>) {
+pub(super) fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec<SearchHit>) {
     let ShardAnswer {
         mut hits,
         mut total,
@@ -52,15 +57,16 @@ pub(super) fn status_map(pairs: impl IntoIterator<Item = (&'static str, Reply)>)
 
 type ResultParts = Vec<(&'static str, Reply)>;
 
-fn row_part(row: &ResultRow) -> (&'static str, Reply) {
-    (
-        "extra_attributes",
-        Reply::Map(
-            row.iter()
-                .map(|(name, value)| (Reply::Bulk(name.clone()), value.to_reply()))
-                .collect(),
-        ),
+pub(super) fn row_reply(row: &ResultRow) -> Reply {
+    Reply::Map(
+        row.iter()
+            .map(|(name, value)| (Reply::Bulk(name.clone()), value.to_reply()))
+            .collect(),
     )
+}
+
+fn row_part(row: &ResultRow) -> (&'static str, Reply) {
+    ("extra_attributes", row_reply(row))
 }
 
 fn results_reply(total: usize, results: Vec<ResultParts>) -> Reply {
@@ -83,7 +89,8 @@ fn results_reply(total: usize, results: Vec<ResultParts>) -> Reply {
 
 pub fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Reply {
     let ((total, hits), options) = (merge(request, answer), &request.options);
-    let parts = |hit: SearchHit| {
+    let parts = |mut hit: SearchHit| {
+        hit.row.retain(|it| !request.hidden.contains(&it.0));
         let sort_key = || match &hit.sort_key {
             Some(Datum::Number(number)) => Reply::bulk(format!("#{}", format_17(*number))),
             Some(Datum::Text(text)) => Reply::bulk([b"$", &text[..]].concat()),
@@ -112,11 +119,73 @@ pub fn aggregate_rows(
     allowance: &mut Allowance,
 ) -> SearchResult<(usize, Vec<ResultRow>)> {
     let (mut total, hits) = merge(request, answer);
-    let mut rows = Vec::from_iter(hits.into_iter().map(|it| it.row));
-    for stage in &request.stages {
-        rows = stage.run(rows, &mut total, allowance)?;
-    }
+    let rows = run_stages(
+        request,
+        &request.stages,
+        hits.into_iter().map(|it| it.row).collect(),
+        &mut total,
+        allowance,
+    )?;
     Ok((total, rows))
+}
+
+pub(super) fn run_stages(
+    request: &SearchRequest,
+    stages: &[Stage],
+    mut rows: Vec<ResultRow>,
+    total: &mut usize,
+    allowance: &mut Allowance,
+) -> SearchResult<Vec<ResultRow>> {
+    let inputs = BTreeSet::from_iter(stages.iter().flat_map(Stage::inputs));
+    for column in request
+        .columns
+        .iter()
+        .filter(|it| request.is_selection(&it.origin) && inputs.contains(&it.name))
+    {
+        for (_, value) in rows.iter_mut().flatten().filter(|it| it.0 == column.name) {
+            allowance.keep(value.memory_bytes())?;
+            value.select_first();
+        }
+    }
+    for stage in stages {
+        rows = stage.run(rows, total, allowance)?;
+    }
+    rows.iter_mut()
+        .for_each(|row| row.retain(|it| !request.hidden.contains(&it.0)));
+    Ok(rows)
+}
+
+/// Returns the keys whose rows an aggregation [row by row](SearchRequest::is_row_by_row) returns, in order.
+pub fn matching_keys(request: &SearchRequest, answer: ShardAnswer) -> Vec<Bytes> {
+    let skipped = if let Some(Stage::Arrange { page, .. }) = request.stages.first() {
+        page.start
+    } else {
+        0
+    };
+    merge(request, answer)
+        .1
+        .into_iter()
+        .skip(skipped)
+        .map(|it| it.key)
+        .collect()
+}
+
+/// Returns the rows for some of the [matching keys](matching_keys), from the answer to the aggregation over these alone.
+pub fn rows_of_keys(
+    request: &SearchRequest,
+    keys: &[Bytes],
+    answer: ShardAnswer,
+    allowance: &mut Allowance,
+) -> SearchResult<Vec<ResultRow>> {
+    let mut found = BTreeMap::from_iter(answer.hits.into_iter().map(|it| (it.key, it.row)));
+    let rows = keys.iter().filter_map(|it| found.remove(it)).collect();
+    run_stages(
+        request,
+        &request.stages[usize::from(request.is_arranged_by_shards)..],
+        rows,
+        &mut 0,
+        allowance,
+    )
 }
 
 pub fn aggregate_reply(total: usize, rows: &[ResultRow]) -> Reply {

@@ -9,6 +9,7 @@ use super::SearchResult;
 use super::aggregate::{Stage, read_stage};
 use super::content::Attribute;
 use super::definition::{FieldType, IndexDefinition};
+use super::highlight::Highlighting;
 use super::matcher::{SCORERS, Scorer};
 use super::query::{ParsedQuery, Proximity, QueryOptions, parse_query};
 use super::refusals::{
@@ -24,6 +25,8 @@ pub(super) const MAX_COLUMNS: usize = 1_024;
 /// For all expressions of an aggregation together.
 const MAX_EXPRESSION_BYTES: usize = 128 << 10;
 const MAX_IDLE_MS: usize = 300_000;
+/// The option with which a hybrid search asks the shards for a ranking.
+pub(super) const UNSCORED_TAGS: &str = "_UNSCORED_TAGS";
 pub(super) const SCORE_COLUMN: &str = "__score";
 
 /// A value of each result.
@@ -64,6 +67,11 @@ pub struct SearchRequest {
     /// The places in that order that are needed.
     pub(super) page: Range<usize>,
     pub(super) stages: Vec<Stage>,
+    /// Whether `order` and `page` do all that the first stage asks for.
+    pub(super) is_arranged_by_shards: bool,
+    pub(super) highlighting: Option<Highlighting>,
+    /// The fields that set the language and the score of a document, which Redis leaves out of its replies.
+    pub(super) hidden: Vec<Bytes>,
 }
 
 pub(super) struct RequestOptions {
@@ -86,6 +94,8 @@ impl RequestOptions {
             keeps_stop_words: false,
             text_fields: u64::MAX,
             proximity: Proximity::default(),
+            is_explained: false,
+            scores_tags: true,
         };
         RequestOptions {
             query,
@@ -136,17 +146,17 @@ impl RequestOptions {
                     }
                 }
             }
+            UNSCORED_TAGS => query.scores_tags = false,
             "VERBATIM" => query.is_verbatim = true,
             "NOSTOPWORDS" => query.keeps_stop_words = true,
             "INORDER" => query.proximity.in_order = true,
             "SLOP" => query.proximity.slop = (rest.number(option)? as i64).try_into().ok(),
             "LANGUAGE" => query.language = Language::named(rest.value(option)?)?,
             "INFIELDS" => {
-                let named = rest
-                    .list(option)?
-                    .iter()
-                    .filter_map(|it| index.field_number(it));
-                query.text_fields = named.fold(0, |bits, it| bits | index.fields[it].text_bit());
+                let names = rest.list(option)?;
+                let named = names.iter().filter_map(|it| index.field_number(it));
+                let none = if names.is_empty() { u64::MAX } else { 0 };
+                query.text_fields = named.fold(none, |bits, it| bits | index.fields[it].text_bit());
             }
             "INKEYS" => self.only_keys = Some(rest.list(option)?.to_vec()),
             "SCORER" => {
@@ -163,7 +173,12 @@ impl RequestOptions {
                 self.flags
                     .extend((!self.has(option)).then(|| option.to_owned()));
             }
-            "HIGHLIGHT" | "SUMMARIZE" | "EXPLAINSCORE" | "EXPANDER" | "PAYLOAD" | "FORMAT" => {
+            "HIGHLIGHT" | "SUMMARIZE" => {
+                return Err(
+                    format!("SEARCH_PARSE_ARGS {option} is not supported on FT.AGGREGATE").into(),
+                );
+            }
+            "EXPLAINSCORE" | "EXPANDER" | "PAYLOAD" | "FORMAT" => {
                 return Err(unsupported(option));
             }
             _ => return Err(unknown_argument(argument)),
@@ -185,13 +200,26 @@ pub(super) fn read_page(rest: &mut Cursor) -> SearchResult<Range<usize>> {
     Ok(offset..offset.saturating_add(count))
 }
 
+pub(super) fn check_expressions(args: &[Bytes]) -> SearchResult<()> {
+    let expressions = args
+        .windows(2)
+        .filter(|it| is_one_of(&it[0], &["APPLY", "FILTER"]));
+    if expressions.map(|it| it[1].len()).sum::<usize>() > MAX_EXPRESSION_BYTES {
+        return Err(over_limit(
+            "The length of the expressions in bytes",
+            MAX_EXPRESSION_BYTES,
+        ));
+    }
+    Ok(())
+}
+
 /// Returns a property's name without its `@`.
 pub(super) fn property(name: &Bytes) -> Bytes {
     name.slice(usize::from(name.starts_with(b"@"))..)
 }
 
 /// Reads the list of `RETURN` or `LOAD`, as pairs of what is read and what it is called.
-fn read_names(
+pub(super) fn read_names(
     option: &str,
     rest: &mut Cursor,
     names: &mut Vec<(Bytes, Bytes)>,
@@ -238,6 +266,14 @@ impl SearchRequest {
             order: None,
             page: 0..usize::MAX,
             stages: Vec::new(),
+            is_arranged_by_shards: false,
+            highlighting: None,
+            hidden: index
+                .language_field
+                .iter()
+                .chain(&index.score_field)
+                .map(|it| it.path.clone())
+                .collect(),
         })
     }
 
@@ -245,11 +281,98 @@ impl SearchRequest {
         self.options.cursor
     }
 
+    /// Returns whether each row of an aggregation follows from one match alone, so that it can be computed when it is needed.
+    pub fn is_row_by_row(&self) -> bool {
+        let later = &self.stages[usize::from(self.is_arranged_by_shards)..];
+        self.query.nearest.is_none()
+            && self.options.scorer != Scorer::Bm25Normalized
+            && later
+                .iter()
+                .all(|it| matches!(it, Stage::Apply(..) | Stage::Filter(_)))
+    }
+
+    pub fn without_values(self) -> SearchRequest {
+        SearchRequest {
+            columns: Vec::new(),
+            ..self
+        }
+    }
+
+    /// Returns how many fields of the schema, from the first on, must be indexed for this request.
+    pub fn fields_used(&self, index: &IndexDefinition) -> usize {
+        let origins = self
+            .columns
+            .iter()
+            .map(|it| &it.origin)
+            .chain(self.order.iter().map(|it| &it.0));
+        let sorted = origins.filter_map(|it| {
+            if let Origin::Field(field) = it {
+                Some(*field)
+            } else {
+                None
+            }
+        });
+        let nearest = self.query.nearest.iter().map(|it| it.1.field);
+        sorted
+            .chain(nearest)
+            .chain(self.query.filter.clause.last_field(index))
+            .max()
+            .map_or(0, |it| it + 1)
+    }
+
+    /// Returns whether a value comes from the shards as the text of a JSON array, of which the stages see the first item.
+    pub(super) fn is_selection(&self, origin: &Origin) -> bool {
+        self.options.query.dialect > 2
+            && matches!(origin, Origin::Stored { attribute, .. } if attribute.is_json())
+    }
+
+    /// Returns an aggregation's command with a `LOAD` of the fields that only its stages name, if that changes the reply: dialect 3
+    /// shows all values of a path, but the index has only the first. Shards cannot do this by themselves, because a client's node
+    /// of release 0.4.0 would compute with the text of all values.
+    pub fn with_implied_loads(
+        &self,
+        index: &IndexDefinition,
+        args: &[Bytes],
+    ) -> Option<Vec<Bytes>> {
+        let is_implied = |it: &&Column| matches!(it.origin, Origin::Field(field) if !index.fields[field].has("SORTABLE"));
+        let implied = self
+            .columns
+            .iter()
+            .filter(|_| index.kind == Kind::Json && self.options.query.dialect > 2)
+            .filter(is_implied);
+        let loads = Vec::from_iter(implied.flat_map(|it| {
+            [
+                "LOAD".into(),
+                "1".into(),
+                [b"@", &it.name[..]].concat().into(),
+            ]
+        }));
+        let (start, options) = args.split_at_checked(3).filter(|_| !loads.is_empty())?;
+        Some([start, &loads, options].concat())
+    }
+
+    /// Answers a whole `FT.EXPLAIN` command.
+    pub fn explain(index: &IndexDefinition, args: &[Bytes]) -> SearchResult<String> {
+        let mut options = RequestOptions::new(index);
+        options.query.is_explained = true;
+        Ok(Self::read_search(index, args, options)?
+            .query
+            .explain(index))
+    }
+
     /// Parses a whole `FT.SEARCH` command.
     pub fn of_search(index: &IndexDefinition, args: &[Bytes]) -> SearchResult<SearchRequest> {
-        let (mut options, mut rest) = (
-            RequestOptions::new(index),
+        Self::read_search(index, args, RequestOptions::new(index))
+    }
+
+    fn read_search(
+        index: &IndexDefinition,
+        args: &[Bytes],
+        mut options: RequestOptions,
+    ) -> SearchResult<SearchRequest> {
+        let (mut rest, mut highlighting) = (
             Cursor::over(args.get(2..).unwrap_or_default()),
+            None::<Highlighting>,
         );
         let (query, mut filters) = (rest.value("FT.SEARCH")?, Vec::new());
         let (mut page, mut sorted_by, mut returned) = (0..10, None, None);
@@ -257,6 +380,9 @@ impl SearchRequest {
             match &keyword_of(argument)[..] {
                 "LIMIT" => page = read_page(&mut rest)?,
                 "RETURN" => read_names("RETURN", &mut rest, returned.get_or_insert_default())?,
+                option @ ("HIGHLIGHT" | "SUMMARIZE") => highlighting
+                    .get_or_insert_default()
+                    .read(index, option, &mut rest)?,
                 "SORTBY" => {
                     sorted_by = Some((
                         property(rest.value("SORTBY")?),
@@ -292,8 +418,12 @@ impl SearchRequest {
                 .is_some_and(Vec::is_empty)
                 .then(|| "NOCONTENT".to_owned()),
         );
+        highlighting
+            .iter_mut()
+            .try_for_each(|it| it.restrict(index, returned.as_deref()))?;
         let mut request = SearchRequest {
             page,
+            highlighting,
             ..SearchRequest::new(index, query, options)?
         };
         request
@@ -310,7 +440,19 @@ impl SearchRequest {
                 .origin_of(&name)
                 .or_else(|| index.field_number(&name).map(Origin::Field));
             request.order = Some((origin.ok_or_else(unknown)?, descends));
-            request.load(index, &name, &name);
+            let is_sortable =
+                |it: &usize| index.kind == Kind::Hash && index.fields[*it].has("SORTABLE");
+            match index
+                .field_number(&name)
+                .filter(|it| returned.is_none() && is_sortable(it))
+            {
+                // Under a name that the hash lacks, Redis returns the value as it is sorted.
+                Some(field) => request.columns.push(Column {
+                    name,
+                    origin: Origin::Field(field),
+                }),
+                None => request.load(index, &name, &name),
+            }
         }
         match returned {
             _ if request.options.has("NOCONTENT") => request.columns.clear(),
@@ -334,16 +476,7 @@ impl SearchRequest {
             Cursor::over(args.get(2..).unwrap_or_default()),
         );
         let query = rest.value("FT.AGGREGATE")?;
-        let expressions = rest
-            .rest()
-            .windows(2)
-            .filter(|it| is_one_of(&it[0], &["APPLY", "FILTER"]));
-        if expressions.map(|it| it[1].len()).sum::<usize>() > MAX_EXPRESSION_BYTES {
-            return Err(over_limit(
-                "The length of the expressions in bytes",
-                MAX_EXPRESSION_BYTES,
-            ));
-        }
+        check_expressions(rest.rest())?;
         let (mut loaded, mut loads_everything, mut stages) = (Vec::new(), false, Vec::new());
         while let Some(argument) = rest.next_arg() {
             match (&keyword_of(argument)[..], &mut options.cursor) {
@@ -397,7 +530,14 @@ impl SearchRequest {
                 .first()
                 .and_then(|(name, descends)| Some((request.origin_of(name)?, *descends)));
             if keys.len() == origin.iter().len() {
-                (request.order, request.page) = (origin.or(request.order), 0..page.end);
+                // The text of a selection has another order than its first value.
+                request.is_arranged_by_shards = origin
+                    .as_ref()
+                    .is_none_or(|it| !request.is_selection(&it.0));
+                request.order = origin.or(request.order);
+                if request.is_arranged_by_shards {
+                    request.page = 0..page.end;
+                }
             }
         }
         Ok(SearchRequest { stages, ..request })

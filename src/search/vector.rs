@@ -54,6 +54,22 @@ impl VectorSpace {
             }
     }
 
+    /// Returns the size of a vector in the form of the index.
+    pub(super) fn stored_bytes(self) -> usize {
+        self.dimensions * if self.is_double() { 8 } else { 4 }
+    }
+
+    /// Returns the components of a vector in the form of the index.
+    pub(super) fn singles(self, vector: &[u8]) -> Vec<f32> {
+        if self.is_double() {
+            let doubles = vector.as_chunks().0.iter();
+            doubles.map(|it| f64::from_le_bytes(*it) as f32).collect()
+        } else {
+            let singles = vector.as_chunks().0.iter();
+            singles.map(|it| f32::from_le_bytes(*it)).collect()
+        }
+    }
+
     /// Converts a client's vector to the form of the index. `None` if its size is wrong.
     pub(super) fn encode_blob(self, blob: &[u8]) -> Option<Vec<u8>> {
         let component = |bytes: &[u8]| {

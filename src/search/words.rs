@@ -10,7 +10,7 @@ use super::refusals::{quoted, unsupported};
 const MAX_TERM_BYTES: usize = 4_096;
 /// Precedes a stem among the words of a document.
 pub(super) const STEM_MARK: char = '+';
-pub(super) const MIN_STEMMED_BYTES: usize = 4;
+const MIN_STEMMED_BYTES: usize = 4;
 
 pub(super) const STOP_WORDS: [&str; 33] = [
     "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it",
@@ -31,6 +31,12 @@ impl Language {
         found.ok_or_else(|| unsupported(format_args!("The language '{}'", quoted(name))))
     }
 
+    /// Returns the term under which a document's word is indexed besides itself.
+    pub(super) fn marked_stem(self, word: &str) -> Option<String> {
+        let stem = (word.len() >= MIN_STEMMED_BYTES).then(|| self.stem(word))?;
+        (stem != word).then(|| format!("{STEM_MARK}{stem}"))
+    }
+
     pub(super) fn stem(self, word: &str) -> String {
         // The stemmers take quadratic time, and no real word is this long.
         if word.len() > 128 {
@@ -49,16 +55,22 @@ pub(super) fn term_of(text: &str) -> Bytes {
     Bytes::copy_from_slice(&text.as_bytes()[..text.len().min(MAX_TERM_BYTES)])
 }
 
+pub(super) fn is_separator(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t') || byte.is_ascii_punctuation() && !matches!(byte, b'_' | b'\\')
+}
+
 /// Returns the words of a text in lower case. As in Redis, a line break does not end a word, and a backslash protects the next
 /// character.
 pub(super) fn split_words(text: &str) -> impl Iterator<Item = String> {
     let mut chars = text.chars();
     std::iter::from_fn(move || {
-        let mut word = String::new();
+        let mut word = String::with_capacity(16);
         while let Some(next) = chars.next() {
-            if next == '\\' {
+            if next.is_ascii_alphanumeric() {
+                word.push(next.to_ascii_lowercase());
+            } else if next == '\\' {
                 word.extend(chars.next().into_iter().flat_map(char::to_lowercase));
-            } else if matches!(next, ' ' | '\t') || next.is_ascii_punctuation() && next != '_' {
+            } else if u8::try_from(next).is_ok_and(is_separator) {
                 if !word.is_empty() {
                     break;
                 }

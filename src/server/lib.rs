@@ -7,10 +7,10 @@
 //!
 //! | Folder | Job |
 //! |---|---|
-//! | `observe` | statistics, the slow log, hot keys, traces, latency spikes, `MONITOR` |
+//! | `observe` | statistics, the slow log, hot keys, traces, latency spikes, what each user does, `MONITOR` |
 //! | `clients` | the registry of clients, their subscriptions and invalidations, pauses |
 //! | `upkeep` | memory, open files, the scrub |
-//! | `shared` | what all nodes share: users and their logins, settings, subscriber counts |
+//! | `shared` | what all nodes share: users with their logins and rates, settings, subscriber counts |
 //! | `steering` | tells clients which node to use: Sentinel, slots, the handover at shutdown |
 //! | `export` | RDB files, `SAVE`, `MIGRATE` |
 //! | `dispatch` | [`Server`], which checks a command and starts it; `INFO`, readiness |

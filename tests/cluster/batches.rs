@@ -1,4 +1,7 @@
-//! Batched replication and read leases on real nodes.
+//! Batched forwarding and replication, and read leases, on real nodes.
+
+use std::thread::sleep;
+use std::time::Duration;
 
 use super::process::{Cluster, SPREAD, eventually, signal};
 use super::wire::{Value, request};
@@ -109,4 +112,79 @@ fn without_leases_a_pipeline_reads_small_and_large_values_in_order() {
         assert!(values.eq(node.wire().pipeline(&reads)));
         assert_eq!(node.figure("redynamo_leased_reads_total"), 0);
     }
+}
+
+/// The node that forwards them is paused while they are sent, so that one poll brings all the commands.
+#[test]
+fn a_slow_read_does_not_hold_up_the_other_commands_of_its_batch() {
+    let cluster = Cluster::of(3, &super::caching::PATIENT);
+    cluster.fail_over_to(0);
+    let mut wire = cluster.nodes[0].wire();
+    for key in ["{k}a", "{k}b"] {
+        let members = (0..200_000).map(|n| format!("{key}{n}"));
+        let args = Vec::from_iter(
+            ["SADD".to_owned(), key.to_owned()]
+                .into_iter()
+                .chain(members),
+        );
+        assert_eq!(wire.call(&args), Value::Int(200_000));
+    }
+    wire.say("SET quick v");
+    await_leases(&cluster, 0, "quick");
+    let forwarder = &cluster.nodes[1];
+    let mut wires = [(); 3].map(|()| forwarder.wire());
+    wires.iter_mut().for_each(|it| drop(it.say("GET quick")));
+    let quick_ones_come_first = |_| {
+        signal(forwarder.pid(), "STOP");
+        let lines = ["GET quick", "SINTERCARD 2 {k}a {k}b", "GET quick"];
+        for (wire, line) in wires.iter_mut().zip(lines) {
+            wire.send(&request(&Vec::from_iter(line.split(' '))))
+                .unwrap();
+        }
+        signal(forwarder.pid(), "CONT");
+        let [before, slow, after] = &mut wires;
+        for quick in [before, after] {
+            assert_eq!(quick.read().unwrap(), Value::from("v"));
+        }
+        sleep(Duration::from_millis(10));
+        let socket = slow.writer();
+        socket.set_nonblocking(true).unwrap();
+        let is_running = socket.peek(&mut [0]).is_err();
+        socket.set_nonblocking(false).unwrap();
+        assert_eq!(slow.read().unwrap(), Value::Int(0));
+        is_running
+    };
+    // A busy machine may delay the test itself.
+    assert!((0..5).any(quick_ones_come_first));
+}
+
+#[test]
+fn a_script_travels_once_and_again_when_its_coordinator_has_forgotten_it() {
+    let mut cluster = Cluster::of(3, &super::caching::PATIENT);
+    let text = format!(
+        "--{}\nreturn redis.call('INCR', KEYS[1])",
+        "x".repeat(20_000)
+    );
+    let mut wire = cluster.nodes[2].wire();
+    let sha = wire.call(&["SCRIPT", "LOAD", &text]).text();
+    let (call, mut count) = (request(&["EVALSHA", &sha, "1", "k"]), 0);
+    for has_restarted in [false, true] {
+        if has_restarted {
+            cluster.nodes[0].terminate();
+            cluster.nodes[0].serve();
+            cluster.wait_until_whole();
+        }
+        cluster.fail_over_to(0);
+        let sent = || cluster.nodes[2].figure("redynamo_peer_output_bytes_total");
+        let before = sent();
+        for depth in [1, 20].repeat(20) {
+            for reply in wire.pipeline(&vec![call.clone(); depth]) {
+                count += 1;
+                assert_eq!(reply, Value::Int(count));
+            }
+        }
+        // A write that meets a new term is sent again with its text.
+        assert!(sent() - before < 420 * 2_000, "{} bytes", sent() - before);
+    }
+    assert_eq!(wire.call(&["EVAL", "", "1", "k"]), Value::Nil);
 }

@@ -8,7 +8,7 @@ use super::wire::{Value, Wire, request};
 
 /// Long timeouts that prevent false failure detection on a busy machine. They also delay a cluster's deletion of expired keys by
 /// 40 s.
-const PATIENT: [&str; 6] = [
+pub(super) const PATIENT: [&str; 6] = [
     "--peer-timeout-ms",
     "40000",
     "--failure-timeout-ms",

@@ -3,7 +3,9 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 
-use super::process::{Cluster, Node, TIMEOUT, free_ports, signal};
+use super::caching::PATIENT;
+use super::cluster_mode::modes;
+use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports, signal};
 use super::wire::{Value, Wire, request};
 
 /// Returns the HTTP status line for `path` on the admin port.
@@ -157,18 +159,83 @@ fn an_http_post_is_dropped_without_running_commands_and_is_logged() {
     }
 }
 
+/// Returns a field of each client in a list that has a name.
+fn named_clients(wire: &mut Wire, options: &str, field: &str) -> Vec<String> {
+    let list = wire.say(&format!("CLIENT LIST {options}")).text();
+    let named = list.lines().filter(|line| !line.contains(" name= "));
+    let value = |line: &str| {
+        let mut fields = line.split(' ').filter_map(|it| it.split_once('='));
+        fields.find(|it| it.0 == field).unwrap().1.to_owned()
+    };
+    named.map(value).collect()
+}
+
 /// Behind a load balancer, a client's second connection may reach another node than its first.
 #[test]
-fn a_client_id_names_no_client_of_another_node() {
-    let cluster = Cluster::of(2, &["--partitions", "16"]);
-    let connect = |at: usize| Vec::from_iter((0..100).map(|_| cluster.nodes[at].wire()));
-    let (mut here, mut there) = (connect(0), connect(1));
-    there.iter_mut().for_each(|wire| drop(wire.say("PING")));
-    for wire in &mut here {
+fn client_list_kill_and_unblock_cover_the_cluster_only_on_the_regular_port() {
+    let mut cluster = Cluster::placed(3, &PATIENT, |node| {
+        let [port] = free_ports();
+        let words = ["--cluster-port".to_owned(), port.to_string()];
+        node.words.extend(words);
+    });
+    let (mut admin, mut of_node) = (cluster.nodes[0].wire(), Wire::to(modes(&cluster)[0]));
+    let worker = |at: usize| {
+        let mut wire = cluster.nodes[at % 3].wire();
+        wire.say(&format!("CLIENT SETNAME w{at}"));
         let id = wire.say("CLIENT ID").int();
         assert!(id < 1 << 53, "{id}");
-        assert_eq!(there[0].say(&format!("CLIENT KILL ID {id}")).int(), 0);
+        (wire, id)
+    };
+    let (mut workers, ids): (Vec<_>, Vec<_>) = (0..6).map(worker).unzip();
+    let mut sorted = ids.clone();
+    sorted.sort_unstable();
+    assert_eq!(
+        named_clients(&mut admin, "", "id"),
+        Vec::from_iter(sorted.iter().map(i64::to_string))
+    );
+    assert_eq!(named_clients(&mut of_node, "", "name"), ["w0", "w3"]);
+    let by_id = format!("ID {} 77 {} {}", ids[2], ids[0], ids[1]);
+    assert_eq!(
+        named_clients(&mut admin, &by_id, "name"),
+        ["w2", "w0", "w1"]
+    );
+    assert!(admin.say("CLIENT LIST TYPE none").is_error());
+
+    workers[1].send(&request(&["BLPOP", "jobs", "0"])).unwrap();
+    eventually("the worker is blocked", || {
+        named_clients(&mut admin, &format!("ID {}", ids[1]), "flags") == ["b"]
+    });
+    let unblock = format!("CLIENT UNBLOCK {} ERROR", ids[1]);
+    assert_eq!(of_node.say(&unblock), Value::Int(0));
+    assert_eq!(admin.say(&unblock), Value::Int(1));
+    assert!(workers[1].read().unwrap().error().starts_with("UNBLOCKED"));
+    assert_eq!(admin.say(&unblock), Value::Int(0));
+
+    let kill = format!("CLIENT KILL ID {}", ids[1]);
+    assert_eq!(of_node.say(&kill), Value::Int(0));
+    admin.say("MULTI");
+    admin.say(&kill);
+    assert_eq!(admin.say("EXEC").items(), [Value::Int(1)]);
+    assert!(workers[1].read().is_err());
+
+    let address = named_clients(&mut admin, &format!("ID {}", ids[4]), "addr").remove(0);
+    let kill = format!("CLIENT KILL {address}");
+    assert_eq!(admin.say(&kill), "OK".into());
+    assert_eq!(admin.say(&kill).error(), "ERR No such client");
+
+    for at in [0, 2] {
+        workers[at].say("SUBSCRIBE news");
+        workers[at].say("PING");
     }
+    assert_eq!(named_clients(&mut admin, "TYPE pubsub", "id").len(), 2);
+    assert_eq!(admin.say("CLIENT KILL TYPE pubsub"), Value::Int(2));
+    assert_eq!(admin.say("PUBLISH news 1"), Value::Int(0));
+
+    cluster.nodes[2].kill();
+    assert_eq!(named_clients(&mut admin, "", "name"), ["w3"]);
+    cluster.nodes[2].serve();
+    let id = cluster.nodes[2].wire().say("CLIENT ID").int();
+    assert_ne!(id >> 32, ids[5] >> 32, "a restart repeats no id");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use super::process::{Cluster, Node, eventually, signal};
+use super::sick::info;
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
@@ -15,8 +16,10 @@ fn send_to_paused<'a>(cluster: &'a Cluster, lines: [&[&str]; 4]) -> ([&'a Node; 
     let coordinator = coordinator_of(cluster, "k");
     let node = &cluster.nodes[(coordinator + 1) % 3];
     node.wire().say("SET k v");
+    // The clients must leave before the failover, and on a busy machine a scrape of the metrics takes longer than that.
+    let count_forwards = || info(node, "forwards").parse::<u64>().unwrap();
+    let forwards = count_forwards();
     signal(cluster.nodes[coordinator].pid(), "STOP");
-    let forwards = node.figure("redynamo_forwards_total");
     let clients = lines.map(|lines| {
         let encode = |line: &&str| request(&Vec::from_iter(line.split(' ')));
         let (mut wire, bytes) = (node.wire(), Vec::from_iter(lines.iter().flat_map(encode)));
@@ -24,7 +27,7 @@ fn send_to_paused<'a>(cluster: &'a Cluster, lines: [&[&str]; 4]) -> ([&'a Node; 
         wire
     });
     eventually("the commands are forwarded", || {
-        node.figure("redynamo_forwards_total") >= forwards + 4
+        count_forwards() >= forwards + 4
     });
     std::thread::sleep(Duration::from_millis(100));
     ([node, &cluster.nodes[coordinator]], clients)

@@ -10,8 +10,7 @@ use super::damage::{files, tool};
 use super::process::{Cluster, Node, TIMEOUT, eventually};
 use super::wire::{Value, Wire, request};
 
-const OWN_PAGE: &str =
-    "Host: localhost:1\r\nOrigin: http://localhost:1\r\nContent-Type: application/x-resp\r\n";
+const OWN_PAGE: &str = "Host: localhost:1\r\nOrigin: http://localhost:1\r\nConnection: keep-alive\r\nContent-Type: application/x-resp\r\n";
 
 /// Returns the status code, a space and the body. `headers` come first, and so override those of the console's own page.
 fn post_bytes(node: &Node, action: &str, headers: &str, body: &[u8]) -> String {
@@ -46,7 +45,7 @@ fn expect(node: &Node, headers: &str, line: &str, beginning: &str) {
 /// Returns the header of a new login, or the refusal.
 fn log_in(node: &Node, headers: &str, user: &str, password: &str) -> String {
     let said = post_bytes(node, "login", headers, &request(&["AUTH", user, password]));
-    said.replace("200 +", "Authorization: Bearer ")
+    said.replace("200 +", "X-Redynamo-Token: ")
 }
 
 fn run(wire: &mut Wire, lines: &[&str]) {
@@ -66,6 +65,9 @@ fn without_a_password_only_the_own_page_on_the_own_machine_is_served() {
         "Content-Type: text/plain\r\n",
         "Host: localhost.example\r\nOrigin: http://localhost.example\r\n",
         "X-Forwarded-For: 192.0.2.1\r\n",
+        // A bare proxy_pass of nginx, with a browser and with a client that forges its origin.
+        "Origin: https://ops.example\r\nSec-Fetch-Site: same-origin\r\n",
+        "Connection: close\r\n",
     ] {
         expect(node, headers, "DYNAMO.PUT k - v", "403");
         assert!(log_in(node, headers, "default", "any").starts_with("403"));
@@ -84,17 +86,22 @@ fn a_login_has_the_rights_of_its_user_and_ends_with_them() {
     expect(node, "", "DYNAMO.OVERVIEW", "401 Log in");
     assert!(log_in(node, "", "default", "guess").starts_with("401 The user name or password"));
     assert_eq!(admin.say("ACL LOG").items().len(), 1);
+    let proxied = format!(
+        "Host: ops.example\r\nOrigin: http://ops.example:8080\r\nAuthorization: Basic b3BzOng=\r\nCookie: {}\r\n",
+        "x".repeat(16_000)
+    );
     for end in [
-        "ACL SETUSER u off",
-        "ACL SETUSER u <pw",
-        "ACL DELUSER u",
-        "",
+        &["ACL SETUSER u off", "ACL SETUSER u on"][..],
+        &["ACL SETUSER u <pw", "ACL SETUSER u >pw"],
+        &["ACL DELUSER u", "ACL SETUSER u on >pw ~* +@all"],
+        &[],
     ] {
         run(
             admin,
-            &["ACL SETUSER u on >pw %R~own:* +@dynamo -dynamo|hot"],
+            &["ACL SETUSER u reset on >pw %R~own:* +@dynamo -dynamo|hot"],
         );
-        let login = log_in(node, "X-Forwarded-For: 192.0.2.1\r\n", "u", "pw");
+        let login = log_in(node, &proxied, "u", "pw") + &proxied;
+        run(admin, &["ACL SETUSER other on >other", "ACL DELUSER other"]);
         expect(node, &login, "DYNAMO.GET own:k", "200 %4");
         for line in [
             "DYNAMO.GET k",
@@ -106,16 +113,22 @@ fn a_login_has_the_rights_of_its_user_and_ends_with_them() {
             expect(node, &login, line, "200 -NOPERM");
         }
         match end {
-            "" => drop(post_bytes(node, "logout", &login, b"")),
-            end => run(admin, &[end]),
+            [] => drop(post_bytes(node, "logout", &login, b"")),
+            end => run(admin, end),
         }
         expect(
             node,
             &login,
             "DYNAMO.GET own:k",
-            "401 Your login has expired",
+            "403 Your login has expired",
         );
     }
+    run(admin, &["ACL SETUSER guest on >pw"]);
+    let login =
+        log_in(node, "", "guest", "pw").replace("X-Redynamo-Token:", "Authorization: Bearer");
+    expect(node, &login, "DYNAMO.GET k", "200 -NOPERM");
+    let unread = format!("Content-Length: 7000000\r\n{login}");
+    expect(node, &unread, "DYNAMO.GET k", "403 This user may not");
 }
 
 #[test]
@@ -239,6 +252,19 @@ fn siblings_are_found_in_all_partitions_and_only_where_the_user_may_read() {
             "DYNAMO.PUT both - v",
         ],
     );
+    eventually(
+        "a node without clients shows its work and its console",
+        || {
+            let overview = wire.say("DYNAMO.OVERVIEW");
+            let mut shown = nodes[..3].iter().zip(overview.field("nodes").items());
+            shown.any(|(node, shown)| {
+                let report = shown.field("report");
+                matches!(report, Value::Many(_))
+                    && report.field("coordinated_quorums").int() > 0
+                    && report.field("console").text() == format!("http:{}", node.admin_port)
+            })
+        },
+    );
     expected.retain(|key| key != "k0" && key != "k1");
     assert_eq!(siblings(wire, ""), expected);
     expected.extend(elements.map(|(key, element)| format!("{key} {element}")));
@@ -270,10 +296,11 @@ fn the_history_has_each_event_once_and_survives_the_death_of_all_nodes() {
     assert!(tool(&nodes[0], &["backup", "nightly"]).0);
     nodes[0].kill();
     let failover = "from node-1 to node-2, because node-1 was unreachable";
-    for node in &mut nodes[1..] {
+    // Only the new coordinator is sure to be a witness.
+    for (node, last) in nodes[1..].iter().zip([failover, "Backup nightly is done"]) {
         let file = node.dir.join("history.jsonl");
         eventually("it is saved", || {
-            fs::read_to_string(&file).is_ok_and(|it| it.contains(failover))
+            fs::read_to_string(&file).is_ok_and(|it| it.contains(last))
         });
     }
     nodes[1..].iter_mut().for_each(Node::kill);
@@ -303,6 +330,87 @@ fn the_history_has_each_event_once_and_survives_the_death_of_all_nodes() {
             .items()
             .len(),
         2
+    );
+}
+
+#[test]
+fn the_history_names_who_flushed_or_changed_users_and_settings() {
+    let nodes = &Cluster::of(2, &["--partitions", "4", "--peer-timeout-ms", "10000"]).nodes;
+    let script = "redis.call('SELECT', 3) return redis.call('FLUSHDB')";
+    run(
+        &mut nodes[0].wire(),
+        &["ACL SETUSER ann on >HUSH ~* &* +@all"],
+    );
+    let mut expected = vec!["user ACL SETUSER ann on passwords rights, by default".to_owned()];
+    // One of the nodes forwards the scripts.
+    for (at, node) in nodes.iter().enumerate() {
+        let wire = &mut node.wire();
+        let (user, timeout) = (format!("u{at}"), format!("CONFIG SET timeout 70{at}"));
+        let create = format!("ACL SETUSER {user} on nopass ~* &* +@all");
+        run(
+            wire,
+            &[
+                "AUTH ann HUSH",
+                &create,
+                &format!("AUTH {user} x"),
+                &timeout,
+            ],
+        );
+        run(
+            wire,
+            &[
+                "FLUSHALL",
+                "SWAPDB 0 1",
+                "FUNCTION FLUSH",
+                "ACL DELUSER nobody",
+            ],
+        );
+        run(
+            wire,
+            &[
+                "MULTI",
+                "FLUSHALL SYNC",
+                "DISCARD",
+                "MULTI",
+                "SELECT 2",
+                "FLUSHDB",
+                "EXEC",
+            ],
+        );
+        assert!(wire.say("FLUSHDB HUSH").is_error());
+        assert_eq!(wire.call(&["EVAL", script, "0"]), "OK".into());
+        expected.push(format!(
+            "user ACL SETUSER {user} on passwords rights, by ann"
+        ));
+        let deeds = [
+            &format!("setting timeout was set to '70{at}'"),
+            "flush FLUSHALL",
+            "flush SWAPDB 0 1",
+            "flush FUNCTION FLUSH",
+            "flush FLUSHDB of database 2",
+            "flush FLUSHDB of database 3 in a script",
+        ];
+        expected.extend(deeds.map(|it| format!("{it}, by {user}")));
+    }
+    run(&mut nodes[0].wire(), &["SCRIPT FLUSH"; 5]);
+    expected.extend(["flush SCRIPT FLUSH, by default"; 2].map(str::to_owned));
+    expected.sort();
+    eventually("each deed has one line", || {
+        let reply = nodes[0].wire().say("DYNAMO.EVENTS 999");
+        let mut lines = Vec::from_iter(reply.field("events").items().iter().filter_map(|it| {
+            let line = format!("{} {}", it.field("kind").text(), it.field("text").text());
+            Some(line.split_once(" at 127.0.0.1:")?.0.to_owned())
+        }));
+        lines.sort();
+        assert!(lines.iter().all(|it| expected.contains(it)), "{lines:#?}");
+        lines == expected
+    });
+    assert!(nodes.iter().all(|it| !it.log().contains("HUSH")));
+    run(&mut nodes[0].wire(), &["ACL SETUSER ann -acl"]);
+    let (_, said) = tool(&nodes[0], &["events", "--user", "ann", "--pass", "HUSH"]);
+    assert!(
+        said.contains("FLUSHALL") && !said.contains("SETUSER"),
+        "{said}"
     );
 }
 

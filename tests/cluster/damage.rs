@@ -98,6 +98,13 @@ fn await_health(node: &Node) {
     eventually("it has healed", || says(node, &healthy));
 }
 
+/// Checks that a repair outlasts a restart: the node finds no damage at its start.
+fn restart_healthy(node: &mut Node) {
+    assert!(node.terminate().success());
+    await_health(node.serve());
+    assert_eq!(node.figure("redynamo_damage_found_total"), 0);
+}
+
 /// Runs a scrub to completion, which also flushes all rows to sorted tables.
 pub fn scrub(node: &Node) {
     assert_eq!(node.wire().say("DYNAMO.SCRUB NOW"), Value::from("OK"));
@@ -265,7 +272,7 @@ fn a_damaged_blob_of_a_write_that_no_peer_has_fetched_does_not_stop_the_cluster(
 
 #[test]
 fn a_scrub_repairs_blobs_from_intact_replicas_and_reports_unrepairable_ones() {
-    let cluster = cluster_with(&keys(2), BLOB);
+    let mut cluster = cluster_with(&keys(2), BLOB);
     let first = &cluster.nodes[0];
     for (at, key) in [(0, "key:0"), (1, "key:0"), (2, "key:1")] {
         spoil(&cluster.nodes[at], "blobs", key, BLOB);
@@ -304,6 +311,7 @@ fn a_scrub_repairs_blobs_from_intact_replicas_and_reports_unrepairable_ones() {
     check(first, "key:1", BLOB);
     assert_eq!(first.wire().say("DEL key:0"), Value::Int(1));
     eventually("no damage is left", || tool(first, &["scrub"]).0);
+    restart_healthy(&mut cluster.nodes[0]);
 }
 
 #[test]
@@ -438,7 +446,7 @@ fn a_scan_that_reads_a_damaged_table_is_served_by_another_owner() {
 #[test]
 fn scheduled_scrubs_heal_tables_that_are_damaged_on_all_nodes_at_once() {
     let keys = keys(KEYS);
-    let cluster = cluster_with(&keys, SMALL);
+    let mut cluster = cluster_with(&keys, SMALL);
     cluster.nodes.iter().for_each(scrub);
     for (node, twelfths) in cluster.nodes.iter().zip([1, 6, 11]) {
         let (table, len) = largest(node, "rows/keyspaces/1/tables/");
@@ -455,6 +463,7 @@ fn scheduled_scrubs_heal_tables_that_are_damaged_on_all_nodes_at_once() {
         node.wire().say("CONFIG SET scrub-interval 0");
     }
     cluster.nodes.iter().for_each(await_health);
+    restart_healthy(&mut cluster.nodes[0]);
     cluster.wait_until_whole();
     keys.iter()
         .for_each(|key| check(&cluster.nodes[0], key, SMALL));
@@ -481,6 +490,7 @@ fn if_all_replicas_start_damaged_their_files_are_kept_and_reads_fail() {
         fs::remove_dir_all(node.dir.join("damaged")).unwrap();
     }
     cluster.nodes.iter().for_each(await_health);
+    restart_healthy(&mut cluster.nodes[0]);
 }
 
 #[test]
@@ -539,4 +549,42 @@ fn a_single_node_with_a_damaged_table_keeps_serving_without_partial_results() {
             "writes_refused:"
         ]
     ));
+}
+
+mod long {
+    use super::*;
+    use crate::procedures::{restart_in_turn, restore_of};
+
+    #[test]
+    #[ignore = "long: six restarts"]
+    fn a_backup_brings_back_the_keys_of_which_all_stores_were_damaged() {
+        let mut cluster = cluster_with(&keys(1), SMALL);
+        eventually("a backup is made", || {
+            tool(&cluster.nodes[0], &["backup", "nightly"]).0
+        });
+        // A backup may have moved the first key out of the journal.
+        set(&cluster.nodes[0], "key:1", SMALL);
+        await_copies(&cluster, &keys(2));
+        cluster.nodes.iter_mut().for_each(stop);
+        for node in &mut cluster.nodes {
+            spoil(node, "journal", "key:1", SMALL);
+            node.serve();
+        }
+        for node in &cluster.nodes {
+            eventually("they have met", || says(node, &["nodes_live:3"]));
+            fs::remove_dir_all(node.dir.join("damaged")).unwrap();
+        }
+        cluster.nodes.iter().for_each(await_health);
+        cluster.wait_until_whole();
+        assert_eq!(cluster.nodes[0].wire().say("GET key:0"), Value::Nil);
+
+        let line = restore_of("runbooks/RedynamoDataDamaged.md");
+        let (is_done, said) = tool(&cluster.nodes[0], &Vec::from_iter(line.split(' ')));
+        assert!(is_done, "{said}");
+        restart_in_turn(&mut cluster);
+        cluster
+            .nodes
+            .iter()
+            .for_each(|node| check(node, "key:0", SMALL));
+    }
 }

@@ -14,7 +14,7 @@ use super::users::ok;
 use super::wire::{Value, Wire, request};
 
 /// Long timeouts that prevent false failure detection on a busy machine.
-const PATIENT: [&str; 6] = [
+pub const PATIENT: [&str; 6] = [
     "--peer-timeout-ms",
     "20000",
     "--failure-timeout-ms",
@@ -41,7 +41,7 @@ fn bound(wire: &mut Wire, bytes: u64) {
 
 /// Runs `line` once per number, replacing `#` with the number and `$` with a 1,000-byte value. Returns the sum of the integer
 /// replies.
-fn each(wire: &mut Wire, numbers: Range<u64>, line: &str) -> i64 {
+pub fn each(wire: &mut Wire, numbers: Range<u64>, line: &str) -> i64 {
     let line = line.replace('$', &"v".repeat(1000));
     let fill_in = |n: u64| {
         request(

@@ -469,6 +469,7 @@ fn a_drained_node_owns_partitions_again_after_it_rejoins() {
 
 mod long {
     use super::*;
+    use crate::damage::tool;
 
     /// A leaving node may learn of its own removal before it exits, which must not be an error.
     #[test]
@@ -504,6 +505,10 @@ mod long {
             assert!(rows <= 1.2, "{rows} times as many rows as had to");
         }
         let written = load.end();
+        for node in &mut cluster.nodes {
+            assert!(node.terminate().success());
+            assert!(tool(node.start(), &["wait"]).0);
+        }
         cluster
             .nodes
             .iter()
@@ -527,7 +532,7 @@ fn the_plan_for_a_fourth_node_warns_of_sloppy_databases() {
         cluster.wait_until_staged(0, staged);
     }
     let warning = warning_with("1").text();
-    assert!(warning.starts_with("databases 0 2 3 "), "{warning}");
+    assert!(warning.contains("databases 0 2 3 "), "{warning}");
     assert!(warning.ends_with("strict-databases all"), "{warning}");
     assert_eq!(warning_with("all"), Value::Nil);
 }

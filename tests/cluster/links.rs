@@ -1,9 +1,10 @@
-//! Enabling TLS on peer links and rotating the cluster secret under load.
+//! Enabling TLS on peer links and rotating the cluster secret under load, by the steps of the manual.
 
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use super::certificates::Certificates;
+use super::procedures::{follow, steps, steps_to_encrypt};
 use super::process::{Cluster, Node, eventually};
 use super::users::ok;
 use super::wire::{Value, request};
@@ -15,51 +16,41 @@ const GRACE: Duration = Duration::from_millis(6_500);
 fn a_running_cluster_changes_to_tls_and_to_another_secret_and_no_command_fails() {
     let certificates = Certificates::new();
     // With W = 3, a broken link fails writes.
-    let cluster = Cluster::of(
+    let mut cluster = Cluster::of(
         3,
         &[
             "--cluster-secret",
-            "old",
+            "OLD",
             "--write-quorum",
             "3",
             "--peer-timeout-ms",
             "10000",
         ],
     );
-    let plain_links = || {
+    let plain_links = |cluster: &Cluster| {
         cluster
             .nodes
             .iter()
             .map(|node| node.figure("redynamo_unencrypted_links"))
             .sum::<u64>()
     };
-    eventually("each has a link from both others", || plain_links() == 6);
+    eventually("each has a link from both others", || {
+        plain_links(&cluster) == 6
+    });
     let mut wires: Vec<_> = cluster.nodes.iter().map(Node::wire).collect();
     let mut waiting: Vec<_> = cluster.nodes.iter().map(Node::wire).collect();
     waiting
         .iter_mut()
         .for_each(|wire| wire.send(&request(&["BLPOP", "queue", "0"])).unwrap());
-    let steps = [
-        &format!(
-            "{} tls-cluster optional",
-            certificates.settings().concat().join(" ")
-        ),
-        "tls-cluster yes",
-        "cluster-secret-alternate new",
-        "cluster-secret new cluster-secret-alternate old",
-        "cluster-secret-alternate ",
-    ];
+    let to_change_secret: [_; 3] = steps("tls.md", "Changing the cluster's secret", "CONFIG SET");
+    let steps = [&steps_to_encrypt(&certificates)[..], &to_change_secret].concat();
     scope(|scope| {
         let changing = scope.spawn(|| {
             for (step, node) in steps
                 .iter()
                 .flat_map(|step| cluster.nodes.iter().map(move |node| (step, node)))
             {
-                let words: Vec<&str> = ["CONFIG", "SET"]
-                    .into_iter()
-                    .chain(step.split(' '))
-                    .collect();
-                assert_eq!(node.wire().call(&words), "OK".into(), "{step}");
+                follow(node, step);
                 sleep(Duration::from_millis(300));
             }
             sleep(GRACE);
@@ -75,7 +66,7 @@ fn a_running_cluster_changes_to_tls_and_to_another_secret_and_no_command_fails()
             sleep(Duration::from_millis(1));
         }
     });
-    assert_eq!(plain_links(), 0);
+    assert_eq!(plain_links(&cluster), 0);
     wires[0].say("RPUSH queue a a a");
     waiting
         .iter_mut()
@@ -86,6 +77,13 @@ fn a_running_cluster_changes_to_tls_and_to_another_secret_and_no_command_fails()
             .error()
             .ends_with("but not removed")
     );
+
+    // Its flags still name the old secret, and no TLS.
+    cluster.nodes[2].kill();
+    cluster.nodes[2].serve();
+    cluster.wait_until_whole();
+    assert_eq!(plain_links(&cluster), 0);
+    cluster.nodes[2].wait_until_it_says("configuration is out of date in cluster-secret:");
 }
 
 #[test]

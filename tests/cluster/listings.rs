@@ -117,3 +117,34 @@ fn a_script_that_scans_in_a_loop_deletes_each_key_once() {
         assert_eq!(filler.say("KEYS old:*").items(), []);
     });
 }
+
+#[test]
+fn randomkey_draws_each_key_equally_often_also_if_most_share_a_hashtag() {
+    const DRAWS: usize = 100;
+    on_each_cluster(|cluster| {
+        let mut wire = cluster.nodes.last().unwrap().wire();
+        for (prefix, count) in [("{tag}", 900), ("plain", 100)] {
+            let pairs = String::from_iter((0..count).map(|n| format!(" {prefix}{n} v")));
+            assert_eq!(wire.say(&format!("MSET{pairs}")), "OK".into());
+        }
+        let alone = Vec::from_iter((0..DRAWS).map(|_| wire.say("RANDOMKEY")));
+        // A transaction draws from the keys that it has made, and none that it has deleted.
+        let deleted = String::from_iter((0..100).map(|n| format!(" plain{n}")));
+        let made = String::from_iter((0..100).map(|n| format!(" new{n} v")));
+        let changes = [format!("DEL{deleted}"), format!("MSET{made}")];
+        let lines = [&[&*changes[0], &*changes[1]][..], &["RANDOMKEY"; DRAWS]].concat();
+        let within = transaction(&mut wire, &lines).split_off(2);
+        for (drawn, prefix) in [(alone, "plain"), (within, "new")] {
+            let (tagged, others): (Vec<_>, Vec<_>) =
+                (drawn.iter().map(Value::text)).partition(|key| key.starts_with("{tag}"));
+            // The expected values are 10 and 86, with standard deviations of about 3.
+            let different = BTreeSet::from_iter(&tagged).len();
+            assert!(
+                (1..30).contains(&others.len()) && different > 60,
+                "{} without the tag, {different} different ones with it",
+                others.len()
+            );
+            assert!(others.iter().all(|key| key.starts_with(prefix)));
+        }
+    });
+}

@@ -2,7 +2,7 @@
 //! them out: run `cargo test --release --test cluster`.
 //!
 //! `REDYNAMO_KILL_KEYS` sets the number of keys in the kill test, `REDYNAMO_KILLS` the number of kills, and `REDYNAMO_FUZZ` the
-//! number of random requests.
+//! number of random requests. `REDYNAMO_COUNTERS` sets how many counters are made and deleted across failovers.
 
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
@@ -27,6 +27,7 @@ mod disk;
 mod disk_faults;
 mod eviction;
 mod export;
+mod failovers;
 mod faulty_link;
 mod founding;
 mod frozen;
@@ -51,6 +52,7 @@ mod one_step;
 mod operate;
 mod order;
 mod pipelines;
+mod procedures;
 mod publish;
 mod redis_rs;
 mod replicas;
@@ -71,9 +73,11 @@ mod states;
 mod streams;
 mod swap;
 mod tls;
+mod tombstones;
 mod transactions;
 mod unix_socket;
 mod upgrade;
+mod usage;
 mod users;
 mod wait;
 mod watch;

@@ -473,10 +473,13 @@ fn nodes_stay_within_maxmemory_while_forwarding_and_replicating_large_values() {
     let elements = vec!["element"; sizes().0 as usize * 150];
     let push = |node: &Node| {
         let mut wire = node.wire();
-        let is_own = |key: &String| {
-            coordinator(&wire.call(&["DYNAMO.WHERE", key])).is_ok_and(|it| it == node.name)
-        };
-        let key = (0..).map(|n| format!("list:{n}")).find(is_own).unwrap();
+        let (mut keys, mut key) = ((0..).map(|n| format!("list:{n}")), String::new());
+        // The writes above may have cost the node its role.
+        eventually("the node coordinates a key", || {
+            wire.say("DYNAMO.FAILOVER RESET");
+            key = keys.next().unwrap();
+            coordinator(&wire.call(&["DYNAMO.WHERE", &key])).is_ok_and(|it| it == node.name)
+        });
         let words = [&["RPUSH", &key], &elements[..]].concat();
         (0..3).filter(|_| !is_refused(&wire.call(&words))).count()
     };

@@ -222,7 +222,7 @@ fn a_restore_brings_the_cluster_wide_settings_that_no_operator_has_set() {
         unreachable!()
     };
     first.wire().say("CONFIG SET lfu-decay-time 7");
-    succeeds(first, "restore b missing match other");
+    fails(first, "restore b missing match other", "no key matches");
     assert_eq!(values(second), "0 noeviction 20 7 2 2 10000");
     let said = text(&succeeds(first, "restore b").stderr);
     let skipped =

@@ -72,6 +72,11 @@ fn an_unfenced_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_orde
     assert!(!held.is_empty() && free.len() > 20, "{held:?}");
     let mut wire = cluster.nodes[0].wire();
     let mut other = cluster.nodes[1].wire();
+    // With W = 1 a coordinator needs its term from all owners, so it must have it before one of them stops.
+    for key in &keys {
+        assert_eq!(wire.call(&["SET", key, "0"]), "OK".into());
+        assert_eq!(wire.call(&["DEL", key]), Value::Int(1));
+    }
     signal(cluster.nodes[2].pid(), "STOP");
     let asked = [&held[..1], &free, &held[1..]].concat();
     let requests: Vec<_> = asked

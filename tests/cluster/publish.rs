@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use super::caching::PATIENT;
 use super::cluster_mode::{cluster_of, modes};
-use super::process::{Cluster, SPREAD, TIMEOUT, signal};
+use super::process::{Cluster, Node, SPREAD, TIMEOUT, eventually, signal};
 use super::wire::{Value, Wire, request};
 
 fn words(value: &Value) -> Vec<String> {
@@ -244,6 +245,130 @@ fn a_subscriber_whose_node_was_unreachable_receives_the_messages_of_that_time() 
     let texts = std::iter::repeat_with(|| next_text(&mut subscriber));
     let received = Vec::from_iter(texts.take_while(|text| text != "end"));
     assert_eq!(received, Vec::from_iter((0..80).map(|it| it.to_string())));
+}
+
+#[test]
+fn a_subscription_holds_for_a_node_that_was_not_told_of_it() {
+    let cluster = Cluster::of(
+        2,
+        &["--failure-timeout-ms", "500", "--peer-timeout-ms", "500"],
+    );
+    let (mut subscriber, mut publisher) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
+    eventually("the publisher's node has a lease", || {
+        copies_sent(&cluster.nodes[1], &mut publisher, "PUBLISH news") == 0
+    });
+    signal(cluster.nodes[1].pid(), "STOP");
+    // Once the node is considered down, no update waits in its socket.
+    subscriber.say("SUBSCRIBE first");
+    subscriber.say("SUBSCRIBE news");
+    publisher.send(&request(&["PUBLISH", "news", "1"])).unwrap();
+    signal(cluster.nodes[1].pid(), "CONT");
+    while next_text(&mut subscriber) != "1" {}
+}
+
+/// Returns how many bytes `node` sends to its peers during `work`.
+fn bytes_sent(node: &Node, work: impl FnOnce()) -> u64 {
+    let before = node.figure("redynamo_peer_output_bytes_total");
+    work();
+    // Its peers answer this after all that was sent before.
+    node.wire().say("PUBSUB NUMSUB");
+    node.figure("redynamo_peer_output_bytes_total") - before
+}
+
+/// Runs a command with a large last argument, and returns how often `node` has sent that to a peer.
+fn copies_sent(node: &Node, wire: &mut Wire, command: &str) -> u64 {
+    const BYTES: usize = 500_000;
+    let line = format!("{command} {}", "x".repeat(BYTES));
+    bytes_sent(node, || assert!(!wire.say(&line).is_error())) / BYTES as u64
+}
+
+fn check_that_messages_go_only_to_subscribed_nodes(cluster: &Cluster) {
+    let (node, mut publisher) = (&cluster.nodes[0], cluster.nodes[0].wire());
+    let script = "EVAL redis.call('PUBLISH','news',ARGV[1]) 0";
+    let long_pattern = format!("PSUBSCRIBE [n{}]ews", "m".repeat(70_000));
+    for (subscribe, publish) in [
+        ("SUBSCRIBE news", "PUBLISH news"),
+        ("SSUBSCRIBE news", "SPUBLISH news"),
+        ("PSUBSCRIBE n*", script),
+        (&long_pattern, "PUBLISH news"),
+    ] {
+        // A node sends messages to all peers whose leases have lapsed, as they may on a busy machine.
+        eventually("no node receives the message", || {
+            copies_sent(node, &mut publisher, publish) == 0
+        });
+        let mut subscriber = cluster.nodes[1].wire();
+        subscriber.say(subscribe);
+        eventually("one node receives the message", || {
+            let copies = copies_sent(node, &mut publisher, publish);
+            assert!(next_text(&mut subscriber).starts_with('x'));
+            copies == 1
+        });
+    }
+}
+
+fn check_that_pipelined_subscriptions_share_updates(cluster: &Cluster) {
+    let (mut subscriber, mut publisher) = (cluster.nodes[1].wire(), cluster.nodes[2].wire());
+    let words = ["", "P", "S"].map(|it| [format!("{it}SUBSCRIBE"), format!("{it}UNSUBSCRIBE")]);
+    let changes = words.iter().flatten().cycle().take(6_000);
+    let changes = Vec::from_iter(changes.map(|word| request(&[word, "toggled"])));
+    let bytes = bytes_sent(&cluster.nodes[1], || drop(subscriber.pipeline(&changes)));
+    assert!(bytes < 6_000 * 30, "{bytes}");
+
+    // These need more than one update.
+    let names = Vec::from_iter((0..5_000).map(|number| format!("user:{number}")));
+    let messages = Vec::from_iter(names.iter().map(|name| request(&["PUBLISH", name, "1"])));
+    subscriber.call(&[&["SUBSCRIBE".to_owned()][..], &names].concat());
+    assert_eq!(
+        publisher.pipeline(&messages),
+        vec![Value::Int(1); names.len()]
+    );
+}
+
+fn check_that_a_later_command_follows_the_subscription(cluster: &Cluster) {
+    let (mut subscriber, mut publisher) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
+    subscriber.say("HELLO 3");
+    publisher.say("HELLO 3");
+    publisher.say("SUBSCRIBE ready");
+    for number in 0..20 {
+        let name = format!("reply:{number}");
+        let requests = [
+            request(&["SUBSCRIBE", &name]),
+            request(&["PUBLISH", "ready", &name]),
+        ];
+        subscriber.send(&requests.concat()).unwrap();
+        assert_eq!(next_text(&mut publisher), name);
+        assert_eq!(publisher.call(&["PUBLISH", &name, "1"]), Value::Int(1));
+    }
+}
+
+fn check_that_a_publisher_waits_for_a_slow_node(cluster: &Cluster) {
+    let (node, slow) = (&cluster.nodes[1], &cluster.nodes[2]);
+    let mut subscriber = listeners(vec![slow.port], "SUBSCRIBE burst").remove(0);
+    let burst = vec![request(&["PUBLISH", "burst", &"x".repeat(1 << 20)]); 6];
+    let before = node.figure("redynamo_published_total");
+    let published = || node.figure("redynamo_published_total") - before;
+    signal(slow.pid(), "STOP");
+    let was_slowed = scope(|scope| {
+        scope.spawn(|| node.wire().pipeline(&burst));
+        eventually("the burst has begun", || published() >= 2);
+        sleep(Duration::from_millis(300));
+        let was_slowed = published() == 2 || node.log().contains(" is down");
+        signal(slow.pid(), "CONT");
+        was_slowed
+    });
+    assert!(was_slowed);
+    let script = "for i = 1, 6 do redis.call('PUBLISH', 'burst', string.rep('x', 2^20)) end";
+    assert_eq!(node.wire().call(&["EVAL", script, "0"]), Value::Nil);
+    (0..12).for_each(|_| assert_eq!(next_text(&mut subscriber).len(), 1 << 20));
+}
+
+#[test]
+fn messages_and_subscriptions_cost_the_other_nodes_only_what_they_need() {
+    let cluster = Cluster::of(3, &PATIENT);
+    check_that_messages_go_only_to_subscribed_nodes(&cluster);
+    check_that_pipelined_subscriptions_share_updates(&cluster);
+    check_that_a_later_command_follows_the_subscription(&cluster);
+    check_that_a_publisher_waits_for_a_slow_node(&cluster);
 }
 
 #[test]

@@ -169,13 +169,12 @@ fn each_database_can_have_its_own_replication_factor() {
         sleep(Duration::from_millis(50));
     }
 
-    // Keys with one replica are missing while their node is down. The other databases stay complete.
+    // Keys with one replica are refused while their node is down, and never look absent. The other databases stay complete.
     cluster.nodes[4].kill();
-    let began = Instant::now();
-    while found(&cluster, 0, 5) == KEYS {
-        assert!(began.elapsed() < TIMEOUT);
-        sleep(Duration::from_millis(100));
-    }
+    let mut reader = wire(&cluster, 0, 5);
+    let replies = Vec::from_iter((0..KEYS).map(|key| reader.say(&format!("GET key:{key}"))));
+    assert!(replies.iter().any(Value::is_error) && replies.contains(&"1".into()));
+    assert!(!replies.contains(&Value::Nil));
     assert_eq!([0, 7].map(|db| found(&cluster, 0, db)), [KEYS; 2]);
     cluster.nodes[4].serve();
     cluster.wait_until_whole();

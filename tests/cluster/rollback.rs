@@ -161,7 +161,7 @@ fn a_restore_reverts_changed_users_and_functions_only_on_request() {
     }
     run(
         node,
-        "ACL SETUSER revoked on >r; ACL SETUSER ops on >o +@all",
+        "SET k v; ACL SETUSER revoked on >r; ACL SETUSER ops on >o +@all",
     );
     succeeds(node, "backup b");
     run(
@@ -187,6 +187,74 @@ fn a_restore_reverts_changed_users_and_functions_only_on_request() {
     assert!(!logs_in(node, "revoked r"));
     succeeds(node, "restore b users");
     run(node, "AUTH revoked r; AUTH newer n; AUTH ops o; ACL LIST");
+}
+
+#[test]
+fn a_restore_writes_only_what_is_chosen_and_permitted_and_names_what_it_skips() {
+    const TEAM: &str = "--user team --pass t";
+    let cluster = Cluster::of(1, &SMALL);
+    let node = &cluster.nodes[0];
+    let set_all = |value: &str| {
+        let set = format!("MSET a:1 {value} a:2 {value} shared {value} theirs {value}");
+        run(node, &format!("SELECT 1; {set}; SELECT 2; {set}"));
+    };
+    let values = || {
+        let mut wire = node.wire();
+        ["SELECT 1", "SELECT 2"].map(|select| {
+            wire.say(select);
+            let mut value = |key| wire.say(&format!("GETRANGE {key} 0 0")).text();
+            ["a:1", "a:2", "shared", "theirs"].map(&mut value).concat()
+        })
+    };
+    let said = |line: &str| text(&succeeds(node, &format!("restore b {line}")).stderr);
+    set_all("o");
+    load(node, "shop", "price", 1);
+    run(
+        node,
+        "ACL SETUSER team on >t ~a:* %R~shared +@dynamo db=1 (~* +get); ACL SETUSER other on >o ~b:* +@dynamo",
+    );
+    succeeds(node, "backup b");
+    set_all("n");
+    load(node, "shop", "price", 2);
+
+    run(node, "SELECT 1; DEL a:2");
+    let dry = said("missing match a:* --db 1 --dry-run");
+    assert_eq!(dry.lines().count(), 3, "{dry}");
+    assert!(dry.contains("Would write \"a:2\" in database 1"), "{dry}");
+    assert!(
+        dry.contains("Skipped \"a:1\" in database 1: it exists"),
+        "{dry}"
+    );
+    let mut other = node.wire();
+    other.say("AUTH other o");
+    assert!(other.say("DYNAMO.BACKUP").field("keys").items().is_empty());
+    said("replace --dry-run");
+    assert_eq!(values(), ["nnn", "nnnn"]);
+
+    for refused in ["match theirs", "match shared", "--db 2", "match nothing"] {
+        fails(
+            node,
+            &format!("restore b replace {refused} {TEAM}"),
+            "no key matches",
+        );
+    }
+    fails(node, &format!("restore b {TEAM}"), "NOPERM");
+    fails(node, "restore b replace --db 16", "out of range");
+    assert_eq!(
+        said(&format!("replace {TEAM}")),
+        "Skipped \"shared\" in database 1: this user may not write it\n\
+         Left out, since this user may not change them: users, settings, functions, indexes\n"
+    );
+    assert_eq!(values(), ["oonn", "nnnn"]);
+    said("replace --db 2");
+    assert_eq!(values(), ["oonn", "oooo"]);
+    assert_eq!(node.wire().say("FCALL price 0").int(), 2);
+    let history = text(&succeeds(node, "events").stdout);
+    assert!(
+        history.contains("Restore of b began (replacing keys), by team at 127.0.0.1:"),
+        "{history}"
+    );
+    assert!(!history.contains("missing keys"), "{history}");
 }
 
 #[test]

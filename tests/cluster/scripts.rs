@@ -400,3 +400,58 @@ fn a_script_that_is_killed_in_a_round_ends_once_and_the_others_run() {
     counts.sort_unstable();
     assert_eq!(counts, Vec::from_iter(2..=10));
 }
+
+/// The script's node holds none of the other client's locks, or the script holds more keys than it has read.
+#[test]
+fn a_long_script_across_coordinators_gives_busy_on_every_node_and_can_be_killed() {
+    let cluster = Cluster::of(5, &["--busy-reply-threshold", "100"]);
+    let keys = Vec::from_iter((0..20).map(|n| format!("key:{n}")));
+    for start in [
+        "redis.call('KEYS', 'none*')",
+        "for n = 0, 19 do redis.call('GET', 'key:' .. n) end",
+        "for n = 0, 19 do redis.call('GET', 'key:' .. n) end local at = 'link' while at do at = redis.call('GET', at) end",
+    ] {
+        let chain = "local at = 'link' for n = 1, 30 do redis.call('SET', at, at .. 'x') at = at .. 'x' end";
+        let mut caught = cluster.nodes[0].wire();
+        assert_eq!(caught.call(&["EVAL", chain, "0"]), Value::Nil);
+        let script = format!("{start} redis.log(redis.LOG_WARNING, 'looping') while true do end");
+        caught.send(&request(&["EVAL", &script, "0"])).unwrap();
+        for (key, node) in keys.iter().zip(cluster.nodes.iter().cycle()) {
+            let mut wire = node.wire();
+            eventually("a write is refused", || {
+                match wire.call(&["SET", key, "1"]) {
+                    Value::Error(said) => {
+                        assert!(said.starts_with("BUSY Redis is busy"), "{start}: {said}");
+                        true
+                    }
+                    _ => false,
+                }
+            });
+        }
+        let mut wire = cluster.nodes[1].wire();
+        assert_eq!(wire.say("SCRIPT KILL"), "OK".into());
+        assert!(caught.read().unwrap().error().contains("killed by user"));
+        eventually("writes go on", || wire.say("SET key:0 1") == "OK".into());
+    }
+    assert_eq!(lines_with(&cluster, "looping"), 3);
+}
+
+fn lines_with(cluster: &Cluster, text: &str) -> usize {
+    let count = |node: &Node| node.log().matches(text).count();
+    cluster.nodes.iter().map(count).sum()
+}
+
+#[test]
+fn a_script_logs_once_and_nothing_about_rows_that_were_not_fetched() {
+    let cluster = Cluster::of(5, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    assert_eq!(wire.say("MSET a 1 b 1 c 1 d 1 e 1 f 1 g 1"), "OK".into());
+    let script = "redis.log(redis.LOG_WARNING, 'begins') \
+        for key in ('abcdefg'):gmatch('.') do \
+        if not redis.call('GET', key) then redis.log(redis.LOG_WARNING, 'lacks') end end \
+        redis.log(redis.LOG_WARNING, 'finishes')";
+    assert_eq!(wire.call(&["EVAL", script, "0"]), Value::Nil);
+    eventually("it has logged", || lines_with(&cluster, "finishes") > 0);
+    let counts = ["begins", "lacks", "finishes"].map(|it| lines_with(&cluster, it));
+    assert_eq!(counts, [1, 0, 1]);
+}

@@ -6,6 +6,7 @@ use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store
 
 use super::backup::{copy, wait_for_backup};
 use super::process::{Cluster, SPREAD, eventually};
+use super::search_queries::flat;
 use super::wire::{Value, Wire, request};
 
 const WORDS: &[&str] = &["--partitions", "8", SPREAD[0], SPREAD[1]];
@@ -192,10 +193,10 @@ fn the_scrub_rebuilds_an_index_that_lacks_a_posting() {
     assert!(node.terminate().success());
     let store = DiskStore::open(&node.dir, DiskOptions::default()).unwrap();
     let rows = store.range(Space::Search, b"x", b"y", 10_000).unwrap();
-    // After the number of the index: `p`, the number of the field, and the tag.
+    // After the number of the index: `t`, the number of the field, and the tag.
     let (posting, _) = rows
         .into_iter()
-        .find(|(row, _)| row[9..].starts_with(b"p\0\0t7\0"))
+        .find(|(row, _)| row[9..] == *b"t\0\0t7")
         .unwrap();
     store
         .write(
@@ -333,4 +334,130 @@ fn equal_results_keep_the_order_of_a_pipeline_a_transaction_and_a_script() {
             "{nodes} nodes"
         );
     }
+}
+
+/// Returns the replies of a transaction, whose commands are separated by semicolons.
+fn transaction(wire: &mut Wire, lines: &str) -> Vec<String> {
+    ok(wire, "MULTI");
+    lines
+        .split("; ")
+        .for_each(|line| assert_eq!(wire.say(line), "QUEUED".into(), "{line}"));
+    wire.say("EXEC").items().iter().map(flat).collect()
+}
+
+#[test]
+fn a_search_in_a_script_or_transaction_sees_the_writes_before_it_and_none_after() {
+    const CLAIM: &str = "local claimed = {}
+        for i = 1, 4 do
+            claimed[i] = redis.call('FT.SEARCH', 'current', '@tag:{t7}', 'NOCONTENT', 'LIMIT', 0, 1)[2]
+            if claimed[i] then redis.call('HSET', claimed[i], 'tag', 'taken', 'at', table.concat(redis.call('TIME'))) end
+        end
+        return {claimed, #redis.call('FT.SEARCH', 'docs', '@tag:{tak*}')}";
+    for nodes in [1, 3] {
+        let (_cluster, mut wire) = indexed(nodes);
+        assert_eq!(
+            flat(&wire.call(&["EVAL", CLAIM, "0"])),
+            "doc:7 doc:17 doc:27 7"
+        );
+        let replies = transaction(
+            &mut wire,
+            "FT.SEARCH docs @tag:{t1} NOCONTENT; DEL doc:1; SET doc:11 x; RENAME doc:2 doc:new; HSET doc:new tag t1; \
+             FT.SEARCH docs @tag:{t1}; FT.AGGREGATE docs @tag:{t1|t2} GROUPBY 0 REDUCE COUNT 0 AS n; \
+             FLUSHDB; HSET doc:0 tag last; FT.TAGVALS docs tag; DEL doc:0",
+        );
+        assert_eq!(
+            [0, 5, 6, 9].map(|at| &replies[at][..]),
+            [
+                "3 doc:1 doc:11 doc:21",
+                "2 doc:21 tag t1 n 21 doc:new tag t1 n 2",
+                "1 n 4",
+                "last"
+            ]
+        );
+        let replies = transaction(
+            &mut wire,
+            &format!("{CREATE}; HSET doc:1 tag t; FT.SEARCH docs * NOCONTENT; DEL x"),
+        );
+        assert_eq!(replies[2], "1 doc:1");
+    }
+}
+
+#[test]
+fn the_vectors_of_a_step_that_has_not_committed_stay_out_of_other_searches() {
+    const NEAREST: &str =
+        "FT.SEARCH v *=>[KNN,1,@v,$to] RETURN 1 $.name DIALECT 2 PARAMS 2 to \x01";
+    let (_cluster, mut wire) = indexed(1);
+    ok(
+        &mut wire,
+        "FT.CREATE v ON JSON SCHEMA $.v AS v VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC L2",
+    );
+    ok(&mut wire, r#"JSON.SET a $ {"v":[5],"name":"first"}"#);
+    let replies = transaction(
+        &mut wire,
+        &format!(r#"JSON.SET b $ {{"v":[1],"name":"second"}}; {NEAREST}; JSON.SET b $.v [9]"#),
+    );
+    assert_eq!(replies[1], "1 b $.name second");
+    assert_eq!(flat(&wire.say(NEAREST)), "1 a $.name first");
+}
+
+#[test]
+fn a_cursor_reads_its_documents_when_their_page_is_asked_for() {
+    let (_cluster, mut wire) = indexed(3);
+    let first = wire.say("FT.AGGREGATE docs * LOAD 1 @n SORTBY 2 @n DESC LIMIT 1 12 FILTER @n%2==0 WITHCURSOR COUNT 2");
+    let next = format!("FT.CURSOR READ docs {}", first.items()[1].int());
+    assert_eq!(flat(&first.items()[0]), "2 n 8 n 6");
+    assert_eq!(
+        flat(&wire.say(&format!("{next} COUNT 100"))),
+        "4 n 4 n 28 n 26 n 24 0"
+    );
+
+    let first =
+        wire.say("FT.AGGREGATE docs @tag:{t7|t8} LOAD 1 @n FILTER @n!=8 WITHCURSOR COUNT 1");
+    assert_eq!(flat(&first.items()[0]), "1 n 7");
+    let next = format!("FT.CURSOR READ docs {} COUNT 5", first.items()[1].int());
+    wire.say("HSET doc:18 n changed");
+    wire.say("HSET doc:27 tag other");
+    ok(&mut wire, "FT.ALTER docs SCHEMA ADD more TAG");
+    assert_eq!(flat(&wire.say(&next)), "3 n 17 n changed n 28 0");
+}
+
+#[test]
+fn each_index_has_its_own_cursors_which_end_with_it() {
+    let (_cluster, mut wire) = indexed(1);
+    ok(&mut wire, "FT.CREATE other NOOFFSETS SCHEMA tag TAG");
+    let open = |index| format!("FT.AGGREGATE {index} * WITHCURSOR COUNT 1");
+    (0..128).for_each(|_| assert!(!wire.say(&open("docs")).is_error()));
+    refused(&mut wire, &open("docs"), "SEARCH_LIMIT_OVER");
+    assert!(!wire.say(&open("other")).is_error());
+    ok(&mut wire, "FT.DROPINDEX docs");
+    let info = wire.say("FT.INFO other");
+    assert_eq!(info.field("cursor_stats").field("global_total").int(), 1);
+    assert_eq!(flat(info.field("index_options")), "NOOFFSETS NOHL");
+    // Some clients read by position. These are the places in Redis 8.8.
+    assert_eq!(
+        [46, 58, 60, 66].map(|at| info.items()[at].text()),
+        [
+            "hash_indexing_failures",
+            "gc_stats",
+            "cursor_stats",
+            "field statistics"
+        ]
+    );
+}
+
+#[test]
+fn writers_of_documents_wait_for_the_indexer() {
+    let cluster = Cluster::of(1, WORDS);
+    let (node, mut wire) = (&cluster.nodes[0], cluster.nodes[0].wire());
+    ok(&mut wire, "FT.CREATE docs SCHEMA body TEXT");
+    let body = String::from_iter((0..20).map(|n| format!("word{n} ")));
+    let write = |n: usize| request(&["HSET", &format!("doc:{n}"), "body", &body]);
+    wire.pipeline(&Vec::from_iter((0..8_000).map(write)));
+    let backlog = node.figure("redynamo_search_backlog");
+    assert!(backlog < 4_500, "{backlog}");
+    assert_eq!(
+        wire.say("FT.SEARCH docs word7 LIMIT 0 0").items()[0].int(),
+        8_000
+    );
+    assert_eq!(wire.say("FT.INFO docs").field("backlog").int(), 0);
 }

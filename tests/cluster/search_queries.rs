@@ -26,6 +26,13 @@ const QUERIES: &[(&str, &str)] = &[
     ("-quick", "bd"),
     ("-brown quick", "c"),
     ("quick ~brown", "ac"),
+    ("@title:running quick", "a"),
+    ("@title:running qui*", ""),
+    ("-brown qui*", "bcd"),
+    ("--brown", "a"),
+    ("$mail", "d"),
+    ("\"$fox\"", ""),
+    ("@tags:{$dash*}", "c"),
     ("qui*", "ac"),
     ("q*", ""),
     ("*own", "a"),
@@ -69,13 +76,17 @@ const AGGREGATIONS: &[(&str, &str)] = &[
         "LOAD 1 @tags FILTER exists(@tags) APPLY split(lower(@tags)) AS t GROUPBY 1 @t REDUCE COUNT 0 AS n SORTBY 2 @n DESC MAX 1",
         "3 t red n 2",
     ),
+    (
+        "APPLY split('') AS t GROUPBY 1 @t REDUCE COUNT 0 AS n APPLY exists(@t) AS t",
+        "1 t 0 n 4",
+    ),
 ];
 
 fn blob(floats: &[f32]) -> Vec<u8> {
     floats.iter().flat_map(|it| it.to_le_bytes()).collect()
 }
 
-fn flat(value: &Value) -> String {
+pub fn flat(value: &Value) -> String {
     match value {
         Value::Many(items) => Vec::from_iter(items.iter().map(flat)).join(" "),
         other => other.text(),
@@ -109,7 +120,9 @@ fn filled(nodes: usize) -> (Cluster, Wire) {
 }
 
 fn search(wire: &mut Wire, query: &[u8], options: &str) -> Value {
-    let options = format!("DIALECT 2 {options} PARAMS 6 tag red zero 0 origin \0\0\0\0\0\0\0\0");
+    let options = format!(
+        "DIALECT 2 {options} PARAMS 10 mail e\\-mail dash a\\- tag red zero 0 origin \0\0\0\0\0\0\0\0"
+    );
     let options = options.split_whitespace().map(str::as_bytes);
     wire.call(&Vec::from_iter(
         [b"FT.SEARCH", &b"i"[..], query].into_iter().chain(options),
@@ -132,7 +145,16 @@ fn queries_and_aggregations_have_the_same_answers_on_one_node_and_on_three_coord
             assert_eq!(keys(&mut wire, query, ""), *due, "{query}");
         }
         assert_eq!(keys(&mut wire, "-brown quick", "DIALECT 1"), "bcd");
-        assert_eq!(keys(&mut wire, "run", "VERBATIM"), "");
+        for (query, options, due) in [
+            ("run", "VERBATIM", ""),
+            ("fox", "INFIELDS 0", "ac"),
+            ("-brown \"quick fox\"", "DIALECT 1", "c"),
+            ("fox ~dogs -brown", "DIALECT 1", "ac"),
+            ("@title:running the fox", "DIALECT 1", "a"),
+            ("@title:running quick fox", "DIALECT 1", ""),
+        ] {
+            assert_eq!(keys(&mut wire, query, options), due, "{query}");
+        }
         for (query, options, due) in [
             ("*", "SORTBY title DESC NOCONTENT", "4 a c b d"),
             (
@@ -247,11 +269,17 @@ fn a_wrong_or_oversized_query_gets_an_error_that_names_the_cause() {
         ),
         ("*", "SORTBY nothing", "Property `nothing` not loaded"),
         ("*", "LIMIT 0 1000001", "LIMIT exceeds maximum of 1000000"),
-        ("*", "HIGHLIGHT", "HIGHLIGHT is not supported"),
+        ("*", "EXPLAINSCORE", "EXPLAINSCORE is not supported"),
+        ("*", "SUMMARIZE LEN x", "Bad arguments for SUMMARIZE"),
+        (
+            "*",
+            "SUMMARIZE FIELDS 1 nothing",
+            "No such property `nothing`",
+        ),
         (
             &"(".repeat(100_000),
             "",
-            "depth of the query exceeds maximum of 64",
+            "depth of the query exceeds maximum of 256",
         ),
         (
             &"x ".repeat(100_000),
@@ -286,7 +314,13 @@ fn unusual_documents_neither_stop_the_indexer_nor_match_wrongly() {
         "1 x"
     );
     wire.call(&["HSET", "long", "body", &"x".repeat(9 << 20)]);
-    wire.call(&["HSET", "many", "tags", &"x,".repeat(100_001)]);
+    wire.call(&[
+        "HSET",
+        "many",
+        "tags",
+        &String::from_iter((0..100_001).map(|n| format!("{n},"))),
+    ]);
+    wire.call(&["HSET", "same", "tags", &"x,".repeat(100_001)]);
     assert_eq!(
         wire.say("FT.INFO i").field("hash_indexing_failures").int(),
         3
@@ -344,7 +378,12 @@ fn mutated_queries_stages_and_definitions_are_answered_without_a_panic() {
             _ => search(
                 &mut wire,
                 &mutated(&mut rng, &queries),
-                ["", "DIALECT 1", "SCORER TFIDF SLOP 1"][turn % 3],
+                [
+                    "",
+                    "DIALECT 1",
+                    "SCORER TFIDF SLOP 1",
+                    "HIGHLIGHT SUMMARIZE LEN 2",
+                ][turn % 4],
             ),
         };
         accepted += usize::from(!reply.is_error());
@@ -368,4 +407,197 @@ fn equal_results_keep_the_order_of_their_last_writes_within_a_millisecond() {
         let found = wire.say("FT.SEARCH i * NOCONTENT");
         assert_eq!(found.items()[1..], ["c", "b", "a"].map(Value::from));
     }
+}
+
+#[test]
+fn clauses_nest_as_deeply_as_in_redis() {
+    let (_cluster, mut wire) = filled(1);
+    let in_pairs = (1..250).fold("@tags:{red}".to_owned(), |all, n| {
+        format!("({all} | @tags:{{n{n}}})")
+    });
+    assert_eq!(keys(&mut wire, &in_pairs, ""), "ab");
+    let alternating = (1..255).fold("fox".to_owned(), |all, n| {
+        format!("({all} {})", ["| owl", "quick"][n % 2])
+    });
+    for options in ["", "DIALECT 1", "SCORER TFIDF"] {
+        assert_eq!(keys(&mut wire, &alternating, options), "ac");
+    }
+}
+
+#[test]
+fn stems_do_not_count_towards_the_limit_of_different_words() {
+    let (_cluster, mut wire) = filled(1);
+    let letter = |n: usize| char::from(b"bcdfghjklmnpqrtvwxz"[n % 19]);
+    let word = |n: usize| {
+        format!(
+            "a{}s ",
+            String::from_iter([1, 19, 361, 6_859].map(|it| letter(n / it)))
+        )
+    };
+    wire.call(&[
+        "HSET",
+        "z",
+        "body",
+        &String::from_iter((0..51_000).map(word)),
+    ]);
+    assert_eq!(keys(&mut wire, "acbbb", ""), "z");
+}
+
+#[test]
+fn the_stages_of_dialect_3_see_the_first_value_of_a_path() {
+    let (_cluster, mut wire) = filled(3);
+    wire.say("FT.CREATE j ON JSON SCHEMA $..price AS price NUMERIC $colour AS colour TAG");
+    for price in [5, 10, 2] {
+        wire.say(&format!(
+            r#"JSON.SET j{price} $ {{"price":{price},"part":{{"price":1}},"colour":"red"}}"#
+        ));
+    }
+    for (stages, due) in [
+        (
+            "GROUPBY 1 @colour REDUCE SUM 1 @price AS sum REDUCE MAX 1 @price AS most",
+            r#"1 colour ["red"] sum 17 most 10"#,
+        ),
+        (
+            "FILTER @price>7&&@colour=='red' APPLY @price*2 AS colour",
+            "1 price [10,1] colour 20",
+        ),
+        (
+            "SORTBY 2 @price ASC MAX 2 APPLY upper(@colour) AS colour",
+            "3 price [2,1] colour RED price [5,1] colour RED",
+        ),
+    ] {
+        let reply = wire.say(&format!(
+            "FT.AGGREGATE j @colour:{{red}} LOAD 2 @price @colour {stages} DIALECT 3"
+        ));
+        assert_eq!(flat(&reply), due, "{stages}");
+    }
+    let unloaded = wire.say("FT.AGGREGATE j * FILTER @price==5 GROUPBY 1 @price DIALECT 3");
+    assert_eq!(flat(&unloaded), "1 price [5,1]");
+}
+
+#[test]
+fn a_filter_decides_which_documents_an_index_has() {
+    let (_cluster, mut wire) = filled(3);
+    assert_eq!(wire.say("FT.CREATE f FILTER @w>=0&&@__key!='c'||@body=='quick' SCORE_FIELD rank SCHEMA weight AS w TAG"), "OK".into());
+    assert_eq!(flat(&wire.say("FT.SEARCH f * NOCONTENT")), "1 b");
+    wire.say("HSET a weight 1");
+    wire.say("HSET b weight -1");
+    wire.say("HSET z body quick rank 0.5");
+    assert_eq!(
+        flat(&wire.say("FT.SEARCH f * RETURN 2 w rank")),
+        "2 a w 1 z "
+    );
+}
+
+#[test]
+fn matches_are_highlighted_and_summarized() {
+    let (_cluster, mut wire) = filled(3);
+    let filler = "one two three four five six seven eight nine ten";
+    wire.call(&[
+        "HSET",
+        "z",
+        "title",
+        filler,
+        "body",
+        &format!("{filler} Owls,  hunting. {filler} owl {filler}"),
+    ]);
+    for (query, options, due) in [
+        (
+            "run",
+            "HIGHLIGHT RETURN 2 title body SORTBY title DESC",
+            "2 a title <b>Running</b> body the quick brown fox b title dogs body It <b>runs</b>.",
+        ),
+        (
+            "qui* -brown",
+            "HIGHLIGHT FIELDS 1 title TAGS [ ] RETURN 2 title tags",
+            "1 c title [Quick], the fox! tags a-b",
+        ),
+        (
+            "owl hunt",
+            "SUMMARIZE FIELDS 1 body LEN 4 SEPARATOR | HIGHLIGHT TAGS [ ] RETURN 1 body",
+            "1 z body nine ten [Owls], [hunting]. one two|nine ten [owl] one two|",
+        ),
+        (
+            "owl hunt",
+            "SUMMARIZE FRAGS 1 LEN 2 RETURN 2 title body",
+            "1 z title one two three body ten Owls, hunting. one... ",
+        ),
+    ] {
+        assert_eq!(
+            flat(&search(&mut wire, query.as_bytes(), options)),
+            due,
+            "{options}"
+        );
+    }
+}
+
+#[test]
+fn a_hybrid_search_fuses_two_rankings() {
+    let (_cluster, mut wire) = filled(3);
+    let tagged = wire.say("FT.HYBRID i SEARCH @tags:{a\\-b} YIELD_SCORE_AS s VSIM @v $o KNN 2 K 1 LOAD 0 PARAMS 2 o \0\0\0\0\0\0\0\0");
+    assert_eq!(flat(tagged.field("results")).trim(), "s 0");
+    // By words the order is c, a; by distance it is a, b, c.
+    for (options, due) in [
+        (
+            "COMBINE RRF 2 CONSTANT 1",
+            "3 __key a __score 0.833333333333 __key c __score 0.75 __key b __score 0.333333333333",
+        ),
+        (
+            "KNN 2 K 1 FILTER @weight:[0] YIELD_SCORE_AS near COMBINE LINEAR 6 ALPHA 0 BETA 2 YIELD_SCORE_AS all LIMIT 0 1",
+            "3 __key b near 0.5 all 1",
+        ),
+        (
+            "RANGE 2 RADIUS 1 COMBINE RRF 2 WINDOW 1 LOAD 1 @weight SORTBY 2 @weight DESC",
+            "2 weight 2 weight -1.5",
+        ),
+        ("GROUPBY 0 REDUCE SUM 1 @weight AS sum", "1 sum 0.5"),
+    ] {
+        let reply = wire.say(&format!(
+            "FT.HYBRID i SEARCH fox VSIM @v $origin {options} PARAMS 2 origin \0\0\0\0\0\0\0\0"
+        ));
+        assert!(!reply.is_error(), "{options}: {reply:?}");
+        assert_eq!(
+            ["total_results", "results"]
+                .map(|it| flat(reply.field(it)))
+                .join(" "),
+            due,
+            "{options}"
+        );
+    }
+}
+
+#[test]
+fn an_explanation_shows_the_tree_of_a_query_in_the_default_dialect() {
+    let (cluster, mut wire) = filled(3);
+    let explain = |wire: &mut Wire, query: &str| wire.call(&["FT.EXPLAIN", "i", query]).text();
+    assert_eq!(
+        explain(&mut wire, "@title:runs (-@weight:[(1 inf] | @tags:{a|bc*})"),
+        "INTERSECT {\n  @title:UNION {\n    @title:runs\n    @title:+run(expanded)\n    @title:run(expanded)\n  }\n  NOT{\n    UNION {\n      \
+         NUMERIC {1.000000 < @weight <= inf}\n      TAG:@tags {\n        a\n        PREFIX{bc*}\n      }\n    }\n  }\n}\n"
+    );
+    let mut other = cluster.nodes[2].wire();
+    for (dialect, outermost, found) in [(2, "UNION {", 2), (1, "INTERSECT {", 1)] {
+        assert_eq!(
+            wire.say(&format!("FT.CONFIG SET default_dialect {dialect}")),
+            "OK".into()
+        );
+        assert_eq!(
+            flat(&other.say("FT.CONFIG GET DEFAULT_DIALECT")),
+            format!("DEFAULT_DIALECT {dialect}")
+        );
+        assert_eq!(
+            explain(&mut other, "qui* bro* | dogs").lines().next(),
+            Some(outermost)
+        );
+        assert_eq!(
+            other.call(&["FT.SEARCH", "i", "qui* bro* | dogs"]).items()[0].int(),
+            found
+        );
+    }
+    assert!(
+        wire.say("FT.CONFIG SET MINPREFIX 1")
+            .error()
+            .contains("not supported")
+    );
+    assert!(wire.say("FT.CONFIG SET DEFAULT_DIALECT 5").is_error());
 }

@@ -18,7 +18,7 @@ use super::wire::{Value, Wire, request};
 
 const SMALL: [&str; 2] = ["--partitions", "16"];
 
-fn info(node: &Node, name: &str) -> String {
+pub fn info(node: &Node, name: &str) -> String {
     let (info, prefix) = (node.wire().say("INFO redynamo").text(), format!("{name}:"));
     let value = info.lines().find_map(|line| line.strip_prefix(&prefix));
     value.unwrap().to_owned()
@@ -67,7 +67,7 @@ impl Drop for Raise<'_> {
 }
 
 /// Runs `background` again and again until `work` returns.
-fn beside(mut background: impl FnMut() + Send, work: impl FnOnce()) {
+pub fn beside(mut background: impl FnMut() + Send, work: impl FnOnce()) {
     let is_done = AtomicBool::new(false);
     scope(|threads| {
         threads.spawn(|| {
@@ -367,6 +367,18 @@ fn many_slow_scripts_cause_no_election_and_no_error() {
     assert_eq!(coordinators(&cluster.nodes[2]), ["node-1"]);
 }
 
+/// Writes to its log still succeed, but the first command of a database needs a fence on disk.
+#[test]
+#[ignore = "needs strace"]
+fn a_coordinator_whose_syncs_hang_is_replaced_without_an_error() {
+    let cluster = three(&["--io-threads", "2"]);
+    let _hanging = Injection::into(cluster.nodes[0].pid(), SYNCS, HANGS, &[]);
+    let mut wire = cluster.nodes[2].wire();
+    assert_eq!(wire.say("SELECT 5"), "OK".into());
+    assert_eq!(wire.say("INCR visits"), Value::Int(1));
+    assert_eq!(info(&cluster.nodes[0], "sick"), "stalled-disk");
+}
+
 /// All nodes answer pings and count in quorums, but no takeover can be synced to a majority of the disks.
 #[test]
 #[ignore = "needs strace"]
@@ -457,6 +469,8 @@ fn a_single_node_serves_again_once_its_dead_first_joiner_is_removed() {
     assert!(is_done, "{said}");
     assert_eq!(first.wire().say("SET after x"), "OK".into());
     assert_eq!(first.wire().say("GET before"), "x".into());
+    first.kill();
+    assert_eq!(first.serve().wire().say("GET after"), "x".into());
 }
 
 mod long {

@@ -168,6 +168,20 @@ fn another_node_can_be_stopped_safely_once_the_wait_subcommand_returns() {
     eventually("the other two serve", || {
         successes(&third, "SET KEY v") == PARTITIONS
     });
+
+    // A join needs every member, so this one cannot end yet.
+    let mut fourth = Node::new(nodes[0].dir.parent().unwrap(), "node-4", &["--join", &seed]);
+    fourth.start();
+    eventually("the new node lacks only its share", || {
+        let (is_done, said) = tool(&fourth, &["wait", "0"]);
+        assert!(!is_done, "{said}");
+        said.contains("does not own its share of the data yet: node-1 is unreachable")
+    });
+    nodes[0].start();
+    order(&fourth, "wait");
+    let info = fourth.wire().say("INFO redynamo").text();
+    let share = format!("partitions_owned:{}\r", PARTITIONS * 3 / 4);
+    assert!(info.contains(&share), "{info}");
 }
 
 #[test]

@@ -121,6 +121,7 @@ impl Program {
             port: 1,
             cluster_port: 0,
             tls_port: 0,
+            sentinel: None,
             peer_port: port,
             zone: "default".into(),
             weight: 1,

@@ -138,13 +138,11 @@ fn a_script_lists_and_flushes_while_stand_ins_serve_a_part_of_the_database() {
     eventually("all keys are listed", || {
         eval(&mut wire, "return #redis.call('KEYS', '*')") == Value::Int(40)
     });
-    assert_eq!(
-        eval(
-            &mut wire,
-            "redis.call('FLUSHDB') return redis.call('SET', 'new', 1)"
-        ),
-        "OK".into()
-    );
+    let script = "redis.call('FLUSHDB') return redis.call('SET', 'new', 1)";
+    assert!(eval(&mut wire, script).is_error());
+    assert_eq!(wire.say("KEYS *").items().len(), 40);
+    run(&mut wire, &["DYNAMO.QUORUM STRICT no"]);
+    assert_eq!(eval(&mut wire, script), "OK".into());
     assert_eq!(wire.say("KEYS *").items(), ["new".into()]);
 }
 

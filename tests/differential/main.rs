@@ -11,6 +11,7 @@ mod calls;
 mod connections;
 mod differences;
 mod documented;
+mod evaluations;
 mod everyday;
 mod fuzz;
 mod newer;
@@ -21,6 +22,7 @@ mod servers;
 mod sessions;
 mod tables;
 mod wire;
+mod woken;
 
 use bytes::{Bytes, BytesMut};
 use redynamo::commands::transactions::Multi;

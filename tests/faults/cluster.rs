@@ -191,11 +191,11 @@ impl Cluster {
             .collect()
     }
 
-    /// Reads the remaining elements of a queue in the strict-quorum database.
+    /// Reads the remaining elements of a queue.
     pub fn queue(&self, node: usize, key: &Bytes) -> Result<Vec<Bytes>, String> {
         let wire = self.nodes[node].wire(TIMEOUT);
         let left = wire.and_then(|mut wire| {
-            wire.try_call(&["SELECT", STRICT_DATABASE])?;
+            wire.try_call(&["SELECT", if is_strict(key) { STRICT_DATABASE } else { "0" }])?;
             wire.try_call(&[b"LRANGE", key.as_ref(), b"0", b"-1"])
         });
         match left.map_err(|error| error.to_string())? {
@@ -236,7 +236,7 @@ impl Cluster {
 
 /// Returns whether a key belongs to the strict-quorum database.
 fn is_strict(key: &Bytes) -> bool {
-    matches!(key.first(), Some(b'd' | b'l' | b'n'))
+    matches!(key.first(), Some(b'd' | b'l' | b'n' | b'q'))
 }
 
 /// Parses a `DYNAMO.GET` reply into its causal context and values.

@@ -116,7 +116,7 @@ fn nothing_is_lost_in_a_network_partition_if_clients_merge_siblings_or_use_count
     within(
         "experiment::nothing_is_lost_in_a_network_partition_if_clients_merge_siblings_or_use_counters",
         |dir| {
-            let mut cluster = Cluster::of(NODES, 0, dir, &[]);
+            let mut cluster = Cluster::of(NODES, 0, dir, &["--sloppy-databases", "all"]);
             let outcomes = run(&mut cluster, dir);
             outcomes.iter().for_each(Outcomes::report);
             let [lww, siblings, counter] = &outcomes[..] else {

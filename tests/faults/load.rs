@@ -1,5 +1,5 @@
 //! The client workload: registers updated with causal contexts, plain keys and counters. Under strict quorums it also uses logs,
-//! queues and locks, which must behave as on a single Redis.
+//! queues and locks, which must behave as on a single Redis. So must the numbers, queues and locks of clients in the default mode.
 //!
 //! A key's first letter identifies its workload, and selects its final check in `check`.
 
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use simulator::history::{Deed, Outcome};
 
 use super::client::{Client, Told};
-use super::cluster::held;
+use super::cluster::{STRICT_DATABASE, held};
 use super::logbook::Phase;
 use super::queue::HandedOut;
 use super::wire::Value;
@@ -27,22 +27,34 @@ const QUEUES: u64 = 3;
 /// The mean pause between a client's commands.
 const PACE_MS: u64 = 40;
 
-/// The lock in use. A lock whose holder is unknown is abandoned for the next.
-static LOCK: AtomicU64 = AtomicU64::new(0);
+/// The locks in use: an even one in the default mode, and an odd one in the strict database. A lock whose holder is unknown is
+/// abandoned for the next.
+static LOCKS: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(1)];
+
+/// What a client lets stand-ins serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    Sloppy,
+    Default,
+    Strict,
+}
 
 /// A client that runs random workload operations.
 pub struct Worker {
     pub client: Client,
-    /// Whether the client uses the strict-quorum database.
-    pub strict: bool,
+    mode: Mode,
     written: u64,
 }
 
 impl Worker {
-    pub fn new(client: Client, strict: bool) -> Worker {
+    pub fn new(client: Client, mode: Mode) -> Worker {
         Worker {
-            client,
-            strict,
+            client: match mode {
+                Mode::Sloppy => client.greeting(&["DYNAMO.QUORUM", "STRICT", "no"]),
+                Mode::Default => client,
+                Mode::Strict => client.greeting(&["SELECT", STRICT_DATABASE]),
+            },
+            mode,
             written: 0,
         }
     }
@@ -77,16 +89,19 @@ impl Worker {
         let register = some(REGISTERS);
         let own = some(OWN);
         let counter = some(COUNTERS);
-        match (self.strict, kind) {
-            (false, 0..=2) => self.add(format!("a{round}-{set}").into()),
-            (false, 3..=6) => self.change(format!("r{round}-{register}").into()),
-            (false, 7..=8) => self.write(format!("s{mine}-{own}").into()),
-            (false, _) => self.count(format!("c{counter}").into()),
-            (true, 0..=2) => self.write_read_or_delete(format!("d{mine}-{own}").into()),
-            (true, 3) => self.append(format!("l{mine}-{round}").into()),
-            (true, 4) => self.take_a_number(format!("n{counter}").into()),
-            (true, 5..=6) => self.push_or_pop(format!("q{}", counter % QUEUES).into()),
-            (true, _) => self.lock(),
+        match (self.mode, kind) {
+            (Mode::Sloppy, 0..=2) => self.add(format!("a{round}-{set}").into()),
+            (Mode::Sloppy, 3..=6) => self.change(format!("r{round}-{register}").into()),
+            (Mode::Sloppy, 7..=8) => self.write(format!("s{mine}-{own}").into()),
+            (Mode::Sloppy, _) => self.count(format!("c{counter}").into()),
+            (Mode::Strict, 0..=2) => self.write_read_or_delete(format!("d{mine}-{own}").into()),
+            (Mode::Strict, 3) => self.append(format!("l{mine}-{round}").into()),
+            (Mode::Strict, 4) => self.take_a_number(format!("n{counter}").into()),
+            (Mode::Strict, 5..=6) => self.push_or_pop(format!("q{}", counter % QUEUES).into()),
+            (Mode::Default, 0) => self.write(format!("s{mine}-{own}").into()),
+            (Mode::Default, 1) => self.take_a_number(format!("cn{counter}").into()),
+            (Mode::Default, 2..=6) => self.push_or_pop(format!("j{counter}").into()),
+            _ => self.lock(),
         }
     }
 
@@ -218,7 +233,12 @@ impl Worker {
     fn push_or_pop(&mut self, key: Bytes) {
         if self.client.rng.chance(0.5) {
             let word = self.word();
-            if let Told::Answer(_) = self.client.send("strict", &[&b"RPUSH"[..], &key, &word]) {
+            let kind = if self.mode == Mode::Strict {
+                "strict"
+            } else {
+                "push"
+            };
+            if let Told::Answer(_) = self.client.send(kind, &[&b"RPUSH"[..], &key, &word]) {
                 self.client.book.handed_out().pushed(&key, word);
             }
             return;
@@ -240,11 +260,12 @@ impl Worker {
     /// Takes a lock, holds it briefly and releases it. After an unknown outcome the lock is
     /// abandoned for good.
     fn lock(&mut self) {
-        let lock = LOCK.load(Ordering::SeqCst);
+        let in_use = &LOCKS[usize::from(self.mode == Mode::Strict)];
+        let lock = in_use.load(Ordering::SeqCst);
         let key = format!("k{lock}");
         let who = self.client.number.to_string();
         let leave_behind = || {
-            LOCK.fetch_max(lock + 1, Ordering::SeqCst);
+            in_use.fetch_max(lock + 2, Ordering::SeqCst);
         };
         match self.client.send("lock", &["SET", &key, &who, "NX"]) {
             Told::Answer(Value::Nil) | Told::NotDone(_) => return,
@@ -253,7 +274,11 @@ impl Worker {
         }
         sleep(Duration::from_millis(self.client.rng.below(30)));
         self.client.book.unlocks(lock);
-        match self.client.send("lock", &["DEL", &key]) {
+        let release: &[&str] = match self.mode {
+            Mode::Strict => &["DEL", &key],
+            _ => &["DELIFEQ", &key, &who],
+        };
+        match self.client.send("lock", release) {
             Told::Answer(Value::Int(1)) => {}
             Told::Answer(other) => self
                 .client

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! The soak test prints statistics every minute, and stops at the first violation. `REDYNAMO_SEED=n` repeats a fault sequence,
-//! though not its exact timing. `REDYNAMO_SOAK_NODES=n` sets the node count (default 5). A failed run keeps its logs and data,
-//! and prints their location.
+//! though not its exact timing. `REDYNAMO_SOAK_NODES=n` sets the node count (default 5), and
+//! `REDYNAMO_SOAK_FAULTS=Partition,Kill` selects faults. A failed run keeps its logs and data, and prints their location.
 
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 

@@ -19,7 +19,7 @@ use super::client::Client;
 use super::cluster::{Cluster, Held, STRICT_DATABASE};
 use super::damage::StoreFile;
 use super::large::Large;
-use super::load::Worker;
+use super::load::{Mode, Worker};
 use super::logbook::{Counts, Logbook, Phase};
 use super::nemesis::{Fault, Nemesis};
 use super::net::address;
@@ -27,8 +27,8 @@ use super::number;
 use super::old::Old;
 use super::sickness::Sickness;
 
-/// Clients per node, in addition to one strict-quorum client.
-const CLIENTS: usize = 2;
+/// The clients of each node.
+const CLIENTS: [Mode; 4] = [Mode::Sloppy, Mode::Sloppy, Mode::Default, Mode::Strict];
 
 /// Keys that are written at the beginning and never again.
 const KEPT: u64 = 1_000;
@@ -52,6 +52,8 @@ pub const MENU: &[Fault] = &[
     Fault::Partition,
     Fault::Partition,
     Fault::Loss,
+    Fault::LagThenKill,
+    Fault::LagThenKill,
     Fault::Kill,
     Fault::Kill,
     Fault::Kill,
@@ -133,7 +135,12 @@ impl Run {
         let cluster = Cluster::of(nodes, 2, dir, &["--strict-databases", STRICT_DATABASE]);
         let mut rng = Rng::new(seed);
         let book = Arc::new(Logbook::new(dir));
-        let nemesis = Nemesis::new(rng.fork(), MENU, &book);
+        let mut menu = MENU.to_vec();
+        if let Ok(names) = std::env::var("REDYNAMO_SOAK_FAULTS") {
+            menu.retain(|fault| names.split(',').any(|name| format!("{fault:?}") == name));
+            assert!(!menu.is_empty(), "no fault is called {names}");
+        }
+        let nemesis = Nemesis::new(rng.fork(), &menu, &book);
         let old = Old::begin(&cluster, &book);
         let large = Large::begin(&cluster);
         let mut run = Run {
@@ -202,26 +209,16 @@ impl Run {
 
     fn workers(&mut self) -> Vec<Worker> {
         let addresses: Vec<_> = (0..self.cluster.len()).map(address).collect();
-        let mut workers = Vec::new();
-        for number in 0..self.cluster.len() * CLIENTS {
-            workers.push(Worker::new(
+        let modes = CLIENTS
+            .into_iter()
+            .flat_map(|mode| addresses.iter().map(move |_| mode));
+        let worker = |(number, mode)| {
+            Worker::new(
                 Client::new(number, &addresses, self.rng.fork(), &self.book),
-                false,
-            ));
-        }
-        for number in 0..self.cluster.len() {
-            let client = Client::new(
-                number + workers.len(),
-                &addresses,
-                self.rng.fork(),
-                &self.book,
-            );
-            workers.push(Worker::new(
-                client.greeting(&["SELECT", STRICT_DATABASE]),
-                true,
-            ));
-        }
-        workers
+                mode,
+            )
+        };
+        modes.enumerate().map(worker).collect()
     }
 
     fn round(&mut self, clients: usize, end: Instant) {

@@ -18,6 +18,8 @@ use super::sickness::{Sick, Sickness};
 const AT_ONCE: usize = 3;
 /// The maximum number of nodes that are killed, paused or wiped at once, unless the whole cluster is killed.
 const OUT_AT_ONCE: usize = 2;
+/// How many keys are overwritten while a node is made to lag.
+const MISSED_WRITES: usize = 40_000;
 /// The initial replication factor.
 const REPLICAS: usize = 3;
 /// The time in which a node should recover without a restart once its disk has free space.
@@ -28,6 +30,8 @@ pub enum Fault {
     Partition,
     Loss,
     Kill,
+    /// A node misses many writes and returns, and another is killed before it has caught up.
+    LagThenKill,
     Blackout,
     Pause,
     Sick(Sickness),
@@ -283,6 +287,14 @@ impl Nemesis {
                 cluster.nodes[node].kill();
                 Some((vec![Undo::Start(node)], cluster.nodes[node].name.clone()))
             }
+            Fault::LagThenKill => {
+                let &[away, killed, writer] = order.first_chunk().filter(|_| busy.is_empty())?;
+                self.make_lag(cluster, away, writer);
+                let nodes = &mut cluster.nodes;
+                nodes[killed].kill();
+                let told = format!("{}, then {}", nodes[away].name, nodes[killed].name);
+                Some((vec![Undo::Start(killed)], told))
+            }
             Fault::Blackout if busy.is_empty() => {
                 cluster.nodes.iter_mut().for_each(|node| node.kill());
                 Some((
@@ -343,6 +355,24 @@ impl Nemesis {
             }
             Fault::Owners => self.change_layout(cluster, fault, order, amount),
         }
+    }
+
+    /// Pauses node `away` while many keys are overwritten through `writer`. Other faults may make some of these writes fail.
+    fn make_lag(&self, cluster: &Cluster, away: usize, writer: usize) {
+        self.book.set_able(&[], &[]);
+        cluster.nodes[away].pause();
+        sleep(Duration::from_millis(2_500));
+        let end = Instant::now() + Duration::from_secs(4);
+        for first in (0..MISSED_WRITES)
+            .step_by(500)
+            .take_while(|_| Instant::now() < end)
+        {
+            let pairs =
+                String::from_iter((first..first + 500).map(|key| format!(" {{{first}}}{key} 1")));
+            cluster.order(writer, &format!("MSET{pairs}"));
+        }
+        cluster.nodes[away].go_on();
+        sleep(Duration::from_millis(500));
     }
 
     /// Flips a bit in a node's files, and either kills the node or schedules a scrub.

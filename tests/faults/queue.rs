@@ -1,4 +1,4 @@
-//! Checks that under strict quorums no counter value or queue element is returned twice, across all clients and nodes.
+//! Checks that unless quorums are sloppy, no counter value or queue element is returned twice, across all clients and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -33,7 +33,7 @@ use super::list_append::requests::{self, Connection};
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::serializable::{Case, Keys, Run, Shape, is_calm};
 use super::wire::Value;
-use super::{log_if_asked, number, seed_count, simulate};
+use super::{number, seed_count, simulate};
 
 /// How many seeds of each test `.ci/run` runs.
 const SEEDS: u64 = 10;
@@ -73,7 +73,6 @@ fn run_seeds(shape: Shape) {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
     let mut seeds = first..first + seed_count(SEEDS);
     if let Some(seed) = number("REDYNAMO_SEED") {
-        log_if_asked();
         seeds = seed..seed + 1;
     }
     let (left, failed) = (Mutex::new(seeds.clone()), Mutex::new(Vec::new()));

@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep};
 
 use super::campaign::{cpu_time, watchdog};
 use super::scenarios::{config, started};
-use super::{log_if_asked, number, seed_count, simulate};
+use super::{number, seed_count, simulate};
 
 /// How many seeds `.ci/run` runs.
 const SEEDS: u64 = 30;
@@ -80,7 +80,6 @@ struct Tally {
 
 #[test]
 fn no_client_side_cache_keeps_a_stale_value() {
-    log_if_asked();
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
     let count = seed_count(SEEDS);
     let (tally, mut failed) = (Arc::default(), Vec::new());

@@ -15,7 +15,7 @@ use simulator::world::Crash;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::growth::intercept;
-use super::ranked::{Cluster, SLOPPY};
+use super::ranked::{Cluster, PLAIN};
 use super::scenarios::{config, send, started};
 use super::simulate;
 
@@ -245,10 +245,7 @@ fn a_wiped_owner_whose_co_owner_was_removed_joins_quorums_only_after_asking_all_
         let world = &cluster.world;
         let [emptied, removed, stand_in, witness] = [0, 1, 2, 3];
         cluster.kill(removed);
-        assert_eq!(
-            cluster.insist(emptied, SLOPPY, "SET k v").await,
-            Reply::ok()
-        );
+        assert_eq!(cluster.insist(emptied, PLAIN, "SET k v").await, Reply::ok());
         [emptied, witness]
             .into_iter()
             .for_each(|other| cluster.part(other, stand_in, Some(Cut::Refuse)));
@@ -280,10 +277,7 @@ fn a_wiped_owner_whose_co_owner_was_removed_joins_quorums_only_after_asking_all_
         while !counts() {
             sleep(Duration::from_millis(50)).await;
         }
-        assert_eq!(
-            cluster.ask(emptied, SLOPPY, "GET k").await,
-            Reply::bulk("v")
-        );
+        assert_eq!(cluster.ask(emptied, PLAIN, "GET k").await, Reply::bulk("v"));
         world.end();
     });
 }
@@ -308,7 +302,9 @@ fn a_lost_request_holds_up_neither_catch_up_nor_listings_beside_endless_large_wo
         let lose_requests = || {
             let healed = Instant::now() + Duration::from_secs(2);
             intercept(world, move |_, request, send| match request {
-                Request::Command(CommandRequest::Execute { .. }) => send(&request),
+                Request::Command(CommandRequest::Execute { .. } | CommandRequest::Batch { .. }) => {
+                    send(&request)
+                }
                 Request::Sync(_) | Request::Command(_) if Instant::now() < healed => {
                     Box::pin(std::future::pending())
                 }

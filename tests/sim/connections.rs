@@ -94,14 +94,20 @@ impl Findings {
     pub fn of(world: &World) -> Arc<Findings> {
         let findings = Arc::new(Findings::default());
         let seeing = findings.clone();
-        let intercept = move |_,
-                              request: PeerRequest,
-                              send: &dyn Fn(&PeerRequest) -> PendingCall| {
-            if let PeerRequest::Command(CommandRequest::Execute { hops: 1, args, .. }) = &request {
-                args.iter().for_each(|arg| seeing.note_forwarded(arg));
-            }
-            send(&request)
-        };
+        let intercept =
+            move |_, request: PeerRequest, send: &dyn Fn(&PeerRequest) -> PendingCall| {
+                match &request {
+                    PeerRequest::Command(CommandRequest::Execute { hops: 1, args, .. }) => {
+                        args.iter().for_each(|arg| seeing.note_forwarded(arg));
+                    }
+                    PeerRequest::Command(CommandRequest::Batch { commands, .. }) => {
+                        let args = commands.iter().flat_map(|it| &it.args);
+                        args.for_each(|arg| seeing.note_forwarded(arg));
+                    }
+                    _ => {}
+                }
+                send(&request)
+            };
         *world.net.interceptor.lock() = Some(Arc::new(intercept));
         findings
     }
@@ -274,7 +280,8 @@ pub async fn run_in_order(
         .into_iter()
         .filter_map(|it| pipeline.queue_or_run_now(executor, it));
     let mut results: Vec<CommandResult> = at_once.collect();
-    results.extend(pipeline.run(executor, mode, None).await);
+    pipeline.run(executor, mode, None).await;
+    results.extend(std::iter::from_fn(|| pipeline.next_result()));
     results
 }
 

@@ -79,13 +79,12 @@ fn deleting_a_large_hash_keeps_only_concurrent_increments() {
                 partition: Partition(0),
             };
             (0..3).for_each(|at| {
+                let node = cluster.node(at);
+                let reclaimer = node.replica().reclaimer();
                 assert!(
-                    cluster
-                        .node(at)
-                        .replica()
-                        .reclaimer()
-                        .keys_needing_tombstone_cleanup(region)
-                        .is_empty(),
+                    reclaimer.keys_to_purge(region).is_empty()
+                        && reclaimer.keys_with_saved_counter_totals(region).is_empty()
+                        && reclaimer.tombstones() == Default::default(),
                     "seed {seed}, {at}"
                 )
             });

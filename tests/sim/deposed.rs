@@ -12,7 +12,7 @@ use redynamo::resp::Reply;
 use simulator::net::{Cut, PendingCall};
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY, bulk, starts_with};
+use super::ranked::{Cluster, PLAIN, SLOPPY, bulk, starts_with};
 use super::scenarios::{config, unfenced};
 use super::simulate;
 
@@ -29,8 +29,8 @@ fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
         cluster.depose_unnoticed();
         cluster.write_only_at(1..4, "SET new v");
         assert!(old.executor.terms().is_authoritative(Partition(0)));
-        let answer = cluster.ask(0, SLOPPY, words).await;
-        let after = cluster.ask(0, SLOPPY, "GET new").await;
+        let answer = cluster.ask(0, PLAIN, words).await;
+        let after = cluster.ask(0, PLAIN, "GET new").await;
         cluster.world.end();
         (answer, after)
     })
@@ -49,7 +49,7 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
                 .quorums()
                 .set_strict(|_| strict);
         }
-        assert_eq!(cluster.ask(0, SLOPPY, "DEL new").await, Reply::Int(0));
+        assert_eq!(cluster.ask(0, PLAIN, "DEL new").await, Reply::Int(0));
         let old = cluster.node(0);
         let (id, term) = (old.me, || old.replica().terms().latest(Partition(0)));
         let own = term();
@@ -62,11 +62,11 @@ fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
         };
         *cluster.world.net.interceptor.lock() = Some(Arc::new(intercept));
         sleep(Duration::from_secs(10)).await;
-        assert_eq!(cluster.ask(1, SLOPPY, "SET new v").await, Reply::ok());
+        assert_eq!(cluster.ask(1, PLAIN, "SET new v").await, Reply::ok());
         assert_eq!(term(), own, "it has not heard of its successor");
         *cluster.world.net.interceptor.lock() = None;
-        let answer = cluster.ask(0, SLOPPY, words).await;
-        let after = cluster.ask(0, SLOPPY, "GET new").await;
+        let answer = cluster.ask(0, PLAIN, words).await;
+        let after = cluster.ask(0, PLAIN, "GET new").await;
         cluster.world.end();
         (answer, after)
     })
@@ -121,13 +121,13 @@ fn a_no_op_write_succeeds_with_a_sloppy_quorum_while_other_owners_are_down() {
 #[test]
 fn an_isolated_node_refuses_scans_even_with_sloppy_quorums() {
     unfenced_and_with_steps(0, async |cluster| {
-        assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
+        assert_eq!(cluster.insist(0, PLAIN, "SET k v").await, Reply::ok());
         (1..cluster.world.config.owners())
             .for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
         cluster.follows(1, 1).await;
-        assert_eq!(cluster.insist(1, SLOPPY, "SET new v").await, Reply::ok());
+        assert_eq!(cluster.insist(1, PLAIN, "SET new v").await, Reply::ok());
         for words in ["KEYS *", "SCAN 0", "DBSIZE", "RANDOMKEY", "DEL new"].repeat(3) {
-            let answer = cluster.ask(0, SLOPPY, words).await;
+            let answer = cluster.ask(0, PLAIN, words).await;
             assert!(starts_with(&answer, "NOREPLICAS"), "{words}: {answer:?}");
         }
         cluster.world.end();

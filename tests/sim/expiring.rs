@@ -13,7 +13,7 @@ use simulator::world::Crash;
 use simulator::{SimConfig, World, check};
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY};
+use super::ranked::{Cluster, PLAIN};
 use super::scenarios::{config, coordinated_by, started};
 use super::simulate;
 
@@ -152,13 +152,10 @@ fn expired_keys_are_not_deleted_until_enough_replicas_return() {
 fn a_ttl_removal_survives_if_one_replica_is_isolated_and_the_other_removed() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
-        assert_eq!(
-            cluster.ask(0, SLOPPY, "SET k v PX 15000").await,
-            Reply::ok()
-        );
+        assert_eq!(cluster.ask(0, PLAIN, "SET k v PX 15000").await, Reply::ok());
         (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
         sleep(Duration::from_secs(8)).await;
-        assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));
+        assert_eq!(cluster.insist(1, PLAIN, "PERSIST k").await, Reply::Int(1));
         let removed = cluster.node(2).me;
         cluster.kill(2);
         cluster
@@ -169,46 +166,54 @@ fn a_ttl_removal_survives_if_one_replica_is_isolated_and_the_other_removed() {
         sleep(Duration::from_secs(20)).await;
         cluster.part(0, 1, None);
         sleep(Duration::from_secs(20)).await;
-        assert_eq!(cluster.insist(0, SLOPPY, "GET k").await, Reply::bulk("v"));
+        assert_eq!(cluster.insist(0, PLAIN, "GET k").await, Reply::bulk("v"));
         cluster.world.end();
     });
 }
 
 #[test]
 fn a_ttl_removal_survives_if_the_stand_in_is_isolated_and_the_owner_wiped() {
-    persist_and_wipe(1);
+    persist_and_wipe(1, false);
 }
 
 #[test]
 fn a_ttl_removal_survives_if_the_owner_is_isolated_and_the_stand_in_wiped() {
-    persist_and_wipe(3);
+    persist_and_wipe(3, false);
+}
+
+#[test]
+fn a_loss_of_data_is_remembered_across_restarts() {
+    persist_and_wipe(1, true);
+    persist_and_wipe(3, true);
 }
 
 /// Makes owner 1 and stand-in 3 acknowledge a PERSIST. One of them then restarts with an empty disk, while the other stays
-/// unreachable.
-fn persist_and_wipe(wiped: usize) {
+/// unreachable. With `restarts`, the reachable nodes later restart with their disks.
+fn persist_and_wipe(wiped: usize, restarts: bool) {
     simulate(async {
         let cluster = Cluster::start(4, 1).await;
         sleep(LONG).await;
-        assert_eq!(
-            cluster.ask(0, SLOPPY, "SET k v PX 25000").await,
-            Reply::ok()
-        );
+        assert_eq!(cluster.ask(0, PLAIN, "SET k v PX 25000").await, Reply::ok());
         sleep(Duration::from_secs(1)).await;
         for (one, other) in [(0, 1), (0, 3), (2, 1), (2, 3)] {
             cluster.part(one, other, Some(Cut::Swallow));
         }
         sleep(Duration::from_secs(8)).await;
-        assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));
+        assert_eq!(cluster.insist(1, PLAIN, "PERSIST k").await, Reply::Int(1));
         cluster.part(1, 3, Some(Cut::Swallow));
         cluster.world.crash(cluster.order[wiped], Crash::Wipe);
         cluster.part(wiped, 0, None);
         cluster.part(wiped, 2, None);
         cluster.revive(wiped);
         sleep(LONG).await;
+        for place in [wiped, 2, 0].into_iter().filter(|_| restarts) {
+            cluster.kill(place);
+            cluster.revive(place);
+            sleep(LONG).await;
+        }
         assert!(cluster.node(wiped).health().votes);
         cluster.heal().await;
-        assert_eq!(cluster.insist(0, SLOPPY, "GET k").await, Reply::bulk("v"));
+        assert_eq!(cluster.insist(0, PLAIN, "GET k").await, Reply::bulk("v"));
         cluster.world.end();
     });
 }

@@ -14,7 +14,7 @@ use simulator::world::Crash;
 use simulator::{World, check};
 use tokio::time::{Instant, sleep};
 
-use super::ranked::{Cluster, SLOPPY};
+use super::ranked::{Cluster, PLAIN};
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
 
@@ -301,7 +301,7 @@ fn handoff_completes_even_if_the_transfer_takes_longer_than_its_initial_request_
         let set_fields = async |letter: &str| {
             for field in 0..250 {
                 let words = format!("HSET h {field} {}", letter.repeat(1_000));
-                assert!(!cluster.ask(0, SLOPPY, &words).await.is_error());
+                assert!(!cluster.ask(0, PLAIN, &words).await.is_error());
             }
             sleep(Duration::from_secs(1)).await;
         };

@@ -331,7 +331,7 @@ fn a_forwarded_write_whose_reply_is_lost_is_done_once_and_answered() {
         assert_eq!(rig.say(sender, "SET n 0").await, Reply::ok());
         let is_first = AtomicBool::new(true);
         rig.network(move |_, request| match request {
-            Request::Command(CommandRequest::Execute { .. })
+            Request::Command(CommandRequest::Execute { .. } | CommandRequest::Batch { .. })
                 if is_first.swap(false, Ordering::SeqCst) =>
             {
                 Transit::Unanswered
@@ -347,7 +347,10 @@ async fn arrives_after_its_repetition(rig: &Rig) -> bool {
     let delayed = Arc::new(Mutex::new(None));
     let kept = delayed.clone();
     rig.network(move |_, request| match (request, &mut *kept.lock()) {
-        (Request::Command(CommandRequest::Execute { .. }), kept @ None) => {
+        (
+            Request::Command(CommandRequest::Execute { .. } | CommandRequest::Batch { .. }),
+            kept @ None,
+        ) => {
             *kept = Some(request.clone());
             Transit::Failed
         }
@@ -520,30 +523,72 @@ fn a_listing_backs_off_while_a_step_is_in_doubt() {
     });
 }
 
-/// The step has committed, but only the two dead nodes could tell.
+/// Increments two keys in a step that commits, and kills the only two nodes that could tell. Returns the keys, the second one's
+/// coordinator, and the dead nodes.
+async fn increments_in_doubt(rig: &Rig, b_exists: bool) -> ([String; 2], usize, Vec<usize>) {
+    let world = &rig.world;
+    let owners = |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
+    let a = coordinated_by(world, 0).next().unwrap();
+    let dead = owners(&a)[..2].to_vec();
+    let survives = |key: &String| owners(key).iter().filter(|at| dead.contains(at)).count() < 2;
+    let mut others = (1..5).filter(|at| !dead.contains(at));
+    let (at, b) = others
+        .find_map(|at| Some((at, coordinated_by(world, at).take(50).find(survives)?)))
+        .unwrap();
+    assert_eq!(rig.say(0, &format!("EXISTS {a} {b}")).await, Reply::Int(0));
+    if b_exists {
+        assert_eq!(rig.say(0, &format!("INCR {b}")).await, Reply::Int(1));
+        sleep(MOMENT).await;
+    }
+    rig.disturb(Transit::Swallowed, |_, it| {
+        let is_commit = |action: &Action| matches!(action, Action::Commit { .. });
+        matches!(it, StepRequest::Participate { action, .. } if is_commit(action))
+            || is_conclude(it)
+    });
+    let both = [format!("INCR {a}"), format!("INCR {b}")];
+    assert!(exec(world, 0, &both).await.unwrap().may_be_done());
+    sleep(MOMENT).await;
+    dead.iter().for_each(|at| world.crash(*at, Crash::Kill));
+    rig.network(|_, _| Transit::Delivered);
+    ([a, b], at, dead)
+}
+
+#[test]
+fn a_deletion_beside_a_step_in_doubt_keeps_only_that_steps_increment() {
+    for further_keys in ["", " 1 2 3 4 5 6"] {
+        check_in(config(5, 3, 32).sloppy(), &[], async |rig| {
+            let ([_, b], at, dead) = increments_in_doubt(rig, true).await;
+            sleep(LONG).await;
+            assert_eq!(
+                rig.say(at, &format!("DEL {b}{further_keys}")).await,
+                Reply::Int(1)
+            );
+            dead.iter().for_each(|at| rig.world.start(*at));
+            sleep(LONG).await;
+            rig.say(at, &format!("GET {b}")).await == Reply::bulk("1")
+        });
+    }
+}
+
+#[test]
+fn by_default_no_command_decides_on_a_key_of_a_step_in_doubt() {
+    check(5, &[], async |rig| {
+        let ([_, b], at, dead) = increments_in_doubt(rig, false).await;
+        sleep(LONG).await;
+        for line in [format!("INCR {b}"), format!("MSETNX 1 x 2 x 3 x {b} x")] {
+            assert!(rig.say(at, &line).await.is_error(), "{line}");
+        }
+        assert_eq!(rig.say(at, &format!("SET {b} 10")).await, Reply::ok());
+        dead.iter().for_each(|at| rig.world.start(*at));
+        sleep(LONG).await;
+        rig.say(at, &format!("INCR {b}")).await == Reply::Int(12)
+    });
+}
+
 #[test]
 fn a_step_in_doubt_releases_its_sloppy_keys_and_is_merged_whole_later() {
-    check(5, &[], async |rig| {
-        let world = &rig.world;
-        let owners = |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
-        let a = coordinated_by(world, 0).next().unwrap();
-        let dead = owners(&a)[..2].to_vec();
-        let survives = |key: &String| owners(key).iter().filter(|at| dead.contains(at)).count() < 2;
-        let mut others = (1..5).filter(|at| !dead.contains(at));
-        let (at, b) = others
-            .find_map(|at| Some((at, coordinated_by(world, at).take(50).find(survives)?)))
-            .unwrap();
-        assert_eq!(rig.say(0, &format!("EXISTS {a} {b}")).await, Reply::Int(0));
-        rig.disturb(Transit::Swallowed, |_, it| {
-            let is_commit = |action: &Action| matches!(action, Action::Commit { .. });
-            matches!(it, StepRequest::Participate { action, .. } if is_commit(action))
-                || is_conclude(it)
-        });
-        let both = [format!("INCR {a}"), format!("INCR {b}")];
-        assert!(exec(world, 0, &both).await.unwrap().may_be_done());
-        sleep(MOMENT).await;
-        dead.iter().for_each(|at| world.crash(*at, Crash::Kill));
-        rig.network(|_, _| Transit::Delivered);
+    check_in(config(5, 3, 32).sloppy(), &[], async |rig| {
+        let (world, ([a, b], at, dead)) = (&rig.world, increments_in_doubt(rig, false).await);
         let (line, takeover) = (format!("INCRBY {b} 10"), Duration::from_secs(3));
         assert_eq!(
             timeout(takeover, rig.say(at, &line)).await,

@@ -242,21 +242,26 @@ fn joined_scripts_whose_replies_are_lost_run_once_and_are_answered() {
                 assertions::note_planted();
             }
             let (queue, forwarded) = (Queue::start(1).await, AtomicUsize::new(0));
-            let intercept =
-                move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| -> PendingCall {
-                    let is_lost =
-                        matches!(request, Request::Command(CommandRequest::Execute { .. }))
-                            && forwarded.fetch_add(1, SeqCst) < 2 * CLIENTS;
-                    Box::pin(send(&request).map(move |mut answer| {
-                        if let Ok(Response::Step(response)) = &mut answer {
-                            if is_lost {
-                                return Err(CallError::NoAnswer);
-                            }
-                            bug.inspect(|it| it.on_response(response));
-                        }
-                        answer
-                    }))
+            let intercept = move |_,
+                                  request: Request,
+                                  send: &dyn Fn(&Request) -> PendingCall|
+                  -> PendingCall {
+                let commands = match &request {
+                    Request::Command(CommandRequest::Execute { .. }) => 1,
+                    Request::Command(CommandRequest::Batch { commands, .. }) => commands.len(),
+                    _ => 0,
                 };
+                let is_lost = commands > 0 && forwarded.fetch_add(commands, SeqCst) < 2 * CLIENTS;
+                Box::pin(send(&request).map(move |mut answer| {
+                    if is_lost && matches!(answer, Ok(Response::Step(_) | Response::Replies(_))) {
+                        return Err(CallError::NoAnswer);
+                    }
+                    if let Ok(Response::Step(response)) = &mut answer {
+                        bug.inspect(|it| it.on_response(response));
+                    }
+                    answer
+                }))
+            };
             *queue.world.net.interceptor.lock() = Some(Arc::new(intercept));
             let results = queue.add_from_all_clients().await;
             *queue.world.net.interceptor.lock() = None;

@@ -9,7 +9,7 @@ use simulator::net::Cut;
 use simulator::{Plant, SimConfig};
 use tokio::time::{Instant, sleep};
 
-use super::ranked::{Cluster, SLOPPY, STRICT, bulk};
+use super::ranked::{Cluster, PLAIN, STRICT, bulk};
 use super::scenarios::{config, explained, started_with};
 use super::simulate;
 
@@ -65,17 +65,17 @@ fn a_read_under_leases_contacts_no_peer_and_is_reported_as_leased() {
         let cluster = leased(config(3, 3, 1), None, 100).await;
         let says_leased = (bulk("leased"), Reply::Int(1));
         let began = Instant::now();
-        assert!(reported(&cluster, SLOPPY).await.contains(&says_leased));
+        assert!(reported(&cluster, PLAIN).await.contains(&says_leased));
         let steps = explained(&cluster.world, cluster.order[0], "GET k").await;
         assert!(steps.contains(&"holds read leases, and reads locally".into()));
         assert_eq!(began.elapsed(), Duration::ZERO, "{steps:?}");
         let all = Quorum {
             read: Some(3),
-            ..SLOPPY
+            ..PLAIN
         };
         assert!(!reported(&cluster, all).await.contains(&says_leased));
         cluster.node(0).executor.leases().set_enabled(false);
-        assert!(!reported(&cluster, SLOPPY).await.contains(&says_leased));
+        assert!(!reported(&cluster, PLAIN).await.contains(&says_leased));
         cluster.world.end();
     });
 }

@@ -12,6 +12,8 @@
 //!
 //! The long run is `REDYNAMO_SEEDS=200000 cargo test --release --test sim seeds_keep -- --nocapture`.
 
+// A scenario awaits a whole backup, whose futures nest deeply.
+#![recursion_limit = "256"]
 #![allow(
     clippy::unwrap_used,
     reason = "a helper of a test that cannot go on ends the test"
@@ -21,6 +23,7 @@ mod addresses;
 mod anomalies;
 mod assertions;
 mod backups;
+mod batches;
 mod caching;
 mod campaign;
 mod catch_up;
@@ -28,22 +31,28 @@ mod conflicts;
 mod connections;
 mod counters;
 mod deposed;
+mod discovery;
 mod disk_reads;
 mod expiring;
+mod failover_events;
 mod families;
+mod fitness;
 mod growth;
 mod handoff;
 mod handover;
 mod hot_keys;
 mod intents;
 mod joined;
+mod lagging;
 mod large;
 mod layouts;
 mod leases;
 mod linearizable;
 mod links;
 mod listings;
+mod locks_and_queues;
 mod members;
+mod merges;
 mod messages;
 mod outcomes;
 mod plants;
@@ -62,12 +71,14 @@ mod sick;
 mod single_node;
 mod sloppy_steps;
 mod slow;
+mod stand_ins;
 mod step_faults;
 mod streams;
 mod succession;
 mod swap;
 mod takeover;
 mod terms;
+mod tombstones;
 mod traffic;
 mod transactions;
 mod wait;
@@ -87,6 +98,7 @@ const SEEDS: u64 = 100;
 
 /// Runs `work` in simulated time, which advances only when all tasks are idle.
 fn simulate<T>(work: impl Future<Output = T>) -> T {
+    log_if_asked();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -148,7 +160,7 @@ fn log_if_asked() {
             .with_max_level(tracing::Level::TRACE)
             .without_time()
             .with_ansi(false);
-        log.with_writer(std::io::stderr).init();
+        _ = log.with_writer(std::io::stderr).try_init();
     }
 }
 

@@ -84,6 +84,8 @@ fn subscribers_are_disconnected_if_more_messages_pile_up_than_their_sender_keeps
             publish(&world, 0, "before");
             sleep(Duration::from_secs(1)).await;
             world.set_cut(0, 2, Some(Cut::Refuse));
+            // Until the node is considered down, all is kept.
+            sleep(Duration::from_secs(5)).await;
             for number in 0..count {
                 publish(&world, 0, number.to_string() + &" ".repeat(size));
                 sleep(Duration::from_millis(200)).await;
@@ -96,6 +98,56 @@ fn subscribers_are_disconnected_if_more_messages_pile_up_than_their_sender_keeps
             let cut_off = texts(&subscribers[2]);
             assert_eq!(cut_off[..2], ["before", "disconnected"]);
             assert!(all.ends_with(&cut_off[2..]), "{cut_off:?}");
+            world.end();
+        });
+    }
+}
+
+/// Makes messages take 50 ms, and returns the most bytes of them that were ever under way to node 1.
+fn slow_down_messages(world: &World) -> Arc<AtomicU64> {
+    let (under_way, most) = <(Arc<AtomicU64>, Arc<AtomicU64>)>::default();
+    let (peak, watched) = (most.clone(), world.id(1));
+    *world.net.interceptor.lock() = Some(Arc::new(move |(_, to), request, send| {
+        let (answer, under_way) = (send(&request), under_way.clone());
+        let bytes = match &request {
+            Request::Client(ClientRequest::Messages(_, batch)) if to == watched => batch.len(),
+            _ => return answer,
+        } as u64;
+        let now = under_way.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        peak.fetch_max(now, Ordering::Relaxed);
+        Box::pin(async move {
+            sleep(Duration::from_millis(50)).await;
+            under_way.fetch_sub(bytes, Ordering::Relaxed);
+            answer.await
+        })
+    }));
+    most
+}
+
+#[test]
+fn a_burst_of_messages_leaves_the_link_to_replication_and_loses_nothing() {
+    for (is_paced, most_megabytes) in [(true, 3), (false, 9)] {
+        simulate(async {
+            let world = started(config(3, 3, 16), 0).await;
+            let subscribers = subscribe_everywhere(&world);
+            let most_under_way = slow_down_messages(&world);
+            let (node, _) = world.node(0).unwrap();
+            let publisher = node.executor.publisher();
+            let client = |client: usize| async move {
+                for number in 0..4 {
+                    let news = message(format!("{client} {number}") + &"-".repeat(1_000_000));
+                    if is_paced {
+                        publisher.pace_message(&news).await;
+                    }
+                    publisher.publish(news);
+                }
+            };
+            join_all((0..5).map(client)).await;
+            sleep(QUIET).await;
+            assert!(most_under_way.load(Ordering::Relaxed) <= most_megabytes << 20);
+            let published = subscribers[0].received.lock().clone();
+            assert_eq!(published.len(), 20);
+            assert!(*subscribers[1].received.lock() == published);
             world.end();
         });
     }

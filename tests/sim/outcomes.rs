@@ -72,6 +72,7 @@ fn a_forwarded_commands_reply_has_an_outcome_code() {
         let execute = || {
             Request::Command(CommandRequest::Execute {
                 step: Default::default(),
+                turn: None,
                 hops: 2,
                 db: Db(0),
                 quorum: Quorum::default(),

@@ -23,7 +23,11 @@ pub const STRICT: Quorum = Quorum {
     strict: Some(true),
     ..Quorum::PLAIN
 };
-pub const SLOPPY: Quorum = Quorum::PLAIN;
+pub const SLOPPY: Quorum = Quorum {
+    strict: Some(false),
+    ..PLAIN
+};
+pub const PLAIN: Quorum = Quorum::PLAIN;
 
 /// A cluster of one partition, its nodes in the order in which they coordinate: owners, then stand-ins.
 pub struct Cluster {

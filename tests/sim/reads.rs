@@ -11,7 +11,7 @@ use simulator::Plant;
 use simulator::config::Weather;
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};
+use super::ranked::{Cluster, PLAIN, STRICT, bulk, starts_with};
 use super::scenarios::{started_with, unfenced};
 use super::simulate;
 
@@ -174,7 +174,7 @@ fn answers_although_a_removed_write_arrives(
 
 #[test]
 fn a_late_replicated_write_does_not_resurrect_a_deleted_key_during_a_quorum_read() {
-    for quorum in [STRICT, SLOPPY] {
+    for quorum in [STRICT, PLAIN] {
         let writes = (&[][..], &[][..], "SET k old", "DEL k");
         answers_although_a_removed_write_arrives(writes, quorum, "GET k", &Reply::Nil);
     }
@@ -205,4 +205,32 @@ fn a_late_replicated_push_does_not_resurrect_a_popped_element_during_a_list_sync
     for command in ["LPOP k", "LINDEX k 0"] {
         answers_although_a_removed_write_arrives(writes, STRICT, command, &bulk("next"));
     }
+}
+
+#[test]
+fn a_read_without_leases_is_not_starved_by_the_steps_of_its_coordinator() {
+    simulate(async {
+        let cluster = Cluster::ordinary(super::scenarios::config(3, 3, 1), 1).await;
+        let all = Quorum {
+            read: Some(3),
+            ..STRICT
+        };
+        assert_eq!(cluster.insist(0, PLAIN, "HSET h f 1").await, Reply::Int(1));
+        let writes = async {
+            loop {
+                assert_eq!(cluster.ask(0, PLAIN, "HSET h f 1").await, Reply::Int(0));
+            }
+        };
+        let reads = async {
+            for _ in 0..20 {
+                assert_eq!(cluster.ask(0, all, "HGET h f").await, bulk("1"));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = reads => {}
+            () = writes => {}
+        }
+        cluster.world.end();
+    });
 }

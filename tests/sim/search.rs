@@ -63,7 +63,7 @@ impl Lost {
                 let rows = store.range(Space::Search, b"", b"", usize::MAX).unwrap();
                 let lost = rows.into_iter().filter(|(row, _)| match self {
                     Lost::ChangeLog => row[0] == b'L',
-                    Lost::Postings => row[0] == b'x' && row[9] == b'p',
+                    Lost::Postings => row[0] == b'x' && b"tb".contains(&row[9]),
                 });
                 let batch = lost.map(|(row, _)| Change::remove(Space::Search, row));
                 store.write(batch.collect(), Durability::Buffered).unwrap();
@@ -210,9 +210,11 @@ impl Clients<'_> {
                 ("HASH", "")
             },
         );
+        // So few vectors are searched exactly, but their lists are kept too.
+        let algorithm = if is_json { "FLAT" } else { "HNSW" };
         let line = format!(
             "FT.CREATE {name} ON {kind} PREFIX 1 doc: SCHEMA {root}tag AS tag TAG {root}body AS body TEXT {root}n AS n NUMERIC \
-             {root}v AS v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
+             {root}v AS v VECTOR {algorithm} 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
         );
         let end = Instant::now() + HEALING;
         loop {

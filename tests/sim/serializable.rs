@@ -46,7 +46,7 @@ use super::plants::steps::Bug;
 use super::single_keys::plan::NOT_LINEARIZABLE;
 use super::step_faults::StepFaults;
 use super::wire::Value;
-use super::{log_if_asked, number, seed_count, simulate};
+use super::{number, seed_count, simulate};
 
 /// How many seeds of each test `.ci/run` runs.
 const SEEDS: u64 = 20;
@@ -183,7 +183,6 @@ impl Case {
         if number("REDYNAMO_SHRINK").is_some() {
             self.shrink();
         }
-        log_if_asked();
         self.is_printed = true;
         let (violations, _) = self.run(&Mutex::default());
         assert!(violations.is_empty(), "{}", violations.join("\n"));

@@ -18,7 +18,7 @@ use simulator::{SimConfig, World};
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, send, started};
-use super::{log_if_asked, number, seed_count, simulate};
+use super::{number, seed_count, simulate};
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -276,10 +276,7 @@ fn check(sickness: Sickness) {
     let cases: Vec<_> = cases.into_iter().flatten().collect();
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
     let seeds = first..first + seed_count(cases.len() as u64);
-    let seeds = number("REDYNAMO_SEED").map_or(seeds, |seed| {
-        log_if_asked();
-        seed..seed + 1
-    });
+    let seeds = number("REDYNAMO_SEED").map_or(seeds, |seed| seed..seed + 1);
     let failure = |seed: u64| {
         let (shape, sick) = cases[seed as usize % cases.len()];
         let found = violations(shape.config(), sickness, sick, seed);

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::scenarios::{send, started};
-use super::{log_if_asked, number, seed_count, simulate};
+use super::{number, seed_count, simulate};
 
 const KEYS: u64 = 12;
 const HEALING: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ fn draw(rng: &mut Rng) -> SimConfig {
     config.partitions = Partitions::new(8).unwrap();
     config.chaos = Duration::from_secs(6);
     config.operators = Operators::draw(&config, rng);
-    config
+    config.sloppy()
 }
 
 async fn transact(world: &World, at: usize, name: &str, keys: [u64; 2]) -> Option<CommandOutcome> {
@@ -168,7 +168,6 @@ async fn run(world: &Arc<World>) -> Result<usize, String> {
 
 #[test]
 fn sloppy_quorum_transactions_are_atomic_under_random_faults() {
-    log_if_asked();
     let (first, count) = (number("REDYNAMO_FIRST").unwrap_or(0), seed_count(20));
     let (mut acknowledged, mut failures) = (0, Vec::new());
     for seed in first..first + count {

@@ -3,7 +3,7 @@
 use redynamo::resp::Reply;
 use tokio::time::Instant;
 
-use super::ranked::{Cluster, SLOPPY, bulk};
+use super::ranked::{Cluster, PLAIN, bulk};
 use super::simulate;
 
 #[test]
@@ -11,12 +11,12 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_when_another_can_answer() {
     simulate(async {
         let cluster = Cluster::start(3, 1).await;
         assert_eq!(
-            cluster.ask(0, SLOPPY, "DYNAMO.WITH W 3 SET k 1").await,
+            cluster.ask(0, PLAIN, "DYNAMO.WITH W 3 SET k 1").await,
             Reply::ok()
         );
         for _ in 0..50 {
             assert_eq!(
-                cluster.ask(0, SLOPPY, "DYNAMO.WITH R 2 GET k").await,
+                cluster.ask(0, PLAIN, "DYNAMO.WITH R 2 GET k").await,
                 bulk("1")
             );
         }
@@ -26,7 +26,7 @@ fn a_read_does_not_wait_for_a_replica_that_is_slow_when_another_can_answer() {
             cluster.world.set_paused(cluster.order[slow], true);
             let began = Instant::now();
             assert_eq!(
-                cluster.ask(0, SLOPPY, "DYNAMO.WITH R 2 GET k").await,
+                cluster.ask(0, PLAIN, "DYNAMO.WITH R 2 GET k").await,
                 bulk("1")
             );
             assert!(

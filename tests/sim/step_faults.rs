@@ -68,7 +68,9 @@ impl Message {
     fn of(request: &Request) -> Message {
         let step = match request {
             Request::Step(step) => step,
-            Request::Command(CommandRequest::Execute { .. }) => return Message::Forward,
+            Request::Command(CommandRequest::Execute { .. } | CommandRequest::Batch { .. }) => {
+                return Message::Forward;
+            }
             Request::Sync(SyncRequest::Roots(_)) => return Message::Comparison,
             _ => return Message::Other,
         };

@@ -131,7 +131,7 @@ fn a_stream_entry_replicated_late_after_a_network_partition_becomes_visible() {
 /// stream's entries, and what the group delivers then.
 fn on_stand_ins_with_a_gap(commands: &[&str]) -> (Vec<String>, Vec<String>, Vec<String>) {
     simulate(async {
-        let world = started(config(5, 3, 1), 5).await;
+        let world = started(config(5, 3, 1).sloppy(), 5).await;
         let owners = world.owners(Partition(0));
         let stand_ins: Vec<usize> = (0..5).filter(|at| !owners.contains(at)).collect();
         let split = async |side: &[usize]| {

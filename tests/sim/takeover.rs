@@ -14,7 +14,7 @@ use simulator::clients::{Asking, ask_as};
 use simulator::net::Cut;
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};
+use super::ranked::{Cluster, PLAIN, SLOPPY, STRICT, bulk, starts_with};
 use super::scenarios::{config, send, unfenced};
 use super::simulate;
 
@@ -417,7 +417,7 @@ fn a_step_succeeds_with_stand_ins_when_owners_do_not_respond() {
     simulate(async {
         let cluster = Cluster::ordinary(config(5, 3, 1), 2).await;
         (1..3).for_each(|owner| cluster.world.set_paused(cluster.order[owner], true));
-        assert_eq!(cluster.ask(0, SLOPPY, "SET k 1").await, Reply::ok());
+        assert_eq!(cluster.ask(0, PLAIN, "SET k 1").await, Reply::ok());
         let strict = cluster.ask(0, STRICT, "SET k 2").await;
         assert!(starts_with(&strict, "NOREPLICAS"), "{strict:?}");
         cluster.heal().await;
@@ -438,7 +438,7 @@ fn an_unfenced_write_uses_a_stand_in_promptly_when_owners_do_not_respond() {
                 .set_paused(cluster.world.id(cluster.order[owner]), true);
         }
         let asked = tokio::time::Instant::now();
-        assert_eq!(cluster.ask(0, SLOPPY, "SET k 1").await, Reply::ok());
+        assert_eq!(cluster.ask(0, PLAIN, "SET k 1").await, Reply::ok());
         assert!(
             asked.elapsed() < Duration::from_millis(900),
             "{:?}",
@@ -491,11 +491,11 @@ fn both_sides_of_a_network_partition_accept_writes_and_both_values_survive() {
 fn flushed_keys_stay_deleted_when_an_offline_owner_returns() {
     simulate(async {
         let cluster = Cluster::start(5, 4).await;
-        assert_eq!(cluster.ask(0, SLOPPY, "SET k 1").await, Reply::ok());
+        assert_eq!(cluster.ask(0, PLAIN, "SET k 1").await, Reply::ok());
         cluster.kill(0);
         cluster.follows(1, 1).await;
-        assert_eq!(cluster.insist(1, SLOPPY, "FLUSHDB").await, Reply::ok());
-        assert_eq!(cluster.insist(1, SLOPPY, "SET l 1").await, Reply::ok());
+        assert_eq!(cluster.insist(1, PLAIN, "FLUSHDB").await, Reply::ok());
+        assert_eq!(cluster.insist(1, PLAIN, "SET l 1").await, Reply::ok());
         cluster.heal().await;
         assert_eq!(cluster.ask(0, STRICT, "GET k").await, Reply::Nil);
         assert_eq!(cluster.ask(0, STRICT, "GET l").await, bulk("1"));
@@ -681,7 +681,7 @@ fn dynamo_with_report_lists_the_replicas_used_even_for_forwarded_commands() {
         };
         for place in [0, 4] {
             let wrote = cluster
-                .ask(place, SLOPPY, "DYNAMO.WITH W 3 REPORT SET k 1")
+                .ask(place, PLAIN, "DYNAMO.WITH W 3 REPORT SET k 1")
                 .await;
             assert_eq!(field(&wrote, "reply"), Some(Reply::ok()));
             assert_eq!(
@@ -690,7 +690,7 @@ fn dynamo_with_report_lists_the_replicas_used_even_for_forwarded_commands() {
                 "{wrote:?}"
             );
             let read = cluster
-                .ask(place, SLOPPY, "DYNAMO.WITH R 2 REPORT GET k")
+                .ask(place, PLAIN, "DYNAMO.WITH R 2 REPORT GET k")
                 .await;
             assert_eq!(
                 (field(&read, "reply"), count(&read, "owners")),
@@ -701,7 +701,7 @@ fn dynamo_with_report_lists_the_replicas_used_even_for_forwarded_commands() {
         (1..3).for_each(|owner| cluster.kill(owner));
         sleep(Duration::from_secs(5)).await;
         let wrote = cluster
-            .insist(3, SLOPPY, "DYNAMO.WITH W 3 REPORT SET k 2")
+            .insist(3, PLAIN, "DYNAMO.WITH W 3 REPORT SET k 2")
             .await;
         assert_eq!(
             (count(&wrote, "owners"), count(&wrote, "stand-ins")),
@@ -710,11 +710,11 @@ fn dynamo_with_report_lists_the_replicas_used_even_for_forwarded_commands() {
         );
         assert!(starts_with(
             &cluster
-                .ask(3, SLOPPY, "DYNAMO.WITH W 3 STRICT SET k 3")
+                .ask(3, PLAIN, "DYNAMO.WITH W 3 STRICT SET k 3")
                 .await,
             "NOREPLICAS"
         ));
-        let several = cluster.ask(0, SLOPPY, "DYNAMO.WITH REPORT DBSIZE").await;
+        let several = cluster.ask(0, PLAIN, "DYNAMO.WITH REPORT DBSIZE").await;
         assert!(starts_with(&several, "ERR REPORT"), "{several:?}");
         assert_eq!(
             send(&cluster.world, cluster.order[0], "GET k").await,
@@ -731,7 +731,7 @@ fn an_overloaded_node_refuses_commands_without_side_effects() {
         let load = cluster.node(0).executor.in_flight_budget().clone();
         let busy: Vec<_> = std::iter::from_fn(|| load.enter(0)).collect();
         for (place, words) in [(0, "SET k 1"), (0, "DYNAMO.WITH R 2 GET k"), (1, "SET k 1")] {
-            let told = cluster.ask(place, SLOPPY, words).await;
+            let told = cluster.ask(place, PLAIN, words).await;
             assert_eq!(
                 told,
                 Reply::error("NOREPLICAS not done: this node is overloaded"),
@@ -739,8 +739,8 @@ fn an_overloaded_node_refuses_commands_without_side_effects() {
             );
         }
         drop(busy);
-        assert_eq!(cluster.ask(0, SLOPPY, "GET k").await, Reply::Nil);
-        assert_eq!(cluster.ask(1, SLOPPY, "SET k 1").await, Reply::ok());
+        assert_eq!(cluster.ask(0, PLAIN, "GET k").await, Reply::Nil);
+        assert_eq!(cluster.ask(1, PLAIN, "SET k 1").await, Reply::ok());
         assert_eq!((load.shares(), load.used()), (0, 0));
         cluster.world.end();
     });

@@ -18,7 +18,7 @@ use simulator::net::{Cut, PendingCall};
 use simulator::world::Crash;
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY, starts_with};
+use super::ranked::{Cluster, PLAIN, starts_with};
 use super::scenarios::{config, coordinated_by, send, started, unfenced};
 use super::simulate;
 
@@ -27,7 +27,7 @@ fn task(db: u8, words: &str) -> Task {
         .split(' ')
         .map(|word| Bytes::from(word.to_owned()))
         .collect();
-    Task::new(resolve(&args).unwrap(), args, Db(db), SLOPPY)
+    Task::new(resolve(&args).unwrap(), args, Db(db), PLAIN)
 }
 
 /// Returns the replies of `WAIT` and `WAITAOF` for a connection's writes.

@@ -65,7 +65,9 @@ pub async fn cut_off_two(world: &World) {
 #[test]
 fn multi_key_commands_stay_isolated_during_a_network_partition_and_converge() {
     simulate(async {
-        let world = &cluster(5).await;
+        let mut config = config(5, 3, 32).sloppy();
+        config.spread = false;
+        let world = &started(config, 1).await;
         let keys = &Vec::from_iter((0..12).map(|n| format!("key{n}")));
         cut_off_two(world).await;
         for at in [0, 2] {

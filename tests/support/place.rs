@@ -24,12 +24,17 @@ pub fn owners(place: &Value) -> Vec<String> {
     owners.map(|node| node.field("name").text()).collect()
 }
 
-/// An error unless a node has caught up.
+/// An error unless a node has caught up, and routes accordingly. `INFO` says so a moment before the node takes its share of the
+/// coordination, and until then all nodes agree on coordinators that are about to change.
 pub fn check_ready(wire: &mut Wire) -> Result<(), String> {
-    match wire.try_call(&["INFO", "redynamo"]) {
-        Ok(info) if !info.is_error() && info.text().contains("ready:1") => Ok(()),
-        _ => Err("a node is not ready".to_owned()),
-    }
+    let has_caught_up = |info: Value| !info.is_error() && info.text().contains("ready:1");
+    let is_ready_itself = |it: &Value| is_true(it.field("myself")) && is_true(it.field("ready"));
+    let is_in_view = |all: Value| !all.is_error() && all.items().iter().any(is_ready_itself);
+    let is_ready = wire
+        .try_call(&["INFO", "redynamo"])
+        .is_ok_and(has_caught_up)
+        && wire.try_call(&["DYNAMO.NODES"]).is_ok_and(is_in_view);
+    is_ready.then_some(()).ok_or("a node is not ready".into())
 }
 
 fn is_true(value: &Value) -> bool {

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::launch::{Process, holds_within, send_signal, threads_are};
 pub use super::place::holdings;
 use super::place::{check_ready, coordinator, owners};
-pub use super::ports::free_ports;
+pub use super::ports::{free_base, free_ports};
 pub use super::program::program;
 use super::program::{binary, locate, with_test_settings, without_settings};
 use super::wire::{Value, Wire, page};

@@ -69,11 +69,12 @@ serviceAccount:
   # Such as {eks.amazonaws.com/role-arn: "arn:aws:iam::111122223333:role/backups"}.
   annotations: {}
 
-# Closes the peer port to all but the release's pods.
+# Closes the peer port to all but the release's pods, and limits who reaches the other ports.
 networkPolicy:
   enabled: false
-  # Who else may reach the client ports, and the admin port, such as [{podSelector: {matchLabels: {app: web}}}]. Empty: anyone.
+  # Who else may reach the client ports, such as [{podSelector: {matchLabels: {app: web}}}]. Empty: anyone.
   clientsFrom: []
+  # Likewise for the admin port, with the metrics and the console. Empty: Prometheus' pods, in any namespace.
   metricsFrom: []
 
 # These two need the Prometheus Operator.

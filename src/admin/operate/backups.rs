@@ -3,13 +3,14 @@
 use jiff::Timestamp;
 
 use super::int;
+use redynamo_commands::core::operator::KeyRights;
 use redynamo_config::Config;
 use redynamo_node::Node;
 use redynamo_resp::Reply;
 use redynamo_server::observe::system::now_ms;
 
 /// Returns the status of the running or most recent backup operation.
-pub(crate) fn backups(node: &Node, config: &Config) -> Reply {
+pub(crate) fn backups(node: &Node, config: &Config, rights: &KeyRights) -> Reply {
     let status = node.backups.backup_status();
     let is_running = status.is_running();
     let text = |text: String| {
@@ -28,6 +29,16 @@ pub(crate) fn backups(node: &Node, config: &Config) -> Reply {
     let snapshot = status.cut.map(|id| format!("{id:016x}"));
     let last_good = node.backups.last_backup().good_ms;
     let complete = status.coverage.complete;
+    let named = status.keys.named.into_iter();
+    let named = named
+        .filter(|(db, key, _)| rights.may_name(*db, key))
+        .map(|(db, key, outcome)| {
+            Reply::map([
+                ("db", int(u64::from(db.0))),
+                ("key", Reply::Bulk(key)),
+                ("outcome", Reply::bulk_static(outcome.name())),
+            ])
+        });
     Reply::map([
         ("stage", Reply::bulk_static(status.stage.name())),
         ("name", text(status.name)),
@@ -43,9 +54,16 @@ pub(crate) fn backups(node: &Node, config: &Config) -> Reply {
         ("complete", complete.map_or(Reply::Nil, Reply::Bool)),
         ("missing", texts(status.coverage.missing)),
         ("unreachable", texts(status.coverage.unreachable)),
-        ("keys-written", int(status.keys_written)),
-        ("keys-existing", int(status.keys_existing)),
-        ("keys-ended", int(status.keys_ended)),
+        ("keys-written", int(status.keys.written)),
+        ("keys-existing", int(status.keys.existing)),
+        ("keys-ended", int(status.keys.ended)),
+        ("keys-forbidden", int(status.keys.forbidden)),
+        ("keys", Reply::array(named)),
+        ("dry-run", Reply::Bool(status.is_dry_run)),
+        (
+            "forbidden",
+            texts(status.forbidden.iter().map(|it| it.name())),
+        ),
         ("users-written", int(status.users.written)),
         ("users-skipped", texts(status.users.skipped)),
         ("libraries-written", int(status.libraries.written)),

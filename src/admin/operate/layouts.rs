@@ -228,21 +228,14 @@ fn describe_tolerance(tolerance: FaultTolerance) -> Reply {
 
 /// Warns of the databases that are not strict and get their first stand-ins in the layout `next`; nil if there are none.
 fn sloppy_warning(node: &Node, settled: &Layout, next: &Layout) -> Reply {
-    let has_stand_ins =
-        |layout: &Layout, db: Db| layout.members().len() > usize::from(layout.replicas().of(db));
-    let numbers: Vec<String> = (0..node.options().databases)
-        .map(|db| Db(db as u8))
-        .filter(|db| !has_stand_ins(settled, *db) && has_stand_ins(next, *db))
-        .filter(|db| !node.executor.quorums().is_strict(*db))
-        .map(|db| db.0.to_string())
-        .collect();
-    if numbers.is_empty() {
+    let (executor, before) = (&node.executor, node.executor.dbs_with_stand_ins(settled));
+    let is_weakened = |db: &Db| !before.contains(db) && !executor.quorums().is_strict(*db);
+    if !executor.dbs_with_stand_ins(next).iter().any(is_weakened) {
         return Reply::Nil;
     }
     Reply::bulk(format!(
-        "databases {} become sloppy, so both sides of a network partition may accept writes. \
-         To prevent that, run CONFIG SET strict-databases all",
-        numbers.join(" ")
+        "{}. To keep reads from missing writes then, run CONFIG SET strict-databases all",
+        executor.describe_stand_ins(next)
     ))
 }
 

@@ -44,14 +44,14 @@ pub(crate) fn answer_operator(server: &Server, asked: &OperatorRequest) -> Resul
         OperatorRequest::Slow(count) => Ok(slow_with_steps(server.slow_log(), *count)),
         OperatorRequest::SyncOf(partition) => sync_of(node, *partition),
         OperatorRequest::SyncNow(scope) => begin_sync(node, scope),
-        OperatorRequest::Backups => Ok(backups(node, config)),
+        OperatorRequest::Backups(rights) => Ok(backups(node, config, rights)),
         OperatorRequest::Backup(name) => {
             begun(node.backups.begin_backup(name, BackupTrigger::Command))
         }
         OperatorRequest::BackupList { refresh } => Ok(backup_list(node, config, *refresh)),
         OperatorRequest::Restore(restore) => {
             let config = config.backup.clone();
-            begun(node.backups.begin_restore(restore.clone(), config))
+            begun(node.backups.begin_restore((**restore).clone(), config))
         }
         OperatorRequest::Layout(asked) => answer_of_layout(node, asked),
         OperatorRequest::Failover(asked) => fail_over(server, node, asked),

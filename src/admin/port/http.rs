@@ -4,8 +4,9 @@
 
 use httparse::Status::{Complete, Partial};
 
-/// The maximum size of the request line and headers, in bytes.
-pub(super) const MAX_HEAD: usize = 8 * 1024;
+/// The maximum size of the request line and headers, in bytes. nginx passes on as much, and single sign-on fills it with
+/// cookies.
+pub(super) const MAX_HEAD: usize = 32 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpRequest<'a> {

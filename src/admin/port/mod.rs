@@ -3,17 +3,21 @@
 
 mod console;
 mod http;
+mod lobby;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::console::{ConsoleLogins, HttpClient};
+use self::console::{ConsoleCalls, ConsoleLogins, HttpClient};
 use self::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
+use self::lobby::{Guest, Lobby};
 use crate::probe::probed_health;
 use crate::scrape::metrics;
 use redynamo_base::timeouts::replication::READY_TIMEOUT;
@@ -22,15 +26,18 @@ use redynamo_peer::env::blocking;
 use redynamo_server::{Server, Unready};
 use redynamo_tls::Party;
 
-/// The maximum number of concurrent requests. Others wait in the listener's backlog.
-const AT_ONCE: usize = 64;
-/// The input bytes that are drained after a response, so that closing the socket does not discard the response.
-const LINGER_BYTES: u64 = 64 * 1024;
+/// Further scrapes wait, since each takes a thread.
+const SCRAPES_AT_ONCE: usize = 4;
+/// The input bytes that are drained after a response, so that closing the socket does not discard the response. It covers a
+/// post that was refused unread.
+const LINGER_BYTES: u64 = 16 << 20;
 
 /// The state that the listeners of the admin port share.
 pub struct AdminPort {
     server: Arc<Server>,
     console_logins: ConsoleLogins,
+    console_calls: ConsoleCalls,
+    scrapes: Arc<Semaphore>,
 }
 
 impl AdminPort {
@@ -38,21 +45,25 @@ impl AdminPort {
         Arc::new(Self {
             server: server.clone(),
             console_logins: ConsoleLogins::default(),
+            console_calls: ConsoleCalls::default(),
+            scrapes: Arc::new(Semaphore::new(SCRAPES_AT_ONCE)),
         })
     }
 
     /// Serves the admin port for as long as the listener lives.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let places = Arc::new(Semaphore::new(AT_ONCE));
-        while let Ok(place) = places.clone().acquire_owned().await {
+        let mut lobby = Lobby::default();
+        loop {
             match listener.accept().await {
                 Ok((stream, address)) => {
                     let port = self.clone();
-                    tokio::spawn(async move {
+                    let serve = |guest| async move {
                         // A client that is too slow, or whose socket fails, is dropped.
-                        serve_client(stream, address, &port).await;
-                        drop(place);
-                    });
+                        serve_client(stream, address, &guest, &port).await;
+                    };
+                    lobby.admit(serve).await;
+                    // A burst of connections must not displace one whose request has not been looked at.
+                    yield_now().await;
                 }
                 Err(error) => {
                     tracing::warn!("a connection to the admin port could not be accepted: {error}");
@@ -63,7 +74,12 @@ impl AdminPort {
     }
 }
 
-async fn serve_client(socket: TcpStream, address: SocketAddr, port: &AdminPort) -> Option<()> {
+async fn serve_client(
+    socket: TcpStream,
+    address: SocketAddr,
+    guest: &Guest,
+    port: &AdminPort,
+) -> Option<()> {
     let server = &port.server;
     let (local_address, tls) = (
         socket.local_addr().ok()?,
@@ -78,18 +94,19 @@ async fn serve_client(socket: TcpStream, address: SocketAddr, port: &AdminPort) 
         local_address,
         is_tls: stream.is_tls(),
     };
-    exchange(stream, client, deadline, port).await.ok()
+    exchange(stream, client, guest, deadline, port).await.ok()
 }
 
 /// Reads one request and writes its response. Only the console's commands may go on past `deadline`.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     client: HttpClient,
+    guest: &Guest,
     mut deadline: Instant,
     port: &AdminPort,
 ) -> std::io::Result<()> {
     let mut input = Vec::with_capacity(1024);
-    let response = loop {
+    let response: Bytes = loop {
         match parse(&input) {
             Parsed::Whole(request) => {
                 let body = input
@@ -97,15 +114,17 @@ async fn exchange(
                     .unwrap_or_default()
                     .chain(&mut stream);
                 let began = Instant::now();
-                let of_console = console::answer(port, client, &request, body).await;
+                let of_console = console::answer(port, client, guest, &request, body).await;
                 deadline += began.elapsed();
                 break match of_console {
                     Some(answer) => answer,
-                    None => timeout_at(deadline, answer(&port.server, request)).await?,
+                    None => timeout_at(deadline, answer(port, guest, request))
+                        .await?
+                        .into(),
                 };
             }
             Parsed::Refused(status) => {
-                break response(status, "unsupported request\n", false);
+                break response(status, "unsupported request\n", false).into();
             }
             Parsed::Partial => {}
         }
@@ -116,6 +135,7 @@ async fn exchange(
     };
     let respond = async {
         stream.write_all(&response).await?;
+        drop(response);
         stream.shutdown().await?;
         tokio::io::copy(&mut stream.take(LINGER_BYTES), &mut tokio::io::sink()).await
     };
@@ -123,21 +143,26 @@ async fn exchange(
 }
 
 async fn answer(
-    server: &Arc<Server>,
+    port: &AdminPort,
+    guest: &Guest,
     HttpRequest { method, path, .. }: HttpRequest<'_>,
 ) -> Vec<u8> {
-    let head_only = method == "HEAD";
+    let (server, head_only) = (&port.server, method == "HEAD");
     if !head_only && method != "GET" {
         let body = "only GET and HEAD are supported\n";
         return response(Status::NotAllowed, body, false);
     }
     let (status, body) = match path {
-        "/metrics" => page(server).await,
+        "/metrics" => page(port, guest).await,
         "/health" => match server.health() {
             Ok(()) => verdict(Ok(())),
             Err(why) => (Status::Ok, format!("alive, not ready: {why}\n")),
         },
-        "/ready" => verdict(probed_health(server, READY_TIMEOUT).await),
+        "/ready" => verdict(
+            guest
+                .being_answered(probed_health(server, READY_TIMEOUT))
+                .await,
+        ),
         _ => (
             Status::NotFound,
             "/metrics, /health and /ready are served here\n".to_owned(),
@@ -146,12 +171,19 @@ async fn answer(
     response(status, &body, head_only)
 }
 
-async fn page(server: &Arc<Server>) -> (Status, String) {
+async fn page(port: &AdminPort, guest: &Guest) -> (Status, String) {
+    let server = port.server.clone();
     if server.is_starting() {
         return verdict(server.health());
     }
-    let server = server.clone();
-    match blocking(&**server.node().executor.env(), move || metrics(&server)).await {
+    let turn = port.scrapes.clone().acquire_owned().await;
+    let env = server.node().executor.env().clone();
+    // The thread goes on if the connection is ended, so it keeps the turn.
+    let scrape = move || {
+        let _turn = turn;
+        metrics(&server)
+    };
+    match guest.being_answered(blocking(&*env, scrape)).await {
         Some(page) => (Status::Ok, page),
         None => verdict(Err(Unready::Stopping)),
     }
@@ -189,11 +221,11 @@ mod tests {
             is_tls: false,
         };
         let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT * 10;
-        let port = AdminPort::new(server);
+        let (port, guest) = (AdminPort::new(server), Guest::default());
         let (_, read, _) = tokio::join!(
             send,
             reader.read_to_string(&mut answer),
-            exchange(theirs, client, deadline, &port)
+            exchange(theirs, client, &guest, deadline, &port)
         );
         read.unwrap();
         answer
@@ -221,7 +253,7 @@ mod tests {
     #[tokio::test]
     async fn unknown_paths_methods_and_malformed_requests_are_rejected() {
         let server = server();
-        let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(9000));
+        let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(MAX_HEAD));
         let cases = [
             ("GET /console/../x HTTP/1.1\r\n\r\n", "404"),
             ("GET /metrics/ HTTP/1.1\r\n\r\n", "404"),
@@ -276,11 +308,18 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn the_admin_port_responds_over_tcp() {
+    #[tokio::test(start_paused = true)]
+    async fn a_probe_gets_through_while_silent_connections_are_open() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(AdminPort::new(&server()).serve(listener));
+        // The clock does not advance while this runs, so no connection times out.
+        let (_holds_clock, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv_timeout(ADMIN_REQUEST_TIMEOUT * 12));
+        let (began, mut silent) = (Instant::now(), Vec::new());
+        for _ in 0..=lobby::MAX_CONNECTIONS {
+            silent.push(TcpStream::connect(address).await.unwrap());
+        }
         let mut answer = String::new();
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream
@@ -288,7 +327,7 @@ mod tests {
             .await
             .unwrap();
         stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with("ok\n"));
+        assert!(answer.ends_with("ok\n") && began.elapsed().is_zero());
         serving.abort();
     }
 }

@@ -3,13 +3,26 @@
 use redynamo_base::id::Db;
 use redynamo_base::metrics::{MetricsPage, redis as r};
 use redynamo_base::version::redis_version;
-use redynamo_commands::core::facts::Facts;
+use redynamo_commands::core::facts::{FactTopic, Facts};
 use redynamo_ring::slot::SLOTS;
 use redynamo_server::Server;
 
+/// The topics that Redis has too.
+const TOPICS: [FactTopic; 9] = [
+    FactTopic::Clients,
+    FactTopic::Memory,
+    FactTopic::Persistence,
+    FactTopic::Stats,
+    FactTopic::Replication,
+    FactTopic::Cpu,
+    FactTopic::Commands,
+    FactTopic::Errors,
+    FactTopic::Keyspace,
+];
+
 /// Adds all redis_exporter-compatible metrics to the page.
 pub fn show(server: &Server, page: &mut MetricsPage) {
-    let facts = redynamo_server::facts::of(server);
+    let facts = redynamo_server::facts::of(server, &TOPICS);
     identity(server, &facts, page);
     clients(&facts, page);
     commands(&facts, page);

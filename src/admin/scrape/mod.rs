@@ -12,15 +12,17 @@ use redynamo_base::metrics::{BUCKETS_US, MetricsPage, Timings};
 use redynamo_base::program::VERSION;
 use redynamo_cluster::DemotionReason;
 use redynamo_commands::Spec;
+use redynamo_commands::core::session::DEFAULT_USER;
 use redynamo_commands::core::spec::Flags;
 use redynamo_config::Config;
 use redynamo_node::Node;
 use redynamo_replication::shared::throttle::ThrottleReason;
-use redynamo_server::facts::{Census, to_take_over};
+use redynamo_server::facts::{Census, short_partitions, to_take_over};
 use redynamo_server::observe::sampler::Sampler;
 use redynamo_server::observe::slow::SlowLog;
 use redynamo_server::observe::stats::{Stats, Sum, ThreadCounts};
 use redynamo_server::observe::system::{self, Process, now_ms};
+use redynamo_server::observe::user_meters::{UserMeters, UserTotals};
 use redynamo_server::{DiskSpace, Server};
 use redynamo_storage::StoreUsage;
 
@@ -49,6 +51,8 @@ pub(crate) fn metrics(server: &Server) -> String {
     standing(node, &mut page);
     peers(node, &mut page);
     keys(server.sampler(), &mut page);
+    databases(node, &mut page);
+    users(server.user_meters(), &mut page);
     commits(node, &mut page);
     let usage = server.node().replica().store().usage();
     storage(&usage, &server.settings().config(), &mut page);
@@ -90,8 +94,12 @@ fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {
     page.set(&m::DISK_FREE_BYTES, free);
     page.set(&m::DISK_SIZE_BYTES, size);
     page.set(&m::DISK_LEAST_BYTES, least);
-    let fill = node.evictor.data_usage_report();
-    let is_reached = node.executor.write_credit().is_data_limit_reached();
+    let fill = node.evictors.of_node().data_usage_report();
+    let is_reached = node
+        .executor
+        .write_credits()
+        .of_node()
+        .is_data_limit_reached();
     page.set(&m::DATA_LIMIT_REACHED, u64::from(is_reached));
     page.set(&m::DATA_BYTES, fill.data);
     page.set(&m::DATA_LIMIT_BYTES, fill.eviction_threshold().unwrap_or(0));
@@ -172,12 +180,50 @@ fn keys(sampler: &Sampler, page: &mut MetricsPage) {
     }
 }
 
+/// Adds the size and limit of each database. Database 0 is always included.
+fn databases(node: &Node, page: &mut MetricsPage) {
+    let mut all = node.evictors.usage_by_database();
+    all.entry(Db(0)).or_default();
+    for (db, usage) in all {
+        let db = [&*db.0.to_string()];
+        page.whole(&m::DATABASE_BYTES, &db, usage.bytes);
+        page.whole(&m::DATABASE_LIMIT_BYTES, &db, usage.max_data.unwrap_or(0));
+        page.whole(&m::DATABASE_LIMIT_REACHED, &db, usage.is_full.into());
+    }
+}
+
+/// Adds what each user has done. The user `default` is always included.
+fn users(meters: &UserMeters, page: &mut MetricsPage) {
+    let mut all = BTreeMap::from_iter(meters.all().iter().map(|it| (it.label(), it.totals())));
+    all.entry(DEFAULT_USER.to_owned()).or_default();
+    for (user, totals) in &all {
+        page.count(&m::USER_COMMANDS, &[user], totals.commands);
+    }
+    let seconds = |of: fn(&UserTotals) -> u64| {
+        all.iter()
+            .map(move |(user, it)| ([user], of(it) as f64 / 1e6))
+    };
+    page.fractions_by(&m::USER_SECONDS, seconds(|it| it.usec));
+    page.fractions_by(&m::USER_WAIT_SECONDS, seconds(|it| it.waited_usec));
+}
+
 fn cluster(node: &Node, page: &mut MetricsPage) {
     let census = Census::of(node);
     let ring = node.executor.view().load().ring.clone();
     page.whole(&m::NODES, &["live"], census.live);
     let down = census.nodes.saturating_sub(census.live);
     page.whole(&m::NODES, &["down"], down);
+    let tombstones = node.replica().reclaimer().tombstones();
+    page.whole(
+        &m::TOMBSTONES,
+        &["collection"],
+        tombstones.collections.unsigned_abs(),
+    );
+    page.whole(
+        &m::TOMBSTONES,
+        &["counter"],
+        tombstones.counters.unsigned_abs(),
+    );
     page.set(&m::LONELY, node.members.has_lost_all_peers());
     let disputes = node.gossip.peers_with_other_layout().len();
     page.set(&m::LAYOUT_DISPUTES, disputes);
@@ -189,8 +235,9 @@ fn cluster(node: &Node, page: &mut MetricsPage) {
     page.whole(&m::PARTITIONS, &["owned"], census.owned);
     page.whole(&m::PARTITIONS, &["coordinated"], census.coordinated);
     page.set(&m::PARTITIONS_UNSETTLED, census.catching_up);
-    page.set(&m::PARTITIONS_SHORT, census.short);
-    page.set(&m::PARTITIONS_WITHOUT_QUORUM, census.without_quorum);
+    let (short, without_quorum) = short_partitions(node);
+    page.set(&m::PARTITIONS_SHORT, short);
+    page.set(&m::PARTITIONS_WITHOUT_QUORUM, without_quorum);
     page.set(&m::LAYOUT_VERSION, ring.layout().version());
     let (left, eta) = to_take_over(node);
     page.set(&m::TRANSFERS_LEFT, left);
@@ -204,6 +251,7 @@ fn background(node: &Node, page: &mut MetricsPage) {
     let throttle = node.executor.background_throttle();
     let slice = throttle.current_rate();
 
+    page.set(&m::SEARCH_BACKLOG, node.replica().change_log().backlog());
     page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
     for reason in ThrottleReason::ALL {
         let applies = slice.reason == reason;
@@ -317,10 +365,10 @@ fn process(process: &Process, page: &mut MetricsPage) {
 }
 
 fn class_of(spec: &Spec) -> &'static str {
-    if spec.flags.has(Flags::WRITE) {
-        "write"
-    } else if spec.flags.has(Flags::READONLY) {
+    if spec.flags.has(Flags::READONLY) {
         "read"
+    } else if spec.flags.has(Flags::WRITE) || spec.is_work_on_keys() {
+        "write"
     } else {
         "other"
     }

@@ -46,6 +46,8 @@ const USUAL_SKEW_MS: u64 = 500;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Grade {
     Good,
+    /// Worth knowing, but it may be intended. Only `doctor` shows it.
+    Notable,
     /// A warning: this may cause a problem later.
     Doubtful,
     /// A problem that affects the cluster now.
@@ -56,6 +58,7 @@ impl Grade {
     pub(crate) fn word(self) -> &'static str {
         match self {
             Grade::Good => "ok",
+            Grade::Notable => "note",
             Grade::Doubtful => "warn",
             Grade::Bad => "BAD",
         }
@@ -260,7 +263,19 @@ fn backups(survey: &Survey) -> Vec<Finding> {
             "redynamo help RedynamoBackupTooOld",
         ),
     ];
-    warnings(survey, &SYMPTOMS)
+    let mut found = warnings(survey, &SYMPTOMS);
+    // A node of an earlier release does not say.
+    if survey
+        .answered()
+        .all(|(_, own)| own.text("backup_made") == "0")
+    {
+        found.push(Finding {
+            grade: Grade::Notable,
+            what: "no node that answers has ever written a backup".to_owned(),
+            advice: "copies do not protect against FLUSHALL or wrong writes: run 'redynamo backup NAME', or set backup-schedule".to_owned(),
+        });
+    }
+    found
 }
 
 /// Checks for signs of overload, with the same thresholds as the Prometheus alerts.
@@ -464,7 +479,19 @@ fn data_limit(survey: &Survey) -> Vec<Finding> {
         .any(|(_, own)| own.is("data_limit_reached"));
     let what = "max-data is reached and no key can be evicted, so commands that add data get OOM";
     let advice = "delete keys, raise max-data, or set a maxmemory-policy: redynamo help RedynamoDataLimitReached";
-    Vec::from_iter(is_reached.then(|| bad(what.to_owned(), advice)))
+    let lines = survey.answered().flat_map(|(_, own)| &own.info);
+    let full = lines.filter(|(_, line)| line.ends_with(",full=1"));
+    let full = BTreeSet::from_iter(full.filter_map(|(name, _)| name.strip_prefix("database_")));
+    let of_databases = full.into_iter().map(|db| {
+        let what =
+            format!("database {db} is at its own limit, so commands that add data to it get OOM");
+        doubtful(
+            what,
+            "delete keys, or raise database-max-data: redynamo help RedynamoDataLimitReached",
+        )
+    });
+    let of_nodes = is_reached.then(|| bad(what.to_owned(), advice));
+    of_nodes.into_iter().chain(of_databases).collect()
 }
 
 fn limits(survey: &Survey) -> Vec<Finding> {
@@ -598,7 +625,7 @@ pub(super) mod tests {
     fn wrong(survey: &Survey) -> Vec<String> {
         let wrong = findings(survey)
             .into_iter()
-            .filter(|finding| finding.grade != Grade::Good);
+            .filter(|finding| finding.grade >= Grade::Doubtful);
         wrong.map(|finding| finding.what).collect()
     }
 
@@ -607,6 +634,25 @@ pub(super) mod tests {
         assert_eq!(wrong(&cluster()), Vec::<String>::new());
         assert_eq!(findings(&cluster()).len(), CHECKS.len());
         assert!(text(&findings(&cluster())).starts_with("ok    all nodes answer\n"));
+    }
+
+    #[test]
+    fn doctor_says_if_no_backup_was_ever_made() {
+        for (made, is_noted) in [
+            (["0", "0", "0"], true),
+            (["0", "1", "0"], false),
+            (["0", "", "0"], false),
+        ] {
+            let mut survey = cluster();
+            for (node, made) in survey.nodes.iter_mut().zip(made) {
+                let info = &mut node.own.as_mut().unwrap().info;
+                info.insert("backup_made".to_owned(), made.to_owned());
+            }
+            let said = text(&findings(&survey));
+            assert_eq!(said.contains("note  no node that answers has"), is_noted);
+            assert_eq!(said.contains("ok    no backup has failed"), !is_noted);
+            assert!(super::super::status::text(&survey).ends_with("No problems found.\n"));
+        }
     }
 
     #[test]

@@ -13,11 +13,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use crate::operate;
 use crate::probe::probed_health;
+use crate::{figures, operate};
 use redynamo_base::timeouts::replication::PROBE_WAIT;
 use redynamo_commands::core::host::Host;
-use redynamo_commands::node::info::render;
+use redynamo_commands::node::info::{render, topics};
 use redynamo_node::Node;
 use redynamo_replication::StartedCommand;
 use redynamo_resp::Reply;
@@ -195,8 +195,10 @@ pub(crate) fn status_report(server: &Server) -> Reply {
         .config_get(&compared)
         .into_iter()
         .map(|(name, value)| (Reply::bulk(name), Reply::bulk(value)));
-    let info = render(&server.facts(), &["everything".to_owned()])
-        + &overview::traffic_lines(server.stats());
+    let everything = ["everything".to_owned()];
+    let info = render(&server.facts(&topics(&everything)), &everything)
+        + &figures::report_lines(server.stats())
+        + &overview::console_line(server);
     Reply::Array(vec![
         Reply::bulk(info),
         Reply::Map(settings.collect()),

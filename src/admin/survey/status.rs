@@ -100,7 +100,7 @@ pub(crate) fn contents(survey: &Survey) -> String {
     )
 }
 
-/// Names the coordinators, and the latest change of one. Empty for a single node.
+/// Names the coordinators, the latest change of one, and what stand-ins serve. Empty for a single node.
 fn coordinators(survey: &Survey) -> String {
     if survey.nodes.len() < 2 {
         return String::new();
@@ -119,6 +119,10 @@ fn coordinators(survey: &Survey) -> String {
         let ago = duration(ago.max(1) as f64);
         // Writing to a string cannot fail.
         let _ = writeln!(out, "last moved {ago} ago {change}");
+    }
+    let rules = survey.answered().map(|(_, own)| own.text("stand_ins"));
+    if let Some(rules) = rules.max().filter(|it| !it.is_empty()) {
+        let _ = writeln!(out, "{}", rules.replace("; ", "\n"));
     }
     out
 }
@@ -151,7 +155,7 @@ pub fn text(survey: &Survey) -> String {
         coordinators(survey)
     );
     let mut wrong = findings(survey);
-    wrong.retain(|finding| finding.grade != Grade::Good);
+    wrong.retain(|finding| finding.grade >= Grade::Doubtful);
     if wrong.is_empty() {
         out.push_str("No problems found.\n");
     }

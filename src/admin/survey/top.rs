@@ -240,7 +240,10 @@ fn wrong(screen: &Screen, survey: &Survey) -> Vec<String> {
     if let Some(why) = &screen.trouble {
         all.push(format!("BAD   {why}; the display is {age} old"));
     }
-    for finding in findings(survey).iter().filter(|it| it.grade != Grade::Good) {
+    for finding in findings(survey)
+        .iter()
+        .filter(|it| it.grade >= Grade::Doubtful)
+    {
         let text = finding.to_string();
         all.extend(text.lines().map(str::to_owned));
     }

@@ -66,7 +66,7 @@ pub(super) fn served_keys(available: Availability) -> String {
     match (available.readable, available.writable) {
         (KeyspaceCoverage::No, KeyspaceCoverage::No) => "NO keys can be read or written".to_owned(),
         (KeyspaceCoverage::All, KeyspaceCoverage::All) if available.needs_stand_ins => {
-            "all keys can be written, but reads MAY MISS earlier writes".to_owned()
+            "all keys can be written, but reads MAY MISS earlier writes, and locks, counters and queues MAY FAIL".to_owned()
         }
         (read, written) if read == written => format!("{} can be read and written", keys(read)),
         (read, written) => format!(

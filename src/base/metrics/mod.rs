@@ -5,7 +5,7 @@
 //! scrape time. Each scrape builds a new [`MetricsPage`] from both, so requests never pay for a registry and no stale series
 //! remain.
 //!
-//! No label has values that clients control (keys, clients, addresses), so cardinality is bounded.
+//! No label has values that clients control (keys, clients, addresses), so cardinality is bounded. Users are made by operators.
 
 mod page;
 pub mod redis;
@@ -279,6 +279,7 @@ counts! {
     REGIONS_GIVEN_BACK = "redynamo_regions_given_back_total", "Regions that this node held as a stand-in and dropped after their owners fetched them.";
     SYNC_COMPARED_ROWS = "redynamo_sync_compared_rows_total", "Rows compared individually with a peer because their Merkle tree hashes differed.";
     TRANSFERRED_PARTITIONS = "redynamo_transferred_partitions_total", "Partitions transferred to this node as their new owner.";
+    TOMBSTONE_SEARCH_ROWS = "redynamo_tombstone_search_rows_total", "Rows read in search of tombstones to remove.";
     TRANSFERRED_ROWS = "redynamo_transferred_rows_total", "Rows received in partition transfers.";
     LAYOUTS_REFUSED = "redynamo_layouts_refused_total", "Proposed layouts that were rejected in favour of a concurrent proposal.";
     SYNC_MISSED_ROWS = "redynamo_sync_missed_rows_total", "Rows that a sync with a peer missed, causing the sync to restart.";
@@ -319,7 +320,7 @@ families! {
     WRITABLE: Gauge = "redynamo_writable" [], "1 if the node's store takes writes.";
 
     COMMANDS: Counter = "redynamo_commands_total" ["cmd", "outcome"], "Commands by name and by outcome: ok, error, or rejected before they ran.";
-    COMMAND_DURATION: Histogram = "redynamo_command_duration_seconds" ["class"], "Time from the start of a command to its reply, by class: read, write, other.";
+    COMMAND_DURATION: Histogram = "redynamo_command_duration_seconds" ["class"], "Time from the start of a command to its reply, by class: read, write (with scripts and transactions), other.";
     ERRORS: Counter = "redynamo_error_replies_total" ["code"], "Error replies by error code; custom codes from scripts count as other.";
     KEY_HITS: Counter = "redynamo_key_hits_total" [], "Key lookups by reads that found the key.";
     KEY_MISSES: Counter = "redynamo_key_misses_total" [], "Key lookups by reads that did not find the key.";
@@ -354,6 +355,7 @@ families! {
     TRANSFERS_ETA: Gauge = "redynamo_transfer_eta_seconds" [], "Estimated time until partition transfers finish; 0 if done or unknown.";
     LAYOUT_LEFT: Gauge = "redynamo_layout_partitions_left" [], "Partitions with a pending change of owners.";
 
+    SEARCH_BACKLOG: Gauge = "redynamo_search_backlog" [], "Changes of documents that this node's search indexes have yet to follow. Writers are slowed to keep it short.";
     THROTTLE_SLICE: Gauge = "redynamo_admission_slice_bytes" [], "Current rate limit of background work, in bytes per second.";
     THROTTLE_REASON: Gauge = "redynamo_admission_reason" ["reason"], "1 for the reason behind the current background rate limit: idle, growing, latency, floor (at its minimum), listening (paused to measure latency), unlimited.";
     THROTTLE_THROTTLED: Fractions = "redynamo_admission_throttled_seconds_total" [], "Total time for which background work was throttled.";
@@ -378,6 +380,7 @@ families! {
 
     KEYS: Gauge = "redynamo_keys" ["db"], "Keys of the whole cluster by database.";
     KEYS_EXPIRING: Gauge = "redynamo_keys_expiring" ["db"], "Keys of the whole cluster that have an expiry, by database.";
+    TOMBSTONES: Gauge = "redynamo_tombstones" ["kind"], "Rows that this node keeps for deleted data until no member needs them, by kind: collection or counter.";
     SIBLING_KEYS: Gauge = "redynamo_sibling_keys" ["db"], "Keys of the whole cluster that have siblings (concurrent values), by database.";
 
     IN_FLIGHT_BYTES: Gauge = "redynamo_in_flight_bytes" [], "Bytes of large requests, replies and messages in memory: see max-in-flight.";
@@ -408,6 +411,12 @@ families! {
     STORAGE_INDEX_LIMIT_BYTES: Gauge = "redynamo_storage_index_limit_bytes" [], "Size of table indexes at which only deletions are accepted; 0 without maxmemory.";
 
     DATA_BYTES: Gauge = "redynamo_data_bytes" [], "Bytes of the data that this node owns, before compression.";
+    DATABASE_BYTES: Gauge = "redynamo_database_bytes" ["db"], "Bytes of the data that this node owns, before compression, by database.";
+    DATABASE_LIMIT_BYTES: Gauge = "redynamo_database_limit_bytes" ["db"], "A database's limit on this node, from database-max-data; 0 for none.";
+    DATABASE_LIMIT_REACHED: Gauge = "redynamo_database_limit_reached" ["db"], "1 while commands that add data to a database get OOM, because it is at its own limit and can evict nothing.";
+    USER_COMMANDS: Counter = "redynamo_user_commands_total" ["user"], "Requests of this node's clients, by user.";
+    USER_SECONDS: Fractions = "redynamo_user_command_seconds_total" ["user"], "Time for which the connections of a user had commands in progress.";
+    USER_WAIT_SECONDS: Fractions = "redynamo_user_rate_wait_seconds_total" ["user"], "Time for which the connections of a user waited because of user-rate.";
     DATA_LIMIT_REACHED: Gauge = "redynamo_data_limit_reached" [], "1 while commands that add data get OOM, because some node is at max-data and can evict nothing.";
     DATA_LIMIT_BYTES: Gauge = "redynamo_data_limit_bytes" [], "Limit on this node's data size: max-data, or less on a nearly full disk; 0 for none.";
     DISK_FREE_BYTES: Gauge = "redynamo_disk_free_bytes" [], "Bytes that are free on the disk of the data directory.";
@@ -466,10 +475,20 @@ mod tests {
                 );
             }
             let odd_units = [
-                "_ms", "_us", "_micros", "_millis", "_kb", "_mb", "_minutes", "_percent",
+                "ms",
+                "us",
+                "usec",
+                "micros",
+                "microseconds",
+                "millis",
+                "milliseconds",
+                "kb",
+                "mb",
+                "minutes",
+                "percent",
             ];
             assert!(
-                !odd_units.iter().any(|unit| name.contains(unit)),
+                !name.split('_').any(|word| odd_units.contains(&word)),
                 "{name}: base units only"
             );
             // A metric in seconds must be a histogram or a running total, unless its name marks it as a gauge: a timestamp, age
@@ -505,7 +524,7 @@ mod tests {
                     "{name}: {label}"
                 );
                 assert!(
-                    !["le", "quantile", "instance", "job", "key", "client", "user"].contains(label),
+                    !["le", "quantile", "instance", "job", "key", "client"].contains(label),
                     "{name}: {label}"
                 );
             }

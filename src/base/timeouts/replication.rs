@@ -87,12 +87,16 @@ pub const SEARCH_QUERY: Duration = Duration::from_secs(60);
 pub const SEARCH_RETRY: Duration = Duration::from_millis(50);
 /// A forwarded command times out this much earlier on its coordinator than on the forwarding node, to leave time for the reply.
 pub const REPLY_MARGIN: PeerTimeouts = HALF;
+/// How long regions that a takeover has gathered wait for the others, so that their fences share one sync of the disks.
+pub const FENCE_TOGETHER: PeerTimeouts = EIGHTH;
 /// How long a peer's request waits for this node to finish taking over as coordinator.
 pub const FENCE_FOR_PEER: PeerTimeouts = HALF;
 /// A command that has waited this long for its key locks gets priority over transactions that span coordinators.
 pub const URGENT_AFTER: PeerTimeouts = QUARTER;
-/// A script that takes longer than this shares no round with other commands.
+/// A script that takes more CPU time than this shares no round with other commands.
 pub const SHARED_SCRIPT: Duration = Duration::from_millis(2);
+/// For this long, a reading of a thread's CPU clock serves all scripts that start on it.
+pub const SCRIPT_CPU_READING: Duration = Duration::from_millis(1);
 /// After this long, a round with scripts leaves its remaining commands to the next. Other threads may be blocked on its regions.
 pub const ROUND_SLICE: Duration = Duration::from_millis(50);
 /// The least pause between two probes of a coordinator, and how long the result of one counts.
@@ -138,19 +142,22 @@ pub const CLEAR: PeerTimeouts = times(15);
 pub const CLEAR_BACKOFF: PeerTimeouts = PeerTimeouts(1);
 /// The timeout of an anti-entropy request, and the longest time that a command waits for this node to catch up.
 pub const PULL: PeerTimeouts = times(5);
+/// Counter tombstones are collected once all members have been up for this long, so that a node that was paused or cut off has
+/// sent the writes that it had begun.
+pub const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// The cluster counts as fully repaired once all members have been up for this long and no stand-in is known to hold data.
 pub const HEALED_AFTER: Duration = Duration::from_secs(30);
 
 // Time limits of scripts and blocking commands
 
-/// A script that runs for this long counts as slow, and hands its thread's other tasks to other threads so that it does not stall
-/// them.
+/// A script that has taken this much CPU time counts as slow, and hands its thread's other tasks to other threads so that it does
+/// not stall them.
 pub const SLOW_SCRIPT: Duration = Duration::from_millis(5);
 /// The maximum age of the cached function libraries.
 pub const LIBRARIES_CACHED: Duration = Duration::from_secs(1);
 /// The time limit for running a Lua function library's top-level code, which registers its functions.
 pub const LIBRARY_LOAD: Duration = Duration::from_millis(500);
-/// How long a woken client may take to retry its blocking command before the next client is woken. It is also the longest that a
+/// How long a woken client may take to retry its blocking command before those behind it go first. It is also the longest that a
 /// write delays its reply for the clients that it wakes.
 pub const BLOCKED_TURN: Duration = Duration::from_millis(250);
 /// The initial and maximum backoff before a blocked client registers again in the wait queues of its keys.
@@ -161,6 +168,18 @@ pub const MAX_REQUEUE_BACKOFF: Duration = Duration::from_millis(640);
 
 /// The pause before messages that a peer has not confirmed are sent again.
 pub const RESEND_MESSAGES: Duration = Duration::from_millis(100);
+/// How often a publisher that waits for a peer checks whether the peer is still live.
+pub const PACED_PEER_CHECK: Duration = Duration::from_millis(100);
+/// The longest that a write waits for a peer to confirm the messages of earlier writes.
+pub const PACED_WRITE: PeerTimeouts = QUARTER;
+/// How often a node renews its peers' leases on its subscriber counts.
+pub const RENEW_SUBSCRIBER_LEASES: Duration = Duration::from_millis(250);
+/// How long a node relies on a peer's subscriber counts. It must cover two renewals.
+pub const SUBSCRIBER_LEASE: Duration = Duration::from_millis(900);
+/// How long a node honours a lease on its subscriber counts. The excess allows for clocks that run at different rates.
+pub const SUBSCRIBER_PROMISE: Duration = Duration::from_secs(1);
+/// The least time between two updates of subscriber counts that no client waits for.
+pub const UNAWAITED_SUBSCRIBER_UPDATE: Duration = Duration::from_millis(10);
 /// The longest that a write on a single node waits for an earlier one to publish its messages.
 pub const PUBLISH_TURN: Duration = Duration::from_millis(100);
 /// The longest that a response to a peer is delayed so that earlier `MONITOR` lines reach that peer first.

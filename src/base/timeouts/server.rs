@@ -28,8 +28,6 @@ pub const LISTENER_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// How long a new client waits for another to disconnect when `maxclients` is reached.
 pub const CLIENT_SLOT_WAIT: Duration = Duration::from_millis(20);
-/// How long a request for the node's role waits for the rest of the client's handshake. It allows for a lost packet.
-pub const CLIENT_HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
 /// When the server closes or rejects a connection, how long it waits for more input from the client before dropping the socket.
 pub const CLOSING_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long input is drained from a connection that is being closed.

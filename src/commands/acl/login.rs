@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::needs::WRITE;
 use super::user::User;
 use super::users::Users;
 use crate::core::credential::{Credential, Login, Rights};
 use crate::core::denial::{CallSite, Denial};
-use crate::{Call, Session};
+use crate::{Call, Session, Spec};
 use redynamo_base::id::Db;
 
 impl Session {
@@ -32,6 +33,7 @@ impl Session {
             restricted: restrictions(user),
             removals,
             generation,
+            presented: None,
         };
         true
     }
@@ -119,6 +121,10 @@ fn restrictions(user: Arc<User>) -> Option<Arc<dyn Rights>> {
 impl Rights for User {
     fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
         User::has_keys_under(self, db, prefix, rights)
+    }
+
+    fn may_apply(&self, command: &Spec, db: Db, key: Option<&[u8]>, writes: bool) -> bool {
+        User::may_apply(self, command, db, key, if writes { WRITE } else { 0 })
     }
 
     fn check(&self, call: &Call, db: Db) -> Result<(), Denial> {

@@ -202,6 +202,12 @@ impl Selector {
         }
     }
 
+    pub(crate) fn has_key(&self, db: Db, key: &[u8], rights: u8) -> bool {
+        let (databases, keys) = (self.databases.as_ref(), self.keys.as_ref());
+        databases.is_none_or(|it| it.contains(&db.0.into()))
+            && keys.is_none_or(|it| any_fits(it, key, rights))
+    }
+
     /// Returns whether the selector grants `rights` to every key that starts with `prefix`.
     pub(crate) fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
         // Only a final star that is neither escaped nor in a class matches whatever follows.
@@ -319,7 +325,7 @@ fn databases(list: &[u8]) -> Result<BTreeSet<i64>, RuleError> {
 
 /// Checks a call's keys against ACL patterns. The error is the argument position of the first denied key.
 fn check_keys(patterns: &[Pattern], call: &Call) -> Result<(), usize> {
-    let mut keys = call.spec.keys.positions(call.args).into_iter().enumerate();
+    let mut keys = call.spec.keys.each_position(call.args).enumerate();
     keys.find(|(nth, at)| !any_fits(patterns, call.arg(*at), rights_for_key(call, *nth)))
         .map_or(Ok(()), |(_, at)| Err(at))
 }

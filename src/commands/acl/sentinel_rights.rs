@@ -1,10 +1,13 @@
 //! The fixed rights of clients on `sentinel-port`. They are independent of ACL users, so no login on that port gives access to
-//! keys.
+//! keys. Only `SENTINEL FAILOVER` also needs the rights that it needs on the client port.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::user::User;
-use crate::core::credential::{PasswordHash, Rights};
+use super::users::Users;
+use crate::core::credential::{Credential, PasswordHash, Rights};
 use crate::core::denial::{Denial, DenialReason};
 use crate::core::session::DEFAULT_USER;
 use crate::{Call, Session};
@@ -60,6 +63,29 @@ impl Session {
         self.is_sentinel = true;
         self.authenticated = !has_password;
         self.login.restricted = Some(Arc::new(SentinelRights));
+    }
+
+    /// Keeps a credential for [`Self::on_client_port`] if it is valid there, and returns whether it is.
+    pub fn present(&mut self, users: &Users, user: &[u8], credential: Credential) -> bool {
+        let is_valid = Session::default().log_in(users, user, credential);
+        if is_valid {
+            self.login.presented = Some(Arc::new((Bytes::copy_from_slice(user), credential)));
+        }
+        is_valid
+    }
+
+    /// Returns the session that this client of `sentinel-port` would now have on the client port.
+    pub fn on_client_port(&self, users: &Users) -> Session {
+        let mut session = Session::new(
+            self.id,
+            self.addr.clone(),
+            self.laddr.clone(),
+            users.is_open(),
+        );
+        if let Some((user, credential)) = self.login.presented.as_deref() {
+            session.log_in(users, user, *credential);
+        }
+        session
     }
 
     /// Authenticates a session on `sentinel-port` if the password matches or none is configured.

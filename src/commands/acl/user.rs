@@ -9,7 +9,7 @@ use super::rule::{BadRule, MAX_RULES, RuleError, rules_of};
 use super::selector::{Selector, narrower};
 use crate::core::credential::PasswordHash;
 use crate::core::denial::{Denial, DenialReason};
-use crate::{Call, Prefixed};
+use crate::{Call, Prefixed, Spec};
 use redynamo_base::id::Db;
 use redynamo_resp::{Reply, inline};
 
@@ -157,6 +157,17 @@ impl User {
     pub(crate) fn has_keys_under(&self, db: Db, prefix: &[u8], rights: u8) -> bool {
         self.all()
             .any(|selector| selector.has_keys_under(db, prefix, rights))
+    }
+
+    pub(crate) fn may_apply(&self, command: &Spec, db: Db, key: Option<&[u8]>, rights: u8) -> bool {
+        let place = Needs::of(command).map(|needs| needs.place);
+        self.all().any(|selector| {
+            place.is_some_and(|place| selector.commands.has_whole(place))
+                && match key {
+                    Some(key) => selector.has_key(db, key, rights),
+                    None => selector.has_keys_under(db, b"", rights),
+                }
+        })
     }
 
     /// Checks that the user may run `call` in `db`.

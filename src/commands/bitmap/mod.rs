@@ -16,6 +16,7 @@ use super::core::call::{Call, Cursor, int, int_as, keyword};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
+use crate::core::kind;
 use redynamo_base::limits::MAX_STRING_BYTES;
 use redynamo_base::num::parse_i64;
 use redynamo_causality::StringData;
@@ -32,6 +33,7 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             "O(1)",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .events(Events::Writes("setbit")),
     read("GETBIT", "key offset", getbit)
@@ -57,6 +59,7 @@ pub const TABLE: &[Spec] = &[
         "2.6.0",
         "O(N), N the bytes of all strings",
     )
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .keys(Keys::between(2, -1))
     .access(&[&["OW", "update"], &["RO", "access"]])
@@ -72,6 +75,7 @@ pub const TABLE: &[Spec] = &[
         "3.2.0",
         "O(1) for each subcommand",
     )
+    .kind(kind::reads_unless_it_stores)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]])
     .events(Events::Writes("setbit"))

@@ -15,6 +15,7 @@ use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events};
 use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
+use crate::core::kind;
 use redynamo_base::num::{parse_f64, parse_i64};
 use redynamo_model::{Draft, Fault, View};
 use redynamo_rdb::Item;
@@ -31,11 +32,13 @@ const NUMBERS: &[(&str, ArgumentKind)] = &[
 ];
 
 pub static TABLE: &[Spec] = &[
-    write("BF.ADD", "key item", add).doc(
-        "Adds an item to a Bloom filter, which it creates if needed.",
-        SINCE,
-        BY_ITEM,
-    ),
+    write("BF.ADD", "key item", add)
+        .doc(
+            "Adds an item to a Bloom filter, which it creates if needed.",
+            SINCE,
+            BY_ITEM,
+        )
+        .kind(kind::merges),
     read("BF.CARD", "key", card).doc(
         "Returns the number of items in a Bloom filter.",
         SINCE,
@@ -53,21 +56,23 @@ pub static TABLE: &[Spec] = &[
         info,
     )
     .doc("Describes a Bloom filter.", SINCE, "O(1)"),
-    write("BF.INSERT", INSERT_SYNTAX, insert).doc(
-        "Adds items to a Bloom filter, with options for creating it.",
-        SINCE,
-        BY_ITEM,
-    ),
-    write("BF.LOADCHUNK", "key cursor data", load_chunk).doc(
-        "Loads a chunk that BF.SCANDUMP returned.",
-        SINCE,
-        BY_CHUNK,
-    ),
-    write("BF.MADD", "key item [item ...]", add_many).doc(
-        "Adds items to a Bloom filter, which it creates if needed.",
-        SINCE,
-        BY_ITEM,
-    ),
+    write("BF.INSERT", INSERT_SYNTAX, insert)
+        .doc(
+            "Adds items to a Bloom filter, with options for creating it.",
+            SINCE,
+            BY_ITEM,
+        )
+        .kind(kind::by_options_from::<2>),
+    write("BF.LOADCHUNK", "key cursor data", load_chunk)
+        .doc("Loads a chunk that BF.SCANDUMP returned.", SINCE, BY_CHUNK)
+        .kind(kind::decides),
+    write("BF.MADD", "key item [item ...]", add_many)
+        .doc(
+            "Adds items to a Bloom filter, which it creates if needed.",
+            SINCE,
+            BY_ITEM,
+        )
+        .kind(kind::merges),
     read("BF.MEXISTS", "key item [item ...]", exist_many).doc(
         "Checks whether each item may be in a Bloom filter.",
         SINCE,
@@ -79,6 +84,7 @@ pub static TABLE: &[Spec] = &[
         reserve,
     )
     .doc("Creates an empty Bloom filter.", SINCE, "O(1)")
+    .kind(kind::decides)
     .flags(Flags::FAST),
     read("BF.SCANDUMP", "key cursor", scan_dump).doc(
         "Returns a Bloom filter chunk by chunk.",

@@ -195,7 +195,7 @@ pub(super) const CASES: &[Case] = &[
         "HINCRBYFLOAT h f 0.5",
         "HINCRBYFLOAT h f 0.5",
         "HGET h f",
-        "1.5",
+        "2",
     ),
     (
         &["HSET h f 1"],
@@ -231,7 +231,7 @@ pub(super) const CASES: &[Case] = &[
         "INCRBYFLOAT k 0.5",
         "GETDEL k",
         "GET k",
-        "1.5",
+        "0.5",
     ),
     (&["SET k 1"], "INCRBY k 2", "EXPIRE k 100", "TTL k", "100"),
     (

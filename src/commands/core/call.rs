@@ -46,8 +46,8 @@ impl<'a> Call<'a> {
     #[inline]
     pub fn keys(&self) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let args = self.args;
-        let positions = self.spec.keys.positions(args);
-        positions.into_iter().filter_map(move |at| args.get(at))
+        let positions = self.spec.keys.each_position(args);
+        positions.filter_map(move |at| args.get(at))
     }
 
     /// Returns the argument that follows the last key.

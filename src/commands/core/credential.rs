@@ -3,10 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
 use super::call::Call;
 use super::denial::Denial;
+use super::spec::Spec;
 use redynamo_base::id::Db;
 
 /// The credential with which a client logs in.
@@ -53,6 +55,8 @@ pub struct Login {
     pub removals: u64,
     /// The ACL user table's change counter when the rights were cached.
     pub(crate) generation: u64,
+    /// On `sentinel-port`, the user and credential with which the client could log in on the client port.
+    pub(crate) presented: Option<Arc<(Bytes, Credential)>>,
 }
 
 /// The permission checks for a restricted user.
@@ -65,6 +69,11 @@ pub trait Rights: fmt::Debug + Send + Sync {
 
     /// Whether the user has these rights to every key that starts with `prefix`.
     fn has_keys_under(&self, _db: Db, _prefix: &[u8], _rights: u8) -> bool {
+        false
+    }
+
+    /// Whether the user may apply `command`, which names no keys, to `key`. `None` stands for all keys.
+    fn may_apply(&self, _command: &Spec, _db: Db, _key: Option<&[u8]>, _writes: bool) -> bool {
         false
     }
 }

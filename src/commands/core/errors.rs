@@ -108,6 +108,8 @@ impl From<IncrError> for CommandError {
 /// A node exceeds `max-data` and cannot evict any key. The first sentence is Redis' own, which clients recognise.
 pub const DATA_FULL: &str =
     "OOM command not allowed when used memory > 'maxmemory'. The limit reached is 'max-data'.";
+/// Like [`DATA_FULL`], for the limit of one database.
+pub const DATABASE_FULL: &str = "OOM command not allowed when used memory > 'maxmemory'. The limit reached is 'database-max-data'.";
 
 /// A command was sent before AUTH.
 pub const NO_AUTH: &str = "NOAUTH Authentication required.";

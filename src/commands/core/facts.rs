@@ -9,6 +9,23 @@ use bytes::Bytes;
 use super::session::{Protocol, Session};
 use redynamo_base::id::Db;
 
+/// A part of [`Facts`] that is gathered only on request. Those of the server and of `HOTKEYS` cost nothing, and are always there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FactTopic {
+    Clients,
+    /// With the facts of eviction.
+    Memory,
+    Persistence,
+    Stats,
+    Replication,
+    Cpu,
+    Commands,
+    Errors,
+    Keyspace,
+    Own,
+    Usage,
+}
+
 /// A snapshot of the node's state. Counters run from startup or the last `CONFIG RESETSTAT`.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
@@ -30,6 +47,8 @@ pub struct Facts {
     pub keyspace: Vec<KeyspaceFacts>,
     /// The fields of redynamo's own `INFO` section: snake-case names and single-line values.
     pub own: Vec<(&'static str, String)>,
+    /// Likewise, the lines of the databases and users.
+    pub usage: Vec<(String, String)>,
 }
 
 /// A node's data size and its limit.
@@ -41,8 +60,6 @@ pub struct EvictionFacts {
     pub data: u64,
     /// The effective limit on the data size, in bytes: `max-data`, or less on a nearly full disk. 0 means no limit.
     pub bound: u64,
-    /// Keys that this node has evicted.
-    pub evicted_keys: u64,
 }
 
 impl EvictionFacts {
@@ -52,14 +69,12 @@ impl EvictionFacts {
     }
 }
 
-/// Statistics of the Redis replicas and `MIGRATE` targets that receive data from this node.
+/// Statistics of the Redis replicas that receive data from this node.
 #[derive(Debug, Clone, Default)]
 pub struct ReplicationFacts {
     pub role: ReportedRole,
     /// The connected Redis replicas, including tools that use the replication protocol.
     pub followers: Vec<FollowerFacts>,
-    /// The number of idle connections that `MIGRATE` has cached for reuse.
-    pub migrate_sockets: usize,
 }
 
 impl ReplicationFacts {
@@ -158,10 +173,19 @@ pub enum ReportedRole {
     },
 }
 
+/// How a client asks for the node's role.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoleQuery {
+    /// With `ROLE`, as clients do to check a Sentinel's answer.
+    Explicit,
+    /// With `HELLO` or `INFO`.
+    InPassing,
+}
+
 /// The cluster as one Sentinel client sees it.
 #[derive(Debug, Clone, Default)]
 pub struct SentinelFacts {
-    /// The master names that Sentinel clients can ask for.
+    /// The configured master names.
     pub names: Vec<String>,
     /// Whether this client may list the master names with `SENTINEL MASTERS`.
     pub lists_names: bool,
@@ -197,6 +221,8 @@ pub struct ClientsFacts {
     pub connected: u64,
     /// The `maxclients` limit.
     pub max: u64,
+    /// Clients with `CLIENT TRACKING` on.
+    pub tracking: u64,
     /// Clients waiting in a blocking command.
     pub blocked: u64,
     /// The number of keys with blocked clients on this node, and how many of those have a client that is also unblocked if the
@@ -286,6 +312,10 @@ pub struct StatsFacts {
     /// Shard channels that this node's clients are subscribed to.
     pub shards: u64,
     pub tracking: TrackingFacts,
+    /// Keys that this node has evicted.
+    pub evicted_keys: u64,
+    /// The number of idle connections that `MIGRATE` has cached for reuse.
+    pub migrate_sockets: usize,
     /// Connections rejected for lack of capacity.
     pub rejected_connections: u64,
     /// Logins and commands that were refused, by the reason that ACL LOG gives.

@@ -34,6 +34,8 @@ pub enum Mark {
     WhileStarting,
     /// The command is `AUTH`, which logs in as the user `default` if it is given only a password.
     Authenticates,
+    /// Removes or replaces whole databases, indexes, scripts or functions, which the history [records](super::audit).
+    Flushes,
     /// May change ACL users.
     ChangesUsers,
     /// May change the stored cluster-wide settings.
@@ -42,6 +44,8 @@ pub enum Mark {
     ChangesTracking,
     /// `CLIENT UNBLOCK`, which replies once the other client's command has ended.
     Unblocks,
+    /// On the regular port, the command also runs on the clients of all other nodes.
+    CoversAllClients,
     /// Ends a `CLIENT PAUSE`.
     Unpauses,
     /// The command starts a `CLIENT PAUSE`. Unlike other connection commands, it waits while reads and writes are paused, since
@@ -49,8 +53,6 @@ pub enum Mark {
     Pauses,
     /// Resets the connection, which ends `MONITOR`.
     Resets,
-    /// Tells a client in its handshake whether the node is a master or a replica.
-    ReportsRole,
     /// `MULTI`, which need not wait for the commands before it.
     BeginsTransaction,
     /// The first argument selects the connection's database.

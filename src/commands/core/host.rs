@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
-    SlowEntry,
+    ClientFacts, ClusterFacts, FactTopic, Facts, Histogram, LatencyEvent, ReportedRole, RoleQuery,
+    SentinelFacts, SlowEntry,
 };
 use super::handling::Mark;
 use super::operator::{HotkeysRequest, OperatorRequest};
@@ -103,7 +103,7 @@ pub trait Host: Send + Sync {
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)>;
 
     /// Changes all of these settings or none.
-    fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String>;
+    fn config_set(&self, session: &Session, pairs: &[(Bytes, Bytes)]) -> Result<(), String>;
 
     /// Writes the settings into the file that the node was started with.
     fn config_rewrite(&self) -> Result<(), String>;
@@ -117,11 +117,14 @@ pub trait Host: Send + Sync {
     /// Returns the current topology for a Sentinel client.
     fn sentinel(&self, session: &Session) -> SentinelFacts;
 
-    /// Returns the role that `ROLE`, `INFO` and `HELLO` report to this client.
-    fn role(&self, session: &Session) -> ReportedRole;
+    /// Returns whether Sentinel answers for a master name. If so, it publishes events for that name from now on.
+    fn adopt_master_name(&self, name: &[u8]) -> bool;
 
-    /// Returns a snapshot of the node's state and statistics.
-    fn facts(&self) -> Facts;
+    /// Returns the role that `ROLE`, `INFO` and `HELLO` report to this client.
+    fn role(&self, session: &Session, query: RoleQuery) -> ReportedRole;
+
+    /// Returns a snapshot of the node's state and statistics. Topics that are not `wanted` keep their defaults.
+    fn facts(&self, wanted: &[FactTopic]) -> Facts;
 
     /// Returns up to `count` slow log entries, newest first.
     fn slow_commands(&self, count: usize) -> Vec<SlowEntry>;

@@ -2,8 +2,10 @@
 
 pub mod across;
 mod arity;
+pub mod audit;
 pub mod caching;
 pub mod call;
+pub mod call_counts;
 pub mod credential;
 pub(crate) mod denial;
 pub mod errors;
@@ -11,6 +13,7 @@ pub mod facts;
 pub mod handling;
 pub mod host;
 pub(crate) mod key_search;
+pub mod kind;
 pub mod known_error;
 mod left_out;
 pub(crate) mod modules;

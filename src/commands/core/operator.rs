@@ -1,10 +1,15 @@
 //! Parsed requests of an operator: members, syncs, backups, layouts and hot keys.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::credential::Rights;
 use super::errors::CommandError;
+use super::session::Session;
+use super::spec::Spec;
+use redynamo_base::history::ClientEvent;
 use redynamo_base::id::{Db, Partition};
 
 /// An administrative request to a node.
@@ -32,8 +37,8 @@ pub enum OperatorRequest {
         /// Start a scrub instead of reporting the state.
         now: bool,
     },
-    /// Report the status of this node's backups.
-    Backups,
+    /// Report the status of this node's backups, with the names of only these keys.
+    Backups(KeyRights),
     /// Write the cluster's data to a backup of this name.
     Backup(String),
     /// List the backups found by the last scan.
@@ -41,15 +46,18 @@ pub enum OperatorRequest {
         /// Start a new scan for backups.
         refresh: bool,
     },
-    Restore(Restore),
+    Restore(Box<Restore>),
     /// Show or change the cluster layout.
     Layout(OfLayout),
     /// Move coordination to other nodes.
     Failover(FailoverRequest),
 }
 
+/// The most keys and prefixes that `DYNAMO.LARGEST` lists.
+pub const MAX_LARGEST: usize = 1000;
+
 /// A request about the whole cluster, or one that takes a while.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Inspection {
     Overview,
     /// Report this many of the latest events.
@@ -59,6 +67,14 @@ pub enum Inspection {
     Siblings {
         cursor: u64,
         in_collections: bool,
+    },
+    Usage,
+    Largest {
+        /// Only keys that start with this are listed.
+        prefix: Bytes,
+        count: usize,
+        /// The number of keys that each node reads.
+        samples: u64,
     },
 }
 
@@ -104,15 +120,87 @@ pub struct HotkeysOptions {
     pub slots: Option<BTreeSet<u16>>,
 }
 
+/// The keys to which a client's user may apply a command that names none. By default, all.
+#[derive(Debug, Clone, Default)]
+pub struct KeyRights(Option<(Arc<dyn Rights>, &'static Spec)>);
+
+impl KeyRights {
+    pub(crate) fn of(session: &Session, command: &'static Spec) -> KeyRights {
+        KeyRights(session.login.restricted.clone().map(|user| (user, command)))
+    }
+
+    /// Returns whether `key` matches any of the user's patterns.
+    pub fn may_name(&self, db: Db, key: &[u8]) -> bool {
+        self.permit(db, Some(key), false)
+    }
+
+    /// `None` stands for all keys.
+    pub fn may_write(&self, db: Db, key: Option<&[u8]>) -> bool {
+        self.permit(db, key, true)
+    }
+
+    fn permit(&self, db: Db, key: Option<&[u8]>, writes: bool) -> bool {
+        let restricted = self.0.as_ref();
+        restricted.is_none_or(|(user, command)| user.may_apply(command, db, key, writes))
+    }
+}
+
+impl PartialEq for KeyRights {
+    fn eq(&self, other: &KeyRights) -> bool {
+        let user = |it: &KeyRights| it.0.as_ref().map(|it| Arc::as_ptr(&it.0).addr());
+        user(self) == user(other)
+    }
+}
+
+impl Eq for KeyRights {}
+
 /// The parameters of a restore.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Restore {
     pub name: String,
     pub how: Return,
     /// Continue even if files are missing or damaged.
     pub partial: bool,
-    /// Restore only matching keys, and no functions or users.
     pub pattern: Option<Bytes>,
+    pub db: Option<Db>,
+    /// Only report what would happen to the keys.
+    pub dry_run: bool,
+    pub rights: KeyRights,
+    /// What the client may not change.
+    pub forbidden: Vec<BackupPart>,
+    /// What the history is to record when the restore begins.
+    pub event: Option<ClientEvent>,
+}
+
+impl Restore {
+    /// Whether the client has chosen keys. Nothing else is then restored.
+    pub fn is_selective(&self) -> bool {
+        self.pattern.is_some() || self.db.is_some()
+    }
+
+    pub fn includes(&self, part: BackupPart) -> bool {
+        !self.is_selective() && !self.dry_run && !self.forbidden.contains(&part)
+    }
+}
+
+/// What a backup holds besides keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupPart {
+    Users,
+    Settings,
+    Functions,
+    Indexes,
+}
+
+impl BackupPart {
+    pub fn name(self) -> &'static str {
+        match self {
+            BackupPart::Users => "users",
+            BackupPart::Settings => "settings",
+            BackupPart::Functions => "functions",
+            BackupPart::Indexes => "indexes",
+        }
+    }
 }
 
 /// The result of restoring users, function libraries or settings.
@@ -124,9 +212,10 @@ pub struct RestoredNames {
     pub skipped: Vec<Bytes>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Return {
     /// Merge the backup as if it were another replica, keeping its causal history. Data deleted since the backup stays deleted.
+    #[default]
     AsItWas,
     /// Restore as new writes, skipping existing keys.
     Missing,

@@ -186,8 +186,22 @@ pub enum SearchCommand {
     Info,
     Search,
     Aggregate,
+    Hybrid,
     Cursor,
     TagValues,
+    Explain,
+    ExplainInLines,
+    Config,
+}
+
+impl SearchCommand {
+    /// Returns whether the reply depends on the keys, so that the command has a place among those of a script or transaction.
+    pub fn reads_documents(self) -> bool {
+        matches!(
+            self,
+            Self::Info | Self::Search | Self::Aggregate | Self::Hybrid | Self::TagValues
+        )
+    }
 }
 
 wire!(struct News { shard, channel, message });

@@ -31,7 +31,7 @@ pub struct Quorum {
     pub write: Option<u8>,
     /// The number of zones that a write must reach.
     pub zones: Option<u8>,
-    /// Whether the quorum counts only owners (strict), or also stand-ins (sloppy).
+    /// Whether the quorum counts only owners (strict), or lets stand-ins serve every command (sloppy).
     pub strict: Option<bool>,
     /// Whether the reply lists the replicas that responded.
     pub report: bool,
@@ -161,20 +161,10 @@ impl Subscribed {
     }
 }
 
-/// How a client found this node. It is known only for StackExchange.Redis, whose handshake shows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Discovery {
-    #[default]
-    Unknown,
-    /// The client is configured with the address of this node, or of a load balancer.
-    Address,
-    Sentinel,
-}
-
 /// A connection's state.
 #[derive(Debug, Clone, Default)]
 pub struct Session {
-    /// Unique on this node, ascending.
+    /// Unique in the cluster, and ascending on each node.
     pub id: u64,
     /// `host:port` of the client.
     pub addr: String,
@@ -204,7 +194,8 @@ pub struct Session {
     pub is_unix: bool,
     /// Whether the client connected to `sentinel-port`.
     pub is_sentinel: bool,
-    pub discovery: Discovery,
+    /// Whether the client connected to `sentinel-data-port`.
+    pub is_sentinel_data: bool,
     /// Whether `EXEC` is running its commands.
     pub executes: bool,
     /// Set by `CLIENT SETNAME`.
@@ -226,6 +217,8 @@ pub struct Session {
     /// The keys that must not change before `EXEC`.
     pub watched: Option<Watched>,
     pub subscribed: Subscribed,
+    /// Whether the connection has changed subscriptions of which the other nodes may not know yet.
+    pub has_unshared_subscriptions: bool,
     /// Whether the connection is in `MONITOR` mode.
     pub monitors: bool,
     /// The replication options, if the client acts as a Redis replica.
@@ -301,6 +294,7 @@ impl Session {
             mode: self.mode,
             tls: self.tls,
             is_unix: self.is_unix,
+            is_sentinel_data: self.is_sentinel_data,
             early: self
                 .early
                 .as_ref()
@@ -325,7 +319,8 @@ impl Session {
 const ONLY_LISTENS: &str =
     "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
 
-fn goes_with_listening(spec: &Spec) -> bool {
+/// Returns whether a subscribed RESP2 client may run the command.
+pub fn goes_with_listening(spec: &Spec) -> bool {
     let subscribes = spec.group == Group::PubSub && spec.flags.has(Flags::NOSCRIPT);
     subscribes || spec.has(Mark::WhileSubscribed)
 }

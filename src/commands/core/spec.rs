@@ -9,6 +9,7 @@ use super::errors::{Answer, CommandError};
 use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
 pub use super::key_search::KeySearch;
+use super::kind::CommandKind;
 use super::notify::Events;
 use super::requests::{Listening, Migration, ScriptCall, ScriptingSubcommand};
 use super::session::{Quorum, Session};
@@ -67,6 +68,8 @@ pub struct Spec {
     pub reach: Reach,
     /// The keyspace events. Required for every command that writes rows.
     pub events: Option<Events>,
+    /// Tells how a call depends on the stored value. Required for every command that writes rows.
+    pub(crate) kind: Option<fn(&Call) -> CommandKind>,
     /// The fallback when the keys span partitions and the command cannot run as one atomic step.
     pub key_by_key: KeyByKey,
     pub in_multi: InMulti,
@@ -329,25 +332,38 @@ impl Keys {
 
     /// Positions of the keys among `args`.
     pub fn positions(&self, args: &[Bytes]) -> Vec<usize> {
-        match *self {
-            Keys::None => Vec::new(),
+        self.each_position(args).collect()
+    }
+
+    /// Like [`Keys::positions`], without allocating unless the keys must be searched for.
+    #[inline]
+    pub fn each_position(&self, args: &[Bytes]) -> impl Iterator<Item = usize> + use<> {
+        let (mut beside, mut found) = (None, Vec::new());
+        let (range, step) = match *self {
+            Keys::None => (0..0, 1),
             Keys::Range { first, last, step } => {
                 let last = if last < 0 {
                     args.len().saturating_sub(last.unsigned_abs())
                 } else {
                     last as usize
                 };
-                (first..=last.min(args.len().saturating_sub(1)))
-                    .step_by(step)
-                    .collect()
+                (first..last.min(args.len().saturating_sub(1)) + 1, step)
             }
-            Keys::Counted { at, beside } => {
+            Keys::Counted {
+                at,
+                beside: has_first,
+            } => {
                 let count = args.get(at).and_then(|arg| int_as(arg)).unwrap_or(0);
                 let end = at.saturating_add(1).saturating_add(count).min(args.len());
-                beside.then_some(1).into_iter().chain(at + 1..end).collect()
+                beside = has_first.then_some(1);
+                (at + 1..end, 1)
             }
-            Keys::Found(find, _) => find(args),
-        }
+            Keys::Found(find, _) => {
+                found = find(args);
+                (0..0, 1)
+            }
+        };
+        beside.into_iter().chain(range.step_by(step)).chain(found)
     }
 
     /// Returns the key of a single-key command, without allocating.
@@ -470,6 +486,7 @@ impl Spec {
             no_touch: false,
             reach: Reach::None,
             events: None,
+            kind: None,
             key_by_key: KeyByKey::None,
             in_multi: InMulti::Queued,
             in_script: InScript::Runs,
@@ -579,6 +596,15 @@ impl Spec {
         self.mark(Mark::UsesAllKeys)
     }
 
+    /// Returns whether the command does an application's work on keys, itself or as a script or transaction.
+    #[inline]
+    pub fn is_work_on_keys(&self) -> bool {
+        matches!(
+            self.run,
+            Handler::Read(_) | Handler::Write(_) | Handler::Script(_)
+        ) || self.in_multi == InMulti::Executes
+    }
+
     /// Returns the handler to use within an atomic step: in a transaction, in a script, or on a node that has all keys.
     pub fn in_step(&self) -> Handler {
         self.in_draft.unwrap_or(self.run)
@@ -599,6 +625,12 @@ impl Spec {
     /// Sets the keyspace events. Required for every command that writes rows.
     pub const fn events(mut self, events: Events) -> Spec {
         self.events = Some(events);
+        self
+    }
+
+    /// Declares how a write [depends on the stored value](super::kind).
+    pub const fn kind(mut self, kind: fn(&Call) -> CommandKind) -> Spec {
+        self.kind = Some(kind);
         self
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A blocking command is an ordinary command that replies `Nil` or `NilArray` when it finds no data. Inside a transaction that
 //! reply is final. Elsewhere the connection blocks, with the keys and timeout that the command's `Waits` specifies: see
-//! `executor/blocking/waiting.rs`.
+//! `executor/blocking/mod.rs`.
 //!
 //! A command whose meaning depends on the time of the call (`$` in `XREAD`) returns `Reply::NotYet` with resolved arguments for
 //! its retries.
@@ -15,7 +15,6 @@ use super::call::Call;
 use super::errors::CommandError;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::parse_f64;
-use redynamo_resp::Arguments;
 
 /// The blocking behaviour of a command.
 #[derive(Debug, Clone, Copy)]
@@ -27,13 +26,13 @@ pub struct Waits {
     /// The type that a key must hold to wake the client; `None` if any change wakes it, including
     /// deletion.
     pub kind: Option<Kind>,
-    /// Hashes a blocking command's query, for commands such as `XREAD` that may find no data in an existing key. When one client
-    /// finds no data, other clients with the same hash are not woken.
-    pub question: Option<fn(&Call) -> u128>,
+    /// Returns the arguments that decide whether there is data, for commands such as `XREAD` that may find none in an existing key.
+    /// When one client finds no data, others with the same question are not woken.
+    pub question: Option<fn(&Call) -> Vec<Bytes>>,
+    /// Returns the client's group, if it competes for data only with the other clients of that group.
+    pub group: fn(&Call) -> Option<Bytes>,
     /// Returns a retry interval for commands whose data can become available through elapsed time alone.
     pub retry_after: fn(&Call) -> Option<Duration>,
-    /// Builds the command to retry for the one key that became ready.
-    pub alone: fn(&Call, usize) -> Arguments,
 }
 
 impl Waits {
@@ -45,16 +44,9 @@ impl Waits {
             kind: Some(kind),
             question: None,
             retry_after: |_| None,
-            alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
+            group: |_| None,
         }
     }
-}
-
-/// Rewrites the call to name only the key at position `at`. `number` is the position of `numkeys`.
-pub(crate) fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
-    let keys = call.spec.keys.positions(call.args).len();
-    let key = [Bytes::from_static(b"1"), call.arg(at).clone()];
-    with_arguments(call, number..number + 1 + keys, key)
 }
 
 pub(crate) fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, CommandError> {
@@ -92,20 +84,6 @@ impl BlockTimeout {
             _ => Ok(BlockTimeout::For(Duration::from_millis(ms as u64))),
         }
     }
-}
-
-/// Returns the call's arguments with those in `range` replaced by `instead`.
-pub(crate) fn with_arguments(
-    call: &Call,
-    range: std::ops::Range<usize>,
-    instead: impl IntoIterator<Item = Bytes>,
-) -> Arguments {
-    let part =
-        |range: std::ops::Range<usize>| call.args.get(range).unwrap_or_default().iter().cloned();
-    part(0..range.start)
-        .chain(instead)
-        .chain(part(range.end..call.args.len()))
-        .collect()
 }
 
 #[cfg(test)]

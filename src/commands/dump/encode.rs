@@ -6,12 +6,14 @@ use bytes::Bytes;
 
 use crate::bloom::BloomEncoder;
 use crate::elements::piece;
+use crate::hyperloglog::union_of_siblings;
 use crate::json::JsonRows;
 use crate::stream::StreamEncoder;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_causality::Cell;
 use redynamo_causality::expiry::{elements_expired_up_to_ms, key_level_deadline};
 use redynamo_model::ReadText;
+use redynamo_model::json_rivals;
 use redynamo_model::key_reader::{PAGE_ROWS, unexpired_cell};
 use redynamo_model::name::strip_hash_prefix;
 use redynamo_model::{
@@ -86,8 +88,12 @@ impl KeyEncoder {
             return Ok(());
         };
         // Record whether the export drops siblings. Bloom filters drop none, because their siblings are merged.
-        self.had_siblings |=
-            tag.role() == RowRole::Element && kind != Kind::Bloom && has_siblings(&cell, self.now);
+        self.had_siblings |= tag.role() == RowRole::Element
+            && match kind {
+                Kind::Bloom => false,
+                Kind::Json => json_rivals::has_siblings(&cell),
+                _ => has_siblings(&cell, self.now),
+            };
         // If concurrent writes gave the key several types, export the type that reads return: the one whose rows come last.
         self.had_siblings |= self.collection.take_if(|it| it.kind != kind).is_some();
         let collection = self
@@ -106,13 +112,13 @@ impl KeyEncoder {
                 key_level_deadline(self.head.versions()),
             ),
             None => text.map(|text| {
-                let value = EncodedValue::string(text.resolved_value().inline_bytes().clone());
+                let union = had_siblings.then(|| union_of_siblings(&self.head, self.now));
+                let shown = || text.resolved_value().inline_bytes().clone();
+                let value = EncodedValue::string(union.flatten().unwrap_or_else(shown));
                 ((value, 0), text.deadline())
             })?,
         };
-        // Omit an expiry time that has passed. Data that is still visible was written after that time, so the expiry does not
-        // apply to it.
-        let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
+        let expires_ms = deadline.unless_passed(self.now).ms();
         Some(Encoded {
             value,
             expires_ms,
@@ -138,7 +144,7 @@ impl Collection {
     fn add(&mut self, tag: RowTag, element: Element, now: u64) -> Result<(), Fault> {
         match self.kind {
             Kind::Stream => return self.stream.add(tag, &element, now),
-            Kind::Json => return self.json.add(&element, now),
+            Kind::Json => return self.json.add(&element),
             Kind::Bloom => return self.bloom.add(&element, now),
             _ => self.waiting.push(element),
         }

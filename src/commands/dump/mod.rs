@@ -14,6 +14,7 @@ use super::core::errors::Answer;
 use super::core::handling::{Mark, Secrets};
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
+use crate::core::kind;
 use redynamo_model::{Fault, View};
 use redynamo_rdb::write::RdbVersion;
 use redynamo_resp::Reply;
@@ -40,6 +41,7 @@ pub(super) const RESTORE: Spec = Spec::new(
     Group::Generic,
     Handler::Write(restore::restore),
 )
+.kind(kind::merges_if_it_replaces)
 .mark(Mark::UsesAccessTime)
 .doc(
     "Creates a key from a DUMP payload of redynamo, Redis or Valkey.",

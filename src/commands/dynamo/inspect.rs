@@ -1,15 +1,20 @@
 //! Parses the `DYNAMO` commands behind the console, `redynamo events` and `redynamo report`.
 
+use bytes::Bytes;
+
 use super::{first, sub};
 use crate::core::call::{Call, above_zero};
 use crate::core::errors::CommandError;
-use crate::core::operator::Inspection;
+use crate::core::operator::{Inspection, MAX_LARGEST};
 use crate::core::session::Session;
 use crate::core::spec::{ClusterCall, Flags, Handler, Spec};
 use redynamo_base::scan_order::parse_cursor;
 
 const SINCE: &str = "0.4.0";
 const DEFAULT_EVENTS: usize = 100;
+const DEFAULT_LARGEST: usize = 10;
+const DEFAULT_SAMPLES: usize = 10_000;
+const MAX_SAMPLES: usize = 100_000;
 /// An open console would otherwise fill the slow log with its own commands.
 const POLLED: Flags = Flags::SKIP_SLOWLOG;
 
@@ -56,6 +61,48 @@ pub(crate) const SIBLINGS: Spec = sub("SIBLINGS", "cursor [COLLECTIONS]", Handle
         "O(N) for a whole iteration, N the number of keys, with COLLECTIONS of elements",
     )
     .flags(Flags::READONLY);
+
+pub(crate) const USAGE: Spec = sub(
+    "USAGE",
+    "",
+    Handler::Cluster(|_, _| Ok(ClusterCall::Inspect(Inspection::Usage))),
+)
+.doc(
+    "Returns the keys and bytes of each database, and the commands and time of each user, on all nodes.",
+    "0.5.0",
+    "O(N), N the number of nodes, databases and users",
+)
+.flags(POLLED.and(Flags::ADMIN));
+pub(crate) const LARGEST: Spec = sub("LARGEST", "[PREFIX prefix] [COUNT count] [SAMPLES samples]", Handler::Cluster(largest))
+    .doc(
+        "Returns the largest keys of the database, and its largest prefixes up to a colon, estimated from a sample.",
+        "0.5.0",
+        "O(N), N the number of samples",
+    )
+    .flags(Flags::ADMIN);
+
+fn largest(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
+    let (mut prefix, mut count, mut samples) = (Bytes::new(), DEFAULT_LARGEST, DEFAULT_SAMPLES);
+    let up_to = |most: usize, name: &str, arg: &Bytes| {
+        let number = above_zero(arg).filter(|it| *it <= most);
+        number.ok_or_else(|| format!("ERR {name} should be between 1 and {most}"))
+    };
+    let mut rest = call.cursor(first(call));
+    while let Some(option) = rest.take_any(&["PREFIX", "COUNT", "SAMPLES"]) {
+        let value = rest.expect()?;
+        match option {
+            "PREFIX" => prefix = value.clone(),
+            "COUNT" => count = up_to(MAX_LARGEST, "count", value)?,
+            _ => samples = up_to(MAX_SAMPLES, "samples", value)?,
+        }
+    }
+    rest.finish()?;
+    Ok(ClusterCall::Inspect(Inspection::Largest {
+        prefix,
+        count,
+        samples: samples as u64,
+    }))
+}
 
 fn events(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     let mut rest = call.cursor(first(call));

@@ -22,17 +22,20 @@ use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::core::when::When;
 use super::elements::with_hash_prefix;
 use super::help::help;
+use super::json::sibling_documents;
 use super::list::at_index;
 use super::stream::{Id, fields};
 use super::string::kept;
+use crate::core::kind;
 use redynamo_base::kind::Kind;
 use redynamo_base::limits::MAX_SIBLINGS;
 use redynamo_base::num::{format_f64, parse_f64};
 use redynamo_base::sort::IndirectSort;
 use redynamo_causality::context::Context;
 use redynamo_causality::counter::counter_share_of;
+use redynamo_causality::decimal::Decimal;
 use redynamo_causality::expiry::Deadline;
-use redynamo_causality::{Cell, Dot, Value, Version};
+use redynamo_causality::{Cell, Dot, Reached, Value, Version};
 use redynamo_model::ReadText;
 use redynamo_model::score::{from_stored_bytes, to_stored_bytes};
 use redynamo_model::{Draft, Fault, KeyReader, RowKey, View, VisibleRow};
@@ -62,6 +65,7 @@ pub(super) const PUT: Spec = sub(
     SINCE,
     "O(N), N the number of siblings",
 )
+.kind(kind::merges)
 .flags(Flags::DENYOOM)
 .keys(KEY)
 .events(Events::Writes("set"))
@@ -76,6 +80,7 @@ pub(super) const DEL: Spec = sub(
     SINCE,
     "O(N), N the number of siblings, or of elements of a kind",
 )
+.kind(kind::merges)
 .keys(KEY)
 .events(Events::Writes("set"))
 .mark(Mark::NamesContext);
@@ -138,10 +143,23 @@ fn get(call: &Call, view: &mut View) -> Answer {
     }
     let (cell, parts) = (view.cell(key)?, view.contents(key)?.parts);
     let cell = view.load_large_values(cell)?;
-    let kinds = parts.iter().map(|held| {
-        let count = ("count", int_reply(held.count));
-        Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
-    });
+    let mut kinds = Vec::new();
+    for held in &parts {
+        let mut fields = vec![
+            ("kind", Reply::bulk_static(held.kind.name())),
+            ("count", int_reply(held.count)),
+        ];
+        if held.kind == Kind::Json
+            && let others = sibling_documents(view, key, *held)?
+            && !others.is_empty()
+        {
+            fields.push((
+                "siblings",
+                Reply::array(others.into_iter().map(Reply::Bulk)),
+            ));
+        }
+        kinds.push(Reply::map(fields));
+    }
     let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
     let fields = shown(
         view.signed_causal_context(key, &cell),
@@ -267,7 +285,8 @@ fn runs(cell: &Cell) -> Reply {
     Reply::array(live.map(|(version, (name, run))| {
         let added = match run.reached {
             None => Bytes::from(run.sum.to_string()),
-            Some(_) => text_of(f64::from_bits(run.sum as u64)),
+            Some(Reached::Decimal(_)) => Decimal(run.sum).to_text(),
+            Some(Reached::Score(_)) => text_of(f64::from_bits(run.sum as u64)),
         };
         let sum = [
             ("sum", Reply::Bulk(added)),
@@ -444,12 +463,14 @@ fn take_settings(rest: &mut Cursor, mut quorum: Quorum) -> Result<Quorum, Comman
     }
 }
 
-/// Parses `R n`, `W n`, `ZONES n`, `STRICT` and `REPORT` in any order.
+/// Parses `R n`, `W n`, `ZONES n`, `STRICT`, `SLOPPY` and `REPORT` in any order.
 pub(super) fn take_quorum(rest: &mut Cursor) -> Result<Quorum, CommandError> {
     let mut quorum = Quorum::default();
     loop {
         if rest.take("STRICT") {
             quorum.strict = Some(true);
+        } else if rest.take("SLOPPY") {
+            quorum.strict = Some(false);
         } else if rest.take("REPORT") {
             quorum.report = true;
         } else if !take_replicas(rest, &mut quorum)? {

@@ -3,14 +3,16 @@
 use bytes::Bytes;
 
 use super::{SINCE, first, sub};
-use crate::core::call::{Call, int_as};
-use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::core::call::{Call, int, int_as};
+use crate::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE, SYNTAX};
 use crate::core::host::Host;
 pub use crate::core::operator::OperatorRequest;
+use crate::core::operator::{BackupPart, KeyRights};
 pub use crate::core::operator::{FailoverRequest, Restore, Return, SyncScope};
 use crate::core::session::Session;
 use crate::core::spec::{Flags, Handler, Spec};
-use redynamo_base::id::Partition;
+use redynamo_base::history::{ClientEvent, HistoryKind};
+use redynamo_base::id::{Db, Partition};
 use redynamo_base::num::parse_i64;
 
 pub(crate) const NODES: Spec = sub("NODES", "", Handler::Node(nodes)).doc(
@@ -64,7 +66,7 @@ pub(crate) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backu
         "O(N), N the number of backups",
     )
     .flags(Flags::ADMIN);
-pub(crate) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS | SETTINGS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
+pub(crate) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS | SETTINGS] [MATCH pattern] [DB index] [DRYRUN] [PARTIAL]", Handler::Node(restore))
     .doc(
         "Starts a restore; MISSING adds deleted keys, REPLACE, USERS and SETTINGS roll back; PARTIAL allows missing files.",
         SINCE,
@@ -140,13 +142,12 @@ fn failover(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     answer(host, OperatorRequest::Failover(asked))
 }
 
-fn backup(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn backup(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let asked = rest
-        .next_arg()
-        .map(backup_name)
-        .transpose()?
-        .map_or(OperatorRequest::Backups, OperatorRequest::Backup);
+    let asked = match rest.next_arg() {
+        Some(name) => OperatorRequest::Backup(backup_name(name)?),
+        None => OperatorRequest::Backups(KeyRights::of(session, call.spec)),
+    };
     rest.finish()?;
     answer(host, asked)
 }
@@ -162,9 +163,8 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let mut restore = Restore {
         name: backup_name(rest.expect()?)?,
-        how: Return::AsItWas,
-        partial: false,
-        pattern: None,
+        rights: KeyRights::of(session, call.spec),
+        ..Restore::default()
     };
     while let Some(word) = rest.next_arg() {
         match (&word.to_ascii_uppercase()[..], restore.how) {
@@ -175,26 +175,82 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
             (b"MATCH", Return::Missing | Return::Replace) if restore.pattern.is_none() => {
                 restore.pattern = Some(rest.expect()?.clone());
             }
+            (b"DB", Return::Missing | Return::Replace) if restore.db.is_none() => {
+                let db = u8::try_from(int(rest.expect()?)?).ok();
+                let db = db.filter(|db| u32::from(*db) < host.databases());
+                restore.db = Some(Db(db.ok_or(DB_OUT_OF_RANGE)?));
+            }
+            (b"DRYRUN", Return::Missing | Return::Replace) => restore.dry_run = true,
             (b"PARTIAL", _) => restore.partial = true,
             _ => return Err(SYNTAX.into()),
         }
     }
-    let setuser = ["ACL".into(), "SETUSER".into(), session.user.clone()];
-    if restore.how == Return::Users && !may_run(session, host, b"acl|setuser", &setuser) {
-        return Err("NOPERM restoring users also needs the right to run 'acl|setuser'".into());
-    }
-    let set = ["CONFIG", "SET", "timeout", "0"].map(Bytes::from);
-    if restore.how == Return::Settings && !may_run(session, host, b"config|set", &set) {
-        return Err("NOPERM restoring settings also needs the right to run 'config|set'".into());
-    }
-    answer(host, OperatorRequest::Restore(restore))
+    restore.forbidden = forbidden_parts(session, host, &restore.rights);
+    check_rights(&restore, host)?;
+    restore.event = (!restore.dry_run).then(|| event_of(&restore, session));
+    answer(host, OperatorRequest::Restore(Box::new(restore)))
 }
 
-/// Returns whether the session may run a command. Without this check, a user could regain revoked rights or undo a change of
-/// settings by restoring a backup.
-fn may_run(session: &Session, host: &dyn Host, name: &[u8], args: &[Bytes]) -> bool {
-    host.find_command(name)
-        .is_some_and(|spec| session.may(&Call { spec, args }, session.db).is_ok())
+/// Returns the parts of a backup that the user could not write with commands. Otherwise a restore would give it those rights.
+fn forbidden_parts(session: &Session, host: &dyn Host, rights: &KeyRights) -> Vec<BackupPart> {
+    let may_run = |name: &[u8], args: &[Bytes]| {
+        let permits = |spec| session.may(&Call { spec, args }, Db(0)).is_ok();
+        session.restricted().is_none() || host.find_command(name).is_some_and(permits)
+    };
+    let setuser = ["ACL".into(), "SETUSER".into(), session.user.clone()];
+    let set = ["CONFIG", "SET", "timeout", "0"].map(Bytes::from);
+    let load = ["FUNCTION", "LOAD", ""].map(Bytes::from);
+    let create = ["FT.CREATE", "", ""].map(Bytes::from);
+    let may_index = may_run(b"ft.create", &create) && rights.may_write(Db(0), None);
+    let parts = [
+        (BackupPart::Users, may_run(b"acl|setuser", &setuser)),
+        (BackupPart::Settings, may_run(b"config|set", &set)),
+        (BackupPart::Functions, may_run(b"function|load", &load)),
+        (BackupPart::Indexes, may_index),
+    ];
+    let forbidden = parts.into_iter().filter(|(_, is_permitted)| !is_permitted);
+    forbidden.map(|(part, _)| part).collect()
+}
+
+/// Refuses a restore that cannot leave out what the user may not write.
+fn check_rights(restore: &Restore, host: &dyn Host) -> Result<(), &'static str> {
+    let may_write_all = || {
+        let mut dbs = (0..=u8::MAX).filter(|db| u32::from(*db) < host.databases());
+        dbs.all(|db| restore.rights.may_write(Db(db), None))
+            && restore.includes(BackupPart::Functions)
+            && restore.includes(BackupPart::Indexes)
+    };
+    match restore.how {
+        Return::Users if !restore.includes(BackupPart::Users) => {
+            Err("NOPERM restoring users also needs the right to run 'acl|setuser'")
+        }
+        Return::Settings if !restore.includes(BackupPart::Settings) => {
+            Err("NOPERM restoring settings also needs the right to run 'config|set'")
+        }
+        Return::AsItWas if !may_write_all() => Err(
+            "NOPERM a whole restore needs the right to write all keys of all databases, and to run 'function|load' and 'ft.create': add MISSING or REPLACE",
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Describes a restore without its pattern, which may be a key.
+fn event_of(restore: &Restore, session: &Session) -> ClientEvent {
+    let scope = match restore.how {
+        Return::AsItWas => "everything",
+        Return::Missing => "missing keys",
+        Return::Replace => "replacing keys",
+        Return::Users => "users",
+        Return::Settings => "settings",
+    };
+    let pattern = restore
+        .pattern
+        .as_ref()
+        .map_or("", |_| " that match a pattern");
+    let db = restore.db.map(|db| format!(" in database {}", db.0));
+    let (name, db) = (&restore.name, db.unwrap_or_default());
+    let what = format!("Restore of {name} began ({scope}{pattern}{db})");
+    ClientEvent::new(HistoryKind::Backup, &what, &session.user, &session.addr)
 }
 
 /// Validates a backup name. Paths are rejected, so that clients cannot access arbitrary files.
@@ -265,12 +321,14 @@ pub(crate) mod tests {
     fn admin_commands_parse_to_the_matching_requests() {
         let partition = Partition(12);
         let restore = |how, partial| {
-            OperatorRequest::Restore(Restore {
+            let mut restore = Restore {
                 name: "nightly_1".into(),
                 how,
                 partial,
-                pattern: None,
-            })
+                ..Restore::default()
+            };
+            restore.event = Some(event_of(&restore, &Session::default()));
+            OperatorRequest::Restore(Box::new(restore))
         };
         for (line, expected) in [
             ("DYNAMO NODES", OperatorRequest::Nodes),
@@ -298,7 +356,10 @@ pub(crate) mod tests {
             ("DYNAMO.SLOW", OperatorRequest::Slow(DEFAULT_SLOW)),
             ("DYNAMO SLOW 3", OperatorRequest::Slow(3)),
             ("DYNAMO TERMS 12", OperatorRequest::Terms(Some(partition))),
-            ("DYNAMO.BACKUP", OperatorRequest::Backups),
+            (
+                "DYNAMO.BACKUP",
+                OperatorRequest::Backups(KeyRights::default()),
+            ),
             (
                 "DYNAMO BACKUP of-2026.12",
                 OperatorRequest::Backup("of-2026.12".into()),
@@ -337,6 +398,12 @@ pub(crate) mod tests {
             "DYNAMO RESTORE /etc",
             "DYNAMO RESTORE",
             "DYNAMO RESTORE a b",
+            "DYNAMO RESTORE a DRYRUN",
+            "DYNAMO RESTORE a USERS DB 0",
+            "DYNAMO RESTORE a REPLACE DB",
+            "DYNAMO RESTORE a REPLACE DB -1",
+            "DYNAMO RESTORE a REPLACE DB 255",
+            "DYNAMO RESTORE a REPLACE DB 0 DB 1",
             "DYNAMO SLOW -1",
         ] {
             assert!(asked(line).is_err(), "{line}");

@@ -13,8 +13,8 @@ use redynamo_model::{ReadText, RowSource, View};
 use redynamo_resp::Reply;
 use redynamo_ring::{Slot, Token};
 
-/// The number of neighbouring keys from which `RANDOMKEY` picks. Tokens are spread unevenly, so the key after a random token
-/// would be a biased choice.
+/// The number of neighbouring keys from which `RANDOMKEY` picks if it has drawn none. Tokens are spread unevenly, so the key after a
+/// random token would be a worse choice.
 const CANDIDATES: usize = 64;
 
 pub(super) fn keys(call: &Call, view: &mut View) -> Answer {
@@ -61,6 +61,9 @@ pub(super) fn scan(call: &Call, view: &mut View) -> Answer {
 pub(super) fn random_key(_: &Call, view: &mut View) -> Answer {
     let (filter, now) = (KeyFilter::by_kind(view.db(), None), view.now());
     let source = view.source();
+    if let Some(key) = source.draw_key(filter.db, now)? {
+        return Ok(Reply::Bulk(key));
+    }
     let from = source.next_random() & Token::MAX.raw();
     let (mut keys, _) = list_from(source, filter.clone(), (from, CANDIDATES), now)?;
     if keys.len() < CANDIDATES {

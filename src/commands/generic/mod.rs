@@ -20,6 +20,7 @@ use super::core::spec::{
 };
 use super::core::when::When;
 use super::dump;
+use crate::core::kind;
 use redynamo_base::kind::Kind;
 use redynamo_model::{Draft, Fault, View};
 use redynamo_resp::Reply;
@@ -31,12 +32,14 @@ const TWO_KEYS: Keys = Keys::between(1, 2);
 pub const TABLE: &[Spec] = &[
     write("DEL", "key [key ...]", del)
         .doc("Deletes keys.", "1.0.0", "O(N), N the number of keys and of the elements they hold")
+        .kind(kind::merges)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("del")),
     write("UNLINK", "key [key ...]", del)
         .doc("Deletes keys; the same as DEL, which does not block to free memory.", "4.0.0", "O(N), N the number of keys")
+        .kind(kind::merges)
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
@@ -62,21 +65,25 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RO"]]),
     write("EXPIRE", "key seconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::EX))
         .doc("Sets a key's time to live in seconds.", "1.0.0", "O(1)")
+        .kind(kind::by_options_from::<3>)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("PEXPIRE", "key milliseconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::PX))
         .doc("Sets a key's time to live in milliseconds.", "2.6.0", "O(1)")
+        .kind(kind::by_options_from::<3>)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("EXPIREAT", "key unix-time-seconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::EXAT))
         .doc("Sets a key's expiry as a Unix time in seconds.", "1.2.0", "O(1)")
+        .kind(kind::by_options_from::<3>)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("PEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT]", |c, d| expire::expire(c, d, When::PXAT))
         .doc("Sets a key's expiry as a Unix time in milliseconds.", "2.6.0", "O(1)")
+        .kind(kind::by_options_from::<3>)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
@@ -100,23 +107,27 @@ pub const TABLE: &[Spec] = &[
         .flags(FAST),
     write("PERSIST", "key", expire::persist)
         .doc("Removes a key's expiry.", "2.2.0", "O(1)")
+        .kind(kind::merges)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("RENAME", "key newkey", rename)
         .doc("Renames a key, overwriting the destination.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "update"]])
         .events(Events::Moves("rename_from", "rename_to"))
         .key_by_key(KeyByKey::Rename),
     write("RENAMENX", "key newkey", renamenx)
         .doc("Renames a key unless the new name exists.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(FAST)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]])
         .events(Events::Moves("rename_from", "rename_to"))
         .key_by_key(KeyByKey::RenameIfAbsent),
     cluster("COPY", "source destination [DB destination-db] [REPLACE]", copy::parse_copy)
+        .kind(kind::decides)
         .in_draft(copy::copy_or_move)
         .key_by_key(KeyByKey::Copy)
         .events(Events::Writes("copy_to"))
@@ -130,6 +141,7 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO_KEYS)
         .access(&[&["RO", "access"], &["OW", "update"]]),
     cluster("MOVE", "key db", copy::parse_move)
+        .kind(kind::decides)
         .in_draft(copy::copy_or_move)
         .key_by_key(KeyByKey::Copy)
         .events(Events::Moves("move_from", "move_to"))
@@ -142,7 +154,9 @@ pub const TABLE: &[Spec] = &[
     dump::RESTORE_ASKING,
     dump::MIGRATE,
     server("SWAPDB", "index1 index2", swap::parse)
+        .kind(kind::decides)
         .in_draft(swap::swapdb)
+        .mark(Mark::Flushes)
         .events(Events::Inner)
         .mark(Mark::UsesAllKeys)
         .reach(Reach::DatabasesFrom(1))
@@ -176,7 +190,9 @@ pub const TABLE: &[Spec] = &[
         .categories(&["keyspace"])
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"]),
     server("FLUSHDB", "[ASYNC | SYNC]", keyspace::flushdb)
+        .kind(kind::merges)
         .in_draft(flush::flushdb)
+        .mark(Mark::Flushes)
         .mark(Mark::UsesAllKeys)
         .doc(
             "Deletes all keys of the database.",
@@ -187,7 +203,9 @@ pub const TABLE: &[Spec] = &[
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     server("FLUSHALL", "[ASYNC | SYNC]", keyspace::flushall)
+        .kind(kind::merges)
         .in_draft(flush::flushall)
+        .mark(Mark::Flushes)
         .mark(Mark::UsesAllKeys)
         .reach(Reach::AllDatabases)
         .doc(
@@ -200,6 +218,7 @@ pub const TABLE: &[Spec] = &[
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     write("SORT", SORT_SYNTAX, sort::sort)
         .doc("Returns the elements of a list, set or sorted set in order, or writes them to a list.", "1.0.0", SORTING)
+        .kind(kind::reads_unless_it_stores)
         .flags(Flags::DENYOOM)
         .keys(Keys::Found(sort::keys, &[KeySearch::At(1), KeySearch::Unknown]))
         .access(&[&["RO", "access"], &["OW", "update"]])

@@ -13,6 +13,7 @@ use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::zset::{Conditions, add, score};
+use crate::core::kind;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::{format_17_places, parse_f64};
 use redynamo_model::{Draft, KeyReader, View};
@@ -21,6 +22,7 @@ use redynamo_resp::Reply;
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
         .doc("Adds locations to a sorted set, or moves them.", "3.2.0", "O(N), N the number of locations")
+        .kind(kind::by_leading_options)
         .access(&[&["RW", "update"]])
         .events(Events::Writes("zadd"))
         .mark(Mark::MayAddNothing),
@@ -46,6 +48,7 @@ pub const TABLE: &[Spec] = &[
         search::store,
     )
     .doc("Writes the locations within a circle, a rectangle or a polygon to a key.", "6.2.0", NEAR)
+    .kind(kind::decides)
     .keys(Keys::between(1, 2))
     .access(&[&["OW", "update"], &["RO", "access"]])
     .events(Events::Writes("geosearchstore")),
@@ -56,6 +59,7 @@ pub const TABLE: &[Spec] = &[
         search::store,
     )
     .doc("Returns the locations within a circle, or writes them to a key.", "3.2.0", NEAR)
+    .kind(kind::reads_unless_it_stores)
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 6), KeySearch::After("STOREDIST", 6)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
@@ -67,6 +71,7 @@ pub const TABLE: &[Spec] = &[
         search::store,
     )
     .doc("Returns the locations within a circle around a member, or writes them to a key.", "3.2.0", NEAR)
+    .kind(kind::reads_unless_it_stores)
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 5), KeySearch::After("STOREDIST", 5)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")

@@ -9,6 +9,7 @@ use smallvec::smallvec;
 use super::{field_events, read, text, write};
 use crate::core::call::{Call, Cursor, above_zero, int, signed};
 use crate::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
+use crate::core::kind;
 use crate::core::notify::{Events, FieldEvents};
 use crate::core::spec::{Flags, ReadFn, Spec, WriteFn};
 use crate::core::when::When;
@@ -24,24 +25,29 @@ use redynamo_resp::Reply;
 pub(crate) const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
         .doc("Sets the time to live of hash fields in seconds.", "7.4.0", "O(N), N the number of fields")
+        .kind(kind::by_options_from::<3>)
         .events(Events::Fields(field_events::of_expiry)),
     ends("HPEXPIRE", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PX)
     })
     .doc("Sets the time to live of hash fields in milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .kind(kind::by_options_from::<3>)
     .events(Events::Fields(field_events::of_expiry)),
     ends("HEXPIREAT", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::EXAT)
     })
     .doc("Sets the expiry of hash fields as a Unix time in seconds.", "7.4.0", "O(N), N the number of fields")
+    .kind(kind::by_options_from::<3>)
     .events(Events::Fields(field_events::of_expiry)),
     ends("HPEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PXAT)
     })
     .doc("Sets the expiry of hash fields as a Unix time in milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .kind(kind::by_options_from::<3>)
     .events(Events::Fields(field_events::of_expiry)),
     write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
         .doc("Removes the expiry of hash fields.", "7.4.0", "O(N), N the number of fields")
+        .kind(kind::merges)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(field_events::PERSIST),
@@ -55,6 +61,7 @@ pub(crate) const LATER: &[Spec] = &[
         .doc("Returns the expiry of hash fields as a Unix time in milliseconds.", "7.4.0", "O(N), N the number of fields"),
     write("HGETDEL", "key FIELDS numfields field [field ...]", getdel)
         .doc("Returns fields of a hash and removes them.", "8.0.0", "O(N), N the number of fields")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
         .events(field_events::DELETE),
@@ -65,6 +72,7 @@ pub(crate) const LATER: &[Spec] = &[
         getex,
     )
     .doc("Returns fields of a hash and changes their expiry.", "8.0.0", "O(N), N the number of fields")
+    .kind(kind::reads)
     .flags(Flags::FAST)
     .access(&[&["RW", "access", "update"]])
     .events(Events::Fields(field_events::of_expiry)),
@@ -75,6 +83,7 @@ pub(crate) const LATER: &[Spec] = &[
         setex,
     )
     .doc("Sets fields of a hash and their expiry.", "8.0.0", "O(N), N the number of fields")
+    .kind(kind::by_options_from::<2>)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .events(Events::Fields(setex_events)),

@@ -18,6 +18,7 @@ use super::elements::{
 };
 use super::string::kept;
 use crate::core::call::int_reply;
+use crate::core::kind;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::{add_decimal, parse_long_double};
 use redynamo_model::key_reader::CollectionInfo;
@@ -32,6 +33,7 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
+        .kind(kind::merges)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(field_events::SET),
@@ -41,6 +43,7 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
+        .kind(kind::merges)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
@@ -51,6 +54,7 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(1)",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(field_events::SET),
@@ -60,6 +64,7 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
+        .kind(kind::merges)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(field_events::DELETE),
@@ -69,6 +74,7 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(1)",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
         .events(field_events::INCREMENT),
@@ -78,6 +84,7 @@ pub const TABLE: &[Spec] = &[
             "2.6.0",
             "O(1)",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
         .events(field_events::INCREMENT_FLOAT)
@@ -215,7 +222,9 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     }
     let sum = add_decimal(&current, by).map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.replace_element_value(key, Kind::Hash, &with_hash_prefix(field), sum.clone())?;
+    draft
+        .editor()
+        .increment_element_to(key, Kind::Hash, &with_hash_prefix(field), sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 

@@ -14,6 +14,7 @@ use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec, WriteFn};
 use crate::core::call::int_reply;
+use crate::core::kind;
 use redynamo_causality::Cell;
 use redynamo_model::ReadText;
 use redynamo_model::{Draft, Ttl, View, VisibleRow};
@@ -26,6 +27,7 @@ pub const TABLE: &[Spec] = &[
             "2.8.9",
             "O(N), N the number of elements",
         )
+        .kind(kind::merges)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Writes("pfadd")),
@@ -48,12 +50,14 @@ pub const TABLE: &[Spec] = &[
             "2.8.9",
             "O(N), N the number of keys",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .keys(Keys::ALL)
         .access(&[&["RW", "access", "insert"], &["RO", "access"]])
         .events(Events::Writes("pfadd")),
     write("PFDEBUG", "subcommand key", pfdebug)
         .doc("Shows the internal state of a HyperLogLog.", "2.8.9", "N/A")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::ADMIN))
         .keys(Keys::at(2))
         .access(&[&["RW", "access"]])
@@ -93,6 +97,11 @@ fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
         }
     }
     Ok(Some(registers))
+}
+
+/// Returns the union of a key's siblings, if it is a HyperLogLog.
+pub(crate) fn union_of_siblings(cell: &Cell, now: u64) -> Option<Bytes> {
+    Some(noted(cell, now).ok()??.encode(SPARSE_BYTES).into())
 }
 
 fn noted_in(draft: &mut Draft, key: &[u8]) -> Result<Option<Registers>, CommandError> {

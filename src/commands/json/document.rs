@@ -1,5 +1,6 @@
 //! Lazy reading of stored JSON documents.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -12,6 +13,8 @@ use redynamo_base::kind::Kind;
 use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use redynamo_base::memory::{Growth, HEADROOM};
 use redynamo_base::sort::IndirectSort;
+use redynamo_causality::Dot;
+use redynamo_model::json_rivals::LostWrites;
 use redynamo_model::key_reader::{ElementRange, MAX_ROWS_SCANNED_FROM_END};
 use redynamo_model::{CollectionInfo, Element, Fault, KeyReader};
 
@@ -45,14 +48,6 @@ impl Located {
     }
 }
 
-fn child_of(parent: &Node, (address, record): (Address, Record)) -> Node {
-    Rc::new(Located {
-        address,
-        record,
-        parent: Some(parent.clone()),
-    })
-}
-
 fn span(range: &Range<Address>) -> ElementRange<'_> {
     ElementRange::new(&range.start.0, Some(&range.end.0))
 }
@@ -71,9 +66,9 @@ impl Effort {
         Ok(self.growth.measure()?)
     }
 
-    fn read(&mut self, row: Element, now: u64) -> Result<(Address, Record)> {
+    fn read(&mut self, row: Element) -> Result<(Address, Record)> {
         self.spend(row.name.len() + row.cell.value_data().map(|text| text.len()).sum::<usize>())?;
-        let record = Record::of(&row, now)?;
+        let record = Record::of(&row)?;
         Ok((Address(row.name), record))
     }
 }
@@ -84,6 +79,8 @@ pub(super) struct Document<'a, L> {
     pub(crate) key: &'a [u8],
     pub(crate) effort: Effort,
     held: CollectionInfo,
+    /// Where the dots of the running command begin, if it writes.
+    pub(crate) first_own_dot: Option<Dot>,
 }
 
 impl<'a, L: KeyReader> Document<'a, L> {
@@ -105,17 +102,26 @@ impl<'a, L: KeyReader> Document<'a, L> {
             key,
             effort,
             held,
+            first_own_dot: None,
         }
     }
 
     pub(crate) fn root(&mut self) -> Result<Node> {
         let address = Address::root();
         let record = self.record(&address)?.unwrap_or_else(Record::missing_root);
-        Ok(Rc::new(Located {
+        Ok(self.locate(None, (address, record)))
+    }
+
+    fn locate(&self, parent: Option<&Node>, (address, mut record): (Address, Record)) -> Node {
+        // A command reads its own writes through nodes that it has located before.
+        if let Some(first) = self.first_own_dot {
+            record.lost.end_before(first);
+        }
+        Rc::new(Located {
             address,
             record,
-            parent: None,
-        }))
+            parent: parent.cloned(),
+        })
     }
 
     /// Reads a JSON value again, to include the running command's own changes.
@@ -140,12 +146,19 @@ impl<'a, L: KeyReader> Document<'a, L> {
             return Ok(Vec::new());
         }
         let mut rows = self.rows(&node.children())?;
+        rows.retain_mut(|(_, record)| record.survives(&node.record.lost));
         rows.sort_indirect_by_key(|(_, record)| record.ordinal);
-        Ok(rows.into_iter().map(|row| child_of(node, row)).collect())
+        Ok(rows
+            .into_iter()
+            .map(|row| self.locate(Some(node), row))
+            .collect())
     }
 
     /// Returns the number of elements in a JSON array, or of members in an object.
     pub(crate) fn length(&mut self, node: &Node) -> Result<u64> {
+        if !node.record.lost.is_empty() {
+            return Ok(self.children(node)?.len() as u64);
+        }
         let range = node.children();
         Ok(match self.few(&range)? {
             Some(rows) => rows.len() as u64,
@@ -161,12 +174,20 @@ impl<'a, L: KeyReader> Document<'a, L> {
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
-        let (range, now) = (array.children(), self.reader.now());
+        // Ranks would count the hidden rows.
+        if !array.record.lost.is_empty() {
+            let all = self.children(array)?.into_iter();
+            return Ok(all
+                .take(indexes.end as usize)
+                .skip(indexes.start as usize)
+                .collect());
+        }
+        let range = array.children();
         let rows = if let Some(rows) = self.few(&range)? {
             rows.into_iter()
                 .take(indexes.end as usize)
                 .skip(indexes.start as usize)
-                .map(|row| self.effort.read(row, now))
+                .map(|row| self.effort.read(row))
                 .collect::<Result<_>>()?
         } else {
             // Reopen the key for a current row count, because this command may have added or removed rows.
@@ -183,7 +204,10 @@ impl<'a, L: KeyReader> Document<'a, L> {
             let wanted = bound(indexes.start)?..bound(indexes.end)?;
             self.rows(&wanted)?
         };
-        Ok(rows.into_iter().map(|row| child_of(array, row)).collect())
+        Ok(rows
+            .into_iter()
+            .map(|row| self.locate(Some(array), row))
+            .collect())
     }
 
     pub(crate) fn element(&mut self, array: &Node, index: u64) -> Result<Option<Node>> {
@@ -192,7 +216,7 @@ impl<'a, L: KeyReader> Document<'a, L> {
 
     /// Returns a node's value, including all nested values.
     pub(crate) fn value(&mut self, node: &Node) -> Result<Json> {
-        Ok(JsonRows(self.descendants(node)?).assemble(&node.address, node.shallow().clone()))
+        Ok(JsonRows(self.descendants(node)?).assemble(&node.address, node.record.clone()))
     }
 
     /// Returns the whole document as compact text in brackets. The cache keeps that of a large one until the document changes.
@@ -249,25 +273,26 @@ impl<'a, L: KeyReader> Document<'a, L> {
     fn child(&mut self, parent: &Node, address: Address) -> Result<Option<Node>> {
         Ok(self
             .record(&address)?
-            .map(|record| child_of(parent, (address, record))))
+            .take_if(|record| record.survives(&parent.record.lost))
+            .map(|record| self.locate(Some(parent), (address, record))))
     }
 
-    fn record(&mut self, address: &Address) -> Result<Option<Record>> {
+    pub(crate) fn record(&mut self, address: &Address) -> Result<Option<Record>> {
         if !self.fits(address) {
             return Ok(None);
         }
         let Some(row) = self.reader.element(self.key, self.held, &address.0)? else {
             return Ok(None);
         };
-        Ok(Some(self.effort.read(row, self.reader.now())?.1))
+        Ok(Some(self.effort.read(row)?.1))
     }
 
     fn rows(&mut self, range: &Range<Address>) -> Result<Vec<(Address, Record)>> {
-        let (mut rows, now) = (Vec::new(), self.reader.now());
+        let mut rows = Vec::new();
         if !range.is_empty() {
             self.reader
                 .for_each_in_range(self.key, self.held, span(range), |row| {
-                    self.effort.read(row, now).map(|row| rows.push(row))
+                    self.effort.read(row).map(|row| rows.push(row))
                 })?;
         }
         Ok(rows)
@@ -282,4 +307,25 @@ impl<'a, L: KeyReader> Document<'a, L> {
             .read_element_page(self.key, self.held, span(range), most)?;
         Ok(next.is_none().then_some(rows))
     }
+}
+
+/// Returns the document as it would be if the values that have lost to a rival had won, once for each of their writers.
+pub(crate) fn sibling_documents(
+    reader: &mut impl KeyReader,
+    key: &[u8],
+    held: CollectionInfo,
+) -> Result<Vec<Bytes>> {
+    let mut document = Document::new(reader, key, held);
+    let root = document.root()?;
+    let rows = document.descendants(&root)?;
+    let records = rows.iter().map(|(_, record)| record).chain([&root.record]);
+    let losers = BTreeSet::from_iter(records.flat_map(|it| it.lost.actors()));
+    let texts = losers.into_iter().map(|actor| {
+        let mut record = root.record.clone();
+        record.survives(&LostWrites::favouring(actor));
+        let sibling = JsonRows(rows.clone()).assemble(&root.address, record);
+        document.effort.growth.measure()?;
+        Ok(sibling.compact().into())
+    });
+    texts.collect()
 }

@@ -9,11 +9,13 @@ use bytes::Bytes;
 
 use super::document::{Document, Node, Result};
 use super::json_value::{Json, TOO_LARGE};
-use super::stored_form::{Address, encode};
+use super::stored_form::{Address, Record, encode, encode_whole};
 use redynamo_base::kind::Kind;
 use redynamo_base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
+use redynamo_causality::Version;
 use redynamo_causality::expiry::Deadline;
 use redynamo_causality::position::ListPosition;
+use redynamo_model::json_rivals::is_origin_of;
 use redynamo_model::{CollectionInfo, Draft, Fault, Ttl};
 
 pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
@@ -36,7 +38,11 @@ pub(super) struct Editor<'a, 'd> {
 impl<'a, 'd> Editor<'a, 'd> {
     /// Opens the JSON document at `key` for writing. Returns `None` if the key does not exist.
     pub(crate) fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
-        Ok(Document::open(draft, key)?.map(Editor::new))
+        let Some(mut document) = Document::open(draft, key)? else {
+            return Ok(None);
+        };
+        document.first_own_dot = Some(document.reader.next_dot(key)?);
+        Ok(Some(Editor::new(document)))
     }
 
     /// Writes a document to an absent key.
@@ -109,6 +115,7 @@ impl<'a, 'd> Editor<'a, 'd> {
     /// Writes new versions of a JSON array or object and its ancestors, without changing their content. A concurrent deletion on
     /// another node has not seen these versions, so they survive it.
     pub(crate) fn renew(&mut self, container: &Node) -> Result<()> {
+        self.remove_lost_writes(container)?;
         for node in std::iter::once(container).chain(container.ancestors()) {
             if !self.renewed.insert(node.address.clone()) {
                 break;
@@ -123,7 +130,44 @@ impl<'a, 'd> Editor<'a, 'd> {
     /// Writes a new version of the row of an array or object.
     fn rewrite(&mut self, node: &Node, next_ordinal: u64) -> Result<()> {
         let data = encode(node.shallow(), node.record.ordinal, next_ordinal);
-        self.put(&node.address, data)
+        // The version that wrote it whole stays, so that a merge can tell a rival from a change to the same value.
+        let is_replaced = |version: &Version| !is_origin_of(version, &data);
+        self.replace_versions(&node.address, is_replaced, Some(data.clone()))
+    }
+
+    /// Removes the writes that have lost to a rival at `container` or around it. They would hide what their actor writes next.
+    fn remove_lost_writes(&mut self, container: &Node) -> Result<()> {
+        if container.record.lost.is_empty() || self.renewed.contains(&container.address) {
+            return Ok(());
+        }
+        if let Some(parent) = &container.parent {
+            self.remove_lost_writes(parent)?;
+        }
+        let Some(Record { lost, .. }) = self
+            .document
+            .record(&container.address)?
+            .filter(|it| !it.lost.is_empty())
+        else {
+            return Ok(());
+        };
+        let below = self.document.descendants(container)?;
+        for address in below.iter().map(|it| &it.0).chain([&container.address]) {
+            self.replace_versions(address, |it| lost.contains(it.dot), None)?;
+        }
+        Ok(())
+    }
+
+    fn replace_versions(
+        &mut self,
+        address: &Address,
+        is_replaced: impl Fn(&Version) -> bool,
+        data: Option<Bytes>,
+    ) -> Result<()> {
+        let Document { reader, key, .. } = &mut self.document;
+        reader
+            .editor()
+            .replace_element_versions(key, Kind::Json, &address.0, is_replaced, data)?;
+        Ok(self.document.effort.growth.measure()?)
     }
 
     /// Writes a JSON value at `address`. First deletes the rows nested there, at least `levels` deep, so that rows left over from
@@ -152,7 +196,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         } else {
             0
         };
-        let data = encode(value, ordinal, next_ordinal);
+        let data = encode_whole(value, ordinal, next_ordinal);
         let bytes = ROW_BYTES + self.document.key.len() + address.0.len() + data.len();
         self.space_left = self.space_left.checked_sub(bytes).ok_or(TOO_LARGE)?;
         self.document.effort.growth.measure()?;

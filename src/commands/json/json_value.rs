@@ -52,6 +52,11 @@ pub(super) struct Spacing<'a> {
 }
 
 impl Json {
+    /// Reads back what [`Json::compact`] has printed.
+    pub fn of_compact(text: &[u8]) -> Option<Json> {
+        Json::parse(str::from_utf8(text).ok()?, None).ok()
+    }
+
     /// Parses JSON text. If `floats` is set, the numbers at the start of each array are rounded to that floating-point precision.
     pub(super) fn parse(text: &str, floats: Option<Narrowing>) -> Result<Json, ParseError> {
         let mut builder = Builder {

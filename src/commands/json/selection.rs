@@ -47,8 +47,10 @@ impl<L: KeyReader> Document<'_, L> {
 pub struct JsonPath(Vec<Selector>);
 
 impl JsonPath {
+    /// Unlike the JSON commands, search takes `$name` for `$.name`.
     pub fn parse(text: &str) -> Option<JsonPath> {
-        Path(text).parse().ok().map(JsonPath)
+        let path = text.strip_prefix('$').filter(|_| Path(text).is_legacy());
+        Path(path.unwrap_or(text)).parse().ok().map(JsonPath)
     }
 
     pub fn select(

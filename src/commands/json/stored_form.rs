@@ -10,9 +10,11 @@
 //! other element.
 //!
 //! Among concurrent versions of a row, reads use the latest timestamp. A row is hidden unless its parent has the matching type:
-//! an object for a member, an array for an element.
+//! an object for a member, an array for an element. A container that is written whole ends with a mark: see
+//! [`redynamo_model::json_rivals`].
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 
@@ -21,13 +23,11 @@ use redynamo_base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint}
 use redynamo_base::id::ActorId;
 use redynamo_base::scratch::carve;
 use redynamo_base::sort::IndirectSort;
-use redynamo_causality::Dot;
 use redynamo_causality::position::ListPosition;
+use redynamo_causality::{Cell, Dot};
+use redynamo_model::json_rivals::{ELEMENT, LostWrites, MEMBER, WRITTEN_WHOLE};
 use redynamo_model::{Element, Fault};
 use redynamo_rdb::write::EncodedValue;
-
-const MEMBER: u8 = 1;
-const ELEMENT: u8 = 2;
 
 /// The row name of a JSON value, which encodes its path.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,17 +98,38 @@ pub(super) struct Record {
     pub(crate) next_ordinal: u64,
     /// True for an array or object, and for a scalar with siblings, since a sibling may be an array or object.
     pub(crate) may_have_children: bool,
+    /// The writes that are hidden in this value.
+    pub(crate) lost: LostWrites,
+    source: Source,
 }
 
-/// Encodes a value without its children.
+/// What a record was read from, so that it can be read again without the writes that have lost around it.
+#[derive(Clone)]
+enum Source {
+    Version(Dot),
+    Siblings(Arc<Cell>),
+}
+
+/// Encodes a value without its children, which stay as they are.
 pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
+    encode_with_mark(value, ordinal, next_ordinal, None)
+}
+
+/// Encodes a value without its children, which are written with it.
+pub(super) fn encode_whole(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
+    let mark = value.is_container().then_some(WRITTEN_WHOLE);
+    encode_with_mark(value, ordinal, next_ordinal, mark)
+}
+
+fn encode_with_mark(value: &Json, ordinal: u64, next_ordinal: u64, mark: Option<u8>) -> Bytes {
     let text = if let Json::String(text) = value {
         text.len()
     } else {
         0
     };
     carve(text + 24, |out| {
-        put_record(out, value, ordinal, next_ordinal)
+        put_record(out, value, ordinal, next_ordinal);
+        out.extend(mark);
     })
 }
 
@@ -149,28 +170,68 @@ impl Record {
             ordinal: 0,
             next_ordinal: 0,
             may_have_children: true,
+            lost: LostWrites::default(),
+            source: Source::Siblings(Arc::default()),
         }
     }
 
-    pub(crate) fn of(row: &Element, now: u64) -> Result<Record, Fault> {
-        let decode = |data: Bytes| {
-            Record::decode(data).map_err(|error| {
+    /// Decodes a row as if no write had lost in the containers around it.
+    pub(crate) fn of(row: &Element) -> Result<Record, Fault> {
+        Record::read(&row.cell, LostWrites::default())
+            .and_then(|record| record.ok_or(DecodeError::Invalid("value")))
+            .map_err(|error| {
                 Fault::Store(format!("invalid stored row of a JSON document: {error}"))
             })
-        };
-        let mut record = decode(row.visible_value(now))?;
-        if row.cell.versions().len() > 1 {
-            record.may_have_children = true;
-            for sibling in row.cell.value_data() {
-                let sibling = decode(sibling.inline_bytes().clone())?;
-                record.next_ordinal = record.next_ordinal.max(sibling.next_ordinal);
-            }
-        }
-        Ok(record)
     }
 
-    fn decode(data: Bytes) -> Decoded<Record> {
-        let mut reader = Reader::new(data);
+    /// Hides the writes that have `lost` in the containers around this value. Returns whether anything is left of it.
+    pub(crate) fn survives(&mut self, lost: &LostWrites) -> bool {
+        match &self.source {
+            _ if lost.is_empty() => true,
+            Source::Version(dot) => {
+                self.lost = lost.clone();
+                !lost.contains(*dot)
+            }
+            // All siblings have been decoded before.
+            Source::Siblings(cell) => Record::read(cell, lost.clone())
+                .ok()
+                .flatten()
+                .map(|left| *self = left)
+                .is_some(),
+        }
+    }
+
+    fn read(cell: &Arc<Cell>, mut lost: LostWrites) -> Decoded<Option<Record>> {
+        let mut values = cell
+            .versions()
+            .iter()
+            .filter_map(|it| Some((it.stamp, it.dot, it.payload.value_data()?.inline_bytes())));
+        if cell.versions().len() == 1 {
+            return values
+                .next()
+                .map(|(_, dot, data)| Record::decode(dot, data))
+                .transpose();
+        }
+        lost.enter(cell);
+        let (mut latest, mut next_ordinal) = (None, 0);
+        for (stamp, dot, data) in values {
+            let sibling = Record::decode(dot, data)?;
+            next_ordinal = next_ordinal.max(sibling.next_ordinal);
+            if !lost.contains(dot) && latest.as_ref().is_none_or(|(other, _)| stamp >= *other) {
+                latest = Some((stamp, sibling));
+            }
+        }
+        Ok(latest.map(|(_, record)| Record {
+            next_ordinal,
+            may_have_children: true,
+            lost,
+            source: Source::Siblings(cell.clone()),
+            ..record
+        }))
+    }
+
+    fn decode(dot: Dot, data: &Bytes) -> Decoded<Record> {
+        let mut reader = Reader::new(data.clone());
         let ordinal = reader.varint()?;
         let value = match reader.u8()? {
             b'n' => Json::Null,
@@ -194,6 +255,8 @@ impl Record {
         };
         Ok(Record {
             may_have_children: value.is_container(),
+            lost: LostWrites::default(),
+            source: Source::Version(dot),
             value,
             ordinal,
             next_ordinal,
@@ -206,9 +269,8 @@ impl Record {
 pub(crate) struct JsonRows(pub(super) Vec<(Address, Record)>);
 
 impl JsonRows {
-    pub(crate) fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
-        self.0
-            .push((Address(row.name.clone()), Record::of(row, now)?));
+    pub(crate) fn add(&mut self, row: &Element) -> Result<(), Fault> {
+        self.0.push((Address(row.name.clone()), Record::of(row)?));
         Ok(())
     }
 
@@ -216,11 +278,11 @@ impl JsonRows {
     pub(crate) fn finish(mut self) -> EncodedValue {
         let root = self.0.iter().position(|it| it.0 == Address::root());
         let root = root.map_or_else(Record::missing_root, |at| self.0.remove(at).1);
-        EncodedValue::json(&self.assemble(&Address::root(), root.value).compact())
+        EncodedValue::json(&self.assemble(&Address::root(), root).compact())
     }
 
-    /// Fills `value`, the container at `address`, with its descendants from the collected rows.
-    pub(super) fn assemble(mut self, address: &Address, mut value: Json) -> Json {
+    /// Fills `record`, the container at `address`, with its descendants from the collected rows.
+    pub(super) fn assemble(mut self, address: &Address, mut record: Record) -> Json {
         self.0.sort_unstable_by(|one, other| one.0.cmp(&other.0));
         let levels = self
             .0
@@ -230,16 +292,17 @@ impl JsonRows {
             .take_while(|(rows, depth)| rows[0].0.depth() == *depth);
         fill(
             address,
-            &mut value,
+            &mut record,
             &mut Vec::from_iter(adjacent.map(|it| it.0)),
         );
-        value
+        record.value
     }
 }
 
 /// Moves a container's descendants out of `levels`, the remaining rows of each deeper level. Containers are visited in the order of
 /// their addresses, which is also that of their children, so each level is passed only once.
-fn fill(address: &Address, value: &mut Json, levels: &mut [&mut [(Address, Record)]]) {
+fn fill(address: &Address, record: &mut Record, levels: &mut [&mut [(Address, Record)]]) {
+    let Record { value, lost, .. } = record;
     let Some((level, deeper)) = levels.split_first_mut().filter(|_| value.is_container()) else {
         return;
     };
@@ -258,9 +321,10 @@ fn fill(address: &Address, value: &mut Json, levels: &mut [&mut [(Address, Recor
         .count();
     let children;
     (children, *level) = std::mem::take(level)[hidden..].split_at_mut(count);
+    let children = survivors(children, lost);
     children
         .iter_mut()
-        .for_each(|(child, record)| fill(child, &mut record.value, deeper));
+        .for_each(|(child, record)| fill(child, record, deeper));
     children.sort_indirect_by_key(|it| it.1.ordinal);
     let children = children
         .iter_mut()
@@ -275,4 +339,22 @@ fn fill(address: &Address, value: &mut Json, levels: &mut [&mut [(Address, Recor
         })),
         _ => {}
     }
+}
+
+/// Returns the `children` of a container that are left without its `lost` writes, in their order.
+fn survivors<'a>(
+    children: &'a mut [(Address, Record)],
+    lost: &LostWrites,
+) -> &'a mut [(Address, Record)] {
+    if lost.is_empty() {
+        return children;
+    }
+    let mut left = 0;
+    for at in 0..children.len() {
+        if children[at].1.survives(lost) {
+            children.swap(left, at);
+            left += 1;
+        }
+    }
+    &mut children[..left]
 }

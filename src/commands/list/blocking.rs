@@ -4,12 +4,13 @@ use super::push_pop::{Counted, counted_keys_at, ends_moved, move_element, pop_fi
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::core::call::Call;
 use crate::core::errors::Answer;
+use crate::core::kind;
 use crate::core::notify::Events;
 use crate::core::spec::{Flags, KeySearch, Keys, Spec};
-use crate::core::waiting::{BlockTimeout, Waits, counted_alone, last_as_seconds};
+use crate::core::waiting::{BlockTimeout, Waits, last_as_seconds};
 use redynamo_base::kind::Kind;
 use redynamo_model::Draft;
-use redynamo_resp::{Arguments, Reply};
+use redynamo_resp::Reply;
 
 const WAITS: Flags = Flags::BLOCKING;
 
@@ -19,6 +20,7 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
         "2.0.0",
         PER_KEY,
     )
+    .kind(kind::decides)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
@@ -31,6 +33,7 @@ pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
         "2.0.0",
         PER_KEY,
     )
+    .kind(kind::decides)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
@@ -47,6 +50,7 @@ pub(super) const BLMPOP: Spec = write(
     "7.0.0",
     PER_RETURNED,
 )
+.kind(kind::decides)
 .flags(Flags::BLOCKING)
 .keys(Keys::Found(
     |args| counted_keys_at(args, 2),
@@ -66,6 +70,7 @@ pub(super) const BLMOVE: Spec = write(
     "6.2.0",
     "O(1)",
 )
+.kind(kind::decides)
 .flags(WAITS.and(Flags::DENYOOM))
 .keys(TWO)
 .access(MOVES)
@@ -78,6 +83,7 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
         "2.2.0",
         "O(1)",
     )
+    .kind(kind::decides)
     .flags(WAITS.and(Flags::DENYOOM))
     .keys(TWO)
     .access(MOVES)
@@ -97,14 +103,6 @@ const FOR_COUNTED: &Waits = &Waits {
         Counted::parse(call, 2)?;
         BlockTimeout::seconds(call.arg(1)).map(Some)
     },
-    alone: |call, at| counted_alone(call, 2, at),
-    ..*FOR_ANY
-};
-
-/// Lets `LMPOP` reuse the logic with which `BLMPOP` tries its keys in order, but without ever blocking.
-pub(super) const NEVER: &Waits = &Waits {
-    timeout: |call| Counted::parse(call, 1).map(|_| None),
-    alone: |call, at| counted_alone(call, 1, at),
     ..*FOR_ANY
 };
 
@@ -115,7 +113,6 @@ const FOR_SOURCE: &Waits = &Waits {
         last_as_seconds(call)
     },
     keys: |_| vec![1],
-    alone: |call, _| -> Arguments { call.args.iter().cloned().collect() },
     ..*FOR_ANY
 };
 

@@ -21,6 +21,7 @@ use super::core::errors::{CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::elements::cardinality;
+use crate::core::kind;
 use redynamo_base::kind::Kind;
 use redynamo_model::KeyTransition;
 
@@ -34,6 +35,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_ELEMENT,
         )
+        .kind(kind::merges)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("lpush")),
@@ -43,6 +45,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_ELEMENT,
         )
+        .kind(kind::merges)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("rpush")),
@@ -52,6 +55,7 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             PER_ELEMENT,
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("lpush")),
@@ -61,6 +65,7 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             PER_ELEMENT,
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("rpush")),
@@ -70,6 +75,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_RETURNED,
         )
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(TAKES)
         .events(Events::Edits("lpop")),
@@ -79,6 +85,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_RETURNED,
         )
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(TAKES)
         .events(Events::Edits("rpop")),
@@ -92,12 +99,12 @@ pub const TABLE: &[Spec] = &[
         "7.0.0",
         PER_RETURNED,
     )
+    .kind(kind::decides)
     .keys(Keys::Found(
         |args| push_pop::counted_keys_at(args, 1),
         &[KeySearch::Counted(1, 1)],
     ))
     .access(TAKES)
-    .waits(blocking::NEVER)
     .events(Events::Computed(mpop_events)),
     write(
         "LMOVE",
@@ -109,6 +116,7 @@ pub const TABLE: &[Spec] = &[
         "6.2.0",
         "O(1)",
     )
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .keys(TWO)
     .access(MOVES)
@@ -119,6 +127,7 @@ pub const TABLE: &[Spec] = &[
             "1.2.0",
             "O(1)",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .keys(TWO)
         .access(MOVES)
@@ -154,6 +163,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             TO_INDEX,
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .access(&[&["RW", "update"]])
         .events(Events::Edits("lset")),
@@ -167,6 +177,7 @@ pub const TABLE: &[Spec] = &[
         "2.2.0",
         "O(N), N the number of elements before the pivot",
     )
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .access(INSERTS)
     .events(Events::Edits("linsert")),
@@ -176,6 +187,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of elements examined",
         )
+        .kind(kind::decides)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("lrem")),
     write("LTRIM", "key start stop", inner::ltrim)
@@ -184,6 +196,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number removed",
         )
+        .kind(kind::decides)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("ltrim")),
     blocking::BLPOP,

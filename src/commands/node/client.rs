@@ -25,12 +25,12 @@ pub static TABLE: &[Spec] = &[
         "O(1)",
     ),
     help::spec("CLIENT", Group::Connection, "5.0.0"),
-    sub("ID", "", Handler::Node(id)).doc("Returns the connection's id, unique on this node.", "5.0.0", "O(1)"),
+    sub("ID", "", Handler::Node(id)).doc("Returns the connection's id, unique in the cluster.", "5.0.0", "O(1)"),
     sub("INFO", "", Handler::Node(client_list::info))
         .doc("Describes this connection.", "6.2.0", "O(1)")
         .tips(&["nondeterministic_output"]),
-    sub("KILL", client_kill::SYNTAX_TEXT, Handler::Session(client_kill::kill)).flags(Flags::ADMIN).doc(
-        "Closes connections to this node.",
+    sub("KILL", client_kill::SYNTAX_TEXT, Handler::Session(client_kill::kill)).flags(Flags::ADMIN).mark(Mark::CoversAllClients).doc(
+        "Closes connections, on all nodes.",
         "2.4.0",
         "O(N) where N is the number of client connections",
     ),
@@ -40,7 +40,8 @@ pub static TABLE: &[Spec] = &[
         Handler::Node(client_list::list),
     )
     .flags(Flags::ADMIN)
-    .doc("Describes the connections to this node.", "2.4.0", "O(N) where N is the number of client connections")
+    .mark(Mark::CoversAllClients)
+    .doc("Describes the connections of all nodes.", "2.4.0", "O(N) where N is the number of client connections")
     .tips(&["nondeterministic_output"]),
     sub("MAINT_NOTIFICATIONS", NOTICES_SYNTAX, Handler::Session(maint_notifications)).doc(
         "Enables notifications of where to reconnect before this node shuts down.",
@@ -90,8 +91,8 @@ pub static TABLE: &[Spec] = &[
         "6.2.0",
         "O(1)",
     ),
-    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).flags(Flags::ADMIN).mark(Mark::Unblocks).doc(
-        "Unblocks a connection that is in a blocking command.",
+    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).flags(Flags::ADMIN).mark(Mark::Unblocks).mark(Mark::CoversAllClients).doc(
+        "Unblocks a connection that is in a blocking command, on any node.",
         "5.0.0",
         "O(log N) where N is the number of client connections",
     ),

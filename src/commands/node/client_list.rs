@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 
+use super::client_replies::REMOTE_CALLER;
 use super::client_tracking::redirect_of;
 use crate::core::caching::TrackingMode;
 use crate::core::call::Call;
@@ -93,6 +94,7 @@ pub(super) fn connections(call: &Call, session: &Session, host: &dyn Host) -> Ve
     let is_own = |facts: &&mut ClientFacts| facts.session.id == session.id;
     match all.iter_mut().find(is_own) {
         Some(own) => own.session = session.clone(),
+        None if session.id == REMOTE_CALLER => {}
         None => all.push(ClientFacts::of(session)),
     }
     for own in all.iter_mut().filter(is_own) {

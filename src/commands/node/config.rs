@@ -54,7 +54,7 @@ fn get(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::Map(found.into_iter().map(pair).collect()))
 }
 
-fn set(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn set(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let mut pairs: Vec<(Bytes, Bytes)> = Vec::new();
     for pair in call.cursor(2).rest().chunks(2) {
         let [name, value] = pair else {
@@ -62,7 +62,7 @@ fn set(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         };
         pairs.push((name.clone(), value.clone()));
     }
-    host.config_set(&pairs)?;
+    host.config_set(session, &pairs)?;
     Ok(Reply::ok())
 }
 

@@ -6,7 +6,7 @@ use super::client;
 use super::pubsub;
 use crate::core::call::{Call, Cursor, int_reply};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
-use crate::core::facts::ReportedRole;
+use crate::core::facts::{ReportedRole, RoleQuery};
 use crate::core::handling::{InMulti, InScript, Mark, Secrets};
 use crate::core::host::Host;
 use crate::core::session::{ClientMode, DEFAULT_USER, Protocol, Session};
@@ -43,7 +43,6 @@ pub static TABLE: &[Spec] = &[
         "[protover [AUTH username password] [SETNAME clientname]]",
         Handler::Session(hello),
     )
-    .mark(Mark::ReportsRole)
     .doc(
         "Chooses the protocol, authenticates and names the connection in one go.",
         "6.0.0",
@@ -185,7 +184,7 @@ fn greeting(session: &Session, host: &dyn Host) -> Reply {
         _ if session.is_sentinel => "sentinel",
         _ => "standalone",
     };
-    let role = match host.role(session) {
+    let role = match host.role(session, RoleQuery::InPassing) {
         ReportedRole::Master => "master",
         ReportedRole::Replica { .. } => "replica",
     };

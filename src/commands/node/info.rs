@@ -7,7 +7,7 @@ use std::fmt::{Display, Write};
 
 use crate::core::call::Call;
 use crate::core::errors::Answer;
-use crate::core::facts::{CommandFacts, Facts, FollowerFacts, ReportedRole};
+use crate::core::facts::{CommandFacts, FactTopic, Facts, FollowerFacts, ReportedRole, RoleQuery};
 use crate::core::host::Host;
 use crate::core::modules::{MODULE_VERSION, MODULES};
 use crate::core::session::{ClientMode, Session};
@@ -23,34 +23,35 @@ pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
         .iter()
         .map(|section| String::from_utf8_lossy(section).to_ascii_lowercase())
         .collect();
-    let mut facts = host.facts();
+    let mut facts = host.facts(&topics(&asked));
     facts.server.cluster_mode = session.mode == ClientMode::Cluster;
-    facts.replication.role = host.role(session);
+    facts.replication.role = host.role(session, RoleQuery::InPassing);
     Ok(Reply::text(render(&facts, &asked)))
 }
 
-/// A section of the `INFO` reply: its title, and the function that writes its fields.
-type Section = (&'static str, fn(&Facts, &mut Lines));
+/// A section of the `INFO` reply: its title, what must be gathered for it, and the function that writes its fields.
+type Section = (&'static str, Option<FactTopic>, fn(&Facts, &mut Lines));
 
 /// The sections that `INFO` omits by default.
-const ON_REQUEST: [&str; 3] = ["Commandstats", "Latencystats", "Search"];
+const ON_REQUEST: [&str; 4] = ["Commandstats", "Latencystats", "Usage", "Search"];
 
-const SECTIONS: [Section; 15] = [
-    ("Server", server),
-    ("Clients", clients),
-    ("Memory", memory),
-    ("Persistence", persistence),
-    ("Stats", stats),
-    ("Replication", replication),
-    ("CPU", cpu),
-    ("Modules", modules),
-    ("Commandstats", command_stats),
-    ("Errorstats", error_stats),
-    ("Latencystats", latency_stats),
-    ("Cluster", cluster),
-    ("Keyspace", keyspace),
-    ("Redynamo", own),
-    ("Search", |_, lines| {
+const SECTIONS: [Section; 16] = [
+    ("Server", None, server),
+    ("Clients", Some(FactTopic::Clients), clients),
+    ("Memory", Some(FactTopic::Memory), memory),
+    ("Persistence", Some(FactTopic::Persistence), persistence),
+    ("Stats", Some(FactTopic::Stats), stats),
+    ("Replication", Some(FactTopic::Replication), replication),
+    ("CPU", Some(FactTopic::Cpu), cpu),
+    ("Modules", None, modules),
+    ("Commandstats", Some(FactTopic::Commands), command_stats),
+    ("Errorstats", Some(FactTopic::Errors), error_stats),
+    ("Latencystats", Some(FactTopic::Commands), latency_stats),
+    ("Cluster", None, cluster),
+    ("Keyspace", Some(FactTopic::Keyspace), keyspace),
+    ("Redynamo", Some(FactTopic::Own), own),
+    ("Usage", Some(FactTopic::Usage), usage),
+    ("Search", None, |_, lines| {
         lines.add(
             "search_version",
             format_args!(
@@ -65,20 +66,28 @@ const SECTIONS: [Section; 15] = [
 
 /// Returns whether the lower-case names in `asked` select a section. An empty list means `default`.
 fn is_selected(title: &str, asked: &[String]) -> bool {
-    let name = title.to_ascii_lowercase();
     let by_default = !ON_REQUEST.contains(&title);
     (asked.is_empty() && by_default)
         || asked.iter().any(|word| match word.as_str() {
             "default" => by_default,
             "all" => title != "Search",
             "everything" => true,
-            "module_list" => name == "modules",
-            word => word == name,
+            "module_list" => title == "Modules",
+            word => word.eq_ignore_ascii_case(title),
         })
 }
 
+/// Returns what must be gathered to [`render`] the sections in `asked`.
+pub fn topics(asked: &[String]) -> Vec<FactTopic> {
+    let mut topics = Vec::new();
+    for (title, topic, _) in SECTIONS {
+        topics.extend(topic.filter(|it| is_selected(title, asked) && !topics.contains(it)));
+    }
+    topics
+}
+
 /// The `Hotkeys` section of `INFO`, shown only while `HOTKEYS` is measuring or has results.
-const HOTKEYS: Section = ("Hotkeys", |facts, lines| {
+const HOTKEYS: Section = ("Hotkeys", None, |facts, lines| {
     let is_active = facts.hotkeys == Some(true);
     lines.add("hotkeys-tracking-active", u8::from(is_active));
 });
@@ -86,7 +95,7 @@ const HOTKEYS: Section = ("Hotkeys", |facts, lines| {
 /// Renders the sections named in `asked` (lower case), in Redis' order.
 pub fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
-    for (title, fill) in SECTIONS.into_iter().chain(facts.hotkeys.and(Some(HOTKEYS))) {
+    for (title, _, fill) in SECTIONS.into_iter().chain(facts.hotkeys.and(Some(HOTKEYS))) {
         if is_selected(title, asked) {
             lines.begin(title);
             fill(facts, &mut lines);
@@ -179,7 +188,7 @@ fn clients(facts: &Facts, lines: &mut Lines) {
     lines.add("client_recent_max_input_buffer", clients.max_input_buffer);
     lines.add("client_recent_max_output_buffer", clients.max_output_buffer);
     lines.add("blocked_clients", clients.blocked);
-    lines.add("tracking_clients", facts.stats.tracking.clients);
+    lines.add("tracking_clients", clients.tracking);
     lines.zeros(&["clients_in_timeout_table"]);
     lines.add("total_blocking_keys", clients.awaited_keys.0);
     lines.add("total_blocking_keys_on_nokey", clients.awaited_keys.1);
@@ -319,7 +328,7 @@ fn stats(facts: &Facts, lines: &mut Lines) {
         "expired_time_cap_reached_count",
         "expire_cycle_cpu_milliseconds",
     ]);
-    lines.add("evicted_keys", facts.eviction.evicted_keys);
+    lines.add("evicted_keys", stats.evicted_keys);
     lines.zeros(&[
         "evicted_clients",
         "total_eviction_exceeded_time",
@@ -331,7 +340,7 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.add("pubsub_patterns", stats.patterns);
     lines.add("pubsubshard_channels", stats.shards);
     lines.zeros(&["latest_fork_usec", "total_forks"]);
-    lines.add("migrate_cached_sockets", facts.replication.migrate_sockets);
+    lines.add("migrate_cached_sockets", stats.migrate_sockets);
     lines.zeros(&[
         "slave_expires_tracked_keys",
         "active_defrag_hits",
@@ -487,6 +496,12 @@ fn own(facts: &Facts, lines: &mut Lines) {
     }
 }
 
+fn usage(facts: &Facts, lines: &mut Lines) {
+    for (name, value) in &facts.usage {
+        lines.add(name, value);
+    }
+}
+
 /// Returns `part / whole`, or 1 if `whole` is 0.
 pub(super) fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 {
@@ -576,7 +591,7 @@ mod tests {
                 titles(&["all"]).len(),
                 titles(&["everything"]).len()
             ),
-            (12, 14, 15)
+            (12, 15, 16)
         );
         assert_eq!(titles(&["keyspace", "server"]), ["Server", "Keyspace"]);
         assert_eq!(titles(&["default", "commandstats"]).len(), 13);

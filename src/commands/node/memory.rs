@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use super::info::ratio;
 use crate::core::call::{Call, int_reply};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
-use crate::core::facts::MemoryFacts;
+use crate::core::facts::{FactTopic, MemoryFacts};
 use crate::core::host::Host;
 use crate::core::session::Session;
 use crate::core::spec::{Group, Handler, Keys, Spec};
@@ -106,7 +106,7 @@ fn malloc_stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let memory = host.facts().memory;
+    let memory = host.facts(&[FactTopic::Memory]).memory;
     let verdict = if memory.rss > memory.limit.saturating_mul(2) {
         "Resident memory is more than twice that limit: check CLIENT LIST, or try MEMORY PURGE."
     } else {
@@ -119,7 +119,7 @@ fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn stats(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    let facts = host.facts();
+    let facts = host.facts(&[FactTopic::Memory, FactTopic::Keyspace]);
     let counts = facts.keyspace.iter().map(|db| db.keys);
     let keys = counts.fold(0, u64::saturating_add);
     Ok(Reply::map(memory_stats(&facts.memory, keys)))

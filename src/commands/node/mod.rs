@@ -4,6 +4,7 @@ pub mod acl;
 pub(crate) mod client;
 pub(crate) mod client_kill;
 pub(crate) mod client_list;
+pub mod client_replies;
 mod client_tracking;
 pub mod cluster;
 pub mod cluster_moves;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use crate::core::call::Call;
 use crate::core::errors::{Answer, CommandError, unknown_command};
 use crate::core::facts::{SentinelFacts, SentinelNode};
+use crate::core::handling::Mark;
 use crate::core::host::Host;
 use crate::core::operator::{FailoverRequest, OperatorRequest};
 use crate::core::session::Session;
@@ -29,38 +30,30 @@ pub static TABLE: &[Spec] = &[
         )
         .flags(Flags::ADMIN)
         .categories(&[]),
-    sub("GET-MASTER-ADDR-BY-NAME", "master-name", address).doc(
+    by_name("GET-MASTER-ADDR-BY-NAME", address).doc(
         "Returns the address of the node advertised as master.",
         "2.8.4",
         "O(1)",
     ),
     help::spec("SENTINEL", Group::Server, "6.2.0"),
-    sub("MASTER", "master-name", master).doc(
-        "Describes the node advertised as master.",
-        "2.8.4",
-        "O(1)",
-    ),
+    by_name("MASTER", master).doc("Describes the node advertised as master.", "2.8.4", "O(1)"),
     sub("MASTERS", "", masters).doc(
         "Describes the advertised master for each master name.",
         "2.8.4",
         "O(1)",
     ),
     sub("MYID", "", my_id).doc("Returns the id of this node.", "6.2.0", "O(1)"),
-    sub("REPLICAS", "master-name", replicas).doc(
+    by_name("REPLICAS", replicas).doc(
         "Describes all nodes except the advertised master.",
         "5.0.0",
         "O(N)",
     ),
-    sub("SENTINELS", "master-name", sentinels).doc(
+    by_name("SENTINELS", sentinels).doc(
         "Describes the cluster's other nodes as Sentinels.",
         "2.8.4",
         "O(N)",
     ),
-    sub("SLAVES", "master-name", replicas).doc(
-        "The former name of SENTINEL REPLICAS.",
-        "2.8.0",
-        "O(N)",
-    ),
+    by_name("SLAVES", replicas).doc("The former name of SENTINEL REPLICAS.", "2.8.0", "O(N)"),
 ];
 
 /// `LOADING` makes redis-py ask the next Sentinel; it would pass any other error on to the application. Other
@@ -77,13 +70,32 @@ const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
         .categories(&["connection"])
 }
 
+/// Declares a query for the addresses of a master name. The reply waits until the other nodes know the name, if it is new.
+const fn by_name(name: &'static str, run: NodeFn) -> Spec {
+    sub(name, "master-name", run).mark(Mark::ChangesSettings)
+}
+
+/// Returns the facts for a query that [`by_name`] declares.
+fn facts_by_name(
+    call: &Call,
+    session: &Session,
+    host: &dyn Host,
+) -> Result<SentinelFacts, CommandError> {
+    if !host.adopt_master_name(call.arg(2)) {
+        return Err("ERR No such master with that name".into());
+    }
+    Ok(host.sentinel(session))
+}
+
 fn master_of(facts: &SentinelFacts) -> Result<&SentinelNode, CommandError> {
     let master = facts.nodes.iter().find(|node| node.is_master);
     master.ok_or(NO_MASTER.into())
 }
 
-fn address(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let facts = host.sentinel(session);
+fn address(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let Ok(facts) = facts_by_name(call, session, host) else {
+        return Ok(Reply::NilArray);
+    };
     let master = master_of(&facts)?;
     Ok(Reply::array(
         [master.host.clone(), master.port.to_string()].map(Reply::bulk),
@@ -116,7 +128,7 @@ fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 fn master(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    describe_master(&host.sentinel(session), call.arg(2).clone())
+    describe_master(&facts_by_name(call, session, host)?, call.arg(2).clone())
 }
 
 fn masters(call: &Call, session: &Session, host: &dyn Host) -> Answer {
@@ -145,8 +157,8 @@ fn describe_master(facts: &SentinelFacts, name: Bytes) -> Answer {
     Ok(describe(node, name, node.port, "master", more))
 }
 
-fn replicas(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let facts = host.sentinel(session);
+fn replicas(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = facts_by_name(call, session, host)?;
     let master = master_of(&facts)?;
     let others = facts.nodes.iter().filter(|node| !node.is_master);
     Ok(Reply::array(others.map(|node| {
@@ -164,8 +176,8 @@ fn replicas(_: &Call, session: &Session, host: &dyn Host) -> Answer {
     })))
 }
 
-fn sentinels(_: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let facts = host.sentinel(session);
+fn sentinels(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = facts_by_name(call, session, host)?;
     let others = facts.nodes.iter().filter(|node| !node.is_myself);
     Ok(Reply::array(others.filter_map(|node| {
         let name = node.id.clone().into();

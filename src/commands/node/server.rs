@@ -9,7 +9,7 @@ use super::info;
 use super::{acl, command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
 use crate::core::call::{Call, int_reply, is_one_of};
 use crate::core::errors::{Answer, SYNTAX};
-use crate::core::facts::ReportedRole;
+use crate::core::facts::{FactTopic, ReportedRole, RoleQuery};
 use crate::core::handling::{InScript, Mark};
 use crate::core::host::Host;
 use crate::core::modules::{MODULE_VERSION, MODULES};
@@ -48,7 +48,6 @@ pub static TABLE: &[Spec] = &[
         .flags(ANYTIME)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .categories(&["dangerous"])
-        .mark(Mark::ReportsRole)
         .mark(Mark::WhileStarting),
     node("LASTSAVE", "", last_save)
         .doc("Returns when the RDB file was last written, or else when the node started.", "1.0.0", "O(1)")
@@ -183,7 +182,7 @@ fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         host,
         port,
         is_linked,
-    } = host.role(session)
+    } = host.role(session, RoleQuery::Explicit)
     {
         let (state, offset) = if is_linked {
             ("connected", 0)
@@ -198,7 +197,7 @@ fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
             Reply::Int(offset),
         ]));
     }
-    let facts = host.facts().replication;
+    let facts = host.facts(&[FactTopic::Replication]).replication;
     let followers = facts.followers.iter().map(|follower| {
         let words = [
             follower.ip.clone(),
@@ -215,7 +214,8 @@ fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 fn last_save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(int_reply(host.facts().persistence.save.last_s))
+    let facts = host.facts(&[FactTopic::Persistence]);
+    Ok(int_reply(facts.persistence.save.last_s))
 }
 
 fn background_save(call: &Call, session: &Session, host: &dyn Host) -> Answer {

@@ -6,12 +6,11 @@
 //! A script may use any key that the draft covers, declared or not. Commands that cannot run on a draft are
 //! [`Questions`] to the node.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
+use crate::core::audit;
 use crate::core::call::int_as;
-use crate::core::errors::{DATA_FULL, check_key_length};
+use crate::core::errors::check_key_length;
 use crate::core::handling::InScript;
 use crate::core::outcome::Obstacle;
 use crate::core::questions::Questions;
@@ -19,9 +18,9 @@ use crate::core::spec::{Flags, Handler};
 use crate::node::pubsub::News;
 use crate::{Answer, Call, CommandError, Prefixed};
 use redynamo_base::id::Db;
-use redynamo_lua::{self as lua, Called, Overseer, Program, ScriptHost};
+use redynamo_lua::{self as lua, Called, Overseer, Program, ScriptHost, ScriptLog};
 use redynamo_model::{Draft, Fault};
-use redynamo_resp::{Arguments, Reply};
+use redynamo_resp::Reply;
 
 use super::verify::{Caller, may_call, verify};
 
@@ -29,18 +28,23 @@ use super::verify::{Caller, may_call, verify};
 pub struct ScriptRunContext<'a> {
     /// The client whose rights apply; `None` for unrestricted access.
     pub caller: Option<Caller<'a>>,
-    /// Whether the node has reached its data limit. If so, the script's first write is rejected if it adds data.
-    pub is_full: bool,
+    /// Returns the refusal for adding data to a database, if a limit is reached. It applies only to the script's first write, so
+    /// that the script is not stopped halfway.
+    pub data_limit: Option<&'a dyn Fn(Db) -> Option<&'static str>>,
     /// Decides when the script must stop.
-    pub overseer: Arc<dyn Overseer>,
-    /// Called after every command, even one that failed or accessed no rows.
-    pub ran: &'a mut dyn FnMut(&Call, &Draft),
+    pub overseer: &'a dyn Overseer,
+    /// Called after every command, even one that failed or accessed no rows. Returns false to stop a run that cannot take effect.
+    pub ran: &'a mut dyn FnMut(&Call, &Reply, &Draft) -> bool,
     /// Called after each successful data command and before the next one, so that the callback can inspect that command's changes
     /// in the draft.
     pub note: &'a mut dyn FnMut(&Call, &mut Draft),
     /// Publishes a message from the script, and returns the number of receivers.
     pub publish: &'a mut dyn FnMut(News) -> usize,
     pub questions: Option<&'a dyn Questions>,
+    /// Collects the lines of `redis.log`.
+    pub log: &'a mut ScriptLog,
+    /// What `TIME` returns, if not the time of the draft.
+    pub time_ms: Option<u64>,
 }
 
 /// Why a script was aborted.
@@ -67,6 +71,10 @@ pub struct What<'a> {
     /// The arguments after the keys.
     pub args: &'a [Bytes],
     pub read_only: bool,
+    /// Determines `math.random` and the picks of commands such as `SPOP`, so that a repeated run draws the same.
+    pub seed: u64,
+    /// The client as `USER\0ADDRESS`, for the history. Empty if its node does not say.
+    pub client: &'a [u8],
 }
 
 /// Runs a script, collecting its writes in `draft`.
@@ -75,6 +83,7 @@ pub struct What<'a> {
 /// Fails on a storage fault, if the script was stopped, or if it needs a region outside the draft ([`Obstacle::OtherRegion`]).
 /// The caller must then discard the draft.
 pub fn run(what: &What, draft: &mut Draft, around: ScriptRunContext) -> Answer {
+    draft.set_time_and_seed(draft.now(), what.seed);
     // Restore the selected database afterwards, so that a `SELECT` in the script does not affect the caller.
     draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
 }
@@ -85,12 +94,14 @@ fn run_selecting(what: &What, draft: &mut Draft, around: ScriptRunContext) -> An
         function: what.function,
         keys: what.keys,
         args: what.args,
-        overseer: around.overseer.clone(),
+        seed: what.seed,
+        overseer: around.overseer,
     };
     let mut host = DraftHost {
         draft,
         around,
         read_only: what.read_only,
+        client: what.client,
         end: None,
     };
     let reply = lua::run(&input, &mut host);
@@ -127,6 +138,7 @@ struct DraftHost<'a, 'd, 'h> {
     draft: &'a mut Draft<'h>,
     around: ScriptRunContext<'d>,
     read_only: bool,
+    client: &'a [u8],
     end: Option<End>,
 }
 
@@ -134,6 +146,22 @@ impl DraftHost<'_, '_, '_> {
     fn ended(&mut self, why: End) -> Called {
         self.end = Some(why);
         Called::Ended
+    }
+
+    fn answered(&mut self, call: &Call, reply: Reply) -> Called {
+        if (self.around.ran)(call, &reply, self.draft) {
+            Called::Answered(reply)
+        } else {
+            self.ended(End::Fault(Fault::Stopped))
+        }
+    }
+
+    #[cold]
+    fn add_event(&mut self, call: &Call) {
+        let client = String::from_utf8_lossy(self.client);
+        let (user, address) = client.split_once('\0').unwrap_or(("?", "?"));
+        let event = audit::event_of(call, self.draft.db(), user.as_bytes(), address);
+        self.around.log.add_event(event.remarking("in a script"));
     }
 
     fn covers(&self, call: &Call) -> bool {
@@ -154,7 +182,7 @@ impl DraftHost<'_, '_, '_> {
             InScript::Echoes => Some(Reply::Bulk(call.arg(1).clone())),
             // The time is frozen while a script runs.
             InScript::Time => {
-                let now = self.draft.now();
+                let now = self.around.time_ms.unwrap_or(self.draft.now());
                 Some(Reply::array(
                     [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
                 ))
@@ -169,12 +197,12 @@ impl DraftHost<'_, '_, '_> {
 }
 
 impl ScriptHost for DraftHost<'_, '_, '_> {
-    fn call(&mut self, args: Arguments) -> Called {
-        let spec = match verify(&args, self.read_only) {
+    fn call(&mut self, args: &[Bytes]) -> Called {
+        let spec = match verify(args, self.read_only) {
             Ok(spec) => spec,
             Err(refused) => return Called::Answered(refused),
         };
-        let call = Call { spec, args: &args };
+        let call = Call { spec, args };
         if let Some(caller) = self.around.caller
             && let Err(refused) = caller.may(&call, self.draft.db())
         {
@@ -183,11 +211,15 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
         if let Err(refused) = call.keys().try_for_each(check_key_length) {
             return Called::Answered(refused.into_reply());
         }
-        if self.around.is_full && spec.flags.has(Flags::DENYOOM) {
-            return Called::Answered(Reply::error(DATA_FULL));
+        if let Some(data_limit) = self.around.data_limit
+            && spec.flags.has(Flags::DENYOOM)
+            && let Some(refusal) = data_limit(self.draft.db())
+        {
+            return Called::Answered(Reply::error(refusal));
         }
-        // After the first write, ignore the data limit, so that the script is not stopped halfway.
-        self.around.is_full &= !spec.flags.has(Flags::WRITE);
+        self.around
+            .data_limit
+            .take_if(|_| spec.flags.has(Flags::WRITE));
         let answer = match spec.in_step() {
             Handler::Read(read) if self.covers(&call) => {
                 self.draft.with_read_view(|view| read(&call, view))
@@ -197,10 +229,7 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
                 write(&call, self.draft)
             }
             _ => match self.plain(&call) {
-                Some(reply) => {
-                    (self.around.ran)(&call, self.draft);
-                    return Called::Answered(reply);
-                }
+                Some(reply) => return self.answered(&call, reply),
                 None => match self.around.questions {
                     Some(questions) => {
                         self.draft.editor().set_savepoint();
@@ -214,7 +243,7 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
         if answer.is_ok()
             && let Some(Prefixed { quorum, inner }) = Prefixed::of(&call)
         {
-            return match self.call(inner.args.iter().cloned().collect()) {
+            return match self.call(inner.args) {
                 Called::Answered(reply) => {
                     Called::Answered(Prefixed::reply_within_step(quorum, reply))
                 }
@@ -224,6 +253,10 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
         let reply = match answer {
             Ok(reply) => {
                 (self.around.note)(&call, self.draft);
+                // A question to the node is recorded like a client's command.
+                if audit::is_recorded(spec) && matches!(spec.in_step(), Handler::Write(_)) {
+                    self.add_event(&call);
+                }
                 match read_whole(reply) {
                     Ok(reply) => reply,
                     Err(why) => return self.ended(End::Unread(why)),
@@ -240,15 +273,18 @@ impl ScriptHost for DraftHost<'_, '_, '_> {
                 refused.into_reply()
             }
         };
-        (self.around.ran)(&call, self.draft);
-        Called::Answered(reply)
+        self.answered(&call, reply)
     }
 
     fn note_outgrown(&mut self) {
         self.end.get_or_insert(End::Outgrown);
     }
 
-    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+    fn take_log(&mut self, log: ScriptLog) {
+        self.around.log.append(log);
+    }
+
+    fn may_call(&mut self, args: &[Bytes]) -> Option<bool> {
         let session = self.around.caller.map(|caller| caller.session);
         may_call(session, args, self.draft.db())
     }

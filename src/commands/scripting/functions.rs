@@ -3,6 +3,7 @@
 use super::{KEYS, RUNS, Script, ScriptCall, ScriptingSubcommand};
 use crate::core::call::{Call, is_one_of};
 use crate::core::errors::{CommandError, misused};
+use crate::core::handling::Mark;
 pub use crate::core::requests::{FunctionSubcommand, Policy};
 use crate::core::session::Session;
 use crate::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, Spec};
@@ -35,6 +36,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "O(N) where N is the number of functions",
     ),
     sub("FLUSH", "[ASYNC | SYNC]", flush)
+        .mark(Mark::Flushes)
         .flags(Flags::WRITE)
         .tips(SHARDS)
         .doc(
@@ -79,6 +81,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "serialized-value [FLUSH | APPEND | REPLACE]",
         restore,
     )
+    .mark(Mark::Flushes)
     .flags(Flags::WRITE.and(Flags::DENYOOM))
     .tips(SHARDS)
     .doc(

@@ -5,6 +5,7 @@
 
 pub mod functions;
 
+use crate::core::handling::Mark;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -93,7 +94,7 @@ const SCRIPT: &[Spec] = &[
         "2.6.0",
         "O(N) with N being the number of scripts to check (so checking a single script is an O(1) operation).",
     ),
-    sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).tips(NODES).doc(
+    sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).mark(Mark::Flushes).tips(NODES).doc(
         "Clears the script cache on all nodes.",
         "2.6.0",
         "O(N) with N being the number of scripts in cache",
@@ -172,7 +173,13 @@ fn keys_of(args: &[Bytes]) -> Result<Range<usize>, CommandError> {
 
 /// Converts a SHA-1 to lower case. Returns `None` unless it has 40 characters.
 fn sha_of(given: &Bytes) -> Option<Bytes> {
-    (given.len() == 40).then(|| Bytes::from(given.to_ascii_lowercase()))
+    (given.len() == 40).then(|| {
+        if given.iter().any(u8::is_ascii_uppercase) {
+            given.to_ascii_lowercase().into()
+        } else {
+            given.clone()
+        }
+    })
 }
 
 fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {

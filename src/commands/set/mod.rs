@@ -19,6 +19,7 @@ use super::elements::{
     Draw, all, cardinality, draw, find_member, member_reply, positive, put_persistent,
     random_members, remove_named, scan, with_hash_prefix,
 };
+use crate::core::kind;
 use redynamo_base::kind::Kind;
 use redynamo_model::key_reader::CollectionInfo;
 use redynamo_model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
@@ -33,6 +34,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members added",
         )
+        .kind(kind::merges)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Edits("sadd"))
@@ -45,11 +47,13 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N), N the number of members removed",
     )
+    .kind(kind::merges)
     .flags(Flags::FAST)
     .access(&[&["RW", "delete"]])
     .events(Events::Edits("srem")),
     write("SMOVE", "source destination member", smove)
         .doc("Moves a member from one set to another.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .keys(TWO)
         .access(&[&["RW", "access", "delete"], &["RW", "insert"]])
@@ -61,6 +65,7 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members removed",
         )
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
         .tips(&["nondeterministic_output"])
@@ -132,6 +137,7 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N*M), N the size of the smallest set, M the number of sets",
     )
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(&[&["RW", "update"], &["RO", "access"]])
@@ -154,6 +160,7 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N), N the number of members in all sets",
     )
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(STORES)
@@ -176,6 +183,7 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N*M), N the size of the first set, M the number of other sets",
     )
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(STORES)

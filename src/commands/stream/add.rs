@@ -13,6 +13,7 @@ use super::opened::{Opened, Way};
 use super::producers::{Producers, automatic_name};
 use crate::core::call::{Call, int};
 use crate::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::core::kind::{CommandKind, merges_if};
 use crate::elements::break_if;
 use redynamo_model::key_reader::PAGE_ROWS;
 use redynamo_model::{Draft, Fault};
@@ -71,6 +72,14 @@ struct Options {
     producer: Option<(Bytes, Option<Bytes>)>,
     /// For `XADD`: the requested entry id, and the argument position of the entry's first field.
     id: Option<(Wanted, usize)>,
+}
+
+/// An id that the client chooses must exceed the stream's last one, which is a condition.
+pub(super) fn kind_of_xadd(call: &Call) -> CommandKind {
+    let is_plain = |it: Options| {
+        !it.no_stream && it.producer.is_none() && matches!(it.id, Some((Wanted::Now, _)))
+    };
+    merges_if(Options::parse(call, true).is_ok_and(is_plain))
 }
 
 impl Options {
@@ -255,6 +264,10 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
     let id = id.ok_or(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     )?;
+    let id = match (wanted, stream.id_suffix) {
+        (Wanted::Now | Wanted::Within(_), Some(suffix)) => id.set_apart(suffix),
+        _ => id,
+    };
     if fields.iter().map(|field| field.len()).sum::<usize>() > MAX_ENTRY_BYTES {
         return Err("ERR Elements are too large to be stored".into());
     }

@@ -101,10 +101,14 @@ pub(super) fn set_id(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn destroy(call: &Call, draft: &mut Draft) -> Answer {
-    let stream = Opened::change(draft, call.arg(2))?.ok_or(NO_STREAM)?;
+    let mut stream = Opened::change(draft, call.arg(2))?.ok_or(NO_STREAM)?;
     let Some(group) = stream.group(draft, call.arg(3))? else {
         return Ok(Reply::Int(0));
     };
+    // The group may be all that a concurrent removal has left of the stream.
+    if stream.log.writers.is_empty() {
+        stream.put_log(draft)?;
+    }
     stream.remove_group(draft, &group)?;
     Ok(Reply::Int(1))
 }

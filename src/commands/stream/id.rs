@@ -47,6 +47,13 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
+    /// Returns a later id of the same millisecond that no concurrent writer generates. Its sequence number is further ahead than a
+    /// writer that counts by one can get, and its lower half is the `suffix` of this writer.
+    pub(crate) fn set_apart(self, suffix: u32) -> Id {
+        let ahead = (self.number() >> 32 << 32).checked_add(2 << 32);
+        ahead.map_or(self, |it| Id::new(self.ms(), it | u64::from(suffix)))
+    }
+
     pub(crate) fn previous(self) -> Option<Id> {
         self.0.checked_sub(1).map(Id)
     }

@@ -30,6 +30,7 @@ use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, Wr
 use super::core::syntax::ArgumentKind;
 use super::elements::{READ_AT_ONCE, break_if};
 use super::help::spec as help;
+use crate::core::kind;
 use redynamo_base::kind::{Kind, RowTag};
 use redynamo_model::{Draft, Fault, KeyTransition, RowKey, View};
 use redynamo_resp::{Long, Reply, ReplyShape};
@@ -49,6 +50,7 @@ pub const TABLE: &[Spec] = &[
         add::xadd,
     )
     .doc("Adds an entry to a stream; creates the key if needed.", "5.0.0", "O(1), and O(N) to trim N entries")
+    .kind(add::kind_of_xadd)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
@@ -56,6 +58,7 @@ pub const TABLE: &[Spec] = &[
     .mark(Mark::Bookkeeping),
     write("XCFGSET", "key [IDMP-DURATION idmp-duration] [IDMP-MAXSIZE idmp-maxsize]", producers::xcfgset)
         .doc("Sets how many idempotent message ids a stream retains, and for how long.", "8.6.0", "O(N) to discard N messages")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .argument_kinds(&[("idmp-duration", ArgumentKind::Integer), ("idmp-maxsize", ArgumentKind::Integer)])
@@ -63,34 +66,40 @@ pub const TABLE: &[Spec] = &[
         .mark(Mark::Bookkeeping),
     write("XIDMPRECORD", "key pid iid stream-id", producers::xidmprecord)
         .doc("Attaches a producer id and an idempotent id to an existing stream entry, so that XADD detects duplicates of it.", "8.6.2", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
         .mark(Mark::Bookkeeping),
     write("XTRIM", "key <<MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]>", add::xtrim)
         .doc("Removes entries from the front of a stream.", "5.0.0", "O(N), N the number of entries removed")
+        .kind(kind::decides)
         .access(&[&["RW", "delete"]])
         .tips(&["nondeterministic_output"])
         .events(Events::Edits("xtrim")),
     write("XDEL", "key id [id ...]", delete::xdel)
         .doc("Removes entries from a stream.", "5.0.0", "O(N), N the number of entries")
+        .kind(kind::merges)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xdel")),
     write("XDELEX", "key [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xdelex)
         .doc("Removes stream entries, with options for their consumer group references.", "8.2.0", "O(N*M), for N ids and M groups")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Computed(delete_events))
         .mark(Mark::Bookkeeping),
     write("XACKDEL", "key group [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xackdel)
         .doc("Acknowledges entries for a consumer group and removes them from the stream.", "8.2.0", "O(N*M), for N ids and M groups")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "update", "delete"]])
         .events(Events::Computed(delete_events))
         .mark(Mark::Bookkeeping),
     write("XSETID", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", xsetid)
         .doc("Sets the last id of a stream.", "5.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Edits("xsetid"))
@@ -120,6 +129,7 @@ pub const TABLE: &[Spec] = &[
         "5.0.0",
         "O(N), N the number of entries returned; with CLAIM, of all that are pending",
     )
+    .kind(kind::decides)
     .argument_kinds(&[("min-idle-time", ArgumentKind::Integer)])
     .flags(Flags::BLOCKING)
     .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 4)]))
@@ -130,12 +140,14 @@ pub const TABLE: &[Spec] = &[
     .in_script(InScript::RefusesBlock),
     write("XACK", "key group id [id ...]", pending::xack)
         .doc("Acknowledges entries that were delivered to a group.", "5.0.0", "O(N), N the number of ids")
+        .kind(kind::merges)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
         .mark(Mark::Bookkeeping),
     write("XNACK", "key group <SILENT | FAIL | FATAL> <IDS numids id [id ...]> [RETRYCOUNT count] [FORCE]", pending::xnack)
         .doc("Releases pending entries, so that any consumer can claim them at once.", "8.8.0", "O(N), N the number of ids")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
@@ -155,6 +167,7 @@ pub const TABLE: &[Spec] = &[
         pending::xclaim,
     )
     .doc("Transfers pending entries to a consumer.", "5.0.0", "O(N), N the number of ids")
+    .kind(kind::decides)
     .flags(Flags::FAST)
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
@@ -162,6 +175,7 @@ pub const TABLE: &[Spec] = &[
     .mark(Mark::Bookkeeping),
     write("XAUTOCLAIM", "key group consumer min-idle-time start [COUNT count] [JUSTID]", pending::xautoclaim)
         .doc("Scans for idle pending entries and transfers them to a consumer.", "6.2.0", "O(1) if COUNT is small")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .tips(&["nondeterministic_output"])
@@ -178,6 +192,7 @@ const GROUPS: &[Spec] = &[
         groups::create,
     )
     .doc("Creates a consumer group.", "5.0.0", "O(1)")
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "insert"]])
     .events(Events::Edits("xgroup-create")),
@@ -187,6 +202,7 @@ const GROUPS: &[Spec] = &[
         groups::create_consumer,
     )
     .doc("Creates a consumer in a group.", "6.2.0", "O(1)")
+    .kind(kind::decides)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "insert"]])
     .events(Events::Edits("xgroup-createconsumer")),
@@ -196,6 +212,7 @@ const GROUPS: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of the consumer's pending entries",
         )
+        .kind(kind::decides)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xgroup-delconsumer")),
     xgroup("DESTROY", "key group", groups::destroy)
@@ -204,6 +221,7 @@ const GROUPS: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of entries pending",
         )
+        .kind(kind::merges)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xgroup-destroy")),
     help("XGROUP", Group::Stream, "5.0.0"),
@@ -213,6 +231,7 @@ const GROUPS: &[Spec] = &[
         groups::set_id,
     )
     .doc("Sets the last delivered id of a group.", "5.0.0", "O(1)")
+    .kind(kind::decides)
     .access(&[&["RW", "update"]])
     .events(Events::Edits("xgroup-setid")),
 ];

@@ -34,6 +34,8 @@ pub(crate) struct Opened<'k> {
     writer: ActorId,
     /// Whether the owners may receive the entries that are added now after later ones.
     is_sloppy: bool,
+    /// What sets the generated ids apart, if another node may be adding entries too.
+    pub(super) id_suffix: Option<u32>,
     pub(super) gaps: Option<Gaps>,
 }
 
@@ -61,6 +63,7 @@ impl<'k> Opened<'k> {
             len: held.count,
             writer: ActorId(0),
             is_sloppy: false,
+            id_suffix: None,
             gaps: None,
         }
     }
@@ -434,11 +437,13 @@ pub(crate) fn shown_by(
         .iter()
         .flat_map(VisibleRow::values)
         .filter(|(version, _)| by(version.dot.actor));
-    let entries: SmallVec<[Reply; 1]> = values
+    let mut entries: SmallVec<[Reply; 1]> = values
         .map(|(_, value)| {
             Reply::array([id.reply(), Reply::Array(fields(value.data.inline_bytes()))])
         })
         .collect();
+    // Both sides may have copied the same stream to this key.
+    entries.dedup();
     entries.into_iter()
 }
 

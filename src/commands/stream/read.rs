@@ -11,7 +11,7 @@ use super::opened::{Opened, PendingPages, Way, shown, shown_by};
 use super::{entries_from, no_group};
 use crate::core::call::{Call, int_as, int_reply};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
-use crate::core::waiting::{BlockTimeout, Waits, with_arguments};
+use crate::core::waiting::{BlockTimeout, Waits};
 use crate::elements::break_if;
 use redynamo_base::kind::Kind;
 use redynamo_base::version;
@@ -101,28 +101,23 @@ impl<'a> Reading<'a> {
 
 const IN_READING: &str = " in XREADGROUP with GROUP option";
 
-/// Hashes a blocking stream read, so that when one client finds no entries, others with the same hash need not be woken. The
-/// consumer and the timeout are left out, because they do not affect whether entries are available.
-fn question(call: &Call) -> u128 {
-    let (mut hash, mut args) = (xxhash_rust::xxh3::Xxh3Default::new(), call.args.iter());
-    let mut add = |arg: &Bytes| {
-        hash.update(&(arg.len() as u64).to_be_bytes());
-        hash.update(arg);
-    };
-    while let Some(word) = args
-        .next()
-        .filter(|it| !it.eq_ignore_ascii_case(b"STREAMS"))
-    {
-        add(word);
-        if word.eq_ignore_ascii_case(b"GROUP") {
-            args.by_ref().take(1).for_each(&mut add);
+/// Returns the arguments of a blocking stream read without the consumer and the timeout, which do not affect whether entries are
+/// available.
+fn question(call: &Call) -> Vec<Bytes> {
+    let (mut question, mut args) = (Vec::new(), call.args.iter().cloned());
+    while let Some(word) = args.next() {
+        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+        question.push(word.clone());
+        if is(b"STREAMS") {
+            question.extend(args.by_ref());
+        } else if is(b"GROUP") {
+            question.extend(args.next());
             args.next();
-        } else if word.eq_ignore_ascii_case(b"BLOCK") {
+        } else if is(b"BLOCK") {
             args.next();
         }
     }
-    args.for_each(add);
-    hash.digest128()
+    question
 }
 
 /// The blocking behaviour of `XREAD`, which waits for new entries.
@@ -142,12 +137,7 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
         let idle = Reading::parse(call).ok()?.claim?;
         Some(Duration::from_millis((idle / 10).clamp(100, 1_000)))
     },
-    alone: |call, at| {
-        let keys = keys(call.args);
-        let first = keys.first().copied().unwrap_or(at);
-        let key_and_id = [call.arg(at).clone(), call.arg(at + keys.len()).clone()];
-        with_arguments(call, first..call.args.len(), key_and_id)
-    },
+    group: |call| Some(Reading::parse(call).ok()?.group?.0.clone()),
 };
 
 fn unbalanced(call: &Call) -> CommandError {

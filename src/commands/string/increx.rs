@@ -147,7 +147,7 @@ fn add_float(call: &Call, draft: &mut Draft, options: &Options, by: Extended) ->
     };
     let applied = new.add(-old).filter(|it| it.is_finite());
     let applied = applied.ok_or("ERR applied increment would be Infinity")?;
-    draft.replace_winning_value(key, format_long_double(new).into())?;
+    draft.increment_to(key, format_long_double(new).into())?;
     set_deadline(draft, key, deadline)?;
     Ok(reply([new, applied]))
 }

@@ -18,6 +18,7 @@ use super::core::errors::{Answer, CommandError};
 use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
+use crate::core::kind;
 use redynamo_base::num::add_decimal;
 use redynamo_causality::StringData;
 use redynamo_causality::expiry::Deadline;
@@ -35,32 +36,38 @@ pub const TABLE: &[Spec] = &[
         set::set,
     )
     .doc("Sets a key to a string, overwriting any existing value.", "1.0.0", "O(1)")
+    .kind(kind::by_options_from::<3>)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]])
     .events(Events::Writes("set"))
     .access_of_call(access_of_set),
     write("SETNX", "key value", set::setnx)
         .doc("Writes a string unless the key exists.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["OW", "insert"]])
         .events(Events::Writes("set")),
     write("SETEX", "key seconds value", set::setex)
         .doc("Writes a string that expires after the given seconds.", "2.0.0", "O(1)")
+        .kind(kind::merges)
         .flags(Flags::DENYOOM)
         .access(&[&["OW", "update"]])
         .events(Events::Writes("set")),
     write("PSETEX", "key milliseconds value", set::psetex)
         .doc("Writes a string that expires after the given milliseconds.", "2.6.0", "O(1)")
+        .kind(kind::merges)
         .flags(Flags::DENYOOM)
         .access(&[&["OW", "update"]])
         .events(Events::Writes("set")),
     write("GETSET", "key value", set::getset)
         .doc("Sets a string and returns the previous value.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .events(Events::Writes("set")),
     write("GETDEL", "key", set::getdel)
         .doc("Returns the string at a key and deletes the key.", "6.2.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
         .events(Events::Writes("getdel")),
@@ -70,6 +77,7 @@ pub const TABLE: &[Spec] = &[
         set::getex,
     )
     .doc("Returns the string at a key and changes when the key expires.", "6.2.0", "O(1)")
+    .kind(kind::reads)
     .flags(Flags::FAST)
     .events(Events::Expiry),
     read("MGET", "key [key ...]", mget)
@@ -79,6 +87,7 @@ pub const TABLE: &[Spec] = &[
         .split(Combine::Interleave),
     write("MSET", "key value [key value ...]", mset)
         .doc("Writes strings to several keys.", "1.0.1", "O(N), N the number of keys")
+        .kind(kind::merges)
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
         .split(Combine::AllOk)
@@ -86,6 +95,7 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Writes("set")),
     write("MSETNX", "key value [key value ...]", msetnx)
         .doc("Writes strings to several keys unless any of them exists.", "1.0.1", "O(N), N the number of keys")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
         .access(&[&["OW", "insert"]])
@@ -97,6 +107,7 @@ pub const TABLE: &[Spec] = &[
         set::msetex,
     )
     .doc("Writes strings to several keys, with one expiry.", "8.4.0", "O(N), N the number of keys")
+    .kind(kind::by_options_after_pairs)
     .flags(Flags::DENYOOM)
     .keys(Keys::Found(set::keys_of_msetex, &[KeySearch::Counted(1, 2)]))
     .access(&[&["OW", "update"]])
@@ -104,12 +115,14 @@ pub const TABLE: &[Spec] = &[
     .events(Events::Writes("set")),
     write("DELEX", "key [IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest]", compare::delex)
         .doc("Deletes a key if its value or digest meets a condition.", "8.4.0", "O(N), N the length compared")
+        .kind(kind::by_options_from::<2>)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete", "variable_flags"]])
         .events(Events::Writes("del"))
         .access_of_call(compare::access_of_delex),
     write("DELIFEQ", "key value", compare::delifeq)
         .doc("Deletes a key if its value equals the given string, as in Valkey.", "9.0.0", "O(N), N the length compared")
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("del")),
@@ -118,6 +131,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::FAST),
     write("APPEND", "key value", edit::append)
         .doc("Adds to the end of a string; creates the key if needed.", "2.0.0", "O(N), N the new length")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Writes("append")),
@@ -131,6 +145,7 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             "O(N), N the new length",
         )
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .access(&[&["RW", "update"]])
         .events(Events::Writes("setrange")),
@@ -140,22 +155,27 @@ pub const TABLE: &[Spec] = &[
         .deprecated("2.0.0", "`GETRANGE`"),
     write("INCR", "key", |call, draft| add(call, draft, 1))
         .doc("Increments the integer at a key by one; a missing key counts as 0.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECR", "key", |call, draft| add(call, draft, -1))
         .doc("Decrements the integer at a key by one; a missing key counts as 0.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBY", "key increment", incrby)
         .doc("Increments the integer at a key; a missing key counts as 0.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECRBY", "key decrement", decrby)
         .doc("Decrements the integer at a key; a missing key counts as 0.", "1.0.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBYFLOAT", "key increment", incrbyfloat)
         .doc("Increments the float at a key, starting from 0; concurrent increments become siblings.", "2.6.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrbyfloat"))
         .argument_kinds(&[("increment", ArgumentKind::Double)]),
@@ -166,6 +186,7 @@ pub const TABLE: &[Spec] = &[
         increx::increx,
     )
     .doc("Increments the number at a key, with optional lower and upper bounds and an optional expiry.", "8.8.0", "O(1)")
+    .kind(kind::decides)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .events(Events::Amends(increx::event)),
     read("LCS", "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", lcs::lcs)
@@ -270,7 +291,7 @@ fn incrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let sum = add_decimal(&current, call.arg(2))
         .map_err(|error| CommandError::from(error.to_string()))?;
     let sum = Bytes::from(sum);
-    draft.replace_winning_value(key, sum.clone())?;
+    draft.increment_to(key, sum.clone())?;
     Ok(Reply::Bulk(sum))
 }
 

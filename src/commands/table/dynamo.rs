@@ -2,7 +2,7 @@
 
 use super::prefix::{TRACE, WITH};
 use crate::core::spec::{Group, Handler, Keys, Spec};
-use crate::dynamo::inspect::{ACTIVITY, EVENTS, OVERVIEW, REPORT, SIBLINGS};
+use crate::dynamo::inspect::{ACTIVITY, EVENTS, LARGEST, OVERVIEW, REPORT, SIBLINGS, USAGE};
 use crate::dynamo::layout::{
     DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
 };
@@ -22,7 +22,8 @@ pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Con
 const SUBCOMMANDS: &[Spec] = &[
     GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, READY, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
     LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, FAILOVER,
-    BACKUP, BACKUPS, RESTORE, SCRUB, OVERVIEW, EVENTS, ACTIVITY, REPORT, SIBLINGS, HELP,
+    BACKUP, BACKUPS, RESTORE, SCRUB, OVERVIEW, EVENTS, ACTIVITY, REPORT, SIBLINGS, USAGE, LARGEST,
+    HELP,
 ];
 
 /// The dotted aliases of the `DYNAMO` subcommands, such as `DYNAMO.GET`.
@@ -62,6 +63,8 @@ pub(crate) const DOTTED: &[Spec] = &[
     dotted(ACTIVITY, "DYNAMO.ACTIVITY"),
     dotted(REPORT, "DYNAMO.REPORT"),
     dotted(SIBLINGS, "DYNAMO.SIBLINGS"),
+    dotted(USAGE, "DYNAMO.USAGE"),
+    dotted(LARGEST, "DYNAMO.LARGEST"),
 ];
 
 const fn dotted(mut spec: Spec, name: &'static str) -> Spec {

@@ -120,6 +120,10 @@ const fn assert_complete(mut rows: &[Spec]) {
         if matches!(spec.run, Handler::Write(_)) {
             assert!(spec.events.is_some(), "a write must declare .events(…)");
         }
+        if matches!(spec.run, Handler::Write(_)) || matches!(spec.in_draft, Some(Handler::Write(_)))
+        {
+            assert!(spec.kind.is_some(), "a write must declare .kind(…)");
+        }
         assert_complete(spec.children);
         rows = rest;
     }

@@ -13,7 +13,7 @@ use redynamo_resp::Reply;
 
 pub(super) const WITH: Spec = sub(
     "WITH",
-    "[R replicas] [W replicas] [ZONES zones] [STRICT] [REPORT] command [arg ...]",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT | SLOPPY] [REPORT] command [arg ...]",
     Handler::Prefix(with),
 )
 .doc(
@@ -24,7 +24,7 @@ pub(super) const WITH: Spec = sub(
 .keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]));
 pub(super) const TRACE: Spec = sub(
     "TRACE",
-    "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT | SLOPPY] command [arg ...]",
     Handler::Prefix(trace),
 )
 .doc(

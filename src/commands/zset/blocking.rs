@@ -4,9 +4,10 @@ use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::core::call::Call;
 use crate::core::errors::Answer;
+use crate::core::kind;
 use crate::core::notify::Events;
 use crate::core::spec::{Flags, Keys, Spec};
-use crate::core::waiting::{BlockTimeout, Waits, counted_alone, last_as_seconds};
+use crate::core::waiting::{BlockTimeout, Waits, last_as_seconds};
 use redynamo_base::kind::Kind;
 use redynamo_model::Draft;
 use redynamo_resp::Reply;
@@ -19,6 +20,7 @@ pub(super) const BZPOPMIN: Spec = write("BZPOPMIN", "key [key ...] timeout", bzp
         "5.0.0",
         PER_KEY,
     )
+    .kind(kind::decides)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(POPS)
@@ -31,6 +33,7 @@ pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzp
         "5.0.0",
         PER_KEY,
     )
+    .kind(kind::decides)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(POPS)
@@ -47,6 +50,7 @@ pub(super) const BZMPOP: Spec = write(
     "7.0.0",
     FOR_EACH,
 )
+.kind(kind::decides)
 .flags(Flags::BLOCKING)
 .keys(Keys::Counted {
     at: 2,
@@ -62,14 +66,6 @@ const FOR_COUNTED: &Waits = &Waits {
         Popping::parse(call, 2)?;
         BlockTimeout::seconds(call.arg(1)).map(Some)
     },
-    alone: |call, at| counted_alone(call, 2, at),
-    ..*FOR_ANY
-};
-
-/// Lets `ZMPOP` use the mechanism with which `BZMPOP` tries its keys one at a time, but without blocking when all are empty.
-pub(super) const NEVER: &Waits = &Waits {
-    timeout: |call| Popping::parse(call, 1).map(|_| None),
-    alone: |call, at| counted_alone(call, 1, at),
     ..*FOR_ANY
 };
 

@@ -4,6 +4,7 @@ use super::range::By;
 use super::{add, algebra, blocking, pop, range, zmscore, zrank, zrevrank, zscan, zscore};
 use crate::core::across::{KeyByKey, Operation};
 use crate::core::handling::Mark;
+use crate::core::kind;
 use crate::core::notify::Events;
 use crate::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use crate::core::syntax::ArgumentKind;
@@ -13,48 +14,56 @@ use redynamo_base::kind::Kind;
 pub const TABLE: &[Spec] = &[
     write("ZADD", "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", add::zadd)
         .doc("Adds members to a sorted set, or updates their scores.", "1.2.0", FOR_EACH)
+        .kind(kind::by_leading_options)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Computed(super::add_events))
         .mark(Mark::MayAddNothing),
     write("ZINCRBY", "key increment member", add::zincrby)
         .doc("Adds to the score of a member of a sorted set.", "1.2.0", "O(1)")
+        .kind(kind::decides)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Edits("zincr"))
         .mark(Mark::MayAddNothing),
     write("ZREM", "key member [member ...]", |c, d| remove_named(c, d, Kind::Zset))
         .doc("Removes members from a sorted set.", "1.2.0", FOR_EACH)
+        .kind(kind::merges)
         .flags(Flags::FAST)
         .access(DELETES)
         .events(Events::Edits("zrem")),
     write("ZREMRANGEBYRANK", "key start stop", |c, d| range::remove(c, d, By::Rank))
         .doc("Removes the members of a sorted set whose ranks are within a range.", "2.0.0", RANGE)
+        .kind(kind::decides)
         .access(DELETES)
         .events(Events::Edits("zremrangebyrank")),
     write("ZREMRANGEBYSCORE", "key min max", |c, d| range::remove(c, d, By::Score))
         .doc("Removes the members of a sorted set whose scores are within a range.", "1.2.0", RANGE)
+        .kind(kind::merges)
         .access(DELETES)
         .events(Events::Edits("zremrangebyscore"))
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     write("ZREMRANGEBYLEX", "key min max", |c, d| range::remove(c, d, By::Member))
         .doc("Removes a lexicographical range of members from a sorted set.", "2.8.9", RANGE)
+        .kind(kind::merges)
         .access(DELETES)
         .events(Events::Edits("zremrangebylex")),
     write("ZPOPMIN", "key [count]", |c, d| pop::pop_end(c, d, false))
         .doc("Removes the members with the lowest scores and returns them.", "5.0.0", FOR_EACH)
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(POPS)
         .events(Events::Edits("zpopmin")),
     write("ZPOPMAX", "key [count]", |c, d| pop::pop_end(c, d, true))
         .doc("Removes the members with the highest scores and returns them.", "5.0.0", FOR_EACH)
+        .kind(kind::decides)
         .flags(Flags::FAST)
         .access(POPS)
         .events(Events::Edits("zpopmax")),
     write("ZMPOP", "numkeys key [key ...] <MIN | MAX> [COUNT count]", pop::zmpop)
         .doc("Removes members from an end of the first non-empty sorted set, and returns them.", "7.0.0", FOR_EACH)
+        .kind(kind::decides)
         .keys(Keys::COUNTED)
         .access(POPS)
-        .waits(blocking::NEVER)
         .events(Events::Computed(super::mpop_events)),
     blocking::BZPOPMIN,
     blocking::BZPOPMAX,
@@ -104,6 +113,7 @@ pub const TABLE: &[Spec] = &[
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments"),
     write("ZRANGESTORE", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", range::zrangestore)
         .doc("Writes a range of a sorted set to a key.", "6.2.0", RANGE)
+        .kind(kind::decides)
         .flags(Flags::DENYOOM)
         .keys(Keys::between(1, 2))
         .access(STORES)
@@ -140,18 +150,21 @@ pub const TABLE: &[Spec] = &[
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Stores the union of sorted sets in a key.", "2.0.0", ALL)
+    .kind(kind::decides)
     .events(Events::Writes("zunionstore")),
     store(
         "ZINTERSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Stores the intersection of sorted sets in a key.", "2.0.0", SMALLEST)
+    .kind(kind::decides)
     .events(Events::Writes("zinterstore")),
     store("ZDIFFSTORE", "destination numkeys key [key ...]").doc(
         "Stores the difference of sorted sets in a key.",
         "6.2.0",
         SMALLEST,
     )
+    .kind(kind::decides)
     .events(Events::Writes("zdiffstore")),
 ];
 

@@ -1,20 +1,21 @@
-//! Publishes messages: directly to local subscribers, and with one request to each other node, which [delivers](super::delivery)
-//! them to its own. They are also sent to members considered down, which may still be connected.
-//!
-//! Messages also go to nodes without subscribers, so delivery does not depend on the replicated [subscriber
-//! counts](super::subscriber_counts). `PUBSUB` queries all nodes.
+//! Publishes messages: directly to local subscribers, and with one request to each other node that [may have
+//! some](super::subscriber_counts), which [delivers](super::delivery) them to its own. They are also sent to members considered
+//! down, which may still be connected. `PUBSUB` queries all nodes.
 
 use std::cell::LazyCell;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::Publisher;
-use super::subscriber_counts::SubscriberCounts;
+use super::delivery::{Origin, OutgoingBatch};
+use super::subscriber_counts::{Interest, SubscriberCounts};
 use redynamo_base::id::{Db, NodeId};
 use redynamo_base::metrics;
 use redynamo_base::wire::Wire;
+use redynamo_cluster::ClusterView;
 use redynamo_commands::Call;
 use redynamo_commands::core::call::int_reply;
 use redynamo_commands::core::session::ClientMode;
@@ -27,6 +28,8 @@ use redynamo_resp::Reply;
 
 /// The number of messages at which a series of events is sent on, which bounds the size of a request.
 const EVENTS_PER_BATCH: usize = 64;
+/// The size at which the messages of a step are sent on, so that other requests can pass between them.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// The subscribers of this node.
 pub trait LocalSubscribers: Send + Sync {
@@ -58,11 +61,72 @@ impl Publisher {
         let _ = self.audience.set(subscribers);
     }
 
-    /// Sends a message to the subscribers of all nodes without waiting. Returns the number of local receivers.
+    /// Sends a client's message to the subscribers of all nodes without waiting. Returns the number of local receivers.
     pub fn publish(&self, message: News) -> usize {
-        self.publish_batch(&PubSubBatch {
-            news: vec![message],
-            ..PubSubBatch::default()
+        self.publish_from(Origin::Client, &batch_of(message))
+    }
+
+    fn publish_from(&self, origin: Origin, batch: &PubSubBatch) -> usize {
+        if batch.news.is_empty() {
+            return 0;
+        }
+        metrics::PUBLISHED.add(batch.news.len() as u64);
+        let view = self.core.view().load();
+        let here = self.deliver_batch(view.me, batch);
+        if view.is_sole_member() {
+            return here;
+        }
+        // A batch with an id stays whole, since a second one with that id would be dropped. It is small anyway.
+        let mut bytes = 0;
+        let ends_piece = |news: &News| {
+            bytes += news.weight();
+            let is_full = bytes >= BATCH_BYTES;
+            if is_full {
+                bytes = 0;
+            }
+            is_full && batch.step.is_none()
+        };
+        for piece in batch.news.split_inclusive(ends_piece) {
+            self.send_to_peers(&view, origin, batch, piece);
+        }
+        here
+    }
+
+    /// Sends each peer those messages in a piece of `batch` that it may have subscribers for.
+    fn send_to_peers(
+        &self,
+        view: &ClusterView,
+        origin: Origin,
+        batch: &PubSubBatch,
+        piece: &[News],
+    ) {
+        let encode = |news| PubSubBatch { news, ..*batch }.to_bytes();
+        let whole = LazyCell::new(|| encode(piece.to_vec()));
+        for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
+            let (mut wanted, mut interest) = (SmallVec::<[&News; 4]>::new(), Interest::None);
+            for news in piece {
+                let of_news = self.interest_of(peer, news);
+                wanted.extend((of_news != Interest::None).then_some(news));
+                interest = interest.max(of_news);
+            }
+            let encoded = match wanted.len() {
+                0 => continue,
+                count if count == piece.len() => whole.clone(),
+                _ => encode(wanted.into_iter().cloned().collect()),
+            };
+            let outgoing = OutgoingBatch {
+                encoded,
+                origin,
+                precedes_commit: batch.step.is_some(),
+            };
+            self.outboxes.send(standing, outgoing, interest);
+        }
+    }
+
+    pub(super) fn interest_of(&self, peer: NodeId, message: &News) -> Interest {
+        self.audience.get().map_or(Interest::Some, |it| {
+            let counts = it.cluster_subscriber_counts();
+            counts.interest_of(peer, message, self.core.env().uptime_ms())
         })
     }
 
@@ -163,9 +227,15 @@ impl Subscribers for Publisher {
         if !effects.monitored.lines.is_empty() {
             self.send_to_monitors(&effects.monitored.lines);
         }
+        if !effects.calls.commands.is_empty()
+            && let Some(server) = self.access.get().and_then(Weak::upgrade)
+        {
+            server.count_script_calls(&effects.calls);
+        }
+        effects.log.commit();
         self.publish_keyspace_events(effects.events);
         for news in effects.news {
-            self.publish(news);
+            self.publish_batch(&batch_of(news));
         }
     }
 
@@ -191,21 +261,13 @@ impl Subscribers for Publisher {
     }
 
     fn publish_batch(&self, batch: &PubSubBatch) -> usize {
-        if batch.news.is_empty() {
-            return 0;
-        }
-        metrics::PUBLISHED.add(batch.news.len() as u64);
-        let view = self.core.view().load();
-        let here = self.deliver_batch(view.me, batch);
-        let encoded = LazyCell::new(|| batch.to_bytes());
-        for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
-            let counts = self.audience.get().map(|it| it.cluster_subscriber_counts());
-            let is_wanted =
-                |news| counts.is_none_or(|it| it.count_matching_on_peer(peer, news) > 0);
-            let run = (peer, standing.member.incarnation);
-            let has_subscribers = || batch.news.iter().any(is_wanted);
-            self.outboxes.send(run, &encoded, has_subscribers);
-        }
-        here
+        self.publish_from(Origin::Write, batch)
+    }
+}
+
+fn batch_of(message: News) -> PubSubBatch {
+    PubSubBatch {
+        news: vec![message],
+        ..PubSubBatch::default()
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use super::script::{INTERNAL_DB_QUORUM, ResolvedScript};
@@ -56,7 +56,7 @@ type LibrariesByName = BTreeMap<Bytes, Arc<Library>>;
 /// A node's cache of the function libraries.
 #[derive(Default)]
 pub struct Libraries {
-    kept: Mutex<LibraryCache>,
+    kept: RwLock<LibraryCache>,
     /// Serializes library loads on this node, so that each checks names and memory against the result of the previous one.
     adding: tokio::sync::Mutex<()>,
 }
@@ -73,7 +73,7 @@ struct LibraryCache {
 impl Libraries {
     /// Invalidates the cache, so that the next use reloads the libraries.
     pub fn invalidate(&self) {
-        let mut kept = self.kept.lock();
+        let mut kept = self.kept.write();
         kept.read = None;
         kept.changes += 1;
     }
@@ -81,12 +81,12 @@ impl Libraries {
     /// Returns the cached function libraries, and how many times the cache has been invalidated. The count lets a reload detect a
     /// concurrent invalidation.
     fn cached_with_invalidation_count(&self) -> (Arc<LibrariesByName>, u64) {
-        let kept = self.kept.lock();
+        let kept = self.kept.read();
         (kept.known.clone(), kept.changes)
     }
 
     fn update_cache(&self, libraries: Arc<LibrariesByName>, invalidation_count: u64) {
-        let mut kept = self.kept.lock();
+        let mut kept = self.kept.write();
         kept.read = (kept.changes == invalidation_count).then(Instant::now);
         kept.known = libraries;
     }
@@ -100,10 +100,15 @@ impl Libraries {
 
     /// Returns whether a background reload is due. Only one caller gets true.
     fn claim_reload_if_due(&self) -> bool {
-        let mut kept = self.kept.lock();
-        let due = kept
-            .read
-            .is_some_and(|read| read.elapsed() >= LIBRARIES_CACHED);
+        let is_due = |kept: &LibraryCache| {
+            kept.read
+                .is_some_and(|read| read.elapsed() >= LIBRARIES_CACHED)
+        };
+        if !is_due(&self.kept.read()) {
+            return false;
+        }
+        let mut kept = self.kept.write();
+        let due = is_due(&kept);
         if due {
             kept.read = Some(Instant::now());
         }
@@ -112,12 +117,8 @@ impl Libraries {
 
     /// Looks up a function, ignoring case. Returns `None` if the cache is invalid.
     pub fn find(&self, name: &Bytes) -> Option<ResolvedScript> {
-        let known = {
-            let kept = self.kept.lock();
-            kept.read?;
-            kept.known.clone()
-        };
-        find(&known, name)
+        let kept = self.kept.read();
+        kept.read.and_then(|_| find(&kept.known, name))
     }
 }
 
@@ -128,6 +129,7 @@ fn find(libraries: &LibrariesByName, name: &Bytes) -> Option<ResolvedScript> {
             .iter()
             .find(|function| function.name.eq_ignore_ascii_case(name))?;
         Some(ResolvedScript {
+            seed: None,
             program: library.program.clone(),
             function: Some(function.name.clone()),
             permissions: function.permissions,
@@ -149,10 +151,7 @@ fn copy_arguments(args: &[&[u8]]) -> Arguments {
 
 fn compile_library(code: &Bytes) -> Result<Library, CommandError> {
     let (name, program) = read_library(code)?;
-    let functions = lua::load(
-        &program,
-        Arc::new(LoadTimeout(Instant::now() + LIBRARY_LOAD)),
-    )?;
+    let functions = lua::load(&program, &LoadTimeout(Instant::now() + LIBRARY_LOAD))?;
     Ok(Library {
         name,
         program: Arc::new(program),

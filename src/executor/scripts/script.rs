@@ -9,7 +9,7 @@ use std::convert::identity;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
@@ -25,9 +25,9 @@ use redynamo_commands::script_host::on_draft::{self, ScriptRunContext, What};
 use redynamo_commands::scripting::{
     NO_SCRIPT, NO_SCRIPT_TO_SHOW, Notice, Script, ScriptingSubcommand,
 };
-use redynamo_commands::{Answer, Call};
+use redynamo_commands::{Answer, Call, Session};
 use redynamo_lua::{self as lua, Permissions, Program};
-use redynamo_model::Draft;
+use redynamo_model::{Draft, KeyReader};
 use redynamo_peer::{ClientRequest, Request};
 use redynamo_replication::shared::running_scripts::RunningScripts;
 use redynamo_replication::shared::script_call::{EVAL, KEY_COUNT_INDEX, key_count};
@@ -49,7 +49,7 @@ pub(crate) const INTERNAL_DB_QUORUM: Quorum = Quorum {
 
 /// A node's cached and running scripts.
 pub struct Scripts {
-    known: Mutex<Cache<Bytes, Arc<Program>, ScriptWeigher>>,
+    known: RwLock<Cache<Bytes, Arc<Program>, ScriptWeigher>>,
     running: RunningScripts,
 }
 
@@ -61,6 +61,8 @@ pub struct ResolvedScript {
     /// The function's name; `None` for a script.
     pub function: Option<Bytes>,
     pub permissions: Permissions,
+    /// The seed of one call's random numbers, which all its evaluations share. Without it, each evaluation draws its own.
+    pub seed: Option<u64>,
 }
 
 impl From<Arc<Program>> for ResolvedScript {
@@ -69,6 +71,7 @@ impl From<Arc<Program>> for ResolvedScript {
             permissions: program.permissions,
             program,
             function: None,
+            seed: None,
         }
     }
 }
@@ -85,37 +88,37 @@ impl Weighter<Bytes, Arc<Program>> for ScriptWeigher {
 impl Scripts {
     pub(crate) fn new(running: &RunningScripts) -> Self {
         Scripts {
-            known: Mutex::new(Cache::with_weighter(10_000, MAX_CACHE_BYTES, ScriptWeigher)),
+            known: RwLock::new(Cache::with_weighter(10_000, MAX_CACHE_BYTES, ScriptWeigher)),
             running: running.clone(),
         }
     }
 
     fn get(&self, sha: &Bytes) -> Option<Arc<Program>> {
-        self.known.lock().get(sha).cloned()
+        self.known.read().get(sha).cloned()
     }
 
     fn insert(&self, program: Program) -> Arc<Program> {
         let program = Arc::new(program);
         self.known
-            .lock()
+            .write()
             .insert(program.sha.clone(), program.clone());
         program
     }
 
     pub(crate) fn set_max_bytes(&self, bytes: usize) {
         self.known
-            .lock()
+            .write()
             .set_capacity(MAX_CACHE_BYTES.min(bytes as u64));
     }
 
     /// Returns the number of cached scripts and their size in bytes.
     pub fn cached_count_and_bytes(&self) -> (u64, u64) {
-        let known = self.known.lock();
+        let known = self.known.read();
         (known.len() as u64, known.weight())
     }
 
     pub fn clear(&self) {
-        self.known.lock().clear();
+        self.known.write().clear();
     }
 
     pub fn running(&self) -> &RunningScripts {
@@ -124,48 +127,78 @@ impl Scripts {
 }
 
 /// Builds the internal `.EVAL` command that runs a script. It is routed to the coordinator of the key given as `routing_key`.
+/// `caller` is the client, with the command by which it has called the script.
 pub fn build_eval_task(
     db: Db,
     quorum: Quorum,
     script: &ResolvedScript,
     read_only: bool,
-    caller: Option<Bytes>,
+    caller: Option<(&Session, &[u8])>,
     routing_key: &Bytes,
     (keys, args): (&[Bytes], &[Bytes]),
 ) -> Task {
     let ResolvedScript {
-        program, function, ..
+        program,
+        function,
+        seed,
+        ..
     } = script;
-    let number = |count: usize| Bytes::from(count.to_string());
-    let mut rights = vec![if read_only { b'r' } else { b'w' }];
-    rights.extend(function.iter().flatten());
-    let name = Bytes::from_static(b".EVAL");
-    let rights = rights.into();
-    let code = number(program.code);
-    let code = caller.map_or(code.clone(), |caller| [code, caller].join(&b' ').into());
+    let mut number = itoa::Buffer::new();
+    let rights = match (function, read_only) {
+        (None, true) => Bytes::from_static(b"r"),
+        (None, false) => Bytes::from_static(b"w"),
+        (Some(name), _) => [if read_only { b"r" } else { b"w" }, &name[..]]
+            .concat()
+            .into(),
+    };
+    // The key count shares the buffer.
+    let mut code = Vec::with_capacity(96);
+    code.extend(number.format(program.code).as_bytes());
+    if let Some(seed) = seed {
+        code.push(b':');
+        code.extend(number.format(seed.cast_signed()).as_bytes());
+        if let Some((session, _)) = caller {
+            code.push(b':');
+            // The path of a Unix socket may have a space, which would end this part.
+            let client = [&session.user[..], b"\0", session.addr.as_bytes()]
+                .into_iter()
+                .flatten();
+            code.extend(client.map(|&byte| if byte == b' ' { b'_' } else { byte }));
+        }
+    }
+    if let Some(rights) = caller.and_then(|(session, command)| session.caller(command)) {
+        code.push(b' ');
+        code.extend(rights);
+    }
+    let end = code.len();
+    code.extend(number.format(keys.len()).as_bytes());
+    let mut code = Bytes::from(code);
+    let count = code.split_off(end);
     let head = [
-        name,
+        Bytes::from_static(b".EVAL"),
         program.sha.clone(),
         rights,
         code,
         program.text.clone(),
         routing_key.clone(),
+        count,
     ];
-    let rest = [number(keys.len())]
-        .into_iter()
-        .chain(keys.iter().cloned())
-        .chain(args.iter().cloned());
+    let rest = keys.iter().chain(args).cloned();
     Task::new(&EVAL, arguments(head.into_iter().chain(rest)), db, quorum)
 }
 
-/// Lets a script that may write do so even if the node that runs it takes the data limit to be reached. This is encoded as the
-/// access flag `o`.
+/// Lets a script that may write do so even if the node that runs it takes its own limit, or that of the script's first database, to
+/// be reached. This is encoded as the access flag `o`.
 pub fn exempt_from_max_data(task: &mut Task) {
     if let Some(rights) = task.args.get_mut(2)
         && let Some(function) = rights.strip_prefix(b"w")
     {
         *rights = [b"o", function].concat().into();
     }
+}
+
+pub(crate) fn is_exempt_from_max_data(call: &Call) -> bool {
+    matches!(call.arg(2).first(), Some(b'o' | b'O'))
 }
 
 /// Makes a script task also [return the keys that it reads](super::read_keys). This is encoded by capitalizing the
@@ -178,8 +211,8 @@ pub fn enable_read_key_reporting(task: &mut Task) {
     }
 }
 
-/// Splits argument 3 of `.EVAL` into the offset at which the Lua code starts in the script's text and, if ACL rules restrict the
-/// user, the encoded [`caller`](redynamo_commands::core::session::Session::caller).
+/// Splits argument 3 of `.EVAL` into `offset[:seed[:client]]`, with the offset at which the Lua code starts in the script's text, and, if ACL
+/// rules restrict the user, the encoded [`caller`](redynamo_commands::core::session::Session::caller).
 pub(crate) fn split_lua_offset_and_caller_arg<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())
@@ -187,7 +220,7 @@ pub(crate) fn split_lua_offset_and_caller_arg<'a>(call: &Call<'a>) -> (&'a [u8],
 
 /// Runs the script or function of an internal `.EVAL` command, collecting its writes in `draft`. Argument 2 is `r` (read-only),
 /// `w` or [`o`](exempt_from_max_data), followed by the function name, if any.
-pub(crate) fn run_eval(call: &Call, draft: &mut Draft, mut around: ScriptRunContext) -> Answer {
+pub(crate) fn run_eval(call: &Call, draft: &mut Draft, around: ScriptRunContext) -> Answer {
     let count = key_count(call.args).ok_or(SYNTAX)?;
     let (code, caller) = split_lua_offset_and_caller_arg(call);
     if caller.is_some() && around.caller.is_none() {
@@ -195,9 +228,13 @@ pub(crate) fn run_eval(call: &Call, draft: &mut Draft, mut around: ScriptRunCont
             "NOPERM the user who called this script is not known on the node that runs it".into(),
         );
     }
-    let code = parse_i64(code)
-        .and_then(|code| usize::try_from(code).ok())
-        .ok_or(SYNTAX)?;
+    let mut parts = code.splitn(3, |byte| *byte == b':');
+    let code = parts.next().and_then(parse_i64);
+    let code = code.and_then(|it| usize::try_from(it).ok()).ok_or(SYNTAX)?;
+    let seed = match parts.next().map(parse_i64) {
+        Some(seed) => seed.ok_or(SYNTAX)?.cast_unsigned(),
+        None => KeyReader::next_random(draft),
+    };
     let (rights, function) = call.arg(2).split_first().ok_or(SYNTAX)?;
     let program = Program {
         sha: call.arg(1).clone(),
@@ -205,7 +242,7 @@ pub(crate) fn run_eval(call: &Call, draft: &mut Draft, mut around: ScriptRunCont
         code,
         permissions: Permissions::default(),
     };
-    let function = (!function.is_empty()).then(|| Bytes::copy_from_slice(function));
+    let function = (!function.is_empty()).then(|| call.arg(2).slice(1..));
     let (keys, args) = call
         .args
         .get(KEY_COUNT_INDEX + 1..)
@@ -217,23 +254,26 @@ pub(crate) fn run_eval(call: &Call, draft: &mut Draft, mut around: ScriptRunCont
         keys,
         args,
         read_only: rights.eq_ignore_ascii_case(&b'r'),
+        seed,
+        client: parts.next().unwrap_or_default(),
     };
-    around.is_full &= !rights.eq_ignore_ascii_case(&b'o');
     if rights.is_ascii_lowercase() {
         return on_draft::run(&what, draft, around);
     }
     let mut read = ReadKeys::default();
     let listing = ScriptRunContext {
         caller: around.caller,
-        is_full: around.is_full,
+        data_limit: around.data_limit,
         overseer: around.overseer,
-        ran: &mut |call, draft| {
+        ran: &mut |call, reply, draft| {
             read.record(call);
-            (around.ran)(call, draft);
+            (around.ran)(call, reply, draft)
         },
         note: around.note,
         publish: around.publish,
         questions: around.questions,
+        log: around.log,
+        time_ms: around.time_ms,
     };
     let reply = on_draft::run(&what, draft, listing)?;
     Ok(read.attach_to(reply))

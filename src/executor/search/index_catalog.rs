@@ -63,7 +63,7 @@ impl Catalog {
             .filter_map(|(name, command)| Some((name, alias_target(command)?)))
     }
 
-    fn has_index(&self, name: &Bytes) -> bool {
+    pub(super) fn has_index(&self, name: &Bytes) -> bool {
         self.0
             .get(name)
             .is_some_and(|it| alias_target(it).is_none())
@@ -151,7 +151,7 @@ impl Catalog {
 type CatalogChange<'a> = &'a (dyn Fn(&mut Catalog) -> SearchResult<()> + Sync);
 
 impl Searcher<'_> {
-    async fn read_internal(self, args: &[&[u8]]) -> Result<Vec<Bytes>, CommandResult> {
+    pub(super) async fn read_internal(self, args: &[&[u8]]) -> Result<Vec<Bytes>, CommandResult> {
         let read = self.0.script_catalog().run_on_internal_db(args).await;
         match read.reply.into_whole() {
             Reply::Array(items) => Ok(items
@@ -176,6 +176,16 @@ impl Searcher<'_> {
 
     /// Looks up an index by its name or an alias.
     pub(super) async fn find_index(self, name: &Bytes) -> Result<IndexDefinition, CommandResult> {
+        Ok(self
+            .find_index_if_any(name)
+            .await?
+            .ok_or_else(|| no_such_index(name))?)
+    }
+
+    pub(super) async fn find_index_if_any(
+        self,
+        name: &Bytes,
+    ) -> Result<Option<IndexDefinition>, CommandResult> {
         let mut catalog = Catalog::default();
         if name.len() <= MAX_NAME_BYTES {
             catalog = Catalog::decode(self.read_internal(&[b"HMGET", CATALOG_KEY, name]).await?);
@@ -189,9 +199,11 @@ impl Searcher<'_> {
             .get(name)
             .and_then(|it| alias_target(it))
             .unwrap_or(name);
-        Ok(IndexDefinition::parse(
-            catalog.0.get(target).ok_or_else(|| no_such_index(name))?,
-        )?)
+        Ok(catalog
+            .0
+            .get(target)
+            .map(|it| IndexDefinition::parse(it))
+            .transpose()?)
     }
 
     /// Changes the catalog in one step, and tells the nodes. Starts over if another change comes between.

@@ -3,20 +3,28 @@
 
 mod cursors;
 pub mod index_catalog;
+mod options;
+mod pacing;
 mod scatter;
+mod steps;
 mod upkeep;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
 
 use self::cursors::AggregateCursors;
 use self::index_catalog::Catalog;
+use self::options::with_dialect;
+use self::pacing::Pacing;
+pub use self::steps::StepIndex;
 use super::Executor;
-use redynamo_base::id::Partition;
 use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts::replication::SEARCH_QUERY;
+use redynamo_cluster::SEARCHES_IN_STEPS;
 use redynamo_commands::acl::needs::{READ, WRITE};
 use redynamo_commands::core::credential::Rights;
 use redynamo_commands::core::requests::SearchCommand;
@@ -27,10 +35,10 @@ use redynamo_peer::env::blocking;
 use redynamo_replica::{INDEXED_DB, Replica};
 use redynamo_replication::{CommandResult, Task, arguments};
 use redynamo_resp::Reply;
-use redynamo_search::refusals::{no_such_index, unknown_argument};
+use redynamo_search::refusals::{no_such_index, unknown_argument, unsupported};
 use redynamo_search::{
-    Allowance, IndexDefinition, LocalIndexes, SearchRequest, SearchResult, ShardAnswer,
-    aggregate_reply, aggregate_rows, info_reply, search_reply,
+    Allowance, HybridRequest, IndexDefinition, LocalIndexes, NodeFigures, SearchRequest,
+    SearchResult, aggregate_reply, aggregate_rows, info_reply, search_reply,
 };
 
 /// The most threads that search at once on a node.
@@ -41,6 +49,9 @@ pub(super) struct SearchState {
     indexes: LocalIndexes,
     cursors: AggregateCursors,
     threads: Semaphore,
+    pacing: Pacing,
+    /// The default dialect if it is known, and how often it has been forgotten.
+    dialect: Mutex<(Option<Bytes>, u64)>,
     /// Notified when this node may have got its first index, and when it stops.
     upkeep_due: Notify,
 }
@@ -51,6 +62,8 @@ impl SearchState {
             indexes: LocalIndexes::new(replica.clone()),
             cursors: AggregateCursors::default(),
             threads: Semaphore::new(MAX_THREADS),
+            pacing: Pacing::default(),
+            dialect: Mutex::default(),
             upkeep_due: Notify::new(),
         }
     }
@@ -63,6 +76,15 @@ impl Executor {
     pub fn searcher(self: &Arc<Self>) -> Searcher<'_> {
         Searcher(self)
     }
+}
+
+/// A command that reads an index.
+#[derive(Clone, Copy)]
+struct Inquiry<'a> {
+    index: &'a Arc<IndexDefinition>,
+    task: &'a Task,
+    /// The encoded documents that the command's script or transaction has written before it.
+    own_writes: &'a Bytes,
 }
 
 /// As in Redis, a user must have access to every key that an index could hold.
@@ -90,9 +112,34 @@ impl Searcher<'_> {
         task: &Task,
         rights: Option<&dyn Rights>,
     ) -> CommandResult {
-        self.try_run(command, task, rights)
+        self.run_after(command, task, rights, &Bytes::new()).await
+    }
+
+    /// Runs a command as if a step's [own writes](StepIndex::own_writes) were stored.
+    pub async fn run_after(
+        self,
+        command: SearchCommand,
+        task: &Task,
+        rights: Option<&dyn Rights>,
+        own_writes: &Bytes,
+    ) -> CommandResult {
+        self.try_run(command, task, rights, own_writes)
             .await
             .map_or_else(|failed| failed, CommandResult::from)
+    }
+
+    /// Returns whether no node is left of a release that lacks [`SEARCHES_IN_STEPS`].
+    pub fn are_all_nodes_current(self) -> bool {
+        self.0.view().load().all_support(SEARCHES_IN_STEPS)
+    }
+
+    fn require_current_nodes(self, what: &str) -> SearchResult<()> {
+        if !self.are_all_nodes_current() {
+            return Err(unsupported(format_args!(
+                "While some nodes run release 0.4.0, {what}"
+            )));
+        }
+        Ok(())
     }
 
     async fn try_run(
@@ -100,6 +147,7 @@ impl Searcher<'_> {
         command: SearchCommand,
         task: &Task,
         rights: Option<&dyn Rights>,
+        own_writes: &Bytes,
     ) -> Result<Reply, CommandResult> {
         let (args, call) = (&task.args[..], task.as_call());
         let name = call.arg(
@@ -123,21 +171,29 @@ impl Searcher<'_> {
                     catalog.index_names().cloned().map(Reply::Bulk).collect(),
                 ));
             }
+            SearchCommand::Config => return self.configure(&call).await,
             SearchCommand::Create if task.db != INDEXED_DB => {
                 return Err(Reply::error("Cannot create index on db != 0").into());
             }
             _ if task.db != INDEXED_DB => return Err(no_such_index(name).into()),
-            SearchCommand::Create => return self.change_catalog(&|it| it.create(args)).await,
+            SearchCommand::Create => {
+                if IndexDefinition::parse(args).is_ok_and(|it| it.filter.is_some()) {
+                    self.require_current_nodes("FILTER in FT.CREATE")?;
+                }
+                return self.change_catalog(&|it| it.create(args)).await;
+            }
             SearchCommand::DeleteAlias => {
                 return self.change_catalog(&|it| it.delete_alias(name)).await;
             }
             _ => {}
         }
-        let index = self.find_index(name).await?;
+        let index = Arc::new(self.find_index(name).await?);
         check_access(rights, &index, READ)?;
-        let partitions = self.0.replica().partitions();
-        let all = Vec::from_iter(partitions.iter());
-        let ask = |work| self.ask_shards(&index, work, &all, task);
+        let inquiry = Inquiry {
+            index: &index,
+            task,
+            own_writes,
+        };
         match command {
             SearchCommand::Alter => {
                 self.change_catalog(&|it| it.add_fields(&index.name, call.cursor(2)))
@@ -162,20 +218,19 @@ impl Searcher<'_> {
                 }
                 if deletes {
                     check_access(rights, &index, READ | WRITE)?;
-                    self.delete_documents(&index, &all, task).await?;
+                    self.delete_documents(inquiry).await?;
                 }
                 self.change_catalog(&|it| it.drop_index(&index.name)).await
             }
-            SearchCommand::Info => Ok(info_reply(
-                &index,
-                ask(ShardTask::Statistics).await?,
-                partitions.count(),
-            )),
+            SearchCommand::Info => self.info(inquiry).await,
             SearchCommand::TagValues => {
                 let mut tags = Vec::from_iter(
-                    ask(ShardTask::Tags {
-                        field: call.arg(2).clone(),
-                    })
+                    self.ask_all(
+                        inquiry,
+                        ShardTask::Tags {
+                            field: call.arg(2).clone(),
+                        },
+                    )
                     .await?
                     .hits
                     .into_iter()
@@ -185,22 +240,73 @@ impl Searcher<'_> {
                 tags.dedup();
                 Ok(Reply::Set(tags.into_iter().map(Reply::Bulk).collect()))
             }
-            SearchCommand::Cursor => Ok(self.0.search.cursors.run(&index.encoded, &call)?),
+            SearchCommand::Cursor => self.use_cursor(inquiry).await,
+            SearchCommand::Hybrid => self.hybrid(inquiry).await,
+            _ => self.query(command, inquiry).await,
+        }
+    }
+
+    async fn info(self, inquiry: Inquiry<'_>) -> Result<Reply, CommandResult> {
+        let encoded = inquiry.index.encoded.clone();
+        let backlog = self
+            .on_thread(move |this| this.search.indexes.backlog(&encoded))
+            .await?;
+        let answer = self.ask_all(inquiry, ShardTask::Statistics).await?;
+        let (all_cursors, own_cursors) = self.0.search.cursors.counts(inquiry.index);
+        let figures = NodeFigures {
+            backlog,
+            all_cursors,
+            own_cursors,
+            most_cursors: cursors::MAX_PER_INDEX,
+        };
+        Ok(info_reply(
+            inquiry.index,
+            answer,
+            self.0.replica().partitions().count(),
+            figures,
+        ))
+    }
+
+    /// `FT.SEARCH`, `FT.AGGREGATE` and the explanations.
+    async fn query(
+        self,
+        command: SearchCommand,
+        inquiry: Inquiry<'_>,
+    ) -> Result<Reply, CommandResult> {
+        let (index, args) = (
+            inquiry.index,
+            with_dialect(&inquiry.task.args, self.default_dialect().await?),
+        );
+        match command {
+            SearchCommand::Explain => Ok(Reply::bulk(SearchRequest::explain(index, &args)?)),
+            SearchCommand::ExplainInLines => {
+                let text = SearchRequest::explain(index, &args)?.replace('\r', " ");
+                Ok(Reply::array(
+                    text.split('\n')
+                        .map(|it| Reply::Simple(it.to_owned().into())),
+                ))
+            }
             SearchCommand::Aggregate => {
-                let request = SearchRequest::of_aggregate(&index, args)?;
-                let answer = ask(ShardTask::Aggregate {
-                    args: args.to_vec(),
-                })
-                .await?;
-                self.finish_aggregation(index.encoded.clone(), request, answer)
-                    .await
+                let (mut request, mut args) = (SearchRequest::of_aggregate(index, &args)?, args);
+                if let Some(longer) = request
+                    .with_implied_loads(index, &args)
+                    .filter(|_| self.are_all_nodes_current())
+                {
+                    (request, args) = (SearchRequest::of_aggregate(index, &longer)?, longer);
+                }
+                if let Some(options) = request.cursor() {
+                    return self.open_cursor(inquiry, (request, args), options).await;
+                }
+                let answer = self.ask_all(inquiry, ShardTask::Aggregate { args }).await?;
+                let finish = move |_: &Executor, allowance: &mut Allowance| {
+                    aggregate_rows(&request, answer, allowance)
+                        .map(|(total, rows)| aggregate_reply(total, &rows))
+                };
+                Ok(self.on_search_thread(finish).await?)
             }
             _ => {
-                let request = SearchRequest::of_search(&index, args)?;
-                let answer = ask(ShardTask::Search {
-                    args: args.to_vec(),
-                })
-                .await?;
+                let request = SearchRequest::of_search(index, &args)?;
+                let answer = self.ask_all(inquiry, ShardTask::Search { args }).await?;
                 if self
                     .0
                     .replica()
@@ -214,36 +320,31 @@ impl Searcher<'_> {
         }
     }
 
-    async fn finish_aggregation(
-        self,
-        index: Bytes,
-        request: SearchRequest,
-        answer: ShardAnswer,
-    ) -> Result<Reply, CommandResult> {
-        let finish = move |this: &Executor, allowance: &mut Allowance| {
-            let (total, rows) = aggregate_rows(&request, answer, allowance)?;
-            match request.cursor() {
-                Some(options) => {
-                    this.search
-                        .cursors
-                        .open(this.env().random(), index, rows, options)
-                }
-                None => Ok(aggregate_reply(total, &rows)),
-            }
-        };
-        Ok(self.on_search_thread(finish).await?)
+    async fn hybrid(self, inquiry: Inquiry<'_>) -> Result<Reply, CommandResult> {
+        let (request, began) = (
+            HybridRequest::parse(inquiry.index, &inquiry.task.args)?,
+            Instant::now(),
+        );
+        let [text, vector] = request
+            .commands
+            .clone()
+            .map(|args| self.ask_all(inquiry, ShardTask::Aggregate { args }));
+        let (text, vector) = tokio::join!(text, vector);
+        let (answers, took_ms) = ([text?, vector?], began.elapsed().as_secs_f64() * 1e3);
+        Ok(self
+            .on_search_thread(move |_, allowance| request.reply(answers, took_ms, allowance))
+            .await?)
     }
 
     /// Deletes the documents before their index, so that the command can be repeated after a failure.
-    async fn delete_documents(
-        self,
-        index: &IndexDefinition,
-        partitions: &[Partition],
-        task: &Task,
-    ) -> Result<(), CommandResult> {
+    async fn delete_documents(self, inquiry: Inquiry<'_>) -> Result<(), CommandResult> {
+        let (partitions, task) = (
+            Vec::from_iter(self.0.replica().partitions().iter()),
+            inquiry.task,
+        );
         for some in partitions.chunks(partitions.len().div_ceil(16)) {
             for hits in self
-                .ask_shards(index, ShardTask::Keys, some, task)
+                .ask_shards(inquiry, ShardTask::Keys, some)
                 .await?
                 .hits
                 .chunks(KEYS_PER_DELETION)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Searcher;
+use super::{Inquiry, Searcher};
 use crate::Executor;
 use redynamo_base::id::{NodeId, Partition, Region};
 use redynamo_base::timeouts::replication::{SEARCH_QUERY, SEARCH_RETRY, STEP};
@@ -14,7 +14,7 @@ use redynamo_base::wire::Wire;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_peer::{CommandRequest, Request, Response, ShardQuery, ShardTask};
 use redynamo_replica::INDEXED_DB;
-use redynamo_replication::{CommandResult, Task};
+use redynamo_replication::CommandResult;
 use redynamo_resp::Reply;
 use redynamo_search::refusals::no_such_index;
 use redynamo_search::{
@@ -28,13 +28,25 @@ const MAX_TRIES: usize = 4;
 type Answered = Result<Option<ShardAnswer>, CommandResult>;
 
 impl Searcher<'_> {
+    pub(super) async fn ask_all(
+        self,
+        inquiry: Inquiry<'_>,
+        work: ShardTask,
+    ) -> Result<ShardAnswer, CommandResult> {
+        let all = Vec::from_iter(self.0.replica().partitions().iter());
+        self.ask_shards(inquiry, work, &all).await
+    }
+
     /// Returns the merged answers for `partitions`. Waits while an index is being built, and while a coordinator is replaced.
     pub(super) async fn ask_shards(
         self,
-        index: &IndexDefinition,
+        Inquiry {
+            index,
+            task,
+            own_writes,
+        }: Inquiry<'_>,
         work: ShardTask,
         partitions: &[Partition],
-        task: &Task,
     ) -> Result<ShardAnswer, CommandResult> {
         let (mut merged, mut left, mut failing_since) =
             (ShardAnswer::default(), partitions.to_vec(), None);
@@ -52,6 +64,7 @@ impl Searcher<'_> {
                         definition: definition.clone(),
                         partitions: partitions.clone(),
                         work: work.clone(),
+                        own_writes: own_writes.clone(),
                     },
                 )
             };
@@ -217,30 +230,34 @@ fn try_answer(
     } else {
         &query.partitions[..]
     };
-    let Some(index) = this
-        .search
-        .indexes
-        .snapshot(&query.definition, complete, log_end)?
+    let request_of = |index: &IndexDefinition| match &query.work {
+        ShardTask::Search { args } => SearchRequest::of_search(index, args).map(Some),
+        ShardTask::Aggregate { args } => SearchRequest::of_aggregate(index, args).map(Some),
+        ShardTask::Matches { args } => {
+            SearchRequest::of_aggregate(index, args).map(|it| Some(it.without_values()))
+        }
+        _ => Ok(None),
+    };
+    let fields_used = |index: &IndexDefinition| {
+        Ok(request_of(index)?.map_or(index.fields.len(), |it| it.fields_used(index)))
+    };
+    let Some(index) =
+        this.search
+            .indexes
+            .snapshot(&query.definition, complete, log_end, &fields_used)?
     else {
         return Ok(None);
     };
     let shard = Shard {
-        index,
+        index: index.with_own_writes(&query.own_writes, allowance)?,
         partitions: &query.partitions,
         now: this.env().now_ms(),
     };
-    let answer = match &query.work {
-        ShardTask::Search { args } => shard.search(
-            &SearchRequest::of_search(shard.definition(), args)?,
-            allowance,
-        ),
-        ShardTask::Aggregate { args } => shard.search(
-            &SearchRequest::of_aggregate(shard.definition(), args)?,
-            allowance,
-        ),
-        ShardTask::Statistics => shard.statistics(),
-        ShardTask::Tags { field } => shard.tags(field, allowance),
-        ShardTask::Keys => shard.keys(allowance),
+    let answer = match (request_of(shard.definition())?, &query.work) {
+        (Some(request), _) => shard.search(&request, allowance),
+        (None, ShardTask::Tags { field }) => shard.tags(field, allowance),
+        (None, ShardTask::Keys) => shard.keys(allowance),
+        (None, _) => shard.statistics(),
     }?;
     // The documents may have changed since the snapshot. Like any read, show only what is stored.
     if this.replica().change_log().unread().end > log_end {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Searcher;
 use redynamo_peer::{CommandRequest, Request};
@@ -28,15 +28,25 @@ impl Searcher<'_> {
         }
         let indexing = async {
             while !is_stopping() {
+                let (began, from) = (Instant::now(), log.unread().start);
                 let reached = self
                     .on_thread(|this| this.search.indexes.index_changes())
                     .await;
-                if reached.inspect_err(|cause| {
+                let reached = reached.inspect_err(|cause| {
                     tracing::debug!(?cause, "could not update the search indexes")
-                }) != Ok(false)
-                {
+                });
+                self.set_pace(
+                    reached
+                        .is_ok()
+                        .then(|| (log.unread().start - from, began.elapsed())),
+                );
+                if reached != Ok(false) {
                     self.0.search.cursors.close_idle();
-                    sleep(INDEXING_INTERVAL).await;
+                    let _ = timeout(
+                        INDEXING_INTERVAL,
+                        self.0.search.pacing.writer_waits.notified(),
+                    )
+                    .await;
                 }
             }
         };
@@ -97,11 +107,21 @@ impl Searcher<'_> {
         let mut unwanted = self
             .on_thread(|this| this.search.indexes.definitions())
             .await?;
-        let wanted = self.read_catalog().await?.definitions();
+        self.forget_dialect();
+        let (read_at, catalog) = (Instant::now(), self.read_catalog().await?);
+        self.0
+            .search
+            .cursors
+            .close_dropped(read_at, |name| catalog.has_index(name));
+        let wanted = catalog.definitions();
         unwanted.retain(|it| !wanted.contains(it));
         self.wake_upkeep();
         Ok(self
-            .on_thread(move |this| this.search.indexes.change(&unwanted, &wanted))
+            .on_thread(move |this| {
+                this.search
+                    .indexes
+                    .change(&unwanted, &wanted, this.env().uptime_ms())
+            })
             .await?)
     }
 

@@ -8,7 +8,7 @@
 //! each node with tracking clients receives all changed keys, and looks them up in its own table. So tracking a read costs no
 //! message, and a failover moves no state.
 //!
-//! Nothing runs, and the replica has no observer, unless this node has a tracking client or is polled.
+//! Nothing runs, and the replica is not observed, unless this node has a tracking client or is polled.
 
 mod deadlines;
 mod key_log;
@@ -66,7 +66,7 @@ struct State {
     /// The peers that are polled, and whether their first poll has ended.
     polled: BTreeMap<NodeId, bool>,
     siblings: SiblingDeadlines,
-    /// Whether this is registered as the replica's change observer.
+    /// Whether this is registered as an observer of the replica.
     is_active: bool,
     /// Until this time, cleared regions are not reported individually, because a running flush will invalidate all keys.
     flushing_until: Option<Instant>,
@@ -166,7 +166,7 @@ impl ClientCacheTracker {
         let is_needed = has_clients || state.log.is_some();
         if is_needed && !std::mem::replace(&mut state.is_active, true) {
             let observer: Weak<ClientCacheTracker> = Arc::downgrade(self);
-            self.replica.set_observer(Some(observer));
+            self.replica.set_observing(observer, true);
             let work = self
                 .clone()
                 .run_background_work(self.read_wall_time_and_uptime());
@@ -202,7 +202,8 @@ impl ClientCacheTracker {
             .log
             .take_if(|log| log.last_read.elapsed() > KEY_LOG_KEPT.of(self.timeout));
         if !self.ensure_running_if_needed(&mut state) {
-            self.replica.set_observer(None);
+            let observer: Weak<ClientCacheTracker> = Arc::downgrade(self);
+            self.replica.set_observing(observer, false);
             (state.is_active, state.siblings) = (false, SiblingDeadlines::default());
         } else if state.flushing_until.is_some_and(|at| at <= Instant::now()) {
             self.report_all_keys_changed(&mut state);

@@ -95,19 +95,6 @@ impl Draft<'_> {
         })
     }
 
-    /// Replaces the element value that the command read and keeps any siblings, as HINCRBYFLOAT does.
-    pub fn replace_element_value(
-        &mut self,
-        key: &[u8],
-        kind: Kind,
-        name: &[u8],
-        data: Bytes,
-    ) -> Result<(), Fault> {
-        self.editor().change_element(key, kind.tag(), name, |edit| {
-            edit.replace_winning_value(data.into())
-        })
-    }
-
     /// Removes an element, and returns whether it existed. Removing the last element also removes the key and its expiry.
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
         let head_at = self.editor().find_or_load_head(key)?;
@@ -147,7 +134,7 @@ impl Draft<'_> {
             .change_row(head_index, kind.tag(), row, |edit| {
                 let there = edit.visible().is_some();
                 if there {
-                    edit.delete_content();
+                    edit.remove();
                 }
                 there
             })?;
@@ -282,7 +269,7 @@ impl Draft<'_> {
     }
 
     /// Deletes all collections under `key` before it is overwritten, and returns the TTL for the new value. This is `ttl`, except
-    /// that `Ttl::Keep` becomes the collections' expiry time if the key held only collections.
+    /// that `Ttl::Keep` becomes the collections' expiry time if the key held any.
     pub(super) fn delete_collections_carrying_ttl(
         &mut self,
         key: &[u8],
@@ -291,7 +278,7 @@ impl Draft<'_> {
         let mut carried = ttl;
         if ttl == Ttl::Keep {
             let holds = self.contents(key)?;
-            if !holds.parts.is_empty() && !holds.text {
+            if !holds.parts.is_empty() {
                 carried = Ttl::Set(holds.ends);
             }
         }
@@ -304,7 +291,7 @@ impl Draft<'_> {
         let there = self.kind(key)?.is_some();
         if there {
             self.editor().delete_collections(key)?;
-            self.editor().clear_head_row(key)?;
+            self.editor().remove_head_row(key)?;
         }
         Ok(there)
     }
@@ -323,6 +310,7 @@ impl Draft<'_> {
         if !text && latest.is_none() {
             return Ok(false);
         }
+        self.editor().remove_expired_with_key(key)?;
         self.edit_head_row(key)?.set_deadline(deadline, latest);
         Ok(true)
     }
@@ -433,7 +421,9 @@ impl Draft<'_> {
                 .any(|part| part.kind == kind && part.collection_exists())
         });
         if !there && self.kind(key)?.is_none() {
-            self.editor().clear_head_row(key)?;
+            // Without its deadline, the key would show the elements that have expired.
+            self.editor().remove_expired_with_key(key)?;
+            self.editor().remove_head_row(key)?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Applies a draft's own changes to the listing and the count of a database's stored keys.
+//! Applies a draft's own changes to the listing, the count and the draws of a database's stored keys.
 
 use super::*;
 use crate::key_list::{KeyPage, PageRequest};
@@ -6,12 +6,24 @@ use crate::key_reader::kind_of_head;
 use redynamo_base::sort::{IndirectSort, set_of};
 use redynamo_ring::Token;
 
+/// How often a key is drawn in the hope of one that the draft has not deleted.
+const MAX_DRAWS: usize = 8;
+
 /// A key that the draft has changed.
 struct ChangedKey {
     token: u64,
     key: Bytes,
     was_counted: bool,
     kind: Option<Kind>,
+}
+
+impl WorkingSet {
+    /// Returns whether the draft has flushed a database, and the keys that it has changed there since, in the order of first use.
+    pub fn changes_in(&self, db: Db) -> (bool, Vec<Bytes>) {
+        let keys = changed_heads(self, db, |_| true)
+            .filter_map(|(head, _)| Some(RowKey::decode(head.clone()).ok()?.key));
+        (self.has_flushed(db), keys.collect())
+    }
 }
 
 impl Draft<'_> {
@@ -66,16 +78,10 @@ impl Draft<'_> {
         db: Db,
         includes_token: impl Fn(u64) -> bool,
     ) -> Result<Vec<ChangedKey>, Fault> {
-        let is_meant = |row: &&Row| {
-            (row.is_changed() || row.collections.is_some())
-                && row.key.first() == Some(&db.0)
-                && RowKey::token_of(&row.key).is_some_and(|token| includes_token(token.raw()))
-                && RowKey::is_head(&row.key)
-        };
-        let heads = self.rows.iter().filter(is_meant).filter_map(|row| {
-            let was_counted = kind_of_head(&row.before, 0).is_some();
-            Some((RowKey::decode(row.key.clone()).ok()?.key, was_counted))
-        });
+        let heads =
+            changed_heads(&self.rows, db, includes_token).filter_map(|(head, was_counted)| {
+                Some((RowKey::decode(head.clone()).ok()?.key, was_counted))
+            });
         let heads: Vec<_> = heads.collect();
         self.in_database(db, |draft| {
             let describe = |(key, was_counted): (Bytes, bool)| {
@@ -89,4 +95,53 @@ impl Draft<'_> {
             heads.into_iter().map(describe).collect()
         })
     }
+}
+
+pub(super) fn draw_key_including_draft(
+    draft: &mut Draft,
+    db: Db,
+    now: u64,
+) -> Result<Option<Bytes>, Fault> {
+    let heads = changed_heads(&draft.rows, db, |_| true);
+    let created = Vec::from_iter(heads.filter(|it| !it.1).map(|it| it.0.clone()));
+    let has_flushed = draft.rows.has_flushed(db);
+    let stored = if has_flushed || created.is_empty() {
+        Some(0)
+    } else {
+        draft.row_source.count_keys(db)?
+    };
+    let Some(stored) = stored else {
+        return Ok(None);
+    };
+    for _ in 0..MAX_DRAWS {
+        let at = RowSource::next_random(draft) % (stored + created.len() as u64).max(1);
+        let key = match created.get(at as usize) {
+            Some(head) => RowKey::decode(head.clone()).ok().map(|it| it.key),
+            None if has_flushed => None,
+            None => draft.row_source.draw_key(db, now)?,
+        };
+        let Some(key) = key else { break };
+        let token = Token::of(&key).raw();
+        let changed = draft.changed_keys(db, |it| it == token)?;
+        if changed.iter().all(|it| it.kind.is_some() || it.key != key) {
+            return Ok(Some(key));
+        }
+    }
+    Ok(None)
+}
+
+/// Yields the head rows of the changed keys, each with whether the stored count includes it.
+fn changed_heads(
+    rows: &WorkingSet,
+    db: Db,
+    includes_token: impl Fn(u64) -> bool,
+) -> impl Iterator<Item = (&Bytes, bool)> {
+    let is_meant = move |row: &&Row| {
+        (row.is_changed() || row.collections.is_some())
+            && row.key.first() == Some(&db.0)
+            && RowKey::token_of(&row.key).is_some_and(|token| includes_token(token.raw()))
+            && RowKey::is_head(&row.key)
+    };
+    let heads = rows.iter().filter(is_meant);
+    heads.map(|row| (&row.key, kind_of_head(&row.before, 0).is_some()))
 }

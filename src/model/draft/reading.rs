@@ -239,6 +239,10 @@ impl RowSource for Draft<'_> {
         self.count_keys_including_draft(db)
     }
 
+    fn draw_key(&mut self, db: Db, now: u64) -> Result<Option<Bytes>, Fault> {
+        super::key_list::draw_key_including_draft(self, db, now)
+    }
+
     fn type_settings(&self) -> TypeSettings {
         self.row_source.type_settings()
     }
@@ -249,6 +253,10 @@ impl RowSource for Draft<'_> {
 
     fn key_access_stats(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
         self.row_source.key_access_stats(db, key, now)
+    }
+
+    fn missing_row_count(&self) -> usize {
+        self.row_source.missing_row_count()
     }
 
     fn next_random(&mut self) -> u64 {

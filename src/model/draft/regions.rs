@@ -64,6 +64,16 @@ impl DraftScope {
         Some(*last)
     }
 
+    #[inline]
+    pub(super) fn set_fencing(&mut self, fencing: Fencing) {
+        self.context.fencing = fencing;
+    }
+
+    #[inline]
+    pub(super) fn set_may_be_partitioned(&mut self, may_be: bool) {
+        self.context.may_be_partitioned = may_be;
+    }
+
     /// Issues the next dot of a draft that has one region.
     pub(super) fn issue_dot(&mut self) -> Dot {
         self.context.counter += 1;
@@ -104,7 +114,11 @@ impl DraftScope {
             && let Some(region) = RowKey::region_of(row, self.context.partitions)
             && let Entry::Vacant(entry) = any.contexts.entry(region)
         {
-            entry.insert(source.lock_region(region, self.context.moment)?);
+            let context = entry.insert(source.lock_region(region, self.context.moment)?);
+            context.may_be_partitioned = self.context.may_be_partitioned;
+            if context.backing == ReplicaBacking::Owners {
+                context.fencing = self.context.fencing;
+            }
         }
         Ok(())
     }
@@ -170,6 +184,16 @@ impl Draft<'_> {
         } else {
             std::slice::from_ref(&self.scope.context.region)
         }
+    }
+
+    /// Discards the changes, and returns the last dot counter of each region that they are in.
+    pub fn into_last_counters(mut self) -> BTreeMap<Region, u64> {
+        let mut counters = BTreeMap::new();
+        for row in self.rows.drain().filter(|row| row.is_changed()) {
+            let context = self.scope.context_for(&row.key);
+            counters.insert(context.region, context.counter);
+        }
+        counters
     }
 
     /// Returns the changed rows and the last dot counter of each region that the draft has changed.

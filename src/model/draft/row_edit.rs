@@ -10,18 +10,16 @@ impl RowEdit<'_> {
     pub(super) fn set(&mut self, data: StringData, ttl: Ttl) {
         let (deadline, generation, keeps_expiry) = match ttl {
             Ttl::Set(deadline) => (deadline, None, false),
-            Ttl::Keep => self.inherited_ttl(),
-        };
-        let until = if keeps_expiry {
-            self.deadline()
-        } else {
-            deadline
+            Ttl::Keep => {
+                self.remove_passed_deadlines();
+                self.inherited_ttl()
+            }
         };
         let seen = self.supersede_and_cancel_increments(|version| {
             !(keeps_expiry && matches!(version.payload, Payload::Expiry(_)))
         });
         let value = value_payload(data, deadline, generation, seen);
-        self.write_expiring(until, value);
+        self.write_expiring(deadline, value);
     }
 
     /// Overwrites an existing element, preserving its position in insertion order.
@@ -37,8 +35,9 @@ impl RowEdit<'_> {
         let Some((winner, mut stamp)) = self.winner_among_siblings() else {
             return self.set(data, Ttl::Keep);
         };
-        let ((deadline, generation, _), until) =
-            (self.inherited_ttl(), self.deadline().min(self.key_ends));
+        self.remove_passed_deadlines();
+        let (deadline, generation, _) = self.inherited_ttl();
+        let until = deadline.min(self.key_ends);
         let seen = self.supersede_and_cancel_increments(|version| match version.payload {
             Payload::Value(_) => version.dot == winner,
             Payload::Expiry(_) | Payload::RangeTombstone(_) => false,
@@ -57,6 +56,7 @@ impl RowEdit<'_> {
     pub(super) fn increment(&mut self, by: i64) -> Result<i64, IncrError> {
         let Some(visible) = self.visible() else {
             self.delete_content();
+            self.secure_deadline(Deadline::Never);
             self.write(Payload::Share(CounterShare::new(None, by.into())));
             return Ok(by);
         };
@@ -69,11 +69,14 @@ impl RowEdit<'_> {
     /// Sets the deadline of the visible values. `last_element_write_ms` is the last write time of the key's collections, if it
     /// has any.
     pub(super) fn set_deadline(&mut self, deadline: Deadline, last_element_write_ms: Option<u64>) {
+        self.remove_passed_deadlines();
         let values = self.visible().into_iter().flat_map(|it| it.values());
         let mut generations: Vec<Dot> = values
             .map(|(version, value)| expiry::dot_of_last_ttl_reset(version, value))
             .collect();
-        if last_element_write_ms.is_some() && !generations.is_empty() {
+        // Release 0.4.0 reads a decimal share as a value of this generation.
+        let has_decimals = self.row.versions().any(|it| it.payload.is_decimal_share());
+        if has_decimals || (last_element_write_ms.is_some() && !generations.is_empty()) {
             generations.push(expiry::WHOLE_KEY);
         }
         let stamps = self.row.versions().map(|it| it.stamp.ms());
@@ -147,6 +150,7 @@ impl RowEdit<'_> {
     }
 
     fn write_with_stamp(&mut self, stamp: Stamp, payload: Payload) {
+        let stamp = self.marked_stamp(stamp, &payload);
         self.context.counter += 1;
         let dot = Dot::new(self.context.actor, self.context.counter);
         self.row.made.push(dot);
@@ -166,7 +170,7 @@ impl RowEdit<'_> {
 
     /// Supersedes the versions that match `should_supersede`, which must include all values, increments and counter tombstones.
     /// Returns the per-actor counter sums that the new version cancels.
-    fn supersede_and_cancel_increments(
+    pub(super) fn supersede_and_cancel_increments(
         &mut self,
         should_supersede: impl Fn(&Version) -> bool,
     ) -> CancelledIncrements {
@@ -176,8 +180,9 @@ impl RowEdit<'_> {
     }
 
     /// Reduces `cancelled`, the totals of deleted counter shares, to the shares that may have increments unknown to this node:
-    /// those of other actors, and this actor's from before a data loss. Shares still in the row are kept too. The rest need no
-    /// record: the local clock has all their dots, so merging removes any remaining copy.
+    /// those of other actors, and this actor's from before a data loss, unless [only steps](super::fencing) write them. Shares
+    /// still in the row are kept too. The rest need no record: the local clock has all their dots, so merging removes any
+    /// remaining copy.
     pub(super) fn drop_own_deleted_counter_shares(
         &self,
         mut cancelled: CancelledIncrements,
@@ -185,6 +190,7 @@ impl RowEdit<'_> {
         let live = |share| has_counter_share(&self.row.cell, share);
         let DraftContext { actor, forgot, .. } = *self.context;
         cancelled.retain(|share| share.actor != actor || share.counter <= forgot || live(share));
+        cancelled.retain(|share| !self.has_read_final_total(share) || live(share));
         cancelled
     }
 
@@ -230,8 +236,9 @@ impl RowEdit<'_> {
             return (Deadline::Never, None, false);
         };
         match visible.winning_sibling() {
+            // The value repeats the deadline in force, because a concurrent removal may take the expiry away.
             Some((version, value)) => (
-                value.deadline.into(),
+                visible.deadline(),
                 Some(expiry::dot_of_last_ttl_reset(version, value)),
                 true,
             ),
@@ -249,21 +256,29 @@ impl RowEdit<'_> {
 
     /// Adds `by` to this actor's share of the counter, starting a new share if necessary.
     fn add_to_own_counter_share(&mut self, by: i64) {
+        self.remove_passed_deadlines();
         let until = expiry::latest_deadline(self.row.cell.versions());
-        let (first, sum) = self.supersede_own_counter_share().unzip();
+        self.secure_deadline(until);
+        let (first, sum) = self
+            .supersede_own_counter_share(|it| !it.is_decimal())
+            .unzip();
         let share = CounterShare::new(first, sum.unwrap_or(0).saturating_add(by.into()));
         self.write_expiring(until, Payload::Share(share));
     }
 
     /// Supersedes this actor's running sum in the counter, if any, and returns its id and value for the next increment.
-    pub(super) fn supersede_own_counter_share(&mut self) -> Option<(Dot, i128)> {
+    pub(super) fn supersede_own_counter_share(
+        &mut self,
+        is_of_kind: impl Fn(&CounterShare) -> bool,
+    ) -> Option<(Dot, i128)> {
         let DraftContext { actor, forgot, .. } = *self.context;
         let own_versions = self.row.versions().filter(|it| it.dot.actor == actor);
         // Find this actor's newest counter share. It comes last, because versions are sorted by dot.
         let (name, sum) = own_versions
+            .filter(|version| self.context.fencing.may_extend(version))
             .filter_map(counter_share_of)
             .filter(|(share, _)| share.actor == actor && share.counter > forgot)
-            .last()
+            .rfind(|(_, share)| is_of_kind(share))
             .map(|(name, share)| (name, share.sum))?;
         self.row.supersede(|version| {
             version.dot.actor == actor
@@ -280,10 +295,11 @@ impl RowEdit<'_> {
     }
 
     pub(super) fn undo_change(&mut self, change: &RowChange) {
-        // Undoing a write leaves its counter shares and range tombstones in place. A range tombstone cannot be undone, because
-        // the rows that it hid may already be purged.
+        // Undoing a write leaves its counter shares, inherited expiries and range tombstones in place. A range tombstone cannot be
+        // undone, because the rows that it hid may already be purged.
         let stays = |version: &Version| {
             counter_share_of(version).is_some()
+                || version.payload.is_inherited_expiry()
                 || matches!(version.payload, Payload::RangeTombstone(_))
         };
         let undone = change.new.iter().filter(|version| !stays(version));

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::score::{normalize_zero, to_stored_bytes};
+use redynamo_causality::Reached;
 use redynamo_causality::score::{ScoreAfterIncrement, hash_dots_except};
 
 impl Draft<'_> {
@@ -53,7 +54,9 @@ impl RowEdit<'_> {
             self.delete_content();
         }
         let until = expiry::latest_deadline(self.row.cell.versions());
-        let (first, own) = self.supersede_own_counter_share().unzip();
+        let (first, own) = self
+            .supersede_own_counter_share(|it| it.score().is_some())
+            .unzip();
         let own = own.map_or(by, |own| f64::from_bits(own as u64) + by);
         let reached = ScoreAfterIncrement {
             score: normalize_zero(sum).to_bits(),
@@ -63,7 +66,7 @@ impl RowEdit<'_> {
         let share = CounterShare {
             first,
             sum: added.to_bits().into(),
-            reached: Some(reached),
+            reached: Some(Reached::Score(reached)),
         };
         self.write_expiring(until, Payload::Share(share));
         Some(sum)

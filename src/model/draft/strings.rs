@@ -51,7 +51,7 @@ impl Draft<'_> {
             }
             LargeString::Edited(edited).into()
         };
-        self.replace_winning_data(key, text).map(|()| len)
+        self.replace_winning_value(key, text).map(|()| len)
     }
 
     /// Starts or continues a partial edit of `old`, the current string at `key`.

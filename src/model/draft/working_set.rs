@@ -244,6 +244,18 @@ impl WorkingSet {
 }
 
 impl RowEditor<'_> {
+    /// Sets how a new draft is ordered with steps. Regions that stand-ins serve stay unfenced.
+    #[inline]
+    pub fn set_fencing(&mut self, fencing: Fencing) {
+        self.scope.set_fencing(fencing);
+    }
+
+    /// Sets [`DraftContext::may_be_partitioned`] for all regions of a new draft.
+    #[inline]
+    pub fn set_may_be_partitioned(&mut self, may_be: bool) {
+        self.scope.set_may_be_partitioned(may_be);
+    }
+
     /// Undoes an earlier attempt of the same command by deleting the versions that it wrote, except counter increments. The
     /// versions that it overwrote are not restored: the new delta supersedes them again, for replicas that missed the attempt.
     pub fn undo_attempt(&mut self, attempt: &Delta) -> Result<(), Fault> {

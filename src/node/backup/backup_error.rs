@@ -66,6 +66,8 @@ pub enum BackupError {
         "the backup has a database {0}, which this node lacks: increase the setting 'databases'"
     )]
     NoDatabase(u8),
+    #[error("no key matches, of those in the backup that this user may write")]
+    NoMatch,
     #[error("the backup's files are from different clusters: restore them separately")]
     MixedClusters,
     #[error("the backup holds no users: it was made while a node ran 0.2.0 or older")]

@@ -13,12 +13,13 @@ use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
 use super::frame::{Frame, LargeValueBuffer};
+use super::key_tally::RestoreOutcome;
 use super::{BackupError, BackupInventory, BackupResult, BackupSite, Backups, read_frame};
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::{glob, timeouts};
 use redynamo_causality::Cell;
 use redynamo_commands::acl::UserRecord;
-use redynamo_commands::core::operator::{Restore, Return};
+use redynamo_commands::core::operator::{BackupPart, Restore, Return};
 use redynamo_executor::scripts::functions::LIBRARIES_KEY;
 use redynamo_executor::search::index_catalog::CATALOG_KEY;
 use redynamo_model::RowKey;
@@ -155,18 +156,24 @@ impl Backups {
         let DefinitionRows { libraries, indexes } = self
             .restore_keys_and_get_definitions(restore, files)
             .await?;
-        if restore.pattern.is_some() {
-            return Ok(());
+        if restore.is_selective() && !self.backup.lock().keys.has_permitted_key() {
+            return Err(BackupError::NoMatch);
         }
-        self.restore_users(&users.unwrap_or_default(), false)
-            .await?;
+        if restore.includes(BackupPart::Users) {
+            self.restore_users(&users.unwrap_or_default(), false)
+                .await?;
+        }
         let replace = restore.how == Return::Replace;
-        if let Some(rows) = indexes.into_inner() {
+        if let Some(rows) = indexes.into_inner()
+            && restore.includes(BackupPart::Indexes)
+        {
             let written = self.core.executor.restore_indexes(rows, replace).await;
             self.backup.lock().indexes =
                 written.map_err(|failed| BackupError::IndexesNotWritten(failed.error_text()))?;
         }
-        if let Some(rows) = libraries.into_inner() {
+        if let Some(rows) = libraries.into_inner()
+            && restore.includes(BackupPart::Functions)
+        {
             let written = self.core.executor.restore_libraries(rows, replace).await;
             self.backup.lock().libraries =
                 written.map_err(|failed| BackupError::LibrariesNotWritten(failed.error_text()))?;
@@ -227,7 +234,18 @@ impl Backups {
             return Ok(());
         }
         let excludes = |it: &[u8]| !glob::is_everything(it) && !glob::matches(it, &key);
-        if restore.pattern.as_deref().is_some_and(excludes) {
+        // Not even a count may tell a user of keys to which it has no right.
+        if restore.db.is_some_and(|only| only != db)
+            || restore.pattern.as_deref().is_some_and(excludes)
+            || !restore.rights.may_name(db, &key)
+        {
+            return Ok(());
+        }
+        if !restore.rights.may_write(db, Some(&key)) {
+            self.backup
+                .lock()
+                .keys
+                .add(db, &key, RestoreOutcome::Forbidden);
             return Ok(());
         }
         if u16::from(db.0) >= self.core.options.databases {
@@ -237,16 +255,23 @@ impl Backups {
         self.core.pace_repair(count, 0).await;
         let replace = restore.how == Return::Replace;
         let executor = &self.core.executor;
-        let written = executor.restore_key(db, &key, rows, replace).await;
+        let written = if restore.dry_run {
+            executor.would_restore_key(db, &key, rows, replace).await
+        } else {
+            executor.restore_key(db, &key, rows, replace).await
+        };
+        let outcome =
+            match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
+                Some(true) if restore.dry_run => RestoreOutcome::Due,
+                Some(true) => RestoreOutcome::Written,
+                Some(false) => RestoreOutcome::Exists,
+                None => RestoreOutcome::Ended,
+            };
         let mut status = self.backup.lock();
-        match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
-            Some(true) => {
-                status.rows += count as u64;
-                status.keys_written += 1;
-            }
-            Some(false) => status.keys_existing += 1,
-            None => status.keys_ended += 1,
+        if outcome == RestoreOutcome::Written {
+            status.rows += count as u64;
         }
+        status.keys.add(db, &key, outcome);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use super::{
 use redynamo_base::id::{Db, Region};
 use redynamo_causality::Cell;
 use redynamo_commands::acl::UserRecord;
-use redynamo_commands::dynamo::operate::{Restore, Return};
+use redynamo_commands::core::operator::{BackupPart, Restore, Return};
 use redynamo_config::BackupConfig;
 use redynamo_model::RowKey;
 use redynamo_storage::backup::BackupReader;
@@ -45,6 +45,13 @@ impl Backups {
             }
         }
         self.try_mark_running(&name, BackupStage::Reading)?;
+        restore.event.as_ref().inspect(|event| event.record());
+        let mut status = self.backup.lock();
+        status.is_dry_run = restore.dry_run;
+        if !restore.is_selective() && !matches!(restore.how, Return::Users | Return::Settings) {
+            status.forbidden.clone_from(&restore.forbidden);
+        }
+        drop(status);
         let this = self.clone();
         self.core.spawn(async move {
             this.mark_finished(this.restore(restore, &config).await);
@@ -90,7 +97,7 @@ impl Backups {
         self.restore_files(site, found, &restore).await?;
         // In the cluster that made the backup, a setting that differs was changed on purpose. Another cluster gets the settings
         // last, so that limits and quorums do not hinder the restore.
-        let is_whole = restore.how != Return::Users && restore.pattern.is_none();
+        let is_whole = restore.how != Return::Users && restore.includes(BackupPart::Settings);
         match leading.filter(|it| is_whole && it.cluster != self.members.membership().cluster) {
             Some(manifest) => self.restore_settings(manifest, false).await,
             None => Ok(()),
@@ -128,7 +135,10 @@ impl Backups {
             regions.extend(self.merge_backup_file(&site, &file, &mut users).await?);
         }
         self.hand_off_restored(regions).await;
-        self.restore_users(&users, false).await
+        if restore.includes(BackupPart::Users) {
+            self.restore_users(&users, false).await?;
+        }
+        Ok(())
     }
 
     /// Restores the ACL users read from a backup's files, stores them, and sends them to the other nodes.

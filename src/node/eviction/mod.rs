@@ -6,9 +6,13 @@
 //!
 //! Only a key's coordinator has its access statistics, but the node that is over its limit may be another owner. Each coordinator
 //! therefore evicts a share of that node's excess, in proportion to how much of that node's data it coordinates. The loop runs
-//! only if an eviction policy or `max-data` is set, and evicts nothing while any member's version does not support eviction.
+//! only if an eviction policy or a limit is set.
+//!
+//! Each limit has an [`Evictor`] with its own loop and write credit: one for all data of a node, and one for each database in
+//! `database-max-data`. So a full database holds up no other.
 
 mod disk_bound;
+mod evictors;
 mod refusal;
 mod turns;
 
@@ -19,16 +23,21 @@ use parking_lot::Mutex;
 
 use self::disk_bound::DiskDataLimit;
 pub use self::disk_bound::DiskMeasurement;
+pub use self::evictors::{DatabaseUsage, Evictors};
 use super::shared::NodeCore;
 use redynamo_base::eviction::EvictionRules;
 use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_cluster::QUOTAS;
 use redynamo_executor::write_credit::WriteCredit;
 use redynamo_peer::DataUsageReport;
 use redynamo_replica::RegionSize;
 
-/// Measures this node's data, and runs the eviction loop.
+/// Measures the data that one limit applies to, and runs its eviction loop.
 pub struct Evictor {
     core: Arc<NodeCore>,
+    /// The database whose limit this is; `None` for the node's.
+    db: Option<Db>,
+    credit: Arc<WriteCredit>,
     state: Mutex<EvictorState>,
     /// The last known size of each region, used when a region is locked during a measurement.
     sizes: Mutex<BTreeMap<Region, RegionSize>>,
@@ -49,27 +58,30 @@ struct EvictorState {
 }
 
 impl Evictor {
-    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<Evictor> {
+    fn new(core: &Arc<NodeCore>, db: Option<Db>) -> Arc<Evictor> {
+        let credits = core.executor.write_credits();
+        let credit = db.map_or(credits.of_node(), |db| credits.open_for_database(db));
         Arc::new(Evictor {
             core: core.clone(),
+            db,
+            credit: credit.clone(),
             state: Mutex::default(),
             sizes: Mutex::default(),
             reports: Mutex::default(),
         })
     }
 
-    fn client_write_credit(&self) -> &WriteCredit {
-        self.core.executor.write_credit()
+    pub fn client_write_credit(&self) -> &WriteCredit {
+        &self.credit
     }
 
-    pub fn configure(self: &Arc<Self>, rules: EvictionRules) {
+    fn configure(self: &Arc<Self>, rules: EvictionRules) {
         let mut state = self.state.lock();
-        if std::mem::replace(&mut state.rules, rules) != rules {
-            let stats = self.core.replica().access_stats();
-            stats.configure(&rules, self.core.env.now_ms());
+        if state.rules != rules {
             self.reports.lock().clear();
             state.is_exhausted = false;
-            state.disk_bound = state.disk_bound.filter(|_| rules.policy.is_some());
+            state.disk_bound = state.disk_bound.filter(|_| rules.evicts());
+            state.rules = rules;
             self.reset_credit_and_start_eviction(&mut state);
         }
     }
@@ -80,8 +92,7 @@ impl Evictor {
     }
 
     /// Records a measurement of the disk. Nothing is evicted before the first.
-    #[inline]
-    pub fn record_disk_measurement(self: &Arc<Self>, disk: DiskMeasurement) {
+    fn record_disk_measurement(self: &Arc<Self>, disk: DiskMeasurement) {
         let mut state = self.state.lock();
         if state.disk.replace(disk).is_none() {
             self.reset_credit_and_start_eviction(&mut state);
@@ -96,13 +107,18 @@ impl Evictor {
         }
     }
 
+    /// Returns whether the limit applies. That of a database does not while some member's version lacks such limits.
+    fn is_in_force(&self) -> bool {
+        self.db.is_none() || self.core.view().all_support(QUOTAS)
+    }
+
     /// Returns this node's data size and limits.
     pub fn data_usage_report(&self) -> DataUsageReport {
         self.build_data_usage_report(&self.owned_region_sizes(), self.core.me)
     }
 
     /// Returns this node's data size and limits for a peer. An urgent request also wakes the eviction loop.
-    pub(super) fn data_usage_report_for_peer(
+    pub(crate) fn data_usage_report_for_peer(
         &self,
         peer: NodeId,
         is_urgent: bool,
@@ -120,7 +136,8 @@ impl Evictor {
         let (replica, view) = (self.core.replica(), self.core.view());
         let owned = replica
             .regions()
-            .filter(|it| it.db != Db::OWN && view.owns_region(*it));
+            .filter(|it| self.db.map_or(it.db != Db::OWN, |db| it.db == db))
+            .filter(|it| view.owns_region(*it));
         // A script may hold the locks of many regions. After one lock wait times out, use the last known size of each locked
         // region instead of waiting again.
         let (mut measured, mut waits) = (Vec::new(), true);
@@ -147,15 +164,22 @@ impl Evictor {
         let theirs = sizes
             .iter()
             .filter(|(region, _)| view.coordinator(region.partition) == Some(recipient));
-        let EvictorState { rules, disk, .. } = *state;
+        let (rules, disk) = (&state.rules, state.disk);
         DataUsageReport {
             data: total_region_bytes(sizes),
             yours: total_region_bytes(theirs),
             max_data: disk.and_then(|disk| rules.max_data?.on_disk(disk.size)),
             disk_bound: state.disk_bound.map(|bound| bound.bytes),
-            disk_space: rules.policy.and(disk).and_then(|it| it.writable_bytes()),
-            is_exhausted: state.is_exhausted || rules.policy.is_none(),
+            disk_space: self.watched_disk(&state).and_then(|it| it.writable_bytes()),
+            is_exhausted: state.is_exhausted || !rules.evicts(),
         }
+    }
+
+    /// Returns the disk, if this evictor keeps it from filling.
+    fn watched_disk(&self, state: &EvictorState) -> Option<DiskMeasurement> {
+        state
+            .disk
+            .filter(|_| self.db.is_none() && state.rules.evicts())
     }
 }
 

@@ -76,7 +76,10 @@ impl Evictor {
         if node == self.core.me {
             return Some(self.coordinated_bytes_by_owner());
         }
-        let request = Request::Cluster(ClusterRequest::Coordinated);
+        let request = Request::Cluster(match self.db {
+            None => ClusterRequest::Coordinated,
+            Some(db) => ClusterRequest::DatabaseCoordinated { db },
+        });
         match self.core.call_peer(node, request).await? {
             Response::Coordinated(owned) => Some(owned),
             _ => None,

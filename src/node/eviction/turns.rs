@@ -55,26 +55,27 @@ pub(super) async fn run_eviction_loop(evictor: Arc<Evictor>) {
     };
     let mut failures = 0u32;
     while let Some(rules) = current_rules_or_mark_stopped(&evictor) {
+        if !evictor.is_in_force() {
+            evictor.credit.grant(u64::MAX, false);
+            sleep(INTERRUPTIBLE_IDLE_PAUSE).await;
+            continue;
+        }
         refresh_peer_data_usage(&evictor).await;
-        let plan = move || (turns.plan_evictions(&rules), turns);
-        let Some((victims, same)) = blocking(env, plan).await else {
+        let plan = move || (turns.plan_evictions(&rules), turns, rules);
+        let Some((victims, same, rules)) = blocking(env, plan).await else {
             return;
         };
         turns = same;
         if !victims.is_empty() && evictor.state.lock().rules == rules {
-            let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
             let insists = failures >= MAX_EMPTY_ITERATIONS;
-            if executor
-                .try_evict_keys(&victims, is_volatile, insists)
-                .await
-            {
+            if executor.try_evict_keys(&victims, insists).await {
                 failures = 0;
                 continue;
             }
             failures = failures.saturating_add(1);
         }
         sleep(MIN_IDLE_PAUSE * failures.clamp(1, 50)).await;
-        let woken = executor.write_credit().eviction_task_notifier().notified();
+        let woken = evictor.credit.eviction_task_notifier().notified();
         let _ = timeout(INTERRUPTIBLE_IDLE_PAUSE, woken).await;
     }
 }
@@ -85,15 +86,17 @@ fn current_rules_or_mark_stopped(evictor: &Evictor) -> Option<EvictionRules> {
     if !state.is_running {
         evictor.client_write_credit().reset(false);
     }
-    state.is_running.then_some(state.rules)
+    state.is_running.then(|| state.rules.clone())
 }
 
 /// Refreshes the size reports of all live peers. A late response is used in a later iteration.
 pub(super) async fn refresh_peer_data_usage(evictor: &Arc<Evictor>) {
     let (env, executor) = (&evictor.core.env, &evictor.core.executor);
     let view = executor.view().load_full();
-    let request = Request::Cluster(ClusterRequest::Fill {
-        is_urgent: executor.write_credit().take_refill_requested_flag(),
+    let is_urgent = evictor.credit.take_refill_requested_flag();
+    let request = Request::Cluster(match evictor.db {
+        None => ClusterRequest::Fill { is_urgent },
+        Some(db) => ClusterRequest::DatabaseFill { db, is_urgent },
     });
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
@@ -127,14 +130,12 @@ impl EvictionLoop {
         let coordinators = view.coordinating_nodes();
         self.grant_write_credit(rules, &fills, &coordinators);
 
-        let keys = sizes.iter().map(|(_, size)| size.keys).sum();
-        let stats_bytes = self.evictor.state.lock().stats_bytes;
-        core.replica().access_stats().age_and_grow_usage_table(
-            now,
-            rules.decay_minutes,
-            keys,
-            stats_bytes,
-        );
+        if self.evictor.db.is_none() {
+            let keys = Vec::from_iter(sizes.iter().map(|(region, size)| (region.db, size.keys)));
+            let stats_bytes = self.evictor.state.lock().stats_bytes;
+            let stats = core.replica().access_stats();
+            stats.age_and_grow_usage_tables(now, rules.decay_minutes, &keys, stats_bytes);
+        }
 
         fills.retain(|fill| fill.bytes_to_evict().is_some());
         fills.sort_indirect_by_key(NodeDataUsage::bytes_to_evict);
@@ -151,7 +152,7 @@ impl EvictionLoop {
 
     fn update_disk_data_limit(&self, data_bytes: u64) {
         let (mut state, now) = (self.evictor.state.lock(), self.evictor.core.env.uptime_ms());
-        let (former, disk) = (state.disk_bound, state.rules.policy.and(state.disk));
+        let (former, disk) = (state.disk_bound, self.evictor.watched_disk(&state));
         state.disk_bound =
             disk.and_then(|disk| DiskDataLimit::recompute(former, &disk, data_bytes, now));
         if let (None, Some(bound)) = (former, state.disk_bound) {

@@ -57,10 +57,21 @@ pub(super) fn answer_cluster_request(
             node.gossip.ms_since_last_reply(about, incarnation),
         )),
         ClusterRequest::Fill { is_urgent } => respond_now(Response::Fill(
-            node.evictor.data_usage_report_for_peer(from, is_urgent),
+            node.evictors
+                .of_node()
+                .data_usage_report_for_peer(from, is_urgent),
         )),
         ClusterRequest::Coordinated => respond_now(Response::Coordinated(
-            node.evictor.coordinated_bytes_by_owner(),
+            node.evictors.of_node().coordinated_bytes_by_owner(),
+        )),
+        ClusterRequest::DatabaseFill { db, is_urgent } => {
+            let evictor = node.evictors.of_database(db);
+            respond_now(Response::Fill(
+                evictor.data_usage_report_for_peer(from, is_urgent),
+            ))
+        }
+        ClusterRequest::DatabaseCoordinated { db } => respond_now(Response::Coordinated(
+            node.evictors.of_database(db).coordinated_bytes_by_owner(),
         )),
         ClusterRequest::Describe => respond_now(node.status_report().into()),
     }

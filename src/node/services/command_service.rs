@@ -2,21 +2,20 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::FutureExt;
-use tokio::time::Instant;
 
+use super::forwarded;
 use crate::Node;
-use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::id::{NodeId, Region};
 use redynamo_base::kind::Kind;
-use redynamo_commands::core::outcome::Obstacle;
-use redynamo_commands::{CommandError, Spec};
-use redynamo_executor::{Executor, internal_command};
 use redynamo_peer::response::{failure_response, refuse, respond_now};
-use redynamo_peer::{CommandRequest, PeerRefusal, PendingResponse, Response};
-use redynamo_replication::shared::task::StepState;
-use redynamo_replication::shared::trace::{Trace, attach_events, await_result_and_trace_events};
-use redynamo_replication::{CommandResult, StartedCommand, Task};
+use redynamo_peer::{
+    CommandRequest, ForwardedCommand, PeerRefusal, PendingResponse, ReplyEncoding, Response,
+};
+use redynamo_replication::shared::hooks::{BlockedClients, ReadyKeys};
+use redynamo_replication::{CommandResult, StartedCommand};
+use redynamo_resp::Reply;
+use redynamo_ring::Token;
 
 pub(super) fn answer_command_request(
     node: &Arc<Node>,
@@ -24,7 +23,9 @@ pub(super) fn answer_command_request(
     request: CommandRequest,
 ) -> PendingResponse {
     match request {
-        CommandRequest::Execute { until_ms, .. } | CommandRequest::Clear { until_ms, .. }
+        CommandRequest::Execute { until_ms, .. }
+        | CommandRequest::Batch { until_ms, .. }
+        | CommandRequest::Clear { until_ms, .. }
             if is_past_deadline(node, until_ms) =>
         {
             refuse(PeerRefusal::TooLate)
@@ -36,21 +37,19 @@ pub(super) fn answer_command_request(
             args,
             until_ms,
             step,
+            turn,
         } => {
-            let answer = match find_command(node, db, &args) {
-                Some(spec) => {
-                    let task = Task {
-                        hops: hops.max(1),
-                        step: StepState::from_options(step),
-                        until_ms,
-                        ..Task::new(spec, args.into_iter().collect(), db, quorum)
-                    };
-                    execute_forwarded(node, from, task)
-                }
-                None => refuse(PeerRefusal::UnknownCommand),
+            let command = ForwardedCommand {
+                db,
+                quorum,
+                step,
+                encoding: ReplyEncoding::None,
+                args: args.into(),
             };
-            let publisher = node.executor.publisher();
-            node.track_response_for_shutdown(publisher.respond_after_monitor_lines(from, answer))
+            forwarded::answer_one(node, from, command, (hops, until_ms), turn)
+        }
+        CommandRequest::Batch { until_ms, commands } => {
+            forwarded::answer_batch(node, from, commands, until_ms)
         }
         CommandRequest::Scan {
             region,
@@ -72,6 +71,17 @@ pub(super) fn answer_command_request(
                     .local_key_counts(&regions, Some(from))
                     .await;
                 counts.map_or_else(failure_response, Response::Tally)
+            }
+            .boxed()
+        }
+        CommandRequest::DrawKeys { regions, count } => {
+            let executor = node.executor.clone();
+            async move {
+                let drawn = executor.scanner().draw_local_keys(&regions, count).await;
+                drawn.map_or_else(failure_response, |keys| Response::Keys {
+                    keys: Vec::from_iter(keys.into_iter().map(|it| (Token::of(&it).raw(), it))),
+                    next: None,
+                })
             }
             .boxed()
         }
@@ -102,10 +112,24 @@ pub(super) fn answer_command_request(
             .boxed()
         }
         CommandRequest::Await(awaited) => {
-            let queues = node.executor.waiters().queues();
+            let queues = node.executor.waiters().queues_for_new_client();
             let turn = queues.enqueue_waiter((from, awaited.waiter), awaited);
             let lost = || Response::Refused(PeerRefusal::PlaceLost);
             async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
+        }
+        CommandRequest::Wake { heads, blocking } => {
+            let executor = node.executor.clone();
+            let (waiters, done) = (
+                executor.waiters().clone(),
+                StartedCommand::Done(Reply::Nil.into()),
+            );
+            let serving =
+                waiters.delay_reply_for_blocked_clients(ReadyKeys::Heads(heads), blocking, done);
+            async move {
+                executor.await_finished(serving).await;
+                Response::Done
+            }
+            .boxed()
         }
         CommandRequest::Leave(waiter) => {
             let queues = node.executor.waiters().queues();
@@ -119,65 +143,6 @@ pub(super) fn answer_command_request(
 /// reported an unknown outcome to its client.
 fn is_past_deadline(node: &Node, deadline_ms: Option<u64>) -> bool {
     deadline_ms.is_some_and(|deadline_ms| deadline_ms < node.env.uptime_ms())
-}
-
-/// Looks up a forwarded command. Returns `None` if its name, arity or database is invalid on this node.
-fn find_command(node: &Node, db: Db, args: &[Bytes]) -> Option<&'static Spec> {
-    let name = args.first().map(|name| &name[..]).unwrap_or_default();
-    let found = internal_command(name).or_else(|| redynamo_commands::resolve(args).ok());
-    found.filter(|spec| {
-        spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < node.options.databases)
-    })
-}
-
-/// Runs a forwarded command as its coordinator.
-fn execute_forwarded(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
-    let executor = node.executor.clone();
-    if task.quorum.trace {
-        let trace = Trace::begin();
-        let (started, ()) = trace.start_command_in_trace(|| (executor.start(task), ()));
-        return async move {
-            let (finished, steps) = await_result_and_trace_events(&executor, &trace, started).await;
-            let reply = attach_events(finished.reply, steps);
-            CommandResult { reply, ..finished }.into_response()
-        }
-        .boxed();
-    }
-    match executor.start(task) {
-        StartedCommand::Done(finished) => {
-            respond_now(build_command_response(&executor, from, finished))
-        }
-        StartedCommand::Committed(finished, ticket) => async move {
-            let finished = executor.await_commit(finished, ticket).await;
-            executor.long_replies().build_response(from, finished)
-        }
-        .boxed(),
-        StartedCommand::Later(later) => {
-            let began = Instant::now();
-            async move {
-                let finished = later.await;
-                executor.record_latency(began.elapsed(), &finished.reply);
-                build_command_response(&executor, from, finished)
-            }
-            .boxed()
-        }
-    }
-}
-
-/// Builds the response to a forwarded command. If this node lacks replicas and cannot even call the sender, its own links are at
-/// fault. It is about to be replaced as coordinator, so it lets the sender try again.
-fn build_command_response(
-    executor: &Executor,
-    from: NodeId,
-    mut finished: CommandResult,
-) -> Response {
-    if finished.lacked_replicas() {
-        let view = executor.view().load();
-        if view.has_demotions() && view.is_member(from) && !view.is_live(from) {
-            finished = CommandError::from(Obstacle::TooLate).into();
-        }
-    }
-    executor.long_replies().build_response(from, finished)
 }
 
 fn answer_scan(

@@ -15,6 +15,7 @@ mod cluster_service;
 mod command_service;
 mod delta_service;
 mod fetch_service;
+mod forwarded;
 pub(super) mod intents;
 mod large_service;
 mod rows;
@@ -58,7 +59,9 @@ impl Node {
             request,
             Request::Command(
                 CommandRequest::Execute { .. }
+                    | CommandRequest::Batch { .. }
                     | CommandRequest::Tally(_)
+                    | CommandRequest::DrawKeys { .. }
                     | CommandRequest::Search(..)
                     | CommandRequest::Clear { .. }
             ) | Request::Sync(SyncRequest::Roots(_))
@@ -142,9 +145,11 @@ fn answer_removed_node(node: &Node, request: &Request) -> Option<Response> {
         }
         Request::Command(
             CommandRequest::Execute { .. }
+            | CommandRequest::Batch { .. }
             | CommandRequest::Scan { .. }
             | CommandRequest::ScanRegions { .. }
             | CommandRequest::Tally(_)
+            | CommandRequest::DrawKeys { .. }
             | CommandRequest::Search(..)
             | CommandRequest::Clear { .. },
         ) => None,
@@ -212,7 +217,9 @@ fn needs_locked_region(request: &Request, locked: Region) -> bool {
     match request {
         Request::Sync(SyncRequest::Roots(partitions)) => partitions.contains(&locked.partition),
         Request::Command(
-            CommandRequest::Tally(regions) | CommandRequest::Clear { regions, .. },
+            CommandRequest::Tally(regions)
+            | CommandRequest::DrawKeys { regions, .. }
+            | CommandRequest::Clear { regions, .. },
         ) => regions.contains(&locked),
         request => request.region() == Some(locked),
     }

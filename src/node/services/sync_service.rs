@@ -22,6 +22,7 @@ pub(super) fn answer_sync_request(
         SyncRequest::Row { region, .. }
         | SyncRequest::Snapshot(region)
         | SyncRequest::Compare { region, .. }
+        | SyncRequest::DeletedCounters { region, .. }
         | SyncRequest::Held { region, .. }
             if !node.replica().is_valid_region(region) =>
         {
@@ -69,6 +70,19 @@ pub(super) fn answer_sync_request(
         }
         SyncRequest::Incarnation(region) => {
             respond_now(Response::Number(anti_entropy().region_incarnation(region)))
+        }
+        SyncRequest::DeletedCounters { region, counters } => {
+            let node = node.clone();
+            async move {
+                let collector = node.executor.tombstone_collector();
+                let answers = collector.check_counters_are_gone(region, counters).await;
+                answers.map_or_else(failure_response, Response::Agreed)
+            }
+            .boxed()
+        }
+        SyncRequest::LostCopies => {
+            let are_lost = node.replica().identity().knows_of_lost_copies();
+            respond_now(Response::Number(are_lost.into()))
         }
         SyncRequest::Pull(region) => node
             .handoff

@@ -1,7 +1,7 @@
 //! Requests about the members of the cluster and their state.
 
 use crate::codec::{Trailing, messages};
-use redynamo_base::id::{NodeId, Partition, Term};
+use redynamo_base::id::{Db, NodeId, Partition, Term};
 use redynamo_cluster::{Health, HealthAssessment, Membership, MembershipDigest, PingReport};
 
 messages! {
@@ -39,5 +39,14 @@ messages! {
         },
         /// Requests the size of the data that the receiver coordinates, before a write is refused for lack of space.
         93 => Coordinated,
+        /// Like `Fill`, for the limit of one database.
+        130 => DatabaseFill {
+            db: Db,
+            is_urgent: bool,
+        },
+        /// Like `Coordinated`, for one database.
+        131 => DatabaseCoordinated {
+            db: Db,
+        },
     }
 }

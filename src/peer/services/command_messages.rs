@@ -2,13 +2,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::codec::{Codec, Compact, codec, messages, put_all, read_if};
+use crate::codec::{Codec, Compact, FieldFormat, Trailing, codec, messages, put_all, read_if};
 use crate::parts::read_kind;
-use crate::{AwaitedKeys, StepOptions};
+use crate::{AwaitedKeys, ForwardedCommand, StepOptions};
 use redynamo_base::codec::{Decoded, Reader};
 use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::kind::Kind;
-use redynamo_base::wire::wire;
+use redynamo_base::wire::{Wire, wire};
 use redynamo_commands::core::session::Quorum;
 
 messages! {
@@ -33,18 +33,30 @@ messages! {
         },
         /// Requests the total key counts of these regions.
         12 => Tally(regions: Vec<Region>),
+        /// Requests up to `count` random keys of these regions.
+        120 => DrawKeys { regions: Vec<Region>, count: u32 },
         /// Registers a blocked client with the coordinator of its keys. The response arrives when the client can be served, and
-        /// holds the index of the key.
+        /// says how it is to retry.
         34 => Await(awaited: AwaitedKeys),
         /// Unregisters the blocked client with this id.
         35 => Leave(waiter: u64),
+        /// Wakes the clients that are blocked on the keys with these head rows, and responds when they are served. `blocking` is
+        /// set if a blocking command has written the keys.
+        121 => Wake { heads: Vec<Bytes>, blocking: bool },
         /// Queries a search index at `coordinator`, to which the receiver passes it on if need be.
         96 => Search(coordinator: NodeId as Compact, query: ShardQuery as Compact),
         /// Asks the receiver to read the definitions of the search indexes.
         97 => ReadIndexes,
+        /// Forwards the commands of different clients, which may run in any order. The response is
+        /// [`Replies`](crate::Response::Replies).
+        122 => Batch {
+            /// The deadline for starting a command, in milliseconds of the receiver's uptime.
+            until_ms: Option<u64>,
+            commands: Vec<ForwardedCommand>,
+        },
     }
     irregular(put_with_deadline, read_with_deadline) {
-        /// Forwards a client's command to its coordinator.
+        /// Forwards a command that cannot travel in a batch, or that is sent again.
         3 | 43 | 62 | 63 => Execute {
             /// How many times the command has been forwarded, including this time.
             hops: u8,
@@ -58,6 +70,8 @@ messages! {
             until_ms: Option<u64>,
             /// Options for running the command as a step.
             step: StepOptions,
+            /// The id of the blocked client in whose turn the command is to start.
+            turn: Option<u64>,
         },
         /// Asks the coordinator of these regions to delete all their keys.
         13 | 44 => Clear {
@@ -75,9 +89,25 @@ pub struct ShardQuery {
     /// In ascending order.
     pub partitions: Vec<Partition>,
     pub work: ShardTask,
+    /// The documents that the asking script or transaction has written, but not yet committed. Usually empty, and then not sent.
+    pub own_writes: Bytes,
 }
 
-wire!(struct ShardQuery { definition, partitions, work });
+wire!(
+    ShardQuery,
+    |it, out| {
+        it.definition.encode(out);
+        it.partitions.encode(out);
+        it.work.encode(out);
+        out.put_slice(&it.own_writes);
+    },
+    |reader| ShardQuery {
+        definition: Wire::decode(reader)?,
+        partitions: Wire::decode(reader)?,
+        work: Wire::decode(reader)?,
+        own_writes: reader.rest(),
+    }
+);
 
 messages! {
     #[derive(Debug, Clone)]
@@ -88,6 +118,8 @@ messages! {
         4 => Tags { field: Bytes },
         /// Lists the keys of all documents.
         5 => Keys,
+        /// Like `Aggregate`, without the values of the results.
+        6 => Matches { args: Vec<Bytes> },
     }
 }
 
@@ -120,6 +152,7 @@ fn read_with_deadline(number: u8, reader: &mut Reader) -> Decoded<CommandRequest
             db: Codec::read(reader)?,
             quorum: Codec::read(reader)?,
             args: Codec::read(reader)?,
+            turn: Trailing::read(reader)?,
         },
     })
 }
@@ -137,6 +170,7 @@ pub(crate) fn put_execute(
         args,
         until_ms,
         step,
+        turn,
     } = request
     else {
         return;
@@ -152,4 +186,5 @@ pub(crate) fn put_execute(
     out.put_u8(db.0);
     quorum.put(out);
     put_all(out, args, put_argument);
+    Trailing::put(turn, out);
 }

@@ -32,7 +32,7 @@ pub(super) use self::delta_messages::APPLY;
 pub use self::delta_messages::DeltaRequest;
 pub use self::fetch_messages::FetchRequest;
 pub use self::large_messages::LargeRequest;
-pub use self::server_messages::CountUpdate;
+pub use self::server_messages::{CountUpdate, LeaseTerms};
 pub use self::server_messages::{InspectRequest, ServerRequest, Topic};
 pub use self::step_messages::{Action, Found, PartState, StepRequest, StepResponse};
 pub use self::step_messages::{Attempt, Gathered, LockWait, Query, StepOptions};
@@ -153,6 +153,7 @@ mod tests {
                 let mut wire = BytesMut::new();
                 Request::Command(CommandRequest::Execute {
                     step: StepOptions::default(),
+                    turn: None,
                     hops: 2,
                     db: Db(3),
                     quorum,

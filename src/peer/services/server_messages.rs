@@ -1,9 +1,9 @@
-//! Requests that share settings, subscribers, monitors and pauses between nodes, so that clients see one Redis server.
+//! Requests that share settings, clients, subscribers, monitors and pauses between nodes, so that clients see one Redis server.
 
 use bytes::Bytes;
 
 use crate::codec::messages;
-use redynamo_base::id::Region;
+use redynamo_base::id::{Db, Region};
 use redynamo_base::wire::wire;
 use redynamo_config::SettingRecord;
 
@@ -18,7 +18,7 @@ messages! {
             /// The digest of all the sender's settings.
             digest: u128,
         },
-        /// Updates the sender's subscriber counts. The response is 1, or 0 if an earlier update is missing.
+        /// Updates the sender's subscriber counts, to or from 0.4.0. The response is 1, or 0 if an earlier update is missing.
         2 => Subscribers {
             update: CountUpdate,
         },
@@ -37,6 +37,19 @@ messages! {
         6 => Unpause,
         7 => Inspect {
             request: InspectRequest,
+        },
+        /// Updates the sender's subscriber counts, and may renew the receiver's lease on them. The response is that of `Subscribers`.
+        8 => LeasedSubscribers {
+            update: CountUpdate,
+            terms: LeaseTerms,
+        },
+        /// Runs `CLIENT LIST`, `KILL` or `UNBLOCK` on the receiver's clients. The response is a reply.
+        9 => Clients {
+            args: Vec<Bytes>,
+        },
+        /// Tells, for each user with a rate, its commands per second at the sender; `u64::MAX` if they have had to wait.
+        10 => Demands {
+            demands: Vec<(Bytes, u64)>,
         },
     }
 }
@@ -62,6 +75,14 @@ messages! {
         4 => Writers {
             names: Vec<(u64, Bytes)>,
         },
+        /// Requests what each database and user uses at the receiver.
+        20 => Usage,
+        /// Requests the largest keys and prefixes in a sample of the keys that the receiver coordinates.
+        21 => Largest {
+            db: Db,
+            prefix: Bytes,
+            samples: u64,
+        },
     }
 }
 
@@ -73,7 +94,7 @@ messages! {
         1 => Commands,
         /// A channel or shard channel.
         2 => Channel {
-            /// The hash of the channel's name and kind. A collision affects subscriber counts, but not delivery.
+            /// The hash of the channel's name and kind. A collision affects subscriber counts, but loses no message.
             hash: u64,
         },
         /// All channels that match a pattern. This variant must be declared last, so that one range scan over sorted topics finds
@@ -96,3 +117,14 @@ pub struct CountUpdate {
 }
 
 wire!(struct CountUpdate { series, number, counts });
+
+/// How far the receiver of a [`CountUpdate`] may rely on its copy of the counts.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaseTerms {
+    /// Whether the update leaves no change unsent.
+    pub is_complete: bool,
+    /// Whether the update grants a lease, which counts from the arrival of the update before it.
+    pub renews: bool,
+}
+
+wire!(struct LeaseTerms { is_complete, renews });

@@ -7,10 +7,12 @@ use bytes::Bytes;
 use crate::codec::messages;
 use redynamo_base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use redynamo_base::wire::wire;
+use redynamo_causality::Clock;
 use redynamo_causality::{Cell, Dot};
 use redynamo_commands::core::outcome::CommandOutcome;
 use redynamo_commands::core::session::Quorum;
 use redynamo_model::intent::{DotSource, Fence, Intent, IntentPart, KeyId};
+use redynamo_replica::AppliedWrites;
 use redynamo_replica::RegionWatches;
 use redynamo_resp::Reply;
 
@@ -79,6 +81,10 @@ messages! {
         19 => ReadUnlocked { db: Db, args: Vec<Bytes> },
         /// To a coordinator: answer these queries if their keys are not locked.
         20 => QueryUnlocked { queries: Vec<Query> },
+        /// To an owner: which writes of these regions has it applied in full?
+        22 => Applied { regions: Vec<Region> },
+        /// To an owner that is catching up: send the steps that it has lately applied, and that these clocks lack.
+        23 => RecentSteps { clocks: Vec<(Region, Clock)> },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
     }
@@ -179,6 +185,8 @@ messages! {
         9 => Contended { key: KeyId, runner: NodeId },
         /// The digest of a key's elements when a query was answered without a lock.
         10 => Digest { head: Bytes, digest: u128 },
+        /// An undecided step may yet add to the counters that were read.
+        11 => UndecidedSteps,
     }
 }
 
@@ -247,6 +255,10 @@ messages! {
         14 => Unchanged { replies: Vec<Reply>, micros: u64 },
         /// Like `Unchanged`, for queries.
         15 => UnchangedRows { found: Vec<Found>, micros: u64 },
+        /// The applied writes of each requested region, in order.
+        17 => Applied { regions: Vec<AppliedWrites> },
+        /// The intents of committed steps.
+        18 => RecentSteps { intents: Vec<Intent> },
         /// The step ends with this error.
         9 => Failed { outcome: CommandOutcome, reply: Reply },
     }

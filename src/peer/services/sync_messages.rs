@@ -9,7 +9,7 @@ use crate::codec::{codec, messages};
 use crate::key_ranges::{put_key_ranges, read_key_ranges};
 use redynamo_base::id::{Partition, Region};
 use redynamo_causality::{Clock, Dot};
-use redynamo_replica::RangeHashes;
+use redynamo_replica::{DeletedCounter, RangeHashes};
 
 messages! {
     #[derive(Debug, Clone)]
@@ -56,6 +56,13 @@ messages! {
         10 => Incarnation(region: Region),
         /// Asks an owner to pull a region from the sender, for example before the sender drops its copy.
         17 => Pull(region: Region),
+        /// Asks for each deleted counter whether the receiver can do without its tombstones.
+        98 => DeletedCounters {
+            region: Region,
+            counters: Vec<DeletedCounter>,
+        },
+        /// Asks whether the receiver knows of copies that were lost since the cluster was last whole. The response is 0 if not.
+        99 => LostCopies,
     }
 }
 

@@ -5,7 +5,7 @@
 //! in a local row for each purged element, until all owners have the tombstone and the replica has all their writes. It then
 //! knows which shares were incremented, and writes counter tombstones only for those.
 //!
-//! Nothing is saved for a collection in which no other actor has incremented a counter.
+//! Nothing is saved for a collection in which no other actor has incremented a counter, or that only steps wrote and deleted.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use redynamo_base::id::Region;
 use redynamo_base::kind::RowTag;
 use redynamo_causality::counter::{cancelled_by_replacing, cancelled_by_versions};
 use redynamo_causality::{Cell, Dot, KeySummary, KindSummary, Payload, Version};
-use redynamo_model::draft::eager_counter_delete_max_rows;
+use redynamo_model::draft::{eager_counter_delete_max_rows, range_deletion_has_final_total};
 use redynamo_model::{Delta, Draft, Fault, RowKey, RowSource, TouchedRow};
 use redynamo_storage::Space;
 
@@ -132,6 +132,7 @@ impl RowWriter<'_> {
                 .filter(|version| hidden.contains(version.dot));
             let mut seen = cancelled_by_replacing(hides.clone());
             seen.retain(|share| !is_own(share) || share.counter <= state.forgot);
+            seen.retain(|share| !range_deletion_has_final_total(after, &stored, share));
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = counter_totals_row_key(head, *tag, row);
                 let saved = self

@@ -2,12 +2,13 @@
 //! stored nor replicated.
 //!
 //! A small hash table holds the last access time, in seconds, of recently used keys; a colliding key overwrites the entry. Under
-//! an LRU or LFU policy, a [`UsageTable`] also covers all keys. Other policies omit it, because it outgrows the CPU caches.
+//! an LRU or LFU policy, a [`UsageTable`] also covers all keys of the databases with that policy. Other policies omit it, because it
+//! outgrows the CPU caches.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwapOption, Guard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::usage_table::{INITIAL_COUNT, UsageTable, lfu_decay_steps};
@@ -22,11 +23,16 @@ const HASH_TAG_MASK: u64 = u64::MAX << 40;
 /// Marks an entry whose access time was set by `RESTORE`.
 const BACKDATED: u64 = 1 << 32;
 
+/// The orders of eviction that need a [`UsageTable`].
+const TABLES: [EvictionOrder; 2] = [EvictionOrder::Lru, EvictionOrder::Lfu];
+
 pub struct AccessStats {
     recent: Box<[AtomicU64]>,
-    all: ArcSwapOption<UsageTable>,
-    /// Whether LRU or LFU statistics are kept for all keys. Every command checks this, and a flag is cheaper to read than `all`.
-    covers_all: AtomicBool,
+    /// One for each of [`TABLES`] that some database uses.
+    tables: [ArcSwapOption<UsageTable>; TABLES.len()],
+    /// For each database, the position of its table; one past the end if it has none. Every command checks this, and it is cheaper
+    /// to read than `tables`.
+    table_places: [AtomicU8; 256],
     log_factor: AtomicU64,
     /// The time before which other processes or nodes may have served reads that are not recorded here.
     since_ms: AtomicU64,
@@ -36,8 +42,8 @@ impl Default for AccessStats {
     fn default() -> Self {
         AccessStats {
             recent: (0..RECENT_KEYS).map(|_| AtomicU64::new(0)).collect(),
-            all: ArcSwapOption::empty(),
-            covers_all: AtomicBool::new(false),
+            tables: Default::default(),
+            table_places: [const { AtomicU8::new(TABLES.len() as u8) }; 256],
             log_factor: AtomicU64::new(0),
             since_ms: AtomicU64::new(0),
         }
@@ -45,19 +51,31 @@ impl Default for AccessStats {
 }
 
 impl AccessStats {
-    /// Starts collecting the statistics that the eviction policy needs.
+    /// Starts collecting the statistics that the eviction policies need.
     pub fn configure(&self, rules: &EvictionRules, now_ms: u64) {
-        let counts = match rules.policy.map(|policy| policy.order) {
-            Some(EvictionOrder::Lfu) => Some(true),
-            Some(EvictionOrder::Lru) => Some(false),
-            _ => None,
-        };
-        if counts != self.all.load().as_ref().map(|all| all.counts) {
-            self.all
-                .store(counts.map(|counts| Arc::new(UsageTable::new(counts, now_ms))));
+        let order_of = |db| rules.policy_of(Db(db)).map(|policy| policy.order);
+        for (table, order) in self.tables.iter().zip(TABLES) {
+            let is_needed = (0..=u8::MAX).any(|db| order_of(db) == Some(order));
+            if is_needed != table.load().is_some() {
+                let new = || Arc::new(UsageTable::new(order == EvictionOrder::Lfu, now_ms));
+                table.store(is_needed.then(new));
+            }
         }
-        self.covers_all.store(counts.is_some(), Relaxed);
+        for (db, place) in (0..=u8::MAX).zip(&self.table_places) {
+            let at = TABLES.iter().position(|it| order_of(db) == Some(*it));
+            place.store(at.unwrap_or(TABLES.len()) as u8, Relaxed);
+        }
         self.log_factor.store(rules.log_factor, Relaxed);
+    }
+
+    #[inline]
+    fn table_place(&self, db: Db) -> usize {
+        self.table_places[usize::from(db.0)].load(Relaxed).into()
+    }
+
+    fn table_of(&self, db: Db) -> Guard<Option<Arc<UsageTable>>> {
+        let table = self.tables.get(self.table_place(db));
+        table.map_or_else(Guard::default, ArcSwapOption::load)
     }
 
     /// Records that this node begins to serve keys whose earlier reads it does not know.
@@ -65,19 +83,25 @@ impl AccessStats {
         self.since_ms.store(now_ms, Relaxed);
     }
 
-    /// Ages the statistics, and grows the table to fit `key_count` keys within `max_bytes`. May be slow.
-    pub fn age_and_grow_usage_table(
+    /// Ages the statistics, and grows the tables to fit these numbers of keys within `max_bytes`. May be slow.
+    pub fn age_and_grow_usage_tables(
         &self,
         now_ms: u64,
         decay_minutes: u64,
-        key_count: u64,
+        key_counts: &[(Db, u64)],
         max_bytes: u64,
     ) {
-        let current = self.all.load_full();
-        if let Some(all) = &current {
+        let in_use = self.tables.iter().filter(|it| it.load().is_some()).count();
+        for (place, table) in self.tables.iter().enumerate() {
+            let current = table.load_full();
+            let Some(all) = &current else { continue };
+            let own = key_counts
+                .iter()
+                .filter(|it| self.table_place(it.0) == place);
+            let keys = own.map(|(_, keys)| keys).sum();
             all.age_entries(now_ms, decay_minutes);
-            if let Some(grown) = all.grown_copy(key_count, max_bytes) {
-                self.all.compare_and_swap(&current, Some(Arc::new(grown)));
+            if let Some(grown) = all.grown_copy(keys, max_bytes / in_use.max(1) as u64) {
+                table.compare_and_swap(&current, Some(Arc::new(grown)));
             }
         }
     }
@@ -98,28 +122,28 @@ impl AccessStats {
         if recent.load(Relaxed) != new {
             recent.store(new, Relaxed);
         }
-        if self.covers_all.load(Relaxed) {
-            self.record_in_usage_table(hash, is_write);
+        if self.table_place(db) < TABLES.len() {
+            self.record_in_usage_table(db, hash, is_write);
         }
     }
 
     #[inline(never)]
-    fn record_in_usage_table(&self, hash: u64, is_write: bool) {
-        if let Some(all) = &*self.all.load() {
+    fn record_in_usage_table(&self, db: Db, hash: u64, is_write: bool) {
+        if let Some(all) = &*self.table_of(db) {
             all.record_access(hash, is_write, self.log_factor.load(Relaxed));
         }
     }
 
     /// Removes the statistics of an evicted key.
     pub fn forget(&self, db: Db, key: &[u8]) {
-        if let Some(all) = &*self.all.load() {
+        if let Some(all) = &*self.table_of(db) {
             all.forget(hash(db, key));
         }
     }
 
     /// Sets a key's access frequency under an LFU policy, and otherwise its last access time.
     pub(crate) fn set_usage(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
-        let (hash, all) = (hash(db, key), self.all.load());
+        let (hash, all) = (hash(db, key), self.table_of(db));
         let lfu = all.as_ref().filter(|all| all.counts);
         match (lfu, usage.frequency, usage.last_ms) {
             (Some(all), Some(count), _) => all.set(hash, count),
@@ -139,7 +163,7 @@ impl AccessStats {
         let recent = Some(held).filter(|it| *it != 0 && (it ^ hash) & HASH_TAG_MASK == 0);
         // Another key's entry may have replaced this key's, which was then no later than that one.
         let lost_until = match recent {
-            None if self.covers_all.load(Relaxed) => 0,
+            None if self.table_place(db) < TABLES.len() => 0,
             None if held & BACKDATED != 0 => now_ms,
             None => time_of(held),
             Some(_) => 0,
@@ -150,7 +174,7 @@ impl AccessStats {
             frequency: None,
             backdated: recent.is_some_and(|it| it & BACKDATED != 0),
         };
-        match &*self.all.load() {
+        match &*self.table_of(db) {
             Some(all) if all.counts => {
                 // A key last used before the LFU policy was set has no frequency counter. Estimate one as if the key had been
                 // used once, at that time.
@@ -220,7 +244,7 @@ mod tests {
                 },
                 0,
             );
-            stats.age_and_grow_usage_table(7_000, 1, 200_000, 1 << 20);
+            stats.age_and_grow_usage_tables(7_000, 1, &[(Db(0), 200_000)], 1 << 20);
             let keys = || (0..200_000u32).map(u32::to_be_bytes);
             keys().for_each(|key| stats.record_access(Db(0), &key, 7_000, false));
             let usages = keys().map(|key| stats.usage_of(Db(0), &key, 9_000));

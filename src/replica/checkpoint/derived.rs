@@ -11,6 +11,7 @@ use super::CheckpointState;
 use crate::data_size::DataSize;
 use crate::expiry_index::{ExpiryIndex, ExpirySum, head_deadline};
 use crate::region::{RegionState, key_count_changes, merkle_leaf_of};
+use crate::tombstone_index::TombstoneIndex;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
 use redynamo_causality::{Cell, Stamp};
 use redynamo_ring::partition::Partitions;
@@ -177,6 +178,7 @@ impl DerivedState {
         state.size = DataSize::from_array(self.size);
         state.expiry_index = ExpiryIndex::from_checkpoint(self.deadline_sum, self.earliest);
         (state.has_pages, state.blob_leaves) = (self.has_pages, self.blob_leaves);
+        state.tombstones = TombstoneIndex::awaiting_warm_up();
         state.checkpoint = checkpoint;
         self.latest
     }

@@ -37,6 +37,8 @@ use redynamo_model::delta::put_region;
 use redynamo_model::{Fault, RowKey};
 use redynamo_storage::{Change, CommitTicket, RowIterator, Space};
 
+/// Rises when the same rows give other counts or deadlines, so that a release does not continue those of another.
+const COUNTING_REVISION: u64 = 1;
 /// Regions per commit, so that clients' writes do not wait for a whole checkpoint.
 const REGIONS_PER_COMMIT: usize = 16;
 /// The number of rows that the cache warm-up reads each time it locks a region.
@@ -152,10 +154,10 @@ impl Checkpoints<'_> {
         Ok(true)
     }
 
-    /// Identifies the hash seed and partition count that a Merkle tree depends on.
+    /// Identifies what a checkpoint depends on: the hash seed, the partition count and the way of counting.
     fn merkle_config_hash(&self) -> u64 {
         let partitions = self.replica.partitions.count();
-        xxh3_64_with_seed(&partitions.to_be_bytes(), self.replica.hash_seed)
+        xxh3_64_with_seed(&partitions.to_be_bytes(), self.replica.hash_seed) ^ COUNTING_REVISION
     }
 
     /// Restores the regions that have a checkpoint, and returns their row ranges in ascending order.
@@ -220,8 +222,8 @@ impl Checkpoints<'_> {
         Ok(())
     }
 
-    /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the list of
-    /// range tombstones. Returns false when all regions are done. Blocks.
+    /// Loads the next keys of a region that was opened from its checkpoint into the row cache, the expiry index and the index of
+    /// tombstones. Returns false when all regions are done. Blocks.
     pub fn warm_cache_with_next_batch(&self) -> Result<bool, Fault> {
         let mut cold = self.progress.cold.lock();
         let Some((region, from)) = cold.last_mut() else {
@@ -271,8 +273,15 @@ impl Checkpoints<'_> {
                 })?;
         }
         let mut deadlines = BTreeMap::new();
-        for [row, raw] in heads {
-            let cell = Arc::new(copy_and_decode_cell(&raw)?);
+        // Decode first: a batch that fails is repeated, and must not count its tombstones twice.
+        let cells = heads
+            .iter()
+            .map(|[_, raw]| copy_and_decode_cell(raw).map(Arc::new));
+        let cells = cells.collect::<Result<Vec<_>, _>>()?;
+        for ([row, raw], cell) in heads.into_iter().zip(cells) {
+            if let Some(token) = RowKey::token_of(&row) {
+                state.tombstones.record_warmed_head(token, &cell);
+            }
             replica.row_cache.preload_head(&row, &cell, &raw);
             state.update_tombstone_cleanup_list(&row, &cell);
             if let Some(entry) = head_deadline(&cell).zip(RowKey::token_of(&row)) {
@@ -282,6 +291,8 @@ impl Checkpoints<'_> {
         state
             .expiry_index
             .load_exact_deadlines(deadlines, next.is_none());
+        let resumes_at = next.as_deref().and_then(RowKey::token_of);
+        state.tombstones.advance_warm_up(resumes_at);
         Ok(next)
     }
 
@@ -318,6 +329,7 @@ impl Checkpoints<'_> {
             state.add_to_key_counts(scanned.key_counts().to_array().map(u64::cast_signed));
             (state.tree, state.size, state.expiry_index) =
                 (scanned.tree, scanned.size, scanned.expiry_index);
+            state.tombstones = scanned.tombstones;
             state.checkpoint = CheckpointState::Absent;
         }
         Ok(bytes)

@@ -183,6 +183,29 @@ fn warm_up_after_a_restart_fills_the_row_cache_and_expiry_index() {
 }
 
 #[test]
+fn tombstones_are_counted_once_if_they_are_made_before_or_during_the_warm_up() {
+    let store = Arc::new(MemoryStore::new());
+    let delete = |replica: &Replica, key: u8| change(replica, |it| it.remove(&[key]).map(drop));
+    let replica = open(&store, 1);
+    for key in 0..30 {
+        change(&replica, |draft| {
+            assert_eq!(draft.increment(&[key], 1), Ok(1));
+            Ok(())
+        });
+    }
+    checkpoint(&replica);
+    let replica = open(&store, 2);
+    (0..10).for_each(|key| delete(&replica, key));
+    let replica = open(&store, 3);
+    assert!(replica.row_cache.is_warming_up());
+    for key in 10..30 {
+        delete(&replica, key);
+        replica.checkpoints().warm_cache_with_next_batch().unwrap();
+    }
+    assert_eq!(replica.reclaimer().tombstones().counters, 30);
+}
+
+#[test]
 fn a_checkpoint_with_another_hash_seed_is_ignored() {
     let replica = Replica::open(
         ten_keys(),

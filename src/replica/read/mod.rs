@@ -1,6 +1,7 @@
 //! Reads rows outside a command: single rows, scans, copies of regions and prefetching.
 
 pub(super) mod backup;
+mod draw;
 mod prefetch;
 mod sendable;
 pub(super) mod shown;

@@ -12,6 +12,7 @@ use crate::region::{RegionState, token_span, tokens_of_leaf};
 use redynamo_base::id::Region;
 use redynamo_base::kind::Kind;
 use redynamo_causality::{Cell, Clock};
+use redynamo_model::draft::Remnant;
 use redynamo_model::key_reader::kind_of_head;
 use redynamo_model::{Fault, RowKey, RowSource};
 use redynamo_ring::slot::Token;
@@ -114,6 +115,34 @@ impl RowReader<'_> {
         })
     }
 
+    /// Returns what a flush of the region must leave for concurrent writes. Blocks.
+    pub fn remnants_of_flush(&self, region: Region, now: u64) -> Result<Vec<Remnant>, Fault> {
+        self.committer.commit_pending();
+        let (mut remnants, mut with_counters) = (Vec::new(), Vec::new());
+        self.walk_heads(region, 0, u64::MAX, |_, key, cell| {
+            let head = RowKey::head(region.db, &key);
+            remnants.extend(Remnant::of(&head, cell, now));
+            let parts = cell.summary().into_iter().flat_map(|it| &it.parts);
+            with_counters.extend(
+                parts
+                    .filter(|it| it.shares > 0)
+                    .map(|it| (head.clone(), it.kind.tag())),
+            );
+            ControlFlow::Continue(())
+        })?;
+        for (head, tag) in with_counters {
+            let (from, to) = (
+                RowKey::element(&head, tag, b""),
+                RowKey::tag_upper_bound(&head, tag),
+            );
+            self.for_each_visible_row(region, (&from, &to), usize::MAX, |row, cell| {
+                remnants.extend(Remnant::of(row, &cell, now));
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(remnants)
+    }
+
     /// Returns all stored row keys of a region, including rows that a range tombstone hides.
     pub(crate) fn stored_row_keys(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
         // Commit queued writes first, because the scan reads the store directly and would miss them. This function is called
@@ -140,7 +169,7 @@ impl RowReader<'_> {
         self.walk_heads_with_state(region, None, from_token..to_token, each)
     }
 
-    fn walk_heads_with_state(
+    pub(super) fn walk_heads_with_state(
         &self,
         region: Region,
         locked_state: Option<&RegionState>,

@@ -1,8 +1,10 @@
 //! Reclaims space: finds expired keys, purges deleted rows, drops regions after handoff, and trims in-memory indexes.
 
 pub(super) mod forget;
+mod sample;
 pub(super) mod shedding;
 pub(super) mod sweep;
+pub(super) mod tombstones;
 pub(super) mod value_space;
 pub(super) mod victims;
 

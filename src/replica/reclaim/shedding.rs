@@ -21,7 +21,7 @@ use redynamo_ring::slot::Token;
 const CACHE_TO_EXPIRY_INDEX_RATIO: u64 = 8;
 /// The number of keys per region that one pass scans to find expired keys that were evicted from the expiry index.
 const SCANNED_KEYS_PER_PASS: usize = if cfg!(test) { 3 } else { 8_192 };
-/// Each region lists in memory the keys whose range tombstones await cleanup. The first number is how many entries are kept when
+/// Each region lists in memory the keys whose hidden rows await a purge. The first number is how many entries are kept when
 /// memory is short; the second is how many are later reloaded from the store at a time.
 const CLEANUP_KEYS_KEPT: usize = if cfg!(test) { 1 } else { 64 };
 const CLEANUP_KEYS_PER_RELOAD: usize = if cfg!(test) { 2 } else { 1_024 };
@@ -98,7 +98,7 @@ impl Reclaimer<'_> {
         Ok(due)
     }
 
-    /// Frees memory by shrinking each region's cache for rank lookups and its list of keys with range tombstones. Call it when
+    /// Frees memory by shrinking each region's cache for rank lookups and its list of keys to purge. Call it when
     /// the row cache cannot shrink further.
     pub fn shrink_region_caches(&self) {
         let try_lock = |region| self.regions.try_lock_existing(region);
@@ -112,9 +112,9 @@ impl Reclaimer<'_> {
         }
     }
 
-    /// Each region lists in memory the keys whose range tombstones await cleanup. Finds one region whose list was truncated to
+    /// Each region lists in memory the keys whose hidden rows await a purge. Finds one region whose list was truncated to
     /// save memory and is now empty, and refills the list from the store. Blocks on the disk.
-    pub fn reload_tombstone_cleanup_list(&self) -> Result<(), Fault> {
+    pub fn reload_purge_list(&self) -> Result<(), Fault> {
         let is_next = |region: &Region| {
             let state = self.regions.try_lock_existing(*region);
             state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))
@@ -125,7 +125,7 @@ impl Reclaimer<'_> {
         self.committer.commit_pending();
         let mut found: Vec<Bytes> = Vec::new();
         let walked = self.reader.walk_heads(region, 0, u64::MAX, |_, key, cell| {
-            if cell.needs_collection_cleanup() {
+            if cell.unpurged_deleted_dots().is_some() {
                 found.push(RowKey::head(region.db, &key));
             }
             break_if(found.len() >= CLEANUP_KEYS_PER_RELOAD)

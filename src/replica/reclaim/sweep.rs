@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::Reclaimer;
 use crate::cache::row_cache::copy_and_decode_cell;
+use crate::expiry_index::head_deadline;
 use crate::read::row_bounds;
 use crate::region::RegionState;
 use crate::{AcceptedWrites, view_of};
@@ -51,7 +52,11 @@ impl Reclaimer<'_> {
             self.reader
                 .walk_heads(region, token.raw(), token.raw() + 1, |_, key, cell| {
                     let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
-                    if kind_of_head(cell, now).is_none() && kind_of_head(cell, 0).is_some() {
+                    let has_ended = || {
+                        kind_of_head(cell, 0).is_some()
+                            || head_deadline(cell).is_some_and(|end| end < now)
+                    };
+                    if kind_of_head(cell, now).is_none() && has_ended() {
                         let fields = BTreeSet::new();
                         keys.push(ExpiredKey { key, fields });
                     } else if cell.summary().is_some_and(|it| it.parts.iter().any(is_due)) {
@@ -169,15 +174,15 @@ impl Reclaimer<'_> {
         Ok(())
     }
 
-    /// Returns the head rows of keys whose range tombstones still need cleaning up.
-    pub fn keys_needing_tombstone_cleanup(&self, region: Region) -> Vec<Bytes> {
+    /// Returns the head rows of keys whose range tombstones hide stored rows.
+    pub fn keys_to_purge(&self, region: Region) -> Vec<Bytes> {
         let Some(mut state) = self.regions.lock_existing(region) else {
             return Vec::new();
         };
         // Keys deleted by the region's range tombstone need no further cleanup.
         let left = |head: &&Bytes| {
             let cell = self.reader.locked_region_rows(&state).read_row(head);
-            cell.map_or(true, |cell| cell.needs_collection_cleanup())
+            cell.map_or(true, |cell| cell.unpurged_deleted_dots().is_some())
         };
         let ended = set_of(state.ended.iter().filter(left).cloned());
         state.ended = ended.clone();

@@ -34,7 +34,7 @@ const MAX_VICTIMS: u64 = 1024;
 pub struct RegionSize {
     pub keys: u64,
     expiring: u64,
-    data: DataSize,
+    pub(super) data: DataSize,
 }
 
 impl RegionSize {
@@ -60,6 +60,8 @@ pub struct Victim {
     pub key: Bytes,
     /// The key's last write time, in milliseconds since the epoch.
     pub written_ms: u64,
+    /// Whether the key may be evicted only while it has an expiry.
+    pub needs_expiry: bool,
     bytes: u64,
     /// The eviction priority; the lowest is evicted first.
     rank: (u8, u64),
@@ -102,8 +104,10 @@ impl VictimPicker {
         }
     }
 
-    /// Chooses keys to evict, totalling up to about `bytes_to_free`. Returns `None` if the policy allows evicting no key of these
+    /// Chooses keys to evict, totalling up to about `bytes_to_free`. Returns `None` if the policies allow evicting no key of these
     /// regions. Blocks.
+    ///
+    /// The priorities of different policies cannot be compared, so each policy frees a share in proportion to its data.
     pub fn pick(
         &mut self,
         replica: &Replica,
@@ -112,8 +116,35 @@ impl VictimPicker {
         bytes_to_free: u64,
         now: u64,
     ) -> Option<Vec<Victim>> {
+        let policy_of = |(region, _): &(Region, RegionSize)| rules.policy_of(region.db);
+        let bytes = |all: &[(Region, RegionSize)]| all.iter().map(|it| it.1.bytes()).sum::<u64>();
+        regions.retain(|it| policy_of(it).is_some_and(|own| it.1.max_evictable_keys(own) > 0));
+        let (total, mut victims) = (bytes(&regions).max(1), None::<Vec<Victim>>);
+        while let Some(policy) = regions.first().map(policy_of) {
+            let alike = Vec::from_iter(regions.extract_if(.., |it| policy_of(it) == policy));
+            let share = bytes_to_free as f64 * (bytes(&alike) as f64 / total as f64);
+            let rules = EvictionRules {
+                policy,
+                ..rules.clone()
+            };
+            let share = (share.ceil() as u64).max(1);
+            if let Some(more) = self.pick_by_policy(replica, alike, &rules, share, now) {
+                victims.get_or_insert_default().extend(more);
+            }
+        }
+        victims
+    }
+
+    /// Like [`Self::pick`], for regions that all have keys which the policy of `rules` may evict.
+    fn pick_by_policy(
+        &mut self,
+        replica: &Replica,
+        regions: Vec<(Region, RegionSize)>,
+        rules: &EvictionRules,
+        bytes_to_free: u64,
+        now: u64,
+    ) -> Option<Vec<Victim>> {
         let (policy, samples) = (rules.policy?, rules.samples.clamp(1, 64));
-        regions.retain(|(_, size)| size.max_evictable_keys(policy) > 0);
         let sum =
             |of: &dyn Fn(&RegionSize) -> u64| regions.iter().map(|(_, size)| of(size)).sum::<u64>();
         let (keys, eligible) = (sum(&|it| it.keys), sum(&|it| it.max_evictable_keys(policy)));
@@ -177,6 +208,7 @@ impl VictimPicker {
                         bytes: size.data.estimate_key_bytes(&row, head),
                         key,
                         written_ms: last_write_ms(head).unwrap_or(0),
+                        needs_expiry: rules.policy.is_some_and(|it| it.is_volatile),
                         rank,
                     });
                 }
@@ -206,7 +238,7 @@ fn eviction_priority(
         Some(Kind::Text) => VisibleRow::from_versions(head.versions(), now)?
             .deadline()
             .ms(),
-        Some(_) => key_level_deadline(head.versions()).ms(),
+        Some(_) => key_level_deadline(head.versions()).unless_passed(now).ms(),
     };
     let policy = rules
         .policy

@@ -14,6 +14,7 @@ use crate::region::RegionState;
 use crate::{AccessRequest, ExpectedDuration};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::memory::Budget;
+use redynamo_base::rng::Rng;
 use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::text::PagedString;
 use redynamo_causality::{Cell, Clock, Moment, StringData};
@@ -333,6 +334,24 @@ impl RowSource for HeldRegions<'_> {
         let is_held = self.try_lock_whole_database(db)?;
         let states = self.states.iter().filter(|(region, _)| region.db == db);
         Ok(is_held.then(|| states.map(|(_, state)| state.key_counts().keys).sum()))
+    }
+
+    fn draw_key(&mut self, db: Db, now: u64) -> Result<Option<Bytes>, Fault> {
+        if !self.try_lock_whole_database(db)? {
+            return Ok(None);
+        }
+        let (evaluator, mut rng) = (self.evaluator, Rng::new(self.next_random()));
+        let states = self.states.iter().filter(|(region, _)| region.db == db);
+        let weights = Vec::from_iter(states.map(|(at, state)| (*at, state.key_counts().keys)));
+        let Some(region) = rng.pick_by_weight(&weights) else {
+            return Ok(None);
+        };
+        // The draw reads the store directly, and would miss queued writes.
+        evaluator.committer.commit_pending();
+        let state: &RegionState = self.region_access(region.0)?;
+        evaluator
+            .reader
+            .draw_key(region, Some(state), &mut rng, now)
     }
 
     fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {

@@ -1,5 +1,6 @@
 //! A replica's part in anti-entropy: snapshots, Merkle tree leaves, range digests and syncs in flight.
 
+pub(super) mod applied;
 pub(super) mod compare;
 pub(super) mod damaged_values;
 pub(super) mod in_flight;

@@ -123,6 +123,12 @@ impl HeldTerms {
         self.authoritative_term(partition).is_some()
     }
 
+    /// Returns whether enough owners have granted this node a term that it has claimed.
+    pub fn was_granted(&self, partition: Partition, term: Term) -> bool {
+        let granted = |place: &mut PartitionTerm| place.granted_term.as_ref().map(|it| it.term);
+        self.with_partition(partition, granted) == Some(Some(term))
+    }
+
     /// Returns whether this node may evaluate commands in a region without first reading from peers.
     pub(crate) fn is_authoritative_in_region(&self, region: Region) -> bool {
         self.authoritative_term_in_region(&self.core.view.load(), region)

@@ -14,10 +14,9 @@ use futures_util::future::join_all;
 
 use crate::Replicator;
 use crate::fan_out::DeltaSender;
-use crate::leadership::term::HeldTerms;
 use crate::shared::throttle::WorkPriority;
 use redynamo_base::id::{NodeId, Region};
-use redynamo_causality::Clock;
+use redynamo_causality::{Clock, Dot};
 use redynamo_model::{Draft, Fault};
 use redynamo_peer::env::blocking;
 use redynamo_peer::{Request, Response, SyncRequest};
@@ -29,46 +28,31 @@ const COUNTERS_PER_BATCH: usize = 200;
 #[derive(Clone, Copy)]
 pub struct TombstoneCleaner<'a> {
     core: &'a Replicator,
-    terms: &'a HeldTerms,
     delta_sender: &'a Arc<DeltaSender>,
 }
 
 impl<'a> TombstoneCleaner<'a> {
-    pub(crate) fn new(
-        core: &'a Arc<Replicator>,
-        terms: &'a Arc<HeldTerms>,
-        delta_sender: &'a Arc<DeltaSender>,
-    ) -> Self {
-        TombstoneCleaner {
-            core,
-            terms,
-            delta_sender,
-        }
+    pub(crate) fn new(core: &'a Arc<Replicator>, delta_sender: &'a Arc<DeltaSender>) -> Self {
+        TombstoneCleaner { core, delta_sender }
     }
 
-    /// Removes from these head rows the range tombstones that every owner has seen. Runs only on the region's coordinator.
-    pub async fn remove_tombstones_seen_by_all(
+    /// Returns the range tombstones in these head rows that every owner has seen.
+    pub async fn range_tombstones_seen_by_all(
         self,
         region: Region,
         head_rows: &[Bytes],
-    ) -> Result<(), Fault> {
-        let me = self.core.view.load().me;
-        if self.core.view.load().coordinator(region.partition) != Some(me)
-            || !self.terms.is_authoritative_in_region(region)
-        {
-            return Ok(());
-        }
+    ) -> Result<Vec<(Bytes, Vec<Dot>)>, Fault> {
         let reclaimer = self.core.replica.reclaimer();
-        let mut due = Vec::new();
+        let (mut due, mut spent) = (Vec::new(), Vec::new());
         for head in head_rows {
             let clears = reclaimer.removable_tombstones(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
         if due.is_empty() {
-            return Ok(());
+            return Ok(spent);
         }
         let Some(clocks) = self.clocks_of_owners(region).await else {
-            return Ok(());
+            return Ok(spent);
         };
         for (head, clears) in due {
             let seen = clears.iter().filter(|(dot, clear)| {
@@ -76,15 +60,38 @@ impl<'a> TombstoneCleaner<'a> {
                 reclaimer.clock_covers(region, clear) && clocks.iter().all(by)
             });
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
-            if !dots.is_empty() {
-                let now = self.core.env.now_ms();
-                let replicate = Some(|delta, _| self.delta_sender.replicate_best_effort(delta));
-                let remove =
-                    |draft: &mut Draft| draft.editor().remove_range_tombstones(head, &dots);
-                self.core.replica.update(region, now, remove, replicate)?;
-            }
+            spent.extend((!dots.is_empty()).then(|| (head.clone(), dots)));
         }
-        Ok(())
+        Ok(spent)
+    }
+
+    /// Removes tombstones, given by row and dots, on all owners. Returns the number of rows.
+    pub async fn remove_and_count(
+        self,
+        region: Region,
+        spent: Vec<(Bytes, Vec<Dot>)>,
+    ) -> Result<usize, Fault> {
+        if spent.is_empty() {
+            return Ok(0);
+        }
+        let (replica, delta_sender) = (self.core.replica.clone(), self.delta_sender.clone());
+        let now = self.core.env.now_ms();
+        let remove = move |draft: &mut Draft| {
+            for (row, dots) in &spent {
+                draft.editor().remove_tombstones(row, dots)?;
+            }
+            Ok::<_, Fault>(spent.len())
+        };
+        let removal = blocking(&*self.core.env, move || {
+            let replicate = Some(|delta, _| delta_sender.replicate_best_effort(delta));
+            replica.update(region, now, remove, replicate)
+        });
+        let (count, commit) = removal.await.ok_or(Fault::Stopped)??;
+        // Keep removals from filling the commit queue, which would refuse the writes of clients.
+        if let Some(commit) = commit {
+            self.core.replica.committer().wait(commit.ticket).await?;
+        }
+        Ok(count)
     }
 
     /// Corrects counters in these keys that this node deleted while another node incremented them. The value at deletion is

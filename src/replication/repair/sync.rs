@@ -4,6 +4,7 @@
 //! of differing leaves, and finally joins the snapshot's clock. An identical region costs one entry in one message. Several
 //! regions are pulled concurrently, because a pull mostly waits for the peer, the disks and the throttle.
 
+mod applied;
 mod range_sync;
 mod row_sync;
 
@@ -407,6 +408,10 @@ impl AntiEntropyPuller {
         priority: WorkPriority,
         pulled: &mut PullResult,
     ) -> Result<(), SyncError> {
+        let unverified = match priority {
+            WorkPriority::Repair => self.writes_to_verify(peer, partitions).await,
+            WorkPriority::CatchUp => Vec::new(),
+        };
         let request = SyncRequest::Roots(partitions.to_vec());
         let Response::Roots { regions, votes } = self.call_peer_with_retry(peer, request).await?
         else {
@@ -451,24 +456,47 @@ impl AntiEntropyPuller {
         }
         let synced = partitions.iter().filter(|at| !left.contains(at));
         pulled.partitions.extend(synced);
+        if ended != Err(SyncError::Away) {
+            let was_pulled = |it: Region| wanted(it) && !left.contains(&it.partition);
+            self.record_verified_writes(peer, unverified, was_pulled)
+                .await;
+        }
         ended
     }
 
-    /// Runs anti-entropy for one region: fetches the rows that differ on `peer`, and merges them into this replica.
+    /// Runs anti-entropy for one region: fetches the rows that differ on `peer`, and merges them into this replica. A catch-up,
+    /// for which commands wait, needs only the acknowledged writes.
     pub async fn sync_region(
         &self,
         peer: NodeId,
         region: Region,
         priority: WorkPriority,
     ) -> Result<SyncVolume, SyncError> {
+        let incarnation = self.core.replica.anti_entropy().region_incarnation(region);
+        let (source, theirs) = ((peer, region), self.fetch_snapshot(peer, region).await?);
+        match priority {
+            WorkPriority::CatchUp => self.pull_missing_writes(source, incarnation, theirs).await,
+            WorkPriority::Repair => {
+                self.pull_region(source, incarnation, &theirs, priority)
+                    .await
+            }
+        }
+    }
+
+    /// `incarnation` is the local one from before the peer's snapshot was fetched.
+    async fn pull_region(
+        &self,
+        (peer, region): (NodeId, Region),
+        incarnation: u64,
+        theirs: &Arc<RegionSyncSnapshot>,
+        priority: WorkPriority,
+    ) -> Result<SyncVolume, SyncError> {
         let local = self.core.replica.anti_entropy();
-        let incarnation = local.region_incarnation(region);
-        let theirs = self.fetch_snapshot(peer, region).await?;
-        let pulling = self.core.replica.begin_pull(region, &theirs);
+        let pulling = self.core.replica.begin_pull(region, theirs);
         let (changed, differed) = self
-            .merge_differing_leaves(peer, region, &theirs, priority)
+            .merge_differing_leaves(peer, region, theirs, priority)
             .await?;
-        self.verify_pull_missed_no_rows((peer, region), &theirs, &pulling, &differed)
+        self.verify_pull_missed_no_rows((peer, region), theirs, &pulling, &differed)
             .await?;
         pulling.mark_verified();
         // The peer has seen the rows of the writes that will arrive here only as dots. See rule 24 (watches).
@@ -486,7 +514,7 @@ impl AntiEntropyPuller {
             let Response::Number(now) = self.call_peer_with_retry(peer, request).await? else {
                 return Err(SyncError::Away);
             };
-            match local.merge_peer_clock(region, &theirs, incarnation, now)? {
+            match local.merge_peer_clock(region, theirs, incarnation, now)? {
                 Some(ticket) => break ticket,
                 None if pulling.has_rows_to_recheck() => {}
                 None => return Err(SyncError::Changed),
@@ -675,7 +703,7 @@ impl AntiEntropyPuller {
             .collect()
     }
 
-    async fn fetch_snapshot(
+    pub(crate) async fn fetch_snapshot(
         &self,
         peer: NodeId,
         region: Region,

@@ -10,26 +10,29 @@ use super::path::TaskWaitReason;
 use crate::read::head_rows_of;
 use crate::shared::core::NextHop;
 use crate::shared::hooks::ReadyKeys;
+use crate::shared::inbox::{LocalTry, Recipient};
 use crate::shared::load::LoadGuard;
 use crate::step::entry::{
-    KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, key_ids, lock_mode_of, may_run_without_majority,
+    KEYS_LOCKED_ERROR, NO_TAKEOVER_ERROR, lock_mode_of, may_run_without_majority,
     no_majority_error, timeout_error,
 };
-use crate::step::locks::{KeyIds, KeyLockMode, QueuedTaskOutcome};
+use crate::step::locks::KeyLockMode;
 
-use crate::step::across;
 use crate::step::consensus::resend;
 use crate::step::consensus::takeover::{self, TakeoverError};
 use crate::step::rounds::{leased_reads, lock_requests, round};
+use crate::step::{across, stand_ins};
 use crate::unfenced::UnfencedWrite;
 use crate::{CommandResult, MAX_HOPS, StartedCommand, Task};
 use redynamo_base::id::{Region, Term};
+use redynamo_base::invariant::check;
+use redynamo_base::sort::map_of;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
-use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_commands::core::spec::Handler;
 use redynamo_model::RowKey;
-use redynamo_model::key_reader::may_have_expired_data;
+use redynamo_model::key_reader::{kind_of_head, may_have_expired_data};
 
 /// The maximum number of times that a command is rerouted. This bounds stack use, since each retry's future nests in the previous
 /// one.
@@ -54,10 +57,10 @@ pub(super) fn read_and_confirm_term(
         let started = match (is_confirmed, finished.lacked_replicas()) {
             // The quorum read can fail if a collection changes faster than it is compared with a peer. Retry with the key locked.
             (true, true) if !router.must_query_replicas(&router.view.load(), region, &task) => {
-                start_in_commit_round(&router, &router.view.load(), region, key_ids(&task), task)
+                start_in_commit_round(&router, &router.view.load(), region, task)
             }
             (true, false) if !task.quorum.report && must_delete_expired(&router, region, &task) => {
-                start_in_commit_round(&router, &router.view.load(), region, key_ids(&task), task)
+                start_in_commit_round(&router, &router.view.load(), region, task)
             }
             (true, _) => return finished,
             (false, _) => reroute(&router, task, began),
@@ -88,12 +91,13 @@ pub(super) fn start_after_takeover(
     };
     let (router, began) = (router.clone(), Instant::now());
     StartedCommand::Later(Box::pin(async move {
-        let may_go_on = may_run_without_majority(
-            &router.core,
-            region,
-            task.quorum,
-            lock_mode_of(&task) == KeyLockMode::Shared,
-        );
+        let only_reads = lock_mode_of(&task) == KeyLockMode::Shared;
+        let has_stand_ins = may_run_without_majority(&router.core, region, task.quorum, only_reads);
+        // Only a step can run a script and then drop its writes.
+        let may_decide =
+            stand_ins::decides(&task) || task.has_script() && !task.step_options().any_keys;
+        let may_go_on = has_stand_ins
+            && !(may_decide && stand_ins::is_guarded(&router.core, region, task.quorum));
         let deadline = task.deadline(&router.core, began);
         let may_go_further = || !matches!(router.next_hop(region, &task), NextHop::Here);
         // A coordinator whose copy of a value is damaged asks another owner to run the command.
@@ -126,26 +130,77 @@ pub(super) fn start_after_takeover(
                 return CommandError::from(Obstacle::TooLate).into();
             }
             Ok(_) | Err(TakeoverError::Moved) => reroute(&router, task, began),
-            Err(TakeoverError::Late) if !may_go_on || task.until_ms.is_some() => {
-                return timeout_error(&task, NO_TAKEOVER_ERROR);
+            Err(TakeoverError::Late) => return timeout_error(&task, NO_TAKEOVER_ERROR),
+            Err(TakeoverError::NoMajority) => {
+                let view = router.view.load();
+                let has_evidence = stand_ins::may_skip_takeover(
+                    &router.core,
+                    &view,
+                    region,
+                    task.quorum,
+                    only_reads,
+                );
+                match (has_stand_ins && has_evidence, may_go_on) {
+                    (true, true) => {
+                        start_on_stand_ins(&router, &view, region, task, entered.take())
+                    }
+                    (true, false) => return stand_ins::refuse_decision(),
+                    _ if is_read && may_read_locally(&router, region, &task) => {
+                        start_unfenced_task(&router, &view, region, task, None)
+                    }
+                    // The owners may be about to take over, or their failure to show.
+                    _ if may_go_on && router.has_view_changed_recently() => {
+                        reroute(&router, task, began)
+                    }
+                    _ => return no_majority_error(&router.core, region, &task),
+                }
             }
-            Err(_) if may_go_on && task.step_options().attempt.is_some() => {
-                return resend::owners_unreachable_error();
-            }
-            Err(_)
-                if may_go_on
-                    && entered.is_some()
-                    && !router.view.load().is_sole_member_and_owner() =>
-            {
-                across::spawn_cross_node_step(router.steps.across(), region, task, entered.take())
-            }
-            Err(_) if may_go_on || is_read && may_read_locally(&router, region, &task) => {
-                start_unfenced_task(&router, &router.core.view.load(), region, task, None)
-            }
-            Err(_) => return no_majority_error(&router.core, region, &task),
         };
         drop(entered);
         router.await_finished(started).await
+    }))
+}
+
+/// Starts a task whose region has no majority. `load` is given if it may use any keys.
+fn start_on_stand_ins(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+    load: Option<LoadGuard>,
+) -> StartedCommand {
+    if task.step_options().attempt.is_some() {
+        return StartedCommand::Done(resend::owners_unreachable_error());
+    }
+    if load.is_some() && !view.is_sole_member_and_owner() {
+        return across::spawn_cross_node_step(router.steps.across(), region, task, load);
+    }
+    // An owner that can be reached would coordinate.
+    if view.is_voting_owner(view.me, region) || !stand_ins::is_guarded(router, region, task.quorum)
+    {
+        return start_unfenced_task(router, view, region, task, None);
+    }
+    let (router, pinned) = (
+        router.clone(),
+        router.anti_entropy.pin_unowned_regions(&[region]),
+    );
+    let started = start_unfenced_task(&router, view, region, task.clone(), None);
+    StartedCommand::Later(Box::pin(async move {
+        let (finished, _pinned) = (router.await_finished(started).await, pinned);
+        let exists = |head: Bytes| {
+            let cell = router.replica.reader().read_cell(region, &head);
+            (
+                head,
+                cell.is_ok_and(|it| kind_of_head(&it, router.env.now_ms()).is_some()),
+            )
+        };
+        let keys = || map_of(head_rows_of(region, &task).into_iter().map(exists));
+        let has_only_read =
+            finished.outcome == CommandOutcome::Done && finished.wrote.all().is_empty();
+        if has_only_read && stand_ins::has_found_nothing(&task, &finished.reply, &keys()) {
+            return stand_ins::refuse_empty_read();
+        }
+        finished
     }))
 }
 
@@ -189,30 +244,39 @@ pub(super) fn start_in_commit_round(
     router: &Arc<Router>,
     view: &ClusterView,
     region: Region,
-    keys: KeyIds,
     task: Task,
 ) -> StartedCommand {
-    if let Handler::Read(read) = task.spec.in_step()
-        && let Some(finished) =
-            leased_reads::try_read_without_locks(router.steps.rounds(), view, &task, &keys, read)
-    {
-        return StartedCommand::Done(finished);
-    }
-    let ended = match LoadGuard::admit(&router.load, view, &task.args) {
-        Ok(entered) => {
-            round::queue_task_for_round(router.steps.rounds(), view, region, task, keys, entered)
+    router.with_own_inbox(|caller| submit_to_commit_round(router, view, region, task, caller))
+}
+
+/// Like [`start_in_commit_round`], for a caller with an inbox.
+#[inline]
+pub(super) fn submit_to_commit_round(
+    router: &Arc<Router>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+    caller: Recipient,
+) -> Option<StartedCommand> {
+    let rounds = router.steps.rounds();
+    if let Handler::Read(read) = task.spec.in_step() {
+        let failed_reads = router.replica.known_damage().failed_reads();
+        if let Some(finished) = leased_reads::try_read_without_locks(rounds, view, &task, read) {
+            let tried = LocalTry {
+                task,
+                region,
+                failed_reads,
+            };
+            return Some(router.retry_on_corruption(tried, finished));
         }
-        Err(overloaded) => return StartedCommand::Done(overloaded),
-    };
-    let router = router.clone();
-    StartedCommand::Later(Box::pin(async move {
-        let started = match ended.await {
-            Ok(QueuedTaskOutcome::Ran(started)) => started,
-            Ok(QueuedTaskOutcome::Displaced(task, began)) => reroute(&router, *task, began),
-            Err(_) => return CommandResult::unknown_outcome("this node is stopping"),
-        };
-        router.await_finished(started).await
-    }))
+    }
+    match LoadGuard::admit(&router.load, view, &task.args) {
+        Ok(entered) => {
+            round::queue_task_for_round(rounds, view, region, task, entered, caller.address())
+        }
+        Err(overloaded) => return Some(StartedCommand::Done(overloaded)),
+    }
+    None
 }
 
 /// Starts a single-region task without an intent, once no step holds its keys. `term_to_confirm` is given only for a read, which
@@ -236,7 +300,12 @@ pub(super) fn start_unfenced_task(
         Some(term) => read_and_confirm_term(router, view, region, task, term),
         None => start_without_key_locks(router, view, region, task),
     };
-    let (keys, mode) = (key_ids(&task), lock_mode_of(&task));
+    let (keys, mode) = (task.key_ids().clone(), lock_mode_of(&task));
+    check!(
+        mode == KeyLockMode::Shared
+            || stand_ins::may_skip_takeover(router, view, region, task.quorum, false),
+        "a write to {region} is unfenced although a majority of its owners is within reach"
+    );
     if let Some(_guard) = router.steps.locks().try_lock(&keys, mode) {
         return start(router, view, task);
     }
@@ -314,7 +383,7 @@ fn write_unfenced(
     StartedCommand::Later(Box::pin(async move {
         match writing.await {
             Ok(finished) => finished,
-            Err(mut task) => Box::pin(router.forward(region, &mut task, None)).await,
+            Err(mut task) => Box::pin(router.forward(region, &mut task, None, None)).await,
         }
     }))
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Router;
-use crate::shared::quorum::RequiredQuorum;
+use crate::shared::quorum::{QuorumMode, RequiredQuorum};
 use crate::step::entry::lacks_quorum_overlap;
 use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::sort::set_of;
@@ -189,6 +189,44 @@ impl Router {
             lacks_quorum_overlap(self, &view, region, Quorum::PLAIN, true)
         };
         self.client_dbs().filter(is_weak).collect()
+    }
+
+    /// Returns the databases in which `layout` has more nodes than copies of a key.
+    pub fn dbs_with_stand_ins(&self, layout: &Layout) -> Vec<Db> {
+        let has_spare_nodes =
+            |db: &Db| layout.members().len() > usize::from(layout.replicas().of(*db));
+        self.client_dbs().filter(has_spare_nodes).collect()
+    }
+
+    /// Says what the stand-ins of `layout` serve; empty if it has none.
+    pub fn describe_stand_ins(&self, layout: &Layout) -> String {
+        let mut by_mode = BTreeMap::<_, Vec<String>>::new();
+        for db in self.dbs_with_stand_ins(layout) {
+            let has_small_w = self.quorums.configured_w(db) <= layout.replicas().of(db) / 2;
+            let mode = match self.quorums.mode(db, Quorum::PLAIN) {
+                QuorumMode::Default if has_small_w => QuorumMode::Sloppy,
+                mode => mode,
+            };
+            by_mode.entry(mode).or_default().push(db.0.to_string());
+        }
+        let describe = |(mode, numbers): (_, Vec<String>)| {
+            let rule = match mode {
+                QuorumMode::Sloppy => {
+                    "all commands go on, so a lock may have two winners (sloppy-databases)"
+                }
+                QuorumMode::Default => {
+                    "reads and plain writes go on, but locks, counters, pops and writing scripts fail (see sloppy-databases)"
+                }
+                QuorumMode::Strict => "all commands fail (strict-databases)",
+            };
+            let scope = if numbers.len() == usize::from(self.databases) {
+                String::new()
+            } else {
+                format!(" in databases {}", numbers.join(" "))
+            };
+            format!("without a majority of a key's owners{scope}, {rule}")
+        };
+        Vec::from_iter(by_mode.into_iter().map(describe)).join("; ")
     }
 
     /// Returns one database for each distinct combination of owners and quorums.

@@ -17,11 +17,16 @@ use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{Db, NodeId, Region, Term};
 use redynamo_base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use redynamo_causality::Dot;
+use redynamo_model::Fault;
+use redynamo_model::draft::Remnant;
+use redynamo_peer::env::{blocking, let_ready_tasks_run};
 use redynamo_peer::{CommandRequest, Request, Response};
 use redynamo_resp::Reply;
 use redynamo_storage::CommitTicket;
 
-/// A region's range tombstone that is being replicated, with the state needed to resend it.
+const REMNANTS_PER_DELTA: usize = 512;
+
+/// A region's range tombstone or a batch of its remnants that is being replicated, with the state needed to resend it.
 struct PendingClear {
     under: SendOptions,
     ticket: CommitTicket,
@@ -229,6 +234,7 @@ impl DatabaseFlusher<'_> {
         let mut empty = Vec::new();
         let mut deposed = Vec::new();
         for region in regions {
+            let remnants = self.find_remnants(*region).await?;
             let view = self.core.view.load();
             let strict = self.core.quorums.is_strict(region.db);
             let slots = view.replica_slots(*region);
@@ -264,6 +270,7 @@ impl DatabaseFlusher<'_> {
                         ticket,
                         fan_out,
                     });
+                    clearing.extend(self.leave_remnants(*region, &remnants, under).await?);
                 }
                 None => empty.extend(term.map(|term| (*region, term))),
             }
@@ -275,7 +282,56 @@ impl DatabaseFlusher<'_> {
             self.await_quorums_and_list_deposed(clearing, deadline)
                 .await?,
         );
+        deposed.dedup();
         Ok(deposed)
+    }
+
+    /// Returns what the flush of a region must leave, because a node that is out of reach may be writing its keys.
+    async fn find_remnants(self, region: Region) -> Result<Vec<Remnant>, Fault> {
+        let view = self.core.view.load_full();
+        if view.nodes.keys().all(|node| view.is_live(*node)) || !self.core.may_issue_dots() {
+            return Ok(Vec::new());
+        }
+        let (replica, now) = (self.core.replica.clone(), self.core.env.now_ms());
+        let find = move || replica.reader().remnants_of_flush(region, now);
+        blocking(&*self.core.env, find)
+            .await
+            .unwrap_or(Err(Fault::Stopped))
+    }
+
+    /// Writes the remnants of a flushed region, and starts to replicate them.
+    async fn leave_remnants(
+        self,
+        region: Region,
+        remnants: &[Remnant],
+        under: SendOptions,
+    ) -> Result<Vec<PendingClear>, Fault> {
+        let mut pending = Vec::new();
+        for batch in remnants.chunks(REMNANTS_PER_DELTA) {
+            let (slots, now) = (
+                self.core.view.load().replica_slots(region),
+                self.core.env.now_ms(),
+            );
+            let replicate =
+                Some(|delta, _| self.delta_sender.start_fan_out(&slots, delta, under, false));
+            let ((), commit) = self.core.replica.update(
+                region,
+                now,
+                |draft| batch.iter().try_for_each(|it| it.leave_in(draft)),
+                replicate,
+            )?;
+            if let Some((ticket, Some(mut fan_out))) = commit.map(|it| (it.ticket, it.replicated)) {
+                self.delta_sender
+                    .add_local_commit_as_ack(&mut fan_out, &slots, ticket);
+                pending.push(PendingClear {
+                    under,
+                    ticket,
+                    fan_out,
+                });
+            }
+            let_ready_tasks_run().await;
+        }
+        Ok(pending)
     }
 
     /// Waits until a quorum has stored each range tombstone. Returns the regions in which this node was deposed.

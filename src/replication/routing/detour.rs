@@ -6,56 +6,70 @@
 use std::sync::Arc;
 
 use super::Router;
+use crate::shared::inbox::{LocalTry, failed_as_unavailable, may_need_other_owner};
 use crate::{CommandResult, MAX_HOPS, StartedCommand, Task};
 use redynamo_base::id::Region;
-use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_cluster::ClusterView;
 use redynamo_commands::core::spec::Handler;
 use redynamo_resp::Reply;
 
-/// The state needed to retry a command on another owner.
-struct DamagedReadRetry {
-    region: Region,
-    task: Task,
-    /// The number of reads that had failed on damaged data when the command started, for detecting new failures while it runs.
-    failed_reads: u64,
+/// Returns whether another owner may run a task in place of this node. A pipeline's batch is instead run again in parts.
+#[inline]
+fn may_detour(view: &ClusterView, region: Region, task: &Task) -> bool {
+    !view.is_sole_replica(region) && !task.is_batch() && task.hops <= MAX_HOPS
 }
 
 impl Router {
     /// Starts a command locally, and retries it on another owner if it reads damaged data.
+    #[inline]
     pub(super) fn start_with_retry_on_corruption(
         self: &Arc<Self>,
+        view: &ClusterView,
         region: Region,
         task: Task,
         start: impl FnOnce(Task) -> StartedCommand,
     ) -> StartedCommand {
-        let failed_reads = self.replica.known_damage().failed_reads();
-        let detour = DamagedReadRetry {
+        if !may_detour(view, region, &task) {
+            return start(task);
+        }
+        let tried = LocalTry {
             region,
             task: task.clone(),
-            failed_reads,
+            failed_reads: self.replica.known_damage().failed_reads(),
         };
-        let here = match start(task) {
-            StartedCommand::Done(finished) if !self.has_read_damaged_data(&detour, &finished) => {
-                return StartedCommand::Done(self.add_failover_to_streamed_reply(detour, finished));
+        match start(task) {
+            StartedCommand::Done(finished) => self.retry_on_corruption(tried, finished),
+            StartedCommand::Later(later) => {
+                let this = self.clone();
+                StartedCommand::Later(Box::pin(async move {
+                    let started = this.retry_on_corruption(tried, later.await);
+                    this.await_finished(started).await
+                }))
             }
-            StartedCommand::Done(failed) => Box::pin(std::future::ready(failed)),
-            StartedCommand::Later(later) => later,
-            evaluated => return evaluated,
-        };
-        let this = self.clone();
-        StartedCommand::Later(Box::pin(async move {
-            let finished = here.await;
-            if this.has_read_damaged_data(&detour, &finished) {
-                Box::pin(this.retry_on_other_owners(detour))
-                    .await
-                    .unwrap_or(finished)
-            } else {
-                this.add_failover_to_streamed_reply(detour, finished)
-            }
-        }))
+            evaluated => evaluated,
+        }
     }
 
-    fn has_read_damaged_data(&self, retry: &DamagedReadRetry, finished: &CommandResult) -> bool {
+    /// Retries a command that has `finished` here on another owner, if it has read damaged data.
+    #[inline]
+    pub(super) fn retry_on_corruption(
+        self: &Arc<Self>,
+        tried: LocalTry,
+        finished: CommandResult,
+    ) -> StartedCommand {
+        if !may_need_other_owner(&finished)
+            || !may_detour(&self.view.load(), tried.region, &tried.task)
+        {
+            return StartedCommand::Done(finished);
+        }
+        if !self.has_read_damaged_data(&tried, &finished) {
+            return StartedCommand::Done(self.add_failover_to_streamed_reply(tried, finished));
+        }
+        let retry = self.clone().retry_on_other_owners(tried);
+        StartedCommand::Later(Box::pin(async move { retry.await.unwrap_or(finished) }))
+    }
+
+    fn has_read_damaged_data(&self, retry: &LocalTry, finished: &CommandResult) -> bool {
         failed_as_unavailable(finished)
             && self.replica.known_damage().failed_reads() != retry.failed_reads
     }
@@ -63,7 +77,7 @@ impl Router {
     /// Lets a streamed reply resume from another owner. Its rows are read while it is sent, so damage may show only then.
     fn add_failover_to_streamed_reply(
         self: &Arc<Self>,
-        mut detour: DamagedReadRetry,
+        mut detour: LocalTry,
         finished: CommandResult,
     ) -> CommandResult {
         if let (Reply::Long(long), Handler::Read(_)) = (&finished.reply, &detour.task.spec.run) {
@@ -81,7 +95,7 @@ impl Router {
     /// Tries the command on each other live owner until one serves it.
     async fn retry_on_other_owners(
         self: Arc<Self>,
-        DamagedReadRetry { region, task, .. }: DamagedReadRetry,
+        LocalTry { region, task, .. }: LocalTry,
     ) -> Option<CommandResult> {
         let peers = self.view.load().live_joint_peers(region);
         for peer in peers {
@@ -89,18 +103,13 @@ impl Router {
                 hops: MAX_HOPS,
                 ..task.clone()
             };
-            let finished = self.send_to_coordinator(region, &task, Some(peer)).await;
+            let finished = self
+                .send_to_coordinator(region, &task, Some(peer), None)
+                .await;
             if !failed_as_unavailable(&finished) {
                 return Some(finished);
             }
         }
         None
     }
-}
-
-fn failed_as_unavailable(finished: &CommandResult) -> bool {
-    matches!(
-        finished.outcome,
-        CommandOutcome::NotDone(Obstacle::Unavailable | Obstacle::NoReplicas)
-    )
 }

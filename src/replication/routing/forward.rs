@@ -1,8 +1,9 @@
-//! Forwards a task unchanged to its coordinator.
+//! Forwards one task unchanged to its coordinator, or goes on with one whose first try in a [batch](super::batches) has not succeeded.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -14,13 +15,27 @@ use crate::{CommandResult, MAX_HOPS, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::metrics;
 use redynamo_base::timeouts::replication::LIVENESS_CHECK;
-use redynamo_cluster::DemotionReason;
+use redynamo_cluster::{ClusterView, DemotionReason, ORDERS_TURNS};
 use redynamo_commands::CommandError;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::Flags;
 use redynamo_peer::env::CallError;
 use redynamo_peer::{CommandRequest, Request, Response};
+
+/// What a peer has answered to a command.
+pub(super) struct PeerAnswer {
+    pub(super) node: NodeId,
+    pub(super) sent: Instant,
+    pub(super) answer: Result<Response, CallError>,
+}
+
+/// A try that a batch has made, under the task's present attempt.
+pub(super) struct FirstTry {
+    /// The view when it was sent.
+    pub(super) view: Arc<ClusterView>,
+    pub(super) answered: PeerAnswer,
+}
 
 impl Router {
     /// Forwards a command to its coordinator. If the request cannot be sent, tries the other owners and then, with sloppy
@@ -30,12 +45,14 @@ impl Router {
         region: Region,
         task: &mut Task,
         runner: Option<NodeId>,
+        first: Option<FirstTry>,
     ) -> CommandResult {
-        let finished = if task.hops == 0 && !self.view.load().is_sole_member_and_owner() {
-            resend::forward_with_retries(self, region, task, runner).await
-        } else {
-            self.send_once(region, task, runner).await
-        };
+        let finished =
+            if first.is_some() || task.hops == 0 && !self.view.load().is_sole_member_and_owner() {
+                resend::forward_with_retries(self, region, task, runner, first).await
+            } else {
+                self.send_once(region, task, runner, None).await
+            };
         if let (Some(writer), CommandOutcome::Unknown(_)) = (task.quorum.writer, finished.outcome) {
             self.caches.note_write_with_unknown_outcome(writer);
         }
@@ -48,15 +65,17 @@ impl Router {
         region: Region,
         task: &Task,
         runner: Option<NodeId>,
+        answered: Option<PeerAnswer>,
     ) -> CommandResult {
         let Some(runner) = runner else {
-            return self.send_to_coordinator(region, task, None).await;
+            return self.send_to_coordinator(region, task, None, answered).await;
         };
         let passed = Task {
             hops: PASSED_TO_RUNNER,
             ..task.clone()
         };
-        let finished = Box::pin(self.send_to_coordinator(region, &passed, Some(runner))).await;
+        let finished =
+            Box::pin(self.send_to_coordinator(region, &passed, Some(runner), None)).await;
         match finished.outcome {
             // The coordinators may still be able to run it, so have it sent again.
             CommandOutcome::NotDone(Obstacle::NoReplicas | Obstacle::TooLate) => {
@@ -72,64 +91,64 @@ impl Router {
     }
 
     /// Forwards a command to its coordinator, falling back to the preference list. If `only_node` is set, tries just that node.
+    /// If a node has `answered` already, goes on from there.
     pub(super) async fn send_to_coordinator(
         self: &Arc<Self>,
         region: Region,
         task: &Task,
         only_node: Option<NodeId>,
+        mut answered: Option<PeerAnswer>,
     ) -> CommandResult {
-        metrics::FORWARDS.increment();
+        metrics::FORWARDS.add(answered.is_none().into());
         let hops = task.hops.saturating_add(1);
         if hops > 1 && hops != PASSED_TO_RUNNER {
             metrics::SECOND_HOPS.increment();
         }
-        let quorum = Quorum {
-            trace: trace::is_active(),
-            ..task.quorum
-        };
-        let writes = task.spec.flags.has(Flags::WRITE);
-        // Allow the coordinator time to claim a term, read from its peers and reach a quorum.
-        let time_limit = self.timeout + self.peer_timeout_for_args(&task.args);
-        let resent = !writes || task.step_options().attempt.is_some();
+        let (writes, is_traced) = (task.spec.flags.has(Flags::WRITE), trace::is_active());
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
         let misanswered =
             || CommandResult::unknown_outcome("the coordinator sent an unexpected reply");
-        while let Some(node) = match only_node {
-            Some(node) => tried.is_empty().then_some(node),
-            None => self.next_node_to_try(region, task, &tried),
-        } {
-            if !tried.is_empty() && !task.allows_retry(true) {
-                return CommandResult::client_disconnected();
-            }
-            let is_coordinator = self.view.load().coordinator(region.partition) == Some(node);
-            let _unreported = (!is_coordinator && hops != PASSED_TO_RUNNER)
-                .then(|| InvalidateCachesOnDrop(&*self.caches));
-            if node == self.view.load().me {
-                return Box::pin(self.run(Task {
-                    hops: MAX_HOPS,
-                    ..task.clone()
-                }))
-                .await;
-            }
+        loop {
+            let mut _unreported = None;
+            let PeerAnswer { node, sent, answer } = match answered.take() {
+                Some(answered) => answered,
+                None => {
+                    let Some(node) = (match only_node {
+                        Some(node) => tried.is_empty().then_some(node),
+                        None => self.next_node_to_try(region, task, &tried),
+                    }) else {
+                        break;
+                    };
+                    if !tried.is_empty() && !task.allows_retry(true) {
+                        return CommandResult::client_disconnected();
+                    }
+                    let is_coordinator =
+                        self.view.load().coordinator(region.partition) == Some(node);
+                    _unreported = (!is_coordinator && hops != PASSED_TO_RUNNER)
+                        .then(|| InvalidateCachesOnDrop(&*self.caches));
+                    if node == self.view.load().me {
+                        return Box::pin(self.run(Task {
+                            hops: MAX_HOPS,
+                            ..task.clone()
+                        }))
+                        .await;
+                    }
+                    self.ask_coordinator(node, region, task, hops).await
+                }
+            };
             tried.push(node);
-            trace::record_event(TraceEvent::SendsOn(node));
-            let request = Request::Command(CommandRequest::Execute {
-                hops,
-                db: task.db,
-                quorum,
-                args: task.args.to_vec(),
-                until_ms: self.latest_start_in_peer_uptime_ms(node, time_limit, task.until_ms),
-                step: task.step_options(),
-            });
-            let sent = Instant::now();
-            match self
-                .ask_coordinator(node, region, request, (time_limit, resent))
-                .await
-            {
+            let answer = match answer {
+                Ok(answer) => {
+                    let fetched = self.transfers.fetch_response_if_large(node, answer).await;
+                    fetched.map_err(|_| CallError::NoAnswer)
+                }
+                failed => failed,
+            };
+            match answer {
                 Ok(response @ (Response::Finished { .. } | Response::Step(_))) => {
                     let unfold = |reply| {
-                        if quorum.trace {
+                        if is_traced {
                             trace::move_peer_events_into_trace(reply)
                         } else {
                             reply
@@ -179,33 +198,73 @@ impl Router {
         )
     }
 
-    /// Sends a command and waits for `time_limit`. The limit restarts whenever the peer fetches a part of the command, and is
-    /// extended while a large operation in the region makes progress. With `can_resend`, the wait ends as
-    /// soon as the peer is down or is replaced for a stalled disk, because its successor serves other clients from then on.
+    /// Returns how long a coordinator may take to claim a term, read from its peers and reach a quorum.
+    pub(super) fn time_limit_of_forwarded(&self, args: &[Bytes]) -> Duration {
+        self.timeout + self.peer_timeout_for_args(args)
+    }
+
+    /// Sends one command and waits for the response. The time limit restarts whenever the peer fetches a part of the command.
     async fn ask_coordinator(
         &self,
         node: NodeId,
         region: Region,
-        request: Request,
-        (time_limit, can_resend): (Duration, bool),
-    ) -> Result<Response, CallError> {
+        task: &Task,
+        hops: u8,
+    ) -> PeerAnswer {
+        trace::record_event(TraceEvent::SendsOn(node));
+        let (step, time_limit) = (
+            task.step_options(),
+            self.time_limit_of_forwarded(&task.args),
+        );
+        let request = Request::Command(CommandRequest::Execute {
+            hops,
+            db: task.db,
+            quorum: Quorum {
+                trace: trace::is_active(),
+                ..task.quorum
+            },
+            args: task.args.to_vec(),
+            until_ms: self.latest_start_in_peer_uptime_ms(node, time_limit, task.until_ms),
+            step,
+            turn: task
+                .turn()
+                .filter(|_| self.view.load().supports(node, ORDERS_TURNS)),
+        });
+        let sent = Instant::now();
         let (mut call, lent) = self.transfers.forward_command(node, region, &request);
-        let is_gone = move || {
+        drop(request);
+        let can_resend = !task.spec.flags.has(Flags::WRITE) || step.attempt.is_some();
+        let extended = || Some(lent.as_ref()?.last_fetched_at()? + time_limit);
+        let regions = (region, (!step.any_keys).then_some(region));
+        let deadline = Instant::now() + time_limit;
+        let waited =
+            self.await_coordinator(node, regions, &mut call, deadline, can_resend, extended);
+        let answer = waited.await;
+        PeerAnswer { node, sent, answer }
+    }
+
+    /// Waits for a response from the coordinator of `region` until `deadline`, or the later one that `extended` returns. The wait is
+    /// also extended while a large operation in `used` (in any region for `None`) makes progress. With `can_resend`, it ends as soon as
+    /// the peer is down or is replaced for a stalled disk, because its successor serves other clients from then on.
+    pub(super) async fn await_coordinator(
+        &self,
+        node: NodeId,
+        (region, used): (Region, Option<Region>),
+        call: &mut (impl Future<Output = Result<Response, CallError>> + Unpin),
+        mut deadline: Instant,
+        can_resend: bool,
+        extended: impl Fn() -> Option<Instant>,
+    ) -> Result<Response, CallError> {
+        let is_gone = || {
             let view = self.view.load();
             let is_stalled = view.active_demotion_reason(node) == Some(DemotionReason::StalledDisk);
             !view.is_live(node)
                 || is_stalled && view.has_other_healthy_coordinator(region.partition, node)
         };
-        // The timeout is extended while a large operation makes progress in the command's region. If the command may use any
-        // keys, progress in any region (`None`) counts.
-        let region =
-            (!matches!(request, Request::Command(CommandRequest::Execute { step, .. }) if step.any_keys)).then_some(region);
-        drop(request);
-        let mut deadline = Instant::now() + time_limit;
-        let answer = loop {
+        loop {
             let check = deadline.min(Instant::now() + LIVENESS_CHECK.of(self.timeout) / 4);
-            if let Ok(answer) = self.progress.timeout_at(region, check, &mut call).await {
-                break answer?;
+            if let Ok(answer) = self.progress.timeout_at(used, check, &mut *call).await {
+                return answer;
             }
             if can_resend && is_gone() {
                 return Err(CallError::NoAnswer);
@@ -213,8 +272,6 @@ impl Router {
             if Instant::now() < deadline {
                 continue;
             }
-            let later = lent.as_ref().and_then(|lent| lent.last_fetched_at());
-            let later = later.map(|read| read + time_limit);
             // Keep waiting for the coordinator while a large command or transfer progresses in any region, since the forwarded
             // command may be queued behind a large step. A timeout would lead to a new term, which would abort that step.
             let behind_a_step = || {
@@ -223,13 +280,11 @@ impl Router {
                     .extended_deadline(None)
                     .filter(|_| view.is_live(node))
             };
-            deadline = later
+            deadline = extended()
                 .filter(|later| *later > Instant::now())
                 .or_else(behind_a_step)
                 .ok_or(CallError::NoAnswer)?;
-        };
-        let fetched = self.transfers.fetch_response_if_large(node, answer).await;
-        fetched.map_err(|_| CallError::NoAnswer)
+        }
     }
 
     /// Returns the coordinator of a region, or the next live one of its preference list after those that were tried.

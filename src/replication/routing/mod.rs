@@ -3,6 +3,7 @@
 
 mod at_coordinator;
 pub mod availability;
+mod batches;
 mod clear;
 mod detour;
 mod forward;
@@ -14,8 +15,10 @@ pub mod pipeline;
 mod probe;
 mod reap;
 mod resend;
+mod script_texts;
 mod single_node;
 pub mod start;
+mod tombstones;
 mod unlocked_reads;
 pub mod wait;
 mod watch;
@@ -55,6 +58,8 @@ pub struct Router {
     /// Estimates of the peers' monotonic clocks, derived from their replies.
     uptimes: PeerUptimes,
     probes: probe::Probes,
+    batches: batches::OpenBatches,
+    script_texts: script_texts::ScriptTexts,
     single_node_rounds: single_node::SingleNodeRounds,
     lost_copies: Arc<ReplicaLossTracker>,
     /// Limits the commands being coordinated or forwarded.
@@ -168,6 +173,8 @@ impl Router {
             caches,
             uptimes: PeerUptimes::default(),
             probes: Default::default(),
+            batches: Default::default(),
+            script_texts: Default::default(),
             single_node_rounds: Default::default(),
             waiters,
             long_replies: LongReplies::new(&core, &transfers),
@@ -204,8 +211,8 @@ impl Router {
         self.steps.databases().scanner()
     }
 
-    pub fn tombstone_cleaner(&self) -> TombstoneCleaner<'_> {
-        TombstoneCleaner::new(&self.core, &self.terms, &self.delta_sender)
+    fn tombstone_cleaner(&self) -> TombstoneCleaner<'_> {
+        TombstoneCleaner::new(&self.core, &self.delta_sender)
     }
 
     pub fn value_scrubber(&self) -> ValueScrubber<'_> {

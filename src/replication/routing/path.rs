@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `single_node` | a quick script or transaction runs on a single node | in a round with others |
 //! | `at_coordinator` | a quorum read fails, or meets expired data | in a round |
-//! | `at_coordinator` | a takeover finds no majority | on stand-ins: across coordinators, or unfenced |
+//! | `at_coordinator` | a takeover finds no majority | on [stand-ins](stand_ins): across coordinators, or unfenced |
 //! | `at_coordinator` | a read of several keys finds them unlocked and leased | at once, instead of in a round |
 //! | `resend` | this node coordinates one of its keys, or it has timed out on a peer | across coordinators, from here |
 //! | `key_by_key` | it lacks memory for one step | in pieces |
@@ -20,15 +20,12 @@ use crate::shared::core::{NextHop, PASSED_TO_RUNNER};
 use crate::shared::quorum::check_quorum;
 use crate::shared::write_error::WriteError;
 use crate::step::consensus::{leftovers, resend};
-use crate::step::entry;
-use crate::step::locks::KeyIds;
+use crate::step::{entry, stand_ins};
 use crate::{CommandResult, MAX_HOPS, Task};
 use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::metrics;
-use redynamo_base::sort::set_of;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
-use redynamo_commands::core::errors::check_key_length;
 use redynamo_commands::core::handling::Mark;
 use redynamo_commands::core::spec::{Handler, ReadFn};
 use redynamo_model::KeySet;
@@ -60,8 +57,8 @@ pub(super) enum LocalExecutionPath {
     QuorumRead(Term),
     /// A read of one key that no step has locked.
     LeasedRead(Term, ReadFn),
-    /// A step over these keys, which all have this coordinator.
-    Round(KeyIds),
+    /// A step whose keys all have this coordinator.
+    Round,
     /// A step across coordinators, or over a whole database.
     Across,
 }
@@ -132,7 +129,7 @@ impl Router {
                 Ok(_) => {}
             }
         }
-        if options.any_keys && task.hops < MAX_HOPS {
+        if options.any_keys && task.hops < MAX_HOPS && task.turn().is_none() {
             if let Some(reads) = unlocked_reads::divide(self, view, task) {
                 return ExecutionPath::ReadWithoutLocks(reads);
             }
@@ -199,8 +196,10 @@ impl Router {
         if options.attempt.is_some_and(|attempt| attempt.term != term) {
             return refuse(resend::wrong_term_error(Some(term)));
         }
-        let (locks, keys) = (self.steps.locks(), || entry::key_ids(task));
-        if task.quorum.strict == Some(true) && locks.any_unlocked_while_undecided(&keys()) {
+        let (locks, keys) = (self.steps.locks(), task.key_ids());
+        if locks.any_unlocked_while_undecided(keys)
+            && stand_ins::needs_decided_keys(self, first_key_region, task)
+        {
             return refuse(CommandResult::too_few_replicas(entry::KEYS_LOCKED_ERROR));
         }
         if let Handler::Read(read) = handler
@@ -209,16 +208,13 @@ impl Router {
             if self.must_query_replicas(view, first_key_region, task) {
                 return ExecutionPath::Coordinate(LocalExecutionPath::QuorumRead(term));
             }
-            let has_one_key =
-                task.spec.keys.single(&task.args).is_some() || task.as_call().keys().count() == 1;
-            if has_one_key && !locks.must_read_wait(keys) {
+            if keys.len() == 1 && !locks.must_read_wait(keys) {
                 return ExecutionPath::Coordinate(LocalExecutionPath::LeasedRead(term, read));
             }
         }
         if let Some(path) = shortfall() {
             return path;
         }
-        let keys = keys();
         let is_here = |key: &KeyId| {
             let region = key.region(self.replica.partitions());
             region == first_key_region
@@ -235,7 +231,7 @@ impl Router {
         ExecutionPath::Coordinate(if spans {
             LocalExecutionPath::Across
         } else {
-            LocalExecutionPath::Round(keys)
+            LocalExecutionPath::Round
         })
     }
 
@@ -276,24 +272,16 @@ impl Router {
 
     /// Returns the regions of the keys that a task names or lists.
     fn regions_of_keys(&self, task: &Task) -> Result<BTreeSet<Region>, CommandError> {
-        let mut regions = Vec::new();
-        for (db, call) in task.calls() {
-            if call.spec.has(Mark::UsesAllKeys) {
-                regions.extend(
-                    self.replica
-                        .partitions()
-                        .iter()
-                        .map(|partition| Region { db, partition }),
-                );
-            }
-            // Skip the empty key, which is the placeholder for a script that declares no keys. Its region is locked later if a
-            // command does access it.
-            for key in call.keys().filter(|key| !key.is_empty()) {
-                check_key_length(key)?;
-                regions.push(self.region_of(db, key));
-            }
+        task.check_key_lengths()?;
+        let partitions = self.replica.partitions();
+        let mut regions = BTreeSet::new();
+        for key in task.key_ids() {
+            regions.insert(key.region(partitions));
         }
-        Ok(set_of(regions))
+        for (db, _) in task.calls().filter(|it| it.1.spec.has(Mark::UsesAllKeys)) {
+            regions.extend(partitions.iter().map(|partition| Region { db, partition }));
+        }
+        Ok(regions)
     }
 
     /// Returns whether a slow script holds one of `regions`, or a long command holds one of `keys` there.

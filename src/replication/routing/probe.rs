@@ -14,7 +14,7 @@ use tokio::time::{Duration, Instant, timeout};
 use super::Router;
 use crate::shared::transaction;
 use crate::{Task, arguments};
-use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::{PROBE, PROBE_KEPT, PROBE_PAUSE};
 use redynamo_cluster::Health;
@@ -36,10 +36,27 @@ pub(super) struct Probes {
 
 #[derive(Default)]
 struct Probe {
+    /// The partition of the latest key.
+    partition: Option<Partition>,
     /// When the probe that is in flight began.
     began: Option<Instant>,
     /// When the last probe ended, and its error.
     last: Option<(Instant, Option<String>)>,
+}
+
+impl Probe {
+    fn has_succeeded_after(&self, other: &Probe) -> bool {
+        let other = other.began.or(other.last.as_ref().map(|it| it.0));
+        matches!(self.last, Some((at, None)) if Some(at) > other)
+    }
+
+    fn is_recent(&self) -> bool {
+        self.began.is_some()
+            || self
+                .last
+                .as_ref()
+                .is_some_and(|it| it.0.elapsed() < PROBE_KEPT)
+    }
 }
 
 impl Router {
@@ -54,7 +71,8 @@ impl Router {
         let only_read = set_of(unwritable.filter_map(|it| view.coordinator(it.partition)));
         drop(view);
         for (node, key) in self.probe_key_per_node() {
-            self.start_probe(node, probe_task(key, only_read.contains(&node)));
+            let partition = self.region_of(Db(0), &key).partition;
+            self.start_probe(node, partition, probe_task(key, only_read.contains(&node)));
         }
         let latest = &self.probes.latest;
         let all_ended = async {
@@ -69,7 +87,8 @@ impl Router {
         let _ = timeout(max_wait, all_ended).await;
     }
 
-    /// Returns the coordinators whose recent probe failed or is overdue, each with the reason.
+    /// Returns the coordinators whose recent probe failed or is overdue, each with the reason. A successor inherits the failure
+    /// until a probe of its own succeeds, since the role may be passing from one sick node to the next.
     pub(crate) fn failed_probes(&self) -> BTreeMap<NodeId, String> {
         // A large command may hold up a probe, as it would on Redis.
         let is_overdue = |began: Instant| {
@@ -78,13 +97,17 @@ impl Router {
         };
         let failure = |probe: &Probe| match &probe.last {
             _ if probe.began.is_some_and(is_overdue) => Some("it does not answer".to_owned()),
-            Some((at, error)) if probe.began.is_some() || at.elapsed() < PROBE_KEPT => {
-                error.clone()
-            }
+            Some((_, error)) if probe.is_recent() => error.clone(),
             _ => None,
         };
-        let latest = self.probes.latest.lock();
-        let failed = latest.iter().map(|(node, it)| Some((*node, failure(it)?)));
+        let (view, latest) = (self.view.load(), self.probes.latest.lock());
+        let failed = latest.values().map(|probe| {
+            let (why, node) = (failure(probe)?, view.coordinator(probe.partition?)?);
+            let serves = latest
+                .get(&node)
+                .is_some_and(|it| it.has_succeeded_after(probe));
+            (!serves).then_some((node, why))
+        });
         failed.flatten().collect()
     }
 
@@ -96,7 +119,9 @@ impl Router {
         let mut keys = map_of(coordinators.map(|node| (node, Bytes::new())));
         keys.retain(|_, _| !view.is_sole_member());
         let latest = &self.probes.latest;
-        latest.lock().retain(|node, _| keys.contains_key(node));
+        latest
+            .lock()
+            .retain(|_, probe| probe.is_recent() && !keys.is_empty());
         for _ in 0..KEY_TRIES_PER_PARTITION * usize::from(partitions.count()) {
             if keys.values().all(|key| !key.is_empty()) {
                 break;
@@ -110,7 +135,9 @@ impl Router {
         keys
     }
 
-    fn start_probe(self: &Arc<Self>, node: NodeId, task: Task) {
+    fn start_probe(self: &Arc<Self>, node: NodeId, partition: Partition, mut task: Task) {
+        // Stand-ins would refuse to watch a key or to find none, and yet they serve.
+        task.quorum.strict = Some(self.quorums.is_strict(task.db)).filter(|is_strict| !is_strict);
         let mut latest = self.probes.latest.lock();
         let probe = latest.entry(node).or_default();
         let since_last = probe.last.as_ref().map(|(at, _)| at.elapsed());
@@ -118,7 +145,7 @@ impl Router {
             return;
         }
         probe.last.take_if(|(at, _)| at.elapsed() >= PROBE_KEPT);
-        probe.began = Some(Instant::now());
+        (probe.began, probe.partition) = (Some(Instant::now()), Some(partition));
         let this = self.clone();
         self.env.spawn(Box::pin(async move {
             let finished = this.await_finished(this.start(task)).await;

@@ -27,13 +27,13 @@ use crate::{Replicator, Task, arguments};
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::kind::Kind;
 use redynamo_base::sort::set_of;
-use redynamo_cluster::ClusterView;
+use redynamo_cluster::{CLEAN_DELETIONS, ClusterView};
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::{events, resolve};
-use redynamo_model::{Draft, Fault, RowKey};
+use redynamo_model::{Draft, Fault, Fencing, RowKey};
 use redynamo_peer::env::blocking;
 use redynamo_peer::{Request, Response, SyncRequest};
-use redynamo_replica::ExpiredKey;
+use redynamo_replica::{AcceptedWrites, ExpiredKey};
 
 /// The minimum and maximum number of keys deleted per region and pass. The batch grows by one key per millisecond of backlog, to
 /// keep up with many pipelining writers.
@@ -66,8 +66,42 @@ impl Router {
 impl ExpiredKeyReaper<'_> {
     /// Records which members have restarted or left, and so may have lost acknowledged writes. Must be called regularly, even
     /// while no expired keys are being deleted.
-    pub fn record_restarted_or_left_nodes(self) {
-        self.lost_copies.update_from_view(&self.core.view.load());
+    pub async fn record_restarted_or_left_nodes(self) {
+        let view = self.core.view.load_full();
+        let has_healed = self.lost_copies.update_and_check_healed(&view);
+        let were_lost = self.core.replica.identity().knows_of_lost_copies();
+        let are_lost =
+            were_lost && !has_healed || !self.lost_copies.removed_members(&view).is_empty();
+        let intake = self.core.replica.write_acceptance();
+        if are_lost != were_lost && intake.accepts(AcceptedWrites::Removals) {
+            let replica = self.core.replica.clone();
+            let record = move || replica.identity().record_lost_copies(are_lost);
+            if let Some(Err(error)) = blocking(&*self.core.env, record).await {
+                tracing::debug!(%error, "could not record whether copies are lost");
+            }
+        }
+    }
+
+    /// Asks the restarted members whether they have lost data. That matters only while another member is missing.
+    async fn refresh_intact_members(self, view: &ClusterView) {
+        let mut asked = self.lost_copies.restarted_members(view);
+        let is_whole = view.nodes.keys().all(|node| view.counts_in_quorum(*node));
+        asked.retain(|node| {
+            !is_whole && view.is_live(*node) && view.supports(*node, CLEAN_DELETIONS)
+        });
+        let answers = asked.into_iter().map(|node| async move {
+            let is_intact = if node == view.me {
+                !self.core.replica.identity().knows_of_lost_copies()
+            } else {
+                let answer = self
+                    .core
+                    .call_peer(node, &Request::Sync(SyncRequest::LostCopies));
+                matches!(answer.await, Some(Response::Number(0)))
+            };
+            is_intact.then_some((node, view.nodes.get(&node)?.member.incarnation))
+        });
+        let intact = join_all(answers).await.into_iter().flatten();
+        self.lost_copies.set_intact_members(intact.collect());
     }
 
     /// Checks that handoff is complete for the regions that this node coordinates, by asking all members whether they still hold
@@ -133,10 +167,13 @@ impl ExpiredKeyReaper<'_> {
             first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
         };
         let due = self.core.replica.regions().filter(is_due);
-        let due: Vec<Region> = due
+        let mut due: Vec<Region> = due
             .filter(|region| self.router.terms.is_authoritative_in_region(*region))
-            .filter(|region| self.live_nodes_hold_all_writes(&view, *region))
             .collect();
+        if !due.is_empty() {
+            self.refresh_intact_members(&view).await;
+        }
+        due.retain(|region| self.live_nodes_hold_all_writes(&view, *region));
         if due.is_empty() {
             return false;
         }
@@ -213,7 +250,12 @@ impl ExpiredKeyReaper<'_> {
             else {
                 continue;
             };
+            // With the key's lock and a confirmed term, the deletion follows all steps as if it were one.
+            let fencing = fence.map(|_| self.router.steps.consensus().fencing());
             self.reap_key(region, now, |draft| {
+                draft
+                    .editor()
+                    .set_fencing(fencing.unwrap_or(Fencing::Unfenced));
                 draft.delete_expired(&key, |field| fields.contains(field))
             })?;
         }
@@ -302,10 +344,13 @@ impl ExpiredKeyReaper<'_> {
         let silent = nodes.filter(|node| !has_responded(node) && !has_nothing(node));
         let mut unanswered = set_of(silent.copied());
         if !unanswered.is_empty() {
-            // Also count restarted nodes as missing, since they may have lost their disks. A restarted owner is exempt if no
+            // Also count nodes as missing that may have lost data in a restart. Such an owner is exempt if no
             // stand-in is missing, because it has then recovered its data.
             let lacks_stand_in = unanswered.iter().any(|node| !holders.contains(node));
-            let restarted = self.lost_copies.restarted_members(view).into_iter();
+            let restarted = self
+                .lost_copies
+                .members_that_may_lack_writes(view)
+                .into_iter();
             unanswered.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));
             unanswered.extend(self.lost_copies.removed_members(view));
         }

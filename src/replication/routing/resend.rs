@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
 use super::Router;
+use super::forward::FirstTry;
 use crate::shared::script_call;
 use crate::step::consensus::resend::{
     OWNERS_UNREACHABLE, negotiate_term_for_retry, recover_forwarded_write_outcome,
@@ -25,6 +26,7 @@ use redynamo_base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_PO
 use redynamo_cluster::{ClusterView, Health};
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use redynamo_commands::core::spec::{Flags, Handler};
+use redynamo_model::intent::KeyId;
 use redynamo_peer::Attempt;
 use redynamo_resp::Reply;
 
@@ -33,11 +35,12 @@ use redynamo_resp::Reply;
 const MAX_RESENDABLE_BYTES: usize = 8 << 20;
 
 /// Forwards a client's command, and resends it as long as it is certain to have had no effect.
-pub(crate) async fn forward_with_retries(
+pub(super) async fn forward_with_retries(
     router: &Arc<Router>,
     region: Region,
     task: &mut Task,
     mut runner: Option<NodeId>,
+    mut first: Option<FirstTry>,
 ) -> CommandResult {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // The term learned from the coordinator's last refusal. The next attempt uses it even if the local store has failed to record
@@ -48,9 +51,9 @@ pub(crate) async fn forward_with_retries(
         if tried > 0 && !task.allows_retry(has_failed) {
             return CommandResult::client_disconnected();
         }
-        if task.step_options().any_keys
+        if first.is_none()
             && runner.is_none()
-            && should_run_locally(router, region, task, was_late)
+            && should_run_locally(router, &router.view.load(), region, task, was_late)
         {
             if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
                 router.gate.wait_until_open().await;
@@ -60,17 +63,17 @@ pub(crate) async fn forward_with_retries(
                 across::spawn_cross_node_step(router.steps.across(), region, task.clone(), None);
             return Box::pin(router.await_finished(started)).await;
         }
-        let (view, sent) = (router.view.load_full(), Instant::now());
+        let (view, sent, answered) = match first.take() {
+            Some(FirstTry { view, answered }) => (view, answered.sent, Some(answered)),
+            None => (router.view.load_full(), Instant::now(), None),
+        };
         let began = *began.get_or_insert(sent);
         is_fenced = is_fenced && is_fenced_write(router, &view, region, task);
-        let attempt = (is_fenced && can_recover_lost_reply(&view, task)).then(|| Attempt {
-            number: router.steps.consensus().next_step_or_attempt_id(),
-            term: router.replica.terms().latest(region.partition).max(learned),
-        });
-        if attempt != task.step_options().attempt {
-            task.step_state_mut().options.attempt = attempt;
+        if answered.is_none() {
+            begin_attempt(router, &view, (region, learned), task, is_fenced);
         }
-        let finished = router.send_once(region, task, runner).await;
+        let attempt = task.step_options().attempt;
+        let finished = router.send_once(region, task, runner, answered).await;
         runner = runner.filter(|_| {
             tried == 0 && finished.outcome == CommandOutcome::NotDone(Obstacle::OtherTerm)
         });
@@ -154,6 +157,36 @@ pub(crate) async fn forward_with_retries(
     )
 }
 
+/// Numbers the first attempt at a task, if it is a write whose outcome can be found out later.
+#[inline]
+pub(super) fn begin_first_attempt(
+    router: &Router,
+    view: &ClusterView,
+    region: Region,
+    task: &mut Task,
+) -> Option<Attempt> {
+    let is_fenced = is_fenced_write(router, view, region, task);
+    begin_attempt(router, view, (region, Term::NONE), task, is_fenced)
+}
+
+/// Gives a task a new attempt under the latest term of its region, which is at least `learned`.
+fn begin_attempt(
+    router: &Router,
+    view: &ClusterView,
+    (region, learned): (Region, Term),
+    task: &mut Task,
+    is_fenced: bool,
+) -> Option<Attempt> {
+    let attempt = (is_fenced && can_recover_lost_reply(view, task)).then(|| Attempt {
+        number: router.steps.consensus().next_step_or_attempt_id(),
+        term: router.replica.terms().latest(region.partition).max(learned),
+    });
+    if attempt != task.step_options().attempt {
+        task.step_state_mut().options.attempt = attempt;
+    }
+    attempt
+}
+
 /// Returns whether owners that this node reaches could serve a task without the node that coordinated it in `earlier_view`.
 fn has_majority_without_coordinator(
     router: &Router,
@@ -170,9 +203,7 @@ fn has_majority_without_coordinator(
         Some(node) != former && standing.is_some_and(|it| it.live && it.health == Health::HEALTHY)
     };
     let partitions = router.replica.partitions();
-    let mut regions = entry::key_ids(task)
-        .into_iter()
-        .map(|it| it.region(partitions));
+    let mut regions = task.key_ids().iter().map(|it| it.region(partitions));
     view.has_demotions()
         && is_commit_enough_to_ack(router, &view, region, task)
         && view.is_majority(region, is_well)
@@ -183,16 +214,18 @@ fn has_majority_without_coordinator(
 /// the keys, which saves a hop; but the calls of a script meet on one node, where they can share a round.
 /// It may also run a step that timed out on the other node (`timed_out_on_peer`), because here the
 /// step can wait for as long as its lock queue advances.
-fn should_run_locally(
+pub(super) fn should_run_locally(
     router: &Router,
+    view: &ClusterView,
     first_key_region: Region,
     task: &Task,
     timed_out_on_peer: bool,
 ) -> bool {
-    let view = router.view.load();
-    let is_own = |(db, key): &(_, &Bytes)| {
-        view.coordinator(router.region_of(*db, key).partition) == Some(view.me)
-    };
+    if !task.step_options().any_keys {
+        return false;
+    }
+    let partitions = router.replica.partitions();
+    let is_own = |key: &KeyId| view.coordinator(key.region(partitions).partition) == Some(view.me);
     let is_apart =
         |partition| view.coordinator(partition) != view.coordinator(first_key_region.partition);
     let starts_with_script = task
@@ -200,7 +233,7 @@ fn should_run_locally(
         .next()
         .is_some_and(|it| script_call::is_eval(it.1.spec));
     view.is_member(view.me)
-        && (!starts_with_script && task.named_keys().iter().any(is_own)
+        && (!starts_with_script && task.key_ids().iter().any(is_own)
             || timed_out_on_peer && view.ring.partitions().iter().any(is_apart))
 }
 
@@ -233,6 +266,5 @@ fn is_commit_enough_to_ack(
 
 /// Waits until a forwarded write's start deadline has passed, so that it cannot start after its client gets `UNKNOWN`.
 async fn await_forwarded_write_expiry(router: &Router, task: &Task, sent_at: Instant) {
-    sleep_until(sent_at + router.timeout + router.peer_timeout_for_args(&task.args) + STEP_POLL)
-        .await;
+    sleep_until(sent_at + router.time_limit_of_forwarded(&task.args) + STEP_POLL).await;
 }

@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::time::{Duration, Instant};
 
 pub(super) use self::rounds::SingleNodeRounds;
 use super::{Router, key_by_key};
 use crate::shared::effects::{PendingEffects, WriterScope};
 use crate::shared::hooks::ReadyKeys;
+use crate::shared::inbox::Recipient;
 use crate::shared::script_call;
 use crate::shared::trace::{self, TraceEvent};
+use crate::step::rounds::on_draft::evaluate_round;
 use crate::{CommandResult, StartedCommand, Task};
 use redynamo_base::id::Region;
 use redynamo_base::memory::HEADROOM;
-use redynamo_base::timeouts::replication::ROUND_SLICE;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::{Handler, ReadFn};
 use redynamo_commands::{Answer, CommandError};
@@ -40,12 +40,13 @@ impl From<Fault> for StepFailure {
     }
 }
 
-/// Starts a task that names keys in `regions`.
-pub(super) fn start_task(
+/// Submits a task that names keys in `regions`.
+pub(super) fn submit_task(
     router: &Arc<Router>,
     regions: BTreeSet<Region>,
     task: Task,
-) -> StartedCommand {
+    caller: Recipient,
+) -> Option<StartedCommand> {
     let now = router.env.now_ms();
     // Record key accesses for eviction. Scripts record their own as they run.
     for (db, call) in task.calls() {
@@ -54,17 +55,22 @@ pub(super) fn start_task(
         }
     }
     if task.is_plain_command() {
-        let (keys, writes) = (
-            task.as_call().keys(),
-            matches!(task.spec.in_step(), Handler::Write(_)),
-        );
+        let tokens = task.key_ids().iter().map(|it| it.1);
+        let keys = tokens.zip(task.as_call().keys().map(|key| &key[..]));
+        let keys = SmallVec::<[_; 32]>::from_iter(keys.take(MAX_PREFETCHED_KEYS));
+        let writes = matches!(task.spec.in_step(), Handler::Write(_));
         router
             .replica
             .reader()
-            .prefetch_keys(task.db, keys.take(MAX_PREFETCHED_KEYS), writes);
+            .prefetch_keys_with_tokens(task.db, &keys, writes);
     } else if rounds::should_join(router, &task) {
-        return rounds::join(router, regions, task);
+        rounds::join(router, regions, task, caller.address());
+        return None;
     }
+    Some(run_alone(router, regions, task))
+}
+
+fn run_alone(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task) -> StartedCommand {
     if let Some(first) = regions.first() {
         trace::record_event(TraceEvent::Coordinates(first.partition));
     }
@@ -146,26 +152,21 @@ fn evaluate_writes(
     draft: &mut Draft,
     effects: &mut [PendingEffects],
 ) -> Result<SmallVec<[Reply; 1]>, StepFailure> {
-    let (mut replies, began) = (SmallVec::with_capacity(tasks.len()), Instant::now());
-    let mut spent = Duration::ZERO;
-    for (at, (task, effects)) in tasks.iter().zip(effects).enumerate() {
-        let answer = draft.in_database(task.db, |draft| {
-            router
-                .evaluator
-                .run_write_on_shared_draft(task, draft, effects)
-        });
-        let before = std::mem::replace(&mut spent, began.elapsed());
-        router
-            .steps
-            .rounds()
-            .script_turns
-            .record_duration(task, &answer, spent - before);
-        replies.push(answer.map_err(|error| StepFailure(error, Some(at)))?);
-        if spent > ROUND_SLICE {
-            break;
-        }
-    }
-    Ok(replies)
+    let mut answers = SmallVec::<[Answer; 1]>::new();
+    let evaluated = router.evaluator.with_local_facts(|facts| {
+        evaluate_round(
+            router.steps.rounds(),
+            tasks.iter(),
+            (draft, effects),
+            facts,
+            &mut answers,
+        )
+    });
+    evaluated.map_err(|error| StepFailure(error, Some(answers.len())))?;
+    Ok(answers
+        .into_iter()
+        .map(|it| it.unwrap_or_else(CommandError::into_reply))
+        .collect())
 }
 
 /// Commits the first tasks, usually all, as one step.

@@ -7,21 +7,21 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::at_coordinator::{
-    read_and_confirm_term, reroute, start_after_takeover, start_in_commit_round,
-    start_unfenced_task, start_without_key_locks,
+    read_and_confirm_term, reroute, start_after_takeover, start_unfenced_task,
+    start_without_key_locks, submit_to_commit_round,
 };
 use super::path::{ExecutionPath, LocalExecutionPath, TaskWaitReason};
 use super::{Router, key_by_key, single_node, unlocked_reads};
+use crate::shared::inbox::{LocalTry, Recipient, TaskInbox, TaskOutcome};
 use crate::shared::load::LoadGuard;
 use crate::shared::trace::{self, TraceEvent};
 use crate::shared::transaction::is_watch_fingerprint_command;
 use crate::step::consensus::leftovers;
 use crate::step::{across, entry};
-use crate::{CommandResult, MANY_ARGUMENTS, MAX_HOPS, StartedCommand, Task};
+use crate::{CommandResult, MANY_ARGUMENTS, StartedCommand, Task};
 use redynamo_base::id::Region;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
-use redynamo_commands::core::errors::check_key_length;
 use redynamo_commands::core::session::ClientMode;
 use redynamo_commands::core::spec::Flags;
 use redynamo_peer::env::blocking;
@@ -34,17 +34,61 @@ pub const MULTI_PARTITION_REPORT_ERROR: &str =
 impl Router {
     /// Starts a task that reads or writes keys. The caller has checked its arity.
     pub fn start(self: &Arc<Self>, task: Task) -> StartedCommand {
+        self.with_own_inbox(|caller| self.submit(task, caller))
+    }
+
+    /// Like [`Router::start`], but returns `None` if the task is queued for a round or a peer. Its outcome then comes to `caller`,
+    /// who passes it to [`Router::resume`].
+    pub fn submit(self: &Arc<Self>, task: Task, caller: Recipient) -> Option<StartedCommand> {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
-            return self.start_in_region(entry::first_key_region(&self.core, &task), task);
+            return self.submit_in_region(entry::first_key_region(&self.core, &task), task, caller);
         }
         match self.single_region_of_keys(&task) {
-            Ok(Some(region)) => self.start_in_region(region, task),
-            Ok(None) => self.start_atomic_cross_slot_task(task, ClientMode::Standalone),
-            Err(error) => StartedCommand::Done(error.into()),
+            Ok(Some(region)) => self.submit_in_region(region, task, caller),
+            Ok(None) => Some(self.start_atomic_cross_slot_task(task, ClientMode::Standalone)),
+            Err(error) => Some(StartedCommand::Done(error.into())),
         }
+    }
+
+    /// Goes on with a task that has left its queue.
+    #[inline]
+    pub fn resume(self: &Arc<Self>, outcome: TaskOutcome) -> StartedCommand {
+        match outcome {
+            TaskOutcome::Ran(started) => started,
+            TaskOutcome::RanHere(tried, finished) => self.retry_on_corruption(*tried, finished),
+            TaskOutcome::Displaced(task, began) => reroute(self, *task, began),
+        }
+    }
+
+    /// Returns the result of the only task that was `submitted` with `inbox`.
+    pub(super) async fn await_submitted(
+        self: &Arc<Self>,
+        submitted: Option<StartedCommand>,
+        inbox: &TaskInbox,
+    ) -> CommandResult {
+        let started = match submitted {
+            Some(started) => started,
+            None => self.resume(inbox.next().await.1),
+        };
+        self.await_finished(started).await
+    }
+
+    /// Submits a task for a caller that has no inbox.
+    #[inline]
+    pub(super) fn with_own_inbox(
+        self: &Arc<Self>,
+        submit: impl FnOnce(Recipient) -> Option<StartedCommand>,
+    ) -> StartedCommand {
+        let inbox = TaskInbox::default();
+        submit(Recipient(&inbox, 0)).unwrap_or_else(|| {
+            let this = self.clone();
+            StartedCommand::Later(Box::pin(
+                async move { this.await_submitted(None, &inbox).await },
+            ))
+        })
     }
 
     /// Starts a task as one step that may use any keys and, for a client in standalone mode, any databases.
@@ -56,7 +100,7 @@ impl Router {
         if task.quorum.report {
             return match self.single_region_of_keys(&task) {
                 Ok(Some(region)) if task.spec.in_draft.is_none() => {
-                    self.start_in_region(region, task)
+                    self.with_own_inbox(|caller| self.submit_in_region(region, task, caller))
                 }
                 other => StartedCommand::Done(
                     other
@@ -66,8 +110,7 @@ impl Router {
                 ),
             };
         }
-        let options = &mut task.step_state_mut().options;
-        (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
+        task.allow_any_keys(mode);
         if self.view.load().is_sole_member_and_owner() {
             return self.start(task);
         }
@@ -78,19 +121,42 @@ impl Router {
         let this = self.clone();
         StartedCommand::Later(Box::pin(async move {
             let finished = this.await_finished(started).await;
-            let started = if key_by_key::may_succeed_key_by_key(&task, finished.outcome) {
-                this.start_key_by_key(task)
-            } else if finished.needs_other_regions()
-                && (task.is_plain_command() || this.view.load().is_sole_member_and_owner())
-            {
-                // The coordinator runs an older version, or the cluster has shrunk meanwhile.
-                task.step_state_mut().runs_here = true;
-                this.start(task)
-            } else {
-                return finished;
-            };
+            let started = this.retry_refused_step(task, finished);
             this.await_finished(started).await
         }))
+    }
+
+    /// Runs a step over any keys in another way, if it has `finished` without effect and there is one.
+    pub(super) fn retry_refused_step(
+        self: &Arc<Self>,
+        mut task: Task,
+        finished: CommandResult,
+    ) -> StartedCommand {
+        if key_by_key::may_succeed_key_by_key(&task, finished.outcome) {
+            self.start_key_by_key(task)
+        } else if finished.needs_other_regions()
+            && (task.is_plain_command() || self.view.load().is_sole_member_and_owner())
+        {
+            // The coordinator runs an older version, or the cluster has shrunk meanwhile.
+            task.step_state_mut().runs_here = true;
+            self.start(task)
+        } else {
+            StartedCommand::Done(finished)
+        }
+    }
+
+    /// Returns whether a write that starts now runs, or queues for its keys, before [`Router::start`] returns.
+    pub fn runs_before_later_tasks(&self, task: &Task) -> bool {
+        let mut task = task.clone();
+        if !matches!(self.single_region_of_keys(&task), Ok(Some(_))) {
+            task.step_state_mut().options.any_keys = true;
+        }
+        let home = entry::first_key_region(&self.core, &task);
+        matches!(
+            self.choose_path(&self.view.load(), home, &task),
+            ExecutionPath::SingleNode(_)
+                | ExecutionPath::Coordinate(LocalExecutionPath::Direct | LocalExecutionPath::Round)
+        )
     }
 
     pub async fn run(self: &Arc<Self>, task: Task) -> CommandResult {
@@ -117,40 +183,62 @@ impl Router {
         }
     }
 
-    /// Starts a task whose first key lies in `home`.
-    pub(super) fn start_in_region(
+    /// Submits a task whose first key lies in `home`.
+    pub(super) fn submit_in_region(
         self: &Arc<Self>,
         home: Region,
         mut task: Task,
-    ) -> StartedCommand {
+        caller: Recipient,
+    ) -> Option<StartedCommand> {
         // Hold the view while starting: an ownership change cannot complete while the view is referenced.
         let view = self.view.load();
-        let local = match self.choose_path(&view, home, &task) {
-            ExecutionPath::Refuse(finished) => return StartedCommand::Done(*finished),
-            ExecutionPath::Wait(delay) => return self.wait_then_start_task(delay, home, task),
+        Some(match self.choose_path(&view, home, &task) {
+            ExecutionPath::Refuse(finished) => StartedCommand::Done(*finished),
+            ExecutionPath::Wait(delay) => self.wait_then_start_task(delay, home, task),
             ExecutionPath::SingleNode(regions) => {
-                return single_node::start_task(self, regions, task);
+                return single_node::submit_task(self, regions, task, caller);
             }
             ExecutionPath::RunHere => {
-                return across::spawn_cross_node_step(self.steps.across(), home, task, None);
+                across::spawn_cross_node_step(self.steps.across(), home, task, None)
             }
             ExecutionPath::ReadWithoutLocks(reads) => {
-                return unlocked_reads::start(self, &view, task, reads);
+                unlocked_reads::start(self, &view, task, reads)
             }
             ExecutionPath::Forward(runner) => {
-                let (this, entered) = match LoadGuard::admit(&self.load, &view, &task.args) {
-                    Ok(entered) => (self.clone(), entered),
-                    Err(overloaded) => return StartedCommand::Done(overloaded),
+                let entered = match LoadGuard::admit(&self.load, &view, &task.args) {
+                    Ok(entered) => entered,
+                    Err(overloaded) => return Some(StartedCommand::Done(overloaded)),
                 };
-                return StartedCommand::Later(Box::pin(async move {
+                if runner.is_none()
+                    && let Some(batch) = self.choose_batch(&view, home, &mut task)
+                {
+                    self.add_to_batch(batch, (home, task), entered, caller.address());
+                    return None;
+                }
+                let this = self.clone();
+                StartedCommand::Later(Box::pin(async move {
                     let _entered = entered;
-                    this.forward(home, &mut task, runner).await
-                }));
+                    this.forward(home, &mut task, runner, None).await
+                }))
             }
-            ExecutionPath::Coordinate(local) => local,
-        };
-        trace::record_event(TraceEvent::Coordinates(home.partition));
-        trace::record_down_owners(&view, home);
+            ExecutionPath::Coordinate(path) => {
+                trace::record_event(TraceEvent::Coordinates(home.partition));
+                trace::record_down_owners(&view, home);
+                self.record_access_to_keys(&task);
+                if !is_watch_fingerprint_command(task.spec) || view.is_sole_replica(home) {
+                    return self.submit_as_coordinator(&view, home, path, task, caller);
+                }
+                self.start_replicated_watch(task, |task| {
+                    self.with_own_inbox(|own| {
+                        self.submit_as_coordinator(&view, home, path, task, own)
+                    })
+                })
+            }
+        })
+    }
+
+    #[inline]
+    fn record_access_to_keys(&self, task: &Task) {
         let now = self.env.now_ms();
         match task
             .spec
@@ -168,56 +256,59 @@ impl Router {
                 .calls()
                 .for_each(|(db, call)| self.record_key_access(db, &call, now)),
         }
-        let start = |task| self.start_as_coordinator(&view, home, local, task);
-        if view.is_sole_replica(home) || task.is_batch() {
-            return start(task);
-        }
-        let start = |task: Task| {
-            if is_watch_fingerprint_command(task.spec) {
-                self.start_replicated_watch(task, start)
-            } else {
-                start(task)
-            }
-        };
-        if task.hops > MAX_HOPS {
-            start(task)
-        } else {
-            self.start_with_retry_on_corruption(home, task, start)
-        }
     }
 
     #[inline]
-    fn start_as_coordinator(
+    fn submit_as_coordinator(
         self: &Arc<Self>,
         view: &ClusterView,
         home: Region,
         path: LocalExecutionPath,
         task: Task,
-    ) -> StartedCommand {
+        caller: Recipient,
+    ) -> Option<StartedCommand> {
+        if let LocalExecutionPath::LeasedRead(_, read) = path {
+            let failed_reads = self.replica.known_damage().failed_reads();
+            if let Some(finished) = self.reader.read_if_leased(view, home, &task, read) {
+                let tried = LocalTry {
+                    task,
+                    region: home,
+                    failed_reads,
+                };
+                return Some(self.retry_on_corruption(tried, finished));
+            }
+        }
+        let start = |task, start: &dyn Fn(Task) -> StartedCommand| {
+            Some(self.start_with_retry_on_corruption(view, home, task, start))
+        };
         match path {
-            LocalExecutionPath::Direct => start_without_key_locks(self, view, home, task),
-            LocalExecutionPath::Unfenced => start_unfenced_task(self, view, home, task, None),
-            LocalExecutionPath::Takeover => start_after_takeover(self, view, home, task),
-            LocalExecutionPath::QuorumRead(term) => {
+            LocalExecutionPath::Direct => Some(start_without_key_locks(self, view, home, task)),
+            LocalExecutionPath::LeasedRead(term, _) if !self.leases.is_enabled() => {
+                start(task, &|task| {
+                    read_and_confirm_term(self, view, home, task, term)
+                })
+            }
+            // A round confirms the term once for all its reads.
+            LocalExecutionPath::LeasedRead(..) | LocalExecutionPath::Round => {
+                submit_to_commit_round(self, view, home, task, caller)
+            }
+            LocalExecutionPath::Unfenced => start(task, &|task| {
+                start_unfenced_task(self, view, home, task, None)
+            }),
+            LocalExecutionPath::QuorumRead(term) => start(task, &|task| {
                 start_unfenced_task(self, view, home, task, Some(term))
+            }),
+            LocalExecutionPath::Takeover => {
+                start(task, &|task| start_after_takeover(self, view, home, task))
             }
-            LocalExecutionPath::LeasedRead(term, read) => {
-                match self.reader.read_if_leased(view, home, &task, read) {
-                    Some(finished) => StartedCommand::Done(finished),
-                    // A round confirms the term once for all its reads.
-                    None if self.leases.is_enabled() => {
-                        start_in_commit_round(self, view, home, entry::key_ids(&task), task)
-                    }
-                    None => read_and_confirm_term(self, view, home, task, term),
-                }
-            }
-            LocalExecutionPath::Round(keys) => start_in_commit_round(self, view, home, keys, task),
-            LocalExecutionPath::Across => match LoadGuard::admit(&self.load, view, &task.args) {
+            LocalExecutionPath::Across => start(task, &|task| match LoadGuard::admit(
+                &self.load, view, &task.args,
+            ) {
                 Ok(entered) => {
                     across::spawn_cross_node_step(self.steps.across(), home, task, Some(entered))
                 }
                 Err(overloaded) => StartedCommand::Done(overloaded),
-            },
+            }),
         }
     }
 
@@ -302,22 +393,17 @@ impl Router {
 
     /// Returns the region of a task's keys, if it names them all and they have only one.
     #[inline]
-    fn single_region_of_keys(&self, task: &Task) -> Result<Option<Region>, CommandError> {
-        let region_of = |key: &Bytes| check_key_length(key).map(|()| self.region_of(task.db, key));
-        let call = task.as_call();
-        if call.reads_undeclared_keys() {
+    pub(super) fn single_region_of_keys(
+        &self,
+        task: &Task,
+    ) -> Result<Option<Region>, CommandError> {
+        if task.as_call().reads_undeclared_keys() {
             return Ok(None);
         }
-        if let Some(key) = task.spec.keys.single(&task.args) {
-            return region_of(key).map(Some);
-        }
-        let mut only = None;
-        for key in call.keys() {
-            let region = region_of(key)?;
-            if *only.get_or_insert(region) != region {
-                return Ok(None);
-            }
-        }
-        Ok(only)
+        task.check_key_lengths()?;
+        let partitions = self.replica.partitions();
+        let mut regions = task.key_ids().iter().map(|key| key.region(partitions));
+        let first = regions.next();
+        Ok(first.filter(|_| regions.all(|region| Some(region) == first)))
     }
 }

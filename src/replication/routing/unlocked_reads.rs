@@ -15,6 +15,7 @@ use super::pipeline::{Pipeline, gives_same_result_in_batch};
 use crate::shared::load::LoadGuard;
 use crate::shared::{trace, transaction};
 use crate::step::consensus::calls::send_step_request;
+use crate::step::entry;
 use crate::step::rounds::leased_reads::reaches_back_to;
 use crate::step::rounds::on_draft::answer_to_result;
 use crate::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
@@ -50,18 +51,16 @@ pub(super) fn divide(router: &Router, view: &ClusterView, task: &Task) -> Option
             && Pipeline::can_queue(&call)
             && gives_same_result_in_batch(&call)
     };
-    let mut first = None;
-    let mut is_elsewhere = |key: &Bytes| {
-        let node = coordinator(key);
-        *first.get_or_insert(node) != node
-    };
+    let partitions = router.replica.partitions();
     let is_possible = task.hops == 0
         && task.args.len() < MANY_ARGUMENTS
         && task.step.as_ref().is_some_and(|it| !it.needs_locks)
+        && !entry::are_all_equal(
+            task.key_ids()
+                .iter()
+                .map(|key| view.coordinator(key.region(partitions).partition)),
+        )
         && task.calls().all(is_plain_read)
-        && task
-            .calls()
-            .any(|(_, call)| call.keys().any(&mut is_elsewhere))
         && task.queued_commands().is_none_or(|it| !it.has_watches())
         && router.leases.is_enabled()
         && !trace::is_active();

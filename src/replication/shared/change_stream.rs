@@ -247,6 +247,10 @@ impl Env for ChangeStreams {
         self.env.uptime_ms()
     }
 
+    fn thread_cpu_time(&self) -> Duration {
+        self.env.thread_cpu_time()
+    }
+
     fn random(&self) -> u64 {
         self.env.random()
     }

@@ -51,6 +51,8 @@ pub struct Replicator {
     /// The members, their liveness, and the owners of each partition.
     pub(crate) view: ArcSwap<ClusterView>,
     view_replaced_at: Mutex<Instant>,
+    /// The regions for which this node has lost a majority of the owners.
+    cut_off_regions: Mutex<BTreeSet<Region>>,
     /// Notified when the view is replaced, and when this node becomes authoritative.
     view_or_authority_change: Notify,
     pub(crate) quorums: Quorums,
@@ -101,6 +103,7 @@ impl Replicator {
             replica,
             view: ArcSwap::from_pointee(view),
             view_replaced_at: Mutex::new(Instant::now()),
+            cut_off_regions: Mutex::default(),
             view_or_authority_change: Notify::new(),
             quorums,
             databases,
@@ -165,9 +168,37 @@ impl Replicator {
                 .access_stats()
                 .begin_tracking(self.env.now_ms());
         }
+        self.close_shares_of_rejoined_regions(&former, &view);
         on_replaced(&view);
         *replaced_at = Instant::now();
         self.notify_view_or_authority_change();
+    }
+
+    /// Starts new counter shares where the owners are back. A flush in a step may now delete the shares from the time without them,
+    /// and records no totals. See rule 2 (range tombstones).
+    fn close_shares_of_rejoined_regions(&self, former: &ClusterView, view: &ClusterView) {
+        let mut cut_off = self.cut_off_regions.lock();
+        cut_off.retain(|region| {
+            let is_back = view.has_live_majority(*region);
+            if is_back {
+                self.replica.evaluator().start_new_counter_shares(*region);
+            }
+            !is_back
+        });
+        if former
+            .nodes
+            .keys()
+            .any(|it| former.is_live(*it) && !view.is_live(*it))
+        {
+            let of_db = |db| {
+                view.partitions()
+                    .map(move |partition| Region { db, partition })
+            };
+            let regions = self.client_dbs().flat_map(of_db);
+            cut_off.extend(
+                regions.filter(|it| view.has_stand_ins(*it) && !view.has_live_majority(*it)),
+            );
+        }
     }
 
     /// Resolves at the first change of the view or of this node's authority after this call.
@@ -419,10 +450,11 @@ impl Replicator {
             return NextHop::Here;
         }
         // Another node may have forwarded this command here because its view is stale or it cannot reach the coordinator. Forward
-        // it once more if the coordinator is ready, or reachable through a relay.
+        // it once more if the coordinator is ready or reachable through a relay, or if this node is a stand-in that is not needed.
         let standing = view.nodes.get(&coordinator);
         let ready = standing.is_some_and(|node| node.health.ready || node.via.is_some());
-        if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
+        let is_spare = || !view.owns(region.partition) && view.has_live_majority(region);
+        if task.hops == 0 || task.hops < MAX_HOPS && (ready || is_spare()) {
             return NextHop::Elsewhere;
         }
         let slots = view.replica_slots(region);

@@ -1,4 +1,4 @@
-//! What a write causes besides its changes to rows: events, messages, `MONITOR` lines and invalidations.
+//! What a write causes besides its changes to rows: events, messages, `MONITOR` and log lines, counts of calls, and invalidations.
 
 use std::cell::Cell;
 
@@ -7,8 +7,10 @@ use bytes::Bytes;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::wire::wire;
 use redynamo_commands::core::caching::WriterId;
+use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_commands::events::Event;
 use redynamo_commands::node::pubsub::News;
+use redynamo_lua::ScriptLog;
 
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
@@ -20,6 +22,8 @@ pub struct PendingEffects {
     pub events: Vec<Event>,
     pub news: Vec<News>,
     pub monitored: ScriptMonitorLines,
+    pub log: ScriptLog,
+    pub calls: ScriptCalls,
     /// The number of expired keys that the write replaced before background expiry could count them.
     pub expired: usize,
     /// `WATCH` compares key digests, so a write without a visible effect applies an offset that cancels its change to the digest.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::effects::{PendingEffects, ScriptMonitorLines, WriterScope};
-use super::hooks::{Hooks, ScriptContext, ScriptRunner, Subscribers};
+use super::hooks::{Hooks, ScriptContext, ScriptRows, ScriptRunner, Subscribers};
 use super::trace::{self, TraceEvent};
 use super::watched::KeyWatcher;
 use super::{script_call, transaction};
@@ -14,10 +14,12 @@ use crate::{Replicator, Task};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::timeouts::replication::PUBLISH_TURN;
 use redynamo_commands::core::call::int_reply;
+use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::questions::Questions;
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Answer, Call, CommandError, events};
+use redynamo_lua::ScriptLog;
 use redynamo_model::{Delta, Draft, Fault};
 use redynamo_replica::{AccessRequest, Commit};
 use redynamo_resp::Reply;
@@ -42,6 +44,7 @@ pub(crate) struct KeyFacts<'a> {
     pub(crate) is_awaited: Option<KeyFilter<'a>>,
     /// Whether [`Fault::Stopped`] means that rows must be fetched. Later commands then still run, to find what they lack.
     pub(crate) has_missing_rows: bool,
+    pub(crate) script_rows: ScriptRows<'a>,
 }
 
 impl Evaluator {
@@ -113,28 +116,24 @@ impl Evaluator {
         draft: &mut Draft,
         effects: &mut PendingEffects,
     ) -> Answer {
-        let answer = self.run_write_on_shared_draft(task, draft, effects);
+        let answer =
+            self.with_local_facts(|facts| self.run_write_with(task, draft, effects, facts));
         effects.expired = draft.count_overwritten_expired_keys();
         answer
     }
 
-    /// Like [`Evaluator::run_write`], but leaves it to the caller to count the expired keys of the draft.
+    /// Calls `run` with the facts of a write that this node applies before it asks any other.
     #[inline]
-    pub(crate) fn run_write_on_shared_draft(
-        &self,
-        task: &Task,
-        draft: &mut Draft,
-        effects: &mut PendingEffects,
-    ) -> Answer {
-        let facts = KeyFacts {
+    pub(crate) fn with_local_facts<T>(&self, run: impl FnOnce(&KeyFacts) -> T) -> T {
+        run(&KeyFacts {
             digest_offset: &|head| self.key_watcher.watch_digest_offset(head),
             is_awaited: None,
             has_missing_rows: false,
-        };
-        self.run_write_with(task, draft, effects, &facts)
+            script_rows: ScriptRows::Local,
+        })
     }
 
-    /// Like [`Evaluator::run_write_on_shared_draft`], with what the caller knows about the keys.
+    /// Like [`Evaluator::run_write`], with what the caller knows about the keys. The caller counts the expired keys of the draft.
     #[inline]
     pub(crate) fn run_write_with(
         &self,
@@ -177,6 +176,8 @@ impl Evaluator {
         effects.news.clear();
         effects.has_written_awaited_key = false;
         effects.monitored = ScriptMonitorLines::default();
+        effects.log = ScriptLog::default();
+        effects.calls = ScriptCalls::default();
         while let Some((head, by)) = effects.offsets.pop() {
             self.core.replica.watches().xor_digest_offset(&head, by);
         }
@@ -227,7 +228,10 @@ impl Evaluator {
                 note: &mut note,
                 news: &mut effects.news,
                 monitored: &mut effects.monitored,
+                log: &mut effects.log,
+                calls: &mut effects.calls,
                 questions,
+                rows: facts.script_rows,
             };
             return self.scripts.run(call, draft, context);
         }

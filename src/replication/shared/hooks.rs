@@ -10,10 +10,12 @@ use crate::{StartedCommand, Task};
 use redynamo_base::id::{Db, Region};
 use redynamo_commands::Call;
 use redynamo_commands::core::caching::WriterId;
+use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_commands::core::errors::Answer;
 use redynamo_commands::core::questions::Questions;
 use redynamo_commands::events::{self, Classes, Event};
 use redynamo_commands::node::pubsub::News;
+use redynamo_lua::ScriptLog;
 use redynamo_model::intent::Intent;
 use redynamo_model::{Draft, Fault, View};
 
@@ -36,14 +38,30 @@ pub struct ScriptContext<'a> {
     pub note: &'a mut dyn FnMut(&Call, &mut Draft),
     pub news: &'a mut Vec<News>,
     pub monitored: &'a mut ScriptMonitorLines,
+    pub log: &'a mut ScriptLog,
+    pub calls: &'a mut ScriptCalls,
     pub questions: Option<&'a dyn Questions>,
+    pub rows: ScriptRows<'a>,
+}
+
+/// Where the rows of a script come from.
+#[derive(Clone, Copy)]
+pub enum ScriptRows<'a> {
+    /// From this node, whose regions the script holds.
+    Local,
+    /// Likewise, but a region counts only if this node has its term. The rows of any other may be outdated or absent.
+    InRound {
+        has_term: &'a dyn Fn(Region) -> bool,
+    },
+    /// From their coordinators, so that the script holds no region here. `TIME` gives `time_ms` in each evaluation.
+    Fetched { time_ms: u64 },
 }
 
 /// The subscribers and monitors of all nodes.
 pub trait Subscribers: StepPubSub + Send + Sync {
     fn enabled_event_classes(&self) -> Classes;
 
-    /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys.
+    /// Publishes a change's events, messages and `MONITOR` lines, and counts its expired keys and the calls of its scripts.
     fn publish_effects(&self, effects: PendingEffects);
 
     fn publish_keyspace_events(&self, events: Vec<Event>);
@@ -129,13 +147,13 @@ pub trait BlockedClients: Send + Sync {
         started: StartedCommand,
     ) -> StartedCommand;
 
-    /// Wakes the clients whose keys have changed without a wake-up, as by a flush, and removes those of nodes that are down.
+    /// Wakes the clients whose keys have changed without a wake-up, as by a flush.
     fn recheck_blocked_keys(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
 /// The keys that may have gained data for blocked clients.
 pub enum ReadyKeys {
-    /// The keys with these head rows.
+    /// The keys with these head rows, whose clients are served in this order.
     Heads(Vec<Bytes>),
     AllIn(Region),
 }

@@ -8,8 +8,9 @@ use tokio::time::Instant;
 
 use crate::Replicator;
 use redynamo_base::id::{Db, NodeId, Region};
-use redynamo_base::timeouts::replication::HEALED_AFTER;
-use redynamo_cluster::ClusterView;
+use redynamo_base::timeouts::replication::{HEALED_AFTER, SETTLED_AFTER};
+use redynamo_cluster::{CLEAN_DELETIONS, ClusterView};
+use redynamo_model::Fencing;
 use redynamo_replica::AcceptedWrites;
 
 /// Tracks which members have restarted or left since the cluster was last fully repaired.
@@ -18,9 +19,15 @@ pub(crate) struct ReplicaLossTracker(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// Each member's incarnation when the cluster was last fully repaired. `None` for this node if it has restarted since.
+    /// Each member's incarnation when the cluster was last fully repaired. `None` if this node does not know it.
     incarnations: BTreeMap<NodeId, Option<u64>>,
+    /// The restarted members that know of no lost copies, each with the incarnation that said so.
+    intact: BTreeMap<NodeId, u64>,
+    /// Since when all members count in quorums. Unlike `whole_since`, it is reset only when one does not.
+    all_up_since: Option<Instant>,
     whole_since: Option<Instant>,
+    /// Whether all members have had [`CLEAN_DELETIONS`] since the cluster was last fully repaired. `None` before the first view.
+    has_clean_deletions: Option<bool>,
     healing: HintedHandoffStatus,
 }
 
@@ -37,26 +44,45 @@ pub(crate) enum HintedHandoffStatus {
 
 impl ReplicaLossTracker {
     /// Updates, from the cluster view, which members may lack acknowledged writes. Call it regularly: it also clears the list
-    /// once all members have counted in quorums for [`HEALED_AFTER`].
-    pub(crate) fn update_from_view(&self, view: &ClusterView) {
+    /// once all members have counted in quorums for [`HEALED_AFTER`], and then returns true.
+    pub(crate) fn update_and_check_healed(&self, view: &ClusterView) -> bool {
         let mut state = self.0.lock();
         let is_whole = view.nodes.keys().all(|node| view.counts_in_quorum(*node));
         state.whole_since = is_whole.then(|| state.whole_since.unwrap_or_else(Instant::now));
-        state.incarnations.entry(view.me).or_insert(None);
+        state.all_up_since = is_whole.then(|| state.all_up_since.unwrap_or_else(Instant::now));
         let is_healed = |since: &mut Instant| since.elapsed() >= HEALED_AFTER;
-        if state.whole_since.take_if(is_healed).is_some() {
+        let has_healed = state.whole_since.take_if(is_healed).is_some();
+        if has_healed {
             state.incarnations.clear();
             if state.healing == HintedHandoffStatus::Unknown {
                 state.healing = HintedHandoffStatus::Likely;
             }
         }
+        let had_them = has_healed || state.has_clean_deletions != Some(false);
+        state.has_clean_deletions = Some(had_them && view.all_support(CLEAN_DELETIONS));
         if !is_whole || view.epoch.is_changing() {
             state.healing = HintedHandoffStatus::Unknown;
         }
         for (node, standing) in &view.nodes {
-            let incarnation = Some(standing.member.incarnation);
+            let incarnation = has_healed.then_some(standing.member.incarnation);
             state.incarnations.entry(*node).or_insert(incarnation);
         }
+        has_healed
+    }
+
+    /// Returns what a step may assume of the counter shares that it reads. See rule 3 (counters).
+    pub(crate) fn fencing_of_step(&self, has_undecided_steps: bool) -> Fencing {
+        if !has_undecided_steps && self.0.lock().has_clean_deletions == Some(true) {
+            Fencing::Serial
+        } else {
+            Fencing::BesideUnknownWrites
+        }
+    }
+
+    /// Returns whether all members have counted in quorums for [`SETTLED_AFTER`].
+    pub(crate) fn has_been_whole_for_a_while(&self) -> bool {
+        let since = self.0.lock().all_up_since;
+        since.is_some_and(|it| it.elapsed() >= SETTLED_AFTER)
     }
 
     /// Restarts the waiting period after which stand-ins are assumed to have delivered all their writes to the owners. Call it
@@ -98,6 +124,21 @@ impl ReplicaLossTracker {
             state.incarnations.get(*node) != Some(&Some(standing.member.incarnation))
         });
         restarted.map(|(node, _)| *node).collect()
+    }
+
+    /// Records which restarted members know of no lost copies, with their incarnations.
+    pub(crate) fn set_intact_members(&self, intact: BTreeMap<NodeId, u64>) {
+        self.0.lock().intact = intact;
+    }
+
+    /// Returns the restarted members that have not ruled out a loss of copies.
+    pub(crate) fn members_that_may_lack_writes(&self, view: &ClusterView) -> Vec<NodeId> {
+        let mut members = self.restarted_members(view);
+        let state = self.0.lock();
+        members.retain(|node| {
+            state.intact.get(node) != view.nodes.get(node).map(|it| &it.member.incarnation)
+        });
+        members
     }
 
     /// Returns whether steps may delete the expired keys that they encounter in a region. This requires that the coordinator has

@@ -23,6 +23,16 @@ struct DbQuorumSettings {
     read: AtomicU8,
     write: AtomicU8,
     strict: AtomicBool,
+    sloppy: AtomicBool,
+}
+
+/// Which commands stand-ins serve while a majority of the owners is out of reach, from most to none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum QuorumMode {
+    Sloppy,
+    /// Reads, and writes that merge. See rule 32 (decisions).
+    Default,
+    Strict,
 }
 
 /// The quorum that a command needs.
@@ -124,12 +134,13 @@ impl RequiredQuorum {
 }
 
 impl Quorums {
-    /// Sloppy quorums with one R and W for all databases.
+    /// The default mode, with one R and W for all databases.
     pub fn new(databases: u16, read: u8, write: u8) -> Self {
         let setting = || DbQuorumSettings {
             read: read.into(),
             write: write.into(),
             strict: AtomicBool::new(false),
+            sloppy: AtomicBool::new(false),
         };
         Quorums {
             databases: (0..databases).map(|_| setting()).collect(),
@@ -159,6 +170,27 @@ impl Quorums {
             setting
                 .strict
                 .store(is_strict(Db(at as u8)), Ordering::Relaxed);
+        }
+    }
+
+    /// Sets in which databases stand-ins serve every command, unless they are strict.
+    pub fn set_sloppy(&self, is_sloppy: impl Fn(Db) -> bool) {
+        for (at, setting) in self.databases.iter().enumerate() {
+            setting
+                .sloppy
+                .store(is_sloppy(Db(at as u8)), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the mode of a command in `db` whose client asks for `quorum`. The internal database is sloppy.
+    pub(crate) fn mode(&self, db: Db, quorum: Quorum) -> QuorumMode {
+        let is_sloppy = |it: &DbQuorumSettings| it.sloppy.load(Ordering::Relaxed);
+        if quorum.strict.unwrap_or(self.is_strict(db)) {
+            QuorumMode::Strict
+        } else if quorum.strict.is_some() || self.setting_of(db).is_none_or(is_sloppy) {
+            QuorumMode::Sloppy
+        } else {
+            QuorumMode::Default
         }
     }
 
@@ -201,7 +233,10 @@ impl Quorums {
             read: stricter_override(own.read, self.configured_r(db), other.read),
             write: stricter_override(own.write, self.configured_w(db), other.write),
             zones: stricter_override(own.zones, self.zones.load(Ordering::Relaxed), other.zones),
-            strict: stricter_override(own.strict, self.is_strict(db), other.strict),
+            strict: match self.mode(db, other) {
+                mode if mode <= self.mode(db, own) => own.strict,
+                mode => (mode == QuorumMode::Strict).then_some(true),
+            },
             ..own
         }
     }
@@ -388,7 +423,20 @@ mod tests {
     }
 
     #[test]
-    fn quorums_are_sloppy_by_default_and_a_command_overrides_its_database() {
+    fn a_transaction_is_sloppy_only_if_all_its_commands_are() {
+        let quorums = Quorums::new(16, 2, 2);
+        let ascending = [Some(false), None, Some(true)].map(|strict| Quorum {
+            strict,
+            ..Quorum::PLAIN
+        });
+        for (one, other) in (0..9).map(|at| (at / 3, at % 3)) {
+            let both = quorums.stricter_of(Db(0), ascending[one], ascending[other]);
+            assert_eq!(both, ascending[one.max(other)]);
+        }
+    }
+
+    #[test]
+    fn stand_ins_count_by_default_and_a_command_overrides_its_database() {
         let quorums = Quorums::new(16, 2, 2);
         let asks = |strict| Quorum {
             strict,

@@ -1,27 +1,31 @@
 //! A task: a command, script, transaction or batch with the context that is needed to route and run it.
 
 use std::ptr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::script_call;
 use super::transaction::{self, QueuedCommands};
 use crate::{CommandResult, Replicator};
 use redynamo_base::id::Db;
+use redynamo_base::invariant::check;
+use redynamo_base::limits::MAX_KEY_BYTES;
 use redynamo_base::timeouts::replication::{REPLY_MARGIN, STEP};
-use redynamo_commands::Call;
-use redynamo_commands::core::errors::Answer;
+use redynamo_commands::core::errors::{Answer, check_key_length};
 use redynamo_commands::core::handling::Mark;
 use redynamo_commands::core::questions::Questions;
 use redynamo_commands::core::requester::Requester;
-use redynamo_commands::core::session::Quorum;
+use redynamo_commands::core::session::{ClientMode, Quorum};
 use redynamo_commands::core::spec::{Flags, Group, Spec};
+use redynamo_commands::{Call, CommandError};
+use redynamo_model::intent::KeyId;
 use redynamo_model::{Draft, KeySet, RowKey};
-use redynamo_peer::StepOptions;
+use redynamo_peer::{ReplyEncoding, StepOptions};
 use redynamo_replica::long_work::ROW_BYTES;
 use redynamo_replica::{ExpectedDuration, Replica};
 use redynamo_resp::Arguments;
@@ -31,6 +35,18 @@ use redynamo_storage::CommitTicket;
 /// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
 pub const MANY_ARGUMENTS: usize = 4_096;
 
+pub type KeyIds = SmallVec<[KeyId; 2]>;
+
+/// The ids of the keys that a task names, hashed when they are first needed.
+#[derive(Clone, Default)]
+pub struct HashedKeys(OnceLock<KeyIds>);
+
+impl From<KeyIds> for HashedKeys {
+    fn from(ids: KeyIds) -> HashedKeys {
+        HashedKeys(ids.into())
+    }
+}
+
 /// A command with the context needed to route and run it.
 #[derive(Clone)]
 pub struct Task {
@@ -39,6 +55,10 @@ pub struct Task {
     pub args: Arguments,
     /// What the arguments stand for.
     pub kind: TaskKind,
+    /// Must be reset if the keys among `args` change.
+    pub hashed_keys: HashedKeys,
+    /// What of the reply may arrive already encoded, if the task is forwarded.
+    pub encoding: ReplyEncoding,
     pub db: Db,
     /// The quorum options that the client has chosen for this command.
     pub quorum: Quorum,
@@ -83,8 +103,27 @@ impl TaskKind {
 impl Task {
     /// Creates a task that originates on this node.
     pub fn new(spec: &'static Spec, args: Arguments, db: Db, quorum: Quorum) -> Task {
+        Task::of_kind(
+            TaskKind::from_command(spec, &args, db),
+            spec,
+            args,
+            db,
+            quorum,
+        )
+    }
+
+    #[inline]
+    pub(super) fn of_kind(
+        kind: TaskKind,
+        spec: &'static Spec,
+        args: Arguments,
+        db: Db,
+        quorum: Quorum,
+    ) -> Task {
         Task {
-            kind: TaskKind::from_command(spec, &args, db),
+            kind,
+            hashed_keys: HashedKeys::default(),
+            encoding: ReplyEncoding::None,
             spec,
             args,
             db,
@@ -128,29 +167,53 @@ impl Task {
     /// Returns the keys that the task names, each with its database. Those that it watches in its own database come last.
     pub(crate) fn named_keys(&self) -> Vec<(Db, &Bytes)> {
         let mut keys = Vec::new();
-        for (db, Call { spec, args }) in self.calls() {
-            let named = spec
-                .keys
-                .positions(args)
-                .into_iter()
-                .filter_map(|at| args.get(at));
-            // Skip the empty placeholder key of a script without keys.
-            keys.extend(
-                named
-                    .filter(|key| !key.is_empty() || !script_call::is_eval(spec))
-                    .map(|key| (db, key)),
-            );
+        self.for_each_named_key(|db, key| keys.push((db, key)));
+        keys
+    }
+
+    #[inline]
+    fn for_each_named_key<'t>(&'t self, mut visit: impl FnMut(Db, &'t Bytes)) {
+        if let Some(key) = self.spec.keys.single(&self.args) {
+            return visit(self.db, key);
         }
-        let watched = self
-            .queued_commands()
-            .into_iter()
-            .flat_map(|it| it.watched_keys_and_fingerprints(&self.args));
-        keys.extend(
+        for (db, call) in self.calls() {
+            // Skip the empty placeholder key of a script without keys.
+            let is_key = |key: &&Bytes| !key.is_empty() || !script_call::is_eval(call.spec);
+            call.keys().filter(is_key).for_each(|key| visit(db, key));
+        }
+        if let Some(queue) = self.queued_commands() {
+            let watched = queue.watched_keys_and_fingerprints(&self.args);
             watched
                 .filter(|it| it.0 == self.db)
-                .map(|(db, key, _)| (db, key)),
+                .for_each(|(db, key, _)| visit(db, key));
+        }
+    }
+
+    /// Returns the lock ids of the [named keys](Task::named_keys).
+    #[inline]
+    pub(crate) fn key_ids(&self) -> &KeyIds {
+        let ids = self.hashed_keys.0.get_or_init(|| self.hash_keys());
+        check!(
+            ids.len() >= MANY_ARGUMENTS || *ids == self.hash_keys(),
+            "the keys of a task have changed since they were hashed"
         );
-        keys
+        ids
+    }
+
+    fn hash_keys(&self) -> KeyIds {
+        let mut ids = KeyIds::new();
+        self.for_each_named_key(|db, key| ids.push(KeyId(db, Token::of(key))));
+        ids
+    }
+
+    /// Refuses a task with a key that is too long.
+    #[inline]
+    pub(crate) fn check_key_lengths(&self) -> Result<(), CommandError> {
+        if self.args.iter().all(|arg| arg.len() <= MAX_KEY_BYTES) {
+            return Ok(());
+        }
+        self.calls()
+            .try_for_each(|(_, call)| call.keys().try_for_each(check_key_length))
     }
 
     pub(crate) fn is_plain_command(&self) -> bool {
@@ -178,6 +241,15 @@ impl Task {
         self.calls()
             .map(|(_, call)| call)
             .filter(|call| script_call::is_eval(call.spec))
+    }
+
+    /// Returns where among the arguments each `.EVAL` begins.
+    #[inline]
+    pub(crate) fn script_positions(&self) -> SmallVec<[usize; 4]> {
+        match self.queued_commands() {
+            Some(queue) => queue.script_positions().collect(),
+            None => self.is_script().then_some(0).into_iter().collect(),
+        }
     }
 
     /// Returns whether one of the task's commands operates on all keys of a database.
@@ -218,6 +290,15 @@ impl Task {
     pub fn require_local_evaluation(&mut self, server_commands: Arc<dyn Questions>) {
         let state = self.step_state_mut();
         (state.runs_here, state.questions) = (true, Some(server_commands));
+    }
+
+    /// Marks the task as the retry of a blocked client, which the coordinator of its keys starts in that client's turn.
+    pub fn set_turn(&mut self, waiter: u64) {
+        self.step_state_mut().turn = Some(waiter);
+    }
+
+    pub(crate) fn turn(&self) -> Option<u64> {
+        self.step.as_ref()?.turn
     }
 
     pub(super) fn server_command_handler(&self) -> Option<&dyn Questions> {
@@ -285,6 +366,12 @@ impl Task {
         self.step.get_or_insert_default()
     }
 
+    /// Lets the task use any keys and, for a client in standalone mode, any databases.
+    pub(crate) fn allow_any_keys(&mut self, mode: ClientMode) {
+        let options = &mut self.step_state_mut().options;
+        (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
+    }
+
     /// Returns the number of databases that the task's draft may switch to.
     pub(crate) fn selectable_database_count(&self, core: &Replicator) -> u16 {
         if self.step_options().one_database {
@@ -350,6 +437,8 @@ pub struct StepState {
     /// Whether the task cannot run in a local round: it needs a whole database, or a key in a region that this node has not taken
     /// over as coordinator.
     pub(crate) spans: bool,
+    /// The time at which a local round has evaluated the task, and found that it spans coordinators.
+    pub(crate) evaluated_at_ms: Option<u64>,
     /// Whether this node evaluates the step, whichever nodes coordinate its keys.
     pub(crate) runs_here: bool,
     /// Whether the task is a read that has failed to see one moment without locks.
@@ -359,6 +448,7 @@ pub struct StepState {
     /// Whether the task has waited for its rows to be [read from disk](super::disk_reads).
     pub(crate) has_read_ahead: bool,
     questions: Option<Arc<dyn Questions>>,
+    turn: Option<u64>,
 }
 
 impl StepState {

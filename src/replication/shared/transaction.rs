@@ -11,6 +11,7 @@
 //! `WATCH`. A new TTL or the key's expiry also counts as a change.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -18,12 +19,14 @@ use tokio::time::Instant;
 use super::effects::PendingEffects;
 use super::evaluator::KeyFacts;
 use super::script_call;
+use super::task::{KeyIds, TaskKind};
 use crate::{Task, arguments};
 use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::num::parse_i64;
 use redynamo_base::timeouts::replication::ROUND_SLICE;
 use redynamo_commands::core::errors::SYNTAX;
+use redynamo_commands::core::kind;
 use redynamo_commands::core::notify::Events;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::session::Quorum;
@@ -69,7 +72,8 @@ static PUBLISH: Spec = Spec::new(
     Group::PubSub,
     EVALUATOR_HANDLER,
 )
-.events(Events::Inner);
+.events(Events::Inner)
+.kind(kind::merges);
 
 /// Returns the arguments with which a transaction publishes a message as part of its step.
 pub fn encode_publish_call(message: News) -> Arguments {
@@ -96,6 +100,9 @@ pub(crate) fn is_watch_fingerprint_command(spec: &Spec) -> bool {
 const BATCH_REPLY_BYTES: usize = 128 << 10;
 /// The limit for a batch of reads without `maxmemory`. It is higher because the owners do not store those replies.
 const READS_REPLY_BYTES: usize = 2 << 20;
+
+/// Room for most transactions, so that their arguments do not grow command by command.
+const USUAL_ARGUMENTS: usize = 30;
 
 const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
@@ -128,6 +135,7 @@ fn encode_watches_and_commands<'c>(
         args.extend([key.clone(), seen.clone()]);
     }
     let mut selected = db;
+    args.reserve(USUAL_ARGUMENTS);
     let mut push = |db: Db, command: &[Bytes]| {
         if std::mem::replace(&mut selected, db) != db {
             args.extend([encode_count(2), SELECT.into(), encode_count(db.0.into())]);
@@ -142,30 +150,41 @@ fn encode_watches_and_commands<'c>(
     args
 }
 
-/// Packs pipelined commands into one task, with the database and quorums of `first`.
+/// Packs pipelined commands into one task, with the database and quorums of `first`. Nothing is looked up or hashed again.
 pub(crate) fn build_pipeline_batch_task<'c>(
     first: &Task,
     has_writes: bool,
-    tasks: impl Iterator<Item = &'c Task>,
+    tasks: impl Iterator<Item = &'c Task> + Clone,
 ) -> Task {
     let spec = if has_writes { &BATCH } else { &READS };
-    let mut args = arguments([spec.name.into(), encode_count(0)]);
+    let count = |it: &Task| it.queued_commands().map_or(1, QueuedCommands::len);
+    let mut commands = Vec::with_capacity(tasks.clone().map(count).sum());
+    let mut args =
+        Arguments::with_capacity(tasks.clone().map(|it| it.args.len() + 1).sum::<usize>() + 2);
+    args.extend([spec.name.into(), encode_count(0)]);
+    let mut keys = KeyIds::new();
     for task in tasks {
         if let Some(queue) = task.queued_commands() {
-            args.extend([
-                encode_count(2),
-                MULTI.into(),
-                encode_count(queue.commands.len()),
-            ]);
+            args.extend([encode_count(2), MULTI.into(), encode_count(queue.len())]);
         }
-        for (_, call) in task.calls() {
+        for (at, (db, call)) in task.calls().enumerate() {
             args.push(encode_count(call.args.len()));
+            commands.push(QueuedCommand {
+                db,
+                spec: call.spec,
+                args: args.len()..args.len() + call.args.len(),
+                continues: at > 0,
+            });
             args.extend(call.args.iter().cloned());
         }
+        keys.extend_from_slice(task.key_ids());
     }
-    let mut batch = Task::new(spec, args, first.db, first.quorum);
-    batch.requester.clone_from(&first.requester);
-    batch
+    let kind = TaskKind::Batch(Arc::new(QueuedCommands::of(Vec::new(), commands)));
+    Task {
+        requester: first.requester.clone(),
+        hashed_keys: keys.into(),
+        ..Task::of_kind(kind, spec, args, first.db, first.quorum)
+    }
 }
 
 /// Returns the arguments of a `.READS` batch.
@@ -230,12 +249,15 @@ impl QueuedCommands {
                 }),
             }
         }
-        let has_script = commands.iter().any(|it| script_call::is_eval(it.spec));
-        Some(QueuedCommands {
+        Some(QueuedCommands::of(watched, commands))
+    }
+
+    fn of(watched: Vec<(Db, usize)>, commands: Vec<QueuedCommand>) -> QueuedCommands {
+        QueuedCommands {
+            has_script: commands.iter().any(|it| script_call::is_eval(it.spec)),
             watched,
             commands,
-            has_script,
-        })
+        }
     }
 
     pub(super) fn calls<'a>(
@@ -243,6 +265,14 @@ impl QueuedCommands {
         args: &'a [Bytes],
     ) -> impl DoubleEndedIterator<Item = (Db, Call<'a>)> + Clone {
         self.commands.iter().filter_map(|it| it.call(args))
+    }
+
+    pub(super) fn script_positions(&self) -> impl Iterator<Item = usize> {
+        let scripts = self
+            .commands
+            .iter()
+            .filter(|it| script_call::is_eval(it.spec));
+        scripts.map(|it| it.args.start)
     }
 
     /// Returns the single commands and the transactions of a batch.
@@ -286,8 +316,8 @@ fn key_positions(args: &[Bytes]) -> Vec<usize> {
         spec, args: range, ..
     } in queue.commands
     {
-        let positions = spec.keys.positions(&args[range.clone()]);
-        keys.extend(positions.into_iter().map(|at| range.start + at));
+        let positions = spec.keys.each_position(&args[range.clone()]);
+        keys.extend(positions.map(|at| range.start + at));
     }
     keys
 }
@@ -436,6 +466,28 @@ mod tests {
             .map(|at| &task.args[at][..])
             .collect();
         assert_eq!(keys, [&b"w"[..], b"a", b"b", b"c", b"d", b"e"]);
+    }
+
+    #[test]
+    fn a_packed_pipeline_is_what_its_coordinator_parses() {
+        let task = |line: &str| {
+            let args = words(line);
+            Task::new(resolve(&args).unwrap(), args, Db(2), Quorum::PLAIN)
+        };
+        let queued = [words("incr b"), words("mset c 1 d 2")];
+        let queued = queued.iter().map(|it| (Db(2), it));
+        let transaction = build_exec_task(Db(2), Quorum::PLAIN, &[], queued);
+        let tasks = [task("get a"), transaction, task("del e f")];
+        let packed = build_pipeline_batch_task(&tasks[0], true, tasks.iter());
+        let parsed = Task::new(packed.spec, packed.args.clone(), packed.db, packed.quorum);
+        let groups = |task: &Task| {
+            let groups = task.queued_commands().unwrap().atomic_groups(&task.args);
+            let shown = |(db, call): (Db, Call)| (db, call.spec.name, call.args.to_vec());
+            Vec::from_iter(groups.map(|it| Vec::from_iter(it.map(shown))))
+        };
+        assert_eq!(groups(&packed), groups(&parsed));
+        assert_eq!(groups(&packed).len(), 3);
+        assert_eq!(packed.key_ids(), parsed.key_ids());
     }
 
     #[test]

@@ -24,12 +24,6 @@ impl CommandWrites {
         &self.0
     }
 
-    /// Returns the writes to these regions.
-    pub(crate) fn in_regions(&self, regions: &[Region]) -> CommandWrites {
-        let writes = self.0.iter().filter(|(region, _)| regions.contains(region));
-        CommandWrites(writes.copied().collect())
-    }
-
     /// Adds later writes. Keeps only the first and last dot per region and actor, since a script may write millions.
     pub fn append(&mut self, later: &CommandWrites) {
         for (region, dot) in &later.0 {

@@ -12,8 +12,6 @@ use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::{Group, Handler};
 use redynamo_commands::{Call, CommandError};
-use redynamo_model::intent::KeyId;
-use redynamo_ring::Token;
 
 pub(crate) const KEYS_LOCKED_ERROR: &str = "another command keeps these keys locked";
 pub(crate) const NO_TAKEOVER_ERROR: &str = "no node could take over these keys in time";
@@ -23,21 +21,9 @@ const ARGUMENT_BYTES: usize = 128;
 
 /// Returns the region whose coordinator runs a step: that of its first key.
 pub(crate) fn first_key_region(core: &Replicator, task: &Task) -> Region {
-    match task.named_keys().first() {
-        Some((db, key)) => core.region_of(*db, key),
+    match task.key_ids().first() {
+        Some(key) => key.region(core.replica.partitions()),
         None => core.region_of(task.db, b""),
-    }
-}
-
-/// Returns the lock ids of a task's declared keys.
-pub(crate) fn key_ids(task: &Task) -> KeyIds {
-    match task.spec.keys.single(&task.args) {
-        Some(key) => KeyIds::from_slice(&[KeyId(task.db, Token::of(key))]),
-        None => task
-            .named_keys()
-            .into_iter()
-            .map(|(db, key)| KeyId(db, Token::of(key)))
-            .collect(),
     }
 }
 
@@ -156,7 +142,7 @@ pub(super) fn is_divisible<T: PartialEq>(
     }
 }
 
-pub(super) fn are_all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) -> bool {
+pub(crate) fn are_all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) -> bool {
     let first = items.next();
     items.all(|it| Some(it) == first)
 }

@@ -14,6 +14,7 @@
 //! |---|---|---|
 //! | [`locks`] | `KeyLocks` | key locks, and the queue that batches waiting commands |
 //! | [`entry`] | | tells which keys, locks and quorum a task needs |
+//! | [`stand_ins`] | | tells which tasks may go on without a majority |
 //! | [`rows`] | | the rows that a coordinator sends to a runner |
 //! | [`consensus`] | `Consensus` | replicates intents, takes regions over, and determines the outcome of a step |
 //! | [`rounds`] | `Rounds` | grants locks, and runs the commands whose keys have one coordinator |
@@ -48,6 +49,7 @@ mod predictions;
 pub mod requests;
 pub mod rounds;
 mod rows;
+pub(crate) mod stand_ins;
 pub mod two_phase;
 
 pub use self::databases::scanner;

@@ -81,6 +81,21 @@ fn dispatch_request(
                 .await
                 .unwrap_or(StepResponse::Declined)
         }),
+        StepRequest::Applied { regions } => {
+            let is_free = |it: &_| {
+                replica.is_valid_region(*it) && !steps.consensus.core.has_slow_script_in(*it)
+            };
+            let applied = |it| replica.anti_entropy().applied_writes(it);
+            let regions = regions
+                .into_iter()
+                .take_while(is_free)
+                .map(applied)
+                .collect();
+            ready_response(StepResponse::Applied { regions })
+        }
+        StepRequest::RecentSteps { clocks } => ready_response(StepResponse::RecentSteps {
+            intents: steps.consensus.recent_steps.missing_from(clocks),
+        }),
         StepRequest::Judge { parts }
             if parts.iter().all(|it| replica.is_valid_region(it.region)) =>
         {
@@ -165,9 +180,11 @@ fn dispatch_request(
         StepRequest::IsActor { actor } => ready_response(done_or_declined(
             steps.consensus.core.is_own_actor_without_data_loss(actor),
         )),
-        StepRequest::IsRunning { step } => {
-            ready_response(done_or_declined(steps.two_phase.running.has(step)))
-        }
+        StepRequest::IsRunning { step } => ready_response(steps.two_phase.running.report(
+            &steps.consensus.core,
+            from,
+            step,
+        )),
         StepRequest::Relay { to, request } => Box::pin(async move {
             calls::relay_request(&this.consensus, (from, to), request)
                 .await

@@ -281,7 +281,7 @@ impl UnfencedWriter {
             Ok(Err(why)) => return Ok(quorum_failure(why)),
             Err(_) => return Ok(quorum_failure(WriteError::SlowTakeover)),
         };
-        let keys = entry::key_ids(&writing.task);
+        let keys = writing.task.key_ids().clone();
         let Some(guard) = lock_requests::lock_keys_with_deadline(
             &self.rounds,
             keys,

@@ -188,7 +188,7 @@ impl UnfencedWriter {
         };
         let is_share = |version: &&Version| matches!(version.payload, Payload::Share(_));
         let mine = change.new.iter().find(is_share)?;
-        let (name, then) = counter_share_of(mine)?;
+        let (name, then) = counter_share_of(mine).filter(|(_, share)| !share.is_decimal())?;
         let cell = self
             .core
             .replica

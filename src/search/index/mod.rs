@@ -3,32 +3,50 @@
 //! The indexer has two sources of work. The change log names single keys. A **sweep** compares a whole partition with the index:
 //! when the index is new, and after the partition was flushed or dropped. Both keep their place in the store, in the batch that
 //! holds their results, so they go on after a restart. All methods block, each for one batch.
+//!
+//! The indexes share the log, but each has its own position in it, so that a search waits only for its own index. An index that is
+//! no longer defined may stay for a while: to answer for its altered successor, or in case it is defined again.
 
+pub(super) mod columns;
+mod decoded_cache;
+mod document_rows;
+mod former_indexes;
+pub(super) mod id_set;
 mod index_batch;
+pub(super) mod postings;
 pub(super) mod row_names;
 mod snapshot_reader;
+#[cfg(test)]
+mod tests;
+pub(super) mod vector_lists;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
+use self::decoded_cache::DecodedCache;
 use self::index_batch::{IndexBatch, ROW_WORK};
 use self::row_names::{
-    DEFINITIONS, DROPPED, LAST_NUMBER, RowNames, after_all, last_number, with_number,
+    DEFINITIONS, DISCARDED, DROPPED, LAST_NUMBER, RowNames, after_all, last_number, with_number,
 };
-pub(super) use self::snapshot_reader::IndexSnapshot;
-use self::snapshot_reader::{ChunkBytes, VectorCache};
+pub(super) use self::snapshot_reader::{IndexSnapshot, Part};
 use super::indexed::Indexed;
 use super::{IndexDefinition, SearchResult};
 use redynamo_base::id::{Partition, Region};
 use redynamo_base::sort::IndirectSort;
 use redynamo_model::Fault;
 use redynamo_replica::{AcceptedWrites, INDEXED_DB, LoggedChange, Replica};
-use redynamo_storage::Space;
+use redynamo_storage::{Change, Space};
 
 const KEYS_PER_PAGE: usize = 256;
+const ENTRIES_PER_DISCARD: u64 = 16_384;
+/// Some libraries drop their index and create it again whenever they start. One that would take long to build is kept meanwhile.
+const KEEP_DROPPED_MS: u64 = 10_000;
+const KEEP_DROPPED_FROM_DOCUMENTS: u64 = 1_000;
 
 #[derive(Clone)]
 struct LocalIndex {
@@ -36,13 +54,19 @@ struct LocalIndex {
     definition: Arc<IndexDefinition>,
     /// False only if no partition awaits a sweep.
     may_need_sweep: bool,
+    /// The first entry of the log that the index may lack. After a restart it reads some entries again, which does no harm.
+    position: u64,
+    /// When the index was found to be dropped.
+    dropped_ms: Option<u64>,
+    /// For an index of release 0.4.0, the first id that has yet to be [converted](LocalIndexes::convert).
+    unconverted: Option<u64>,
 }
 
 pub struct LocalIndexes {
     replica: Arc<Replica>,
     /// `None` until it is read from the store. The lock is held for every change of the indexes' rows.
     indexes: Mutex<Option<Vec<LocalIndex>>>,
-    vectors: OnceLock<VectorCache>,
+    cache: OnceLock<DecodedCache>,
 }
 
 /// The result of checking some keys of a partition against an index.
@@ -58,7 +82,7 @@ impl LocalIndexes {
         LocalIndexes {
             replica,
             indexes: Mutex::default(),
-            vectors: OnceLock::new(),
+            cache: OnceLock::new(),
         }
     }
 
@@ -72,17 +96,76 @@ impl LocalIndexes {
             .map(|row| Ok(row?))
     }
 
+    fn new_index(&self, names: RowNames, definition: Arc<IndexDefinition>) -> LocalIndex {
+        LocalIndex {
+            names,
+            definition,
+            may_need_sweep: true,
+            position: self.replica.change_log().unread().start,
+            dropped_ms: None,
+            unconverted: None,
+        }
+    }
+
+    /// Returns the partitions for which an index is not complete.
+    fn unbuilt(&self, index: &LocalIndex) -> Result<Vec<Partition>, Fault> {
+        if !index.may_need_sweep {
+            return Ok(Vec::new());
+        }
+        self.rows_under(&index.names.sweeps())
+            .map(|row| Ok(Partition(last_number(&row?.0) as u16)))
+            .collect()
+    }
+
+    /// Returns the changes that an index has yet to follow.
+    fn unread_by(
+        &self,
+        index: &LocalIndex,
+    ) -> impl Iterator<Item = Result<LoggedChange, Fault>> + use<> {
+        let log = self.replica.change_log();
+        let end = log.unread().end;
+        self.replica.committer().commit_pending();
+        log.entries(&**self.replica.store(), index.position..end)
+            .map(|it| Ok(it?.1))
+    }
+
+    /// Returns the number of changes of an index's keys that it has yet to follow.
+    pub fn backlog(&self, encoded: &Bytes) -> SearchResult<u64> {
+        /// A longer log is estimated from this many entries.
+        const SAMPLE: usize = 8_192;
+        let indexes = self.lock()?;
+        let Some(index) = position_of(&indexes, encoded).map(|at| &indexes[at]) else {
+            return Ok(0);
+        };
+        let unread = self.replica.change_log().unread().end - index.position;
+        let (mut seen, mut own) = (0, 0);
+        for change in (unread > 0)
+            .then(|| self.unread_by(index))
+            .into_iter()
+            .flatten()
+            .take(SAMPLE.min(unread as usize))
+        {
+            seen += 1;
+            own += u64::from(
+                matches!(change?, LoggedChange::Key { key, .. } if index.definition.covers(&key)),
+            );
+        }
+        Ok(own * unread / seen.max(1))
+    }
+
     fn lock(&self) -> SearchResult<MappedMutexGuard<'_, Vec<LocalIndex>>> {
         let mut indexes = self.indexes.lock();
         if indexes.is_none() {
+            self.adopt_former_indexes()?;
             let mut stored = Vec::new();
             for row in self.rows_under(DEFINITIONS) {
                 let (name, encoded) = row?;
                 let definition = Arc::new(IndexDefinition::decode(&encoded)?);
+                let names = RowNames(last_number(&name));
                 stored.push(LocalIndex {
-                    names: RowNames(last_number(&name)),
-                    definition,
-                    may_need_sweep: true,
+                    unconverted: (self.batch().get(&names.unconverted())?)
+                        .map(|it| last_number(&it)),
+                    ..self.new_index(names, definition)
                 });
             }
             *indexes = Some(stored);
@@ -98,37 +181,62 @@ impl LocalIndexes {
             .collect())
     }
 
-    /// Drops some indexes, and creates those of `wanted` that are missing.
-    pub fn change(&self, unwanted: &[Bytes], wanted: &[Bytes]) -> SearchResult<()> {
+    /// Creates the indexes of `wanted` that are missing, and drops those of `unwanted` that are of no more use.
+    pub fn change(&self, unwanted: &[Bytes], wanted: &[Bytes], now_ms: u64) -> SearchResult<()> {
         let mut indexes = self.lock()?;
-        unwanted
+        let created = wanted
             .iter()
-            .try_for_each(|it| self.remove(&mut indexes, it))?;
-        wanted
+            .try_for_each(|it| self.create(&mut indexes, it));
+        for encoded in unwanted {
+            if let Some(at) = position_of(&indexes, encoded)
+                && !self.is_of_use(&mut indexes, at, now_ms)?
+            {
+                self.remove(&mut indexes, encoded)?;
+            }
+        }
+        created
+    }
+
+    /// Returns whether an index that is no longer defined should stay.
+    fn is_of_use(&self, indexes: &mut [LocalIndex], at: usize, now_ms: u64) -> Result<bool, Fault> {
+        let since_ms = *indexes[at].dropped_ms.get_or_insert(now_ms);
+        let index = &indexes[at];
+        if let Some(successor) = indexes
             .iter()
-            .try_for_each(|it| self.create(&mut indexes, it))
+            .rfind(|it| it.definition.extends(&index.definition))
+        {
+            return Ok(self.unbuilt(index)?.len() < self.unbuilt(successor)?.len());
+        }
+        let documents = self.batch().get(&index.names.documents())?;
+        Ok(now_ms < since_ms + KEEP_DROPPED_MS
+            && last_number(&documents.unwrap_or_default()) >= KEEP_DROPPED_FROM_DOCUMENTS
+            && self.is_whole(index)?)
+    }
+
+    /// Returns whether an index needs no sweep. After a flush, a sweep would take longer than a new index.
+    fn is_whole(&self, index: &LocalIndex) -> Result<bool, Fault> {
+        Ok(self.unbuilt(index)?.is_empty()
+            && self
+                .unread_by(index)
+                .all(|it| matches!(it, Ok(LoggedChange::Key { .. }))))
     }
 
     /// Also begins the build, so that an index of few keys is complete at once.
     fn create(&self, indexes: &mut Vec<LocalIndex>, encoded: &Bytes) -> SearchResult<()> {
-        if position_of(indexes, encoded).is_some() {
-            return Ok(());
+        if let Some(at) = position_of(indexes, encoded) {
+            if indexes[at].dropped_ms.take().is_none() || self.is_whole(&indexes[at])? {
+                return Ok(());
+            }
+            self.remove(indexes, encoded)?;
         }
-        let (definition, mut batch) = (
-            Arc::new(IndexDefinition::decode(encoded)?),
-            IndexBatch::new(&self.replica),
-        );
+        let (definition, mut batch) = (Arc::new(IndexDefinition::decode(encoded)?), self.batch());
         let names = RowNames(batch.add(LAST_NUMBER.into(), 1)?);
         batch.set(with_number(DEFINITIONS, names.0), Some(encoded.clone()));
         self.replica
             .partitions()
             .iter()
             .for_each(|it| batch.set_number(names.sweep(it), Some(0)));
-        let mut index = LocalIndex {
-            names,
-            definition,
-            may_need_sweep: true,
-        };
+        let mut index = self.new_index(names, definition);
         self.log_keys_of(indexes.iter().chain([&index]))?;
         batch.commit()?;
         let begun = self.sweep(&mut index, &|_| true);
@@ -140,15 +248,12 @@ impl LocalIndexes {
         let Some(at) = position_of(indexes, encoded) else {
             return Ok(());
         };
-        let (names, mut batch) = (indexes[at].names, IndexBatch::new(&self.replica));
+        let (names, mut batch) = (indexes[at].names, self.batch());
         batch.set(with_number(DEFINITIONS, names.0), None);
         batch.set(with_number(DROPPED, names.0), Some(names.all()));
         batch.commit()?;
         indexes.remove(at);
-        let dropped = names.all();
-        self.vectors
-            .get()
-            .inspect(|cache| cache.retain(|name, _| !name.starts_with(&dropped)));
+        self.cache().remove_under(&names.all());
         self.log_keys_of(indexes.iter())
     }
 
@@ -160,46 +265,62 @@ impl LocalIndexes {
         )
     }
 
-    /// Lets the vector cache follow the row cache, which shrinks when the process nears its limit.
-    fn vector_cache(&self) -> &VectorCache {
+    /// Lets the cache follow the row cache, which shrinks when the process nears its limit.
+    fn cache(&self) -> &DecodedCache {
         let bytes = self.replica.row_cache().capacity() / 2;
-        let cache = self
-            .vectors
-            .get_or_init(|| VectorCache::with_weighter(128, bytes, ChunkBytes));
-        if cache.capacity().abs_diff(bytes) > bytes / 16 {
-            cache.set_capacity(bytes);
-        }
+        let cache = self.cache.get_or_init(|| DecodedCache::new(bytes));
+        cache.resize(bytes);
         cache
     }
 
+    fn batch(&self) -> IndexBatch<'_> {
+        IndexBatch::new(&self.replica, self.cache())
+    }
+
     /// Returns the index once it has the changes logged before `log_end`, and is complete for `partitions`. Until then, each call
-    /// does some of the missing work.
+    /// does some of the missing work. `fields_used` tells how many fields of the schema, from the first on, the caller needs.
     pub fn snapshot(
         &self,
         encoded: &Bytes,
         partitions: &[Partition],
         log_end: u64,
+        fields_used: &dyn Fn(&IndexDefinition) -> SearchResult<usize>,
     ) -> SearchResult<Option<IndexSnapshot<'_>>> {
         let mut indexes = self.lock()?;
         let Some(at) = position_of(&indexes, encoded) else {
             return self.create(&mut indexes, encoded).map(|()| None);
         };
-        if !self.follow_log(&mut indexes, log_end)?
-            || self.sweep(&mut indexes[at], &|it| partitions.contains(&it))? > 0
-        {
+        let definition = indexes[at].definition.clone();
+        let is_complete = |index| {
+            self.unbuilt(index)
+                .map(|it| it.iter().all(|it| partitions.binary_search(it).is_err()))
+        };
+        let mut chosen = at;
+        if !is_complete(&indexes[at])? {
+            for (other, earlier) in indexes.iter().enumerate() {
+                if definition.extends(&earlier.definition)
+                    && is_complete(earlier)?
+                    && fields_used(&definition)? <= earlier.definition.fields.len()
+                {
+                    chosen = other;
+                }
+            }
+        }
+        self.follow_log(&mut indexes, chosen..chosen + 1, log_end)?;
+        let index = &mut indexes[chosen];
+        if index.position < log_end || self.sweep(index, &|it| partitions.contains(&it))? > 0 {
             return Ok(None);
         }
-        Ok(Some(IndexSnapshot::new(
-            &self.replica,
-            indexes[at].clone(),
-            self.vector_cache(),
-        )?))
+        Ok(Some(IndexSnapshot::new(self, index, definition)?))
     }
 
     /// Does one batch of the change log. Returns whether it has reached the log's end.
     pub fn index_changes(&self) -> SearchResult<bool> {
-        self.vector_cache();
-        self.follow_log(&mut self.lock()?, self.replica.change_log().unread().end)
+        self.cache();
+        let (mut indexes, log) = (self.lock()?, self.replica.change_log());
+        let (all, end) = (0..indexes.len(), log.unread().end);
+        self.follow_log(&mut indexes, all, end)?;
+        Ok(log.unread().start >= end)
     }
 
     /// Does one batch of a sweep, or of deleting a dropped index. Returns the work in bytes, which is 0 if there is none.
@@ -207,17 +328,14 @@ impl LocalIndexes {
         let mut indexes = self.lock()?;
         let has_space = self.replica.write_acceptance().accepts(AcceptedWrites::All);
         for index in indexes.iter_mut().filter(|_| has_space) {
-            if let work @ 1.. = self.sweep(index, &|_| true)? {
+            if let work @ 1.. = self.sweep(index, &|_| true)? + self.convert(index)? {
                 return Ok(work);
             }
         }
         let Some((name, first)) = self.rows_under(DROPPED).next().transpose()? else {
             return Ok(0);
         };
-        let (end, mut batch) = (
-            after_all(&RowNames(last_number(&name)).all()),
-            IndexBatch::new(&self.replica),
-        );
+        let (end, mut batch) = (after_all(&RowNames(last_number(&name)).all()), self.batch());
         let page = self
             .replica
             .store()
@@ -235,48 +353,79 @@ impl LocalIndexes {
         Ok(batch.commit()?)
     }
 
-    /// Returns whether the indexes have reached `end`.
-    fn follow_log(&self, indexes: &mut [LocalIndex], end: u64) -> SearchResult<bool> {
-        let (log, mut batch) = (self.replica.change_log(), IndexBatch::new(&self.replica));
-        if log.unread().start >= end {
-            return Ok(true);
+    /// Brings the chosen indexes one batch nearer to `end`, and discards the entries that all have read.
+    fn follow_log(
+        &self,
+        indexes: &mut [LocalIndex],
+        chosen: Range<usize>,
+        end: u64,
+    ) -> SearchResult<()> {
+        let log = self.replica.change_log();
+        let slowest =
+            |indexes: &[LocalIndex]| indexes.iter().map(|it| it.position).min().unwrap_or(end);
+        let followers = &mut indexes[chosen];
+        if let from = slowest(followers)
+            && from < end
+        {
+            let reached = self.index_entries(followers, from..end)?;
+            followers
+                .iter_mut()
+                .for_each(|it| it.position = it.position.max(reached));
         }
+        let start = log.unread().start;
+        if slowest(indexes) > start {
+            let end = slowest(indexes).min(start + ENTRIES_PER_DISCARD);
+            let note = Change::put(Space::Search, DISCARDED, with_number(b"", end));
+            log.discard_before(end, note)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the position at which the batch was full, or else the last one.
+    fn index_entries(
+        &self,
+        indexes: &mut [LocalIndex],
+        positions: Range<u64>,
+    ) -> SearchResult<u64> {
         self.replica.committer().commit_pending();
-        let (mut reached, mut seen, mut later_stamps) = (end, BTreeSet::new(), BTreeMap::new());
-        for entry in log.entries_before(&**self.replica.store(), end) {
+        let (mut batch, mut reached, mut later_stamps) =
+            (self.batch(), positions.end, BTreeMap::new());
+        for entry in self
+            .replica
+            .change_log()
+            .entries(&**self.replica.store(), positions)
+        {
             let (position, change) = entry?;
             if batch.is_full() {
                 reached = position;
                 break;
             }
             batch.work_bytes += ROW_WORK;
-            match change {
-                // The first reading of a key has seen all its changes before `end`.
-                LoggedChange::Key { key, stamp } if !seen.insert(key.clone()) => {
-                    let latest = later_stamps.entry(key).or_insert(0);
-                    *latest = stamp.max(*latest);
-                }
-                LoggedChange::Key { key, stamp } => {
-                    for index in indexes.iter().filter(|it| it.definition.covers(&key)) {
-                        batch.update_document(index, &key, stamp)?;
-                    }
-                }
-                LoggedChange::Cleared { partition } => {
-                    for index in &mut *indexes {
+            let followers = indexes.iter_mut().enumerate();
+            for (at, index) in followers.filter(|it| it.1.position <= position) {
+                match &change {
+                    LoggedChange::Key { key, .. } if !index.definition.covers(key) => {}
+                    LoggedChange::Key { key, stamp } => match later_stamps.entry((at, key.clone()))
+                    {
+                        Entry::Vacant(first) => {
+                            first.insert(0);
+                            batch.update_document(index, key, *stamp)?;
+                        }
+                        // The first reading of a key has seen all its changes at these positions.
+                        Entry::Occupied(mut latest) => *latest.get_mut() = *stamp.max(latest.get()),
+                    },
+                    LoggedChange::Cleared { partition } => {
                         index.may_need_sweep = true;
-                        batch.set_number(index.names.sweep(partition), Some(0));
+                        batch.set_number(index.names.sweep(*partition), Some(0));
                     }
                 }
             }
         }
-        for (key, stamp) in later_stamps {
-            for index in indexes.iter().filter(|it| it.definition.covers(&key)) {
-                batch.raise_stamp(index.names, &key, stamp)?;
-            }
+        for ((at, key), stamp) in later_stamps {
+            batch.raise_stamp((indexes[at].names, &indexes[at].definition), &key, stamp)?;
         }
         batch.commit()?;
-        log.discard_before(reached)?;
-        Ok(reached == end)
+        Ok(reached)
     }
 
     /// Returns the work in bytes, which is 0 if none of the chosen partitions needs a sweep.
@@ -292,7 +441,7 @@ impl LocalIndexes {
             .rows_under(&index.names.sweeps())
             .collect::<Result<Vec<_>, _>>()?;
         index.may_need_sweep = !due.is_empty();
-        let mut batch = IndexBatch::new(&self.replica);
+        let mut batch = self.batch();
         for (name, from) in due {
             let (partition, from) = (Partition(last_number(&name) as u16), last_number(&from));
             if is_chosen(partition) && !batch.is_full() {
@@ -313,18 +462,15 @@ impl LocalIndexes {
         from: u64,
     ) -> SearchResult<Verification> {
         let mut indexes = self.lock()?;
-        let Some(index) = position_of(&indexes, encoded).map(|at| indexes[at].clone()) else {
+        let index = position_of(&indexes, encoded).map(|at| indexes[at].clone());
+        let Some(index) = index.filter(|it| it.unconverted.is_none()) else {
             return Ok(Verification::Agrees(0, None));
         };
-        let (mut batch, mut is_wrong, log) = (
-            IndexBatch::new(&self.replica),
-            false,
-            self.replica.change_log(),
-        );
+        let (mut batch, mut is_wrong) = (self.batch(), false);
         let next = visit_keys(&mut batch, &index, (partition, from), &mut |batch, key| {
             let due = Indexed::read(&self.replica, &index.definition, key, 0)?;
             if !is_wrong
-                && batch.holds(index.names, key, due.as_ref()) != Ok(true)
+                && batch.holds((index.names, &index.definition), key, due.as_ref()) != Ok(true)
                 && batch.get(&index.names.sweep(partition))?.is_none()
             {
                 // The indexer stands still meanwhile, so any change that explains the difference is still in the log.
@@ -332,12 +478,10 @@ impl LocalIndexes {
                     LoggedChange::Key { key: changed, .. } => changed == key,
                     LoggedChange::Cleared { partition: cleared } => cleared == partition,
                 };
-                let end = log.unread().end;
-                self.replica.committer().commit_pending();
-                let mut logged = log
-                    .entries_before(&**self.replica.store(), end)
+                let mut logged = self
+                    .unread_by(&index)
                     .inspect(|_| batch.work_bytes += ROW_WORK);
-                is_wrong = !logged.any(|it| it.is_ok_and(|(_, change)| explains(change)));
+                is_wrong = !logged.any(|it| it.is_ok_and(explains));
             }
             Ok(())
         })?;

@@ -3,17 +3,25 @@
 //! | row | value |
 //! |---|---|
 //! | `n` | the last number given to an index on this node |
-//! | `i` index | its definition |
+//! | `j` index | its definition |
 //! | `g` index | for a dropped index, the first row that is not deleted yet |
+//! | `r` | the position up to which this release has discarded the change log |
 //! | `x` index `k` token key | the id of a document |
 //! | `x` index `d` id | its record |
-//! | `x` index `p` field term 0 id | a posting, which is empty; a number is a term of eight bytes |
-//! | `x` index `t` field term | the number of documents with a word or tag |
+//! | `x` index `t` field term, `x` index `b` field term 0 block | the head and the blocks of a word's or tag's [postings](super::postings) |
+//! | `x` index `p` field number 0 id | the posting of a number, which is empty |
+//! | `x` index `C` field chunk | a part of a [column](super::columns) |
+//! | `x` index `B` block | the number of its documents, and the version of its columns |
 //! | `x` index `v` field id | the vectors of a document |
-//! | `x` index `c` field chunk | for a range of ids, a bit for each that has vectors, and then a version |
+//! | `x` index `c` field chunk | a bit for each id that has vectors, and a version |
+//! | `x` index `l` field list | the size and the version of a [list](super::vector_lists) |
+//! | `x` index `m` field list, `x` index `M` field | its centroid, and the version of all centroids |
+//! | `x` index `e` field list id nth | the code of a document's nth vector |
+//! | `x` index `a` field id | the lists of a document's vectors |
 //! | `x` index `s` partition | the token from which the partition has yet to be compared with its keys |
 //! | `x` index `n` partition, `x` index `f` partition | the number of documents, and of those that cannot be indexed |
 //! | `x` index `I`, `V`, `N`, `L`, `T` | the last id and version; the numbers of documents, of their words, and of different words |
+//! | `x` index `U` | the id from which the documents of release 0.4.0 have yet to be [converted](super::former_indexes) |
 //! | `x` index `F` | the key and the reason of the last failure |
 
 use bytes::Bytes;
@@ -21,18 +29,32 @@ use bytes::Bytes;
 use crate::indexed::Record;
 use crate::query::Scope;
 use redynamo_base::id::Partition;
+use redynamo_model::Fault;
 use redynamo_model::score::to_sort_key;
 use redynamo_ring::slot::Token;
 
 pub(super) const LAST_NUMBER: &[u8] = b"n";
-pub(super) const DEFINITIONS: &[u8] = b"i";
+pub(super) const DEFINITIONS: &[u8] = b"j";
 pub(super) const DROPPED: &[u8] = b"g";
-/// The ids whose vectors are cached together.
+pub(super) const DISCARDED: &[u8] = b"r";
+/// The ids whose vectors are cached together, and whose entries in a column share a row.
 pub(super) const IDS_PER_CHUNK: u64 = u64::BITS as u64;
 /// All text fields share their words, under this field number.
-const WORDS: usize = 0xffff;
+pub(super) const WORDS: usize = 0xffff;
 
-/// Names the rows of the index with this number.
+pub(super) fn invalid_row() -> Fault {
+    Fault::Store("a row of a search index is invalid".into())
+}
+
+/// Returns the field number under which the terms of a scope are stored.
+pub(crate) fn field_of(scope: Scope) -> usize {
+    match scope {
+        Scope::Text(_) => WORDS,
+        Scope::Tag(field) => field,
+    }
+}
+
+/// Names the rows of the index with this number. No index has the number 0.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) struct RowNames(pub(super) u64);
 
@@ -49,6 +71,11 @@ pub(crate) fn last_number(bytes: &[u8]) -> u64 {
     bytes.last_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
+/// Returns the number before that.
+pub(crate) fn last_but_one_number(bytes: &[u8]) -> u64 {
+    last_number(&bytes[..bytes.len().saturating_sub(8)])
+}
+
 /// Returns the first name after all that start with `prefix`.
 pub(crate) fn after_all(prefix: &[u8]) -> Bytes {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
@@ -62,13 +89,6 @@ impl RowNames {
 
     fn of_field(self, tag: u8, field: usize, rest: &[u8]) -> Bytes {
         self.row(&[tag, (field >> 8) as u8, field as u8], rest)
-    }
-
-    fn of_scope(self, tag: u8, scope: Scope, rest: &[u8]) -> Bytes {
-        match scope {
-            Scope::Text(_) => self.of_field(tag, WORDS, rest),
-            Scope::Tag(field) => self.of_field(tag, field, rest),
-        }
     }
 
     pub(super) fn all(self) -> Bytes {
@@ -91,16 +111,59 @@ impl RowNames {
         self.row(b"d", &id.to_be_bytes())
     }
 
-    pub(crate) fn postings(self, scope: Scope, term: &[u8]) -> Bytes {
-        self.of_scope(b'p', scope, &[term, &[0]].concat())
+    /// Returns the start of the rows that each hold one posting.
+    pub(super) fn single_postings(self, (field, term): (usize, &[u8])) -> Bytes {
+        self.of_field(b'p', field, &[term, &[0]].concat())
     }
 
     pub(crate) fn postings_of_number(self, field: usize, number: f64) -> Bytes {
-        self.postings(Scope::Tag(field), &to_sort_key(number).to_be_bytes())
+        self.single_postings((field, &to_sort_key(number).to_be_bytes()))
     }
 
-    pub(crate) fn term(self, scope: Scope, term: &[u8]) -> Bytes {
-        self.of_scope(b't', scope, term)
+    pub(crate) fn term(self, (field, term): (usize, &[u8])) -> Bytes {
+        self.of_field(b't', field, term)
+    }
+
+    /// The rows of a longer term may begin likewise.
+    pub(super) fn posting_blocks(self, (field, term): (usize, &[u8])) -> Bytes {
+        self.of_field(b'b', field, &[term, &[0]].concat())
+    }
+
+    pub(super) fn column(self, column: usize, chunk: u64) -> Bytes {
+        self.of_field(b'C', column, &chunk.to_be_bytes())
+    }
+
+    pub(super) fn blocks(self) -> Bytes {
+        self.row(b"B", b"")
+    }
+
+    pub(super) fn lists(self, field: usize) -> Bytes {
+        self.of_field(b'l', field, b"")
+    }
+
+    pub(super) fn centroids(self, field: usize) -> Bytes {
+        self.of_field(b'm', field, b"")
+    }
+
+    pub(super) fn centroids_version(self, field: usize) -> Bytes {
+        self.of_field(b'M', field, b"")
+    }
+
+    pub(super) fn codes(self, field: usize, list: u64) -> Bytes {
+        self.of_field(b'e', field, &list.to_be_bytes())
+    }
+
+    pub(super) fn code(self, field: usize, list: u64, (id, nth): (u64, usize)) -> Bytes {
+        let numbers = [list, id, nth as u64].map(u64::to_be_bytes);
+        self.of_field(b'e', field, numbers.as_flattened())
+    }
+
+    pub(super) fn vector_of_code(row: &[u8]) -> (u64, usize) {
+        (last_but_one_number(row), last_number(row) as usize)
+    }
+
+    pub(super) fn lists_of(self, field: usize, id: u64) -> Bytes {
+        self.of_field(b'a', field, &id.to_be_bytes())
     }
 
     pub(super) fn vectors(self, field: usize, id: u64) -> Bytes {
@@ -124,6 +187,10 @@ impl RowNames {
             if have_failed { b"f" } else { b"n" },
             &partition.0.to_be_bytes(),
         )
+    }
+
+    pub(super) fn unconverted(self) -> Bytes {
+        self.row(b"U", b"")
     }
 
     pub(super) fn last_version(self) -> Bytes {
@@ -150,37 +217,12 @@ impl RowNames {
         self.row(b"F", b"")
     }
 
-    /// Returns the postings of a document in ascending order, each with the row that counts them, if there is one.
-    pub(super) fn postings_of(self, id: u64, record: &Record) -> Vec<(Bytes, Option<Bytes>)> {
-        let counted = |scope, term: &[u8]| {
-            (
-                with_number(&self.postings(scope, term), id),
-                Some(self.term(scope, term)),
-            )
-        };
-        let mut rows = Vec::from_iter(
-            record
-                .words()
-                .map(|word| counted(Scope::Text(word.fields), word.text)),
-        );
-        for (field, values) in record
-            .fields
-            .iter()
-            .enumerate()
-            .filter_map(|(at, it)| Some((at, it.as_ref()?)))
-        {
-            rows.extend(
-                values
-                    .tags
-                    .iter()
-                    .map(|tag| counted(Scope::Tag(field), tag)),
-            );
-            rows.extend(
-                values
-                    .numbers
-                    .iter()
-                    .map(|it| (with_number(&self.postings_of_number(field, *it), id), None)),
-            );
+    /// Returns the postings of a document's numbers in ascending order.
+    pub(super) fn postings_of_numbers(self, id: u64, record: &Record) -> Vec<Bytes> {
+        let mut rows = Vec::new();
+        for (field, values) in record.fields.iter().enumerate() {
+            let numbers = values.iter().flat_map(|it| &it.numbers);
+            rows.extend(numbers.map(|it| with_number(&self.postings_of_number(field, *it), id)));
         }
         rows.sort_unstable();
         rows

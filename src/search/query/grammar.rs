@@ -1,39 +1,30 @@
-//! Parses a query by recursive descent. From dialect 2 on, `|` binds more loosely than juxtaposition, and `-` or `@field:` takes
-//! one operand. In dialect 1, `|` binds more tightly, a run of words is one operand, and `-` takes what follows it.
+//! Parses a query by recursive descent, with the precedence that Redis' parsers give it.
+//!
+//! From dialect 2 on, `|` binds more loosely than juxtaposition, and `-` or `@field:` takes one operand, with the patterns, numbers
+//! and parameters that follow it. In dialect 1, `|` binds more tightly, a run of words is one operand, and `-` takes what follows it.
+
+mod field_clauses;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::tokens::{COMPARISONS, Class, Lexeme, Lexer, unescape};
+use super::tokens::{Class, Lexeme, Lexer, escaped, unescape};
 use super::{Clause, ParsedQuery, Probe, Proximity, Scope, TermPattern, Terms, Weighted};
 use crate::SearchResult;
-use crate::definition::{FieldType, IndexDefinition};
-use crate::refusals::{keyword_of, over_limit, quoted, text_of, unsupported};
+use crate::definition::IndexDefinition;
+use crate::refusals::{over_limit, quoted, text_of};
 use crate::words::{Language, STEM_MARK, lowercase, split_words, term_of};
 use redynamo_base::num::parse_f64;
 use redynamo_commands::CommandError;
-use redynamo_commands::core::call::{int_as, is_one_of, keyword};
-use redynamo_commands::geo::{Point, unit};
 
 /// This includes each use of a parameter.
 const MAX_QUERY_BYTES: usize = 1 << 20;
-const MAX_DEPTH: usize = 64;
+/// Redis' parser has a stack of this size.
+const MAX_DEPTH: usize = 256;
 const MAX_CLAUSES: usize = 10_000;
 /// A shorter prefix or suffix matches nothing.
 const MIN_AFFIX_BYTES: usize = 2;
-
-/// The attributes that tune an approximate vector search.
-const TUNING: &[&str] = &[
-    "EF_RUNTIME",
-    "EPSILON",
-    "HYBRID_POLICY",
-    "BATCH_SIZE",
-    "SHARD_K_RATIO",
-    "SEARCH_WINDOW_SIZE",
-    "USE_SEARCH_HISTORY",
-    "SEARCH_BUFFER_CAPACITY",
-];
 
 /// The options of a request that decide what its query means.
 pub(crate) struct QueryOptions {
@@ -45,6 +36,9 @@ pub(crate) struct QueryOptions {
     /// The bits of the text fields that are searched.
     pub(crate) text_fields: u64,
     pub(crate) proximity: Proximity,
+    pub(crate) is_explained: bool,
+    /// False in the rankings of a hybrid search.
+    pub(crate) scores_tags: bool,
 }
 
 /// `None` stands for a stop word, which the clause around it leaves out.
@@ -61,6 +55,7 @@ struct Parser<'a> {
     bytes: usize,
     nearest: Option<(usize, Probe)>,
     named_distances: Vec<(Bytes, Probe)>,
+    nearest_in_words: Option<String>,
 }
 
 pub(crate) fn parse_query(
@@ -82,6 +77,7 @@ pub(crate) fn parse_query(
         bytes: query.len(),
         nearest: None,
         named_distances: Vec::new(),
+        nearest_in_words: None,
     };
     let filter = if parser.next.class == Class::End {
         None
@@ -92,6 +88,7 @@ pub(crate) fn parse_query(
     let Parser {
         nearest,
         named_distances,
+        nearest_in_words,
         ..
     } = parser;
     let empty = if nearest.is_some() {
@@ -103,6 +100,7 @@ pub(crate) fn parse_query(
         filter: filter.unwrap_or(empty.into()),
         nearest,
         named_distances,
+        nearest_in_words,
     })
 }
 
@@ -116,14 +114,28 @@ fn check_length(bytes: usize) -> SearchResult<()> {
     Ok(())
 }
 
-fn join(
-    mut parts: Vec<Weighted>,
-    clause: impl FnOnce(Vec<Weighted>) -> Clause,
-) -> Option<Weighted> {
-    if parts.len() > 1 {
-        Some(clause(parts).into())
-    } else {
-        parts.pop()
+/// Returns the parts of a clause of the same kind as `joined`, if further parts may be added to them.
+fn open_parts<'a>(weighted: &'a mut Weighted, joined: &Clause) -> Option<&'a mut Vec<Weighted>> {
+    match (&mut weighted.clause, joined) {
+        _ if weighted.named_fields != u64::MAX => None,
+        (
+            Clause::All(
+                parts,
+                Proximity {
+                    is_phrase: false, ..
+                },
+            ),
+            Clause::All(..),
+        )
+        | (Clause::Any(parts), Clause::Any(_)) => Some(parts),
+        _ => None,
+    }
+}
+
+fn negated(inner: Weighted) -> Weighted {
+    match inner.clause {
+        Clause::Not(twice) => *twice,
+        _ => Clause::Not(Box::new(inner)).into(),
     }
 }
 
@@ -211,6 +223,16 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Reads a value that stands for a word or tag. A backslash escapes in a parameter too.
+    fn term(&mut self) -> SearchResult<String> {
+        let (class, value) = (self.next.class, self.value()?);
+        Ok(if class == Class::Parameter {
+            unescape(&text_of(&value))
+        } else {
+            text_of(&value).into_owned()
+        })
+    }
+
     fn number(&mut self) -> SearchResult<f64> {
         let sign = if self.take("-") { -1.0 } else { 1.0 };
         let Lexeme {
@@ -234,40 +256,97 @@ impl<'a> Parser<'a> {
 
     fn expression(&mut self, fields: u64) -> Parsed {
         if self.options.dialect == 1 {
-            self.intersection(fields, &[])
+            self.intersection(fields, &|_| false)
         } else {
             self.union(fields)
         }
     }
 
-    fn union(&mut self, fields: u64) -> Parsed {
-        let mut parts = Vec::new();
-        loop {
-            parts.extend(if self.options.dialect == 1 {
-                self.operand(fields)?
+    fn explained(&self, clause: Clause, lines: impl FnOnce() -> Vec<String>) -> Weighted {
+        Weighted {
+            lines: if self.options.is_explained {
+                lines()
             } else {
-                self.intersection(fields, &[])?
-            });
+                Vec::new()
+            },
+            ..clause.into()
+        }
+    }
+
+    fn empty_intersection(&self) -> Clause {
+        Clause::All(Vec::new(), self.options.proximity)
+    }
+
+    /// Adds a clause to the other one if that is of the kind of `joined` already, and else both to `joined`. This is how Redis
+    /// builds its tree, whose shape and order decide what `SLOP` and `INORDER` mean.
+    fn join(
+        &self,
+        left: Option<Weighted>,
+        right: Option<Weighted>,
+        mut joined: Clause,
+    ) -> Option<Weighted> {
+        let (mut left, mut right) = match (left, right) {
+            (Some(left), Some(right)) => (left, right),
+            (left, right) => return left.or(right),
+        };
+        if let Some(parts) = open_parts(&mut left, &joined) {
+            parts.push(right);
+            return Some(left);
+        }
+        if let Some(parts) = open_parts(&mut right, &joined).filter(|_| self.options.dialect > 1) {
+            parts.push(left);
+            return Some(right);
+        }
+        if let Clause::All(parts, _) | Clause::Any(parts) = &mut joined {
+            parts.extend([left, right]);
+        }
+        Some(joined.into())
+    }
+
+    fn union(&mut self, fields: u64) -> Parsed {
+        let mut all = None;
+        loop {
+            let next = if self.options.dialect == 1 {
+                self.operand(fields)
+            } else {
+                self.intersection(fields, &|_| false)
+            };
+            all = self.join(all, next?, Clause::Any(Vec::new()));
             if !self.take("|") {
-                return Ok(join(parts, Clause::Any));
+                return Ok(all);
             }
         }
     }
 
-    fn intersection(&mut self, fields: u64, ends_before: &[&str]) -> Parsed {
-        let mut parts = Vec::new();
+    fn intersection(&mut self, fields: u64, ends: &dyn Fn(&Self) -> bool) -> Parsed {
+        let mut all = None;
         loop {
-            parts.extend(if self.options.dialect == 1 {
-                self.union(fields)?
+            let next = if self.options.dialect == 1 {
+                self.union(fields)
             } else {
-                self.operand(fields)?
-            });
-            if self.next.class == Class::End || self.is_at(&["|", ")"]) || self.is_at(ends_before) {
-                return Ok(join(parts, |parts| {
-                    Clause::All(parts, self.options.proximity)
-                }));
+                self.bound_operands(fields)
+            };
+            all = self.join(all, next?, self.empty_intersection());
+            if self.next.class == Class::End || self.is_at(&["|", ")"]) || ends(self) {
+                return Ok(all);
             }
         }
+    }
+
+    /// Reads an operand, and those after it that bind to it more tightly than any sign.
+    fn bound_operands(&mut self, fields: u64) -> Parsed {
+        let mut operands = vec![self.operand(fields)?];
+        while matches!(
+            self.next.class,
+            Class::Number | Class::Parameter | Class::Glob
+        ) || self.next.stars != (false, false)
+            || self.is_at(&["%"])
+        {
+            operands.push(self.operand(fields)?);
+        }
+        Ok(operands.into_iter().rfold(None, |right, left| {
+            self.join(left, right, self.empty_intersection())
+        }))
     }
 
     fn count_clause(&mut self) -> SearchResult<()> {
@@ -285,95 +364,112 @@ impl<'a> Parser<'a> {
             return Err(over_limit("The depth of the query", MAX_DEPTH));
         }
         self.count_clause()?;
-        let mut parsed = if self.is_at(&["-", "~"]) {
-            let wrap = if self.advance().text == "-" {
-                Clause::Not
-            } else {
-                Clause::Optional
-            };
-            let inner = if self.options.dialect == 1 {
-                self.intersection(fields, &["-", "~"])?
-            } else {
-                self.operand(fields)?
-            };
-            inner.map(|it| wrap(Box::new(it)).into())
+        let parsed = if self.is_at(&["-", "~"]) {
+            self.signed(fields)
         } else if self.take("(") {
-            let inner = self.expression(fields)?;
-            self.expect(")")?;
-            inner
+            self.expression(fields)
+                .and_then(|inner| self.expect(")").map(|()| inner))
         } else if self.take("*") {
-            Some(Clause::Everything.into())
+            Ok(Some(Clause::Everything.into()))
         } else if self.next.class == Class::Field {
-            self.field_clause(fields)?
+            self.field_clause(fields)
         } else {
-            self.text_clause(fields)?
+            self.text_clause(fields)
         };
-        while self.take("=>") {
-            if self.take("[") {
-                self.nearest_neighbours()?;
-            } else {
-                self.apply_attributes(parsed.as_mut().unwrap_or(&mut Clause::Everything.into()))?;
-            }
-        }
         self.depth -= 1;
-        Ok(parsed)
+        self.with_attributes(parsed?)
+    }
+
+    fn signed(&mut self, fields: u64) -> Parsed {
+        let negates = self.advance().text == "-";
+        let ends = |it: &Self| {
+            it.is_at(&["~"]) || negates && (it.is_at(&["-"]) || it.next.class == Class::Quoted)
+        };
+        let inner = if self.options.dialect == 1 {
+            self.intersection(fields, &ends)
+        } else {
+            self.bound_operands(fields)
+        };
+        Ok(inner?.map(|it| {
+            if negates {
+                negated(it)
+            } else {
+                Clause::Optional(Box::new(it)).into()
+            }
+        }))
     }
 
     fn text_clause(&mut self, fields: u64) -> Parsed {
-        let (
-            Lexeme {
-                class, text, stars, ..
-            },
-            scope,
-        ) = (self.next, Scope::Text(fields));
-        let mut terms = Terms {
-            scope,
-            counts: BTreeMap::new(),
-            patterns: Vec::new(),
-        };
-        if self.is_at(&["%"]) {
+        let Lexeme {
+            class, text, stars, ..
+        } = self.next;
+        let (pattern, line) = if self.is_at(&["%"]) {
             let edits = (0..3).take_while(|_| self.take("%")).count();
-            let word = lowercase(&text_of(&self.value()?));
+            let word = lowercase(&self.term()?);
             (0..edits).try_for_each(|_| self.expect("%"))?;
-            terms
-                .patterns
-                .push(TermPattern::Fuzzy(word.chars().collect(), edits));
+            (
+                Some(TermPattern::Fuzzy(word.chars().collect(), edits)),
+                format!("FUZZY{{{word}}}"),
+            )
         } else if class == Class::Glob || stars != (false, false) {
-            terms
-                .patterns
-                .extend(self.pattern(&|it| term_of(&lowercase(it)))?);
+            self.pattern(&|it| term_of(&lowercase(it)))?
         } else if class == Class::Quoted && !text.is_empty() {
-            let mut words = Vec::new();
-            for word in split_words(self.advance().text) {
-                words.extend(self.word(&word, fields, Class::Quoted)?);
-            }
-            if let Some(phrase) = join(words, |words| {
-                Clause::All(
-                    words,
-                    Proximity {
-                        slop: Some(0),
-                        in_order: true,
-                    },
-                )
-            }) {
-                return Ok(Some(phrase));
-            }
+            return self.phrase(fields);
         } else {
-            let mut words = Vec::new();
-            loop {
-                let word = lowercase(&text_of(&self.value()?));
-                if word == "ismissing" && self.options.dialect > 1 && self.take("(") {
-                    return self.missing().map(Some);
-                }
-                words.extend(self.word(&word, fields, class)?);
-                if self.options.dialect > 1 || !self.is_at_plain_word() {
-                    return Ok(join(words, |words| {
-                        Clause::All(words, self.options.proximity)
-                    }));
-                }
+            return self.words(fields);
+        };
+        let terms = Terms {
+            scope: Scope::Text(fields),
+            counts: BTreeMap::new(),
+            patterns: Vec::from_iter(pattern),
+        };
+        Ok(Some(self.explained(Clause::Terms(terms), || vec![line])))
+    }
+
+    fn phrase(&mut self, fields: u64) -> Parsed {
+        let mut words = Vec::new();
+        let text = self.advance().text;
+        // Unlike in a document, a dollar sign is part of a word here.
+        let text = if self.options.dialect > 1 {
+            text.replace("\\$", "$").replace('$', "\\$")
+        } else {
+            text.into()
+        };
+        for word in split_words(&text) {
+            words.extend(self.word(&word, fields, Class::Quoted)?);
+        }
+        let proximity = Proximity {
+            slop: Some(0),
+            in_order: true,
+            is_phrase: true,
+        };
+        Ok(match words.len() {
+            0 => Some(Clause::Any(words).into()),
+            1 if self.options.dialect == 1 => words.pop(),
+            _ => Some(Clause::All(words, proximity).into()),
+        })
+    }
+
+    /// Reads a word, or in dialect 1 a run of words. A stop word cannot be one of the first two of a run.
+    fn words(&mut self, fields: u64) -> Parsed {
+        let (class, mut all) = (self.next.class, None);
+        for count in 1.. {
+            let word = lowercase(&self.term()?);
+            if word == "ismissing" && self.options.dialect > 1 && self.take("(") {
+                return self.missing().map(Some);
+            }
+            let next = self.word(&word, fields, class)?;
+            all = self.join(all, next, self.empty_intersection());
+            let is_cut = || all.is_none() || self.is_stop_word(&lowercase(self.next.text));
+            if self.options.dialect > 1 || !self.is_at_plain_word() || count == 1 && is_cut() {
+                break;
             }
         }
-        Ok(Some(Clause::Terms(terms).into()))
+        Ok(all)
+    }
+
+    fn is_stop_word(&self, word: &str) -> bool {
+        !self.options.keeps_stop_words && self.index.is_stop_word(word)
     }
 
     fn word(&mut self, word: &str, fields: u64, class: Class) -> Parsed {
@@ -386,33 +482,45 @@ impl<'a> Parser<'a> {
         if word.is_empty() && !searched.clone().any(|it| it.has("INDEXEMPTY")) {
             return Err(NO_EMPTY_VALUES.into());
         }
-        if class != Class::Parameter
-            && !self.options.keeps_stop_words
-            && self.index.is_stop_word(word)
-        {
+        if class != Class::Parameter && self.is_stop_word(word) {
             return Ok(None);
         }
-        let mut counts = BTreeMap::new();
-        counts.insert(term_of(word), 0);
+        let mut forms = vec![if word.is_empty() {
+            "\"\"".into()
+        } else {
+            word.to_owned()
+        }];
+        let is_number = class == Class::Parameter && parse_f64(word.as_bytes()).is_some();
         if class != Class::Quoted
+            && !is_number
             && !self.options.is_verbatim
             && searched.any(|it| !it.has("NOSTEM"))
         {
             let stem = self.options.language.stem(word);
-            counts.extend([format!("{STEM_MARK}{stem}"), stem].map(|it| (term_of(&it), 0)));
+            forms.push(format!("{STEM_MARK}{stem}"));
+            forms.extend((stem != word).then_some(stem));
         }
-        Ok(Some(
-            Clause::Terms(Terms {
-                scope: Scope::Text(fields),
-                counts,
-                patterns: Vec::new(),
-            })
-            .into(),
-        ))
+        let mut counts = BTreeMap::new();
+        counts.extend(
+            forms[1..]
+                .iter()
+                .map(|it| &it[..])
+                .chain([word])
+                .map(|it| (term_of(it), 0)),
+        );
+        let terms = Terms {
+            scope: Scope::Text(fields),
+            counts,
+            patterns: Vec::new(),
+        };
+        Ok(Some(self.explained(Clause::Terms(terms), || forms)))
     }
 
-    /// Reads a glob, or a value with stars. `None` if it is too short to match.
-    fn pattern(&mut self, normalize: &dyn Fn(&str) -> Bytes) -> SearchResult<Option<TermPattern>> {
+    /// Reads a glob, or a value with stars. `None` if it is too short to match. Also returns its explanation.
+    fn pattern(
+        &mut self,
+        normalize: &dyn Fn(&str) -> Bytes,
+    ) -> SearchResult<(Option<TermPattern>, String)> {
         let Lexeme {
             class, text, stars, ..
         } = self.next;
@@ -425,311 +533,19 @@ impl<'a> Parser<'a> {
                 .transpose()?;
             let glob = given.as_deref().map_or(text.into(), text_of);
             // Unlike in the patterns of `KEYS`, a bracket has no meaning.
-            return Ok(Some(TermPattern::Glob(normalize(
-                &glob.replace("\\[", "[").replace('[', "\\["),
-            ))));
+            let pattern =
+                TermPattern::Glob(normalize(&glob.replace("\\[", "[").replace('[', "\\[")));
+            return Ok((Some(pattern), format!("WILDCARD{{{glob}}}")));
         }
-        let affix = normalize(&text_of(&self.value()?));
-        Ok((affix.len() >= MIN_AFFIX_BYTES).then(|| match stars {
-            (true, true) => TermPattern::Infix(affix),
-            (true, false) => TermPattern::Suffix(affix),
-            (false, _) => TermPattern::Prefix(affix),
-        }))
-    }
-
-    /// Looks up a field that must have one of these types. Only in dialect 1 may there be none.
-    fn field(&self, name: Lexeme, kind: Option<&str>) -> SearchResult<Option<usize>> {
-        match (
-            self.index.field_number(unescape(name.text).as_bytes()),
-            kind,
-        ) {
-            (Some(number), _)
-                if kind.is_none_or(|it| it == self.index.fields[number].kind.name()) =>
-            {
-                Ok(Some(number))
-            }
-            _ if self.options.dialect == 1 => Ok(None),
-            (Some(_), Some(kind)) => Err(error_at(
-                &format!("Expected a {kind} field"),
-                name.offset,
-                name.text,
-            )),
-            _ => Err(error_at("Unknown field", name.offset, name.text)),
-        }
-    }
-
-    fn missing(&mut self) -> SearchResult<Weighted> {
-        let name = self.expect_class(Class::Field)?;
-        self.expect(")")?;
-        let field = self
-            .field(name, None)?
-            .filter(|it| self.index.fields[*it].has("INDEXMISSING"));
-        let undeclared = || {
-            error_at(
-                "'ismissing' requires defining the field with 'INDEXMISSING'",
-                name.offset,
-                name.text,
-            )
+        let affix = normalize(&self.term()?);
+        let (is_long, text) = (affix.len() >= MIN_AFFIX_BYTES, text_of(&affix).into_owned());
+        let (pattern, line) = match stars {
+            (true, true) => (TermPattern::Infix(affix), format!("INFIX{{*{text}*}}")),
+            (true, false) => (TermPattern::Suffix(affix), format!("SUFFIX{{*{text}}}")),
+            (false, _) => (TermPattern::Prefix(affix), format!("PREFIX{{{text}*}}")),
         };
-        Ok(Clause::Missing(field.ok_or_else(undeclared)?).into())
+        Ok((is_long.then_some(pattern), line))
     }
-
-    fn field_clause(&mut self, fields: u64) -> Parsed {
-        let mut names = vec![self.advance()];
-        if self.is_at(&COMPARISONS) {
-            return self.comparison(names[0]);
-        }
-        while self.take("|") {
-            names.push(self.expect_class(Class::Word)?);
-        }
-        self.expect(":")?;
-        let (clause, closing) = match names[..] {
-            [name] if self.take("{") => (self.tags(name)?, "}"),
-            [name] if self.take("[") => (self.bracketed(name)?, "]"),
-            _ => {
-                let mut named = 0;
-                for name in names {
-                    named |= self
-                        .field(name, Some("TEXT"))?
-                        .map_or(0, |it| self.index.fields[it].text_bit());
-                }
-                return if self.options.dialect == 1 {
-                    self.union(fields & named)
-                } else {
-                    self.operand(fields & named)
-                };
-            }
-        };
-        self.expect(closing)?;
-        Ok(Some(clause.unwrap_or(Clause::Any(Vec::new())).into()))
-    }
-
-    fn tags(&mut self, name: Lexeme) -> SearchResult<Option<Clause>> {
-        let number = self.field(name, Some("TAG"))?;
-        let field = number.map(|it| &self.index.fields[it]);
-        let normalize = |tag: &str| field.map_or_else(|| term_of(tag), |it| it.tag_term(tag));
-        let (mut counts, mut patterns) = (BTreeMap::new(), Vec::new());
-        loop {
-            let Lexeme { class, stars, .. } = self.next;
-            if class == Class::Glob || stars != (false, false) {
-                patterns.extend(self.pattern(&normalize)?);
-            } else {
-                let mut tag = text_of(&self.value()?).into_owned();
-                if class == Class::Parameter {
-                    tag = unescape(&tag);
-                }
-                while self.is_at_plain_word() {
-                    tag.extend([" ", &unescape(self.advance().text)]);
-                }
-                if tag.is_empty() && !field.is_some_and(|it| it.has("INDEXEMPTY")) {
-                    return Err(NO_EMPTY_VALUES.into());
-                }
-                counts.insert(normalize(&tag), 0);
-            }
-            if !self.take("|") {
-                return Ok(number.map(|it| {
-                    Clause::Terms(Terms {
-                        scope: Scope::Tag(it),
-                        counts,
-                        patterns,
-                    })
-                }));
-            }
-        }
-    }
-
-    fn comparison(&mut self, name: Lexeme) -> Parsed {
-        let field = self
-            .field(name, Some("NUMERIC"))?
-            .ok_or_else(|| self.syntax_error())?;
-        let (sign, number) = (self.advance().text, self.number()?);
-        let (low, high) = match sign {
-            ">" => (number.next_up(), f64::INFINITY),
-            ">=" => (number, f64::INFINITY),
-            "<" => (f64::NEG_INFINITY, number.next_down()),
-            "<=" => (f64::NEG_INFINITY, number),
-            _ => (number, number),
-        };
-        let range = Weighted::from(Clause::Between { field, low, high });
-        Ok(Some(if sign == "!=" {
-            Clause::Not(Box::new(range)).into()
-        } else {
-            range
-        }))
-    }
-
-    /// Reads a numeric range, a circle or a vector range.
-    fn bracketed(&mut self, name: Lexeme) -> SearchResult<Option<Clause>> {
-        if self.take_keyword("VECTOR_RANGE") {
-            let radius = self.number()?;
-            if radius < 0.0 {
-                return Err(vector_error(&format!(
-                    "negative radius ({radius}) given in a range query"
-                )));
-            }
-            return Ok(Some(Clause::Within(
-                self.probe(name, Some(radius))?,
-                Vec::new(),
-            )));
-        }
-        let low = if self.take("(") {
-            self.number()?.next_up()
-        } else {
-            self.number()?
-        };
-        let high = if self.is_at(&["]"]) && self.options.dialect > 1 {
-            low
-        } else if self.take("(") {
-            self.number()?.next_down()
-        } else {
-            self.number()?
-        };
-        if self.is_at(&["]"]) {
-            return Ok(self
-                .field(name, Some("NUMERIC"))?
-                .map(|field| Clause::Between { field, low, high }));
-        }
-        let metres = self.number()?
-            * unit(&self.value()?).map_err(|_| "SEARCH_SYNTAX Invalid GeoFilter unit")?;
-        let centre = Point::new(low, high).ok_or("SEARCH_SYNTAX Invalid GeoFilter lat/lon")?;
-        if metres <= 0.0 {
-            return Err("SEARCH_SYNTAX Invalid GeoFilter radius".into());
-        }
-        Ok(self.field(name, Some("GEO"))?.map(|field| Clause::Near {
-            field,
-            centre,
-            metres,
-        }))
-    }
-
-    fn probe(&mut self, name: Lexeme, radius: Option<f64>) -> SearchResult<Probe> {
-        let field = self
-            .field(name, Some("VECTOR"))?
-            .ok_or_else(|| self.syntax_error())?;
-        let (FieldType::Vector { space, .. }, Class::Parameter) =
-            (&self.index.fields[field].kind, self.next.class)
-        else {
-            return Err(self.syntax_error());
-        };
-        let blob = self.value()?;
-        let vector = space.encode_blob(&blob).ok_or_else(|| {
-            let (given, expected) = (blob.len(), space.blob_bytes());
-            vector_error(&format!("query vector blob size ({given}) does not match index's expected size ({expected})."))
-        })?;
-        Ok(Probe {
-            field,
-            space: *space,
-            vector: vector.into(),
-            radius,
-        })
-    }
-
-    /// Reads `KNN k @field $vector …]`, which applies to the whole query and ends it.
-    fn nearest_neighbours(&mut self) -> SearchResult<()> {
-        if !self.take_keyword("KNN") {
-            return Err(self.syntax_error());
-        }
-        let count = int_as(&self.value()?).ok_or_else(|| self.syntax_error())?;
-        let field = self.expect_class(Class::Field)?;
-        let (probe, mut attributes) = (self.probe(field, None)?, Vec::new());
-        while !self.take("]") {
-            attributes.push((self.expect_class(Class::Word)?.text, self.value()?));
-        }
-        if self.take("=>") {
-            attributes.extend(self.attributes()?);
-        }
-        let mut name = Bytes::from(format!("__{}_score", unescape(field.text)));
-        for (attribute, value) in attributes {
-            if is_one_of(attribute.as_bytes(), &["AS", "YIELD_DISTANCE_AS"]) {
-                name = value;
-            } else if !is_one_of(attribute.as_bytes(), TUNING) {
-                return Err(invalid_attribute(attribute));
-            }
-        }
-        self.name_distance(name, &probe)?;
-        self.nearest = Some((count, probe));
-        self.expect_class(Class::End).map(drop)
-    }
-
-    fn name_distance(&mut self, name: Bytes, probe: &Probe) -> SearchResult<()> {
-        if self.index.field_number(&name).is_some() {
-            return Err(format!(
-                "SEARCH_INDEX_EXISTS Property `{}` already exists in schema",
-                quoted(name)
-            )
-            .into());
-        }
-        if self.named_distances.iter().any(|it| it.0 == name) {
-            return Err(format!(
-                "SEARCH_FIELD_DUP Property `{}` specified more than once",
-                quoted(name)
-            )
-            .into());
-        }
-        self.named_distances.push((name, probe.clone()));
-        self.count_clause()
-    }
-
-    /// Reads `{$name: value; …}`.
-    fn attributes(&mut self) -> SearchResult<Vec<(&'a str, Bytes)>> {
-        let mut attributes = Vec::new();
-        self.expect("{")?;
-        while !self.take("}") {
-            let name = self.expect_class(Class::Parameter)?.text;
-            self.expect(":")?;
-            attributes.push((name, self.value()?));
-            if !self.is_at(&["}"]) {
-                self.expect(";")?;
-            }
-        }
-        Ok(attributes)
-    }
-
-    fn apply_attributes(&mut self, target: &mut Weighted) -> SearchResult<()> {
-        for (name, value) in self.attributes()? {
-            let invalid = || {
-                format!(
-                    "SEARCH_SYNTAX Invalid value ({}) for `{}`",
-                    quoted(&value),
-                    quoted(name)
-                )
-            };
-            let truth = || {
-                keyword(
-                    &value,
-                    &[("true", true), ("1", true), ("false", false), ("0", false)],
-                )
-                .ok_or_else(invalid)
-            };
-            match (&keyword_of(name.as_bytes())[..], &mut target.clause) {
-                ("WEIGHT", _) => {
-                    target.weight = parse_f64(&value)
-                        .filter(|it| *it >= 0.0)
-                        .ok_or_else(invalid)?
-                }
-                ("SLOP", Clause::All(_, near)) => {
-                    near.slop = int_as::<i64>(&value).ok_or_else(invalid)?.try_into().ok()
-                }
-                ("INORDER", Clause::All(_, near)) => near.in_order = truth()?,
-                ("PHONETIC", _) if truth()? => return Err(unsupported("PHONETIC")),
-                ("SLOP" | "INORDER" | "PHONETIC", _) => {}
-                ("YIELD_DISTANCE_AS", Clause::Within(probe, _)) => {
-                    self.name_distance(value, probe)?
-                }
-                (tuning, Clause::Within(..)) if TUNING.contains(&tuning) => {}
-                _ => return Err(invalid_attribute(name)),
-            }
-        }
-        Ok(())
-    }
-}
-
-fn vector_error(problem: &str) -> CommandError {
-    format!("SEARCH_QUERY_BAD Error parsing vector similarity query: {problem}").into()
-}
-
-fn invalid_attribute(name: &str) -> CommandError {
-    format!("SEARCH_OPTION_INVALID Invalid attribute {}", quoted(name)).into()
 }
 
 impl ParsedQuery {
@@ -745,16 +561,16 @@ impl ParsedQuery {
         }
         let mut text = Vec::new();
         for (field, values) in filters {
-            text.push(b'@');
-            for byte in field.iter() {
-                text.extend(
-                    (byte.is_ascii() && !byte.is_ascii_alphanumeric())
-                        .then_some(b'\\')
-                        .into_iter()
-                        .chain([*byte]),
-                );
-            }
-            text.extend([b":[", &values.join(&b' ')[..], b"] "].concat());
+            text.extend(
+                [
+                    b"@",
+                    &escaped(field)[..],
+                    b":[",
+                    &values.join(&b' ')[..],
+                    b"] ",
+                ]
+                .concat(),
+            );
         }
         let parts = vec![
             self.filter.clone(),

@@ -1,5 +1,6 @@
 //! The query language, parsed into a tree of clauses.
 
+mod explanation;
 mod grammar;
 pub(super) mod tokens;
 
@@ -8,6 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 pub(super) use self::grammar::{QueryOptions, parse_query};
+use super::IndexDefinition;
 use super::vector::VectorSpace;
 use redynamo_base::glob;
 use redynamo_commands::geo::Point;
@@ -19,6 +21,8 @@ pub(super) struct ParsedQuery {
     pub(super) nearest: Option<(usize, Probe)>,
     /// The vectors whose distances are part of each result.
     pub(super) named_distances: Vec<(Bytes, Probe)>,
+    /// The search for the nearest neighbours, as an explanation shows it.
+    nearest_in_words: Option<String>,
 }
 
 /// A vector of the query, and the field with which it is compared.
@@ -29,6 +33,8 @@ pub(super) struct Probe {
     pub(super) vector: Bytes,
     /// A greater distance does not match.
     pub(super) radius: Option<f64>,
+    /// `EF_RUNTIME`, if the query gives it.
+    pub(super) effort: Option<usize>,
 }
 
 impl Probe {
@@ -43,6 +49,10 @@ impl Probe {
 pub(super) struct Weighted {
     pub(super) clause: Clause,
     pub(super) weight: f64,
+    /// The bits of the text fields that the query names for the clause.
+    named_fields: u64,
+    /// The lines of the clause itself in an explanation, if one was asked for.
+    lines: Vec<String>,
 }
 
 #[derive(Clone)]
@@ -62,7 +72,7 @@ pub(super) enum Clause {
     },
     Missing(usize),
     /// A vector range, and the ids of its documents in ascending order once they are looked up.
-    Within(Probe, Vec<u64>),
+    Within(Probe, Option<Vec<u64>>),
     All(Vec<Weighted>, Proximity),
     /// Without alternatives, this matches nothing.
     Any(Vec<Weighted>),
@@ -75,6 +85,57 @@ impl From<Clause> for Weighted {
         Weighted {
             clause,
             weight: 1.0,
+            named_fields: u64::MAX,
+            lines: Vec::new(),
+        }
+    }
+}
+
+impl Clause {
+    pub(super) fn parts(&self) -> &[Weighted] {
+        match self {
+            Clause::All(parts, _) | Clause::Any(parts) => parts,
+            Clause::Not(inner) | Clause::Optional(inner) => std::slice::from_ref(inner),
+            _ => &[],
+        }
+    }
+
+    pub(super) fn parts_mut(&mut self) -> &mut [Weighted] {
+        match self {
+            Clause::All(parts, _) | Clause::Any(parts) => parts,
+            Clause::Not(inner) | Clause::Optional(inner) => std::slice::from_mut(inner),
+            _ => &mut [],
+        }
+    }
+
+    pub(super) fn has_vector_range(&self) -> bool {
+        matches!(self, Clause::Within(..))
+            || self.parts().iter().any(|it| it.clause.has_vector_range())
+    }
+
+    /// Returns the number of the last field of the schema on which the clause depends.
+    pub(super) fn last_field(&self, index: &IndexDefinition) -> Option<usize> {
+        match self {
+            Clause::Terms(Terms {
+                scope: Scope::Text(bits),
+                ..
+            }) => index
+                .fields
+                .iter()
+                .rposition(|it| it.text_bit() & bits != 0),
+            Clause::Terms(Terms {
+                scope: Scope::Tag(field),
+                ..
+            })
+            | Clause::Between { field, .. }
+            | Clause::Near { field, .. }
+            | Clause::Missing(field)
+            | Clause::Within(Probe { field, .. }, _) => Some(*field),
+            _ => self
+                .parts()
+                .iter()
+                .filter_map(|it| it.clause.last_field(index))
+                .max(),
         }
     }
 }
@@ -100,6 +161,8 @@ pub(super) struct Proximity {
     /// The most words that may stand between the matches.
     pub(super) slop: Option<usize>,
     pub(super) in_order: bool,
+    /// Whether the words stood in quotes.
+    pub(super) is_phrase: bool,
 }
 
 #[derive(Clone)]

@@ -52,6 +52,17 @@ pub(crate) fn unescape(text: &str) -> String {
     plain
 }
 
+/// Returns a name as a query must spell it.
+pub(crate) fn escaped(name: &[u8]) -> Vec<u8> {
+    let with_backslash = |byte: &u8| {
+        (is_escapable(byte) && *byte != b'_')
+            .then_some(b'\\')
+            .into_iter()
+            .chain([*byte])
+    };
+    name.iter().flat_map(with_backslash).collect()
+}
+
 fn word_length(text: &str) -> usize {
     let mut rest = text.as_bytes();
     loop {

@@ -1,7 +1,9 @@
 //! The connected clients: their registry, which `CLIENT LIST` and `CLIENT KILL` use, their subscriptions ([`pubsub`]) and
-//! invalidations ([`mailbox`]), and what applies to them all ([`pause`], [`rename`]).
+//! invalidations ([`mailbox`]), and what applies to them all ([`pause`], [`hangs`], [`rename`]).
 
 pub(crate) mod follower_lag;
+pub(crate) mod hangs;
+pub(crate) mod ids;
 pub(crate) mod mailbox;
 pub(crate) mod pause;
 pub(crate) mod pubsub;
@@ -60,6 +62,8 @@ pub(crate) struct Unblock {
 pub(crate) struct Client {
     /// Notified to close the connection.
     pub(crate) kill: Notify,
+    /// Whether the connection is to close once it has answered the commands that it has started.
+    pub(crate) is_dismissed: AtomicBool,
     /// Signalled to make the connection ask its client to move to another node.
     pub(crate) moving: Notify,
     /// When the connection was accepted.
@@ -93,6 +97,8 @@ pub(crate) struct ClientState {
     pub(crate) unblock: Option<Unblock>,
     /// The replication progress, if the client is a Redis replica.
     pub(crate) progress: Option<Box<FollowerProgress>>,
+    /// Whether the node was the master when the client asked `sentinel-data-port` for its role; `None` if it has not asked.
+    pub(crate) asked_at_master: Option<bool>,
 }
 
 /// Tracks how long a client's output buffer has exceeded its soft limit.
@@ -203,9 +209,11 @@ impl Clients {
             output_peak: 0,
             unblock: None,
             progress: None,
+            asked_at_master: None,
         };
         let client = Arc::new(Client {
             kill: Notify::new(),
+            is_dismissed: AtomicBool::new(false),
             moving: Notify::new(),
             since: now,
             paused: AtomicBool::new(false),
@@ -272,6 +280,18 @@ impl Clients {
         self.entries.get(&id).map(|entry| entry.value().clone())
     }
 
+    pub(crate) fn load(&self) -> ClientLoad {
+        let mut load = ClientLoad::default();
+        for client in self.all() {
+            let state = client.state.lock();
+            load.blocked += u64::from(is_blocked(&client, &state));
+            load.max_input_buffer = load.max_input_buffer.max(state.query_buffer as u64);
+            load.max_output_buffer = load.max_output_buffer.max(state.output_peak as u64);
+            load.memory += total_memory(&state);
+        }
+        load
+    }
+
     /// Returns all clients, ordered by id.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
         let mut all: Vec<_> = self
@@ -287,6 +307,25 @@ impl Clients {
 /// The memory of a connection excluding its buffers: session, registry entry and task.
 pub(crate) const CONNECTION_BYTES: u64 = 2048;
 
+/// The sums and maxima of [`client_facts`] over all clients.
+#[derive(Default)]
+pub(crate) struct ClientLoad {
+    pub(crate) blocked: u64,
+    pub(crate) max_input_buffer: u64,
+    pub(crate) max_output_buffer: u64,
+    pub(crate) memory: u64,
+}
+
+fn is_blocked(client: &Client, state: &ClientState) -> bool {
+    state.unblock.is_some() || client.paused.load(Ordering::Relaxed)
+}
+
+fn total_memory(state: &ClientState) -> u64 {
+    CONNECTION_BYTES
+        .saturating_add(state.query_buffer as u64)
+        .saturating_add(state.output_peak as u64)
+}
+
 /// Returns the state of a connection as of its last batch of requests.
 pub(crate) fn client_facts(client: &Client) -> ClientFacts {
     let state = client.state.lock();
@@ -299,11 +338,9 @@ pub(crate) fn client_facts(client: &Client) -> ClientFacts {
         query_buffer,
         output_buffer_peak,
         output_length: state.output as u64,
-        total_memory: CONNECTION_BYTES
-            .saturating_add(query_buffer)
-            .saturating_add(output_buffer_peak),
+        total_memory: total_memory(&state),
         last_command: state.last.map(|spec| spec.full_name()).unwrap_or_default(),
-        blocked: state.unblock.is_some() || client.paused.load(Ordering::Relaxed),
+        blocked: is_blocked(client, &state),
         ..ClientFacts::default()
     }
 }

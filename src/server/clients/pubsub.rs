@@ -192,9 +192,9 @@ impl PubSub {
         let subscriber = register.clients.get(&id);
         let names = subscriber
             .into_iter()
-            .flat_map(|subscriber| &subscriber.names);
+            .flat_map(|subscriber| subscriber.names.range((kind, Bytes::new())..));
         names
-            .filter(|(of, _)| *of == kind)
+            .take_while(|(of, _)| *of == kind)
             .map(|(_, name)| name.clone())
             .collect()
     }

@@ -1,7 +1,7 @@
 //! Notices that a client closes its connection while its commands wait for other nodes.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 
 use tokio::time::{sleep, timeout};
@@ -11,11 +11,24 @@ use redynamo_commands::core::requester::Requester;
 use redynamo_tls::Stream;
 
 /// Runs `work`, and tells `requester` if the connection closes meanwhile.
-pub(super) async fn watch(stream: &Stream, requester: &Requester, work: impl Future<Output = ()>) {
-    let mut work = pin!(work);
-    if timeout(CLOSE_CHECK, &mut work).await.is_ok() {
-        return;
+pub(super) async fn watch(
+    stream: &Stream,
+    requester: Option<&Requester>,
+    mut work: impl Future<Output = ()> + Unpin,
+) {
+    let Some(requester) = requester else {
+        return work.await;
+    };
+    if timeout(CLOSE_CHECK, &mut work).await.is_err() {
+        Box::pin(watch_long_wait(stream, requester, work)).await;
     }
+}
+
+async fn watch_long_wait(
+    stream: &Stream,
+    requester: &Requester,
+    mut work: impl Future<Output = ()> + Unpin,
+) {
     if stream.is_closed() {
         requester.note_closed();
         return work.await;
@@ -30,7 +43,7 @@ pub(super) async fn watch(stream: &Stream, requester: &Requester, work: impl Fut
         while tick.as_mut().poll(context) == Poll::Ready(()) {
             tick.set(sleep(CLOSE_CHECK));
         }
-        work.as_mut().poll(context)
+        Pin::new(&mut work).poll(context)
     })
     .await;
     requester.end_wait();

@@ -199,6 +199,7 @@ impl Connection {
         self.requests.release();
         self.queue.shrink_to(self.queue.len() * 2);
         self.waiting.shrink_to_fit();
+        self.pipeline.release();
     }
 
     /// Disconnects a client that has stopped reading, if memory has stayed exhausted or its output buffer limit is exceeded.
@@ -272,11 +273,14 @@ impl Connection {
         stream: &mut Stream,
     ) -> Result<(), End> {
         let waited = self.waiting.len();
-        let requester = self.session.requester.as_ref().filter(|_| waited > 0);
-        match requester.cloned() {
-            Some(requester) => Box::pin(closing::watch(stream, &requester, self.drain(node))).await,
-            None => self.drain(node).await,
+        if waited > 0 {
+            let requester = self.session.requester.clone();
+            closing::watch(stream, requester.as_ref(), pin!(self.drain(node))).await;
         }
+        if self.session.has_unshared_subscriptions {
+            self.share_subscriptions().await;
+        }
+        self.metering.report();
         self.turn.end(waited, self.replies.encoded_bytes());
         let (mut ended, commit) = (Ok(()), self.replies.take_commit());
         if commit.is_none() && waited == 0 {

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::clients::ids::id_prefix;
 use crate::dispatch::Server;
 use crate::shared::logins::LOADING;
 use redynamo_base::timeouts::server::{
@@ -38,6 +39,7 @@ pub enum ClientPort {
     Tls,
     Cluster,
     Sentinel,
+    SentinelData,
 }
 
 impl ClientPort {
@@ -47,6 +49,16 @@ impl ClientPort {
             ClientPort::Tls => (ClientMode::Standalone, Requirement::Yes),
             ClientPort::Cluster => (ClientMode::Cluster, config.tls.cluster_port),
             ClientPort::Sentinel => (ClientMode::Standalone, config.tls.sentinel_port),
+            // It stands for both `port` and `tls-port`, and admits no client that they would refuse.
+            ClientPort::SentinelData => {
+                let tls = match (config.port, config.tls.port) {
+                    (Some(_), Some(_)) => Requirement::Optional,
+                    (Some(_), None) => Requirement::No,
+                    (None, Some(_)) => Requirement::Yes,
+                    (None, None) => config.tls.cluster_port,
+                };
+                (ClientMode::Standalone, tls)
+            }
         }
     }
 }
@@ -127,16 +139,14 @@ impl Server {
         line.pop_front()
     }
 
-    /// In a cluster, a client's id begins with 20 bits of its node's. Behind a load balancer, an id that is passed to `CLIENT KILL`,
-    /// `UNBLOCK` or `TRACKING REDIRECT` may reach another node, where it must not name an unrelated client.
+    /// Returns an id that no other client of the cluster has. It stays below 2^53, which JavaScript and Lua hold exactly.
     pub fn next_client_id(&self) -> u64 {
         let view = self.node().executor.view().load_full();
-        let node = if view.is_sole_member() {
-            0
-        } else {
-            view.me.0 >> 44
-        };
-        (node << 32) + self.clients.next_id()
+        let runs = view
+            .nodes
+            .iter()
+            .map(|(id, it)| (*id, it.member.incarnation));
+        (id_prefix(view.me, runs) << 32) + self.clients.next_id()
     }
 
     pub fn is_full(&self) -> bool {
@@ -187,6 +197,7 @@ impl Server {
         session.early = is_early.then(|| (session.user.clone(), Credential::Nothing));
         session.mode = mode;
         session.is_unix = peer.is_none();
+        session.is_sentinel_data = port == ClientPort::SentinelData;
         if is_sentinel {
             session.become_sentinel(config.sentinel_password.is_some());
         }
@@ -209,7 +220,6 @@ impl Server {
         let stream = self.handshake(socket, tls).await?;
         session.tls = stream.is_tls();
         if self.settings.config().tls.user_by_name
-            && !session.is_sentinel
             && let Some(name) = stream.common_name()
         {
             self.logins.log_in_by_certificate(session, &name);

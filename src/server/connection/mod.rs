@@ -1,7 +1,7 @@
 //! A client connection: reads the available input, starts every complete request, and writes all replies at once.
 //!
 //! Pipelined requests that this node can evaluate take effect immediately and in order; their replies wait for one shared commit.
-//! In a cluster, commands on keys, scripts and transactions collect in a [`Pipeline`], which runs them in order. Any other request
+//! In a cluster, commands on keys, scripts and transactions collect in a [`Pipeline`], even a single one, and it runs them in order. Any other request
 //! waits for those first.
 //! [`exchange`] writes the replies and handles clients that do not read them.
 //!
@@ -12,14 +12,16 @@ mod closing;
 mod credit;
 mod exchange;
 mod follow;
-mod handshake;
 mod invalidations;
 pub(crate) mod listener;
+mod messaging;
+mod metering;
 mod moving;
 mod phases;
 mod pushes;
 mod reply_buffer;
 mod request_reader;
+mod running;
 mod slot_refresh;
 mod transaction;
 mod turn;
@@ -33,8 +35,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt};
 use tokio::task::yield_now;
+use tokio::time::sleep;
 
 use self::exchange::Exchange;
+use self::metering::Metering;
 use self::reply_buffer::ReplyBuffer;
 use self::request_reader::{Decoded, RequestReader};
 use self::slot_refresh::SlotRefresh;
@@ -46,8 +50,6 @@ use crate::dispatch::Server;
 use crate::dispatch::scripts::script_for_pipeline;
 use crate::observe::key_costs::MeteredCalls;
 use crate::observe::slow::HeldArguments;
-use crate::observe::spans::Followed;
-use crate::observe::system::wall;
 use redynamo_base::memory::NO_MEMORY;
 use redynamo_base::metrics;
 use redynamo_commands::core::handling::Mark;
@@ -60,7 +62,7 @@ use redynamo_config::Requirement;
 use redynamo_executor::blocking::waiting::found_no_data;
 use redynamo_node::Node;
 use redynamo_replication::routing::pipeline::Pipeline;
-use redynamo_replication::shared::trace::{Trace, sorted_formatted_events};
+use redynamo_replication::shared::trace::Trace;
 use redynamo_replication::{CommandResult, ConnectionWrites, MANY_ARGUMENTS, StartedCommand, Task};
 use redynamo_resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
 use redynamo_storage::{CommitTicket, StoreError};
@@ -90,29 +92,17 @@ struct Running {
     trace: Option<(Trace, bool)>,
     /// The command's keys and request size, recorded only while a `HOTKEYS` measurement is active.
     metered: Option<Box<MeteredCalls>>,
+    /// The command behind a prefix such as `DYNAMO.WITH`.
+    wrapped: Option<&'static Spec>,
     /// The commands of a transaction that waits in the pipeline.
     inner: Vec<&'static Spec>,
 }
 
-/// How a request that comes with others joins them in the pipeline.
+/// How a request joins the pipeline.
 enum Pipelined {
     No,
     Command,
     Script(Box<Task>),
-}
-
-impl Running {
-    /// A command that is neither traced nor considered for the slow log.
-    fn unwatched(spec: Option<&'static Spec>, began: Instant) -> Running {
-        Running {
-            spec,
-            began,
-            held: None,
-            trace: None,
-            metered: None,
-            inner: Vec::new(),
-        }
-    }
 }
 
 /// The remaining asynchronous work of a request, if any.
@@ -130,6 +120,7 @@ struct Connection {
     exchange: Exchange,
     turn: PipelineTurn,
     phases: phases::Phases,
+    metering: Metering,
     /// The measurements of the commands in `pipeline`, in the same order.
     waiting: Vec<Running>,
     pipeline: Pipeline,
@@ -163,6 +154,7 @@ impl Server {
         let mut connection = Box::new(Connection {
             requests: RequestReader::new(decoder),
             trusted: session.authenticated,
+            metering: Metering::new(self.user_meters.of(&session.user)),
             session,
             replies: ReplyBuffer::default(),
             exchange: Exchange::default(),
@@ -200,7 +192,7 @@ impl Server {
             self.clients.remove(id);
             self.logins.limits().set_pending(id, false);
             if self.pubsub.forget(id) {
-                Box::pin(self.shared.send_subscribers()).await;
+                self.shared.subscriptions().note_change();
             }
         });
     }
@@ -224,13 +216,18 @@ impl Connection {
         };
         let limits = self.server.logins.limits();
         limits.set_pending(self.session.id, !self.trusted);
+        self.altered = true;
         self.follow_login();
         self.client.state.lock().session = self.session.clone();
         self.server.clients.note_change();
         loop {
-            // Requests that were buffered during a blocking command are served before more input is read.
+            // Requests that were buffered during a wait are served before more input is read.
             let waited = match self.waits.take() {
                 Some(waiting) => Some(Box::pin(self.wait(waiting, &mut stream)).await),
+                None if self.metering.is_waiting() => {
+                    Box::pin(self.metering.wait(&self.server.clients, &self.client)).await;
+                    Some(Ok(()))
+                }
                 None => None,
             };
             let read = match waited {
@@ -294,8 +291,12 @@ impl Connection {
         self.follow_login();
     }
 
-    /// Updates the request limits when the client's authentication state changes.
+    /// Updates the meter and the request limits when the client's authentication state changes.
     fn follow_login(&mut self) {
+        if self.altered {
+            self.metering
+                .follow_user(&self.session, &self.server.user_meters);
+        }
         if self.trusted != self.session.authenticated {
             self.trusted = self.session.authenticated;
             self.requests.set_limits(self.server.limits(&self.session));
@@ -315,16 +316,28 @@ impl Connection {
         self.ends_node() || self.server.clients.is_stopping() && self.requests.is_empty()
     }
 
-    /// Returns whether no further request may start: the node is stopping, or the client has left during a failover.
+    /// Returns whether no further request may start: the node is stopping, has dismissed the client, or the client has left during
+    /// a failover.
     #[inline]
     fn must_end(&self) -> bool {
-        self.server.clients.is_stopping() || self.is_abandoned()
+        self.server.clients.is_stopping()
+            || self.client.is_dismissed.load(Ordering::SeqCst)
+            || self.is_abandoned()
     }
 
     #[inline]
     fn is_abandoned(&self) -> bool {
         let requester = self.session.requester.as_ref();
         requester.is_some_and(Requester::is_abandoned)
+    }
+
+    /// Returns whether the client may have gone on at another node while this one hung. A client of Sentinel need not have closed
+    /// its connection for that.
+    async fn has_moved_on(&mut self, stream: &Stream, hang: Instant) -> bool {
+        // Tokio takes a new socket to be readable, and learns of its end only when it next polls, which it does before a timer fires.
+        sleep(Duration::from_millis(1)).await;
+        let was_open_before = || self.client.state.lock().active.into_std() < hang;
+        stream.is_closed() || self.session.is_sentinel_data && was_open_before()
     }
 
     /// Starts every complete buffered request, and writes the replies.
@@ -335,6 +348,12 @@ impl Connection {
             self.session.requester = Some(Requester::default());
         }
         let requester = self.session.requester.clone();
+        if requester.is_some()
+            && let Some(hang) = self.server.hangs.recent_hang(began)
+            && Box::pin(self.has_moved_on(stream, hang)).await
+        {
+            return Err(End::AfterReply);
+        }
         self.turn.begin_batch();
         self.encode_invalidations();
         loop {
@@ -350,17 +369,15 @@ impl Connection {
                         );
                         return Err(End::Gone);
                     }
+                    if self.metering.must_wait(&self.session, &request.called) {
+                        self.requests.put_back(request);
+                        return self.finish_batch(node, stream).await;
+                    }
                     if request.args.len() >= MANY_ARGUMENTS {
                         node.executor.env().step_aside();
                     }
-                    if matches!(request.called, Ok(spec) if spec.has(Mark::ReportsRole)) {
-                        Box::pin(self.detect_discovery(&request.args, stream)).await;
-                        began = Instant::now();
-                    }
-                    match (self.serve_one(node, request, &mut began), &requester) {
-                        (Some(rest), Some(it)) => Box::pin(closing::watch(stream, it, rest)).await,
-                        (Some(rest), None) => rest.await,
-                        (None, _) => {}
+                    if let Some(rest) = self.serve_one(node, request, &mut began) {
+                        closing::watch(stream, requester.as_ref(), rest).await;
                     }
                     if self.session.closing || self.must_end() {
                         return Err(End::AfterReply);
@@ -390,7 +407,7 @@ impl Connection {
                     self.refuse(NO_MEMORY.into(), &mut began);
                 }
                 Err(error) => {
-                    self.drain(node).await;
+                    Box::pin(self.drain(node)).await;
                     self.encode(&Reply::Error(error.reply()));
                     return Err(End::AfterReply);
                 }
@@ -412,9 +429,7 @@ impl Connection {
         }
         if self.session.multi.is_some() {
             self.altered = true;
-            return Some(Box::pin(
-                self.serve_in_transaction(node, called, args, began),
-            ));
+            return self.serve_in_transaction(node, called, args, began);
         }
         let spec = called.as_ref().ok().copied();
         self.altered |=
@@ -431,6 +446,8 @@ impl Connection {
             && !spec.is_some_and(|it| it.has(Mark::BeginsTransaction))
             || self.server.pause.active().is_some()
             || node.replica().is_commit_queue_full()
+            || self.must_await_peers(node, spec, &args)
+            || node.executor.searcher().must_pace(spec, &args)
             || !credit::try_pay(&self.session, node, spec, &args)
         {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
@@ -438,10 +455,16 @@ impl Connection {
         self.start_one(node, called, args, pipelined, began)
     }
 
-    /// Returns whether the current request comes with others, in a cluster.
+    /// Returns whether commands on keys go through the pipeline.
     #[inline]
-    fn has_other_requests(&self) -> bool {
-        !self.waiting.is_empty() || !self.is_alone && !self.requests.is_empty()
+    fn uses_pipeline(&self) -> bool {
+        !self.is_alone || !self.waiting.is_empty()
+    }
+
+    /// Returns whether a command stays out of the pipeline, where nothing is traced. It does unless it comes with others.
+    #[inline]
+    fn is_traced_alone(&self, running: &Running) -> bool {
+        running.trace.is_some() && self.waiting.is_empty() && self.requests.is_empty()
     }
 
     #[inline]
@@ -451,7 +474,7 @@ impl Connection {
         spec: Option<&'static Spec>,
         args: &Arguments,
     ) -> Pipelined {
-        let Some(spec) = spec.filter(|_| self.has_other_requests()) else {
+        let Some(spec) = spec.filter(|_| self.uses_pipeline()) else {
             return Pipelined::No;
         };
         // A key is tracked when its read is added. An earlier write that ran only afterwards would end that tracking.
@@ -460,7 +483,7 @@ impl Connection {
         {
             return Pipelined::Command;
         }
-        let script = script_for_pipeline(&self.server, node, &self.session, spec, args);
+        let script = script_for_pipeline(node, &self.session, spec, args);
         script.map_or(Pipelined::No, |task| Pipelined::Script(Box::new(task)))
     }
 
@@ -474,6 +497,7 @@ impl Connection {
     ) {
         let spec = called.as_ref().ok().copied();
         self.drain(node).await;
+        self.share_subscriptions().await;
         if let Some(spec) = spec.filter(|spec| spec.allows(args.len()))
             && self.server.pause.active().is_some()
         {
@@ -481,10 +505,20 @@ impl Connection {
                 .wait_out_pause(node, &self.client, &[(spec, &args)])
                 .await;
         }
-        if let Err(full) = credit::pay(&self.session, &self.server.stats, node, spec, &args).await {
+        if let Err(full) = credit::pay(
+            (&self.session, self.session.db),
+            &self.server.stats,
+            node,
+            spec,
+            &args,
+        )
+        .await
+        {
             return self.refuse(full, began);
         }
         node.replica().wait_for_commit_queue().await;
+        messaging::pace(node, spec, &args).await;
+        node.executor.searcher().pace([(spec, &args[..])]).await;
         let pipelined = self.how_pipelined(node, spec, &args);
         if !self.must_end()
             && let Some(rest) = self.start_one(node, called, args, pipelined, began)
@@ -504,43 +538,30 @@ impl Connection {
         let spec = called.as_ref().ok().copied();
         self.is_alone = node.executor.view().load().is_sole_member();
         self.show(spec, &args);
-        let held = self.server.slow.hold(spec, &args);
         let may_wait = waiting::may_wait(&self.session, spec, &args);
-        self.server.hot.see(spec, &args);
-        let call = spec.map(|spec| Call { spec, args: &args });
-        let metered = self.server.key_costs.begin(call);
-        let exported = self.server.spans.draw();
-        let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
-        let trace = followed.then(|| (Trace::begin_with_queue_time(began.elapsed()), exported));
+        let mut running = Running::begin(&self.server, spec, &args, *began);
+        let is_pipelined = !matches!(pipelined, Pipelined::No) && !self.is_traced_alone(&running);
         let (server, session) = (&self.server, &mut self.session);
-        let (started, ran) =
-            if let Some(spec) = spec.filter(|_| !matches!(pipelined, Pipelined::No)) {
-                let script = if let Pipelined::Script(task) = pipelined {
-                    Some(task)
-                } else {
-                    None
-                };
-                let (finished, ran) =
-                    server.start_pipelined(node, session, (spec, args), script, &mut self.pipeline);
-                (finished.map(StartedCommand::Done), ran)
+        let (started, ran) = if let Some(spec) = spec.filter(|_| is_pipelined) {
+            let script = if let Pipelined::Script(task) = pipelined {
+                Some(task)
             } else {
-                let start = || server.start(node, session, called, args, &self.wrote);
-                let (started, ran) = match &trace {
-                    Some((trace, _)) => trace.start_command_in_trace(start),
-                    None => start(),
-                };
-                (Some(started), ran)
+                None
             };
+            let (finished, ran) =
+                server.start_pipelined(node, session, (spec, args), script, &mut self.pipeline);
+            (finished.map(StartedCommand::Done), ran)
+        } else {
+            let start = || server.start(node, session, called, args, &self.wrote);
+            let (started, ran) = match &running.trace {
+                Some((trace, _)) => trace.start_command_in_trace(start),
+                None => start(),
+            };
+            (Some(started), ran)
+        };
         self.follow_login();
         self.last = ran.or(self.last);
-        let running = Running {
-            spec: ran,
-            began: *began,
-            held,
-            trace,
-            metered,
-            inner: Vec::new(),
-        };
+        running.spec = ran;
         match (started, may_wait) {
             (None, _) => self.waiting.push(running),
             (Some(started), Some(waiting)) => {
@@ -610,7 +631,7 @@ impl Connection {
         self.take_answer(done, None, Running::unwatched(spec, *began), began);
     }
 
-    fn complete(&mut self, finished: CommandResult, running: Running, now: Instant) {
+    fn complete(&mut self, finished: CommandResult, mut running: Running, now: Instant) {
         // A client that has closed only its own direction still reads. ioredis does so when a node leaves the slot map: it repeats
         // an unanswered command at another node, but would pass an error on to the application.
         if finished.lacked_replicas() && self.is_abandoned() {
@@ -618,44 +639,7 @@ impl Connection {
         }
         let CommandResult { reply, wrote, .. } = finished;
         self.wrote.record(&wrote, self.is_alone);
-        let took = now.saturating_duration_since(running.began);
-        if let Some(spec) = running.spec {
-            self.server.stats.ran(spec, took, reply.is_error());
-            self.server.spikes.ran(spec, took);
-            if matches!(spec.run, Handler::Read(_) | Handler::Write(_)) {
-                let node = self.server.current.load();
-                node.executor.record_latency(took, &reply);
-            }
-            self.server.stats.looked_up(spec, &reply);
-        }
-        if let Reply::Array(replies) = &reply {
-            for (spec, reply) in running.inner.iter().zip(replies) {
-                self.server
-                    .stats
-                    .ran(spec, Duration::ZERO, reply.is_error());
-            }
-        }
-        let steps = || {
-            running.trace.as_ref().map_or(Vec::new(), |(trace, _)| {
-                sorted_formatted_events(&self.server.node().executor, trace)
-            })
-        };
-        if let Some(held) = running.held {
-            self.server.slow.note(held, took, &self.session, steps);
-        }
-        if let (Some((_, true)), Some(spec)) = (&running.trace, running.spec) {
-            let (name, failed) = (spec.full_name(), reply.is_error());
-            self.server.spans.take(Followed {
-                name,
-                ended: wall(),
-                took,
-                failed,
-                steps: steps(),
-            });
-        }
-        if let Reply::Error(text) = &reply {
-            self.server.stats.error(text);
-        }
+        let took = self.record(&mut running, &reply, now);
         let wanted = self.session.wants_reply() || matches!(reply, Reply::Several(_));
         let metered = running.metered.filter(|_| running.spec.is_some());
         let metered = metered.map(|it| (it.weights(&reply), self.replies.total_bytes(), it));
@@ -688,14 +672,14 @@ impl Connection {
             }
             .boxed()
         };
-        let results = Box::pin(
-            self.pipeline
-                .run(&node.executor, session.mode, Some(&run_asking)),
-        )
-        .await;
+        self.pipeline
+            .run(&node.executor, session.mode, Some(&run_asking))
+            .await;
         let (mut waiting, now) = (std::mem::take(&mut self.waiting), Instant::now());
-        for (finished, running) in results.into_iter().zip(waiting.drain(..)) {
-            self.complete(unless_too_large(finished, running.spec), running, now);
+        for running in waiting.drain(..) {
+            if let Some(finished) = self.pipeline.next_result() {
+                self.complete(unless_too_large(finished, running.spec), running, now);
+            }
         }
         self.waiting = waiting;
     }
@@ -719,7 +703,6 @@ impl Connection {
         let changed = (seen.db, seen.protocol, seen.multi) != (own.db, own.protocol, own.multi)
             || (seen.authenticated, seen.subscribed) != (own.authenticated, own.subscribed)
             || (seen.no_evict, seen.no_touch) != (own.no_evict, own.no_touch)
-            || seen.discovery != own.discovery
             || (seen.monitors, seen.notices, seen.login.removals)
                 != (own.monitors, own.notices, own.login.removals)
             || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
@@ -738,11 +721,6 @@ fn is_http(args: &Arguments) -> bool {
     args.first().is_some_and(|name| {
         name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
     })
-}
-
-/// Whether the command is `DYNAMO.TRACE`, which runs another command and reports its trace.
-fn explains(spec: Option<&Spec>) -> bool {
-    spec.is_some_and(|spec| spec.has(Mark::Traces))
 }
 
 impl Server {

@@ -124,6 +124,11 @@ impl RequestReader {
         Ok(self.ahead.pop_front())
     }
 
+    /// Makes `request` the next one again.
+    pub(super) fn put_back(&mut self, request: Decoded) {
+        self.ahead.push_front(request);
+    }
+
     fn read_ahead(&mut self, server: &Server, node: &Node, session: &Session) {
         while self.ahead.len() < AHEAD
             && self.ahead.back().is_some_and(|it| it.plain().is_some())
@@ -133,15 +138,20 @@ impl RequestReader {
             self.ahead.push_back(next);
         }
         let (mut keys, mut writes) = (SmallVec::<[(Token, &[u8]); AHEAD]>::new(), false);
+        let view = node.executor.view().load();
+        let is_here =
+            |token| view.coordinator(view.ring.partitions().of_token(token)) == Some(view.me);
         for (spec, key) in self.ahead.iter().filter_map(|it| it.plain().zip(it.key())) {
             let token = Token::of(key);
             writes |= matches!(spec.run, Handler::Write(_));
-            if keys.iter().all(|(earlier, _)| *earlier != token) {
+            if is_here(token) && keys.iter().all(|(earlier, _)| *earlier != token) {
                 keys.push((token, key));
             }
         }
-        node.replica()
-            .reader()
-            .prefetch_keys_with_tokens(session.db, &keys, writes);
+        // Loads overlap only if there are several.
+        if keys.len() > 1 {
+            let reader = node.replica().reader();
+            reader.prefetch_keys_with_tokens(session.db, &keys, writes);
+        }
     }
 }

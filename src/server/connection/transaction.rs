@@ -4,14 +4,21 @@
 //! run afterwards on this node. They run first if they decide what the step may do, as a login or a `SCRIPT LOAD` does.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::{Called, Connection, Running, credit};
+use bytes::Bytes;
+
+use super::{Called, Connection, Rest, Running, credit, messaging};
+use crate::dispatch::Server;
+use crate::dispatch::questions::searches_in_step;
+use crate::dispatch::recording::{client_event, record_outcome};
 use crate::dispatch::tracking::lists_reads;
+use crate::observe::slow::HeldArguments;
 use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::num::parse_i64;
 use redynamo_commands::core::caching::TrackingMode;
+use redynamo_commands::core::call_counts::counts_items_as_lookups;
 use redynamo_commands::core::errors::{check_key_length, miscounted};
 use redynamo_commands::core::handling::{InMulti, Mark};
 use redynamo_commands::core::host::Host;
@@ -23,8 +30,10 @@ use redynamo_commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, 
 use redynamo_commands::{Call, CommandError, Prefixed, Session, Spec};
 use redynamo_executor::scripts::read_keys;
 use redynamo_node::Node;
+use redynamo_peer::ReplyEncoding;
 use redynamo_replica::INDEXED_DB;
 use redynamo_replication::routing::pipeline::Pipeline;
+use redynamo_replication::shared::trace::Trace;
 use redynamo_replication::shared::transaction;
 use redynamo_replication::{CommandResult, StartedCommand, Task};
 use redynamo_resp::{Arguments, Reply};
@@ -66,6 +75,10 @@ impl Queued {
         }
     }
 
+    fn spec_and_args(&self) -> (Option<&'static Spec>, &[Bytes]) {
+        (Some(self.spec), &self.args)
+    }
+
     fn uses_keys(&self) -> bool {
         let spec = Prefixed::of(&self.call()).map_or(self.spec, |it| it.inner.spec);
         matches!(
@@ -103,58 +116,80 @@ impl Queued {
 
 impl Connection {
     /// Handles a request between `MULTI` and `EXEC`.
-    pub(super) async fn serve_in_transaction(
-        &mut self,
-        node: &Arc<Node>,
+    pub(super) fn serve_in_transaction<'a>(
+        &'a mut self,
+        node: &'a Arc<Node>,
         called: Called,
         args: Arguments,
-        began: &mut Instant,
-    ) {
-        let spec = match called {
-            Ok(spec) if spec.allows(args.len()) => spec,
-            Ok(spec) => {
-                self.server.stats.rejected(spec);
-                return self.reject(spec, miscounted(spec, &args), began);
-            }
-            Err(error) => {
-                self.server.stats.here().unknown_commands.add(1);
-                return self.refuse(error, began);
-            }
-        };
-        let last = self.queue.last();
-        let db = last.map_or(self.session.db, |last| self.db_after(last));
-        let call = Call { spec, args: &args };
-        if let Err(error) = self.server.admits(&mut self.session, &call, db) {
-            self.server.stats.rejected(spec);
-            return self.reject(spec, error, began);
-        }
+        began: &'a mut Instant,
+    ) -> Rest<'a> {
+        let (spec, db) = self.admit_in_transaction(called, &args, began)?;
         self.last = Some(spec);
         match spec.in_multi {
-            InMulti::Executes => {
-                self.session.executes = true;
-                Box::pin(self.exec(node, spec, &args, began)).await;
-                self.session.executes = false;
-            }
+            InMulti::Executes => return self.exec(node, spec, args, began),
             InMulti::AtOnce => {
-                self.drain(node).await;
-                self.show(Some(spec), &args);
-                let (finished, _) = finished(self.start_now(node, spec, args)).await;
-                if self.session.multi.is_none() {
-                    self.queue.clear();
-                }
-                self.take_unwatched(finished, Some(spec), began);
+                return Some(Box::pin(async move {
+                    self.drain(node).await;
+                    self.show(Some(spec), &args);
+                    let (finished, _) = finished(self.start_now(node, spec, args)).await;
+                    if self.session.multi.is_none() {
+                        self.queue.clear();
+                    }
+                    self.take_unwatched(finished, Some(spec), began);
+                }));
             }
             InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
                 self.refuse(NOT_IN_MULTI.into(), began)
             }
-            InMulti::Queued => {
-                match credit::pay(&self.session, &self.server.stats, node, Some(spec), &args).await
-                {
-                    Ok(()) => self.enqueue(spec, args, db, began),
-                    Err(full) => self.refuse(full, began),
-                }
+            InMulti::Queued
+                if node
+                    .executor
+                    .write_credits()
+                    .of_node()
+                    .is_throttling_writes() =>
+            {
+                return Some(Box::pin(async move {
+                    let stats = &self.server.stats;
+                    match credit::pay((&self.session, db), stats, node, Some(spec), &args).await {
+                        Ok(()) => self.enqueue(spec, args, db, began),
+                        Err(full) => self.refuse(full, began),
+                    }
+                }));
             }
+            InMulti::Queued => self.enqueue(spec, args, db, began),
         }
+        None
+    }
+
+    /// Returns a request's command and the database in which it will run, or else rejects the request.
+    fn admit_in_transaction(
+        &mut self,
+        called: Called,
+        args: &Arguments,
+        began: &mut Instant,
+    ) -> Option<(&'static Spec, Db)> {
+        let spec = match called {
+            Ok(spec) => spec,
+            Err(error) => {
+                self.server.stats.here().unknown_commands.add(1);
+                self.refuse(error, began);
+                return None;
+            }
+        };
+        let last = self.queue.last();
+        let db = last.map_or(self.session.db, |last| self.db_after(last));
+        let admitted = if spec.allows(args.len()) {
+            self.server
+                .admits(&mut self.session, &Call { spec, args }, db)
+        } else {
+            Err(miscounted(spec, args))
+        };
+        if let Err(error) = admitted {
+            self.server.stats.rejected(spec);
+            self.reject(spec, error, began);
+            return None;
+        }
+        Some((spec, db))
     }
 
     /// Rejects a command. If it is `EXEC` itself, the transaction is discarded.
@@ -199,47 +234,100 @@ impl Connection {
         self.take_unwatched(Reply::status("QUEUED").into(), None, began);
     }
 
-    async fn exec(
-        &mut self,
-        node: &Arc<Node>,
+    fn exec<'a>(
+        &'a mut self,
+        node: &'a Arc<Node>,
         spec: &'static Spec,
-        args: &Arguments,
-        began: &mut Instant,
-    ) {
+        args: Arguments,
+        began: &'a mut Instant,
+    ) -> Rest<'a> {
         let is_pipelined = self.may_pipeline_transaction();
-        if !is_pipelined {
-            self.drain(node).await;
+        let must_wait = !is_pipelined && !self.waiting.is_empty()
+            || self.server.pause.active().is_some()
+            || node.replica().is_commit_queue_full()
+            || node.executor.publisher().has_backlog()
+            || node.replica().change_log().is_over_limit();
+        if !must_wait {
+            return self.start_transaction(node, (spec, &args), is_pipelined, began);
         }
+        Some(Box::pin(async move {
+            if !is_pipelined {
+                self.drain(node).await;
+            }
+            if self.session.multi.is_some_and(|it| !it.failed) {
+                self.await_turn_of_transaction(node).await;
+            }
+            if let Some(rest) = self.start_transaction(node, (spec, &args), is_pipelined, began) {
+                rest.await;
+            }
+        }))
+    }
+
+    /// Waits out a pause, and for room in the commit queue and on the links, and for the indexer.
+    async fn await_turn_of_transaction(&mut self, node: &Node) {
+        if self.server.pause.active().is_some() {
+            let runs: Vec<_> = self.queue.iter().map(|it| (it.spec, &it.args)).collect();
+            Box::pin(self.server.wait_out_pause(node, &self.client, &runs)).await;
+        }
+        node.replica().wait_for_commit_queue().await;
+        let publisher = node.executor.publisher();
+        if self
+            .queue
+            .iter()
+            .any(|it| publisher.must_pace_write(it.spec))
+        {
+            publisher.pace_write().await;
+        }
+        node.executor
+            .searcher()
+            .pace(self.queue.iter().map(Queued::spec_and_args))
+            .await;
+    }
+
+    fn start_transaction<'a>(
+        &'a mut self,
+        node: &'a Arc<Node>,
+        (spec, args): (&'static Spec, &Arguments),
+        is_pipelined: bool,
+        began: &'a mut Instant,
+    ) -> Rest<'a> {
         let multi = self.session.multi.take().unwrap_or_default();
         let watched = self.session.watched.take().map(|it| it.lock().clone());
-        let watched = watched.unwrap_or_default();
         let queue = std::mem::take(&mut self.queue);
         let mut running = Running::unwatched(Some(spec), *began);
         let Multi { failed: false, .. } = multi else {
             self.show(Some(spec), args);
-            return self.take_answer(Reply::error(ABORTED).into(), None, running, began);
+            self.take_answer(Reply::error(ABORTED).into(), None, running, began);
+            return None;
         };
-        if self.server.pause.active().is_some() {
-            let runs: Vec<_> = queue.iter().map(|it| (it.spec, &it.args)).collect();
-            Box::pin(self.server.wait_out_pause(node, &self.client, &runs)).await;
-        }
-        node.replica().wait_for_commit_queue().await;
         let queue = self.placed(queue);
         running.metered = self.server.key_costs.begin(queue.iter().map(Queued::call));
         for Queued { db, spec, args, .. } in &queue {
             self.server.show(&self.session, *db, spec, args);
+            self.server.hot.see(Some(spec), args);
         }
+        running.held = hold_step(&self.server, &queue);
+        running.begin_trace(&self.server);
         self.show(Some(spec), args);
-        if is_pipelined {
-            return self.add_to_pipeline(node, queue, running, began);
+        if is_pipelined && !self.is_traced_alone(&running) {
+            self.add_to_pipeline(node, queue, running, began);
+            return None;
         }
-        let (finished, ticket) = self.run_transaction(node, queue, &watched).await;
-        self.take_answer(finished, ticket, running, began);
+        Some(Box::pin(async move {
+            let (trace, watched) = (
+                running.trace.as_ref().map(|it| &it.0),
+                watched.unwrap_or_default(),
+            );
+            self.session.executes = true;
+            let (finished, ticket) = self.run_transaction(node, queue, &watched, trace).await;
+            self.session.executes = false;
+            self.take_answer(finished, ticket, running, began);
+        }))
     }
 
-    /// Returns whether the queued transaction comes with other requests, and consists only of commands that its step can run.
+    /// Returns whether the queued transaction can join the pipeline: it consists only of commands that its step can run.
     fn may_pipeline_transaction(&mut self) -> bool {
-        if !self.has_other_requests()
+        if !self.uses_pipeline()
             || self.session.watched.is_some()
             || self.session.tracking.is_some()
             || self.server.pause.active().is_some()
@@ -268,12 +356,15 @@ impl Connection {
                 Role::InStep(News::of(&queued.call()).map(transaction::encode_publish_call));
             running.inner.push(queued.spec);
         }
-        let task = task_of_step(
+        let mut task = task_of_step(
             &self.session,
             (self.session.db, self.session.quorum),
             &queue,
             &[],
         );
+        if !queue.iter().any(|it| counts_items_as_lookups(it.spec)) {
+            task.encoding = ReplyEncoding::Items(self.session.protocol);
+        }
         match self.pipeline.queue_or_run_now(&node.executor, task) {
             Some(finished) => self.take_answer(finished, None, running, began),
             None => self.waiting.push(running),
@@ -285,6 +376,7 @@ impl Connection {
         node: &Arc<Node>,
         mut queue: Vec<Queued>,
         watched: &[WatchedKey],
+        trace: Option<&Trace>,
     ) -> (CommandResult, Option<CommitTicket>) {
         let (db, early) = (self.session.db, count_early(&queue));
         let executor = &node.executor;
@@ -297,13 +389,22 @@ impl Connection {
             }
         }
         let publishes = publishes_in_step(&queue);
+        let searches = searches_in_step(
+            node,
+            &self.session,
+            queue.iter().map(|it| (it.call(), it.uses_keys())),
+        );
         let mut selected = db;
         for (at, queued) in queue.iter_mut().enumerate() {
             self.refresh();
             queued.db = selected;
             if self.session.may(&queued.call(), selected).is_ok() {
                 selected = self.db_after(queued);
-                queued.role = self.role_of(node, queued, publishes).await;
+                queued.role = if searches.contains(&at) {
+                    Role::InStep(None)
+                } else {
+                    self.role_of(node, queued, publishes).await
+                };
             }
             if at < early
                 && matches!(queued.role, Role::Deferred)
@@ -315,29 +416,15 @@ impl Connection {
         if self.session.tracking.is_some() {
             self.track_queued(node, &queue);
         }
-        let quorum = self.quorum_of_step(node, &queue);
-        let (data, ticket) = self.run_step(node, (db, quorum), &queue, watched).await;
+        let quorum = quorum_of_step(self.session.quorum, node, &queue);
+        let (data, ticket) = self
+            .run_step(node, (db, quorum), &queue, watched, trace)
+            .await;
+        record_flushes(&self.session, &queue, &data);
         if !matches!(data.reply, Reply::Array(_)) {
             self.session.db = db;
         }
         (self.with_local_replies(node, queue, data).await, ticket)
-    }
-
-    /// Returns the highest demands of the step's commands.
-    fn quorum_of_step(&self, node: &Node, queue: &[Queued]) -> Quorum {
-        let own = self.session.quorum;
-        let mut asked = queue.iter().filter(|it| it.in_step().is_some()).map(|it| {
-            let prefix = Quorum {
-                report: false,
-                trace: false,
-                ..it.prefix
-            };
-            (it.db, prefix.or(own))
-        });
-        let first = asked.next().map_or(own, |(_, quorum)| quorum);
-        asked.fold(first, |all, (db, next)| {
-            node.executor.quorums().stricter_of(db, all, next)
-        })
     }
 
     /// Decides when a permitted command runs, and takes off its prefix if it is part of the step.
@@ -376,7 +463,7 @@ impl Connection {
             Err(error) => Err(error.into_reply()),
         };
         internal
-            .inspect_err(|_| self.server.stats.ran(call.spec, Duration::ZERO, true))
+            .inspect_err(|_| self.server.stats.ran_untimed(call.spec, 1, 1))
             .map_or_else(Role::Answered, Role::InStep)
     }
 
@@ -387,18 +474,22 @@ impl Connection {
         (db, quorum): (Db, Quorum),
         queue: &[Queued],
         watched: &[WatchedKey],
+        trace: Option<&Trace>,
     ) -> (CommandResult, Option<CommitTicket>) {
         if queue.iter().all(|it| it.in_step().is_none()) && watched.is_empty() {
             return (Reply::Array(Vec::new()).into(), None);
         }
         let session = &self.session;
         let task = || task_of_step(session, (db, quorum), queue, watched);
-        match finished(
-            node.executor
-                .start_atomic_cross_slot_task(task(), session.mode),
-        )
-        .await
-        {
+        let start = || {
+            (
+                node.executor
+                    .start_atomic_cross_slot_task(task(), session.mode),
+                (),
+            )
+        };
+        let (started, ()) = trace.map_or_else(start, |it| it.start_command_in_trace(start));
+        match finished(started).await {
             (data, _) if data.needs_other_regions() => (
                 Box::pin(self.server.run_with_questions(node, session, task())).await,
                 None,
@@ -479,9 +570,7 @@ impl Connection {
                 {
                     tracking.invalidate_all_for(self.session.id);
                 }
-                self.server
-                    .stats
-                    .ran(queued.spec, Duration::ZERO, reply.is_error());
+                self.server.stats.ran_in_step(queued.spec, &reply);
                 Prefixed::reply_within_step(queued.prefix, reply)
             } else if let Role::Answered(reply) = queued.role {
                 reply
@@ -506,15 +595,58 @@ impl Connection {
     }
 
     async fn run_queued(&mut self, node: &Arc<Node>, queued: &Queued) -> Reply {
+        messaging::pace(node, Some(queued.spec), &queued.args).await;
         let (spec, began) = (queued.spec, Instant::now());
+        let held = self.server.slow.hold(Some(spec), &queued.args);
         let started = self.start_now(node, spec, queued.args.clone());
         let (finished, _) = finished(started).await;
         self.wrote.record(&finished.wrote, self.is_alone);
-        self.server
-            .stats
-            .ran(spec, began.elapsed(), finished.reply.is_error());
+        let took = began.elapsed();
+        self.server.stats.ran(spec, took, finished.reply.is_error());
+        if let Some(held) = held {
+            self.server.slow.note(held, took, &self.session, Vec::new);
+        }
         finished.reply
     }
+}
+
+/// Holds a transaction's step for the slow log. As in Redis, an entry names a command and not `EXEC`: the step's first.
+fn hold_step(server: &Server, queue: &[Queued]) -> Option<HeldArguments> {
+    let mut on_keys = queue.iter().filter(|it| it.uses_keys());
+    let first = on_keys.next()?;
+    let mut held = server.slow.hold(Some(first.spec), &first.args)?;
+    held.companions = on_keys.count();
+    Some(held)
+}
+
+/// Adds the step's flushes to the history. `step` is its result.
+fn record_flushes(session: &Session, queue: &[Queued], step: &CommandResult) {
+    for (at, queued) in queue.iter().filter(|it| it.in_step().is_some()).enumerate() {
+        let reply = match &step.reply {
+            Reply::Array(replies) => replies.get(at),
+            Reply::NilArray => None,
+            failure => Some(failure),
+        };
+        if let Some((event, reply)) = client_event(session, &queued.call(), queued.db).zip(reply) {
+            record_outcome(event, step.outcome, reply);
+        }
+    }
+}
+
+/// Returns the highest demands of the step's commands.
+fn quorum_of_step(own: Quorum, node: &Node, queue: &[Queued]) -> Quorum {
+    let mut asked = queue.iter().filter(|it| it.in_step().is_some()).map(|it| {
+        let prefix = Quorum {
+            report: false,
+            trace: false,
+            ..it.prefix
+        };
+        (it.db, prefix.or(own))
+    });
+    let first = asked.next().map_or(own, |(_, quorum)| quorum);
+    asked.fold(first, |all, (db, next)| {
+        node.executor.quorums().stricter_of(db, all, next)
+    })
 }
 
 fn task_of_step(

@@ -55,6 +55,7 @@ impl Connection {
             timeout,
             held,
         } = waiting;
+        let wrapped = Some(task.spec).filter(|it| !std::ptr::eq(*it, spec));
         let metered = self.server.key_costs.begin([task.as_call()]);
         let ((wake, unblocked), (_until_ended, ended)) = (oneshot::channel(), watch::channel(()));
         self.client.state.lock().unblock = Some(Unblock { wake, ended });
@@ -84,7 +85,8 @@ impl Connection {
                 () = timeout_elapsed(timeout) => (Reply::NilArray, Some(spec)),
             })
         };
-        let executor = || server.node().executor.clone();
+        let owner = server.clone();
+        let executor = move || owner.node().executor.clone();
         let mut waited = pin!(waiting::run_blocking_command(executor, task, ended));
         let inbox = self.server.pubsub.inbox(self.session.id);
         let waited = loop {
@@ -125,6 +127,7 @@ impl Connection {
         let running = Running {
             held,
             metered,
+            wrapped,
             ..Running::unwatched(ran, began)
         };
         self.complete(finished, running, began);

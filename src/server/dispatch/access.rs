@@ -5,10 +5,14 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::Server;
+use super::{Server, all_clients};
 use redynamo_base::id::{Db, NodeId};
 use redynamo_commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
+use redynamo_commands::core::call_counts::ScriptCalls;
+use redynamo_commands::core::errors::NO_AUTH;
+use redynamo_commands::core::spec::Flags;
 use redynamo_commands::{Call, CommandError, Session};
+use redynamo_config::Requirement;
 use redynamo_executor::access::AccessControl;
 use redynamo_peer::{Response, ServerRequest};
 use redynamo_storage::{CommitTicket, StoreError};
@@ -34,8 +38,31 @@ impl Server {
                 call.spec.full_name()
             };
             self.log_and_describe_denial(session, &command, &denial, session.context())
-                .into()
-        })
+        })?;
+        if session.is_sentinel
+            && call.spec.container == "SENTINEL"
+            && call.spec.flags.has(Flags::ADMIN)
+        {
+            return self.admits_on_client_port(session, call, db);
+        }
+        Ok(())
+    }
+
+    /// Checks that a client of `sentinel-port` could run this command on the client port.
+    #[cold]
+    fn admits_on_client_port(
+        &self,
+        session: &Session,
+        call: &Call,
+        db: Db,
+    ) -> Result<(), CommandError> {
+        let config = self.settings.config();
+        let needs_certificate =
+            config.port.is_none() && config.tls.auth_clients == Requirement::Yes;
+        if needs_certificate && config.tls.port.is_some() && !session.tls {
+            return Err(NO_AUTH.into());
+        }
+        self.admits(&mut session.on_client_port(self.accounts.users()), call, db)
     }
 
     /// Returns whether `protected-mode` rejects a client at `peer`: the address is not loopback, and no password is required.
@@ -93,8 +120,13 @@ impl AccessControl for Server {
     ) -> BoxFuture<'static, Response> {
         match request {
             ServerRequest::Inspect { request } => self.admin.answer_inspection(self, request),
+            ServerRequest::Clients { args } => Box::pin(all_clients::answer_peer(self, args)),
             request => self.shared.clone().answer(from, request),
         }
+    }
+
+    fn count_script_calls(&self, calls: &ScriptCalls) {
+        self.stats.script_called(calls);
     }
 
     fn log_and_describe_denial(

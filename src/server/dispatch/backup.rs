@@ -61,11 +61,12 @@ impl Server {
         (age, due.map_or(0, since))
     }
 
-    /// Returns `INFO` fields that show whether a backup has failed or is overdue.
-    pub(super) fn backup_facts(&self) -> [(&'static str, String); 2] {
+    /// Returns `INFO` fields that show whether this node has ever written a backup, and whether one has failed or is overdue.
+    pub(super) fn backup_facts(&self) -> [(&'static str, String); 3] {
         let last = self.node().backups.last_backup();
         let (age, limit) = self.backup_age_and_limit();
         [
+            ("backup_made", last.good_ms.is_some()),
             ("backup_failed", last.failed || last.incomplete),
             ("backup_overdue", limit > 0 && age > limit),
         ]

@@ -1,10 +1,14 @@
 //! Collects this node's state for `INFO`, `MEMORY`, `LATENCY` and similar commands.
 
+use std::cell::LazyCell;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use super::Server;
+use crate::clients::ClientLoad;
 use crate::observe::stats::{CommandStats, Stats, Sum};
-use crate::observe::system::{self, Process};
+use crate::observe::system;
+use crate::observe::user_meters::UserTotals;
 use crate::observe::{flag, or_empty};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::memory::index_limit;
@@ -13,45 +17,79 @@ use redynamo_base::program::{BuildInfo, VERSION};
 use redynamo_base::sort::IndirectSort;
 use redynamo_cluster::DemotionReason;
 use redynamo_commands::core::facts::{
-    ClientFacts, ClientsFacts, CommandFacts, EvictionFacts, Facts, Histogram, KeyspaceFacts,
+    ClientsFacts, CommandFacts, EvictionFacts, FactTopic, Facts, Histogram, KeyspaceFacts,
     MemoryFacts, PersistenceFacts, ReplicationFacts, ReportedRole, ServerFacts, StatsFacts,
 };
 use redynamo_commands::core::host::Host;
 use redynamo_config::Supervised;
 use redynamo_node::Node;
 use redynamo_replica::HintStats;
-use redynamo_storage::{FORMAT_VERSION, StoreUsage};
+use redynamo_storage::FORMAT_VERSION;
 
-pub fn of(server: &Server) -> Facts {
-    let process = Process::read();
-    let usage = server.node().replica().store().usage();
-    let keyspace = server.sampler.keyspace();
-    Facts {
+/// Gathers only what is `wanted`: many clients ask for one section whenever they connect.
+pub fn of(server: &Server, wanted: &[FactTopic]) -> Facts {
+    let mut facts = Facts {
         server: server_facts(server),
-        clients: clients(server),
-        memory: memory(server, &process),
-        eviction: eviction(server),
         hotkeys: server.key_costs.activity(),
-        persistence: persistence(server, &usage),
-        stats: stats(server),
-        replication: followers(server),
-        cpu: process.cpu(),
-        commands: commands(server),
-        errors: server.stats.errors(),
-        own: own(server, &usage, &process, &keyspace),
-        keyspace,
+        ..Facts::default()
+    };
+    let keyspace = LazyCell::new(|| server.sampler.keyspace());
+    let load = LazyCell::new(|| server.clients.load());
+    for topic in wanted {
+        match topic {
+            FactTopic::Clients => facts.clients = clients(server, &load),
+            FactTopic::Memory => {
+                facts.memory = memory(server, &load);
+                facts.eviction = eviction(server);
+            }
+            FactTopic::Persistence => facts.persistence = persistence(server),
+            FactTopic::Stats => facts.stats = stats(server),
+            FactTopic::Replication => facts.replication = followers(server),
+            FactTopic::Cpu => facts.cpu = system::cpu(),
+            FactTopic::Commands => facts.commands = commands(server),
+            FactTopic::Errors => facts.errors = server.stats.errors(),
+            FactTopic::Keyspace => facts.keyspace.clone_from(&keyspace),
+            FactTopic::Own => facts.own = own(server, &keyspace),
+            FactTopic::Usage => facts.usage = usage_lines(server),
+        }
     }
+    facts
+}
+
+/// Returns what each database and user uses at this node.
+fn usage_lines(server: &Server) -> Vec<(String, String)> {
+    let config = server.settings.config();
+    let databases = server.node().evictors.usage_by_database().into_iter();
+    let databases = databases.map(|(db, it)| {
+        let (max_data, policy) = (it.max_data.unwrap_or(0), config.policy_name_of(db));
+        let (keys, bytes, full) = (it.keys, it.bytes, flag(it.is_full));
+        let line =
+            format!("keys={keys},bytes={bytes},max_data={max_data},policy={policy},full={full}");
+        (format!("database_{}", db.0), line)
+    });
+    let users = server.user_meters.all().into_iter().map(|it| {
+        let UserTotals {
+            commands,
+            usec,
+            waited_usec,
+        } = it.totals();
+        let line = format!(
+            "commands={commands},usec={usec},waited_usec={waited_usec},rate={}",
+            it.rate()
+        );
+        (format!("user_{}", it.label()), line)
+    });
+    databases.chain(users).collect()
 }
 
 fn eviction(server: &Server) -> EvictionFacts {
     let config = server.settings.config();
-    let fill = server.node().evictor.data_usage_report();
+    let fill = server.node().evictors.of_node().data_usage_report();
     let evicts = config.eviction.policy.is_some();
     EvictionFacts {
         policy: evicts.then(|| config.maxmemory_policy.clone()),
         data: fill.data,
         bound: fill.eviction_threshold().unwrap_or(0),
-        evicted_keys: metrics::EVICTED_KEYS.get(),
     }
 }
 
@@ -63,25 +101,27 @@ fn followers(server: &Server) -> ReplicationFacts {
     ReplicationFacts {
         role: ReportedRole::Master,
         followers: followers.collect(),
-        migrate_sockets: server.migrator.idle_links(),
     }
 }
 
 fn server_facts(server: &Server) -> ServerFacts {
+    fn path(path: &std::path::Path) -> String {
+        path.display().to_string()
+    }
+    static OS: LazyLock<String> = LazyLock::new(system::os);
+    static EXECUTABLE: LazyLock<String> =
+        LazyLock::new(|| std::env::current_exe().map_or(String::new(), |exe| path(&exe)));
     let config = server.settings.config();
-    let path = |path: &std::path::Path| path.display().to_string();
     ServerFacts {
         cluster_mode: false,
-        os: system::os(),
+        os: OS.clone(),
         supervised: supervised(config.supervised),
         process_id: std::process::id(),
         run_id: server.run_id.clone(),
         tcp_port: config.port.or(config.tls.port).unwrap_or(0),
         now_us: server.now_us(),
         uptime_s: server.started.elapsed().as_secs(),
-        executable: std::env::current_exe()
-            .map(|exe| path(&exe))
-            .unwrap_or_default(),
+        executable: EXECUTABLE.clone(),
         config_file: server.settings.file().map(path).unwrap_or_default(),
     }
 }
@@ -95,31 +135,31 @@ fn supervised(by: Supervised) -> &'static str {
     }
 }
 
-fn clients(server: &Server) -> ClientsFacts {
-    let all = server.clients();
-    let most = |size: fn(&ClientFacts) -> u64| all.iter().map(size).max().unwrap_or(0);
+fn clients(server: &Server, load: &ClientLoad) -> ClientsFacts {
     ClientsFacts {
         connected: server.clients.len() as u64,
         max: server.clients.limit(&server.settings.config()) as u64,
-        blocked: all.iter().filter(|client| client.blocked).count() as u64,
+        tracking: server.tracking.stats().clients as u64,
+        blocked: load.blocked,
         awaited_keys: server
             .node()
             .executor
             .waiters()
             .queues()
             .blocking_key_counts(),
-        max_input_buffer: most(|client| client.query_buffer),
-        max_output_buffer: most(|client| client.output_buffer_peak),
+        max_input_buffer: load.max_input_buffer,
+        max_output_buffer: load.max_output_buffer,
     }
 }
 
-fn memory(server: &Server, process: &Process) -> MemoryFacts {
+fn memory(server: &Server, load: &ClientLoad) -> MemoryFacts {
+    static TOTAL: LazyLock<u64> = LazyLock::new(system::total_memory);
     let facts = system::allocator();
     let (peak, startup) = {
         let mut samples = server.sampler.samples();
         (samples.note_memory(facts.used), samples.startup)
     };
-    let total_system = system::total_memory();
+    let total_system = *TOTAL;
     // Without `maxmemory`, report the machine's total memory as the limit, or the memory in use if the total is unknown.
     let maxmemory = server.settings.config().maxmemory;
     let limit = maxmemory.unwrap_or(total_system.max(facts.used).max(1));
@@ -133,16 +173,16 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         functions,
         peak,
         startup,
-        rss: process.resident,
+        rss: system::resident(),
         total_system,
         limit,
-        clients: server.clients().iter().map(|it| it.total_memory).sum(),
+        clients: load.memory,
         dataset: server.node().replica().row_cache().memory_bytes(),
         ..facts
     }
 }
 
-fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
+fn persistence(server: &Server) -> PersistenceFacts {
     let node = server.node();
     let committer = node.replica().committer();
     let submitted = committer.last_submitted().0;
@@ -155,7 +195,7 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
             .write_acceptance()
             .check_accepts_all_writes()
             .is_ok(),
-        disk_bytes: usage.disk_bytes,
+        disk_bytes: node.replica().store().usage().disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
         delayed_syncs: 0,
         save: server.saves.facts(),
@@ -171,6 +211,8 @@ fn stats(server: &Server) -> StatsFacts {
         patterns,
         shards,
         tracking: server.tracking.stats(),
+        evicted_keys: metrics::EVICTED_KEYS.get(),
+        migrate_sockets: server.migrator.idle_links(),
         connections: stats.total(|all| &all.connections),
         access_denied: redynamo_base::metrics::ACCESS_DENIED.all().collect(),
         rejected_connections: stats.total(|all| &all.rejected_connections),
@@ -229,10 +271,14 @@ pub(crate) fn histograms(stats: &Stats) -> Vec<Histogram> {
 
 /// Returns each latency bucket's upper bound in microseconds, with the number of calls that took at most that long.
 pub(crate) fn cumulative(stats: &CommandStats) -> impl Iterator<Item = (u64, u64)> {
-    let counts = stats.buckets.iter().map(Sum::get).scan(0u64, |sum, count| {
-        *sum = sum.saturating_add(count);
-        Some(*sum)
-    });
+    let counts = stats
+        .buckets
+        .iter()
+        .map(Sum::get)
+        .scan(stats.untimed.get(), |sum, count| {
+            *sum = sum.saturating_add(count);
+            Some(*sum)
+        });
     BUCKETS_US.into_iter().zip(counts)
 }
 
@@ -247,7 +293,7 @@ fn grown(cumulative: impl Iterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
 /// Estimates each latency percentile in `asked`, in microseconds, as the upper bound of its histogram bucket. A latency beyond
 /// the last bucket is reported as that bucket's bound.
 fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> {
-    let calls: u64 = stats.buckets.iter().map(Sum::get).sum();
+    let calls = stats.untimed.get() + stats.buckets.iter().map(Sum::get).sum::<u64>();
     if calls == 0 {
         return None;
     }
@@ -263,18 +309,18 @@ fn percentiles(stats: &CommandStats, asked: &str) -> Option<Vec<(String, f64)>> 
 }
 
 /// Returns the redynamo-specific section of `INFO`.
-fn own(
-    server: &Server,
-    usage: &StoreUsage,
-    process: &Process,
-    keyspace: &[KeyspaceFacts],
-) -> Vec<(&'static str, String)> {
+fn own(server: &Server, keyspace: &[KeyspaceFacts]) -> Vec<(&'static str, String)> {
     let node = &server.node();
     let mut facts = identity(server, node);
     facts.extend(place(server, node));
     let siblings = keyspace.iter().map(|db| db.siblings).sum::<u64>();
     facts.push(("keys_with_siblings", siblings.to_string()));
-    facts.extend(disk(server, usage, process));
+    let tombstones = node.replica().reclaimer().tombstones();
+    facts.push((
+        "tombstones",
+        (tombstones.collections + tombstones.counters).to_string(),
+    ));
+    facts.extend(disk(server));
     facts.extend(replication());
     facts.extend(health(node));
     facts.extend(server.readiness_facts());
@@ -310,7 +356,7 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let (left, eta) = to_take_over(node);
     let sickness = node.executor.view().load().active_demotion_reason(node.me);
     let sickness = sickness.filter(|it| DemotionReason::RUNNING_FAULTS.contains(it));
-    let change = node.leadership.last_coordinator_change();
+    let change = node.members.roles.changes().pop();
     let seconds_since = |ms| node.executor.env().now_ms().saturating_sub(ms) / 1_000;
     let eta_seconds = eta.unwrap_or_default().as_secs();
     let script = node.executor.step_engine().most_run_cross_node_script();
@@ -351,14 +397,15 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static str, String)> {
+fn disk(server: &Server) -> Vec<(&'static str, String)> {
     let replica = server.node().replica().clone();
+    let usage = replica.store().usage();
     let (totals, capacity) = (replica.committer().totals(), server.disk.lock().clone());
     let index_limit = index_limit(server.settings.config().maxmemory, usage.index_limit_bytes);
     let committer = replica.committer();
     let numbers = [
-        ("open_files", process.open_fds),
-        ("open_files_limit", process.max_fds),
+        ("open_files", system::open_fds()),
+        ("open_files_limit", system::max_fds()),
         ("disk_free_bytes", capacity.free),
         ("disk_size_bytes", capacity.size),
         ("disk_free_limit_bytes", capacity.least),
@@ -477,10 +524,6 @@ pub struct Census {
     pub coordinated: u64,
     /// Coordinated partitions for which this node may still lack acknowledged writes.
     pub catching_up: u64,
-    /// The number of this node's partitions that have an owner that is down or does not count in quorums.
-    pub short: u64,
-    /// Owned partitions with fewer available owners than the write quorum of some database.
-    pub without_quorum: u64,
 }
 
 impl Census {
@@ -490,30 +533,38 @@ impl Census {
         let partitions = || view.ring.partitions().iter();
         let coordinated =
             || partitions().filter(|partition| view.coordinator(*partition) == Some(view.me));
-        let owned = || partitions().filter(|partition| view.owns(*partition));
-        let with_fewer_than = |least: &dyn Fn(Db) -> usize| {
-            let lacks = |region: Region| {
-                let owners = view.ring.owners_of(region);
-                let counting = owners.iter().filter(|it| view.counts_in_quorum(**it));
-                owners.contains(&view.me) && counting.count() < least(region.db).min(owners.len())
-            };
-            let databases = || (0..executor.database_count()).map(|db| Db(db as u8));
-            let fewer =
-                owned().filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
-            fewer.count() as u64
-        };
         Census {
             nodes: view.nodes.len() as u64,
             live: view.nodes.values().filter(|standing| standing.live).count() as u64,
-            owned: owned().count() as u64,
+            owned: partitions().filter(|at| view.owns(*at)).count() as u64,
             coordinated: coordinated().count() as u64,
             catching_up: coordinated()
                 .filter(|partition| !executor.terms().is_authoritative(*partition))
                 .count() as u64,
-            short: with_fewer_than(&|_| usize::MAX),
-            without_quorum: with_fewer_than(&|db| executor.quorums().configured_w(db).into()),
         }
     }
+}
+
+/// Counts the owned partitions that have an owner that is down or does not count in quorums, and those that have fewer available
+/// owners than the write quorum of some database.
+pub fn short_partitions(node: &Node) -> (u64, u64) {
+    let executor = &node.executor;
+    let view = executor.view().load_full();
+    let with_fewer_than = |least: &dyn Fn(Db) -> usize| {
+        let lacks = |region: Region| {
+            let owners = view.ring.owners_of(region);
+            let counting = owners.iter().filter(|it| view.counts_in_quorum(**it));
+            owners.contains(&view.me) && counting.count() < least(region.db).min(owners.len())
+        };
+        let databases = || (0..executor.database_count()).map(|db| Db(db as u8));
+        let owned = view.ring.partitions().iter().filter(|at| view.owns(*at));
+        let fewer = owned.filter(|at| databases().any(|db| lacks(Region { db, partition: *at })));
+        fewer.count() as u64
+    };
+    (
+        with_fewer_than(&|_| usize::MAX),
+        with_fewer_than(&|db| executor.quorums().configured_w(db).into()),
+    )
 }
 
 /// Returns the number of partitions that this node has yet to fetch, and the estimated time at the current rate.

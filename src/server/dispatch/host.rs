@@ -9,8 +9,8 @@ use crate::steering::slots::cluster_facts;
 use crate::upkeep::file_limit;
 use redynamo_base::memory::max_clients;
 use redynamo_commands::core::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, ReportedRole, SentinelFacts,
-    SlowEntry,
+    ClientFacts, ClusterFacts, FactTopic, Facts, Histogram, LatencyEvent, ReportedRole, RoleQuery,
+    SentinelFacts, SlowEntry,
 };
 use redynamo_commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use redynamo_commands::core::operator::HotkeysRequest;
@@ -172,10 +172,10 @@ impl Host for Server {
         found
     }
 
-    fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
+    fn config_set(&self, session: &Session, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         check_files(pairs)?;
         let pairs = &self.accounts.without_echoed_password(pairs);
-        self.cluster_settings.change(pairs, || {
+        self.cluster_settings.change(session, pairs, || {
             let before = self.settings.config().clone();
             // As in Redis, setting a TLS option reloads the files even if its value is unchanged.
             let names_tls = pairs
@@ -201,6 +201,7 @@ impl Host for Server {
 
     fn reset_stats(&self) {
         self.stats.reset();
+        self.user_meters.reset();
         redynamo_base::metrics::reset();
         self.sampler.samples().restart_peaks();
     }
@@ -209,16 +210,20 @@ impl Host for Server {
         cluster_facts(&self.node())
     }
 
-    fn role(&self, session: &Session) -> ReportedRole {
-        self.sentinel.role(session)
+    fn role(&self, session: &Session, query: RoleQuery) -> ReportedRole {
+        self.sentinel.role(session, query)
+    }
+
+    fn adopt_master_name(&self, name: &[u8]) -> bool {
+        self.sentinel.adopt_name(name)
     }
 
     fn sentinel(&self, session: &Session) -> SentinelFacts {
         self.sentinel.facts(session)
     }
 
-    fn facts(&self) -> Facts {
-        facts::of(self)
+    fn facts(&self, wanted: &[FactTopic]) -> Facts {
+        facts::of(self, wanted)
     }
 
     fn slow_commands(&self, count: usize) -> Vec<SlowEntry> {
@@ -311,10 +316,13 @@ mod tests {
     use redynamo_storage::SyncPolicy;
 
     fn set(server: &Server, name: &'static str, value: &'static str) -> Result<(), String> {
-        server.config_set(&[(
-            Bytes::from_static(name.as_bytes()),
-            Bytes::from_static(value.as_bytes()),
-        )])
+        server.config_set(
+            &Session::default(),
+            &[(
+                Bytes::from_static(name.as_bytes()),
+                Bytes::from_static(value.as_bytes()),
+            )],
+        )
     }
 
     fn accepts(server: &Server, user: &[u8], password: &[u8]) -> bool {
@@ -449,7 +457,7 @@ mod tests {
             (1, 1)
         );
         server.reset_stats();
-        let stats = server.facts().stats;
+        let stats = server.facts(&[FactTopic::Stats]).stats;
         assert_eq!(
             (stats.commands, stats.keyspace_misses, stats.error_replies),
             (0, 0, 0)

@@ -4,12 +4,14 @@
 
 mod access;
 mod admin;
+mod all_clients;
 mod backup;
 pub mod facts;
 mod host;
 mod node_server;
-mod questions;
+pub(crate) mod questions;
 pub(crate) mod readiness;
+pub(crate) mod recording;
 pub(crate) mod scripts;
 mod starting;
 pub(crate) mod tracking;
@@ -19,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 pub use self::admin::Admin;
 pub use self::node_server::{DiskSpace, Server};
@@ -27,8 +29,7 @@ use crate::observe::monitor;
 use crate::shared::SharedChange;
 use redynamo_base::id::Db;
 use redynamo_base::memory::{HEADROOM, NoHeadroom};
-use redynamo_base::num::parse_u64;
-use redynamo_base::timeouts::server::UNBLOCK;
+use redynamo_commands::core::call_counts::counts_items_as_lookups;
 use redynamo_commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
 use redynamo_commands::core::handling::{InMulti, Mark};
 use redynamo_commands::core::host::{Host, Pause, PauseScope};
@@ -40,6 +41,7 @@ use redynamo_commands::transactions::{WatchedKey, aborted};
 use redynamo_commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
 use redynamo_executor::Executor;
 use redynamo_node::Node;
+use redynamo_peer::ReplyEncoding;
 use redynamo_replica::INDEXED_DB;
 use redynamo_replication::routing::pipeline::Pipeline;
 use redynamo_replication::shared::trace::{Trace, await_result_and_trace_events, events_to_reply};
@@ -117,7 +119,11 @@ impl Server {
         if session.tracking.is_some() {
             self.track(node, session, &call, session.quorum);
         }
-        let task = script.map_or_else(|| task_of(session, spec, args, session.quorum), |it| *it);
+        let mut task =
+            script.map_or_else(|| task_of(session, spec, args, session.quorum), |it| *it);
+        if !counts_items_as_lookups(spec) {
+            task.encoding = ReplyEncoding::Whole(session.protocol);
+        }
         (pipeline.queue_or_run_now(&node.executor, task), Some(spec))
     }
 
@@ -137,15 +143,16 @@ impl Server {
         if session.tracking.is_some() {
             self.track(node, session, &call, quorum);
         }
-        match spec.run {
+        let event = recording::client_event(session, &call, session.db);
+        let started = match spec.run {
             Handler::Read(_) | Handler::Write(_) => {
-                node.executor.start(task_of(session, spec, args, quorum))
+                return node.executor.start(task_of(session, spec, args, quorum));
+            }
+            _ if spec.has(Mark::CoversAllClients) => {
+                all_clients::start(self, node, session, spec, args)
             }
             Handler::Session(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
-            }
-            Handler::Node(run) if spec.has(Mark::Unblocks) => {
-                self.start_unblock(&call, |call| run(call, session, &**self))
             }
             Handler::Node(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
@@ -198,6 +205,10 @@ impl Server {
                 Err(error) => done(error.into_reply()),
             },
             Handler::Container => done(wrong_arity(&spec.full_name()).into_reply()),
+        };
+        match event {
+            Some(event) => recording::then_record(node, event, started),
+            None => started,
         }
     }
 
@@ -224,7 +235,10 @@ impl Server {
             .has(Mark::ChangesSettings)
             .then(|| self.cluster_settings.snapshot());
         let tracked = session.tracking.as_ref().map(|it| it.options.clone());
+        let (was_unshared, is_shared) = (session.has_unshared_subscriptions, !session.is_sentinel);
         let reply = run(session).unwrap_or_else(CommandError::into_reply);
+        session.has_unshared_subscriptions =
+            was_unshared || is_shared && listened != (session.subscribed, session.monitors);
         match (tracked, &session.tracking) {
             (None, None) => {}
             (Some(before), Some(now)) if Arc::ptr_eq(&before, &now.options) => {}
@@ -238,8 +252,6 @@ impl Server {
             Some(SharedChange::Settings)
         } else if pauses && session.mode == ClientMode::Standalone && !reply.is_error() {
             Some(SharedChange::Pause)
-        } else if listened != (session.subscribed, session.monitors) && !session.is_sentinel {
-            Some(SharedChange::Subscribers)
         } else {
             None
         };
@@ -264,19 +276,6 @@ impl Server {
                 sleep(delay).await;
                 reply.into()
             })),
-        }
-    }
-
-    /// `CLIENT UNBLOCK`: replies once the other client's command has ended, so that it is counted and takes no later element.
-    fn start_unblock(&self, call: &Call, run: impl FnOnce(&Call) -> Answer) -> StartedCommand {
-        let client = parse_u64(call.arg(2)).and_then(|id| self.clients.get(id));
-        let ended = client.and_then(|it| Some(it.state.lock().unblock.as_ref()?.ended.clone()));
-        match (run(call), ended) {
-            (Ok(reply), Some(mut ended)) => StartedCommand::Later(Box::pin(async move {
-                let _ = timeout(UNBLOCK, ended.changed()).await;
-                reply.into()
-            })),
-            (answer, _) => done(answer.unwrap_or_else(CommandError::into_reply)),
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::Admin;
 use super::readiness::LinkFailures;
 use crate::clients::Clients;
+use crate::clients::hangs::HangWatch;
 use crate::clients::pause::PauseGate;
 use crate::clients::pubsub::PubSub;
 use crate::clients::rename::Renames;
@@ -25,6 +26,7 @@ use crate::observe::spans::Spans;
 use crate::observe::spikes::Spikes;
 use crate::observe::stats::Stats;
 use crate::observe::system::run_id;
+use crate::observe::user_meters::UserMeters;
 use crate::shared::SharedState;
 use crate::shared::cluster_settings::{self, ClusterSettings};
 use crate::shared::logins::Logins;
@@ -67,11 +69,13 @@ pub struct Server {
     pub(crate) logins: Arc<Logins>,
     pub(crate) admin: &'static dyn Admin,
     pub(crate) pause: Arc<PauseGate>,
+    pub(crate) hangs: Arc<HangWatch>,
     pub(crate) migrator: Arc<Migrator>,
     pub(crate) pubsub: Arc<PubSub>,
     /// The clients that use client-side caching, and their tracked keys.
     pub(crate) tracking: Arc<TrackingTable>,
     pub(crate) stats: Stats,
+    pub(crate) user_meters: Arc<UserMeters>,
     pub(crate) slow: Arc<SlowLog>,
     pub(crate) hot: HotKeys,
     pub(crate) key_costs: KeyCosts,
@@ -119,9 +123,18 @@ impl Server {
         let spans = Arc::new(Spans::new(&settings.config()));
         let (clients, pause, tls) = (Arc::default(), Arc::default(), Arc::default());
         let accounts = Arc::new(Accounts::new(&current, &settings, &clients, &pubsub));
+        let user_meters = Arc::new(UserMeters::default());
+        user_meters.set_rates(&settings.config().user_rates);
         let cluster_settings =
-            ClusterSettings::new(&current, &settings, &slow, &spans, &spikes).into();
-        let shared = SharedState::new(&current, &accounts, &cluster_settings, &pubsub, &pause);
+            ClusterSettings::new(&current, &settings, &slow, &spans, &spikes, &user_meters).into();
+        let shared = SharedState::new(
+            &current,
+            &accounts,
+            &cluster_settings,
+            &pubsub,
+            &pause,
+            &user_meters,
+        );
         let server = Arc::new(Server {
             shared: Arc::new(shared),
             logins: Arc::new(Logins::new(&settings, &clients, &accounts)),
@@ -130,7 +143,13 @@ impl Server {
             saves: Saves::new(),
             migrator: Arc::new(Migrator::new(&settings, &tls)),
             scrubs: Arc::new(Scrubs::new(&current, &settings)),
-            sentinel: Arc::new(Sentinel::new(&current, &settings, &clients, &pubsub)),
+            sentinel: Arc::new(Sentinel::new(
+                &current,
+                &settings,
+                &cluster_settings,
+                &clients,
+                &pubsub,
+            )),
             slots: Arc::new(Slots::new(&current, &clients)),
             handover: Handover::new(&current, &settings, &clients),
             current,
@@ -141,10 +160,11 @@ impl Server {
             clients,
             accounts,
             pause,
-
+            hangs: Arc::new(HangWatch::new()),
             pubsub,
             tracking,
             stats: Stats::default(),
+            user_meters,
             slow,
             hot: HotKeys::default(),
             key_costs: KeyCosts::default(),
@@ -187,6 +207,12 @@ impl Server {
     pub fn spawn_background_tasks(self: &Arc<Self>) {
         tokio::spawn(self.shared.clone().keep_equal());
         tokio::spawn(self.clone().sample_loop());
+        tokio::spawn(self.clone().meter_loop());
+        tokio::spawn(
+            self.hangs
+                .clone()
+                .run(self.settings.config().failure_timeout),
+        );
         self.watch_memory();
         tokio::spawn(self.slots.clone().watch_slots());
         tokio::spawn(self.sentinel.clone().watch_topology());
@@ -214,6 +240,16 @@ impl Server {
         }
     }
 
+    /// Samples the users once a second. It is apart from the other samples, which may wait for a peer.
+    async fn meter_loop(self: Arc<Self>) {
+        loop {
+            sleep(SAMPLE_INTERVAL).await;
+            self.user_meters
+                .sample(|name| self.users().get(name).is_some());
+            self.shared.rates().send_demands();
+        }
+    }
+
     /// Lets `node` use this server to describe itself to peers, and to look up users and settings.
     fn register_with(self: &Arc<Self>, node: &Node) {
         let this = Arc::downgrade(self);
@@ -224,6 +260,10 @@ impl Server {
 
     pub fn stats(&self) -> &Stats {
         &self.stats
+    }
+
+    pub fn user_meters(&self) -> &UserMeters {
+        &self.user_meters
     }
 
     pub fn slow_log(&self) -> &SlowLog {

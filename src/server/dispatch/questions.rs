@@ -8,6 +8,8 @@
 //!
 //! So the step stays atomic, and holds no lock while it waits for an answer. An evaluation guesses that a command answers as it did
 //! before, and goes on, so that a loop of questions does not take one evaluation each.
+//!
+//! A search includes the documents that the step has written so far, so it is another question after each such write.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,14 +28,16 @@ use redynamo_commands::core::errors::Answer;
 use redynamo_commands::core::handling::Mark;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::questions::Questions;
-use redynamo_commands::core::requests::{Listening, Migration};
+use redynamo_commands::core::requests::{Listening, Migration, SearchCommand};
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::{ClusterCall, Flags, Handler, Spec};
 use redynamo_commands::generic::listing::keys_in_slot;
 use redynamo_commands::{Call, Prefixed, Session};
 use redynamo_executor::migrate::DumpedKey;
+use redynamo_executor::search::StepIndex;
 use redynamo_model::{Draft, KeyReader};
 use redynamo_node::Node;
+use redynamo_replica::INDEXED_DB;
 use redynamo_replication::{CommandResult, Task};
 use redynamo_resp::{Arguments, Reply};
 
@@ -69,6 +73,10 @@ struct State {
     sent: BTreeMap<MigrateCall, Vec<SentKeys>>,
     /// The most times that one `MIGRATE` has sent its keys.
     most_sends: usize,
+    /// The indexes that the step searches after it has written, by the names that it uses.
+    indexes: BTreeMap<Bytes, Result<Option<StepIndex>, Reply>>,
+    /// The number of times that questions with the step's own writes have been asked.
+    rounds_of_searches: usize,
     /// The time of the last evaluation, and the seed of all.
     now_ms: u64,
     seed: Option<u64>,
@@ -105,8 +113,45 @@ struct Question {
     spec: &'static Spec,
     args: Arguments,
     db: Db,
-    migration: Option<OpenMigration>,
+    subject: Subject,
     guess: Option<Known>,
+}
+
+/// What a question needs besides its command.
+enum Subject {
+    Nothing,
+    Migration(OpenMigration),
+    /// The index that a search names must be looked up, to know which writes concern it.
+    Index,
+    /// A search, and the writes before it.
+    Search(SearchCommand, Bytes),
+}
+
+/// Returns the places of the searches that must be part of a transaction's step, because commands on keys follow them. The others
+/// run after the step, as do those that follow a change of the indexes, which no step can make. Takes each command with whether
+/// it uses keys.
+pub(crate) fn searches_in_step<'a>(
+    node: &Node,
+    session: &Session,
+    queue: impl Iterator<Item = (Call<'a>, bool)>,
+) -> BTreeSet<usize> {
+    let (mut found, mut waiting, mut has_changed) = (BTreeSet::new(), Vec::new(), false);
+    for (at, (call, uses_keys)) in queue.enumerate() {
+        if let Handler::Cluster(parse) = call.spec.run {
+            match parse(&call, session) {
+                Ok(ClusterCall::Search(command)) if command.reads_documents() && !has_changed => {
+                    waiting.push(at)
+                }
+                Ok(ClusterCall::Search(_)) => has_changed |= call.spec.flags.has(Flags::NOSCRIPT),
+                _ => {}
+            }
+        }
+        if uses_keys {
+            found.extend(waiting.drain(..));
+        }
+    }
+    found.retain(|_| node.executor.searcher().are_all_nodes_current());
+    found
 }
 
 impl Server {
@@ -175,7 +220,19 @@ impl NodeQuestions {
     /// Runs the open questions, and returns the quorum for the next evaluation.
     async fn ask_open(&self) -> Quorum {
         let (open, mut were_right) = (std::mem::take(&mut self.state.lock().open), true);
+        self.state.lock().rounds_of_searches += usize::from(
+            open.iter()
+                .any(|it| matches!(it.subject, Subject::Search(..))),
+        );
         for mut question in open {
+            if let (Subject::Index, Some(name)) = (&question.subject, question.args.get(1)) {
+                let index = self.node.executor.searcher().index_for_step(name).await;
+                self.state
+                    .lock()
+                    .indexes
+                    .insert(name.clone(), index.map_err(|it| it.reply));
+                continue;
+            }
             let (spec, hash, guess) = (question.spec, question.hash, question.guess.take());
             // After a wrong guess the script may not really get to this command.
             if !were_right && (spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::ADMIN)) {
@@ -204,16 +261,29 @@ impl NodeQuestions {
             spec,
             args,
             db,
-            migration,
+            subject,
             ..
         }: Question,
     ) -> Known {
         let (server, executor) = (&self.server, &self.node.executor);
-        let Some(OpenMigration {
+        if let Subject::Search(command, own_writes) = &subject {
+            let task = Task::new(spec, args, db, Quorum::PLAIN);
+            let asked = executor.searcher().run_after(
+                *command,
+                &task,
+                self.session.restricted(),
+                own_writes,
+            );
+            return Known {
+                reply: Box::pin(asked).await.reply.into_whole(),
+                moved: Vec::new(),
+            };
+        }
+        let Subject::Migration(OpenMigration {
             migration,
             dumps,
             repeat,
-        }) = migration
+        }) = subject
         else {
             let started = server.start_admitted(
                 &self.node,
@@ -261,35 +331,82 @@ impl NodeQuestions {
         }
     }
 
-    /// Returns the known answer to a question, or else notes the question and guesses.
-    fn recall(&self, call: &Call, draft: &mut Draft, migration: Option<Box<Migration>>) -> Answer {
+    fn recall_search(&self, call: &Call, command: SearchCommand, draft: &mut Draft) -> Answer {
+        let (has_flushed, keys) = draft.working_set().changes_in(INDEXED_DB);
+        let has_written = draft.db() == INDEXED_DB && (has_flushed || !keys.is_empty());
+        if !has_written || !self.node.executor.searcher().are_all_nodes_current() {
+            return self.recall(call, draft, Subject::Nothing);
+        }
+        let index = self.state.lock().indexes.get(call.arg(1)).cloned();
+        let subject = match index {
+            None => Subject::Index,
+            Some(Err(refusal)) => return Ok(refusal),
+            Some(Ok(None)) => Subject::Nothing,
+            Some(Ok(Some(index))) => match index.own_writes(command, call.args, draft)? {
+                own_writes if own_writes.is_empty() => Subject::Nothing,
+                own_writes => Subject::Search(command, own_writes),
+            },
+        };
+        self.recall(call, draft, subject)
+    }
+
+    fn recall_migration(
+        &self,
+        call: &Call,
+        migration: Box<Migration>,
+        draft: &mut Draft,
+    ) -> Answer {
         let mut dumps = Vec::new();
-        for key in migration.iter().flat_map(|it| &it.keys) {
+        for key in &migration.keys {
             dumps.extend(draft.with_read_view(|view| DumpedKey::dump(view, key))?);
         }
+        let mut state = self.state.lock();
+        let calls = state
+            .repeats
+            .entry((draft.db(), call.args.to_vec()))
+            .or_default();
+        let repeat = std::mem::replace(calls, *calls + 1);
+        drop(state);
+        self.recall(
+            call,
+            draft,
+            Subject::Migration(OpenMigration {
+                migration,
+                dumps,
+                repeat,
+            }),
+        )
+    }
+
+    /// Returns the known answer to a question, or else notes the question and guesses.
+    fn recall(&self, call: &Call, draft: &mut Draft, subject: Subject) -> Answer {
         let mut hasher = Xxh3::with_seed(draft.db().0.into());
-        for part in call
-            .args
-            .iter()
-            .chain(dumps.iter().flat_map(|it| [&it.key, &it.payload]))
-        {
+        let mut add = |part: &[u8]| {
             hasher.update(&part.len().to_be_bytes());
             hasher.update(part);
+        };
+        call.args.iter().for_each(|it| add(it));
+        match &subject {
+            Subject::Nothing => {}
+            Subject::Index => add(&[]),
+            Subject::Search(_, own_writes) => add(own_writes),
+            Subject::Migration(OpenMigration { dumps, repeat, .. }) => {
+                dumps
+                    .iter()
+                    .flat_map(|it| [&it.key, &it.payload])
+                    .for_each(|it| add(it));
+                add(&repeat.to_be_bytes());
+            }
         }
-        let (mut state, mut repeat) = (self.state.lock(), 0);
-        if migration.is_some() {
-            let calls = state
-                .repeats
-                .entry((draft.db(), call.args.to_vec()))
-                .or_default();
-            repeat = std::mem::replace(calls, *calls + 1);
-        }
-        hasher.update(&repeat.to_be_bytes());
+        let mut state = self.state.lock();
         let hash = hasher.digest128();
         let known = state.known.get(&hash).cloned().or_else(|| {
-            let guess = match &migration {
+            let guess = match &subject {
+                Subject::Index => None,
                 _ if state.open.len() >= MAX_GUESSES || HEADROOM.is_exhausted() => None,
-                Some(migration) => Some(Known {
+                Subject::Migration(OpenMigration {
+                    migration, dumps, ..
+                }) => Some(Known {
                     reply: if dumps.is_empty() {
                         Reply::status("NOKEY")
                     } else {
@@ -301,7 +418,7 @@ impl NodeQuestions {
                         .map(|it| it.key.clone())
                         .collect(),
                 }),
-                None => state.latest.get(&call.spec.full_name()).map(|reply| Known {
+                _ => state.latest.get(&call.spec.full_name()).map(|reply| Known {
                     reply: reply.clone(),
                     moved: Vec::new(),
                 }),
@@ -311,11 +428,7 @@ impl NodeQuestions {
                 spec: call.spec,
                 args: call.args.iter().cloned().collect(),
                 db: draft.db(),
-                migration: migration.map(|migration| OpenMigration {
-                    migration,
-                    dumps,
-                    repeat,
-                }),
+                subject,
                 guess: guess.clone(),
             });
             guess
@@ -334,8 +447,9 @@ impl Questions for NodeQuestions {
         let mut state = self.state.lock();
         state.open.clear();
         state.repeats.clear();
-        // A value that had to be sent again may depend on the time, as after `XADD key *`. Only then does the time stand still.
-        if state.most_sends < 2 {
+        // A value that had to be sent again may depend on the time, as after `XADD key *`, and so may a document that had
+        // to be searched again. Only then does the time stand still.
+        if state.most_sends.max(state.rounds_of_searches) < 2 {
             state.now_ms = draft.now();
         }
         let seed = *state
@@ -376,10 +490,13 @@ impl Questions for NodeQuestions {
                     let keys = draft.with_read_view(|view| keys_in_slot(view, slot, count))?;
                     Ok(Reply::array(keys.into_iter().map(Reply::Bulk)))
                 }
-                ClusterCall::Migrate(migration) => self.recall(call, draft, Some(migration)),
-                _ => self.recall(call, draft, None),
+                ClusterCall::Migrate(migration) => self.recall_migration(call, migration, draft),
+                ClusterCall::Search(command) if command.reads_documents() => {
+                    self.recall_search(call, command, draft)
+                }
+                _ => self.recall(call, draft, Subject::Nothing),
             },
-            _ => self.recall(call, draft, None),
+            _ => self.recall(call, draft, Subject::Nothing),
         }
     }
 

@@ -9,7 +9,7 @@ use crate::observe::{flag, or_empty};
 use redynamo_base::id::NodeId;
 use redynamo_base::sort::IndirectSort;
 use redynamo_cluster::view::MemberStatus;
-use redynamo_cluster::{FreeSpaceLevel, Health, LayoutEditTarget, MemberState};
+use redynamo_cluster::{FreeSpaceLevel, Health, MemberState};
 use redynamo_node::Node;
 use redynamo_replication::routing::availability::{Availability, KeyspaceCoverage};
 
@@ -66,6 +66,8 @@ pub enum Unready {
     OtherNodes(String),
     #[error("no other node may stop until the layout has changed: see 'redynamo transfers'")]
     LayoutChange,
+    #[error("the node does not own its share of the data yet: {0}")]
+    WithoutShare(String),
 }
 
 impl Server {
@@ -102,6 +104,11 @@ impl Server {
         if !node.catch_up.is_caught_up_as_far_as_possible() {
             return Err(Unready::CatchingUp);
         }
+        if awaits_share(node) {
+            let down = self.ailing(node, |standing| !standing.live);
+            let why = down.unwrap_or_else(|| "see 'redynamo transfers'".to_owned());
+            return Err(Unready::WithoutShare(why));
+        }
         check_no_peer_is_arriving(node)?;
         if available.failures_tolerated > 0 {
             return Ok(());
@@ -109,17 +116,9 @@ impl Server {
         if let Some(ailing) = self.ailing(node, |standing| standing.live) {
             return Err(Unready::OtherNodes(ailing));
         }
-        let (members, view) = (node.membership(), node.executor.view().load());
-        let is_about_to_join = !node.options().joins_staged
-            && members.latest_placement(node.me).is_none()
-            && (members
-                .staged_edits()
-                .contains(&LayoutEditTarget::Member(node.me))
-                || node
-                    .own_member()
-                    .is_some_and(|own| own.state == MemberState::Up));
+        let view = node.executor.view().load();
         let can_change = view.nodes.values().all(|standing| standing.live);
-        if can_change && (is_about_to_join || view.epoch.is_changing()) {
+        if can_change && view.epoch.is_changing() {
             return Err(Unready::LayoutChange);
         }
         Ok(())
@@ -158,7 +157,11 @@ impl Server {
             let weak = node.executor.weak_quorum_databases();
             let weak = Vec::from_iter(weak.iter().map(|db| db.0.to_string()));
             let tolerated = available.failures_tolerated;
-            let is_full = node.executor.write_credit().is_data_limit_reached();
+            let is_full = node
+                .executor
+                .write_credits()
+                .of_node()
+                .is_data_limit_reached();
             let writable = if is_full {
                 KeyspaceCoverage::No
             } else {
@@ -174,11 +177,27 @@ impl Server {
                 ("keys_readable", available.readable.name().to_owned()),
                 ("keys_writable", writable.name().to_owned()),
                 ("stand_ins_needed", flag(available.needs_stand_ins)),
+                (
+                    "stand_ins",
+                    node.executor
+                        .describe_stand_ins(node.executor.view().load().ring.layout()),
+                ),
                 ("failures_tolerated", tolerated.to_string()),
             ]);
         }
         facts
     }
+}
+
+/// Returns whether this node is new, and its join has not ended. A staged join counts once an operator has committed it.
+fn awaits_share(node: &Node) -> bool {
+    let members = node.membership();
+    let is_up = |own| members.state_of(own) == MemberState::Up;
+    // A provisional layout has every member, and would be planned anew for this question.
+    !members.has_provisional_layout()
+        && members.active_layout().member(node.me).is_none()
+        && members.members.get(&node.me).is_some_and(is_up)
+        && (!node.options().joins_staged || members.latest_placement(node.me).is_some())
 }
 
 /// A peer that is new may take over as coordinator once it has caught up. One that returns is demoted, and does not.

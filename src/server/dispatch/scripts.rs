@@ -1,11 +1,14 @@
 //! Runs a script for a client, as one atomic step over any keys. A script that declares no keys is routed by the first that it uses.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::Server;
 use super::tracking::lists_reads;
+use redynamo_base::rng::Rng;
+use redynamo_cluster::SCRIPT_CLIENTS;
 use redynamo_commands::core::errors::check_key_length;
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::Handler;
@@ -14,19 +17,19 @@ use redynamo_commands::scripting::ScriptCall;
 use redynamo_commands::{Call, CommandError, Session, Spec};
 use redynamo_executor::scripts::read_keys;
 use redynamo_executor::scripts::script::{self, ResolvedScript};
-use redynamo_lua::{self as lua, Called, ScriptHost};
+use redynamo_lua::{self as lua, Called, ScriptHost, ScriptLog};
 use redynamo_node::Node;
 use redynamo_replication::shared::running_scripts;
 use redynamo_replication::{CommandResult, StartedCommand, Task};
 use redynamo_resp::{Arguments, Reply};
 
 /// A client's call of a script or function, with everything needed to run it.
-struct Calling {
-    server: Arc<Server>,
-    node: Arc<Node>,
-    found: ResolvedScript,
-    args: Arguments,
-    called: ScriptCall,
+#[derive(Clone, Copy)]
+struct Calling<'a> {
+    node: &'a Node,
+    found: &'a ResolvedScript,
+    args: &'a [Bytes],
+    called: &'a ScriptCall,
     quorum: Quorum,
 }
 
@@ -40,30 +43,87 @@ impl Server {
         quorum: Quorum,
     ) -> StartedCommand {
         let catalog = node.executor.script_catalog();
-        let known = catalog.resolve_locally(&called.script);
-        let (script, executor) = (called.script.clone(), node.executor.clone());
-        let (server, node) = (self.clone(), node.clone());
-        let calling = move |found| Calling {
-            server,
-            node,
-            found,
-            args,
-            called,
-            quorum,
-        };
-        match known {
-            Ok(found) => calling(found).start(session),
+        match catalog.resolve_locally(&called.script) {
+            Ok(found) => self.start_found_script(node, session, (found, called, args), quorum),
             Err(Some(refused)) => StartedCommand::Done(refused.into()),
             Err(None) => {
-                let session = session.clone();
+                let (server, node, session) = (self.clone(), node.clone(), session.clone());
                 StartedCommand::Later(Box::pin(async move {
-                    match executor.script_catalog().find_script(&script).await {
-                        Ok(found) => calling(found).run(session).await,
-                        Err(refused) => refused.into(),
-                    }
+                    let catalog = node.executor.script_catalog();
+                    let call = match catalog.find_script(&called.script).await {
+                        Ok(found) => (found, called, args),
+                        Err(refused) => return refused.into(),
+                    };
+                    let started = server.start_found_script(&node, &session, call, quorum);
+                    node.executor.await_finished(started).await
                 }))
             }
         }
+    }
+
+    fn start_found_script(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        session: &Session,
+        (found, called, args): (ResolvedScript, ScriptCall, Arguments),
+        quorum: Quorum,
+    ) -> StartedCommand {
+        let found = with_seed(node, found);
+        let calling = Calling {
+            node,
+            found: &found,
+            args: &args,
+            called: &called,
+            quorum,
+        };
+        let place = match calling.place(session) {
+            Ok(place) => place,
+            Err(reply) => return StartedCommand::Done(reply.into()),
+        };
+        let task = calling.task(session, &place);
+        let for_client = |finished| self.track_script_reads(session, quorum, finished);
+        let started = match node
+            .executor
+            .start_atomic_cross_slot_task(task, session.mode)
+        {
+            StartedCommand::Done(finished) if !finished.needs_other_regions() => {
+                return StartedCommand::Done(for_client(finished));
+            }
+            StartedCommand::Committed(finished, ticket) => {
+                return StartedCommand::Committed(for_client(finished), ticket);
+            }
+            started => started,
+        };
+        let (server, node, session) = (self.clone(), node.clone(), session.clone());
+        StartedCommand::Later(Box::pin(async move {
+            let mut finished = node.executor.await_finished(started).await;
+            if finished.needs_other_regions() {
+                let calling = Calling {
+                    node: &node,
+                    found: &found,
+                    args: &args,
+                    called: &called,
+                    quorum,
+                };
+                let task = calling.task(&session, &place);
+                finished = Box::pin(server.run_with_questions(&node, &session, task)).await;
+            }
+            server.track_script_reads(&session, quorum, finished)
+        }))
+    }
+
+    /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
+    fn track_script_reads(
+        &self,
+        session: &Session,
+        quorum: Quorum,
+        mut finished: CommandResult,
+    ) -> CommandResult {
+        if lists_reads(session, quorum) {
+            finished.reply =
+                read_keys::track_and_strip_read_keys(finished.reply, &self.tracking, session.id);
+        }
+        finished
     }
 
     /// Whether a command is a script that may write.
@@ -94,14 +154,12 @@ impl Server {
         args: &Arguments,
     ) -> Result<Arguments, Reply> {
         let catalog = node.executor.script_catalog();
-        let found = catalog.find_script(&called.script).await?;
-        let (server, node, args) = (self.clone(), node.clone(), args.clone());
+        let found = with_seed(node, catalog.find_script(&called.script).await?);
         let calling = Calling {
-            server,
             node,
-            found,
+            found: &found,
             args,
-            called,
+            called: &called,
             quorum: session.quorum,
         };
         let place = calling.keys().first().cloned().unwrap_or_default();
@@ -114,8 +172,7 @@ impl Server {
 
 /// Returns the task of a script that can wait in a pipeline: this node knows it, it may run, and it names its first key.
 pub(crate) fn script_for_pipeline(
-    server: &Arc<Server>,
-    node: &Arc<Node>,
+    node: &Node,
     session: &Session,
     spec: &'static Spec,
     args: &Arguments,
@@ -133,16 +190,12 @@ pub(crate) fn script_for_pipeline(
         return None;
     }
     let called = parse(&call).ok()?;
+    let catalog = node.executor.script_catalog();
     let calling = Calling {
-        server: server.clone(),
-        node: node.clone(),
-        found: node
-            .executor
-            .script_catalog()
-            .resolve_locally(&called.script)
-            .ok()?,
-        args: args.clone(),
-        called,
+        node,
+        found: &with_seed(node, catalog.resolve_locally(&called.script).ok()?),
+        args,
+        called: &called,
         quorum: session.quorum,
     };
     let place = calling.keys().first().filter(|key| !key.is_empty())?;
@@ -152,7 +205,22 @@ pub(crate) fn script_for_pipeline(
         .then(|| calling.task(session, place))
 }
 
-impl Calling {
+/// Draws the seed of a call. If a repeated evaluation drew anew, the draws that cause the repetition would be rarer than the others.
+fn with_seed(node: &Node, script: ResolvedScript) -> ResolvedScript {
+    thread_local! {
+        /// A number from the system would cost a system call.
+        static SEEDS: RefCell<Option<Rng>> = const { RefCell::new(None) };
+    }
+    let first = || Rng::new(node.executor.env().random());
+    let draw = || SEEDS.with_borrow_mut(|it| it.get_or_insert_with(first).next_u64());
+    let is_understood = node.executor.view().load().all_support(SCRIPT_CLIENTS);
+    ResolvedScript {
+        seed: is_understood.then(draw),
+        ..script
+    }
+}
+
+impl Calling<'_> {
     fn keys(&self) -> &[Bytes] {
         self.args.get(self.called.keys.clone()).unwrap_or_default()
     }
@@ -179,46 +247,17 @@ impl Calling {
         forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(too_long)
     }
 
-    async fn run(self, session: Session) -> CommandResult {
-        let node = self.node.clone();
-        node.executor.await_finished(self.start(&session)).await
-    }
-
-    fn start(self, session: &Session) -> StartedCommand {
+    /// Returns the key by which the call is routed, or the reply if it is refused or calls no command.
+    fn place(&self, session: &Session) -> Result<Bytes, Reply> {
         if let Some(refused) = self.refusal(session) {
-            return StartedCommand::Done(refused.into());
+            return Err(refused);
         }
-        let executor = self.node.executor.clone();
+        let is_alone = || self.node.executor.view().load().is_sole_member();
         let place = match self.keys().first() {
-            None if self.quorum.report || !executor.view().load().is_sole_member() => {
-                match self.first_key(session) {
-                    Ok(place) => place,
-                    Err(reply) => return StartedCommand::Done(reply.into()),
-                }
-            }
+            None if self.quorum.report || !is_alone() => self.first_key(session)?,
             first => first.cloned(),
         };
-        let place = place.unwrap_or_default();
-        let started =
-            match executor.start_atomic_cross_slot_task(self.task(session, &place), session.mode) {
-                StartedCommand::Done(finished) if !finished.needs_other_regions() => {
-                    return StartedCommand::Done(self.for_client(session, finished));
-                }
-                StartedCommand::Committed(finished, ticket) => {
-                    return StartedCommand::Committed(self.for_client(session, finished), ticket);
-                }
-                started => started,
-            };
-        let session = session.clone();
-        StartedCommand::Later(Box::pin(async move {
-            let mut finished = executor.await_finished(started).await;
-            if finished.needs_other_regions() {
-                let task = self.task(&session, &place);
-                finished =
-                    Box::pin(self.server.run_with_questions(&self.node, &session, task)).await;
-            }
-            self.for_client(&session, finished)
-        }))
+        Ok(place.unwrap_or_default())
     }
 
     /// Finds the first key of a script that declares none; `None` if its first command has no key.
@@ -229,26 +268,28 @@ impl Calling {
             read_only: self.read_only(),
             found: None,
         };
-        let run = self.begin();
+        let (run, env) = (self.begin(), self.node.executor.env());
         let input = lua::ScriptInput {
             program: &self.found.program,
             function: self.found.function.as_ref(),
             keys: self.keys(),
             args: self.rest(),
-            overseer: run.0.clone(),
+            seed: self.found.seed.unwrap_or_else(|| env.random()),
+            overseer: &run,
         };
         let reply = lua::run(&input, &mut probe);
         probe.found.ok_or(reply)
     }
 
     /// Registers the script as running, without locking any data.
-    fn begin(&self) -> running_scripts::RunGuard {
+    fn begin(&self) -> running_scripts::RunGuard<'_> {
         let (program, function) = (&self.found.program, &self.found.function);
         let name = function.as_ref().unwrap_or(&program.sha).clone();
         let executor = &self.node.executor;
         let given = self.args.get(2..).unwrap_or_default();
         let running = executor.scripts().running();
-        running.register_script_run(executor.env(), name, given, function.is_some())
+        let script = (name, function.is_some());
+        running.register_script_run(&**executor.env(), script, &program.sha, given)
     }
 
     /// Builds the task that runs the script. `place` is the key by which the task is routed.
@@ -257,16 +298,16 @@ impl Calling {
         let mut task = script::build_eval_task(
             session.db,
             self.quorum,
-            &self.found,
+            self.found,
             self.read_only(),
-            session.caller(self.command()),
+            Some((session, self.command())),
             place,
             (keys, rest),
         );
         // This node has just confirmed or withdrawn its finding that the data is too large; the coordinator's may be outdated.
-        let credit = self.node.executor.write_credit();
+        let credits = self.node.executor.write_credits();
         if self.found.permissions.allow_oom
-            || credit.is_throttling_writes() && !credit.is_data_limit_reached()
+            || credits.of_node().is_throttling_writes() && credits.refusal(session.db).is_none()
         {
             script::exempt_from_max_data(&mut task);
         }
@@ -275,18 +316,6 @@ impl Calling {
             script::enable_read_key_reporting(&mut task);
         }
         task
-    }
-
-    /// Strips the list of keys read from a script's result, and registers those keys for `CLIENT TRACKING`.
-    fn for_client(&self, session: &Session, mut finished: CommandResult) -> CommandResult {
-        if lists_reads(session, self.quorum) {
-            finished.reply = read_keys::track_and_strip_read_keys(
-                finished.reply,
-                &self.server.tracking,
-                session.id,
-            );
-        }
-        finished
     }
 }
 
@@ -298,10 +327,10 @@ struct FirstKeyProbe<'a> {
 }
 
 impl ScriptHost for FirstKeyProbe<'_> {
-    fn call(&mut self, args: Arguments) -> Called {
-        match verify(&args, self.read_only) {
+    fn call(&mut self, args: &[Bytes]) -> Called {
+        match verify(args, self.read_only) {
             Ok(spec) => {
-                let call = Call { spec, args: &args };
+                let call = Call { spec, args };
                 let first = call.keys().next();
                 self.found = Some(first.filter(|key| check_key_length(key).is_ok()).cloned());
                 Called::Ended
@@ -310,7 +339,13 @@ impl ScriptHost for FirstKeyProbe<'_> {
         }
     }
 
-    fn may_call(&mut self, args: &Arguments) -> Option<bool> {
+    fn take_log(&mut self, log: ScriptLog) {
+        if self.found.is_none() {
+            log.write();
+        }
+    }
+
+    fn may_call(&mut self, args: &[Bytes]) -> Option<bool> {
         may_call(Some(self.session), args, self.session.db)
     }
 }

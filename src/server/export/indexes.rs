@@ -115,13 +115,9 @@ impl ExportedIndexes {
         }
         self.text(if is_json { b"JSON" } else { b"HASH" });
         self.texts(&index.prefixes);
-        let (filter, payload_field, timeout) = (None, None, ABSENT);
-        for attribute in [
-            &filter,
-            &index.language_field,
-            &index.score_field,
-            &payload_field,
-        ] {
+        self.texts(index.filter.iter().map(|it| &it.text));
+        let (payload_field, timeout) = (None, ABSENT);
+        for attribute in [&index.language_field, &index.score_field, &payload_field] {
             self.texts(attribute.iter().map(|it| &it.path));
         }
         self.0.push(ModuleField::Double(index.score));

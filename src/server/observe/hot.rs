@@ -11,8 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use redynamo_base::lanes::Lanes;
 use redynamo_base::metrics::COUNTS_ANYTHING;
 use redynamo_base::sort::IndirectSort;
-use redynamo_commands::Spec;
-use redynamo_commands::core::spec::Handler;
+use redynamo_commands::{Call, Prefixed, Spec};
 use redynamo_resp::Arguments;
 
 /// One in this many commands is sampled. It must be a power of two.
@@ -44,7 +43,7 @@ struct Kept {
 
 impl HotKeys {
     /// Counts a command that is about to run, and records its keys if it is sampled.
-    pub(crate) fn see(&self, spec: Option<&Spec>, args: &Arguments) {
+    pub(crate) fn see(&self, spec: Option<&'static Spec>, args: &Arguments) {
         if !COUNTS_ANYTHING {
             return;
         }
@@ -53,12 +52,15 @@ impl HotKeys {
         let count = self.commands.mine().fetch_add(1, Ordering::Relaxed);
         let number = count.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         if number >> (u64::BITS - ONE_IN.trailing_zeros()) == 0
-            && let Some(spec) =
-                spec.filter(|spec| matches!(spec.run, Handler::Read(_) | Handler::Write(_)))
+            && let Some(spec) = spec.filter(|spec| spec.allows(args.len()))
         {
-            let positions = spec.keys.positions(args);
-            let keys = positions.into_iter().filter_map(|at| args.get(at));
-            self.note(keys, Instant::now());
+            let call = Call { spec, args };
+            let Call { spec, args } = Prefixed::of(&call).map_or(call, |it| it.inner);
+            if spec.is_work_on_keys() {
+                let positions = spec.keys.positions(args);
+                let keys = positions.into_iter().filter_map(|at| args.get(at));
+                self.note(keys, Instant::now());
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::system::{Process, wall};
+use super::system::{self, wall};
 use redynamo_base::limits::MAX_KEY_BYTES;
 use redynamo_base::rng::Rng;
 use redynamo_commands::core::call::int_reply;
@@ -172,7 +172,7 @@ impl Measurement {
         Measurement {
             options,
             began_wall: wall(),
-            began: (Instant::now(), Process::read().cpu()),
+            began: (Instant::now(), system::cpu()),
             ended: None,
             sums: Default::default(),
             by_time: Ranking::default(),
@@ -189,7 +189,7 @@ impl Measurement {
 
     fn so_far(&self) -> (Duration, CpuFacts) {
         let lasted = self.began.0.elapsed().min(self.longest());
-        (lasted, Process::read().cpu())
+        (lasted, system::cpu())
     }
 
     fn count(&mut self, keys: &[Bytes], micros: u64, bytes: u64) {

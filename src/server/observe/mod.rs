@@ -1,4 +1,5 @@
-//! What a node records about its commands and its process: statistics, the slow log, hot keys, traces and latency spikes.
+//! What a node records about its commands and its process: statistics, the slow log, hot keys, traces, latency spikes and what
+//! each user does.
 
 pub mod hot;
 pub(crate) mod key_costs;
@@ -9,6 +10,7 @@ pub(crate) mod spans;
 pub(crate) mod spikes;
 pub mod stats;
 pub mod system;
+pub mod user_meters;
 
 /// An optional value as `INFO` shows it.
 pub(crate) fn or_empty(value: Option<impl ToString>) -> String {

@@ -49,6 +49,8 @@ pub(crate) struct HeldArguments {
     args: Arguments,
     /// The number of arguments before truncation.
     count: usize,
+    /// How many further commands run in the same step of a transaction.
+    pub(crate) companions: usize,
 }
 
 impl SlowLog {
@@ -85,6 +87,7 @@ impl SlowLog {
             spec,
             args: args_held,
             count: args.len(),
+            companions: 0,
         })
     }
 
@@ -145,12 +148,15 @@ impl HeldArguments {
     fn shown(&self) -> Vec<Bytes> {
         let secret = secrets(self.spec, &self.args);
         let shown = |(at, arg): (usize, &Bytes)| if secret(at) { REDACTED } else { shortened(arg) };
-        let args = self.args.iter().enumerate().map(shown);
-        if self.count <= MAX_ARGUMENTS {
-            return args.collect();
+        let mut args: Vec<Bytes> = self.args.iter().enumerate().map(shown).collect();
+        if self.count > MAX_ARGUMENTS {
+            args.truncate(MAX_ARGUMENTS - 1);
+            args.push(format!("... ({} more arguments)", self.count - args.len()).into());
         }
-        let more = format!("... ({} more arguments)", self.count - (MAX_ARGUMENTS - 1));
-        args.take(MAX_ARGUMENTS - 1).chain([more.into()]).collect()
+        if self.companions > 0 {
+            args.push(format!("... ({} more commands in the transaction)", self.companions).into());
+        }
+        args
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use redynamo_base::lanes::Lanes;
 use redynamo_base::metrics::{BUCKETS_US, COUNTS_ANYTHING, bucket_of};
 use redynamo_base::sort::IndirectSort;
-use redynamo_commands::core::spec::{Combine, Handler, KeyByKey};
+use redynamo_commands::core::call_counts::{ScriptCalls, hits_and_misses};
 use redynamo_commands::{Spec, everything, place};
 use redynamo_resp::Reply;
 
@@ -54,7 +54,9 @@ pub struct CommandStats {
     pub failed: Sum,
     /// Calls that were refused before they ran.
     pub rejected: Sum,
-    /// The latency histogram: a call count for each bound in [`BUCKETS_US`], and one for longer calls.
+    /// Calls within a transaction or script, whose time counts only for that. They would hide a slow one in a histogram.
+    pub untimed: Sum,
+    /// The latency histogram of the other calls: a call count for each bound in [`BUCKETS_US`], and one for longer calls.
     pub buckets: [Sum; BUCKETS_US.len() + 1],
 }
 
@@ -102,9 +104,15 @@ impl Default for PerCommand {
 
 impl CommandStats {
     fn sums(&self) -> impl Iterator<Item = &Sum> {
-        [&self.calls, &self.usec, &self.failed, &self.rejected]
-            .into_iter()
-            .chain(&self.buckets)
+        [
+            &self.calls,
+            &self.usec,
+            &self.failed,
+            &self.rejected,
+            &self.untimed,
+        ]
+        .into_iter()
+        .chain(&self.buckets)
     }
 }
 
@@ -135,21 +143,39 @@ impl Stats {
         stats.buckets[bucket_of(micros)].add(1);
     }
 
-    /// Counts keyspace hits and misses from the reply of a read. Integer replies (`EXISTS`, `STRLEN`) are not counted.
-    pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
-        if !matches!(spec.run, Handler::Read(_)) {
-            return;
+    /// Counts a call that ran within a transaction's step.
+    pub(crate) fn ran_in_step(&self, spec: &'static Spec, reply: &Reply) {
+        self.ran_untimed(spec, 1, reply.is_error().into());
+        self.looked_up(spec, reply);
+    }
+
+    pub(crate) fn script_called(&self, calls: &ScriptCalls) {
+        for it in &calls.commands {
+            self.ran_untimed(it.spec, it.calls.into(), it.failed.into());
         }
-        let counts = self.here();
-        match reply {
-            Reply::Bulk(_) => counts.hits.add(1),
-            Reply::Nil => counts.misses.add(1),
-            Reply::Array(values) if spec.key_by_key == KeyByKey::Split(Combine::Interleave) => {
-                let misses = values.iter().filter(|value| **value == Reply::Nil).count() as u64;
-                counts.misses.add(misses);
-                counts.hits.add(values.len() as u64 - misses);
-            }
-            _ => {}
+        self.count_lookups((calls.hits, calls.misses));
+    }
+
+    pub(crate) fn ran_untimed(&self, spec: &'static Spec, calls: u64, failed: u64) {
+        if let Some(stats) = self.of(spec) {
+            stats.calls.add(calls);
+            stats.untimed.add(calls);
+            stats.failed.add(failed);
+        }
+    }
+
+    /// Counts keyspace hits and misses from the reply of a read.
+    pub fn looked_up(&self, spec: &Spec, reply: &Reply) {
+        self.count_lookups(hits_and_misses(spec, reply));
+    }
+
+    #[inline]
+    fn count_lookups(&self, (hits, misses): (u64, u64)) {
+        if hits > 0 {
+            self.here().hits.add(hits);
+        }
+        if misses > 0 {
+            self.here().misses.add(misses);
         }
     }
 
@@ -195,7 +221,8 @@ impl Stats {
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, CommandStats)> {
         everything().enumerate().map(|(at, spec)| {
             let all = CommandStats::default();
-            for stats in self.counts.all().filter_map(|it| it.commands.0.get(at)) {
+            let of_threads = self.counts.all().filter_map(|it| it.commands.0.get(at));
+            for stats in of_threads.filter(|it| it.calls.get() + it.rejected.get() > 0) {
                 all.sums()
                     .zip(stats.sums())
                     .for_each(|(sum, more)| sum.add(more.get()));

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use rustix::process::{Resource, getrlimit};
 use tikv_jemalloc_ctl::{Access, AsName, arenas, epoch, stats};
 
 use redynamo_commands::core::facts::{CpuFacts, MemoryFacts};
@@ -15,6 +16,9 @@ use redynamo_commands::core::facts::{CpuFacts, MemoryFacts};
 /// Entries of the auxiliary vector: see `getauxval(3)`.
 const AT_PAGESZ: u64 = 6;
 const AT_CLKTCK: u64 = 17;
+
+static PAGE_BYTES: LazyLock<u64> = LazyLock::new(|| auxiliary(AT_PAGESZ, 4096));
+static TICK_US: LazyLock<u64> = LazyLock::new(|| 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1));
 
 /// The resource usage of this process.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
@@ -34,8 +38,7 @@ pub struct Process {
 
 impl Process {
     pub fn read() -> Process {
-        let page = auxiliary(AT_PAGESZ, 4096);
-        let tick_us = 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1);
+        let (page, tick_us) = (*PAGE_BYTES, *TICK_US);
         let stat = text("/proc/self/stat");
         let [user, system, started] = stat_fields(&stat);
         let statm = text("/proc/self/statm");
@@ -48,21 +51,35 @@ impl Process {
             system_us: system.saturating_mul(tick_us),
             virtual_memory: pages.next().unwrap_or_default().saturating_mul(page),
             resident: pages.next().unwrap_or_default().saturating_mul(page),
-            open_fds: fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64),
-            max_fds: max_fds(&text("/proc/self/limits")),
+            open_fds: open_fds(),
+            max_fds: max_fds(),
             started_s: booted_s.map_or(0.0, |booted| {
                 booted as f64 + (started * tick_us) as f64 / 1e6
             }),
         }
     }
+}
 
-    /// Processor time for INFO.
-    pub fn cpu(&self) -> CpuFacts {
-        CpuFacts {
-            system_us: self.system_us,
-            user_us: self.user_us,
-        }
+/// The processor time of this process.
+pub fn cpu() -> CpuFacts {
+    let [user, system, _] = stat_fields(&text("/proc/self/stat"));
+    CpuFacts {
+        system_us: system.saturating_mul(*TICK_US),
+        user_us: user.saturating_mul(*TICK_US),
     }
+}
+
+pub(crate) fn open_fds() -> u64 {
+    const FOLDER: &str = "/proc/self/fd";
+    // Since Linux 6.2 the folder's size is the count. Listing it takes a microsecond for each connection.
+    let size = fs::metadata(FOLDER).map_or(0, |it| it.len());
+    let listed = || fs::read_dir(FOLDER).map_or(0, |entries| entries.count() as u64);
+    if size > 0 { size } else { listed() }
+}
+
+/// The limit on open file descriptors.
+pub(crate) fn max_fds() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(0)
 }
 
 /// Bytes of memory that this process may use: the machine's, or those of its control group if that is less.
@@ -105,10 +122,9 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
 
 /// Bytes of this process that are in memory.
 pub(crate) fn resident() -> u64 {
-    static PAGE: LazyLock<u64> = LazyLock::new(|| auxiliary(AT_PAGESZ, 4096));
     let statm = text("/proc/self/statm");
     let pages = statm.split_whitespace().nth(1).map(number);
-    pages.unwrap_or_default() * *PAGE
+    pages.unwrap_or_default() * *PAGE_BYTES
 }
 
 /// Kernel, release and architecture: `Linux 6.1.0 x86_64`.
@@ -210,10 +226,6 @@ fn number_after(label: &str, text: &str) -> u64 {
         .map_or(0, number)
 }
 
-fn max_fds(limits: &str) -> u64 {
-    number_after("Max open files", limits)
-}
-
 fn meminfo(text: &str) -> u64 {
     number_after("MemTotal:", text).saturating_mul(1024)
 }
@@ -253,16 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn proc_limits_and_meminfo_are_parsed_and_malformed_text_gives_zero() {
-        assert_eq!(
-            max_fds("Limit Soft Hard\nMax open files            1024    4096    files\n"),
-            1024
-        );
+    fn proc_meminfo_is_parsed_and_malformed_text_gives_zero() {
         assert_eq!(
             meminfo("MemTotal:       16384 kB\nMemFree: 1 kB\n"),
             16 * 1024 * 1024
         );
-        assert_eq!((max_fds(""), meminfo("MemTotal: lots")), (0, 0));
+        assert_eq!((meminfo(""), meminfo("MemTotal: lots")), (0, 0));
     }
 
     #[test]
@@ -300,6 +308,8 @@ mod tests {
         let process = Process::read();
         assert!(process.resident > 0 && process.virtual_memory >= process.resident);
         assert!(process.open_fds > 0 && process.open_fds <= process.max_fds);
+        let limit = number_after("Max open files", &text("/proc/self/limits"));
+        assert_eq!(process.max_fds, limit);
         assert!(process.started_s > 0.0 && process.started_s < wall().as_secs_f64() + 2.0);
         assert!(total_memory() > process.resident);
         assert!(os().starts_with("Linux "));

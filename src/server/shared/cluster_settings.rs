@@ -16,11 +16,13 @@ use crate::observe::slow::SlowLog;
 use crate::observe::spans::Spans;
 use crate::observe::spikes::Spikes;
 use crate::observe::system::now_ms;
+use crate::observe::user_meters::UserMeters;
 use crate::upkeep::memory_watch::{apply_shares, memory_shares};
-use redynamo_base::history::log_event;
+use redynamo_base::history::{ClientEvent, HistoryKind, log_event};
 use redynamo_base::id::Db;
 use redynamo_base::timeouts::server::SETTINGS_SYNC_TIMEOUT;
 use redynamo_base::wire::Wire;
+use redynamo_commands::Session;
 use redynamo_commands::core::operator::RestoredNames;
 use redynamo_commands::events::Classes;
 use redynamo_config::table::Directive;
@@ -34,6 +36,11 @@ use redynamo_storage::{Change, Space, Store, StoreError, SyncPolicy};
 const KEY: &[u8] = b"cluster-settings";
 /// The name under which a backup lists the replication factor among its settings. A restore never changes it.
 const REPLICAS: &str = "replicas";
+/// Followed by a name that Sentinel has answered for, it names a record that is no setting. Every release keeps and passes on such
+/// records. With one for each name, concurrent additions do not replace each other.
+const MASTER_NAME: &str = "sentinel-master ";
+/// Clients add such names, perhaps without a login, and each one repeats all events.
+const MAX_MASTER_NAMES: usize = 64;
 
 /// Applies changed settings to the running node, and stores the settings that are shared by the whole cluster.
 pub(crate) struct ClusterSettings {
@@ -42,8 +49,18 @@ pub(crate) struct ClusterSettings {
     slow: Arc<SlowLog>,
     spans: Arc<Spans>,
     spikes: Arc<Spikes>,
+    user_meters: Arc<UserMeters>,
     /// The cluster-wide values. The lock is held during any change of settings, so that changes apply in order.
     values: Mutex<ClusterValues>,
+}
+
+fn master_names(values: &ClusterValues) -> impl Iterator<Item = &str> {
+    let records = values.records().iter();
+    records.filter_map(|it| {
+        str::from_utf8(&it.setting.0)
+            .ok()?
+            .strip_prefix(MASTER_NAME)
+    })
 }
 
 impl ClusterSettings {
@@ -53,6 +70,7 @@ impl ClusterSettings {
         slow: &Arc<SlowLog>,
         spans: &Arc<Spans>,
         spikes: &Arc<Spikes>,
+        user_meters: &Arc<UserMeters>,
     ) -> Self {
         Self {
             current: current.clone(),
@@ -60,6 +78,7 @@ impl ClusterSettings {
             slow: slow.clone(),
             spans: spans.clone(),
             spikes: spikes.clone(),
+            user_meters: user_meters.clone(),
             values: Mutex::default(),
         }
     }
@@ -71,15 +90,37 @@ impl ClusterSettings {
     /// Implements `CONFIG SET`. The callback `set` changes the settings, and returns the names of those that changed.
     pub(crate) fn change(
         &self,
+        session: &Session,
         pairs: &[(Bytes, Bytes)],
         set: impl FnOnce() -> Result<Vec<&'static str>, String>,
     ) -> Result<(), String> {
         let mut values = self.values.lock();
         for directive in set()?.into_iter().filter_map(redynamo_config::find) {
-            self.apply_change(directive);
+            let what = self.apply_change(directive);
+            ClientEvent::new(HistoryKind::Setting, &what, &session.user, &session.addr).record();
         }
         self.record_settings(&mut values, pairs);
         Ok(())
+    }
+
+    /// Returns the master names that Sentinel has answered for, although they were not configured.
+    pub(crate) fn master_names(&self) -> Vec<String> {
+        master_names(&self.values.lock()).map(Into::into).collect()
+    }
+
+    /// Adds to [`Self::master_names`]. Returns false if there is no room for the name.
+    pub(crate) fn add_master_name(&self, name: &str) -> bool {
+        let mut values = self.values.lock();
+        if master_names(&values).any(|it| it == name) {
+            return true;
+        }
+        let has_room = master_names(&values).count() < MAX_MASTER_NAMES;
+        if has_room {
+            let record = (format!("{MASTER_NAME}{name}").into(), Bytes::new());
+            values.set(vec![record], now_ms(), self.current.get().me.0);
+            self.store_settings(&values);
+        }
+        has_room
     }
 
     /// Returns what a backup records: the value of each cluster-wide setting, and the replication factor.
@@ -153,16 +194,20 @@ impl ClusterSettings {
             Reload::Quorums,
             Reload::StrictDatabases,
             Reload::Memory,
+            Reload::UserRates,
         ]
         .into_iter()
         .for_each(|reload| self.apply(reload, &config));
     }
 
-    fn apply_change(&self, directive: &Directive) {
+    /// Applies a changed setting, and returns a description of the change without secrets.
+    fn apply_change(&self, directive: &Directive) -> String {
         self.apply(directive.reload, &self.settings.config());
-        for (name, shown) in self.settings.get(&[directive.name]) {
-            log_event!(debug, Setting, "{name} was set to '{shown}'");
-        }
+        let shown = match self.settings.get(&[directive.name]).pop() {
+            Some((_, value)) if !directive.redacted && !has_login(&value) => value,
+            _ => "***".to_owned(),
+        };
+        format!("{} was set to '{shown:.200}'", directive.name)
     }
 
     /// Applies a changed setting to the running components.
@@ -177,7 +222,8 @@ impl ClusterSettings {
                 &config.database_quorums,
             ),
             Reload::StrictDatabases => {
-                quorums.set_strict(|db| config.strict_databases.contains(db.0))
+                quorums.set_strict(|db| config.strict_databases.contains(db.0));
+                quorums.set_sloppy(|db| config.sloppy_databases.contains(db.0));
             }
             Reload::Memory => {
                 let shares = memory_shares(config);
@@ -187,6 +233,7 @@ impl ClusterSettings {
             Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
             Reload::Tracing => self.spans.configure(config),
             Reload::SlowLog => self.slow.configure(config),
+            Reload::UserRates => self.user_meters.set_rates(&config.user_rates),
             // All other settings are applied by `configure`, or read where they are used.
             Reload::General => configure(&node, config),
         }
@@ -329,9 +376,15 @@ impl ClusterSettings {
 
     fn adopt_settings(&self, settings: &[SettingText]) {
         for directive in self.settings.adopt(settings) {
-            self.apply_change(directive);
+            let what = self.apply_change(directive);
+            log_event!(debug, Setting, "{what}");
         }
     }
+}
+
+/// Returns whether a value is a URL that may hold a password.
+fn has_login(value: &str) -> bool {
+    value.contains("://") && value.contains(['@', '?'])
 }
 
 /// Applies the runtime-changeable settings that are not constructor options to `node`. Idempotent.
@@ -350,7 +403,7 @@ pub(crate) fn configure(node: &Node, config: &Config) {
     let (scripts, cache) = (executor.scripts().running(), node.replica().row_cache());
     scripts.set_busy_threshold(config.busy_reply_threshold);
     scripts.set_timeout(config.script_timeout_ms);
-    node.evictor.configure(config.eviction);
+    node.evictors.configure(&config.eviction);
     cache.set_type_settings(config.type_settings);
     cache.set_compact_encoding_limits(config.compact_limits);
     let classes = Classes::of(&config.keyspace_events);

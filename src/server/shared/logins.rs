@@ -144,14 +144,12 @@ impl Logins {
         let given = PasswordHash::of(password);
         let credential = Credential::Password(given);
         let accepted = if session.is_sentinel {
-            let config = self.settings.config();
-            let set = config.sentinel_password.as_ref();
-            let hash = set.map(|it| PasswordHash::of(it.as_str().as_bytes()));
-            session.log_in_as_sentinel(user, &given, hash)
+            self.log_in_on_sentinel_port(session, user, given)
         } else {
-            session.log_in(self.accounts.users(), user, credential)
+            let accepted = session.log_in(self.accounts.users(), user, credential);
+            session.delay = self.limits.note(&session.addr, user, !accepted);
+            accepted
         };
-        session.delay = self.limits.note(&session.addr, user, !accepted);
         match (accepted, &mut session.early) {
             (true, None) => {}
             (true, Some(early)) => *early = (Bytes::copy_from_slice(user), credential),
@@ -169,8 +167,33 @@ impl Logins {
         Ok(())
     }
 
+    /// Accepts `sentinel-requirepass`, and after it, or without one, the login of a user.
+    fn log_in_on_sentinel_port(
+        &self,
+        session: &mut Session,
+        user: &[u8],
+        given: PasswordHash,
+    ) -> bool {
+        let config = self.settings.config();
+        let set = config.sentinel_password.as_ref();
+        let hash = set.map(|it| PasswordHash::of(it.as_str().as_bytes()));
+        let is_sentinel = session.log_in_as_sentinel(user, &given, hash);
+        let is_user = session.authenticated
+            && session.present(self.accounts.users(), user, Credential::Password(given));
+        // Without `sentinel-requirepass` any password is accepted, but `SENTINEL FAILOVER` shows whether it was right. Such guesses
+        // are counted apart, so that a client with a needless Sentinel password does not delay its logins on the other ports.
+        let is_right = is_user || is_sentinel && set.is_some();
+        let guessed = [&b"sentinel "[..], user].concat();
+        session.delay = self.limits.note(&session.addr, &guessed, !is_right);
+        is_sentinel || is_user
+    }
+
     /// Implements `tls-auth-clients-user`. As in Redis, a client whose certificate names no enabled user stays `default`.
     pub(crate) fn log_in_by_certificate(&self, session: &mut Session, name: &[u8]) {
+        if session.is_sentinel {
+            session.present(self.accounts.users(), name, Credential::Certificate);
+            return;
+        }
         let accepted = session.log_in(self.accounts.users(), name, Credential::Certificate);
         if let Some(early) = &mut session.early {
             *early = (Bytes::copy_from_slice(name), Credential::Certificate);

@@ -1,5 +1,5 @@
 //! The state that all nodes share, so that clients see a single Redis: [`users`],
-//! [settings](cluster_settings), subscriber and monitor counts, and pauses.
+//! [settings](cluster_settings), [`subscriptions`], and pauses.
 //!
 //! A change is sent to every live peer before the client's reply. A peer that does not respond within `peer-timeout-ms` is
 //! skipped. Except for a pause, it receives the change later, because nodes compare their state at startup and periodically.
@@ -7,20 +7,25 @@
 pub(crate) mod cluster_settings;
 pub(crate) mod logins;
 pub(crate) mod spreading;
+pub(crate) mod subscriptions;
+mod user_rates;
 pub(crate) mod users;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt, join_all, ready};
-use tokio::time::{sleep, timeout};
+use futures_util::future::{BoxFuture, FutureExt, ready};
+use tokio::time::sleep;
 
 use self::cluster_settings::ClusterSettings;
-use self::spreading::{ask_peers, live_peers};
+use self::spreading::ask_peers;
+use self::subscriptions::SubscriptionSharing;
+use self::user_rates::RateSharing;
 use self::users::Accounts;
 use crate::clients::pause::PauseGate;
 use crate::clients::pubsub::PubSub;
 use crate::observe::system::now_ms;
+use crate::observe::user_meters::UserMeters;
 use redynamo_base::id::NodeId;
 use redynamo_commands::core::host::{Pause, PauseScope};
 use redynamo_executor::pubsub::publish::LocalSubscribers;
@@ -30,14 +35,13 @@ use redynamo_replication::StartedCommand;
 use redynamo_resp::Reply;
 use redynamo_storage::{Store, StoreError};
 
-/// How often nodes compare their settings and subscribers.
+/// How often nodes compare their settings.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
 
 /// The kind of cluster-wide state that a command has changed.
 #[derive(Clone, Copy)]
 pub(crate) enum SharedChange {
     Settings,
-    Subscribers,
     Pause,
 }
 
@@ -47,7 +51,9 @@ pub struct SharedState {
     accounts: Arc<Accounts>,
     cluster_settings: Arc<ClusterSettings>,
     pubsub: Arc<PubSub>,
+    subscriptions: Arc<SubscriptionSharing>,
     pause: Arc<PauseGate>,
+    rates: RateSharing,
 }
 
 impl SharedState {
@@ -57,14 +63,25 @@ impl SharedState {
         cluster_settings: &Arc<ClusterSettings>,
         pubsub: &Arc<PubSub>,
         pause: &Arc<PauseGate>,
+        user_meters: &Arc<UserMeters>,
     ) -> Self {
         Self {
             current: current.clone(),
             accounts: accounts.clone(),
             cluster_settings: cluster_settings.clone(),
             pubsub: pubsub.clone(),
+            subscriptions: SubscriptionSharing::new(current, pubsub),
             pause: pause.clone(),
+            rates: RateSharing::new(current, user_meters),
         }
+    }
+
+    pub(crate) fn rates(&self) -> &RateSharing {
+        &self.rates
+    }
+
+    pub(crate) fn subscriptions(&self) -> &Arc<SubscriptionSharing> {
+        &self.subscriptions
     }
 
     /// Loads the stored users and settings. Call it before [`crate::Server::switch_to`], which applies the settings to the node.
@@ -79,7 +96,7 @@ impl SharedState {
         let (users, ..) = tokio::join!(
             self.accounts.take_up_users(store),
             self.cluster_settings.take_up_settings(),
-            self.send_subscribers(),
+            self.subscriptions.share_with_live_peers(),
             ask_peers(&self.current, ServerRequest::SendSubscribers),
         );
         users
@@ -88,15 +105,13 @@ impl SharedState {
     /// Periodically reconciles the shared state with the peers.
     pub(crate) async fn keep_equal(self: Arc<Self>) {
         tokio::spawn(self.accounts.clone().keep_users_equal());
+        tokio::spawn(self.subscriptions.clone().keep_peers_updated());
         loop {
             sleep(COMPARE_EVERY).await;
             self.pubsub
                 .cluster_subscriber_counts()
                 .prune_lost_peers(&self.current.get().executor.view().load());
-            tokio::join!(
-                self.cluster_settings.exchange_settings(Vec::new()),
-                self.send_subscribers()
-            );
+            self.cluster_settings.exchange_settings(Vec::new()).await;
         }
     }
 
@@ -121,7 +136,6 @@ impl SharedState {
     pub(crate) async fn share(&self, change: SharedChange) {
         match change {
             SharedChange::Settings => self.cluster_settings.spread_settings().await,
-            SharedChange::Subscribers => self.send_subscribers().await,
             SharedChange::Pause => self.send_pause().await,
         }
     }
@@ -144,9 +158,15 @@ impl SharedState {
                     .apply_update_if_in_sequence(from, update);
                 return ready(Response::Number(follows_on.into())).boxed();
             }
+            ServerRequest::LeasedSubscribers { update, terms } => {
+                let counts = self.pubsub.cluster_subscriber_counts();
+                let uptime_ms = self.current.get().executor.env().uptime_ms();
+                let follows_on = counts.apply_leased_update(from, update, terms, uptime_ms);
+                return ready(Response::Number(follows_on.into())).boxed();
+            }
             ServerRequest::SendSubscribers => {
                 return Box::pin(async move {
-                    self.send_subscribers_to(from).await;
+                    self.subscriptions.share_on_request(from).await;
                     Response::Done
                 });
             }
@@ -160,26 +180,11 @@ impl SharedState {
                 },
             })),
             ServerRequest::Unpause => self.pause.set(None),
-            // The server answers this one itself.
-            ServerRequest::Inspect { .. } => {}
+            ServerRequest::Demands { demands } => self.rates.receive_demands(from, demands),
+            // The server answers these itself.
+            ServerRequest::Inspect { .. } | ServerRequest::Clients { .. } => {}
         }
         ready(Response::Done).boxed()
-    }
-
-    /// Sends this node's current Pub/Sub subscriber counts and `MONITOR` client count to the live peers.
-    pub(crate) async fn send_subscribers(&self) {
-        let peers = live_peers(&self.current).into_iter();
-        join_all(peers.map(|peer| self.send_subscribers_to(peer))).await;
-    }
-
-    async fn send_subscribers_to(&self, peer: NodeId) {
-        let env = self.current.get().executor.env().clone();
-        let time_limit = self.current.get().options().peer_timeout;
-        let sending = self
-            .pubsub
-            .cluster_subscriber_counts()
-            .send_updates(&*env, peer);
-        let _ = timeout(time_limit, sending).await;
     }
 
     async fn send_pause(&self) {

@@ -4,38 +4,44 @@
 //! coordinates the most partitions, which minimizes forwarding. Nodes with the same view agree, and the failure of a third node does
 //! not change the choice.
 //!
-//! Clients check a Sentinel's answer against the role that a node reports, so with a `sentinel-port` the other nodes report as
-//! replicas.
+//! Clients check a Sentinel's answer against the role that a node reports, whereas some clients with a single address refuse a
+//! replica. So the port decides. The regular ports always report a master. Sentinel names `sentinel-data-port`, which reports a
+//! master only while Sentinel names it as that.
 
 mod topology;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use self::topology::{Subject, Topology};
+use self::topology::{Subject, Topology, listed, lists_tls};
 use crate::clients::Clients;
 use crate::clients::pubsub::PubSub;
+use crate::shared::cluster_settings::ClusterSettings;
 use redynamo_base::id::NodeId;
 use redynamo_cluster::{ClusterView, Demotion, Member};
 use redynamo_commands::Session;
-use redynamo_commands::core::facts::{ReportedRole, SentinelFacts, SentinelNode};
-use redynamo_commands::core::session::{ClientMode, Discovery};
+use redynamo_commands::core::facts::{ReportedRole, RoleQuery, SentinelFacts, SentinelNode};
+use redynamo_commands::core::session::ClientMode;
 use redynamo_config::Settings;
 use redynamo_node::CurrentNode;
 
 /// How often to check for changes that Sentinel clients must be notified of.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest master name that is answered without being configured.
+const MAX_MASTER_NAME_BYTES: usize = 256;
 
 /// Chooses the master that Sentinel clients use.
 pub struct Sentinel {
     current: CurrentNode,
     settings: Arc<Settings>,
+    cluster_settings: Arc<ClusterSettings>,
     clients: Arc<Clients>,
     pubsub: Arc<PubSub>,
     choice: Mutex<Choice>,
@@ -55,12 +61,14 @@ impl Sentinel {
     pub(crate) fn new(
         current: &CurrentNode,
         settings: &Arc<Settings>,
+        cluster_settings: &Arc<ClusterSettings>,
         clients: &Arc<Clients>,
         pubsub: &Arc<PubSub>,
     ) -> Self {
         Self {
             current: current.clone(),
             settings: settings.clone(),
+            cluster_settings: cluster_settings.clone(),
             clients: clients.clone(),
             pubsub: pubsub.clone(),
             choice: Mutex::default(),
@@ -73,8 +81,10 @@ impl Sentinel {
         let (config, node) = (self.settings.config(), self.current.get());
         let view = node.executor.view().load();
         let master = self.master(&view, session.tls).map(|member| member.id);
+        let tls = lists_tls(&view, session.tls);
         let nodes = view.nodes.values().filter_map(|standing| {
-            let member = standing.member.with_tls_or_plaintext_port(session.tls)?;
+            let is_master = master == Some(standing.member.id);
+            let member = listed(&standing.member, tls, is_master)?;
             let down_for = self.down_since.lock().get(&member.id).map(Instant::elapsed);
             Some(SentinelNode {
                 id: run_id(&member),
@@ -83,7 +93,7 @@ impl Sentinel {
                 sentinel_port: self.sentinel_port_for(session, &standing.member),
                 is_up: standing.live,
                 down_ms: down_for.unwrap_or_default().as_millis() as u64,
-                is_master: master == Some(member.id),
+                is_master,
                 is_myself: view.me == member.id,
             })
         });
@@ -103,6 +113,21 @@ impl Sentinel {
         }
     }
 
+    /// Returns whether to answer for a master name, which then gets events from all nodes. A client may ask one node and listen
+    /// to another, and does not ask again after a restart, so the name is stored with the cluster's settings.
+    pub(crate) fn adopt_name(&self, name: &[u8]) -> bool {
+        // Clients split an event at spaces, so a name with those could forge the address of another name's master.
+        let is_word = |name: &&str| {
+            (1..=MAX_MASTER_NAME_BYTES).contains(&name.len())
+                && !name.contains(|it: char| it.is_whitespace() || it.is_control())
+        };
+        self.master_names().iter().any(|it| it.as_bytes() == name)
+            || str::from_utf8(name)
+                .ok()
+                .filter(is_word)
+                .is_some_and(|name| self.cluster_settings.add_master_name(name))
+    }
+
     /// Chooses the master. A node without a write quorum returns `None`, so that it does not draw clients away from working
     /// nodes.
     pub fn master(&self, view: &Arc<ClusterView>, tls: bool) -> Option<Member> {
@@ -113,8 +138,8 @@ impl Sentinel {
         if choice.view.as_ptr() != Arc::as_ptr(view) {
             *choice = Choice {
                 view: Arc::downgrade(view),
-                plaintext: first_in_rank(view, false),
-                tls: first_in_rank(view, true),
+                plaintext: first_in_rank(view, lists_tls(view, false)),
+                tls: first_in_rank(view, lists_tls(view, true)),
             };
         }
         if tls {
@@ -131,59 +156,72 @@ impl Sentinel {
             .is_any_write_quorum_reachable()
     }
 
-    /// Returns whether a Sentinel may have sent the client here. To all others, every node is a master.
-    pub(crate) fn reports_roles_to(&self, session: &Session) -> bool {
-        // Valkey GLIDE has no Sentinel mode, and does not start unless it finds a master. Lettuce asks for the role only
-        // without Sentinel, and would then go round a load balancer to the master.
-        let has_address = session.discovery == Discovery::Address
-            || session.lib_name.starts_with(b"Glide")
-            || session.lib_name.starts_with(b"Lettuce");
-        self.settings.config().sentinel_port.is_some()
-            && session.mode == ClientMode::Standalone
-            && !(session.is_sentinel || session.is_unix || has_address)
+    pub(crate) fn role(&self, session: &Session, query: RoleQuery) -> ReportedRole {
+        let view = || self.current.get().executor.view().load_full();
+        if session.is_sentinel_data {
+            // Lock before the view is read, so that `dismiss_misinformed` cannot miss an answer from an older view.
+            let client = self.clients.get(session.id);
+            let mut state = client.as_ref().map(|it| it.state.lock());
+            let view = view();
+            if let Some(state) = &mut state {
+                state.asked_at_master = Some(self.is_master(&view, session.tls));
+            }
+            if !self.is_data_port_master(&view, session.tls) {
+                return self.as_replica(session, self.master(&view, session.tls));
+            }
+        } else if query == RoleQuery::Explicit && self.may_come_from_former_sentinel(session) {
+            let view = view();
+            let master = self.master(&view, session.tls);
+            if master.as_ref().is_some_and(|it| it.id != view.me) {
+                return self.as_replica(session, master);
+            }
+        }
+        ReportedRole::Master
     }
 
-    pub(crate) fn role(&self, session: &Session) -> ReportedRole {
-        if !self.reports_roles_to(session) {
-            return ReportedRole::Master;
-        }
+    fn is_master(&self, view: &Arc<ClusterView>, tls: bool) -> bool {
+        self.master(view, tls).is_some_and(|it| it.id == view.me)
+    }
+
+    /// Returns whether Sentinel names this node's `sentinel-data-port` as the master.
+    fn is_data_port_master(&self, view: &Arc<ClusterView>, tls: bool) -> bool {
+        let own = (view.me, self.settings.config().sentinel_data_port);
+        self.master(view, tls)
+            .is_some_and(|it| (it.id, Some(it.port)) == own)
+    }
+
+    /// A node of 0.4.0 lists the regular ports as replicas. While one runs, `ROLE` must confirm that, or Predis cannot read.
+    fn may_come_from_former_sentinel(&self, session: &Session) -> bool {
         let view = self.current.get().executor.view().load_full();
-        match self.master(&view, session.tls) {
-            Some(master) if master.id != view.me => ReportedRole::Replica {
-                host: self.host_for(session, &master).to_owned(),
-                port: master.port,
-                is_linked: true,
-            },
-            // The other nodes may have a master.
-            None if !view.is_sole_member() => ReportedRole::Replica {
-                host: "?".into(),
-                port: 0,
-                is_linked: false,
-            },
-            _ => ReportedRole::Master,
+        self.settings.config().sentinel_port.is_some()
+            && session.mode == ClientMode::Standalone
+            && !session.is_unix
+            && view
+                .nodes
+                .values()
+                .any(|it| it.live && it.member.sentinel.is_none())
+    }
+
+    fn as_replica(&self, session: &Session, master: Option<Member>) -> ReportedRole {
+        let master = master.as_ref();
+        ReportedRole::Replica {
+            host: master.map_or("?", |it| self.host_for(session, it)).into(),
+            port: master.map_or(0, |it| it.port),
+            is_linked: master.is_some(),
         }
     }
 
     /// Notifies Sentinel clients of changes, for as long as the process runs.
     pub(crate) async fn watch_topology(self: Arc<Self>) {
-        let mut announced = [(false, None, false), (true, None, false)];
+        let mut announced = [(false, None), (true, None)];
         let mut seen = Weak::new();
         loop {
             let view = self.current.get().executor.view().load_full();
             if !std::mem::replace(&mut seen, Arc::downgrade(&view)).ptr_eq(&seen) {
                 self.record_down_times(&view);
-                if !self.has_quorum() {
-                    self.disconnect(|it| it.is_sentinel);
-                }
-                for (tls, topology, was_master) in &mut announced {
-                    let master = self.master(&view, *tls);
-                    let is_master = master.as_ref().is_some_and(|it| it.id == view.me);
-                    if std::mem::replace(was_master, is_master) != is_master {
-                        // StackExchange.Redis asks for the role only once a minute, unless it has to reconnect. Redis Sentinel
-                        // disconnects all clients of a server whose role it changes.
-                        self.disconnect(|it| it.tls == *tls && it.discovery == Discovery::Sentinel);
-                    }
-                    if let Some(master) = master {
+                self.dismiss_misinformed(&view);
+                for (tls, topology) in &mut announced {
+                    if let Some(master) = self.master(&view, *tls) {
                         let new = Topology::of(&view, master, *tls);
                         if let Some(old) = topology {
                             self.announce(old, &new, *tls);
@@ -205,19 +243,29 @@ impl Sentinel {
             .collect();
     }
 
-    fn disconnect(&self, is_affected: impl Fn(&Session) -> bool) {
+    /// Closes the connections that asked for a role before this node's changed, as Redis Sentinel does: StackExchange.Redis looks
+    /// for a new master only when it has to reconnect. Without a quorum, also closes those of `sentinel-port`.
+    fn dismiss_misinformed(&self, view: &Arc<ClusterView>) {
+        let has_quorum = self.has_quorum();
+        let is_master = [false, true].map(|tls| self.is_master(view, tls));
         for client in self.clients.all() {
-            if is_affected(&client.state.lock().session) {
+            let state = client.state.lock();
+            if state.asked_at_master == Some(!is_master[usize::from(state.session.tls)]) {
+                client.is_dismissed.store(true, Ordering::SeqCst);
+                client.task.get().inspect(|task| task.wake_by_ref());
+            } else if state.session.is_sentinel && !has_quorum {
                 client.kill.notify_one();
             }
         }
     }
 
     fn announce(&self, old: &Topology, new: &Topology, tls: bool) {
+        let mut names = BTreeSet::from_iter(self.master_names());
+        names.extend(self.cluster_settings.master_names());
         for (channel, subject) in topology::events_between(old, new) {
-            for name in self.master_names() {
+            for name in &names {
                 self.pubsub.send_sentinel_event(channel, |to| {
-                    self.event_text(to, subject, &name, &new.master)
+                    self.event_text(to, subject, name, new)
                         .filter(|_| to.tls == tls)
                 });
             }
@@ -230,15 +278,15 @@ impl Sentinel {
         to: &Session,
         subject: Subject,
         name: &str,
-        master: &Member,
+        topology: &Topology,
     ) -> Option<String> {
         let at = |member: &Member| format!("{} {}", self.host_for(to, member), member.port);
-        let master = at(master);
+        let master = at(&topology.master);
         Some(match subject {
             Subject::SwitchFrom(old) => format!("{name} {} {master}", at(old)),
             Subject::Master(member) => format!("master {name} {}", at(member)),
             Subject::Replica(member) => {
-                let address = at(&member.with_tls_or_plaintext_port(to.tls)?);
+                let address = at(&listed(member, topology.tls, false)?);
                 format!(
                     "slave {} {address} @ {name} {master}",
                     address.replace(' ', ":")
@@ -263,7 +311,10 @@ impl Sentinel {
         let Some(own) = config.sentinel_port.filter(|_| session.is_sentinel) else {
             return Some(member.with_tls_or_plaintext_port(session.tls)?.port);
         };
-        // Members do not announce their Sentinel port, so assume the same offset from the client port as on this node.
+        if let Some(ports) = member.sentinel {
+            return Some(ports.queries).filter(|port| *port != 0);
+        }
+        // Nodes of 0.4.0 do not announce their Sentinel port, so assume the same offset from the client port as on this node.
         let offset = i32::from(own) - i32::from(config.client_port());
         u16::try_from(i32::from(member.port) + offset).ok()
     }
@@ -291,12 +342,7 @@ fn run_id(member: &Member) -> String {
 fn first_in_rank(view: &ClusterView, tls: bool) -> Option<Member> {
     let live = view.nodes.values().filter(|standing| standing.live);
     let (member, _) = live
-        .filter_map(|standing| {
-            Some((
-                standing.member.with_tls_or_plaintext_port(tls)?,
-                standing.health,
-            ))
-        })
+        .filter_map(|standing| Some((listed(&standing.member, tls, true)?, standing.health)))
         .max_by_key(|(member, health)| {
             (
                 view.can_coordinate(member.id),

@@ -94,6 +94,7 @@ pub(crate) fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<Memo
         port: 6379,
         cluster_port: 7000,
         tls_port: 0,
+        sentinel: None,
         peer_port: 16379,
         zone: "here".into(),
         weight: 1,

@@ -34,7 +34,9 @@ pub(crate) fn apply_shares(shares: &MemoryShares, node: &Node) {
         .memory_budget()
         .set_limit(shares.in_flight);
     replica.committer().set_capped_queue_limit(shares.commits);
-    node.evictor.set_stats_memory_limit(shares.key_stats);
+    node.evictors
+        .of_node()
+        .set_stats_memory_limit(shares.key_stats);
     node.executor
         .set_byte_limits(shares.commands, shares.deltas, shares.scripts);
 }
@@ -90,7 +92,7 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     replica.reclaimer().trim_expiry_indexes(shares.rows);
     if next == shares.min_rows && HEADROOM.is_tight() {
         replica.reclaimer().shrink_region_caches();
-    } else if let Err(fault) = replica.reclaimer().reload_tombstone_cleanup_list() {
+    } else if let Err(fault) = replica.reclaimer().reload_purge_list() {
         tracing::debug!(%fault, "could not list range tombstones");
     }
 }

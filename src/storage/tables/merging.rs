@@ -108,11 +108,27 @@ impl Tables {
                 let_go |= self.merge(capacity, stop)?;
             }
         }
+        let_go |= !busy() && !stop() && self.try_drop_deleted_clock_notes(capacity())?;
         if let_go || self.has_deletable_files() {
             self.delete_obsolete_files()
         } else {
             Ok(())
         }
+    }
+
+    /// Rewrites the keyspace of the clocks if most of it is deleted. A long repair writes large notes there, which would stay
+    /// until further flushes make a merge due.
+    fn try_drop_deleted_clock_notes(&self, capacity: DiskCapacity) -> Result<bool, String> {
+        let tree = self.tree(Space::Clocks, 0);
+        let is_due = self.is_mostly_deleted(Space::Clocks)
+            && tree.disk_space() <= capacity.free / 2
+            && self.db.supervisor.snapshot_tracker.open_snapshots() == 0;
+        if is_due {
+            // This advances the watermark below which a compaction drops rows.
+            self.delete_obsolete_files()?;
+            self.run_update(|| tree.major_compact())?;
+        }
+        Ok(is_due)
     }
 
     fn readers_pin_needed_space(&self, capacity: DiskCapacity) -> bool {

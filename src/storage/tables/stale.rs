@@ -174,7 +174,7 @@ impl Tables {
     }
 
     /// Returns whether there are tombstones for more than half of the rows in a keyspace's tables.
-    fn is_mostly_deleted(&self, space: Space) -> bool {
+    pub(super) fn is_mostly_deleted(&self, space: Space) -> bool {
         let entries: usize = self.trees_of(space).map(Keyspace::approximate_len).sum();
         self.stored_bytes(space) > MIN_STALE_BYTES
             && self.tombstone_count(space) * 3 > entries as u64

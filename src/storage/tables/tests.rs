@@ -227,6 +227,30 @@ fn deleting_compressed_rows_frees_disk_space_with_little_temporary_space() {
 }
 
 #[test]
+fn an_idle_store_frees_the_space_of_a_deleted_clock_log() {
+    let path = quick_dir();
+    let (_dir, tables) = open(path.path());
+    for length in [4_000, 0] {
+        let mut memtable = Memtable::default();
+        for number in 1..1_000 {
+            let bytes = [key(number), noise(number, length)].concat();
+            let row = Row::new(bytes.into(), key(number).len() as u16, length == 0);
+            memtable.put(Space::Clocks, row);
+        }
+        tables.ingest(&memtable, FlushPosition::default()).unwrap();
+        tidy(
+            &tables,
+            DiskCapacity {
+                free: 1 << 29,
+                ..LITTLE
+            },
+        );
+    }
+    let bytes = tables.tree(Space::Clocks, 0).disk_space();
+    assert!(bytes < 100_000, "{bytes}");
+}
+
+#[test]
 fn merging_new_rows_into_compressed_tables_keeps_them_compressed() {
     let tmp = quick_dir();
     let (_dir, tables) = with_documents(tmp.path());

@@ -51,6 +51,60 @@ fn an_import_that_skips_data_fails_without_the_partial_flag() {
 }
 
 #[test]
+fn an_import_names_what_it_does_not_understand() {
+    let target = Cluster::of(1, &[]);
+    let node = &target.nodes[0];
+    let field = |name: &str, value: &str| {
+        let mut out = Vec::new();
+        rdb::write::put_aux(&mut out, name, value);
+        out
+    };
+    // A snapshot with a set of one member, followed by `fields`.
+    let snapshot = |key: u8, fields: &[Vec<u8>]| {
+        let set = [2, 1, key, 1, 1, b'm'];
+        let head = [&b"REDIS0009"[..], &field("mvcc-tstamp", "1"), &set].concat();
+        [head, fields.concat(), vec![0xff], vec![0; 8]].concat()
+    };
+    let expiry = [
+        field("keydb-subexpire-key", "m"),
+        field("keydb-subexpire-when", "4000000000000"),
+    ];
+    // A string, preceded by an empty list of metadata.
+    let mut dump = b"\xf3\0\0\x01v\x0d\0".to_vec();
+    dump.extend(redynamo::base::crc64::crc64(&dump).to_le_bytes());
+    let restore = request(&[&b"RESTORE"[..], b"d", b"0", &dump]);
+    let index = [field("search-index", "books ON HASH SCHEMA title TEXT")];
+    let logged = aof("SADD c m; PEXPIREMEMBERAT c m 4000000000000");
+    for (key, content, named) in [
+        (
+            "a",
+            snapshot(b'a', &expiry),
+            "members, which therefore stay: \"a\"",
+        ),
+        (
+            "b",
+            snapshot(b'b', &index),
+            "search-index is not supported: books",
+        ),
+        ("c", logged, "members, which therefore stay: \"c\""),
+        ("d", restore, "attached to the key: \"d\""),
+    ] {
+        fs::write(node.dir.with_file_name(key), content).unwrap();
+        Importer::start(key, node, "").fails("--partial");
+        let said = Importer::start(key, node, "--partial").succeeds();
+        assert!(said.contains(named), "{said}");
+        assert_eq!(node.wire().call(&["EXISTS", key]), Value::Int(1));
+    }
+    let unknown = snapshot(b'e', &[field("novelty", "1")]);
+    fs::write(node.dir.with_file_name("e"), unknown).unwrap();
+    let said = Importer::start("e", node, "").succeeds();
+    assert!(
+        said.contains("1 x an unknown field of the snapshot was skipped: novelty"),
+        "{said}"
+    );
+}
+
+#[test]
 #[ignore = "needs redis-server"]
 fn an_rdb_import_copies_all_data_although_the_target_node_is_killed_and_restarted() {
     let source = Redis::start(&["--maxmemory-policy", "allkeys-lru"]);

@@ -36,7 +36,7 @@ fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
 #[ignore = "needs redis-server"]
 fn a_server_under_load_is_copied_exactly_by_a_live_import() {
     let source = Redis::start(&[]);
-    let (sources, target, (keys, rate)) = (from_ref(&source), Cluster::of(1, &[]), load());
+    let (sources, mut target, (keys, rate)) = (from_ref(&source), Cluster::of(1, &[]), load());
     fill(sources, keys);
     let writer = Writer::start(sources, keys, rate);
     let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
@@ -45,7 +45,8 @@ fn a_server_under_load_is_copied_exactly_by_a_live_import() {
     let said = importer.switch();
     println!("{said}");
     assert!(!said.contains("Left out"));
-    assert_equal(sources, &target.nodes[0], &[]);
+    target.nodes[0].kill();
+    assert_equal(sources, target.nodes[0].serve(), &[]);
 }
 
 #[test]

@@ -57,6 +57,7 @@ fn indexes_are_read_in_the_encodings_of_redis_stack_and_redis_8() {
         (23, "1024 1024", "2 1 0 1 3 2 0 1024 8 90 7", ""),
         (24, "1024 1024", "2 1 0 1 3 2 0 1024 8 90 7", "0"),
         (26, "", "2 1 0 1 3 2 0 8 90 7 0.01", "0"),
+        (27, "", "2 1 0 1 3 2 0 8 90 7 0.01 1", "0"),
     ] {
         let fields = format!(
             "1 i~ 91 4  t~ 1 title~ 1 3 0 0 2.0  g~ 0 8 0 -1 7 |  f~ 0 16 0 -1 8 0 0 2 1 0 {capacities} \
@@ -109,7 +110,7 @@ fn a_node_that_starts_on_a_saved_file_has_its_indexes() {
     run(
         &mut node.wire(),
         "FT.CREATE h PREFIX 2 p: q: NOOFFSETS SCORE_FIELD s STOPWORDS 0 SCHEMA t TEXT SORTABLE n NUMERIC INDEXMISSING g GEO; \
-         FT.CREATE j ON JSON LANGUAGE french SCHEMA $.g AS g TAG $.v AS v VECTOR FLAT 6 TYPE INT8 DIM 4 DISTANCE_METRIC L2; \
+         FT.CREATE j ON JSON FILTER exists(@g) LANGUAGE french SCHEMA $.g AS g TAG $.v AS v VECTOR FLAT 6 TYPE INT8 DIM 4 DISTANCE_METRIC L2; \
          FT.ALIASADD a j; HSET p:1 t the; SAVE",
     );
     let parent = tempfile::tempdir().unwrap();

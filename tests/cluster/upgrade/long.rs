@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use crate::cursors::{OF_COLLECTIONS, Scan, fill_collections, fill_keys, is_short, long_names};
+use crate::procedures::restart_in_turn;
 use crate::process::{Cluster, Node, SPREAD, TIMEOUT, eventually, holdings, program};
+use crate::sentinel::{MASTER, add_only_sentinel_port, listed_ports, roles, sentinel};
 use crate::wire::{Value, Wire, request};
 
 /// Transactions and scripts move money between these keys, whose sum stays 0.
@@ -242,10 +244,43 @@ fn upgrade(cluster: &mut Cluster, go_on: impl Fn()) {
     }
 }
 
-fn upgrade_under_load(words: &[&str]) {
+fn former() -> PathBuf {
     let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
-    let former = former.expect("REDYNAMO_FORMER names a build of 0.4.0 (commit ef61f5ca)");
-    let mut cluster = Cluster::placed(3, words, |node| node.build = Some(former.clone()));
+    former.expect("REDYNAMO_FORMER names a build of 0.4.0 (commit ef61f5ca)")
+}
+
+#[test]
+#[ignore = "long: needs a build of 0.4.0 in REDYNAMO_FORMER"]
+fn every_sentinel_names_servers_that_confirm_their_roles_during_an_upgrade() {
+    let mut cluster = Cluster::placed(3, &[], |node| {
+        node.build = Some(former());
+        add_only_sentinel_port(node);
+    });
+    let has_role = |port, role: &str| roles(&mut Wire::to(port))[0] == role;
+    for at in 0..3 {
+        cluster.nodes[at].terminate();
+        cluster.nodes[at].build = None;
+        cluster.nodes[at].serve();
+        cluster.wait_until_whole();
+        for node in &cluster.nodes {
+            eventually("the roles are as listed", || {
+                let mut wire = sentinel(node);
+                let master = wire.say("SENTINEL master mymaster").field("port").text();
+                let replicas = listed_ports(&mut wire, "replicas");
+                has_role(master.parse().unwrap(), "master")
+                    && replicas.len() == 2
+                    && replicas.iter().all(|port| has_role(*port, "slave"))
+            });
+        }
+        assert_eq!(roles(&mut cluster.nodes[at].wire())[1..], MASTER[1..]);
+    }
+    for node in &cluster.nodes {
+        assert_eq!(roles(&mut node.wire()), MASTER);
+    }
+}
+
+fn upgrade_under_load(words: &[&str]) {
+    let mut cluster = Cluster::placed(3, words, |node| node.build = Some(former()));
     for line in [
         "ACL SETUSER reader on >secret ~* +get",
         "MSET a 0 b 0 c 0 d 0 watched 0",
@@ -270,6 +305,7 @@ fn upgrade_under_load(words: &[&str]) {
         upgraded.unwrap();
         clients.into_iter().map(|it| it.join().unwrap()).collect()
     });
+    restart_in_turn(&mut cluster);
     for node in &cluster.nodes {
         assert_eq!(node.wire().say("AUTH reader secret"), "OK".into());
     }
@@ -300,4 +336,39 @@ fn a_cluster_of_0_4_0_is_upgraded_node_by_node_and_loses_nothing() {
 #[ignore = "long: needs a build of 0.4.0 in REDYNAMO_FORMER"]
 fn a_cluster_of_0_4_0_with_several_coordinators_is_upgraded_and_loses_nothing() {
     upgrade_under_load(&SPREAD);
+}
+
+#[test]
+#[ignore = "long: needs a build of 0.4.0 in REDYNAMO_FORMER"]
+fn an_index_answers_rightly_after_an_upgrade_a_return_to_0_4_0_and_another_upgrade() {
+    const DOCUMENTS: usize = 9_000;
+    let mut cluster = Cluster::placed(1, &[], |node| node.build = Some(former()));
+    let node = &mut cluster.nodes[0];
+    let create = "FT.CREATE i SCHEMA text TEXT round TAG n NUMERIC v VECTOR HNSW 6 TYPE INT8 DIM 4 DISTANCE_METRIC L2";
+    assert_eq!(node.wire().say(create), "OK".into());
+    for (round, next) in [None, Some(former()), None, None].into_iter().enumerate() {
+        // Each round rewrites fewer documents, so that some stay from each build.
+        let (mut wire, written) = (node.wire(), DOCUMENTS >> round);
+        for n in 0..written {
+            let line = format!("HSET k{n} text running round r{round} n {n} v {n:04}");
+            assert!(!wire.say(&line).is_error());
+        }
+        let check = |wire: &mut Wire| {
+            let mut found = |query: &str| {
+                let options = "NOCONTENT SORTBY n DESC LIMIT 0 1 DIALECT 2 PARAMS 2 v 0123";
+                let words = ["FT.SEARCH", "i", query].into_iter();
+                let found = wire.call(&Vec::from_iter(words.chain(options.split(' '))));
+                (found.items()[0].int() as usize, found.items()[1].text())
+            };
+            let last = |count: usize| (count, format!("k{}", count - 1));
+            assert_eq!(found("run"), last(DOCUMENTS));
+            assert_eq!(found(&format!("@round:{{r{round}}}")), last(written));
+            assert_eq!(found("@n:[0 99]"), last(100));
+            assert_eq!(found("*=>[KNN 1 @v $v]"), (1, "k123".to_owned()));
+        };
+        check(&mut wire);
+        node.terminate();
+        node.build = next;
+        check(&mut node.serve().wire());
+    }
 }

@@ -127,6 +127,7 @@ fn member(id: NodeId) -> Member {
         port: 1,
         cluster_port: 0,
         tls_port: 0,
+        sentinel: None,
         peer_port: 2,
         zone: String::new(),
         weight: 1,

@@ -9,7 +9,7 @@ use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
 use redynamo::peer::handshake::HandshakeStep;
-use redynamo::peer::{CommandRequest, Request, Response};
+use redynamo::peer::{CommandRequest, ForwardedCommand, ReplyEncoding, Request, Response};
 
 use super::engine::{Target, outcome};
 
@@ -28,7 +28,7 @@ fn target(name: &'static str) -> Target {
 fn beginnings() -> Vec<Vec<u8>> {
     // Messages of the commit protocol have a second tag byte.
     let of_steps = (1..=10).flat_map(|second| [vec![61, second], vec![36, second]]);
-    (0..64u8)
+    (0..128u8)
         .map(|number| vec![number])
         .chain(of_steps)
         .flat_map(|numbers| [0, 1].map(|byte| [numbers.clone(), vec![byte; 60]].concat()))
@@ -65,6 +65,7 @@ fn fuzzed_peer_requests_round_trip_or_are_rejected() {
     let args = vec![Bytes::from("SET"), Bytes::from("k"), Bytes::from("v")];
     Request::Command(CommandRequest::Execute {
         step: Default::default(),
+        turn: None,
         hops: 1,
         db: Db(2),
         quorum: Quorum::default(),
@@ -72,7 +73,23 @@ fn fuzzed_peer_requests_round_trip_or_are_rejected() {
         until_ms: Some(9),
     })
     .put(FEATURES, &mut execute);
-    let seeds = beginnings().into_iter().chain([execute.to_vec()]).collect();
+    let mut batch = BytesMut::new();
+    let command = ForwardedCommand {
+        db: Db(2),
+        quorum: Quorum::default(),
+        step: Default::default(),
+        encoding: ReplyEncoding::Items(Default::default()),
+        args: ["GET", "k"].into_iter().map(Bytes::from).collect(),
+    };
+    Request::Command(CommandRequest::Batch {
+        until_ms: Some(9),
+        commands: vec![command; 2],
+    })
+    .put(FEATURES, &mut batch);
+    let seeds = beginnings()
+        .into_iter()
+        .chain([execute.to_vec(), batch.to_vec()])
+        .collect();
     target("requests").fuzz(seeds, |input| {
         read(input, Request::read, |request, out| {
             request.put(FEATURES, out)

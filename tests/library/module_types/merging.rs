@@ -23,7 +23,7 @@ fn concurrent_json_writes_merge_as_documented() {
     for case in [
         r#"{"a":1,"b":1} | SET k $.a 2 | SET k $.b 3 | {"a":2,"b":3}"#,
         r#"{"a":1,"b":1} | MERGE k $ {"a":2} | MERGE k $ {"b":null} | {"a":2}"#,
-        r#"{} | SET k $.o {"y":1} | SET k $.o {"x":2} | {"o":{"x":2,"y":1}}"#,
+        r#"{} | SET k $.o {"y":1} | SET k $.o {"x":2} | {"o":{"x":2}}"#,
         r#"{"a":1} | SET k $.a 2 | SET k $.a 3 | {"a":3}"#,
         r#"{"a":1} | NUMINCRBY k $.a 2 | NUMINCRBY k $.a 5 | {"a":6}"#,
         r#"{"o":{"a":1,"b":1},"c":1} | SET k $.o.a 2 | DEL k $.o | {"o":{"a":2},"c":1}"#,
@@ -34,7 +34,7 @@ fn concurrent_json_writes_merge_as_documented() {
         "[1,2] | ARRINSERT k $ 0 0 | SET k $[1] 9 | [0,1,9]",
         "[1,2] | ARRPOP k | ARRPOP k | [1]",
         "[1,2] | ARRAPPEND k $ 3 | CLEAR k | [3]",
-        "[1] | SET k $ [1,2,3] | SET k $ [4,5] | [4,5,3]",
+        "[1] | SET k $ [1,2,3] | SET k $ [4,5] | [4,5]",
     ] {
         let parts: Vec<&str> = case.split(" | ").collect();
         let [one, other] = [1, 2].map(|at| format!("JSON.{}", parts[at]));
@@ -79,7 +79,17 @@ fn a_stand_in_that_deletes_an_embedding_does_not_undo_a_pop() {
         stand_in.send_to(&mut first);
         second.send_to(&mut first);
         let merged = run(&mut first, "JSON.GET k $.v[1,2,-1]");
-        assert_eq!(merged, "[9,3.5,766.5]", "{deletion}");
+        if deletion.starts_with("JSON.SET") {
+            // The new array replaces the whole embedding, which the stand-in had not seen and so stays as a sibling.
+            assert_eq!(merged, "[9]");
+            let all = format!("{:?}", first.run("DYNAMO.GET k"));
+            assert!(
+                all.contains("[0.5,9,3.5,") && all.contains(",766.5]"),
+                "{all}"
+            );
+        } else {
+            assert_eq!(merged, "[9,3.5,766.5]", "{deletion}");
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use simulator::net::{Cut, PendingCall};
 use tokio::time::sleep;
 
 use super::scenario::{Trial, Verdict, reads_show, stall, unfenced_without_syncs, without_syncs};
-use crate::ranked::{Cluster, SLOPPY, STRICT, bulk};
+use crate::ranked::{Cluster, PLAIN, STRICT, bulk};
 use crate::scenarios::{config, unfenced};
 use crate::simulate;
 
@@ -224,7 +224,7 @@ pub fn a_node_reaches_the_owners_only_through_another(trial: Trial) -> Verdict {
         let cluster = with_old_value(trial, config(5, 3, 1)).await;
         (FIRST..=THIRD).for_each(|owner| cluster.part(owner, REMOTE, Some(Cut::Refuse)));
         sleep(Duration::from_secs(10)).await;
-        let read = cluster.ask(REMOTE, SLOPPY, "GET k").await;
+        let read = cluster.ask(REMOTE, PLAIN, "GET k").await;
         if read != bulk("old") {
             return Err(format!(
                 "a node whose peer reaches all owners reads {read:?}"

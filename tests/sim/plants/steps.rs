@@ -90,6 +90,10 @@ impl Bug {
             (Bug::AttemptUnderAnyTerm, Request::Command(CommandRequest::Execute { step, .. })) => {
                 step.attempt = None
             }
+            (
+                Bug::AttemptUnderAnyTerm,
+                Request::Command(CommandRequest::Batch { commands, .. }),
+            ) => commands.iter_mut().for_each(|it| it.step.attempt = None),
             (_, Request::Step(step)) => match (self, &mut **step) {
                 (
                     Bug::IntentNotStored,

@@ -117,8 +117,7 @@ impl Vault {
             } else {
                 Return::AsItWas
             },
-            partial: false,
-            pattern: None,
+            ..Restore::default()
         };
         let begun = node.backups.begin_restore(restore, self.0.clone());
         begun.map_err(|error| error.to_string())?;

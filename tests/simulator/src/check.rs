@@ -125,6 +125,28 @@ pub fn given_back(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that a term has changed hands for each change of coordinator that a node has reported. Call it when the node ends.
+pub(crate) fn reported_moves_happened(world: &World, node: &Node) {
+    // The oracle learns of terms when they are written.
+    let committer = node.replica().committer();
+    if committer.has_failed() || committer.committed() < committer.last_submitted() {
+        return;
+    }
+    let (changes, mut oracle) = (node.members.roles.changes(), world.oracle.lock());
+    for change in &changes {
+        let reports = changes
+            .iter()
+            .filter(|it| (it.from, it.to) == (change.from, change.to));
+        let (reports, terms) = (reports.count(), oracle.successions(change.from, change.to));
+        if reports > terms {
+            let (me, text) = (node.me, &change.text);
+            return oracle.violate(format!(
+                "{me} has {reports} moves {text}, for {terms} terms"
+            ));
+        }
+    }
+}
+
 /// Checks that all nodes agree on each partition's coordinator, and that the coordinator has been granted a term for the
 /// partition.
 pub(crate) fn agree(world: &World) -> Result<(), String> {

@@ -25,6 +25,7 @@ use redynamo_commands::{self as commands, Call};
 use redynamo_executor::Executor;
 use redynamo_executor::blocking::waiting;
 use redynamo_peer::env::Env;
+use redynamo_peer::{CommandRequest, Request};
 use redynamo_replication::routing::pipeline::Pipeline;
 use redynamo_replication::{CommandResult, Task};
 use redynamo_resp::{Arguments, Reply};
@@ -299,6 +300,14 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
     ClientResult::of(timeout(TIMEOUT, received).await.ok().and_then(Result::ok))
 }
 
+/// Returns whether a request forwards clients' commands.
+pub fn is_forwarding(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Command(CommandRequest::Execute { .. } | CommandRequest::Batch { .. })
+    )
+}
+
 /// Pipelines two writes to one key, as a client connection does.
 async fn pipeline(executor: &Arc<Executor>, first: Task, second: Task) -> Vec<CommandResult> {
     let mut pipeline = Pipeline::default();
@@ -308,7 +317,8 @@ async fn pipeline(executor: &Arc<Executor>, first: Task, second: Task) -> Vec<Co
             "a write is queued"
         );
     }
-    pipeline.run(executor, ClientMode::Standalone, None).await
+    pipeline.run(executor, ClientMode::Standalone, None).await;
+    std::iter::from_fn(|| pipeline.next_result()).collect()
 }
 
 /// Dispatches a command as the server does.
@@ -356,8 +366,10 @@ async fn execute(executor: &Arc<Executor>, asking: Asking, args: Vec<Bytes>) -> 
             match timeout {
                 Some(BlockTimeout::For(time)) if waiting::found_no_data(&finished.reply) => {
                     let task = waiting::task_for_retry(task, finished.reply);
+                    let executor = executor.clone();
                     let waited =
-                        waiting::run_blocking_command(|| executor.clone(), task, sleep(time)).await;
+                        waiting::run_blocking_command(move || executor.clone(), task, sleep(time))
+                            .await;
                     waited.unwrap_or_else(|()| Reply::NilArray.into())
                 }
                 _ => finished,

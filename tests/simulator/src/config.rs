@@ -349,6 +349,12 @@ impl SimConfig {
         }
     }
 
+    /// Lets stand-ins serve every command.
+    pub fn sloppy(mut self) -> SimConfig {
+        self.options.sloppy = StrictDatabases::All;
+        self
+    }
+
     /// Selects strict majority quorums, and restricts faults to the network, clocks, pauses and slow disks.
     pub(crate) fn only_links(mut self) -> SimConfig {
         let majority = (self.owners() / 2 + 1) as u8;
@@ -600,6 +606,12 @@ fn options(rng: &mut Rng, read_quorum: u8, write_quorum: u8, strict: bool) -> No
         write_quorum,
         database_quorums: Vec::new(),
         strict: StrictDatabases::These(if strict { vec![1] } else { Vec::new() }),
+        // Most runs let every command use stand-ins, which gives the most to merge.
+        sloppy: if Rng::new(rng.clone().next_u64() ^ 0x5109).chance(0.7) {
+            StrictDatabases::All
+        } else {
+            NodeOptions::default().sloppy
+        },
         peer_timeout: Duration::from_millis(150 + rng.below(500)),
         failure_timeout: Duration::from_millis(
             200 + [800, 800, 2_000].map(|most| rng.below(most))[rng.below(3) as usize],

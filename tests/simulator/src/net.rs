@@ -16,6 +16,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::addresses::Addresses;
+use super::clients::is_forwarding;
 use super::config::Weather;
 use super::env::SimEnv;
 use super::loans::show_delta;
@@ -28,7 +29,7 @@ use redynamo_cluster::FEATURES;
 use redynamo_node::Node;
 use redynamo_peer::env::{CallError, Env};
 use redynamo_peer::frame::{put_frame, take_frame};
-use redynamo_peer::{CommandRequest, FetchRequest, LargeRequest, Request, Response};
+use redynamo_peer::{CommandRequest, FetchRequest, LargeRequest, NextResponse, Request, Response};
 
 /// The initial buffer capacity for a frame. Growing each buffer from zero noticeably slows a run.
 const USUAL_FRAME_BYTES: usize = 512;
@@ -117,6 +118,8 @@ struct Call {
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
     loses_first_response: bool,
+    /// Where the response after this one arrives, which is a call of its own.
+    next: Option<oneshot::Receiver<Answered>>,
 }
 
 enum Event {
@@ -356,13 +359,14 @@ impl Net {
             asked,
             answer,
             loses_first_response: false,
+            next: None,
         });
         let mut wire = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut wire, call, |out| request.put(FEATURES, out));
         if self.repeats(&mut state, request) {
             // A repeated `HSET` changes nothing, so only the reply of the second run can show it.
             if self.plant == Some(Plant::ForwardedTwice)
-                && matches!(request, Request::Command(CommandRequest::Execute { .. }))
+                && is_forwarding(request)
                 && let Some(open) = state.calls.get_mut(&call)
             {
                 open.loses_first_response = call.is_multiple_of(2);
@@ -461,9 +465,35 @@ impl Net {
         );
         let net = self.clone();
         env.spawn(Box::pin(async move {
-            let response = answer.await;
-            net.respond(call, to, from, response);
+            let (mut call, mut answer) = (call, Ok(answer.await));
+            while let Ok(response) = answer {
+                let next = response.next_response().and_then(NextResponse::take);
+                let next = next.map(|it| (net.continue_call(call), it));
+                net.respond(call, to, from, response);
+                let Some((continued, next)) = next else {
+                    return;
+                };
+                (call, answer) = (continued, next.await);
+            }
         }));
+    }
+
+    /// Opens the call that receives the response after that of `call`. Returns 0, which no call has, if `call` has ended.
+    fn continue_call(&self, call: u64) -> u64 {
+        let (mut state, (answer, answered)) = (self.state.lock(), oneshot::channel());
+        let Some(first) = state.calls.get_mut(&call).filter(|it| it.next.is_none()) else {
+            return 0;
+        };
+        first.next = Some(answered);
+        let continued = Call {
+            from: first.from,
+            to: first.to,
+            asked: first.asked.clone(),
+            answer,
+            loses_first_response: false,
+            next: None,
+        };
+        state.open(continued)
     }
 
     /// Simulates the handshake before a link's first message, in which the sender learns the receiver's layouts. Returns false if
@@ -575,9 +605,26 @@ impl Net {
     }
 
     fn finish(&self, call: u64, answered: Answered) {
-        let Some(Call { asked, answer, .. }) = self.state.lock().calls.remove(&call) else {
+        let Some(Call {
+            asked,
+            answer,
+            next,
+            ..
+        }) = self.state.lock().calls.remove(&call)
+        else {
             return;
         };
+        if let Some((later, next)) = answered
+            .as_ref()
+            .ok()
+            .and_then(Response::next_response)
+            .zip(next)
+        {
+            later.set(
+                next.map(|it| it.unwrap_or(Err(CallError::NoAnswer)))
+                    .boxed(),
+            );
+        }
         let answered = match (self.plant, answered, asked) {
             (Some(plant), Err(CallError::NoAnswer), Some(asked)) => plant.silence(&asked),
             (_, answered, _) => answered,
@@ -589,12 +636,12 @@ impl Net {
     /// Whether a request is delivered twice.
     fn repeats(&self, state: &mut State, request: &Request) -> bool {
         let chance = match request {
-            Request::Command(CommandRequest::Execute { .. } | CommandRequest::Clear { .. })
-                if self.plant == Some(Plant::ForwardedTwice) =>
-            {
-                0.05
-            }
-            Request::Command(CommandRequest::Execute { .. })
+            Request::Command(
+                CommandRequest::Execute { .. }
+                | CommandRequest::Batch { .. }
+                | CommandRequest::Clear { .. },
+            ) if self.plant == Some(Plant::ForwardedTwice) => 0.05,
+            Request::Command(CommandRequest::Execute { .. } | CommandRequest::Batch { .. })
             | Request::Large(LargeRequest::Lent { keys: None, .. })
             | Request::Fetch(FetchRequest::Feed { .. } | FetchRequest::Part(_))
             | Request::Command(

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use redynamo_base::codec::Reader;
-use redynamo_base::id::{ActorId, Db, Region};
+use redynamo_base::id::{ActorId, Db, NodeId, Region, Term};
 use redynamo_base::kind::RowRole;
 use redynamo_causality::cell::put_versions;
 use redynamo_causality::{Cell, Dot, Payload, StringData, Version};
 use redynamo_model::{Delta, RowKey};
-use redynamo_replica::load_paged_values;
+use redynamo_replica::{TERM_KEYS, load_paged_values};
 use redynamo_ring::Partitions;
 use redynamo_storage::{Change, Space, Store};
 
@@ -33,6 +33,8 @@ pub struct Oracle {
     given_up: Vec<(Bytes, u64)>,
     /// Values that were first seen in a hint or repair, which does not show when they were written.
     undated: BTreeSet<(Region, Dot)>,
+    /// Every term that any node has stored, by the key of its partition.
+    terms: BTreeMap<Vec<u8>, BTreeSet<Term>>,
     violations: Vec<String>,
     trace: u64,
     events: u64,
@@ -58,6 +60,7 @@ impl Oracle {
             texts: BTreeMap::new(),
             given_up: Vec::new(),
             undated: BTreeSet::new(),
+            terms: BTreeMap::new(),
             violations: Vec::new(),
             trace: 0,
             events: 0,
@@ -77,6 +80,28 @@ impl Oracle {
 
     pub fn violate(&mut self, what: String) {
         self.violations.push(what);
+    }
+
+    /// Counts the terms of `to` that have followed one of `from`, at once or later.
+    pub fn successions(&self, from: NodeId, to: NodeId) -> usize {
+        let terms = self.terms.values();
+        let later = terms.flat_map(|terms| terms.iter().skip_while(|it| it.node != from));
+        later.filter(|it| it.node == to).count()
+    }
+
+    /// Returns each pair of nodes whose terms have followed each other at once, with the most times in any partition.
+    pub fn handovers(&self) -> BTreeMap<(NodeId, NodeId), usize> {
+        let mut most = BTreeMap::new();
+        for terms in self.terms.values() {
+            let nodes = terms.iter().map(|it| it.node);
+            let pairs = Vec::from_iter(nodes.clone().zip(nodes.skip(1)));
+            for pair in pairs.iter().filter(|(from, to)| from != to) {
+                let count = pairs.iter().filter(|it| *it == pair).count();
+                let known = most.entry(*pair).or_default();
+                *known = count.max(*known);
+            }
+        }
+        most
     }
 
     pub fn violations(&self) -> &[String] {
@@ -182,6 +207,14 @@ impl Oracle {
     /// Records the versions in a batch written to a disk. Large values stored in pages are read from `store`, or skipped without
     /// it.
     pub(crate) fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
+        let is_term = |it: &&Change| it.space == Space::Node && TERM_KEYS.contains(&&it.key[..]);
+        for change in batch.iter().filter(is_term) {
+            let mut value = Reader::new(change.value.clone().unwrap_or_default());
+            if let (Ok(number), Ok(node)) = (value.u64(), value.u64().map(NodeId)) {
+                let terms = self.terms.entry(change.key.to_vec()).or_default();
+                terms.insert(Term { number, node });
+            }
+        }
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };
             if RowKey::tag_and_element(&change.key)

@@ -14,7 +14,7 @@ use super::planted_writes::{acknowledgement, change_deltas, deltas_of, is_same_w
 use redynamo_base::id::{ActorId, NodeId, Partition};
 use redynamo_base::kind::{Kind, RowTag};
 use redynamo_causality::cell::{DotComparison, RowChange};
-use redynamo_causality::{Cell, Clock, CounterShare, Payload, Value, Version};
+use redynamo_causality::{Cell, Clock, Payload, Value, Version};
 use redynamo_cluster::{Membership, PingReport};
 use redynamo_model::score::to_stored_bytes;
 use redynamo_model::{Delta, RowKey};
@@ -226,6 +226,7 @@ impl Plant {
                 Plant::CommandsWithoutEnd,
                 Request::Command(
                     CommandRequest::Execute { until_ms, .. }
+                    | CommandRequest::Batch { until_ms, .. }
                     | CommandRequest::Clear { until_ms, .. },
                 ),
             ) => {
@@ -450,7 +451,11 @@ impl Plant {
             (Plant::SilenceIsConsent, _) => acknowledgement(asked).ok_or(CallError::NoAnswer),
             (
                 Plant::RetriedBlindly,
-                Request::Command(CommandRequest::Execute { .. } | CommandRequest::Clear { .. }),
+                Request::Command(
+                    CommandRequest::Execute { .. }
+                    | CommandRequest::Batch { .. }
+                    | CommandRequest::Clear { .. },
+                ),
             ) => Err(CallError::NotSent),
             _ => Err(CallError::NoAnswer),
         }
@@ -708,10 +713,8 @@ fn forget_end(version: &mut Version) {
 }
 
 fn send_as_value(version: &mut Version) {
-    if let Payload::Share(CounterShare {
-        reached: Some(reached),
-        ..
-    }) = version.payload
+    if let Payload::Share(share) = version.payload
+        && let Some(reached) = share.score()
     {
         version.payload = Payload::Value(Value::without_expiry(to_stored_bytes(f64::from_bits(
             reached.score,

@@ -339,6 +339,7 @@ impl World {
         if crash == Crash::Stop {
             stop_in_order(node.replica());
         }
+        super::check::reported_moves_happened(self, &node);
         machine.disk.set_broken(false);
         let kind = match crash {
             Crash::Stop => "stop",
@@ -659,6 +660,7 @@ impl World {
             port: 1,
             cluster_port: 0,
             tls_port: 0,
+            sentinel: None,
             peer_port: self.net.addresses.lock().port(at, incarnation),
             zone: if self.config.zones == 0 {
                 String::new()

@@ -12,6 +12,7 @@ port: {{ eq $mode "required" | ternary 0 6379 }}
 tls-port: {{ eq $mode "none" | ternary 0 6380 }}
 peer-port: 16379
 sentinel-port: 26379
+sentinel-data-port: 26879
 admin-port: 9121
 sentinel-master-name: {{ .Values.sentinelMasterName | quote }}
 node-name: $(POD_NAME)

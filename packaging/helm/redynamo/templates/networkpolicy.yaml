@@ -15,9 +15,16 @@ spec:
     - from:
         - podSelector:
             matchLabels: {{- include "redynamo.release" . | nindent 14 }}
-    # All three, since old and new pods have different ports while tls.mode changes.
+    # All of them, since old and new pods have different ports while tls.mode changes.
     - from: {{ toJson .Values.networkPolicy.clientsFrom }}
-      ports: [{port: 6379}, {port: 6380}, {port: 26379}]
-    - from: {{ toJson .Values.networkPolicy.metricsFrom }}
+      ports: [{port: 6379}, {port: 6380}, {port: 26379}, {port: 26879}]
+    # The port also serves the console. A kubelet's probes need no rule.
+    {{- with .Values.networkPolicy.metricsFrom }}
+    - from: {{ toJson . }}
+    {{- else }}
+    - from:
+        - {namespaceSelector: {}, podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}}
+        - {namespaceSelector: {}, podSelector: {matchLabels: {app.kubernetes.io/name: prometheus-agent}}}
+    {{- end }}
       ports: [{port: 9121}]
 {{- end }}

@@ -55,6 +55,8 @@ spec:
             {{- range $name, $port := include "redynamo.clientPorts" . | fromYaml }}
             - {name: {{ $name }}, containerPort: {{ $port }}}
             {{- end }}
+            # Sentinel names this port of a pod, so the Service has no use for it.
+            - {name: sentinel-data, containerPort: 26879}
             - {name: peer, containerPort: 16379}
             - {name: admin, containerPort: 9121}
           # A start is quick, but has an hour in case it must upgrade the data format.

@@ -3,46 +3,22 @@
 //! The page posts commands in RESP, and each post runs as a client connection of the user who has [logged in](sign_in). So ACLs,
 //! renamed commands, pauses and limits apply as on the client port, and the console has no way to data of its own.
 
+mod calls;
 mod sign_in;
 
-use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
-use tokio::time::timeout;
+use bytes::Bytes;
+use tokio::io::AsyncRead;
 
+pub(super) use self::calls::ConsoleCalls;
+use self::calls::{MAX_POST_BYTES, read_login};
 pub(super) use self::sign_in::ConsoleLogins;
+use self::sign_in::{TOKEN_HEADER, Visit};
 use super::AdminPort;
 use super::http::{HttpRequest, Status, response_with_headers};
+use super::lobby::Guest;
 use redynamo_base::program::BuildInfo;
-use redynamo_base::timeouts::server::{ADMIN_REQUEST_TIMEOUT, CONSOLE_CALL_TIMEOUT};
-use redynamo_commands::Session;
-use redynamo_config::Requirement;
-use redynamo_resp::client_side::encode_command;
-use redynamo_resp::{Arguments, Decoder, Limits};
-use redynamo_server::Server;
-use redynamo_tls::Stream;
-
-/// All that the page sends. The admin port is often open to more machines than the client port is.
-const COMMANDS: [&str; 10] = [
-    "SELECT",
-    "DYNAMO.OVERVIEW",
-    "DYNAMO.TRANSFERS",
-    "DYNAMO.EVENTS",
-    "DYNAMO.ACTIVITY",
-    "DYNAMO.SIBLINGS",
-    "DYNAMO.WHERE",
-    "DYNAMO.GET",
-    "DYNAMO.PUT",
-    "DYNAMO.DEL",
-];
-const MAX_COMMANDS_PER_POST: usize = 8;
-const MAX_LOGIN_BYTES: usize = 16 << 10;
-/// The limit of a post, and of its replies.
-const MAX_BYTES: usize = 8 << 20;
 
 /// Browsers send this type to another site only after asking it, and this port never agrees.
 const RESP: &str = "application/x-resp";
@@ -70,7 +46,12 @@ assets!(
     "overview.js": SCRIPT,
     "ring.js": SCRIPT,
     "traffic.js": SCRIPT,
+    "chart.js": SCRIPT,
+    "change.js": SCRIPT,
+    "consoles.js": SCRIPT,
+    "backups.js": SCRIPT,
     "history.js": SCRIPT,
+    "usage.js": SCRIPT,
     "siblings.js": SCRIPT,
     "runbook.js": SCRIPT,
 );
@@ -93,7 +74,7 @@ enum ConsoleError {
     #[error("The user name or password is wrong, or the user is disabled.")]
     WrongPassword,
     #[error(
-        "Without a password, the console serves only this node's own machine, at localhost. Set requirepass, or use an SSH tunnel."
+        "Without a password, the console serves only this node's own machine, at localhost and without a proxy. Log in as a user that has a password, set requirepass, or use an SSH tunnel."
     )]
     NotLocal,
     #[error("The console takes no requests from other sites.")]
@@ -102,8 +83,12 @@ enum ConsoleError {
     WeakerThanClientPort(&'static str),
     #[error("The console does not send this request.")]
     Malformed,
-    #[error("This is more than the console can handle at once ({} MB). Use redis-cli.", MAX_BYTES >> 20)]
+    #[error("This is more than the console can handle at once ({} MB). Use redis-cli.", MAX_POST_BYTES >> 20)]
     TooLarge,
+    #[error("This user may not read or write keys.")]
+    NoRightToKeys,
+    #[error("The console has no memory for this now. Try again, or use redis-cli.")]
+    NoMemory,
     #[error("This node is starting.")]
     Starting,
     #[error("This node has reached maxclients.")]
@@ -113,13 +98,31 @@ enum ConsoleError {
 }
 
 impl ConsoleError {
-    fn status(&self) -> Status {
+    fn status(&self, request: &HttpRequest) -> Status {
         match self {
-            Self::NoLogin | Self::Expired | Self::WrongPassword => Status::Unauthorized,
-            Self::NotLocal | Self::OtherSite | Self::WeakerThanClientPort(_) => Status::Forbidden,
+            // The page gets no 401, which would make the browser forget its Basic login at a proxy.
+            Self::NoLogin | Self::Expired | Self::WrongPassword => {
+                match request.header(TOKEN_HEADER) {
+                    Some(_) => Status::Forbidden,
+                    None => Status::Unauthorized,
+                }
+            }
+            Self::NotLocal
+            | Self::OtherSite
+            | Self::WeakerThanClientPort(_)
+            | Self::NoRightToKeys => Status::Forbidden,
             Self::Malformed => Status::BadRequest,
             Self::TooLarge => Status::BodyTooLarge,
-            Self::Starting | Self::Full | Self::NoReply => Status::Unavailable,
+            Self::Starting | Self::Full | Self::NoMemory | Self::NoReply => Status::Unavailable,
+        }
+    }
+
+    /// Returns the header that tells the page that the refusal is not a proxy's, and whether a login would help.
+    fn header(&self) -> &'static str {
+        match self {
+            Self::NoLogin => "X-Redynamo-Refusal: first-login\r\n",
+            Self::Expired | Self::WrongPassword | Self::NotLocal => "X-Redynamo-Refusal: login\r\n",
+            _ => "X-Redynamo-Refusal: other\r\n",
         }
     }
 }
@@ -128,31 +131,38 @@ impl ConsoleError {
 pub(super) async fn answer(
     port: &AdminPort,
     client: HttpClient,
+    guest: &Guest,
     request: &HttpRequest<'_>,
     body: impl AsyncRead + Unpin,
-) -> Option<Vec<u8>> {
+) -> Option<Bytes> {
     let name = match request.path {
         _ if !port.server.settings().config().console => return None,
         "/" => "index.html",
         path => path.strip_prefix("/console/")?,
     };
-    let (status, kind, body) = match (request.method, name) {
-        ("GET" | "HEAD", _) => file(name).map(|(kind, text)| (Status::Ok, kind, text.into()))?,
+    match (request.method, name) {
+        ("GET" | "HEAD", _) => file(name)
+            .map(|(kind, text)| respond(request, Status::Ok, kind, "", text.as_bytes()).into()),
         ("POST", "login" | "logout" | "call") => {
-            match post(port, client, name, request, body).await {
-                Ok(body) => (Status::Ok, RESP, body),
-                Err(error) => (error.status(), TEXT, error.to_string().into_bytes()),
-            }
+            let response = post(port, client, guest, name, request, body).await;
+            Some(response.unwrap_or_else(|error| {
+                let (status, text) = (error.status(request), error.to_string());
+                respond(request, status, TEXT, error.header(), text.as_bytes()).into()
+            }))
         }
-        _ => return None,
-    };
-    let headers = format!("Content-Type: {kind}\r\n{POLICY}");
-    Some(response_with_headers(
-        status,
-        &headers,
-        &body,
-        request.method == "HEAD",
-    ))
+        _ => None,
+    }
+}
+
+fn respond(
+    request: &HttpRequest,
+    status: Status,
+    kind: &str,
+    header: &str,
+    body: &[u8],
+) -> Vec<u8> {
+    let headers = format!("Content-Type: {kind}\r\n{header}{POLICY}");
+    response_with_headers(status, &headers, body, request.method == "HEAD")
 }
 
 fn file(name: &str) -> Option<(&'static str, &'static str)> {
@@ -169,111 +179,28 @@ fn file(name: &str) -> Option<(&'static str, &'static str)> {
 async fn post(
     port: &AdminPort,
     client: HttpClient,
+    guest: &Guest,
     action: &str,
     request: &HttpRequest<'_>,
     body: impl AsyncRead + Unpin,
-) -> Result<Vec<u8>, ConsoleError> {
-    let visit = sign_in::Visit::admit(port, client, request)?;
+) -> Result<Bytes, ConsoleError> {
+    let visit = Visit::admit(port, client, request)?;
+    let ok = |body: &[u8]| respond(request, Status::Ok, RESP, "", body);
     match action {
         "login" => {
-            let commands = read_commands(request, body, MAX_LOGIN_BYTES).await?;
-            let token = visit
-                .log_in(commands.first().ok_or(ConsoleError::Malformed)?)
-                .await?;
-            Ok(format!("+{token}\r\n").into_bytes())
+            let token = visit.log_in(&read_login(request, body).await?).await?;
+            Ok(ok(format!("+{token}\r\n").as_bytes()).into())
         }
         "logout" => {
             visit.log_out();
-            Ok(Vec::new())
+            Ok(ok(b"").into())
         }
         _ => {
-            let session = visit.resume()?;
-            run(
-                &port.server,
-                session,
-                &read_commands(request, body, MAX_BYTES).await?,
-            )
-            .await
+            let (calls, session) = (&port.console_calls, visit.resume()?);
+            let (replies, share) = calls
+                .run(&port.server, session, guest, request, body)
+                .await?;
+            Ok(share.attach(ok(&replies)))
         }
-    }
-}
-
-async fn read_commands(
-    request: &HttpRequest<'_>,
-    body: impl AsyncRead + Unpin,
-    limit: usize,
-) -> Result<Vec<Arguments>, ConsoleError> {
-    let length = request
-        .header("content-length")
-        .and_then(|it| it.parse::<u64>().ok());
-    let length = length.ok_or(ConsoleError::Malformed)?;
-    if length > limit as u64 {
-        return Err(ConsoleError::TooLarge);
-    }
-    let mut input = Vec::new();
-    let _ = timeout(
-        ADMIN_REQUEST_TIMEOUT,
-        body.take(length).read_to_end(&mut input),
-    )
-    .await;
-    if input.len() as u64 != length {
-        return Err(ConsoleError::Malformed);
-    }
-    let (mut input, mut commands) = (BytesMut::from(Bytes::from(input)), Vec::new());
-    let mut decoder = Decoder::new(Limits {
-        max_bulk: limit,
-        authenticated: limit > MAX_LOGIN_BYTES,
-        ..Limits::default()
-    });
-    while !input.is_empty() {
-        let command = decoder
-            .decode(&mut input)
-            .ok()
-            .flatten()
-            .filter(|_| commands.len() < MAX_COMMANDS_PER_POST);
-        commands.push(command.ok_or(ConsoleError::Malformed)?);
-    }
-    Ok(commands)
-}
-
-/// Sends commands through a client connection within this process, and returns their replies, followed by that of `QUIT`.
-async fn run(
-    server: &Arc<Server>,
-    session: Session,
-    commands: &[Arguments],
-) -> Result<Vec<u8>, ConsoleError> {
-    let mut requests = BytesMut::new();
-    for command in commands {
-        if !command
-            .first()
-            .is_some_and(|name| COMMANDS.iter().any(|it| name == it))
-        {
-            return Err(ConsoleError::Malformed);
-        }
-        encode_command(
-            &Vec::from_iter(command.iter().map(|it| &it[..])),
-            &mut requests,
-        );
-    }
-    encode_command(&[b"QUIT"], &mut requests);
-    if server.is_full() {
-        return Err(ConsoleError::Full);
-    }
-    let exchange = async {
-        let (mut ours, theirs) = UnixStream::pair()?;
-        server
-            .clone()
-            .serve(Stream::Unix(theirs), Requirement::No, session);
-        ours.write_all(&requests).await?;
-        let mut replies = Vec::new();
-        ours.take(MAX_BYTES as u64 + 1)
-            .read_to_end(&mut replies)
-            .await?;
-        io::Result::Ok(replies)
-    };
-    match timeout(CONSOLE_CALL_TIMEOUT, exchange).await {
-        Ok(Ok(replies)) if replies.len() > MAX_BYTES => Err(ConsoleError::TooLarge),
-        Ok(Ok(replies)) => Ok(replies),
-        _ => Err(ConsoleError::NoReply),
     }
 }

@@ -1,9 +1,10 @@
 //! Decides who may use the console, and as which user.
 //!
-//! A login yields a token, which the page sends in a header. A cookie would also go to every other port of the machine. Each
-//! request checks the password's hash anew, so changing the password or disabling the user ends a login at once.
+//! A login yields a token, which the page sends in a header of its own. A cookie would also go to every other port of the
+//! machine, and a proxy may need `Authorization`. Any change of the user ends its logins, also one that is undone later.
 
 use std::net::IpAddr;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,13 +14,15 @@ use super::{ConsoleError, HttpClient, RESP};
 use crate::port::AdminPort;
 use crate::port::http::HttpRequest;
 use redynamo_base::timeouts::server::CONSOLE_LOGIN;
-use redynamo_commands::acl::{Credential, PasswordHash};
+use redynamo_commands::acl::{Credential, PasswordHash, User};
 use redynamo_commands::core::session::DEFAULT_USER;
 use redynamo_commands::{Call, Session, find};
 use redynamo_config::{Config, Requirement};
 use redynamo_resp::Protocol;
 use redynamo_server::Server;
 
+/// The page sends it with every post, with `-` before a login.
+pub(super) const TOKEN_HEADER: &str = "x-redynamo-token";
 /// A further login ends the user's oldest.
 const MAX_LOGINS_PER_USER: usize = 64;
 
@@ -32,13 +35,15 @@ struct ConsoleLogin {
     /// Such hashes compare in constant time.
     token_hash: blake3::Hash,
     user: Bytes,
+    /// The user as it was at the login. A change replaces it.
+    account: Weak<User>,
     credential: Credential,
     began: Instant,
 }
 
 impl ConsoleLogins {
     /// Returns the new login's token, unless the system has no random numbers.
-    fn add(&self, user: &[u8], credential: Credential) -> Option<String> {
+    fn add(&self, user: &[u8], account: Weak<User>, credential: Credential) -> Option<String> {
         let mut random = [0; 32];
         getrandom::fill(&mut random).ok()?;
         let token = blake3::Hash::from(random).to_string();
@@ -50,6 +55,7 @@ impl ConsoleLogins {
         logins.push(ConsoleLogin {
             token_hash: blake3::hash(token.as_bytes()),
             user: Bytes::copy_from_slice(user),
+            account,
             credential,
             began: Instant::now(),
         });
@@ -86,7 +92,7 @@ impl<'a> Visit<'a> {
         request: &HttpRequest<'a>,
     ) -> Result<Self, ConsoleError> {
         let server = &*port.server;
-        if !is_same_origin(request) {
+        if is_from_other_site(request) {
             return Err(ConsoleError::OtherSite);
         }
         // It may not have received the cluster's users yet.
@@ -104,9 +110,7 @@ impl<'a> Visit<'a> {
             server,
             logins: &port.console_logins,
             session,
-            token: request
-                .header("authorization")
-                .and_then(|it| it.strip_prefix("Bearer ")),
+            token: token_of(request),
             is_local: is_local(client, request),
         })
     }
@@ -120,6 +124,7 @@ impl<'a> Visit<'a> {
             spec,
             args: &["AUTH".into()],
         };
+        let account = self.account(user);
         let accepted = self
             .server
             .logins()
@@ -129,7 +134,7 @@ impl<'a> Visit<'a> {
         self.check_local_or_has_password()?;
         let credential = Credential::Password(PasswordHash::of(password));
         self.logins
-            .add(user, credential)
+            .add(user, account, credential)
             .ok_or(ConsoleError::NoReply)
     }
 
@@ -141,10 +146,10 @@ impl<'a> Visit<'a> {
     pub(super) fn resume(mut self) -> Result<Session, ConsoleError> {
         let (users, logins) = (self.server.users(), self.logins);
         if let Some(token) = self.token {
-            if !logins
+            let login = logins
                 .get(token)
-                .is_some_and(|it| self.session.log_in(users, &it.user, it.credential))
-            {
+                .filter(|it| it.account.ptr_eq(&self.account(&it.user)));
+            if !login.is_some_and(|it| self.session.log_in(users, &it.user, it.credential)) {
                 logins.remove(token);
                 return Err(ConsoleError::Expired);
             }
@@ -156,6 +161,11 @@ impl<'a> Visit<'a> {
         }
         self.check_local_or_has_password()?;
         Ok(self.session)
+    }
+
+    fn account(&self, name: &[u8]) -> Weak<User> {
+        let account = self.server.users().get(name);
+        account.map_or_else(Weak::new, |(user, _)| Arc::downgrade(&user))
     }
 
     fn check_local_or_has_password(&self) -> Result<(), ConsoleError> {
@@ -185,16 +195,18 @@ fn check_transport(config: &Config, client: HttpClient) -> Result<(), ConsoleErr
     Err(ConsoleError::WeakerThanClientPort(lacking))
 }
 
-fn is_same_origin(request: &HttpRequest) -> bool {
-    let is_own = match (request.header("sec-fetch-site"), request.header("origin")) {
-        // The browser knows this also behind a proxy that changes `Host`, but says it only over HTTPS and to localhost.
-        (Some(site), _) => site == "same-origin",
-        (None, Some(origin)) => origin
-            .split_once("://")
-            .is_some_and(|(_, host)| request.header("host") == Some(host)),
-        (None, None) => true,
-    };
-    is_own && request.header("content-type") == Some(RESP)
+fn token_of<'a>(request: &HttpRequest<'a>) -> Option<&'a str> {
+    match request.header(TOKEN_HEADER) {
+        Some(token) => Some(token).filter(|it| *it != "-"),
+        // A page of 0.4.0 may still be open.
+        None => request.header("authorization")?.strip_prefix("Bearer "),
+    }
+}
+
+/// `Origin` cannot tell, since a proxy may have changed `Host`. But no other site can send the type, or knows a token.
+fn is_from_other_site(request: &HttpRequest) -> bool {
+    let site = request.header("sec-fetch-site");
+    site.is_some_and(|it| it != "same-origin") || request.header("content-type") != Some(RESP)
 }
 
 /// Another site can point its own name at 127.0.0.1, and a proxy on this machine speaks for others. So the address is not enough.
@@ -208,8 +220,18 @@ fn is_local(client: HttpClient, request: &HttpRequest) -> bool {
     let is_proxied = ["forwarded", "x-forwarded-for", "x-real-ip"]
         .iter()
         .any(|it| request.header(it).is_some());
+    // A bare `proxy_pass` adds none of those, and its client can leave out `Origin`. But it replaces the `Connection` that
+    // every browser sends.
+    let is_direct = request
+        .header("connection")
+        .is_some_and(|it| it.eq_ignore_ascii_case("keep-alive"));
+    let is_own_origin = request
+        .header("origin")
+        .is_none_or(|origin| origin.split_once("://").is_some_and(|(_, it)| it == host));
     is_loopback(client.address.ip())
         && !is_proxied
+        && is_direct
+        && is_own_origin
         && (name.eq_ignore_ascii_case("localhost")
             || name.trim_matches(['[', ']']).parse().is_ok_and(is_loopback))
 }
@@ -223,7 +245,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_login_expires_and_many_logins_displace_only_those_of_the_same_user() {
         let logins = ConsoleLogins::default();
-        let add = |user: &[u8]| logins.add(user, Credential::Nothing).unwrap();
+        let add = |user: &[u8]| logins.add(user, Weak::new(), Credential::Nothing).unwrap();
         let (anna, first) = (add(b"anna"), add(b"bert"));
         let later = Vec::from_iter((0..MAX_LOGINS_PER_USER).map(|_| add(b"bert")));
         assert!(logins.get(&first).is_none() && later.iter().all(|it| logins.get(it).is_some()));
@@ -235,7 +257,9 @@ mod tests {
     #[test]
     fn without_a_password_another_machine_is_refused_also_outside_protected_mode() {
         let port = AdminPort::new(&server_and_store("protected-mode no").0);
-        let head = format!("POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: {RESP}\r\n\r\n");
+        let head = format!(
+            "POST / HTTP/1.1\r\nHost: localhost\r\nConnection: keep-alive\r\nContent-Type: {RESP}\r\n\r\n"
+        );
         let Parsed::Whole(request) = parse(head.as_bytes()) else {
             panic!()
         };

@@ -6,6 +6,7 @@ use crate::stream::group::PLACE_ROW;
 use crate::stream::id::Id;
 use redynamo_base::id::ActorId;
 use redynamo_base::kind::RowTag;
+use redynamo_base::rng::Rng;
 use redynamo_model::{Draft, DraftContext, Fault, ReplicaBacking};
 
 /// The prefix of the rows that mark entries which may arrive late. It is that of a producer with the empty name, which no client
@@ -29,7 +30,11 @@ impl Opened<'_> {
     /// after which consumer groups must look for them.
     pub(super) fn prepare_to_write(&mut self, draft: &mut Draft) -> Result<Option<Id>, Fault> {
         let context = draft.draft_context_of_key(self.key)?;
-        (self.writer, self.is_sloppy) = (context.actor, context.backing != ReplicaBacking::Owners);
+        (self.writer, self.is_sloppy) = (context.actor, context.is_sloppy());
+        // A node that has dropped its copy may not know its own last id either.
+        let suffix =
+            || Rng::new(context.actor.0 ^ context.forgot.rotate_left(32)).next_u64() as u32;
+        self.id_suffix = self.is_sloppy.then(suffix);
         if context.backing == ReplicaBacking::PartialCopy {
             self.expect_gaps(context);
         }

@@ -31,6 +31,23 @@ impl RowEditor<'_> {
         Ok(())
     }
 
+    /// Supersedes only some versions of an element that is no counter, and writes `data` if it is given.
+    pub fn replace_element_versions(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        name: &[u8],
+        is_replaced: impl Fn(&Version) -> bool,
+        data: Option<Bytes>,
+    ) -> Result<(), Fault> {
+        self.change_element(key, kind.tag(), name, |edit| {
+            edit.row.supersede(is_replaced);
+            if let Some(data) = data {
+                edit.write(Payload::Value(Value::without_expiry(data)));
+            }
+        })
+    }
+
     /// Runs `change` on the row of an element.
     pub(in crate::draft) fn change_element<T>(
         &mut self,
@@ -85,6 +102,10 @@ impl RowEditor<'_> {
         if past.is_some() && edit.deadline() < Deadline::At(edit.earliest.ms()) {
             edit.set_deadline(edit.deadline(), None);
         }
+        let adds = |it: &Version| !it.payload.is_tombstone() && !before.contains_dot(it.dot);
+        if edit.context.expects_merge() && past.is_none() && edit.row.versions().any(adds) {
+            self.set.edit(head_index, self.scope).secure_deadline(ends);
+        }
         if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_index, at])
             && let Some(collections) = &mut head.collections
             && let Some((kind, (_, name))) = tag.kind().zip(RowKey::tag_and_element(&row.key))
@@ -133,9 +154,9 @@ impl RowEditor<'_> {
         })
     }
 
-    /// Removes the range tombstones `dots` from a key's head row. Every owner must have seen the versions that they delete.
-    pub fn remove_range_tombstones(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
-        let at = self.find_or_load_row(head.clone())?;
+    /// Removes the tombstones `dots`, which no node may need any more, from a row. The draft must make no other changes.
+    pub fn remove_tombstones(&mut self, row: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
+        let at = self.find_or_load_row(row.clone())?;
         let row = &mut self.set.rows[at];
         let held = dots
             .iter()
@@ -219,6 +240,33 @@ impl RowEditor<'_> {
         Ok(!all_spent)
     }
 
+    /// Like [`RowEditor::clear_head_row`], for a key that stays absent.
+    pub(in crate::draft) fn remove_head_row(&mut self, key: &[u8]) -> Result<(), Fault> {
+        let at = self.find_or_load_head(key)?;
+        let mut head = self.set.edit(at, self.scope);
+        if !head.row.versions().all(|it| it.payload.is_tombstone()) {
+            head.remove();
+        }
+        Ok(())
+    }
+
+    /// Removes the element versions that the key's passed deadline hides, so that the deadline can be replaced.
+    pub(in crate::draft) fn remove_expired_with_key(&mut self, key: &[u8]) -> Result<(), Fault> {
+        let (at, now) = (
+            self.find_or_load_head(key)?,
+            self.scope.context().moment.now,
+        );
+        let Some(until) = expiry::elements_expired_up_to_ms(self.set.rows[at].cell.versions(), now)
+        else {
+            return Ok(());
+        };
+        // Every edit removes the expired versions of its row.
+        self.change_each_row(key, |_, cell| {
+            let has_expired = cell.versions().iter().any(|it| it.stamp.ms() <= until);
+            has_expired.then_some(|_: &mut RowEdit| ())
+        })
+    }
+
     /// Applies the edit that `edit_for_row` returns to each element and metadata row of a key. Visits the draft's rows first,
     /// then the stored rows page by page.
     fn change_each_row<C: FnOnce(&mut RowEdit)>(
@@ -265,7 +313,7 @@ impl RowEditor<'_> {
         };
         self.change_each_row(key, |_, cell| {
             let wanted = delete_all_rows || cell.versions().iter().any(foreign);
-            wanted.then_some(|edit: &mut RowEdit| edit.delete_content())
+            wanted.then_some(|edit: &mut RowEdit| edit.remove())
         })
     }
 
@@ -306,7 +354,10 @@ impl RowEdit<'_> {
         self.remove_versions_where(|version| version.stamp.ms() <= cutoff_ms);
     }
 
-    fn remove_versions_where(&mut self, should_remove: impl Fn(&Version) -> bool) {
+    pub(in crate::draft) fn remove_versions_where(
+        &mut self,
+        should_remove: impl Fn(&Version) -> bool,
+    ) {
         let seen = cancelled_by_replacing(self.row.versions().filter(|it| should_remove(it)));
         self.row.supersede(should_remove);
         self.leave_counter_tombstone(self.drop_own_deleted_counter_shares(seen));

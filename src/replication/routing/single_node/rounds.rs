@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
 use super::{Router, StepFailure, run_writes};
+use crate::shared::inbox::{ReturnAddress, TaskOutcome};
 use crate::shared::trace::Trace;
 use crate::step::entry;
 use crate::step::locks::{MAX_ROUND_BYTES, MAX_ROUND_COMMANDS};
-use crate::{CommandResult, StartedCommand, Task};
+use crate::{StartedCommand, Task};
 use redynamo_base::id::Region;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::session::Quorum;
@@ -41,8 +41,7 @@ struct GatheredTasks {
     regions: BTreeSet<Region>,
     bytes: usize,
     tasks: Vec<Task>,
-    /// Each receives its task's result, or the task if that did not run.
-    clients: Vec<oneshot::Sender<Result<StartedCommand, Task>>>,
+    callers: Vec<ReturnAddress>,
 }
 
 pub(super) fn should_join(router: &Router, task: &Task) -> bool {
@@ -69,8 +68,12 @@ pub(super) fn should_join(router: &Router, task: &Task) -> bool {
 }
 
 /// Adds a task to a round that uses one of its `regions`, or opens one.
-pub(super) fn join(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task) -> StartedCommand {
-    let (client, ran) = oneshot::channel();
+pub(super) fn join(
+    router: &Arc<Router>,
+    regions: BTreeSet<Region>,
+    task: Task,
+    caller: ReturnAddress,
+) {
     let mut open = router.single_node_rounds.open.lock();
     let at = open
         .iter()
@@ -84,18 +87,7 @@ pub(super) fn join(router: &Arc<Router>, regions: BTreeSet<Region>, task: Task) 
     round.regions.extend(regions);
     round.bytes += entry::bytes_in_round(&task);
     round.tasks.push(task);
-    round.clients.push(client);
-    let router = router.clone();
-    StartedCommand::Later(Box::pin(async move {
-        match ran.await {
-            Ok(ran) => {
-                router
-                    .await_finished(ran.unwrap_or_else(|task| router.start(task)))
-                    .await
-            }
-            Err(_) => CommandResult::unknown_outcome("this node is stopping"),
-        }
-    }))
+    round.callers.push(caller);
 }
 
 async fn run_oldest_round(router: Arc<Router>) {
@@ -129,12 +121,19 @@ impl GatheredTasks {
                 Some(Err(failure)) => (Default::default(), Some(failure)),
             };
         let (count, mut started) = (started.len(), started.into_iter());
-        for (at, (mut task, client)) in self.tasks.into_iter().zip(self.clients).enumerate() {
+        for (at, (mut task, caller)) in self.tasks.into_iter().zip(self.callers).enumerate() {
             task.step_state_mut().runs_alone = count == 0;
             // A script that was killed must not run again.
             let error = failed.take_if(|it| it.1 == Some(at));
             let error = error.map(|it| router.reply_once_stored(it.0.into(), None, had_failed));
-            drop(client.send(error.or(started.next()).ok_or(task)));
+            caller.deliver(TaskOutcome::Ran(error.or(started.next()).unwrap_or_else(
+                || {
+                    let router = router.clone();
+                    StartedCommand::Later(Box::pin(async move {
+                        router.await_finished(router.start(task)).await
+                    }))
+                },
+            )));
         }
         count
     }

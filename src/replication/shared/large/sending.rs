@@ -239,7 +239,7 @@ impl LargeTransfers {
     }
 
     #[inline]
-    fn max_message_bytes(&self) -> usize {
+    pub(crate) fn max_message_bytes(&self) -> usize {
         self.core.replica.large_values().size_thresholds().message
     }
 

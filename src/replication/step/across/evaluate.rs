@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::dot_supply::DotSupply;
 use super::open_rounds::JoinOutcome;
@@ -11,11 +10,11 @@ use super::try_state::CrossNodeStep;
 use crate::Task;
 use crate::shared::effects::PendingEffects;
 use crate::shared::evaluator::KeyFacts;
+use crate::shared::hooks::ScriptRows;
 use crate::step::predictions::footprints::DotsOfKeys;
 use crate::step::rounds::on_draft;
 use redynamo_base::id::{Region, Term};
 use redynamo_base::sort::set_of;
-use redynamo_base::timeouts::replication::ROUND_SLICE;
 use redynamo_causality::Moment;
 use redynamo_commands::{Answer, CommandError};
 use redynamo_model::draft::RegionChanges;
@@ -59,42 +58,44 @@ impl CrossNodeStep<'_> {
         let offsets = self.runner.rows.digest_offsets.clone();
         let awaited = self.runner.rows.awaited.clone();
         let reapable = self.runner.rows.reapable.clone();
+        let lost_copies = &across.consensus.lost_copies;
+        let fencing = lost_copies.fencing_of_step(self.runner.rows.has_undecided_steps);
         let draft = Draft::new(
             &mut self.runner.rows,
             across.replica.causal_context_sealer(),
             context,
         );
         let mut draft = draft.allow_any_region(task.selectable_database_count(&across.core));
+        draft.editor().set_fencing(fencing);
+        draft
+            .editor()
+            .set_may_be_partitioned(across.core.view.load().may_be_partitioned());
         let is_awaited = |db, key: &Bytes| awaited.contains(&RowKey::head(db, key));
         let facts = KeyFacts {
             digest_offset: &|head| offsets.get(head).copied().unwrap_or(0),
             is_awaited: (!awaited.is_empty()).then_some(&is_awaited),
             has_missing_rows: locks_single_keys,
+            script_rows: ScriptRows::Fetched {
+                time_ms: self.script_time_ms,
+            },
         };
-        let mut stopped_at = None;
-        let (began, mut answers, mut durations) = (Instant::now(), Vec::new(), Vec::new());
-        let joined = self
-            .joined
-            .iter()
-            .map(|it| &it.task)
-            .take_while(|_| began.elapsed() <= ROUND_SLICE);
-        let mut performed = [task].into_iter().chain(joined).try_for_each(|task| {
-            let (began, mut effects) = (Instant::now(), PendingEffects::default());
-            let answer =
-                on_draft::execute_on_draft(&across.rounds, task, &mut draft, &mut effects, &facts);
-            self.noted.push(effects);
-            answers.push(match answer {
-                // The later tasks may lack other rows, which can be fetched together with these.
-                Err(stopped @ CommandError::Fault(Fault::Stopped)) => {
-                    draft.editor().roll_back();
-                    stopped_at = stopped_at.or(Some(answers.len()));
-                    Err(stopped)
-                }
-                answer => answer?,
-            });
-            durations.push(began.elapsed());
-            Ok(())
-        });
+        let tasks = [task]
+            .into_iter()
+            .chain(self.joined.iter().map(|it| &it.task));
+        self.noted
+            .resize_with(1 + self.joined.len(), PendingEffects::default);
+        let mut answers = Vec::new();
+        let mut performed = on_draft::evaluate_round(
+            &across.rounds,
+            tasks,
+            (&mut draft, &mut self.noted),
+            &facts,
+            &mut answers,
+        );
+        self.noted
+            .truncate(answers.len() + usize::from(performed.is_err()));
+        let is_stopped = |it: &Answer| matches!(it, Err(CommandError::Fault(Fault::Stopped)));
+        let stopped_at = answers.iter().position(is_stopped);
         let failed_at = stopped_at.or(performed.is_err().then_some(answers.len()));
         if let (Ok(()), Some(effects)) = (&performed, self.noted.first_mut()) {
             performed = across
@@ -110,14 +111,18 @@ impl CrossNodeStep<'_> {
             .changed_collection_head_keys()
             .cloned()
             .collect();
-        let mut changes = if performed.is_ok() {
-            draft.into_changes_by_region()
-        } else {
+        let (mut changes, mut counters) = (BTreeMap::new(), BTreeMap::new());
+        if performed.is_err() {
             drop(draft);
             self.runner.rows.listings.flushed.clear();
             self.discard_effects();
-            BTreeMap::new()
-        };
+        } else if draft.missing_row_count() > 0 {
+            // A guessed row has the dots of another key, so changes of it would mean nothing.
+            counters = draft.into_last_counters();
+        } else {
+            changes = draft.into_changes_by_region();
+            counters.extend(last_counters(&changes));
+        }
         if performed.is_ok() {
             self.dismiss_joined_from(answers.len() - 1);
         }
@@ -136,16 +141,10 @@ impl CrossNodeStep<'_> {
         }
         let rows = &self.runner.rows;
         if !rows.missing.is_empty() || needs_listing {
-            return Ok(Evaluated::Incomplete(self.used_dots(&changes)));
+            return Ok(Evaluated::Incomplete(self.used_dots(counters)));
         }
         if stopped_at.is_some() {
             return Err(Fault::Stopped);
-        }
-        for ((task, answer), took) in self.tasks().zip(&answers).zip(durations) {
-            across
-                .rounds
-                .script_turns
-                .record_duration(task, answer, took);
         }
         let answer = performed.and_then(|()| answers.remove(0));
         for (region, (_, dots)) in &rows.regions {
@@ -226,18 +225,24 @@ impl CrossNodeStep<'_> {
         }
     }
 
-    /// Returns how many dots `changes` use in each region.
-    pub(super) fn used_dots(&self, changes: &BTreeMap<Region, RegionChanges>) -> DotCounts {
+    /// Returns how many dots are used in each region, up to these last counters.
+    pub(super) fn used_dots(&self, counters: impl IntoIterator<Item = (Region, u64)>) -> DotCounts {
         let before = |region| {
             self.runner
                 .rows
                 .regions
-                .get(region)
+                .get(&region)
                 .map_or(0, |it| it.1.last.counter)
         };
-        changes
-            .iter()
-            .map(|(region, (_, counter))| (*region, counter.saturating_sub(before(region))))
+        counters
+            .into_iter()
+            .map(|(region, counter)| (region, counter.saturating_sub(before(region))))
             .collect()
     }
+}
+
+pub(super) fn last_counters(
+    changes: &BTreeMap<Region, RegionChanges>,
+) -> impl Iterator<Item = (Region, u64)> {
+    changes.iter().map(|(region, it)| (*region, it.1))
 }

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tokio::time::{Duration, Instant};
+
 use super::dot_supply::DotEvent;
 use super::evaluate::DotCounts;
 use super::retries::LockOrder;
@@ -219,6 +221,25 @@ impl CrossNodeStep<'_> {
         runner.rows.listings.sources = sources;
         runner.rows.listings.is_locked = has_owners && scope == ScanScope::Everywhere;
         Ok(has_owners)
+    }
+
+    /// Fetches the listings that an evaluation lacked, and returns how long that took.
+    pub(super) async fn fetch_missing_listings(&mut self) -> Result<Duration, CrossNodeStepError> {
+        let (cache, began) = (&mut self.runner.rows.listings, Instant::now());
+        let unlisted = cache.databases_with_cache_misses();
+        if !unlisted.is_subset(&self.plan.databases) {
+            self.plan.databases.extend(unlisted);
+            return Err(CrossNodeStepError::Contended);
+        }
+        if !unlisted.is_empty() {
+            Box::pin(listings::fetch_missing_listings(
+                &self.across.databases,
+                cache,
+                self.home,
+            ))
+            .await?;
+        }
+        Ok(began.elapsed())
     }
 
     /// Sends each query to its key's coordinator, which locks the key and returns the rows. Also asks for `counts` dots in the regions

@@ -18,6 +18,7 @@
 //! | [`lock_plan`], [`try_state`] | what carries over between tries, and the state of one |
 //! | [`without_locks`] | the first try at a read |
 //! | [`evaluate`], [`fetch`], [`commit`] | the stages of a try |
+//! | [`suspended`] | finds the rows that guessing does not, in one evaluation that waits for each |
 //! | [`next_round`] | locks hot keys again before their clients return |
 //! | [`one_try`] | goes through the stages |
 //! | [`all_tries`] | runs a task to its end, as `retries` decides |
@@ -33,6 +34,7 @@ mod one_try;
 mod open_rounds;
 mod retries;
 mod script_counts;
+mod suspended;
 mod try_state;
 mod without_locks;
 
@@ -41,6 +43,7 @@ pub(crate) use self::all_tries::spawn_cross_node_step;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
 use self::open_rounds::RoundClass;
 use super::consensus::Consensus;
@@ -64,6 +67,8 @@ pub(crate) struct CrossNodeRunner {
     databases: Arc<WholeDatabases>,
     open_rounds: open_rounds::OpenRounds,
     script_counts: script_counts::CrossNodeScriptCounts,
+    /// A permit for each thread that holds a suspended evaluation.
+    threads: Semaphore,
 }
 
 impl CrossNodeRunner {
@@ -79,6 +84,7 @@ impl CrossNodeRunner {
             databases: databases.clone(),
             open_rounds: Default::default(),
             script_counts: Default::default(),
+            threads: Semaphore::new(suspended::MAX_THREADS),
         })
     }
 

@@ -1,32 +1,37 @@
 //! One try at a step across coordinators: [fetches](super::fetch) and [evaluates](super::evaluate) until nothing is missing, and
 //! then [commits](super::commit).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use super::CrossNodeRunner;
 use super::dot_supply::{DotEvent, DotSupply};
-use super::evaluate::{DotCounts, Evaluated, StepEvaluation};
+use super::evaluate::{DotCounts, Evaluated, StepEvaluation, last_counters};
 use super::lock_plan::LockPlan;
 use super::open_rounds::{JoinOutcome, OpenRound};
 use super::try_state::CrossNodeStep;
 use crate::shared::trace::{self, TraceEvent};
 use crate::step::consensus::resend;
-use crate::step::databases::listings;
-use crate::step::entry;
 use crate::step::locks::KeyLockMode;
 use crate::step::two_phase::runner::CrossNodeStepError;
+use crate::step::{entry, stand_ins};
 use crate::{CommandResult, Task};
 use redynamo_base::id::{Region, Term};
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts::replication::REMOTE_READS;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_model::{RowKey, VisibleRow};
 use redynamo_peer::Query;
+use redynamo_resp::Reply;
 
-/// Each further evaluation halves a round. If every task needs a fetch of its own, the cost would grow with the square of its size.
-const MAX_SHARED_EVALUATIONS: usize = 12;
+/// If each evaluation finds one more row, the cost grows with the square of their number. So each further evaluation halves a round,
+/// and a task that is alone is [suspended](super::suspended) for its rows.
+const MAX_GUESSING_EVALUATIONS: usize = 12;
+
+/// A script keeps the time of an earlier evaluation for so long. Deadlines that it computes from that time come as much too early.
+const MAX_SCRIPT_TIME_LAG_MS: u64 = 100;
 
 /// How many of the keys that an evaluation has discovered are compared with those that its scripts name.
 const MAX_KEYS_EXAMINED: usize = 8;
@@ -73,13 +78,33 @@ impl CrossNodeStep<'_> {
             self.snapshot.as_ref().map_or_else(now, |it| it.moment),
             Instant::now(),
         );
+        let earlier = self.task.step.as_ref().and_then(|it| it.evaluated_at_ms);
+        let is_recent = |it: &u64| moment.now.abs_diff(*it) <= MAX_SCRIPT_TIME_LAG_MS;
+        self.script_time_ms = earlier
+            .filter(|it| is_recent(it) && self.joined.is_empty())
+            .unwrap_or(moment.now);
         while locked.elapsed() < REMOTE_READS.of(across.core.timeout) {
             if across.core.progress.needs_progress_report(locked.elapsed()) {
                 across.core.progress.record_local_progress(self.home);
             }
-            let evaluated = self.run_tasks_on_fetched_rows(moment)?;
-            let before = (self.plan.heads.len(), self.joined.len());
-            match evaluated {
+            // A script that branches on the time must take the same branch again. But it must not see a write from its future.
+            let latest_write_ms = std::mem::take(&mut self.runner.rows.latest_write_ms);
+            if latest_write_ms > self.script_time_ms && self.tasks().any(Task::has_script) {
+                moment = now();
+                self.script_time_ms = moment.now;
+            }
+            let heads = self.plan.heads.len();
+            let is_due =
+                (self.runner.rows.evaluations + 1).is_multiple_of(MAX_GUESSING_EVALUATIONS);
+            self.set_evaluating(true);
+            let evaluated = if is_due && self.joined.is_empty() {
+                Box::pin(self.fetch_while_suspended(moment)).await
+            } else {
+                self.run_tasks_on_fetched_rows(moment).map_err(Into::into)
+            };
+            self.set_evaluating(false);
+            let before = (heads, self.joined.len());
+            match evaluated? {
                 Evaluated::Incomplete(used) => {
                     // A listing takes as long as its database is large.
                     locked += self.fetch_missing_listings().await?;
@@ -88,6 +113,9 @@ impl CrossNodeStep<'_> {
                 Evaluated::Complete(evaluated) => {
                     trace::record_event(TraceEvent::Evaluated);
                     self.round.iter().for_each(OpenRound::close);
+                    if let Some(refusal) = self.refusal_by_stand_ins(&evaluated) {
+                        return Err(CrossNodeStepError::from_result(refusal));
+                    }
                     if evaluated.changes.is_empty() {
                         self.record_footprint(&evaluated);
                         return self.confirm_reads(evaluated).await;
@@ -117,6 +145,7 @@ impl CrossNodeStep<'_> {
             self.round.iter().for_each(OpenRound::close);
             if self.joined.len() > before.1 {
                 moment = now();
+                self.script_time_ms = moment.now;
             }
             if (self.plan.heads.len(), self.joined.len()) != before {
                 self.check_tasks_may_run()?;
@@ -127,28 +156,9 @@ impl CrossNodeStep<'_> {
         ))
     }
 
-    /// Returns how long it took.
-    async fn fetch_missing_listings(&mut self) -> Result<Duration, CrossNodeStepError> {
-        let (cache, began) = (&mut self.runner.rows.listings, Instant::now());
-        let unlisted = cache.databases_with_cache_misses();
-        if !unlisted.is_subset(&self.plan.databases) {
-            self.plan.databases.extend(unlisted);
-            return Err(CrossNodeStepError::Contended);
-        }
-        if !unlisted.is_empty() {
-            Box::pin(listings::fetch_missing_listings(
-                &self.across.databases,
-                cache,
-                self.home,
-            ))
-            .await?;
-        }
-        Ok(began.elapsed())
-    }
-
     /// Fetches the rows that an evaluation lacked, and somewhat more dots than it has `used` without them.
     async fn fetch_missing_rows(&mut self, used: DotCounts) -> Result<(), CrossNodeStepError> {
-        if self.runner.rows.evaluations >= MAX_SHARED_EVALUATIONS {
+        if self.runner.rows.evaluations >= MAX_GUESSING_EVALUATIONS {
             self.dismiss_joined_from(self.joined.len() / 2);
         }
         if !self.hot.is_empty() {
@@ -210,7 +220,7 @@ impl CrossNodeStep<'_> {
         &mut self,
         evaluated: &StepEvaluation,
     ) -> Result<bool, CrossNodeStepError> {
-        let counts = self.used_dots(&evaluated.changes);
+        let counts = self.used_dots(last_counters(&evaluated.changes));
         if self.dots.comes_with_rows() {
             let before = self.runner.rows.last_dots();
             self.fetch(BTreeSet::new(), counts, false).await?;
@@ -266,6 +276,41 @@ impl CrossNodeStep<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the error for an evaluated task that stand-ins must not serve. No other task joins a step that uses them.
+    fn refusal_by_stand_ins(&self, evaluated: &StepEvaluation) -> Option<CommandResult> {
+        let (core, rows) = (&self.across.core, &self.runner.rows);
+        let without_term = rows
+            .regions
+            .iter()
+            .filter(|(_, it)| it.0 == Term::NONE)
+            .map(|it| *it.0);
+        let guarded =
+            set_of(without_term.filter(|it| stand_ins::is_guarded(core, *it, self.task.quorum)));
+        guarded.first()?;
+        let decides =
+            stand_ins::decides(self.task) || self.noted.iter().any(|it| it.script_writes > 0);
+        let (view, mut exists) = (core.view.load(), BTreeMap::new());
+        for head in &rows.used {
+            let region = RowKey::region_of(head, core.replica.partitions());
+            let Some(region) = region.filter(|it| guarded.contains(it)) else {
+                continue;
+            };
+            if decides {
+                return Some(stand_ins::refuse_decision());
+            }
+            if !self
+                .runner
+                .coordinators
+                .get(&region)
+                .is_some_and(|it| view.is_voting_owner(*it, region))
+            {
+                exists.insert(head.clone(), rows.has_key(head, core.env.now_ms()));
+            }
+        }
+        let reply = evaluated.answer.as_ref().unwrap_or(&Reply::Nil);
+        stand_ins::has_found_nothing(self.task, reply, &exists).then(stand_ins::refuse_empty_read)
     }
 
     fn refusal_of(&self, task: &Task, home: Region) -> Option<CommandResult> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::CrossNodeRunner;
 use super::dot_supply::DotSupply;
@@ -42,6 +43,8 @@ pub(super) struct CrossNodeStep<'a> {
     pub(super) expected: Option<ExpectedTasks>,
     /// Set for a read that takes no locks.
     pub(super) snapshot: Option<UnlockedSnapshot>,
+    /// What `TIME` returns in the step's scripts.
+    pub(super) script_time_ms: u64,
 }
 
 pub(super) fn outcome_after_failure(error: &CrossNodeStepError) -> JoinOutcome {
@@ -72,6 +75,7 @@ impl<'a> CrossNodeStep<'a> {
             hot: Vec::new(),
             snapshot: UnlockedSnapshot::begin(&across.consensus, task, plan)
                 .filter(|_| locks_single_keys),
+            script_time_ms: 0,
             round: None,
             expected: None,
             across,
@@ -115,6 +119,15 @@ impl<'a> CrossNodeStep<'a> {
                 .awaited
                 .contains(&RowKey::head(task.db, key))
         })
+    }
+
+    /// Lets participants find out whether a script keeps them waiting.
+    pub(super) fn set_evaluating(&self, is_evaluating: bool) {
+        if self.tasks().any(Task::has_script) {
+            let since = is_evaluating.then(Instant::now);
+            let running = &self.across.two_phase.running;
+            running.set_evaluating(self.runner.number, since);
+        }
     }
 
     pub(super) fn dismiss_joined_from(&mut self, first: usize) {

@@ -6,7 +6,7 @@ use futures_util::future::FutureExt;
 use tokio::time::Instant;
 
 use super::calls::{self, StepResponseFuture, ready_response};
-use super::{Consensus, takeover};
+use super::{Consensus, gather};
 use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
 use redynamo_base::metrics;
 use redynamo_base::sort::set_of;
@@ -96,7 +96,7 @@ pub(crate) async fn grant_terms_and_report_intents(
     let mut digests = Vec::new();
     let needs_digest = |region: &Region| db.is_some() && is_wanted(*region);
     for region in Vec::from_iter(replica.regions().filter(needs_digest)) {
-        takeover::await_region_unlocked(consensus, region).await;
+        gather::await_region_unlocked(consensus, region).await;
         digests.push((
             region,
             replica.reclaimer().merkle_root_and_clock_hash(region),

@@ -74,6 +74,9 @@ pub fn remove_intent(consensus: &Consensus, intent: &Intent, committed: bool) ->
     // checks intents first and saved replies second, and could otherwise find it in neither.
     if committed {
         consensus.recent_replies.store_replies_of(intent);
+        if !consensus.core.view.load().is_self_ready() {
+            consensus.recent_steps.push(intent);
+        }
     }
     consensus.replica.intents().remove(&intent.id)?;
     consensus

@@ -69,6 +69,17 @@ pub(crate) fn send_step_request(
     })
 }
 
+/// Sends a request without large data to a peer, which need not respond.
+pub(crate) fn notify_peer(consensus: &Consensus, peer: NodeId, request: StepRequest) {
+    let view = consensus.core.view.load();
+    if view.next_hop(peer) == peer && view.is_member(peer) {
+        let request = Request::Step(Box::new(request));
+        consensus.core.env.send(peer, &request);
+    } else {
+        drop(send_step_request(consensus, peer, request));
+    }
+}
+
 /// Like [`send_step_request`], but waits only until `deadline`, and while the node is reachable.
 pub async fn send_step_request_with_deadline(
     consensus: &Consensus,

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 
 use super::Consensus;
 use crate::Task;
-use crate::step::entry;
 use crate::step::locks::KeyIds;
 use redynamo_base::id::Region;
 use redynamo_cluster::ClusterView;
@@ -57,7 +56,7 @@ fn unfinished_steps_block_task(consensus: &Consensus, task: &Task) -> bool {
     if task.has_script() || task.operates_on_whole_database() {
         return unfinished_steps_block_regions(consensus, |_| true) || locks.has_locks_or_waiters();
     }
-    let keys: KeyIds = entry::key_ids(task);
+    let keys: KeyIds = task.key_ids().clone();
     unfinished_steps_block_regions(consensus, |region| {
         keys.iter().any(|key| key.region(partitions) == region)
     }) || locks.has_writer_or_waiter(&keys)

@@ -8,6 +8,7 @@
 //! | [`apply`] | applies committed deltas, and removes decided intents |
 //! | [`leftovers`] | waits for open steps after the cluster has shrunk to one node |
 //! | [`stuck_locks`] | finds the locks of steps that cannot be decided now |
+//! | [`gather`], [`recent_steps`] | get a new coordinator the writes that it lacks |
 //! | [`takeover`] | resolves the unfinished steps of earlier coordinators |
 //! | [`verdict`] | determines the outcome of a step from any node |
 //! | [`proposal`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
@@ -17,8 +18,10 @@ pub(super) mod acceptor;
 pub mod apply;
 pub mod calls;
 pub(super) mod gaps;
+mod gather;
 pub(crate) mod leftovers;
 pub(super) mod proposal;
+mod recent_steps;
 pub(crate) mod resend;
 pub(super) mod stuck_locks;
 pub mod takeover;
@@ -42,6 +45,7 @@ use redynamo_base::id::{Region, Term};
 use redynamo_base::memory::Budget;
 use redynamo_base::timeouts::replication::REPLIES_KEPT;
 use redynamo_cluster::ClusterView;
+use redynamo_model::Fencing;
 use redynamo_model::intent::{Intent, IntentPart};
 use redynamo_replica::Replica;
 
@@ -66,6 +70,9 @@ pub struct Consensus {
     open_proposals: proposal::OpenStepProposals,
     intent_numbers: gaps::IntentSequenceNumbers,
     recent_replies: resend::RecentReplies,
+    pub(super) recent_steps: recent_steps::RecentSteps,
+    /// Whether a takeover has found that this node lacks many writes which a fit owner has.
+    is_far_behind: AtomicBool,
     /// The last id given to a step or attempt. Starts at a random value, so that ids do not collide across nodes or restarts.
     last_id: AtomicU64,
     /// Held during a sync of the disk, so that the steps that need one share the next.
@@ -74,6 +81,12 @@ pub struct Consensus {
 }
 
 impl Consensus {
+    /// Returns the fencing of a step that this coordinator evaluates now.
+    pub(crate) fn fencing(&self) -> Fencing {
+        self.lost_copies
+            .fencing_of_step(self.locks.has_undecided_intents())
+    }
+
     pub(super) fn new(
         uses: &StepDependencies,
         locks: &Arc<KeyLocks>,
@@ -98,6 +111,8 @@ impl Consensus {
             open_proposals: Default::default(),
             intent_numbers: Default::default(),
             recent_replies: resend::RecentReplies::new(REPLIES_KEPT.of(core.timeout)),
+            recent_steps: Default::default(),
+            is_far_behind: false.into(),
             last_id: core.env.random().into(),
             disk_sync_turn: Arc::default(),
             may_have_leftovers: true.into(),
@@ -118,9 +133,22 @@ impl Consensus {
     /// Handles a change of the cluster view: stops running steps in the regions that this node no longer coordinates.
     pub fn on_view_change(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.on_view_change(old, new);
+        if new.is_self_ready() {
+            self.recent_steps.clear();
+        }
         if !old.is_sole_member_and_owner() && new.is_sole_member_and_owner() {
             self.may_have_leftovers.store(true, Ordering::SeqCst);
         }
+    }
+
+    /// Returns, once, whether this node should catch up and leave its role to another owner meanwhile.
+    pub fn take_far_behind_flag(&self) -> bool {
+        self.is_far_behind.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether a step, a fence or a repair is waiting for a sync of this node's disk.
+    pub fn awaits_disk_sync(&self) -> bool {
+        self.disk_sync_turn.try_lock().is_err()
     }
 
     /// Returns whether keys are locked here until the outcome of this intent is known.

@@ -513,8 +513,7 @@ impl IntentProposal {
         let id = self.intent.id;
         for peer in &self.asked {
             if !self.intent.is_large() || self.answered.contains(peer) {
-                let request = StepRequest::Conclude { id, committed };
-                drop(send_step_request(consensus, *peer, request));
+                calls::notify_peer(consensus, *peer, StepRequest::Conclude { id, committed });
             }
         }
     }

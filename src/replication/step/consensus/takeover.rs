@@ -6,39 +6,39 @@
 //!
 //! The fence accepts every part gathered from that majority, unless an earlier fence has rejected it. The keys of the intents
 //! stay locked until their [outcome](super::verdict) is known. A takeover begins with the first command that needs it, and covers
-//! all regions of that database which have the same owners.
+//! all regions of that database which have the same owners. Each serves as soon as it is [gathered](super::gather) and fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::calls::{self, send_step_request_with_deadline};
+use super::gather::{
+    DotsByRegion, Gathering, add_issued_dots, await_region_unlocked, claim_terms_and_pull_intents,
+};
 use super::stuck_locks::RegionsWithStuckLocks;
 use super::{Consensus, leftovers};
 use crate::Replicator;
 use crate::shared::quorum::Nodes;
-use crate::shared::throttle::WorkPriority;
 use crate::shared::trace::{self, TraceEvent};
 use crate::shared::watched::fetch_watches;
-use redynamo_base::id::{Db, NodeId, Partition, Region, Term};
+use redynamo_base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use redynamo_base::invariant::{check, enforce};
 use redynamo_base::metrics;
 use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
+use redynamo_causality::Clock;
 use redynamo_cluster::{ClusterView, DemotionReason};
 use redynamo_model::KeySet;
 use redynamo_model::intent::{Fence, Intent};
-use redynamo_peer::{Gathered, StepRequest, StepResponse};
+use redynamo_peer::{StepRequest, StepResponse};
 use redynamo_replica::AcceptedWrites;
-
-/// The number of regions pulled from one peer concurrently.
-const MAX_CONCURRENT_PULLS: usize = 16;
 
 /// Tracks the regions that this node has taken over as coordinator, that is, those for which a majority of the owners have stored
 /// its fence.
@@ -47,8 +47,8 @@ pub(crate) struct Fences {
     me: NodeId,
     /// The term number of each region's fence, or 0 if it has none. Indexed by database and partition.
     terms: Vec<AtomicU64>,
-    /// The takeovers in progress, each identified by a database and a partition that represents all those with the same owners.
-    in_progress: Mutex<BTreeSet<(Db, Partition)>>,
+    /// The regions that are being taken over, and whether a command waits for each.
+    in_progress: Mutex<BTreeMap<Region, bool>>,
     ended: Notify,
     found_intents: Notify,
 }
@@ -58,7 +58,7 @@ pub(crate) struct Fences {
 pub(crate) enum TakeoverError {
     /// Another node coordinates the region.
     Moved,
-    /// Too few owners are reachable, or this node cannot act as an owner.
+    /// Too few owners are reachable, or this node cannot act as an owner. Only the view tells whether stand-ins may serve.
     NoMajority,
     /// This node's takeover of the region did not finish before the caller's deadline.
     Late,
@@ -127,6 +127,13 @@ impl Fences {
         self.found_intents.notified().await;
     }
 
+    fn end_takeovers(&self, regions: &BTreeSet<Region>) {
+        self.in_progress
+            .lock()
+            .retain(|it, _| !regions.contains(it));
+        self.ended.notify_waiters();
+    }
+
     fn atomic_term_number(&self, region: Region) -> Option<&AtomicU64> {
         let partitions = usize::from(self.core.replica.partitions().count());
         // The internal database comes first.
@@ -180,10 +187,9 @@ pub(crate) async fn await_takeover(
                 _ if view.owns_partition_but_not_region(region)
                     && view.has_live_majority(region) => {}
                 // Other nodes reach the owners. Either this node's links return, or it is replaced as coordinator.
-                _ if view.has_demotions()
-                    && view.owns_region(region)
+                _ if view.owns_region(region)
                     && !view.has_live_majority(region)
-                    && view.has_live_or_relayed_majority(region) => {}
+                    && !view.is_majority_out_of_reach(region) => {}
                 _ => return Err(TakeoverError::NoMajority),
             }
         }
@@ -338,76 +344,74 @@ pub async fn try_copy_fences_and_intents(
     gathered.is_some() && consensus.core.await_pending_writes_stored().await.is_ok()
 }
 
-/// Waits asynchronously while a slow script or a long command holds a region.
-pub(super) async fn await_region_unlocked(consensus: &Consensus, region: Region) {
-    consensus
-        .core
-        .running_scripts
-        .await_no_slow_script_in(region)
-        .await;
-    consensus
-        .transfers
-        .await_keys_released(region, KeySet::all)
-        .await;
-}
-
+/// Starts to take over `target`, and the other regions of its database that have the same owners and need this node's fence.
 fn spawn_takeover(
     consensus: &Arc<Consensus>,
     view: &ClusterView,
-    region: Region,
+    target: Region,
     skip_pre_vote: bool,
 ) {
-    let group = (
-        region.db,
-        view.first_partition_with_same_owners(region.partition),
-    );
-    if !consensus.core.may_issue_dots()
-        || consensus.given_leases.may_have_pre_restart_leases()
-        || !consensus.fences.in_progress.lock().insert(group)
-    {
+    if !consensus.core.may_issue_dots() || consensus.given_leases.may_have_pre_restart_leases() {
         return;
     }
+    let mut in_progress = consensus.fences.in_progress.lock();
+    if in_progress.insert(target, true).is_some() {
+        return;
+    }
+    let is_due = |it: &Region| {
+        view.coordinator(it.partition) == Some(view.me)
+            && view.owner_set_key(*it) == view.owner_set_key(target)
+            && !in_progress.contains_key(it)
+            && consensus.fences.term(*it).is_none()
+    };
+    let all = view.partitions().map(|partition| Region {
+        partition,
+        ..target
+    });
+    let mut regions = set_of(all.filter(is_due));
+    in_progress.extend(regions.iter().map(|it| (*it, false)));
+    drop(in_progress);
+    regions.insert(target);
     let consensus = consensus.clone();
     consensus.core.env.clone().spawn(Box::pin(async move {
-        let fences = &consensus.fences;
-        if claim_term_and_fence(&consensus, region, skip_pre_vote)
-            .await
-            .is_none()
-        {
+        claim_terms_and_fence(&consensus, target, &mut regions, skip_pre_vote).await;
+        if regions.contains(&target) {
             // Back off, so that a competing takeover can finish.
-            fences.ended.notify_waiters();
+            consensus.fences.ended.notify_waiters();
             consensus.terms.back_off_before_next_claim(4).await;
         }
-        fences.in_progress.lock().remove(&group);
-        fences.ended.notify_waiters();
+        consensus.fences.end_takeovers(&regions);
     }));
 }
 
-/// Claims a term for `target_region` and fences it. Also does so for the other regions of that database that this node
-/// coordinates, that have the same owners, and that still need a fence.
-async fn claim_term_and_fence(
+/// Claims terms for `regions`, and fences each as soon as it is gathered. Removes those that it has fenced.
+async fn claim_terms_and_fence(
     consensus: &Arc<Consensus>,
-    target_region: Region,
+    target: Region,
+    regions: &mut BTreeSet<Region>,
     skip_pre_vote: bool,
-) -> Option<()> {
+) {
     let (view, actor) = (consensus.core.view.load_full(), consensus.replica.actor());
     let (fences, log) = (&consensus.fences, consensus.replica.intents());
     let region = |partition| Region {
         partition,
-        ..target_region
+        ..target
     };
-    let is_due = |at: &Partition| {
-        (*at == target_region.partition
-            || view.coordinator(*at) == Some(view.me)
-                && view.first_partition_with_same_owners(*at)
-                    == view.first_partition_with_same_owners(target_region.partition))
-            && fences.term(region(*at)).is_none()
-            && !consensus.core.has_slow_script_in(region(*at))
+    // The layout may have changed since the regions were chosen.
+    let is_due = |it: &&Region| {
+        view.owner_set_key(**it) == view.owner_set_key(target)
+            && fences.term(**it).is_none()
+            && !consensus.core.has_slow_script_in(**it)
     };
     // Find the term of each region's existing fence, so that it is not reused. Two fences of the same term could disagree about
     // which parts are accepted.
-    let spent = |at| (at, log.fence(region(at)).map_or(Term::NONE, |it| it.term));
-    let spent = Vec::from_iter(view.ring.partitions().iter().filter(is_due).map(spent));
+    let spent = |it: &Region| {
+        (
+            it.partition,
+            log.fence(*it).map_or(Term::NONE, |it| it.term),
+        )
+    };
+    let spent = Vec::from_iter(regions.iter().filter(is_due).map(spent));
     let is_supported = |at, others: &[NodeId]| {
         skip_pre_vote
             || view.is_majority(region(at), |node| node == view.me || others.contains(&node))
@@ -416,12 +420,39 @@ async fn claim_term_and_fence(
         .terms
         .claim_later_terms(&spent, is_supported)
         .await;
-    claims.first()?;
+    if claims.is_empty() {
+        return;
+    }
     metrics::TAKEOVERS.increment();
     // The takeover may follow a network partition that this node did not notice, so assume that stand-ins hold writes that the
     // owners lack.
     consensus.lost_copies.mark_handoff_incomplete();
-    let terms = sync_regions_from_majority(consensus, &view, target_region, claims).await;
+    let is_awaited = |region| fences.in_progress.lock().get(&region) == Some(&true);
+    let gathering = Gathering::new(consensus, &view, target, claims, &is_awaited);
+    let fencing = async {
+        while let Some(terms) = gathering.next_regions().await {
+            let mut fenced = set_of(terms.keys().copied());
+            fence(consensus, (&view, actor), target, terms).await?;
+            fenced.retain(|it| fences.term(*it).is_some() && regions.remove(it));
+            fences.end_takeovers(&fenced);
+        }
+        Some(())
+    };
+    tokio::select! {
+        biased;
+        _ = fencing => {}
+        never = gathering.pull_from_owners() => match never {},
+    }
+}
+
+/// Stores the fences of gathered regions on a majority, and begins to serve them. `view` and `actor` are from before the claim.
+async fn fence(
+    consensus: &Arc<Consensus>,
+    (view, actor): (&ClusterView, ActorId),
+    target_region: Region,
+    terms: BTreeMap<Region, Term>,
+) -> Option<()> {
+    let (fences, log) = (&consensus.fences, consensus.replica.intents());
     let former_coordinators = terms
         .keys()
         .filter_map(|it| Some(log.fence(*it)?.term.node))
@@ -429,7 +460,7 @@ async fn claim_term_and_fence(
     let (decided, intents) = compute_fences(consensus, terms).await;
     let gathered = Instant::now();
     decided.first()?;
-    store_on_majority(consensus, &view, target_region, &decided, &intents).await?;
+    store_on_majority(consensus, view, target_region, &decided, &intents).await?;
     Box::pin(copy_watches_from_peers(
         consensus,
         &decided,
@@ -440,7 +471,7 @@ async fn claim_term_and_fence(
     if intents.iter().any(|it| !it.elsewhere.is_empty()) {
         tokio::time::sleep_until(gathered + STEP_POLL).await;
     }
-    lock_keys_of(consensus, &intents).await;
+    let open = lock_keys_of(consensus, &intents).await;
     let is_same = consensus.replica.actor() == actor
         && can_take_over(&consensus.core, &consensus.core.view.load(), target_region);
     check!(
@@ -457,6 +488,14 @@ async fn claim_term_and_fence(
             "{region} is served under term {} without its fence, or has two",
             fence.term
         );
+        // Each step that the fence accepts is now applied here, or among the intents. See rule 31 (applied writes).
+        if let Some(open) = &open {
+            let local = consensus.replica.anti_entropy();
+            let applied = fence
+                .kept
+                .without(open.get(region).unwrap_or(&Clock::new()));
+            local.record_applied(*region, local.applied_writes(*region).incarnation, &applied);
+        }
         fences
             .atomic_term_number(*region)?
             .store(fence.term.number, Ordering::SeqCst);
@@ -464,64 +503,7 @@ async fn claim_term_and_fence(
     if !intents.is_empty() {
         fences.found_intents.notify_one();
     }
-    fences.term(target_region).map(drop)
-}
-
-/// Pulls fences, intents and rows from the owners. Returns the regions that were pulled from a majority, with their terms.
-async fn sync_regions_from_majority(
-    consensus: &Arc<Consensus>,
-    view: &ClusterView,
-    target_region: Region,
-    claims: Vec<(Partition, Term)>,
-) -> BTreeMap<Region, Term> {
-    let claims = &claims;
-    let pull = |peer| async move {
-        let gathered =
-            claim_terms_and_pull_intents(consensus, peer, Some(target_region.db), claims.clone())
-                .await
-                .filter(|it| it.votes)?;
-        let sync = |(region, digest)| async move {
-            await_region_unlocked(consensus, region).await;
-            let has_all = consensus
-                .replica
-                .reclaimer()
-                .merkle_root_and_clock_hash(region)
-                == digest
-                || consensus
-                    .anti_entropy
-                    .sync_region(peer, region, WorkPriority::CatchUp)
-                    .await
-                    .is_ok();
-            (!has_all).then_some(region)
-        };
-        let pulls = Vec::from_iter(gathered.digests.into_iter().map(sync));
-        let missed: Vec<_> = stream::iter(pulls)
-            .buffer_unordered(MAX_CONCURRENT_PULLS)
-            .collect()
-            .await;
-        Some((peer, set_of(missed.into_iter().flatten())))
-    };
-    let peers = view.live_joint_peers(target_region);
-    let mut pulls: FuturesUnordered<_> = peers.into_iter().map(pull).collect();
-    let mut responders = BTreeMap::from([(view.me, BTreeSet::new())]);
-    loop {
-        let db = target_region.db;
-        let terms = claims
-            .iter()
-            .map(|&(partition, term)| (Region { db, partition }, term));
-        let is_whole = |(region, _): &(Region, Term)| {
-            let has_sent = |node| responders.get(&node).is_some_and(|it| !it.contains(region));
-            view.is_majority(*region, has_sent)
-        };
-        let whole = map_of(terms.filter(is_whole));
-        if whole.len() == claims.len() {
-            return whole;
-        }
-        match pulls.next().await {
-            Some(pulled) => responders.extend(pulled),
-            None => return whole,
-        }
-    }
+    is_same.then_some(())
 }
 
 /// Copies the watches of a majority of the owners, and of each former coordinator that is not sick. The new `fences` keep those
@@ -562,43 +544,6 @@ async fn copy_watches_from_peers(
     {
         done.insert(peer);
     }
-}
-
-/// Asks a peer to grant the terms in `claims`, and merges the peer's fences and intents into the local ones.
-async fn claim_terms_and_pull_intents(
-    consensus: &Arc<Consensus>,
-    peer: NodeId,
-    db: Option<Db>,
-    claims: Vec<(Partition, Term)>,
-) -> Option<Gathered> {
-    let replica = &consensus.replica;
-    let request = StepRequest::Gather { db, claims };
-    let response =
-        send_step_request_with_deadline(consensus, peer, request, consensus.core.call_deadline())
-            .await;
-    calls::check_deposed_and_record_terms(consensus, &response);
-    let StepResponse::Gathered { mut gathered } = response else {
-        return None;
-    };
-    let (intents, digests) = (&gathered.intents, &gathered.digests);
-    let is_valid = intents
-        .iter()
-        .all(|it| calls::has_valid_regions(&consensus.core, it))
-        && digests.iter().all(|(at, _)| replica.is_valid_region(*at));
-    if !is_valid
-        || !calls::try_fetch_large_intent_data(consensus, peer, &mut gathered.intents).await
-    {
-        return None;
-    }
-    let fences = std::mem::take(&mut gathered.fences);
-    let intents = std::mem::take(&mut gathered.intents);
-    // Ask only for its side effect: if a dot belongs to this node but it has no record of issuing it, the replica learns
-    // that its disk has lost writes. See rule 6 (amnesia).
-    for part in intents.iter().flat_map(Intent::parts) {
-        _ = replica.has_seen_dot(part.region, part.dot);
-    }
-    replica.intents().merge_from_peer(fences, intents).ok()?;
-    Some(gathered)
 }
 
 /// Computes the new fences of these regions, and returns them with the intents that they accept.
@@ -675,13 +620,20 @@ async fn store_on_majority(
     Some(())
 }
 
-/// Locks each intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions.
-async fn lock_keys_of(consensus: &Consensus, intents: &[Intent]) {
+/// Locks each intent's keys until the intent is removed. If it cannot be decoded, locks its whole regions. Returns the dots
+/// that the intents have issued, if they all say so.
+async fn lock_keys_of(consensus: &Consensus, intents: &[Intent]) -> Option<DotsByRegion> {
     // Decode all before locking any. While a large intent is decoded, an earlier one could be removed, which unlocks its keys,
     // and then be copied from a peer again.
-    let mut decoded = Vec::new();
+    let (mut decoded, mut issued) = (Vec::new(), Some(DotsByRegion::new()));
     for intent in intents {
         let deltas = calls::decode_intent_deltas(consensus, intent).await;
+        match (&mut issued, &deltas) {
+            (Some(issued), Ok(deltas)) if deltas.iter().all(|it| it.first.is_some()) => {
+                add_issued_dots(issued, deltas)
+            }
+            _ => issued = None,
+        }
         decoded.push(Vec::from_iter(deltas.iter().flatten().map(|it| it.keys())));
     }
     let locks = &consensus.locks;
@@ -695,4 +647,5 @@ async fn lock_keys_of(consensus: &Consensus, intents: &[Intent]) {
             locks.unlock_decided_intent_keys(&intent.id);
         }
     }
+    issued
 }

@@ -34,6 +34,11 @@ pub(crate) async fn fetch_missing_listings(
                     .map_err(to_step_error)?;
                 cache.add_count(db, tally.keys);
             }
+            MissingListing::Drawn(db, count) => {
+                let sources = cache.source_node_per_region(db);
+                let keys = databases.scanner().draw_keys(sources, count).await;
+                cache.add_drawn_keys(db, keys.map_err(to_step_error)?);
+            }
         }
     }
     Ok(())

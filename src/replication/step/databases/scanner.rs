@@ -5,6 +5,7 @@
 //! whole scan.
 
 mod catch_up;
+mod draw;
 
 use std::collections::BTreeMap;
 
@@ -389,6 +390,12 @@ impl KeyScanner<'_> {
 
     pub async fn random_key(self, scope: ScanScope, db: Db) -> Result<Reply, KeyspaceCommandError> {
         const MAX_RANDOM_KEY_TRIES: u64 = 64;
+        if let Ok(sources) = self.node_for_each_region(scope, db)
+            && let Ok(mut drawn) = self.draw_keys(&sources, 1).await
+            && let Some(Some(key)) = drawn.pop()
+        {
+            return Ok(Reply::Bulk(key));
+        }
         let start = self.core.env.random() & Token::MAX.raw();
         let mut from = start;
         let mut wrapped = false;
@@ -439,18 +446,28 @@ impl KeyScanner<'_> {
         sources: &RegionNodes,
     ) -> Result<KeyCounts, KeyspaceCommandError> {
         let mut sum = KeyCounts::default();
+        for (.., counts) in self.fetch_key_counts_by_node(sources).await? {
+            sum.add(&counts);
+        }
+        Ok(sum)
+    }
+
+    async fn fetch_key_counts_by_node(
+        self,
+        sources: &RegionNodes,
+    ) -> Result<Vec<(NodeId, Vec<Region>, KeyCounts)>, KeyspaceCommandError> {
         let asked = regions_by_node(sources)
             .into_iter()
             .map(|(node, regions)| async move {
-                if node == self.core.view.load().me {
-                    return self.local_key_counts(&regions, None).await.ok();
-                }
-                self.key_counts_of_peer(node, regions).await
+                let counts = if node == self.core.view.load().me {
+                    self.local_key_counts(&regions, None).await.ok()
+                } else {
+                    self.key_counts_of_peer(node, regions.clone()).await
+                };
+                let counts = counts.ok_or(KeyspaceCommandError::CountUnanswered)?;
+                Ok((node, regions, counts))
             });
-        for tally in join_all(asked).await {
-            sum.add(&tally.ok_or(KeyspaceCommandError::CountUnanswered)?);
-        }
-        Ok(sum)
+        join_all(asked).await.into_iter().collect()
     }
 
     async fn key_counts_of_peer(self, node: NodeId, regions: Vec<Region>) -> Option<KeyCounts> {

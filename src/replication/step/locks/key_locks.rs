@@ -14,8 +14,9 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Duration, Instant, timeout};
 
-use super::queued_task::{KeyIds, QueuedTask};
+use super::queued_task::QueuedTask;
 use super::write_times::WriteTimes;
+use crate::shared::task::KeyIds;
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::invariant::enforce;
 use redynamo_base::sort::IndirectSort;
@@ -44,6 +45,8 @@ pub(crate) struct KeyLocks {
     table: Mutex<KeyLockTable>,
     /// Lets reads skip the table's mutex while no lock is held or requested.
     is_in_use: AtomicBool,
+    /// Whether the table has keys that were released while their intent is undecided.
+    has_released: AtomicBool,
     /// Notified when a waiter may be able to get its locks.
     changed: Notify,
     /// Notified when the keys of an undecided intent may have been released.
@@ -144,6 +147,7 @@ impl KeyLocks {
         Arc::new(KeyLocks {
             table: Mutex::new(table),
             is_in_use: false.into(),
+            has_released: false.into(),
             changed: Notify::new(),
             doubt_ended: Notify::new(),
         })
@@ -151,11 +155,8 @@ impl KeyLocks {
 
     /// Returns whether a read of these keys has to queue.
     #[inline]
-    pub(crate) fn must_read_wait(&self, keys: impl FnOnce() -> KeyIds) -> bool {
-        self.is_in_use.load(Ordering::SeqCst) && {
-            let keys = keys();
-            !self.table.lock().can_read_at_once(&keys)
-        }
+    pub(crate) fn must_read_wait(&self, keys: &[KeyId]) -> bool {
+        self.is_in_use.load(Ordering::SeqCst) && !self.table.lock().can_read_at_once(keys)
     }
 
     pub(crate) fn has_writer_or_waiter(&self, keys: &[KeyId]) -> bool {
@@ -348,9 +349,17 @@ impl KeyLocks {
 
     /// Returns whether one of `keys` was released although the outcome of an intent that writes it is unknown.
     pub(crate) fn any_unlocked_while_undecided(&self, keys: &[KeyId]) -> bool {
+        self.has_released.load(Ordering::SeqCst) && {
+            let table = self.table.lock();
+            keys.iter()
+                .any(|key| table.any_intent_writes_key(&table.released, *key))
+        }
+    }
+
+    /// Returns whether the keys of any undecided intent are locked or were released.
+    pub(crate) fn has_undecided_intents(&self) -> bool {
         let table = self.table.lock();
-        keys.iter()
-            .any(|key| table.any_intent_writes_key(&table.released, *key))
+        !(table.doubts.is_empty() && table.released.is_empty())
     }
 
     /// Returns whether the keys of an intent are locked or were released.
@@ -411,6 +420,10 @@ impl KeyLocks {
     fn with_table<T>(&self, change: impl FnOnce(&mut KeyLockTable) -> T) -> T {
         let mut table = self.table.lock();
         let changed = change(&mut table);
+        if self.has_released.load(Ordering::Relaxed) == table.released.is_empty() {
+            self.has_released
+                .store(!table.released.is_empty(), Ordering::SeqCst);
+        }
         let is_in_use = table.guards > 0 || !table.queue.is_empty() || !table.doubts.is_empty();
         if self.is_in_use.load(Ordering::Relaxed) != is_in_use {
             self.is_in_use.store(is_in_use, Ordering::SeqCst);

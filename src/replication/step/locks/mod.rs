@@ -14,5 +14,5 @@ pub use self::key_locks::{KeyLockGuard, KeyLockMode};
 pub(crate) use self::key_locks::{
     KeyLocks, LockWaiter, MAX_ROUND_BYTES, MAX_ROUND_COMMANDS, TaskBatch,
 };
-pub use self::queued_task::KeyIds;
-pub(crate) use self::queued_task::{QueuedTask, QueuedTaskOutcome};
+pub(crate) use self::queued_task::QueuedTask;
+pub use crate::shared::task::KeyIds;

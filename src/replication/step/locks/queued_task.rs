@@ -1,17 +1,14 @@
 //! A command that waits in the lock queue, and how it leaves its round.
 
-use smallvec::SmallVec;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::shared::inbox::{LocalTry, ReturnAddress, TaskOutcome, may_need_other_owner};
 use crate::shared::load::LoadGuard;
+use crate::shared::task::KeyIds;
 use crate::shared::trace::Trace;
 use crate::{StartedCommand, Task};
 use redynamo_base::id::{Db, Partition, Region, Term};
 use redynamo_commands::core::session::Quorum;
-use redynamo_model::intent::KeyId;
-
-pub type KeyIds = SmallVec<[KeyId; 2]>;
 
 /// A command that waits for its round.
 pub(crate) struct QueuedTask {
@@ -29,27 +26,30 @@ pub(crate) struct QueuedTask {
     /// wait for its turn as long as it takes.
     pub(crate) is_in_time: bool,
     pub(crate) trace: Option<Trace>,
-    pub(crate) done: oneshot::Sender<QueuedTaskOutcome>,
+    /// See [`LocalTry`].
+    pub(crate) failed_reads: u64,
+    pub(crate) caller: ReturnAddress,
     pub(crate) _entered: LoadGuard,
-}
-
-/// How a command has left its round.
-pub(crate) enum QueuedTaskOutcome {
-    Ran(StartedCommand),
-    /// The task, which was submitted at this time, had no effect and must be routed again.
-    Displaced(Box<Task>, Instant),
 }
 
 impl QueuedTask {
     pub(crate) fn notify_caller_task_ran(self, started: StartedCommand) {
-        drop(self.done.send(QueuedTaskOutcome::Ran(started)));
+        self.caller.deliver(match started {
+            StartedCommand::Done(finished) if may_need_other_owner(&finished) => {
+                let tried = LocalTry {
+                    task: self.task,
+                    region: self.home,
+                    failed_reads: self.failed_reads,
+                };
+                TaskOutcome::RanHere(Box::new(tried), finished)
+            }
+            started => TaskOutcome::Ran(started),
+        });
     }
 
     pub(crate) fn return_for_rerouting(self) {
-        drop(self.done.send(QueuedTaskOutcome::Displaced(
-            Box::new(self.task),
-            self.began,
-        )));
+        let displaced = TaskOutcome::Displaced(Box::new(self.task), self.began);
+        self.caller.deliver(displaced);
     }
 
     pub(crate) fn may_run_under(&self, term: Term) -> bool {

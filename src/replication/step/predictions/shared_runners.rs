@@ -9,7 +9,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::step::entry;
 use crate::{Replicator, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::timeouts::replication::{CONTENTION_WINDOW, SHARED_RUNNER};
@@ -82,8 +81,8 @@ impl ContendedKeys {
         if self.0.lock().is_empty() {
             return None;
         }
-        let keys = entry::key_ids(task);
-        let runner = self.lowest_runner(&keys)?;
+        let keys = task.key_ids();
+        let runner = self.lowest_runner(keys)?;
         let is_apart = |key: &KeyId| {
             view.coordinator(key.region(view.ring.partitions()).partition)
                 != view.coordinator(home.partition)

@@ -6,7 +6,6 @@ use super::Rounds;
 use super::on_draft::answer_to_result;
 use crate::shared::trace::{self, TraceEvent};
 use crate::shared::transaction;
-use crate::step::entry;
 use crate::step::locks::KeyIds;
 use crate::step::rows::row_answers;
 use crate::{CommandResult, Task};
@@ -28,10 +27,10 @@ pub(crate) fn try_read_without_locks(
     rounds: &Rounds,
     view: &ClusterView,
     task: &Task,
-    keys: &KeyIds,
     read: fn(&Call, &mut View) -> Answer,
 ) -> Option<CommandResult> {
-    let is_busy = || rounds.locks.must_read_wait(|| keys.clone());
+    let keys = task.key_ids();
+    let is_busy = || rounds.locks.must_read_wait(keys);
     if task.as_call().reads_undeclared_keys()
         || transaction::is_watch_fingerprint_command(task.spec)
         || is_busy()
@@ -81,7 +80,7 @@ pub(crate) fn try_read_without_locks(
 
 /// Runs this node's share of a read across coordinators. See rule 29 (unlocked reads).
 pub(crate) fn read_share(rounds: &Rounds, task: &Task) -> Option<StepResponse> {
-    let keys = entry::key_ids(task);
+    let keys = task.key_ids();
     // The read may be repeated, which must not repeat its events.
     if keys.is_empty()
         || !keys.iter().all(|key| is_readable_at_once(rounds, *key))
@@ -97,7 +96,6 @@ pub(crate) fn read_share(rounds: &Rounds, task: &Task) -> Option<StepResponse> {
         rounds,
         &rounds.core.view.load(),
         task,
-        &keys,
         transaction::run_read_batch,
     )?;
     let Reply::Array(replies) = finished.reply else {
@@ -106,7 +104,7 @@ pub(crate) fn read_share(rounds: &Rounds, task: &Task) -> Option<StepResponse> {
     let now = rounds.core.env.now_ms();
     task.calls()
         .for_each(|(db, call)| rounds.core.record_key_access(db, &call, now));
-    let micros = rounds.locks.time_unchanged(&keys)?.as_micros() as u64;
+    let micros = rounds.locks.time_unchanged(keys)?.as_micros() as u64;
     Some(StepResponse::Unchanged { replies, micros })
 }
 

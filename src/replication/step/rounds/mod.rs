@@ -3,7 +3,7 @@
 //! | file | job |
 //! |---|---|
 //! | [`script_turns`] | limits how many slow scripts run at once |
-//! | [`on_draft`] | runs one task on a draft |
+//! | [`on_draft`] | runs the tasks of a round on one draft |
 //! | [`leased_reads`] | reads keys without locking them |
 //! | [`round`] | grants the queued requests their locks; evaluates and commits each round |
 //! | [`lock_requests`] | waits for locks outside a round |
@@ -47,7 +47,9 @@ impl Rounds {
             evaluator: uses.evaluator.clone(),
             key_watcher: uses.key_watcher.clone(),
             waiters: uses.waiters.clone(),
-            script_turns: Default::default(),
+            script_turns: script_turns::SlowScriptLimiter::new(
+                consensus.core.running_scripts.clone(),
+            ),
         })
     }
 }

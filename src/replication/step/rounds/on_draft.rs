@@ -1,15 +1,75 @@
-//! Runs one task on a draft that it may share with others, and turns its answer into a result.
+//! Evaluates a round: runs its tasks in order on one draft, on a single node, at a coordinator or at a runner.
+
+use tokio::time::Instant;
 
 use super::Rounds;
 use crate::shared::effects::PendingEffects;
 use crate::shared::evaluator::KeyFacts;
+use crate::shared::hooks::ScriptRows;
 use crate::shared::transaction;
 use crate::{CommandResult, Task};
 use redynamo_base::memory::HEADROOM;
+use redynamo_base::timeouts::replication::ROUND_SLICE;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Answer, CommandError};
-use redynamo_model::Draft;
+use redynamo_model::{Draft, Fault};
+
+/// A task in a round.
+pub(crate) trait RoundMember {
+    fn task(&self) -> &Task;
+
+    /// Returns the error that answers the task if it must not run.
+    fn admit(&self) -> Result<(), CommandError> {
+        Ok(())
+    }
+
+    /// Called before the next task runs.
+    fn has_run(self)
+    where
+        Self: Sized,
+    {
+    }
+}
+
+impl RoundMember for &Task {
+    fn task(&self) -> &Task {
+        self
+    }
+}
+
+/// Runs the members of a round, each with its own `effects`, and appends their answers. A slow round ends early, but not before
+/// its first task. An error is that of the task after the last answer, and the draft must then be discarded.
+pub(crate) fn evaluate_round(
+    rounds: &Rounds,
+    members: impl Iterator<Item = impl RoundMember>,
+    (draft, effects): (&mut Draft, &mut [PendingEffects]),
+    facts: &KeyFacts,
+    answers: &mut impl Extend<Answer>,
+) -> Result<(), CommandError> {
+    let began = (effects.len() > 1).then(Instant::now);
+    for (at, (member, effects)) in members.zip(effects).enumerate() {
+        if at > 0 && began.is_some_and(|it| it.elapsed() > ROUND_SLICE) {
+            break;
+        }
+        let answer = match member.admit() {
+            Ok(()) => execute_on_draft(rounds, member.task(), draft, effects, facts),
+            Err(refused) => Ok(Err(refused)),
+        };
+        member.has_run();
+        answers.extend([match answer {
+            // The later tasks may lack other rows, which can be fetched together with these.
+            Err(stopped @ CommandError::Fault(Fault::Stopped))
+                if matches!(facts.script_rows, ScriptRows::Fetched { .. }) =>
+            {
+                draft.editor().roll_back();
+                Err(stopped)
+            }
+            answer => answer?,
+        }]);
+    }
+    Ok(())
+}
 
 /// Runs a read or write command on a draft. `Ok(Err(_))` is an ordinary error reply: the command's changes are rolled back, and
 /// the draft remains usable. After `Err(_)`, the whole draft must be discarded.
@@ -20,6 +80,15 @@ pub(crate) fn execute_on_draft(
     effects: &mut PendingEffects,
     facts: &KeyFacts,
 ) -> Result<Answer, CommandError> {
+    let write = |draft: &mut Draft, effects: &mut PendingEffects| {
+        draft.in_database(task.db, |draft| {
+            rounds.evaluator.run_write_with(task, draft, effects, facts)
+        })
+    };
+    // A single node's rounds hold only writes. It need not confirm an error, and has no other owner to read damaged data from.
+    if matches!(facts.script_rows, ScriptRows::Local) {
+        return write(draft, effects).map(Ok);
+    }
     let call = task.as_call();
     draft.editor().set_savepoint();
     let answer = match task.spec.in_step() {
@@ -32,11 +101,9 @@ pub(crate) fn execute_on_draft(
                 .extend(rounds.consensus.publisher.key_miss_events(task, view));
             read(&call, view)
         }),
-        Handler::Write(_) => rounds.evaluator.run_and_fail_on_corruption(task, || {
-            draft.in_database(task.db, |draft| {
-                rounds.evaluator.run_write_with(task, draft, effects, facts)
-            })
-        }),
+        Handler::Write(_) => rounds
+            .evaluator
+            .run_and_fail_on_corruption(task, || write(draft, effects)),
         _ => Err(Obstacle::OtherRegion.into()),
     };
     match answer {

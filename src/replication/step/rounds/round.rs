@@ -1,19 +1,19 @@
 //! Rounds: commands whose keys all have this coordinator, run in order over one draft and committed as one step.
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::{Cell, LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use super::Rounds;
-use super::on_draft::{answer_to_result, execute_on_draft};
+use super::on_draft::{RoundMember, answer_to_result, evaluate_round};
 use crate::shared::effects::PendingEffects;
 use crate::shared::evaluator::KeyFacts;
-use crate::shared::hooks::ReadyKeys;
+use crate::shared::hooks::{ReadyKeys, ScriptRows};
+use crate::shared::inbox::ReturnAddress;
 use crate::shared::load::LoadGuard;
 use crate::shared::progress::ProgressGuard;
 use crate::shared::trace::{self, Trace, TraceEvent};
@@ -21,14 +21,13 @@ use crate::step::consensus::proposal::{self, StepCommandInfo, StepCommitError, S
 use crate::step::consensus::stuck_locks::RegionsWithStuckLocks;
 use crate::step::consensus::{resend, takeover};
 use crate::step::entry::{self, KEYS_LOCKED_ERROR, bytes_in_round, needs_stored_rows};
-use crate::step::locks::{
-    KeyIds, KeyLockGuard, LockWaiter, QueuedTask, QueuedTaskOutcome, TaskBatch,
-};
+use crate::step::locks::{KeyLockGuard, LockWaiter, QueuedTask, TaskBatch};
+use crate::step::stand_ins;
 use crate::{CommandResult, MANY_ARGUMENTS, Replicator, StartedCommand, Task};
 use redynamo_base::id::{Region, Term};
 use redynamo_base::invariant::{check, enforce};
 use redynamo_base::metrics;
-use redynamo_base::timeouts::replication::{ROUND_SLICE, STEP_POLL, URGENT_AFTER};
+use redynamo_base::timeouts::replication::{STEP_POLL, URGENT_AFTER};
 use redynamo_cluster::ClusterView;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_commands::core::spec::Handler;
@@ -48,6 +47,8 @@ struct Round {
     jobs: Vec<Box<QueuedTask>>,
     has_script: bool,
     in_progress: Option<ProgressGuard>,
+    /// The time of the last evaluation.
+    now_ms: Option<u64>,
 }
 
 /// The result of evaluating a round's commands.
@@ -64,7 +65,7 @@ enum DraftDropReason {
     Job(usize, CommandError),
     /// A key is locked by another step, or this node has not taken over its region as coordinator.
     Contended,
-    /// The strict command at this index uses a key that was released while a step on it is undecided.
+    /// The command at this index must not use a key that was released while a step on it is undecided.
     InDoubt(usize),
     Fault(Fault),
 }
@@ -81,10 +82,9 @@ pub(crate) fn queue_task_for_round(
     view: &ClusterView,
     home: Region,
     task: Task,
-    keys: KeyIds,
     load_guard: LoadGuard,
-) -> oneshot::Receiver<QueuedTaskOutcome> {
-    let (done, started) = oneshot::channel();
+    caller: ReturnAddress,
+) {
     let trace = Trace::current();
     let class = (
         task.db,
@@ -101,14 +101,14 @@ pub(crate) fn queue_task_for_round(
         began: Instant::now(),
         is_in_time: false,
         _entered: load_guard,
+        failed_reads: rounds.replica.known_damage().failed_reads(),
+        keys: task.key_ids().clone(),
         task,
         home,
-        keys,
         trace,
-        done,
+        caller,
     };
     enqueue_lock_waiter(rounds, LockWaiter::Job(Box::new(job)), false);
-    started
 }
 
 /// Queues a lock request, at the front if `at_front` is set.
@@ -202,6 +202,7 @@ impl Round {
             jobs,
             has_script,
             in_progress: None,
+            now_ms: None,
         }
     }
 
@@ -250,14 +251,13 @@ impl Round {
                     continue;
                 }
             };
-            let mut job = self.jobs.remove(at);
+            let job = self.jobs.remove(at);
             // The job may need a whole database, which a round cannot lock.
             if error.outcome() == CommandOutcome::NotDone(Obstacle::OtherRegion)
                 && job.task.step_options().any_keys
                 && !job.task.is_batch()
             {
-                job.task.step_state_mut().spans = true;
-                job.return_for_rerouting();
+                send_across_coordinators(job, self.now_ms);
             } else {
                 job.notify_caller_task_ran(StartedCommand::Done(error.into()));
             }
@@ -276,7 +276,7 @@ impl Round {
                 .term(key.region(partitions))
                 .is_some()
         };
-        for mut job in self.jobs {
+        for job in self.jobs {
             let is_at_home = rounds
                 .consensus
                 .fences
@@ -287,8 +287,7 @@ impl Round {
             } else if job.keys.iter().all(is_fenced) {
                 staying.push(job);
             } else {
-                job.task.step_state_mut().spans = true;
-                job.return_for_rerouting();
+                send_across_coordinators(job, self.now_ms);
             }
         }
         requeue_at_front(rounds, staying);
@@ -303,6 +302,7 @@ impl Round {
             guard,
             jobs,
             in_progress,
+            now_ms,
             ..
         } = self;
         let replica = &rounds.replica;
@@ -331,20 +331,17 @@ impl Round {
             .filter_map(|job| job.task.spec.keys.single(&job.task.args));
         replica.reader().prefetch_keys(first.db, prefetched, true);
         effects.resize_with(jobs.len(), PendingEffects::default);
-        let used = RefCell::default();
+        let (used, fencing) = (RefCell::default(), rounds.consensus.fencing());
         let (evaluated, deltas) =
             replica
                 .evaluator()
                 .evaluate_step_to_deltas(scope, &used, |draft| {
-                    let (mut answers, began) = (Vec::with_capacity(jobs.len()), Instant::now());
-                    for (at, (job, effects)) in jobs.iter_mut().zip(&mut *effects).enumerate() {
-                        if at > 0 && job.has_script && began.elapsed() > ROUND_SLICE {
-                            break;
-                        }
-                        let performed = execute_queued_task(rounds, job, draft, effects);
-                        drain_accessed_keys_into(&mut job.keys, &mut used.borrow_mut());
-                        answers.push(performed.map_err(|error| DraftDropReason::Job(at, error))?);
-                    }
+                    *now_ms = Some(draft.now());
+                    draft.editor().set_fencing(fencing);
+                    draft
+                        .editor()
+                        .set_may_be_partitioned(rounds.core.view.load().may_be_partitioned());
+                    let answers = evaluate_jobs(rounds, jobs, (draft, effects), &used)?;
                     *in_progress = report_progress_if_large(&rounds.core, jobs);
                     // Read the terms before checking the locks. A takeover locks the keys of undecided steps before it publishes its
                     // term, so in the other order this round could see the new term but miss those locks.
@@ -365,8 +362,8 @@ impl Round {
                         return Err(DraftDropReason::Contended);
                     }
                     let is_in_doubt = |job: &QueuedTask| {
-                        job.task.quorum.strict == Some(true)
-                            && rounds.locks.any_unlocked_while_undecided(&job.keys)
+                        rounds.locks.any_unlocked_while_undecided(&job.keys)
+                            && stand_ins::needs_decided_keys(&rounds.core, job.home, &job.task)
                     };
                     if let Some(at) = jobs.iter().position(|job| is_in_doubt(job)) {
                         return Err(DraftDropReason::InDoubt(at));
@@ -578,46 +575,83 @@ impl Round {
     }
 }
 
+/// Routes a job again, as one that no round can run.
+fn send_across_coordinators(mut job: Box<QueuedTask>, evaluated_at_ms: Option<u64>) {
+    let state = job.task.step_state_mut();
+    (state.spans, state.evaluated_at_ms) = (true, evaluated_at_ms);
+    job.return_for_rerouting();
+}
+
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.
 fn report_progress_if_large(core: &Replicator, jobs: &[Box<QueuedTask>]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
     Some(core.begin_large_operation(large.home))
 }
 
-/// Moves the keys that a command accessed to those that it must lock.
-fn drain_accessed_keys_into(keys_to_lock: &mut KeyIds, accessed_keys: &mut Vec<KeyId>) {
-    if !accessed_keys.is_empty() && accessed_keys[..] != keys_to_lock[..] {
-        keys_to_lock.extend_from_slice(accessed_keys);
-        keys_to_lock.sort_unstable();
-        keys_to_lock.dedup();
-    }
-    accessed_keys.clear();
+/// A queued command, and the keys that the draft has accessed since the command before it.
+struct RunningJob<'a> {
+    rounds: &'a Rounds,
+    job: &'a mut QueuedTask,
+    accessed_keys: &'a RefCell<Vec<KeyId>>,
 }
 
-fn execute_queued_task(
-    rounds: &Rounds,
-    job: &QueuedTask,
-    draft: &mut Draft,
-    effects: &mut PendingEffects,
-) -> Result<Answer, CommandError> {
-    if !job.is_in_time
-        && let Err(late) = rounds.evaluator.check_deadline(&job.task)
-    {
-        return Ok(Err(late));
+impl RoundMember for RunningJob<'_> {
+    fn task(&self) -> &Task {
+        &self.job.task
     }
-    let began = job.has_script.then(Instant::now);
+
+    fn admit(&self) -> Result<(), CommandError> {
+        if self.job.is_in_time {
+            return Ok(());
+        }
+        self.rounds.evaluator.check_deadline(&self.job.task)
+    }
+
+    /// Moves the keys that the command has accessed to those that it must lock.
+    fn has_run(self) {
+        let (keys, mut accessed) = (&mut self.job.keys, self.accessed_keys.borrow_mut());
+        if !accessed.is_empty() && accessed[..] != keys[..] {
+            keys.extend_from_slice(&accessed);
+            keys.sort_unstable();
+            keys.dedup();
+        }
+        accessed.clear();
+    }
+}
+
+fn evaluate_jobs(
+    rounds: &Rounds,
+    jobs: &mut [Box<QueuedTask>],
+    shared: (&mut Draft, &mut [PendingEffects]),
+    accessed_keys: &RefCell<Vec<KeyId>>,
+) -> Result<Vec<Answer>, DraftDropReason> {
     let is_awaited = |db, key: &Bytes| rounds.waiters.is_awaited(db, key);
+    let lacked_term = Cell::new(false);
+    let has_term = |region| {
+        let has_term = rounds.consensus.fences.term(region).is_some();
+        lacked_term.set(lacked_term.get() || !has_term);
+        has_term
+    };
+    let may_end_batch =
+        rounds.waiters.has_blocked_clients() && jobs.iter().any(|it| it.task.is_batch());
     let facts = KeyFacts {
         digest_offset: &|head| rounds.key_watcher.watch_digest_offset(head),
-        is_awaited: (job.task.is_batch() && rounds.waiters.has_blocked_clients())
-            .then_some(&is_awaited),
+        is_awaited: may_end_batch.then_some(&is_awaited),
         has_missing_rows: false,
+        script_rows: ScriptRows::InRound {
+            has_term: &has_term,
+        },
     };
-    let answer = execute_on_draft(rounds, &job.task, draft, effects, &facts)?;
-    if let Some(began) = began {
-        rounds
-            .script_turns
-            .record_duration(&job.task, &answer, began.elapsed());
+    let mut answers = Vec::with_capacity(jobs.len());
+    let members = jobs.iter_mut().map(|job| RunningJob {
+        rounds,
+        job,
+        accessed_keys,
+    });
+    let evaluated = evaluate_round(rounds, members, shared, &facts, &mut answers);
+    if lacked_term.get() {
+        return Err(DraftDropReason::Contended);
     }
-    Ok(answer)
+    evaluated.map_err(|error| DraftDropReason::Job(answers.len(), error))?;
+    Ok(answers)
 }

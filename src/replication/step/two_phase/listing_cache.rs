@@ -1,4 +1,4 @@
-//! What a step knows of whole databases: their listings and counts, fetched from their coordinators, and which it has flushed.
+//! What a step knows of whole databases: their listings, counts and random keys, fetched from their coordinators, and which it has flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +8,9 @@ use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_model::Fault;
 use redynamo_model::key_list::{FlushMethod, KeyFilter, KeyPage, PageRequest};
 use redynamo_ring::Token;
+
+/// The most random keys that are fetched at once.
+pub(crate) const MAX_DRAWN_KEYS: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct KeyListingCache {
@@ -20,6 +23,8 @@ pub(crate) struct KeyListingCache {
     /// The fetched pages of each listing, by the token at which they start.
     pages: BTreeMap<KeyFilter, BTreeMap<u64, KeyPage>>,
     counts: BTreeMap<Db, u64>,
+    /// The random keys of each database, and how many of them the last evaluation has used.
+    drawn: BTreeMap<Db, (Vec<Option<Bytes>>, usize)>,
     /// What the last evaluation lacked.
     missing: BTreeSet<MissingListing>,
 }
@@ -28,9 +33,16 @@ pub(crate) struct KeyListingCache {
 pub(crate) enum MissingListing {
     Page(PageRequest),
     Count(Db),
+    /// This many further random keys.
+    Drawn(Db, usize),
 }
 
 impl KeyListingCache {
+    pub(super) fn begin_evaluation(&mut self) {
+        self.flushed.clear();
+        self.drawn.values_mut().for_each(|(_, used)| *used = 0);
+    }
+
     /// Serves a request from the fetched pages. Otherwise notes it as missing, and stops the evaluation.
     pub(super) fn cached_key_page(&mut self, request: &PageRequest) -> Result<KeyPage, Fault> {
         let pages = self.pages.entry(request.filter.clone()).or_default();
@@ -58,6 +70,18 @@ impl KeyListingCache {
         })
     }
 
+    /// Returns the next of the fetched random keys. Otherwise notes that as many again are missing, and stops the evaluation.
+    pub(super) fn next_drawn_key(&mut self, db: Db) -> Result<Option<Bytes>, Fault> {
+        let (keys, used) = self.drawn.entry(db).or_default();
+        let Some(key) = keys.get(*used) else {
+            let count = keys.len().clamp(1, MAX_DRAWN_KEYS);
+            self.missing.insert(MissingListing::Drawn(db, count));
+            return Err(Fault::Stopped);
+        };
+        *used += 1;
+        Ok(key.clone())
+    }
+
     pub(super) fn plan_flushdb(&mut self, db: Db) -> FlushMethod {
         // If the database is not locked yet, the listing has it locked for the next evaluation.
         if !(self.is_locked && self.sources.contains_key(&db)) {
@@ -71,11 +95,11 @@ impl KeyListingCache {
         self.sources.get(&db).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the databases of which the last evaluation lacked a page or the count.
+    /// Returns the databases of which the last evaluation lacked something.
     pub(crate) fn databases_with_cache_misses(&self) -> BTreeSet<Db> {
         let db_of = |missing: &MissingListing| match missing {
             MissingListing::Page(request) => request.filter.db,
-            MissingListing::Count(db) => *db,
+            MissingListing::Count(db) | MissingListing::Drawn(db, _) => *db,
         };
         self.missing.iter().map(db_of).collect()
     }
@@ -91,6 +115,10 @@ impl KeyListingCache {
 
     pub(crate) fn add_count(&mut self, db: Db, keys: u64) {
         self.counts.insert(db, keys);
+    }
+
+    pub(crate) fn add_drawn_keys(&mut self, db: Db, keys: Vec<Option<Bytes>>) {
+        self.drawn.entry(db).or_default().0.extend(keys);
     }
 }
 

@@ -2,18 +2,21 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | [`listing_cache`], [`remote_rows`] | what the runner has received, over which it evaluates |
+//! | [`listing_cache`], [`lookalikes`], [`remote_rows`] | what the runner has received or guesses, over which it evaluates |
 //! | [`reserved_dots`] | the dots that a participant sets aside |
 //! | [`sloppy`] | keeps a step atomic when stand-ins replace owners |
 //! | [`participant`] | locks and reads keys, and replicates their intents |
+//! | [`wake_ups`] | the order in which blocked clients are served |
 //! | [`runner`] | asks the participants to do so |
 
 pub(super) mod listing_cache;
+mod lookalikes;
 pub(super) mod participant;
 pub(super) mod remote_rows;
 mod reserved_dots;
 pub(crate) mod runner;
 pub mod sloppy;
+mod wake_ups;
 
 use std::sync::Arc;
 

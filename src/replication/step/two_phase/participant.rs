@@ -4,6 +4,7 @@
 //! If the node that drives the commit fails, an unprepared participant releases its locks, and a prepared one determines the
 //! outcome itself.
 
+mod idling;
 mod locking;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,31 +15,31 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, Instant};
 
 use super::reserved_dots::ReservedDots;
 use super::{TwoPhase, sloppy};
 use crate::read::vetted::PeerCheckedVersions;
 use crate::shared::hooks::ReadyKeys;
 use crate::shared::write_error::WriteError;
-use crate::step::consensus::calls::{
-    StepResponseFuture, done_or_declined, ready_response, send_step_request_with_deadline,
-};
+use crate::step::consensus::calls::{StepResponseFuture, done_or_declined, ready_response};
 use crate::step::consensus::proposal::{self, StepCommitError, StepProposal};
 use crate::step::consensus::takeover::{self, TakeoverError};
 use crate::step::entry;
 use crate::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use crate::step::rows::row_answers;
+use crate::step::stand_ins;
 use crate::{CommandResult, Replicator, StartedCommand};
 use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::sort::{map_of, set_of};
-use redynamo_base::timeouts::replication::{LIVENESS_CHECK, UNORDERED_LOCK};
+use redynamo_base::timeouts::replication::UNORDERED_LOCK;
 use redynamo_causality::{Dot, KeySummary};
+use redynamo_cluster::CLEAN_DELETIONS;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::session::Quorum;
 use redynamo_model::intent::{DotSource, Intent, IntentPart, KeyId};
 use redynamo_model::{Fault, KeySet, RowKey, RowSource};
-use redynamo_peer::{Action, Found, LockWait, Query, StepRequest, StepResponse};
+use redynamo_peer::{Action, Found, LockWait, Query, StepResponse};
 use redynamo_replica::{AcceptedWrites, RegionPin};
 use redynamo_resp::Reply;
 
@@ -163,7 +164,7 @@ impl Participant {
         mut requests: mpsc::UnboundedReceiver<ActionRequest>,
     ) {
         let (two_phase, mut last) = (self.two_phase.clone(), None);
-        while let Some((action, answer)) = next_request(&two_phase, id, &mut requests).await {
+        while let Some((action, answer)) = self.next_request(id, &mut requests).await {
             let is_last = matches!(
                 action,
                 Action::Commit { .. } | Action::Confirm | Action::Leave
@@ -313,6 +314,13 @@ impl Participant {
                             region,
                             self.quorum,
                             is_read,
+                        )
+                        && stand_ins::may_skip_takeover(
+                            &two_phase.core,
+                            &two_phase.core.view.load(),
+                            region,
+                            self.quorum,
+                            is_read,
                         ) =>
                 {
                     self.pinned.extend(
@@ -424,7 +432,14 @@ impl Participant {
         {
             return Ok(refusal);
         }
-        if self.quorum.strict == Some(true) && two_phase.locks.any_unlocked_while_undecided(&keys) {
+        // A participant does not see the commands, so any write may be one that decides.
+        let may_decide = |it: &Region| {
+            self.mode != KeyLockMode::Shared
+                && stand_ins::is_guarded(&two_phase.core, *it, self.quorum)
+        };
+        if two_phase.locks.any_unlocked_while_undecided(&keys)
+            && (self.quorum.strict == Some(true) || regions.iter().any(may_decide))
+        {
             return Ok(failure_response(CommandResult::too_few_replicas(
                 entry::KEYS_LOCKED_ERROR,
             )));
@@ -496,6 +511,11 @@ impl Participant {
                     .may_delete_expired(&two_phase.core, **region)
         });
         found.extend(reapable.map(|&region| Found::Reapable { region }));
+        if self.two_phase.locks.has_undecided_intents()
+            && self.two_phase.core.view.load().all_support(CLEAN_DELETIONS)
+        {
+            found.push(Found::UndecidedSteps);
+        }
         Ok(self.build_read_response(&regions, found)?)
     }
 
@@ -717,34 +737,6 @@ impl Participant {
         let terms =
             Vec::from_iter(all.filter(|(at, term)| *term != Term::NONE && region_filter(at)));
         async move { takeover::confirm_terms_are_current(&two_phase.consensus, &terms).await }
-    }
-}
-
-/// Waits for the runner's next request, and periodically asks the runner whether the step is still running. Returns `None` if it
-/// is not, or if the runner does not respond.
-async fn next_request(
-    two_phase: &Arc<TwoPhase>,
-    (runner, step): StepId,
-    requests: &mut mpsc::UnboundedReceiver<ActionRequest>,
-) -> Option<ActionRequest> {
-    loop {
-        if let Ok(request) =
-            timeout(LIVENESS_CHECK.of(two_phase.core.timeout), requests.recv()).await
-        {
-            return request;
-        }
-        let question = StepRequest::IsRunning { step };
-        let asking = send_step_request_with_deadline(
-            &two_phase.consensus,
-            runner,
-            question,
-            two_phase.core.call_deadline(),
-        );
-        tokio::select! {
-            biased;
-            request = requests.recv() => return request,
-            response = Box::pin(asking) => matches!(response, StepResponse::Done).then_some(())?,
-        }
     }
 }
 

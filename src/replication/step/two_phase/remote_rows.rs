@@ -1,9 +1,9 @@
 //! Rows fetched from other coordinators, over which a draft is evaluated.
 //!
-//! Commands are synchronous, so a draft cannot wait for a row. It records the missing rows, and the step is evaluated again after
-//! they are fetched. Three techniques limit the number of evaluations. Missing rows read as absent for a while, so that one
-//! evaluation discovers many. Range fetches double in size. A whole collection is fetched once the evaluations have cost as much
-//! as that fetch would.
+//! Waiting for each row would take a round trip each. So a draft records the missing rows, and the step is evaluated again after
+//! they are fetched. Three techniques limit the number of evaluations. Missing rows are guessed for a while, as absent or as those of
+//! a [lookalike](super::lookalikes), so that one evaluation discovers many. Range fetches double in size. A whole collection is
+//! fetched once the evaluations have cost as much as that fetch would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::listing_cache::KeyListingCache;
+use super::lookalikes::{Lookalikes, renamed};
 use crate::step::predictions::kept_rows::{KeptKey, max_key_bytes};
 use crate::step::rows::fetched_key::FetchedKey;
 use redynamo_base::id::{ActorId, Db, Region, Term};
@@ -22,10 +23,13 @@ use redynamo_causality::{Cell, Clock, Dot, Moment, StringData};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::intent::DotSource;
 use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
-use redynamo_model::key_reader::RowPage;
+use redynamo_model::key_reader::{RowPage, kind_of_head};
 use redynamo_model::rank::{RankedRows, holds_element};
+use redynamo_model::row::next_row_key;
 use redynamo_model::view::KeyUsage;
-use redynamo_model::{DraftContext, Fault, ReplicaBacking, RowKey, RowSource, SizeThresholds};
+use redynamo_model::{
+    DraftContext, Fault, Fencing, ReplicaBacking, RowKey, RowSource, SizeThresholds,
+};
 use redynamo_peer::{Found, Query};
 use redynamo_replica::Replica;
 
@@ -72,12 +76,17 @@ pub(crate) struct RemoteRows {
     pub(crate) awaited: BTreeSet<Bytes>,
     /// The regions in which the step deletes the expired keys that it encounters.
     pub(crate) reapable: BTreeSet<Region>,
+    /// Whether a participant has reported [`Found::UndecidedSteps`].
+    pub(crate) has_undecided_steps: bool,
     pub(crate) listings: KeyListingCache,
     pub(crate) bytes: usize,
     /// Queries for the data that the last evaluation lacked.
     pub(crate) missing: BTreeSet<Query>,
     /// The head rows of the keys that the last evaluation read. A command opens a key before it reads ranges or ranks.
     pub(crate) used: BTreeSet<Bytes>,
+    /// The time of the latest write among the rows received since this was last reset.
+    pub(crate) latest_write_ms: u64,
+    lookalikes: Lookalikes,
     guesses: usize,
     pub(crate) evaluations: usize,
     /// The number of tasks in the step. Where one reads a range, the others probably read on.
@@ -103,10 +112,13 @@ impl RemoteRows {
             reserved: BTreeMap::new(),
             awaited: BTreeSet::new(),
             reapable: BTreeSet::new(),
+            has_undecided_steps: false,
             listings: KeyListingCache::default(),
             bytes: 0,
             missing: BTreeSet::new(),
             used: BTreeSet::new(),
+            latest_write_ms: 0,
+            lookalikes: Lookalikes::default(),
             guesses: 0,
             evaluations: 0,
             tasks: 1,
@@ -123,10 +135,20 @@ impl RemoteRows {
         self.tasks = tasks;
         self.used.clear();
         self.rng = Rng::new(rng_seed);
-        self.listings.flushed.clear();
+        self.listings.begin_evaluation();
         self.evaluations += 1;
         self.cost += ROUND_TRIP_COST_ROWS + argument_count;
         self.guesses = MAX_READS_AFTER_MISS * tasks + 4 * (argument_count + self.received);
+    }
+
+    /// Returns whether the last evaluation lacked a row or a listing.
+    pub(crate) fn lacks_any(&self) -> bool {
+        !self.missing.is_empty() || !self.listings.databases_with_cache_misses().is_empty()
+    }
+
+    /// Moves all rows out, and leaves none.
+    pub(crate) fn take(&mut self) -> RemoteRows {
+        std::mem::replace(self, RemoteRows::new(self.replica.clone()))
     }
 
     pub(crate) fn add_query_result(&mut self, found: Found) {
@@ -134,6 +156,8 @@ impl RemoteRows {
         match found {
             Found::Rows { from, to, rows } => {
                 for (row, cell) in &rows {
+                    let times = cell.versions().iter().map(|it| it.stamp.ms());
+                    self.latest_write_ms = times.fold(self.latest_write_ms, u64::max);
                     if let Some(summary) = cell.summary() {
                         let size = summary.parts.iter().map(|part| part.rows as usize).sum();
                         self.sizes.insert(row.clone(), size);
@@ -161,6 +185,7 @@ impl RemoteRows {
             }
             Found::DigestOffset { head, offset } => drop(self.digest_offsets.insert(head, offset)),
             Found::Reapable { region } => drop(self.reapable.insert(region)),
+            Found::UndecidedSteps => self.has_undecided_steps = true,
             Found::Reserved { region, count } => drop(self.reserved.insert(region, count)),
             Found::Awaited { head } => drop(self.awaited.insert(head)),
             Found::Contended { .. } | Found::Digest { .. } => {}
@@ -186,6 +211,15 @@ impl RemoteRows {
 
     fn fetched_range_end(&self, row: &Bytes) -> Option<&Bytes> {
         self.key_of(row)?.1.end_of_range_with(row)
+    }
+
+    /// Returns whether a fetched key existed before the step.
+    pub(crate) fn has_key(&self, head: &Bytes, now_ms: u64) -> bool {
+        let found = self
+            .keys
+            .get(head)
+            .and_then(|it| it.rows_in(head.clone()..next_row_key(head)).next());
+        found.is_some_and(|(_, cell)| kind_of_head(cell, now_ms).is_some())
     }
 
     /// Removes the rows of a key, once the step is evaluated.
@@ -273,6 +307,35 @@ impl RemoteRows {
         Ok(())
     }
 
+    /// Returns the head row and the rows of a fetched key that is probably like the key of `head`, if that has not been fetched.
+    fn lookalike_of(&mut self, head: &Bytes) -> Option<(&Bytes, &FetchedKey)> {
+        if self.keys.contains_key(head) {
+            return None;
+        }
+        self.keys.get_key_value(self.lookalikes.first_like(head)?)
+    }
+
+    fn guess_row(&mut self, row: &Bytes) -> Option<Arc<Cell>> {
+        let head = RowKey::head_of(row)?;
+        let (like, rows) = self.lookalike_of(&head)?;
+        rows.row(&renamed(row, &head, like)?).cloned()
+    }
+
+    fn guess_range(
+        &mut self,
+        (from, to): (&Bytes, &Bytes),
+        descends: bool,
+        limit: usize,
+    ) -> Option<RowPage> {
+        let head = RowKey::head_of(from)?;
+        let (like, rows) = self.lookalike_of(&head)?;
+        let (from, to) = (renamed(from, &head, like)?, renamed(to, &head, like)?);
+        let (page, next) = rows.read_page((&from, &to), descends, limit)?;
+        let own = |(row, cell): (Bytes, _)| Some((renamed(&row, like, &head)?, cell));
+        let next = next.and_then(|it| renamed(&it, like, &head));
+        Some((page.into_iter().filter_map(own).collect(), next))
+    }
+
     fn record_miss_and_abort<T>(&mut self, query: Query) -> Result<T, Fault> {
         self.queue_whole_collection_fetch(query.row());
         self.missing.insert(query);
@@ -288,8 +351,12 @@ impl RemoteRows {
         self.charge_read_to_budget()?;
         let is_guessed = !self.missing.is_empty()
             && RowKey::head_of(from).is_some_and(|row| self.missing.contains(&Query::Row { row }));
-        if from >= to || is_guessed {
+        if from >= to {
             return Ok(RowPage::default());
+        }
+        if is_guessed {
+            let guess = self.guess_range((from, to), descends, limit);
+            return Ok(guess.unwrap_or_default());
         }
         let key = self.key_of(from).map(|(_, key)| key);
         if let Some(page) = key.and_then(|it| it.read_page((from, to), descends, limit)) {
@@ -332,7 +399,7 @@ impl RowSource for RemoteRows {
             self.queue_whole_collection_fetch(row);
         }
         self.missing.insert(Query::Row { row: row.clone() });
-        Ok(Arc::default())
+        Ok(self.guess_row(row).unwrap_or_default())
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
@@ -417,6 +484,8 @@ impl RowSource for RemoteRows {
             actor,
             counter,
             forgot,
+            fencing: Fencing::Unfenced,
+            may_be_partitioned: false,
             backing: match fetched {
                 Some((Term::NONE, _)) => ReplicaBacking::PartialCopy,
                 _ => ReplicaBacking::Owners,
@@ -432,8 +501,16 @@ impl RowSource for RemoteRows {
         self.listings.key_count(db).map(Some)
     }
 
+    fn draw_key(&mut self, db: Db, _: u64) -> Result<Option<Bytes>, Fault> {
+        self.listings.next_drawn_key(db)
+    }
+
     fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
         Ok(self.listings.plan_flushdb(db))
+    }
+
+    fn missing_row_count(&self) -> usize {
+        self.missing.len()
     }
 
     fn next_random(&mut self) -> u64 {

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{join, join_all};
+use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::TwoPhase;
 use super::remote_rows::RemoteRows;
 use super::sloppy::{self, SloppyQuorumIntent};
+use super::wake_ups::OrderedWakeUps;
 use crate::shared::trace::{self, TraceEvent};
 use crate::shared::write_error::WriteError;
 use crate::step::consensus::calls::{send_step_request, send_step_request_with_deadline};
@@ -22,32 +23,49 @@ use crate::{CommandResult, Replicator};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP, STEP_POLL};
 use redynamo_causality::Dot;
+use redynamo_cluster::SCRIPT_SEEDS;
 use redynamo_commands::CommandError;
-use redynamo_commands::core::outcome::CommandOutcome;
+use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_commands::core::session::Quorum;
 use redynamo_model::intent::{DotSource, Intent, IntentPart};
 use redynamo_model::{Delta, RowKey};
 use redynamo_peer::{Action, Found, LockWait, StepRequest, StepResponse};
+use redynamo_resp::Reply;
 
 /// The maximum number of tries after the original deadline. Without it, failing steps could extend each other's deadlines
 /// forever, since each looks like progress to the others.
 const MAX_LATE_TRIES: u32 = 8;
 
-/// The ids of the steps that this node is running.
+/// The ids of the steps that this node is running. One whose scripts are being evaluated has the time at which that began.
 #[derive(Default)]
-pub(crate) struct RunningSteps(Mutex<BTreeSet<u64>>);
+pub(crate) struct RunningSteps(Mutex<BTreeMap<u64, Option<Instant>>>);
 
 impl RunningSteps {
     fn begin(&self, step_id: u64) {
-        self.0.lock().insert(step_id);
+        self.0.lock().insert(step_id, None);
     }
 
     fn end(&self, step_id: u64) {
         self.0.lock().remove(&step_id);
     }
 
-    pub(crate) fn has(&self, step_id: u64) -> bool {
-        self.0.lock().contains(&step_id)
+    pub(crate) fn set_evaluating(&self, step_id: u64, since: Option<Instant>) {
+        self.0.lock().entry(step_id).and_modify(|it| *it = since);
+    }
+
+    /// Tells a participant whether a step is still running, and whether its script is busy.
+    pub(crate) fn report(&self, core: &Replicator, asker: NodeId, step_id: u64) -> StepResponse {
+        let Some(since) = self.0.lock().get(&step_id).copied() else {
+            return StepResponse::Declined;
+        };
+        let since = since.filter(|_| core.view.load().supports(asker, SCRIPT_SEEDS));
+        match since.and_then(|it| core.running_scripts.busy_error_since(it)) {
+            Some(error) => StepResponse::Failed {
+                outcome: CommandOutcome::NotDone(Obstacle::Busy),
+                reply: Reply::error(error),
+            },
+            None => StepResponse::Done,
+        }
     }
 }
 
@@ -409,9 +427,12 @@ impl<'a> TwoPhaseCommit<'a> {
             ))
             .await;
         }
-        let actions = self.take_commit_actions(ready_keys, is_blocking_command);
+        let (actions, wake_ups) = self.take_commit_actions(ready_keys, is_blocking_command);
         let has_participants = !actions.is_empty();
         let applied = self.send_actions(actions).await;
+        if let Some(wake_ups) = wake_ups {
+            wake_ups.start_after(async {}).await;
+        }
         if applied.is_err() || !has_participants {
             if matches!(&applied, Err(CrossNodeStepError::With(it)) if matches!(it.outcome, CommandOutcome::Unknown(_)))
             {
@@ -455,17 +476,24 @@ impl<'a> TwoPhaseCommit<'a> {
         ready_keys: &[Bytes],
         is_blocking_command: bool,
     ) -> impl Future<Output = ()> + use<> {
-        let actions = self
-            .take_commit_actions(ready_keys, is_blocking_command)
-            .into_iter();
-        let calls = Vec::from_iter(actions.map(|(node, action)| {
+        let (actions, wake_ups) = self.take_commit_actions(ready_keys, is_blocking_command);
+        let calls = Vec::from_iter(actions.into_iter().map(|(node, action)| {
             send_step_request(&self.two_phase.consensus, node, self.build_request(action))
         }));
         let limit = self.two_phase.core.timeout;
-        async move { drop(timeout(limit, join_all(calls)).await) }
+        let applied = async move { drop(timeout(limit, join_all(calls)).await) };
+        match wake_ups {
+            Some(wake_ups) => wake_ups.start_after(applied).left_future(),
+            None => applied.right_future(),
+        }
     }
 
-    fn take_commit_actions(&mut self, ready_keys: &[Bytes], blocking: bool) -> ParticipantActions {
+    /// Returns the orders to commit, and the wake-ups that they leave out.
+    fn take_commit_actions(
+        &mut self,
+        ready_keys: &[Bytes],
+        blocking: bool,
+    ) -> (ParticipantActions, Option<OrderedWakeUps>) {
         let (participants, quorum) = (std::mem::take(&mut self.participants), self.quorum);
         let coordinator = |head: &Bytes| {
             self.coordinators.get(&RowKey::region_of(
@@ -473,10 +501,15 @@ impl<'a> TwoPhaseCommit<'a> {
                 self.two_phase.replica.partitions(),
             )?)
         };
+        let is_awaited = |head: &&Bytes| self.rows.awaited.contains(*head);
+        let awaited = ready_keys.iter().filter(is_awaited);
+        let awaited = awaited.filter_map(|head| Some((*coordinator(head)?, head.clone())));
+        let wake_ups = OrderedWakeUps::of(self.two_phase, awaited.collect(), blocking);
         let action = |node: NodeId| {
             let fed = ready_keys
                 .iter()
                 .filter(|head| coordinator(head) == Some(&node))
+                .filter(|head| wake_ups.is_none() || !is_awaited(head))
                 .cloned()
                 .collect();
             (
@@ -488,7 +521,7 @@ impl<'a> TwoPhaseCommit<'a> {
                 },
             )
         };
-        participants.into_iter().map(action).collect()
+        (participants.into_iter().map(action).collect(), wake_ups)
     }
 
     fn call_participant(

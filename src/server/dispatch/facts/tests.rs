@@ -5,10 +5,15 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::testing::{run, server, server_among};
 use redynamo_commands::find;
-use redynamo_commands::node::info::render;
+use redynamo_commands::node::info::{render, topics};
+
+fn section(server: &Server, name: &str) -> String {
+    let asked = [name.to_lowercase()];
+    render(&of(server, &topics(&asked)), &asked)
+}
 
 fn info(server: &Server) -> BTreeMap<String, String> {
-    let text = render(&of(server), &["everything".to_owned()]);
+    let text = section(server, "everything");
     let pairs = text
         .split("\r\n")
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -71,6 +76,41 @@ fn info_reports_command_and_keyspace_statistics() {
     is("rdb_changes_since_last_save", "2");
 }
 
+/// The other topics keep their defaults, so a section that read one would differ.
+#[test]
+fn each_section_needs_only_its_own_topic() {
+    let server = server();
+    for command in ["set a 1 ex 100", "get a", "foo"] {
+        run(&server, command);
+    }
+    let everything = ["everything".to_owned()];
+    let mut all = of(&server, &topics(&everything));
+    all.stats.tracking.clients = 3;
+    all.stats.evicted_keys = 4;
+    let text = render(&all, &everything);
+    for title in text.lines().filter_map(|it| it.strip_prefix("# ")) {
+        let asked = [title.to_lowercase()];
+        let (whole, mut own) = (all.clone(), of(&server, &[]));
+        own.server = whole.server;
+        match topics(&asked)[..] {
+            [] => {}
+            [FactTopic::Clients] => own.clients = whole.clients,
+            [FactTopic::Memory] => (own.memory, own.eviction) = (whole.memory, whole.eviction),
+            [FactTopic::Persistence] => own.persistence = whole.persistence,
+            [FactTopic::Stats] => own.stats = whole.stats,
+            [FactTopic::Replication] => own.replication = whole.replication,
+            [FactTopic::Cpu] => own.cpu = whole.cpu,
+            [FactTopic::Commands] => own.commands = whole.commands,
+            [FactTopic::Errors] => own.errors = whole.errors,
+            [FactTopic::Keyspace] => own.keyspace = whole.keyspace,
+            [FactTopic::Own] => own.own = whole.own,
+            [FactTopic::Usage] => own.usage = whole.usage,
+            _ => panic!("{title} has several topics"),
+        }
+        assert_eq!(render(&own, &asked), render(&all, &asked));
+    }
+}
+
 #[test]
 fn info_shows_the_configured_latency_percentiles() {
     let server = server();
@@ -106,10 +146,10 @@ fn keys_with_siblings_are_counted_over_all_databases() {
 #[test]
 fn memory_statistics_report_usage_peak_and_maxmemory() {
     let server = server();
-    let memory = of(&server).memory;
+    let memory = of(&server, &[FactTopic::Memory]).memory;
     assert!(memory.used > 0 && memory.peak >= memory.used && memory.limit > 0);
     server.settings.set(&[("maxmemory", "1gb")]).unwrap();
-    assert_eq!(of(&server).memory.limit, 1 << 30);
+    assert_eq!(of(&server, &[FactTopic::Memory]).memory.limit, 1 << 30);
 }
 
 #[test]

@@ -2,16 +2,37 @@
 
 use redynamo_cluster::{ClusterView, Member};
 
+/// Returns whether a client that asks with or without TLS is sent to TLS ports. It gets the same kind, if any member has that.
+pub(super) fn lists_tls(view: &ClusterView, asks_with_tls: bool) -> bool {
+    let mut members = view.nodes.values().map(|it| &it.member);
+    let is_offered = members.any(|it| it.with_tls_or_plaintext_port(asks_with_tls).is_some());
+    asks_with_tls == is_offered
+}
+
+/// Returns the member with the port that Sentinel names, or `None` if it does not serve clients with or without `tls`.
+pub(super) fn listed(member: &Member, tls: bool, is_master: bool) -> Option<Member> {
+    let mut listed = member.with_tls_or_plaintext_port(tls)?;
+    let ports = member.sentinel.unwrap_or_default();
+    // A firewall may close a data port that the operator has not chosen. That must not cut clients off from the master.
+    if ports.data != 0 && (ports.data_serves_master || !is_master) {
+        listed.port = ports.data;
+    }
+    Some(listed)
+}
+
 /// The state of the cluster that subscribers were told about.
 pub(super) struct Topology {
     /// The master, with the port that these subscribers use.
     pub(super) master: Member,
+    /// Whether these subscribers are sent to TLS ports.
+    pub(super) tls: bool,
     /// All members, and whether each is up.
     members: Vec<(Member, bool)>,
 }
 
 impl Topology {
-    pub(super) fn of(view: &ClusterView, master: Member, tls: bool) -> Topology {
+    pub(super) fn of(view: &ClusterView, master: Member, asks_with_tls: bool) -> Topology {
+        let tls = lists_tls(view, asks_with_tls);
         let members = view
             .nodes
             .values()
@@ -19,6 +40,7 @@ impl Topology {
             .map(|it| (Member::clone(&it.member), it.live));
         Topology {
             master,
+            tls,
             members: members.collect(),
         }
     }
@@ -30,7 +52,8 @@ impl Topology {
 
 /// Clients know servers by address, so a member that has moved is another server.
 fn is_same(a: &Member, b: &Member) -> bool {
-    (a.id, &a.host, a.port, a.tls_port) == (b.id, &b.host, b.port, b.tls_port)
+    let ports = |it: &Member| (it.port, it.tls_port, it.sentinel.unwrap_or_default().data);
+    (a.id, &a.host, ports(a)) == (b.id, &b.host, ports(b))
 }
 
 /// What an event is about. Each node is both a Sentinel and a master or replica.

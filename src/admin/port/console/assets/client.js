@@ -2,6 +2,7 @@
 
 const TOKEN = "redynamo-token";
 const TIMEOUT_MS = 20_000;
+const UNREACHABLE = "This node cannot be reached.";
 
 /** The node wants a login. */
 export class LoginNeeded extends Error {}
@@ -49,24 +50,31 @@ export async function fetchRunbook(name) {
 async function post(action, commands) {
   const token = sessionStorage.getItem(TOKEN);
   const encoded = commands.map((words) => `*${words.length}\r\n${words.map((it) => `$${it.length}\r\n${it}\r\n`).join("")}`);
-  const headers = { "Content-Type": "application/x-resp", ...(token ? { Authorization: `Bearer ${token}` } : {}) };
-  const { status, bytes } = await send(action, { method: "POST", headers, body: toArray(encoded.join("")) });
+  const headers = { "Content-Type": "application/x-resp", "X-Redynamo-Token": token ?? "-" };
+  const { status, refusal, bytes } = await send(action, { method: "POST", headers, body: toArray(encoded.join("")) });
   const body = fromArray(bytes);
   if (status === 200) return decodeReplies(body);
+  if (refusal === "other") throw new Error(body);
+  if (refusal) {
+    sessionStorage.removeItem(TOKEN);
+    // A first visit is no error.
+    throw new LoginNeeded(refusal === "first-login" ? "" : body);
+  }
   if (status === 404 || status === 405) throw new Error("The console is turned off.");
-  if (status !== 401) throw new Error(body);
-  sessionStorage.removeItem(TOKEN);
-  // A first visit is no error.
-  throw new LoginNeeded(token || action === "login" ? body : "");
+  if (status >= 502) throw new Unreachable(UNREACHABLE);
+  throw new Error(`The request was refused with status ${status}, probably by a proxy. Try to reload the page.`);
 }
 
 /** @param {string} path @param {RequestInit} options */
 async function send(path, options) {
+  // Unlike the address of the page, this has no user and password, which fetch refuses.
+  const url = new URL(`console/${path}`, location.origin + location.pathname);
   try {
-    const response = await fetch(`console/${path}`, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
-    return { status: response.status, bytes: new Uint8Array(await response.arrayBuffer()) };
+    const response = await fetch(url, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const refusal = response.headers.get("X-Redynamo-Refusal");
+    return { status: response.status, refusal, bytes: new Uint8Array(await response.arrayBuffer()) };
   } catch {
-    throw new Unreachable("This node cannot be reached. Every other node serves the console too.");
+    throw new Unreachable(UNREACHABLE);
   }
 }
 

@@ -48,8 +48,19 @@ export function size(value) {
 export function duration(ms) {
   if (ms > 0 && ms < 1) return `${count(ms * 1000)} µs`;
   if (ms > 0 && ms < 1000) return `${count(ms)} ms`;
-  return ms < 120_000 ? `${count(ms / 1000)} s` : `${count(ms / 60_000)} min`;
+  if (ms < 120_000) return `${count(ms / 1000)} s`;
+  if (ms < 7_200_000) return `${count(ms / 60_000)} min`;
+  return ms < 172_800_000 ? `${count(ms / 3_600_000)} h` : `${count(ms / 86_400_000)} days`;
 }
+
+/** @param {number} value */
+export const percent = (value) => `${count(value)} %`;
+
+/** @param {number} value Short enough for an axis. */
+export const compact = (value) => value.toLocaleString("en", { notation: "compact", maximumSignificantDigits: 2 });
+
+/** @param {number | null | undefined} value @param {(value: number) => string} format */
+export const orDash = (value, format) => (typeof value !== "number" || Number.isNaN(value) ? "–" : format(value));
 
 /** @param {number} ms Returns the browser's local time, in the order of ISO 8601. */
 export const time = (ms) => new Date(ms).toLocaleString("sv");

@@ -5,6 +5,7 @@ import { badge, card, html, note, table, update } from "./dom.js";
 import { count, duration, shortened, text, time } from "./format.js";
 
 /** @import { Page } from "./dom.js" */
+/** @typedef {{"at-ms": number, kind: string, text: string, nodes: string[]}} ClusterEvent */
 /** @typedef {{at: number, "took-us": number, command: string[], client: string}} SlowCommand */
 
 const PAUSE_MS = 5000;
@@ -15,28 +16,33 @@ const MAX_ROWS = 100;
 const named = (nodes) => (nodes.length > 3 ? `${nodes.length} nodes` : text(nodes.join(", ")));
 
 /** @param {string[]} missing */
-const gaps = (missing) => html("p", {}, missing.length > 0 && [badge("incomplete", "warn"), ` ${text(missing.join("; "))}.`]);
+export const gaps = (missing) => html("p", {}, missing.length > 0 && [badge("incomplete", "warn"), ` ${text(missing.join("; "))}.`]);
+
+/** @param {ClusterEvent[]} events Oldest first. */
+export function eventList(events) {
+  const rows = events.toReversed().map((event) =>
+    html(
+      "li",
+      { class: "event" },
+      html("span", { class: "muted" }, time(event["at-ms"])),
+      html("span", {}, badge(event.kind, event.kind === "failover" ? "warn" : "")),
+      html("p", {}, text(event.text)),
+      note(`at ${named(event.nodes)}`),
+    ),
+  );
+  return html("ul", { class: "rows" }, rows);
+}
 
 /** @param {Page} page */
 export function showHistory({ root, poll }) {
   const [filter, list] = [html("input", { type: "search" }), html("div")];
   root.append(html("section", {}, html("h1", {}, "History"), html("label", { class: "controls" }, "Filter", filter), list));
   poll(async () => {
-    /** @type {{events: {"at-ms": number, kind: string, text: string, nodes: string[]}[], missing: string[]}[]} */
+    /** @type {{events: ClusterEvent[], missing: string[]}[]} */
     const [{ events, missing }] = await call([["DYNAMO.EVENTS", MAX_EVENTS]]);
     const show = () => {
       const matching = events.filter((it) => text(`${it.kind} ${it.text}`).toLowerCase().includes(filter.value.trim().toLowerCase()));
-      const rows = matching.reverse().map((event) =>
-        html(
-          "li",
-          { class: "event" },
-          html("span", { class: "muted" }, time(event["at-ms"])),
-          html("span", {}, badge(event.kind, event.kind === "failover" ? "warn" : "")),
-          html("p", {}, text(event.text)),
-          note(`at ${named(event.nodes)}`),
-        ),
-      );
-      update(list, [gaps(missing), rows.length ? html("ul", { class: "rows" }, rows) : note("No event matches.")]);
+      update(list, [gaps(missing), matching.length ? eventList(matching) : note("No event matches.")]);
     };
     filter.oninput = show;
     show();

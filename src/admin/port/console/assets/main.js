@@ -1,29 +1,36 @@
 // Shows the page that the address names, the login form, and errors.
 
-import { LoginNeeded, isLoggedIn, logIn, logOut } from "./client.js";
+import { showBackups } from "./backups.js";
+import { LoginNeeded, Unreachable, isLoggedIn, logIn, logOut } from "./client.js";
+import { learnConsoles, otherConsoles } from "./consoles.js";
 import { form, html, note } from "./dom.js";
 import { time, utf8 } from "./format.js";
 import { showActivity, showHistory } from "./history.js";
 import { showOverview } from "./overview.js";
 import { showRunbook } from "./runbook.js";
 import { showSiblings } from "./siblings.js";
+import { showUsage } from "./usage.js";
 
-const PAGES = new Map([
-  ["overview", showOverview],
-  ["history", showHistory],
-  ["activity", showActivity],
-  ["siblings", showSiblings],
-  ["runbook", showRunbook],
-]);
+/** The pages of the menu, by title. */
+const MENU = {
+  Overview: showOverview,
+  History: showHistory,
+  Activity: showActivity,
+  Usage: showUsage,
+  Siblings: showSiblings,
+  Backups: showBackups,
+};
+const PAGES = new Map(Object.entries({ ...MENU, runbook: showRunbook }).map(([title, show]) => [title.toLowerCase(), show]));
 /** A node that hangs gives no error for a long time. */
 const LATE_MS = 5000;
 
 const [main, notice, account] = ["main", "#notice", "#account"].map((it) => /** @type {HTMLElement} */ (document.querySelector(it)));
 
-/** @param {string} message */
-function notify(message) {
+/** @param {string} message @param {(Node | string)[]} links */
+function notify(message, links = []) {
+  const fresh = html("div", {}, message, links);
   // Screen readers announce each change.
-  if (notice.textContent !== message) notice.textContent = message;
+  if (notice.textContent !== fresh.textContent) notice.replaceChildren(...fresh.childNodes);
   if (!message) main.classList.remove("stale");
 }
 
@@ -41,10 +48,10 @@ function navigate() {
   notify("");
   let shownAt = 0;
 
-  /** @param {string} message */
-  const warn = (message) => {
+  /** @param {string} message @param {boolean} isGone */
+  const warn = (message, isGone) => {
     if (!root.isConnected) return;
-    notify(shownAt ? `${message} This page shows the state of ${time(shownAt)}.` : message);
+    notify(shownAt ? `${message} This page shows the state of ${time(shownAt)}.` : message, isGone ? otherConsoles() : []);
     main.classList.toggle("stale", shownAt > 0);
   };
 
@@ -53,10 +60,11 @@ function navigate() {
     try {
       await work();
       if (root.isConnected) notify("");
+      learnConsoles();
       return true;
     } catch (error) {
       if (error instanceof LoginNeeded && root.isConnected) showLogin(error.message);
-      else warn(messageOf(error));
+      else warn(messageOf(error), error instanceof Unreachable);
       return false;
     }
   };
@@ -64,7 +72,7 @@ function navigate() {
   /** @param {() => Promise<void>} work @param {() => number} pauseMs */
   const poll = async (work, pauseMs) => {
     while (root.isConnected) {
-      const late = setTimeout(warn, LATE_MS, "This node does not answer.");
+      const late = setTimeout(warn, LATE_MS, "This node does not answer.", true);
       if (await run(work)) shownAt = Date.now();
       clearTimeout(late);
       await new Promise((resolve) => setTimeout(resolve, pauseMs()));
@@ -97,6 +105,7 @@ function showLogin(reason) {
   password.focus();
 }
 
+document.querySelector("nav")?.append(...Object.keys(MENU).map((title) => html("a", { href: `#${title.toLowerCase()}` }, title)));
 account.addEventListener("click", () => (isLoggedIn() ? logOut().then(navigate, navigate) : showLogin("")));
 addEventListener("hashchange", () => {
   navigate();

@@ -5,8 +5,11 @@ import { text } from "./format.js";
 
 /** @import { Overview } from "./overview.js" */
 
-/** @param {Overview} overview @param {number} at Hues run from teal to violet, since red and green stand for states. */
-const colour = (overview, at) => (overview.nodes[at].report ? `hsl(${170 + ((100 + at * 86.5) % 140)} 55% ${[66, 56, 42, 74, 36][at % 5]}%)` : "#8884");
+/** Neither red nor green, which stand for states. */
+const COLOURS = ["#3f7fd9", "#b5449e", "#25aab5", "#c9923a", "#8a6be0", "#5d7488", "#e58ab8", "#8fb8ee"];
+
+/** @param {Overview} overview @param {number} at */
+export const colour = (overview, at) => (overview.nodes[at].report ? COLOURS[at % COLOURS.length] : "#8884");
 
 /** @param {Overview} overview @param {number} at */
 export const swatch = (overview, at) =>
@@ -41,7 +44,7 @@ export function drawRing(overview) {
       paths.push(svg("path", { d, stroke: colour(overview, node), "stroke-width": band === 0 ? 8 : width * 0.85 }, title));
     }
   }
-  const label = [svg("text", { y: -2 }, String(ring.length)), svg("text", { y: 13 }, "partitions")];
+  const label = [svg("text", { y: -2 }, String(ring.length)), svg("text", { y: 15 }, "partitions")];
   const frame = { class: "ring", viewBox: "-100 -100 200 200", role: "img", "aria-label": "The ring; the table of nodes has its figures" };
   return svg("svg", frame, paths, label);
 }

@@ -1,48 +1,89 @@
-// Derives throughput, latency and errors from the nodes' counters, and draws them.
+// Turns the nodes' counters into current rates, and their samples of the last hour into series.
 
-import { card, html, note, svg } from "./dom.js";
-import { count, duration } from "./format.js";
+/** @import { Overview, Report } from "./overview.js" */
+/** @typedef {{ms: number, cpu: number, memory: number, counts: number[]}} Sample What a node did in `ms` milliseconds. */
+/** @typedef {{commands: number, errors: number, coordinated: number, latency: number, cpu: number, memory: number}} Rates NaN is unknown. */
 
-/** @import { Overview } from "./overview.js" */
-/** @typedef {{commands: number, errors: number, latency: number}} Rates A latency is NaN if no command has run. */
-
-const WINDOW_MS = 300_000;
+const HOUR_MS = 3_600_000;
 /** Counters that are further apart would show a long average as the current rate. */
 const MAX_GAP_MS = 30_000;
 
-/** @type {(Rates & {at: number, follows: boolean})[]} */
-let samples = [];
 /** @type {Overview | undefined} */
 let previous;
-let isCurrent = false;
+/**
+ * Each node's samples by their end. They stay when the node dies or restarts.
+ * @type {Map<string, Map<number, Sample>>}
+ */
+const kept = new Map();
+
+/** @param {Report} it The order is that of a sample's counts. */
+const countsOf = (it) => [it.client_commands, it.client_errors, it.coordinated_steps ?? NaN, it.coordinated_quorums ?? NaN, ...it.client_latencies];
 
 /**
- * Adds a sample, and returns the rates of the nodes that have answered twice in a row.
+ * Takes in a reply, and returns the current rates of each node and of all together.
  * @param {Overview} overview
  */
 export function measure(overview) {
-  const elapsed = overview["uptime-ms"] - (previous?.["uptime-ms"] ?? NaN);
-  const before = new Map(elapsed > 0 && elapsed < MAX_GAP_MS ? previous?.nodes.map((node) => [node.name, node.report]) : []);
-  const bounds = overview["latency-bounds-us"];
-  const total = { commands: 0, errors: 0, buckets: [0, ...bounds].fill(0) };
-  /** @type {Map<string, Rates>} */
-  const rates = new Map();
+  const ms = overview["uptime-ms"] - (previous?.["uptime-ms"] ?? NaN);
+  const before = new Map(ms > 0 && ms < MAX_GAP_MS ? previous?.nodes.map((node) => [node.name, node.report]) : []);
+  previous = overview;
+  keepSamples(overview);
+  /** @type {Map<string, Sample>} */
+  const current = new Map();
   for (const { name, report } of overview.nodes) {
+    if (!report) continue;
     const old = before.get(name);
     // Counters begin anew after a restart.
-    if (!report || !old?.client_latencies.length || report.client_commands < old.client_commands) continue;
-    const commands = ((report.client_commands - old.client_commands) * 1000) / elapsed;
-    const errors = (Math.max(0, report.client_errors - old.client_errors) * 1000) / elapsed;
-    const buckets = report.client_latencies.map((calls, at) => Math.max(0, calls - old.client_latencies[at]));
-    rates.set(name, { commands, errors, latency: p999(buckets, bounds) });
-    total.commands += commands;
-    total.errors += errors;
-    buckets.forEach((calls, at) => (total.buckets[at] += calls));
+    if (old?.client_latencies.length && report.client_commands >= old.client_commands && report.cpu_ms >= old.cpu_ms) {
+      const then = countsOf(old);
+      const counts = countsOf(report).map((now, at) => Math.max(0, now - then[at]));
+      current.set(name, { ms, cpu: report.cpu_ms - old.cpu_ms, memory: report.used_memory_rss, counts });
+    } else {
+      const [end, latest] = [...(kept.get(name) ?? [])].at(-1) ?? [0];
+      if (latest && end > overview["now-ms"] - MAX_GAP_MS) current.set(name, latest);
+    }
   }
-  samples = samples.filter((sample) => sample.at > Date.now() - WINDOW_MS);
-  if (rates.size) samples.push({ ...total, latency: p999(total.buckets, bounds), at: Date.now(), follows: isCurrent });
-  [previous, isCurrent] = [overview, rates.size > 0];
-  return rates;
+  const bounds = overview["latency-bounds-us"];
+  const nodes = new Map([...current].map(([name, sample]) => [name, ratesOf([sample], bounds)]));
+  return { nodes, total: current.size ? ratesOf([...current.values()], bounds) : undefined };
+}
+
+/** @param {Overview} overview */
+function keepSamples(overview) {
+  for (const { name, report } of overview.nodes) {
+    const samples = kept.get(name) ?? new Map();
+    for (const sample of (report?.samples ?? "").split(" ").filter(Boolean)) {
+      const [endS, ms, cpu, kb, ...counts] = sample.split(",").map(Number);
+      samples.set(endS * 1000, { ms, cpu, memory: kb * 1024, counts });
+    }
+    kept.set(name, samples);
+  }
+  for (const samples of kept.values()) for (const end of samples.keys()) if (end < overview["now-ms"] - HOUR_MS) samples.delete(end);
+}
+
+/**
+ * Returns the rates of the last hour by time, for each node and for all together.
+ * @param {Overview} overview
+ */
+export function lastHour(overview) {
+  const bounds = overview["latency-bounds-us"];
+  /** @type {Map<number, Sample[]>} */
+  const byEnd = new Map();
+  for (const samples of kept.values()) for (const [end, sample] of samples) byEnd.set(end, [...(byEnd.get(end) ?? []), sample]);
+  /** @param {[number, Sample[]][]} samples */
+  const series = (samples) => samples.map(([at, all]) => ({ at, ...ratesOf(all, bounds) })).sort((a, b) => a.at - b.at);
+  const nodes = overview.nodes.map(({ name }) => series([...(kept.get(name) ?? [])].map(([end, sample]) => [end, [sample]])));
+  return { nodes, total: series([...byEnd]) };
+}
+
+/** @param {Sample[]} samples Those of different nodes at one time. @param {number[]} bounds @returns {Rates} */
+function ratesOf(samples, bounds) {
+  const sum = (/** @type {(it: Sample) => number} */ part) => samples.reduce((total, it) => total + part(it), 0);
+  const rate = (/** @type {number} */ at) => sum((it) => (it.counts[at] * 1000) / it.ms);
+  const buckets = [0, ...bounds].map((_, at) => rate(4 + at));
+  const [cpu, memory] = [sum((it) => (100 * it.cpu) / it.ms), sum((it) => it.memory)];
+  // Steps miss unfenced writes, and one quorum can serve many steps.
+  return { commands: rate(0), errors: rate(1), coordinated: Math.max(rate(2), rate(3)), latency: p999(buckets, bounds), cpu, memory };
 }
 
 /**
@@ -57,31 +98,4 @@ function p999(buckets, bounds) {
     rank -= calls;
   }
   return NaN;
-}
-
-/** @param {number | undefined} value @param {(value: number) => string} format */
-export const orDash = (value, format) => (value === undefined || Number.isNaN(value) ? "–" : format(value));
-
-export const charts = () => [
-  chart("Commands per second", "commands", count),
-  chart("Latency, p99.9", "latency", duration),
-  chart("Errors per second", "errors", count),
-];
-
-/** @param {string} title @param {keyof Rates} name @param {(value: number) => string} format */
-function chart(title, name, format) {
-  const peak = Math.max(0, ...samples.map((sample) => sample[name] || 0));
-  const span = Math.max(10_000, Date.now() - (samples[0]?.at ?? Date.now()));
-  const steps = samples.map((sample, at) => {
-    if (Number.isNaN(sample[name])) return "";
-    const isJoined = sample.follows && samples[at - 1]?.[name] >= 0;
-    return `${isJoined ? "L" : "M"}${99 - (98 * (Date.now() - sample.at)) / span} ${97 - (94 * sample[name]) / (peak || 1)}h0`;
-  });
-  const frame = { class: "chart", viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true };
-  return card(
-    title,
-    html("p", { class: "figure" }, orDash(isCurrent ? samples.at(-1)?.[name] : undefined, format)),
-    svg("svg", frame, svg("path", { d: steps.join("") })),
-    note(isCurrent ? `${peak ? `peak ${format(peak)}` : "none"} in the last ${duration(span)}` : "measuring…"),
-  );
 }

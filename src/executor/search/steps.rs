@@ -1,0 +1,58 @@
+//! Searches in a script or transaction, which see the documents that it has written so far.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Searcher;
+use super::options::with_dialect;
+use redynamo_commands::core::requests::SearchCommand;
+use redynamo_model::Draft;
+use redynamo_replication::CommandResult;
+use redynamo_search::{
+    HybridRequest, IndexDefinition, SearchRequest, SearchResult, encode_own_writes,
+};
+
+/// What an evaluation, which cannot wait, must know to prepare a search.
+#[derive(Clone)]
+pub struct StepIndex {
+    definition: Arc<IndexDefinition>,
+    dialect: Bytes,
+}
+
+impl Searcher<'_> {
+    /// `None` if the index does not exist.
+    pub async fn index_for_step(self, name: &Bytes) -> Result<Option<StepIndex>, CommandResult> {
+        let Some(definition) = self.find_index_if_any(name).await? else {
+            return Ok(None);
+        };
+        Ok(Some(StepIndex {
+            definition: Arc::new(definition),
+            dialect: self.default_dialect().await?,
+        }))
+    }
+}
+
+impl StepIndex {
+    /// Returns what the command needs of the documents that a draft has changed, for [`Searcher::run_after`]. Empty if there are none.
+    pub fn own_writes(
+        &self,
+        command: SearchCommand,
+        args: &[Bytes],
+        draft: &mut Draft,
+    ) -> SearchResult<Bytes> {
+        let (index, query) = (&*self.definition, || {
+            with_dialect(args, self.dialect.clone())
+        });
+        let requests = match command {
+            SearchCommand::Search => SearchRequest::of_search(index, &query()).map(|it| vec![it]),
+            SearchCommand::Aggregate => {
+                SearchRequest::of_aggregate(index, &query()).map(|it| vec![it])
+            }
+            SearchCommand::Hybrid => HybridRequest::parse(index, args).map(|it| it.rankings.into()),
+            _ => Ok(Vec::new()),
+        };
+        // A wrong command gets its error when it runs, after the check of its user's rights.
+        encode_own_writes(index, &requests.unwrap_or_default(), draft)
+    }
+}
