@@ -52,6 +52,13 @@ await check('a parent waits for its children on other nodes', async () => {
   assert.deepEqual(await job.waitUntilFinished(events, 30_000), [2, 4, 6])
 })
 
+await check('a queue finds its workers on all nodes', async () => {
+  const queue = opened(new Queue('staff', at(ports[0])))
+  const workers = [0, 1, 2, 2].map((node) => opened(new Worker('staff', async () => {}, at(ports[node]))))
+  await Promise.all(workers.map((worker) => worker.waitUntilReady()))
+  await until(async () => (await queue.getWorkers()).length === workers.length)
+})
+
 await check('what fails is tried again', async () => {
   const queue = opened(new Queue('hard', at(ports[0])))
   let tries = 0

@@ -52,6 +52,20 @@ def install_search() -> pathlib.Path:
     return environment / "bin" / "python"
 
 
+def install_frameworks() -> None:
+    """LlamaIndex, mem0 and LangChain.js, which want other versions of the clients than the other tests."""
+    environment, requirements = INSTALLED / "python-frameworks", HERE / "frameworks" / "requirements.txt"
+    install_once("python-frameworks", requirements, [
+        [sys.executable, "-m", "venv", "--clear", environment],
+        [environment / "bin" / "pip", "install", *PIP, "--requirement", requirements],
+    ])
+    install_once("python-mem0", HERE / "frameworks" / "requirements-mem0.txt", [
+        [environment / "bin" / "pip", "install", *PIP, "--no-warn-conflicts", "--upgrade", "--target", INSTALLED / "python-mem0",
+         "--requirement", HERE / "frameworks" / "requirements-mem0.txt"],
+    ])
+    install_node("node-frameworks", HERE / "frameworks" / "package.json")
+
+
 def npm():
     """The beginning of a command line."""
     return ["env", f"PATH={node_programs()}:{os.environ['PATH']}", node_programs() / "npm"]

@@ -27,14 +27,16 @@ import time
 
 import nodes
 import servers
-from libraries import INSTALLED, install_node, install_python, install_search, node_programs
+from libraries import INSTALLED, install_frameworks, install_node, install_python, install_search, node_programs
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
+FRAMEWORKS = ["llama-index", "mem0", "langchain-js"]
 # They start nodes of their own.
 BY_THEMSELVES = [
-    "contention", "haproxy", "ordinary", "readme", "restarts", "search", "sentinel", "sentinel-hangs", "sentinel-queues", "tls",
+    "contention", "haproxy", "ordinary", "readme", "readme-restarts", "restarts", "search", "sentinel", "sentinel-hangs",
+    "sentinel-queues", "tls", *FRAMEWORKS,
 ]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
@@ -72,6 +74,7 @@ def all_suites():
     """Command lines, by name."""
     python, node = str(INSTALLED / "python" / "bin" / "python"), str(node_programs() / "node")
     old = ["env", f"PYTHONPATH={INSTALLED / 'python-old'}", python]
+    frameworks = [str(INSTALLED / "python-frameworks" / "bin" / "python"), "search_frameworks.py"]
     suites = {
         "redis-py": [python, "redis_py.py", "redis"],
         "redis-py-old": [*old, "redis_py.py", "redis"],
@@ -95,8 +98,12 @@ def all_suites():
         "haproxy": [sys.executable, "haproxy.py"],
         "ordinary": [sys.executable, "ordinary.py"],
         "readme": [sys.executable, "readme.py"],
+        "readme-restarts": [sys.executable, "readme.py", "--restart"],
         "restarts": [python, "restarts.py"],
         "search": [str(INSTALLED / "python-search" / "bin" / "python"), "search.py"],
+        "llama-index": [*frameworks, "llama-index"],
+        "mem0": ["env", f"PYTHONPATH={INSTALLED / 'python-mem0'}", *frameworks, "mem0"],
+        "langchain-js": [*frameworks, "langchain-js"],
         "sentinel": [python, "sentinel.py", node, "libraries"],
         "sentinel-hangs": [python, "sentinel.py", node, "hangs"],
         "sentinel-queues": [python, "sentinel.py", node, "queues"],
@@ -112,6 +119,8 @@ def install(suites):
         install_python()
     if "search" in suites:
         install_search()
+    if set(FRAMEWORKS) & set(suites):
+        install_frameworks()
     need_node = {"ioredis", "iovalkey", "node-redis", "node-redis-4", "bullmq", "contention", "sentinel", "tls"}
     if need_node & {name.removesuffix("-cluster") for name in suites}:
         install_node("node", HERE / "package.json")

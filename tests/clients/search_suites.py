@@ -31,7 +31,13 @@ URL = f"redis://localhost:{PORT}"
 TEST_SECONDS = 600
 PACKAGES = {"redis-py": "redis", "redis-om": "redis-om", "redisvl": "redisvl", "langgraph": "langgraph-checkpoint-redis"}
 SELECTIONS = {
-    "redis-py": ["tests/test_search.py", f"--redis-url={URL}/0", f"--redis-mod-url={URL}/0"],
+    "redis-py": [
+        "tests/test_search.py", f"--redis-url={URL}/0", f"--redis-mod-url={URL}/0",
+        # Results are never partial here.
+        "--deselect=tests/test_search.py::TestHybridSearch::test_hybrid_search_query_with_timeout",
+        # It wants syntax errors for two queries that have a meaning here. The prefix also leaves out test_dialect_config.
+        "--deselect=tests/test_search.py::TestConfig::test_dialect",
+    ],
     # The tests of the command line want a server at another port.
     "redis-om": ["tests_sync", "--ignore=tests_sync/test_cli_migrate.py"],
     "redisvl": [

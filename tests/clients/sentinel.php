@@ -12,5 +12,6 @@ while ($line = fgets(STDIN)) {
     // Reads go to a replica until the first write. Predis checks the role of both servers.
     $client->get('predis');
     $client->set('predis', $line);
-    echo $client->getConnection()->getCurrent()->getParameters()->port, "\n";
+    $info = $client->getConnection()->getCurrent()->executeCommand($client->createCommand('info', ['server']));
+    echo preg_replace('/.*tcp_port:(\d+).*/s', '$1', $info), "\n";
 }

@@ -63,21 +63,23 @@ def has_used(application: subprocess.Popen, ports: set[int], log: pathlib.Path) 
     assert int(line) in ports
 
 
-def name_the_coordinator(clients: list[redis.Redis]) -> bool:
-    """Whether all these nodes name the one that saves a hop."""
-    named = {":".join(client.execute_command("sentinel", "get-master-addr-by-name", "any")) for client in clients}
+def name_the_coordinator(clients: list[redis.Redis], offset: int) -> bool:
+    """Whether all these nodes name the one that saves a hop, at `offset` from its regular port."""
+    addresses = (client.execute_command("sentinel", "get-master-addr-by-name", "any") for client in clients)
+    named = {f"{host}:{int(port) - offset}" for host, port in addresses}
     owners = clients[0].execute_command("DYNAMO.WHERE", "key")["nodes"]
     return named == {owner["address"] for owner in owners if owner["coordinator"]}
 
 
-def fail_over(title: str, base: int, variables: dict[str, str], commands: dict[str, list[str]]) -> None:
-    """Nodes have three ports each: `port`, `sentinel-port` 3 further, and `tls-port` 6 further."""
+def fail_over(title: str, base: int, variables: dict[str, str], commands: dict[str, list[str]], offset: int = 0) -> None:
+    """Nodes have `port`, `sentinel-port` 3 further, `tls-port` 6 further, and with an `offset`, `sentinel-data-port` that far."""
     with contextlib.ExitStack() as stack:
         directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
         password, cluster, clients = variables.get("DATA_PASSWORD", ""), {}, {}
         for port in range(base, base + 3):
             words = [BINARY, "--port", port, "--dir", directory / str(port), "--node-name", port, "--sentinel-port", port + 3,
-                     "--join", f"127.0.0.1:{base + 10000}", "--requirepass", password]
+                     "--join", f"127.0.0.1:{base + 10000}", "--requirepass", password,
+                     "--sentinel-data-port", offset and port + offset]
             words += [] if password else ["--sentinel-master-name", "mymaster"]
             if "AUTHORITY" in variables:
                 files = pathlib.Path(variables["AUTHORITY"]).parent
@@ -100,7 +102,8 @@ def fail_over(title: str, base: int, variables: dict[str, str], commands: dict[s
         def all_work(when: str, live: set[int]) -> None:
             for application in applications.values():
                 application.stdin.write(f"{when}\n".encode())
-            check(f"the coordinator is named {when}, {title}", until, lambda: name_the_coordinator([clients[at] for at in live]))
+            check(f"the coordinator is named {when}, {title}", until,
+                  lambda: name_the_coordinator([clients[at] for at in live], offset))
             for name, application in applications.items():
                 check(f"{name} works {when}, {title}", has_used, application, live, directory / name)
 
@@ -120,14 +123,15 @@ def fail_over(title: str, base: int, variables: dict[str, str], commands: dict[s
                 node.start()
 
 
-# Side by side, since most of the time goes into the libraries' pauses between attempts.
-with tempfile.TemporaryDirectory() as keys, concurrent.futures.ThreadPoolExecutor() as pool:
-    authority, first = certificates.issue(pathlib.Path(keys, "tls"), "IP:127.0.0.1") / "ca.crt", nodes.free_base(21)
+# Side by side, since most of the time goes into the libraries' pauses between attempts. More would starve two cores.
+with tempfile.TemporaryDirectory() as keys, concurrent.futures.ThreadPoolExecutor(3) as pool:
+    authority, first = certificates.issue(pathlib.Path(keys, "tls"), "IP:127.0.0.1") / "ca.crt", nodes.free_base(36)
     tls = {"DATA_PASSWORD": "data", "SENTINEL_PASSWORD": "own", "AUTHORITY": str(authority), "SSL_CERT_FILE": str(authority)}
     if GROUP == "hangs":
-        runs = [("sentinel-port", first, {"DATA_PASSWORD": "data", "HANGS": "yes"}, LIBRARIES | PREDIS)]
+        runs = [("sentinel-port", first, {"DATA_PASSWORD": "data", "HANGS": "yes"}, LIBRARIES | PREDIS, 6)]
     else:
-        runs = [("plain port", first, {}, GROUPS[GROUP]), ("TLS", first + 12, tls, GROUPS[GROUP])]
+        runs = [("plain port", first, {}, GROUPS[GROUP]), ("TLS", first + 15, tls, GROUPS[GROUP], 9)]
     if GROUP == "libraries":
-        runs.append(("sentinel-port", first + 6, {"DATA_PASSWORD": "data"}, LIBRARIES | PREDIS | QUEUES))
+        runs.append(("sentinel-port", first + 6, {"DATA_PASSWORD": "data"}, LIBRARIES | PREDIS | QUEUES, 6))
+        runs.append(("default data port", first + 30, {"DATA_PASSWORD": "data"}, PREDIS))
     list(pool.map(lambda run: fail_over(*run), runs))

@@ -1,7 +1,9 @@
 """Uses the console of three real nodes as an operator would. Each step builds on the state that the last has left."""
 
+import base64
 import contextlib
 import hashlib
+import http.client
 import os
 import pathlib
 import re
@@ -14,6 +16,7 @@ import threading
 import time
 
 import nodes
+import proxy
 from playwright.sync_api import expect, sync_playwright
 
 BINARY, PICTURES = sys.argv[1], pathlib.Path(sys.argv[2])
@@ -28,12 +31,15 @@ expect.set_options(timeout=30_000)
 class Operator:
     """A browser tab on the last node, and a client of that node."""
 
-    def __init__(self, page, cluster):
+    def __init__(self, page, cluster, stack, directory):
         self.page, self.nodes, self.errors = page, cluster, []
+        self.stack, self.directory, self.page_height = stack, directory, 0
+        self.nginx = stack.enter_context(proxy.Nginx(directory / "nginx", cluster[2].port + 20000))
         self.site, self.ask = f"http://127.0.0.1:{cluster[2].port + 20000}/", nodes.Client(cluster[2].port).ask
         self.alert, self.heading = page.get_by_role("alert"), page.get_by_role("heading", level=1)
         page.on("pageerror", lambda error: self.errors.append(error))
-        page.on("request", lambda request: request.url.startswith(self.site) or self.errors.append(request.url))
+        page.on("request", lambda request: re.match(rf"{re.escape(self.site)}|https?://({proxy.LOGIN}@)?{proxy.HOST}:", request.url)
+                or self.errors.append(request.url))
         page.on("dialog", lambda dialog: dialog.accept())
 
     def follow(self, name):
@@ -44,6 +50,10 @@ class Operator:
 
     def card(self, name):
         return self.page.get_by_role("region", name=name, exact=True)
+
+    def cell(self, node, column):
+        at = self.card("Nodes").get_by_role("columnheader").all_text_contents().index(column)
+        return self.page.get_by_role("row", name=node).get_by_role("cell").nth(at)
 
     def sees(self, text):
         expect(self.page.locator("main")).to_contain_text(text)
@@ -73,6 +83,15 @@ class Operator:
         assert not self.page.locator("main img, main b").count() and self.page.title() == "redynamo", "a value became markup"
 
 
+def post(port, path, *commands, **headers):
+    """Posts as the page does, and returns the status and the body."""
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=nodes.PATIENCE)) as connection:
+        body = b"".join(nodes.request(*words) for words in commands)
+        connection.request("POST", path, body, {"Content-Type": "application/x-resp", "Connection": "keep-alive", **headers})
+        response = connection.getresponse()
+        return response.status, response.read()
+
+
 @contextlib.contextmanager
 def traffic(port):
     """Sends 200 commands a second, of which 2 fail."""
@@ -99,7 +118,10 @@ def a_healthy_cluster_shows_its_traffic(it):
         expect(it.card("Commands per second").locator(".figure")).to_have_text(re.compile(r"^(1[6-9]|2[0-3])\d$"))
         expect(it.card("Errors per second").locator(".figure")).to_have_text(re.compile(r"^[12](\.\d)?$"))
         expect(it.card("Latency, p99.9").locator(".figure")).to_have_text(re.compile(r"\d [µm]s$"))
-        expect(it.page.get_by_role("row", name="node-0").get_by_role("cell").nth(3)).to_have_text("100 %")
+        for column, shown in (("Coordinates", "100 %"), ("Commands/s", "0"), ("Runs/s", r"[1-9].*"), ("CPU", r"(?!0 )[\d.]+ %"),
+                              ("Memory", r"\d+ MB"), ("Up", r"[\d.]+ (s|min)")):
+            expect(it.cell("node-0", column)).to_have_text(re.compile(f"^{shown}$"))
+        expect(it.cell("node-2", "Runs/s")).to_have_text("0")
         it.look("healthy")
 
 
@@ -115,7 +137,7 @@ def a_node_dies_and_siblings_arise(it):
         expect(it.heading).to_contain_text("2 of 3 nodes answer, all keys can be read and written, no node may fail")
         write('["milk", "apples"]', MARKUP)
         expect(it.page.get_by_role("row", name="node-0")).to_contain_text("dead")
-        expect(it.page.get_by_role("row", name="node-1").get_by_role("cell").nth(3)).to_have_text("100 %")
+        expect(it.cell("node-1", "Coordinates")).to_have_text("100 %")
         it.sees("3 with siblings")
         it.page.wait_for_timeout(6000)
         it.look("overview")
@@ -195,15 +217,28 @@ def any_bytes_survive_and_so_does_an_unseen_value(it):
     assert it.ask("HGET", "hash", MARKUP) == MARKUP
 
 
+def the_charts_of_a_new_page_show_the_past(it):
+    it.page.goto(it.site)
+    chart = it.card("Commands per second").get_by_role("img")
+    # The traffic has ended before this page was opened.
+    expect(chart).to_have_attribute("aria-label", re.compile("at most [1-9]"))
+    expect(chart.locator(".line")).to_have_attribute("d", re.compile("^M.*L"))
+    expect(chart.locator("text").last).to_have_text(re.compile(r"^\d\d:\d\d$"))
+    expect(chart.locator(".mark", has_text="from node-0 to node-1").first).to_be_attached()
+    it.sees("The charts have no figures of node-0.")
+    it.page_height = it.page.evaluate("document.body.scrollHeight")
+    it.follow("History")
+
+
 def another_site_can_neither_read_nor_write(it):
     other = it.page.context.new_page()
     other.goto(f"http://localhost:{it.nodes[1].port + 20000}/health")
-    post = """([url, body, mode]) =>
+    send = """([url, body, mode]) =>
         fetch(url, {method: "POST", mode, body, headers: {"Content-Type": "application/x-resp"}}).then(it => it.text(), () => "")"""
     body = nodes.request("DYNAMO.PUT", "planted", "-", "v").decode()
-    assert [other.evaluate(post, [f"{it.site}console/call", body, mode]) for mode in ("cors", "no-cors")] == ["", ""]
+    assert [other.evaluate(send, [f"{it.site}console/call", body, mode]) for mode in ("cors", "no-cors")] == ["", ""]
     assert it.ask("EXISTS", "planted") == 0
-    assert other.evaluate(post, ["/console/call", body, "cors"]).startswith("+OK"), "the same post works at its own site"
+    assert other.evaluate(send, ["/console/call", body, "cors"]).startswith("+OK"), "the same post works at its own site"
     other.close()
 
 
@@ -226,19 +261,87 @@ def a_hundred_nodes_fit_on_the_page(it):
     overview["nodes"] = [{**(dead if at == 77 else live), "name": f"node-{at}", "zone": f"zone-{at % 4}"} for at in range(100)]
     overview["ring"] = [[at * 37 % 100] + [(at * 37 + copy) % 100 for copy in range(3)] for at in range(1024)]
     overview["problems"] = [as_map(overview["problems"][0])] * 5000
+    overview["changing"] = 1
     transfers = {"change": {"version": 7, "done": 3, "partitions": 30, "waits-for": ["node-77"]}, "eta-ms": 9000}
-    it.page.route("**/call", lambda route: route.fulfill(body=encoded(overview) + encoded(transfers)))
+    replies = encoded(overview) + encoded(transfers) + encoded({"events": []})
+    it.page.route("**/call", lambda route: route.fulfill(body=replies))
     it.follow("Overview")
     rows = it.page.locator("tbody tr")
     expect(rows).to_have_count(100)
     expect(rows.first).to_contain_text("node-77dead")
     it.sees("3 of 30 partitions have moved")
     it.look("hundred")
-    assert it.page.evaluate("document.body.scrollHeight") < 2 * DESKTOP["height"]
+    assert it.page.evaluate("document.body.scrollHeight") < it.page_height + DESKTOP["height"]
     it.page.get_by_role("searchbox").fill("zone-2")
     expect(rows).to_have_count(25)
     it.follow("History")
     it.page.unroute("**/call")
+
+
+def a_join_looks_planned(it):
+    """It is over in seconds, so the page is shown a reply that was recorded meanwhile."""
+    def record():
+        asked = [["DYNAMO.OVERVIEW"], ["DYNAMO.TRANSFERS"], ["DYNAMO.EVENTS"]]
+        reply = post(it.nodes[2].port + 20000, "/console/call", *asked)[1]
+        if b"$7\r\njoining\r\n" in reply and b"waits-for" in reply and b"4 of 4 nodes answer" in reply:
+            recorded.append(reply)
+        time.sleep(0.2)
+        return recorded and b"waits-for" not in reply
+
+    it.nodes[0].start()
+    subprocess.run([BINARY, "wait", "--port", str(it.nodes[0].port)], check=True, stdout=subprocess.DEVNULL)
+    port, recorded = nodes.free_base(1), []
+    words = ["--port", port, "--dir", it.directory / "3", "--node-name", "node-3", "--join", f"127.0.0.1:{it.nodes[2].port + 10000}"]
+    it.stack.enter_context(nodes.Node([BINARY, *words], port, it.directory / "3.log")).wait_for("join", record)
+    assert not re.search(b"layout is changing|layouts differ|has not compared|node-3 is catching up", b"".join(recorded))
+    it.page.route("**/call", lambda route: route.fulfill(body=recorded[len(recorded) // 2]))
+    it.page.goto(it.site)
+    expect(it.heading.first).to_have_text("node-3 is joining")
+    expect(it.page.get_by_role("progressbar")).to_be_in_viewport()
+    expect(it.cell("node-3", "State")).to_have_text("joining")
+    it.look("join")
+    it.page.unroute("**/call")
+    expect(it.card("Planned change")).to_have_count(0)
+
+
+def a_backup_is_made_and_listed(it):
+    it.follow("Backups")
+    it.sees("There is no backup.")
+    it.page.get_by_label("Name").fill("before-upgrade")
+    it.press("Back up now")
+    it.sees("last good backup began at 20")
+    expect(it.page.get_by_role("row", name="before-upgrade")).to_contain_text("4 of 4")
+    it.look("backups")
+
+
+def usage_names_a_full_database_and_a_limited_user(it):
+    ask = nodes.Client(it.nodes[1].port).ask
+    for words in (["SELECT", 4], ["SET", f"{MARKUP}:1", "x" * 5000], ["ACL", "SETUSER", "reports", "on"],
+                  ["CONFIG", "SET", "database-max-data", "4 4kb noeviction", "user-rate", "reports 250"]):
+        assert ask(*words) == "OK"
+    it.follow("Usage")
+    expect(it.card("Databases").get_by_role("row", name="of 4 KB")).to_contain_text("refuses data")
+    expect(it.card("Users").get_by_role("row", name="reports")).to_contain_text("250")
+    it.page.get_by_label("Database", exact=True).fill("4")
+    it.press("Sample")
+    expect(it.card("Largest keys")).to_contain_text(f"{MARKUP}:1")
+    it.look("usage")
+    assert ask("CONFIG", "SET", "database-max-data", "", "user-rate", "") == ask("FLUSHDB") == "OK"
+    ask("ACL", "DELUSER", "reports")
+
+
+def a_proxy_shows_nothing_without_a_password(it):
+    for site in it.nginx.sites:
+        it.page.goto(f"{site}#siblings?key=cart:anna")
+        expect(it.alert).to_contain_text("Without a password, the console serves only this node's own machine")
+        expect(it.heading).to_have_text("Log in")
+    it.look("proxy-refused")
+    basic = f"Basic {base64.b64encode(proxy.LOGIN.encode()).decode()}"
+    for forged in ({}, {"Origin": it.site.rstrip("/")}):
+        said = post(it.nginx.plain_port, "/redynamo/console/call", ["DYNAMO.GET", "cart:anna"], Authorization=basic, **forged)
+        assert said[0] == 403, said
+    it.page.goto(f"{it.site}#history")
+    it.sees("joined")
 
 
 def logins_fail_and_end_with_plain_messages(it):
@@ -251,13 +354,34 @@ def logins_fail_and_end_with_plain_messages(it):
     it.log_in("viewer", "sésame")
     expect(it.alert).to_contain_text("User viewer has no permissions to run")
     it.follow("Overview")
-    expect(it.heading).to_contain_text("2 of 3 nodes answer")
+    expect(it.heading).to_contain_text("4 of 4 nodes answer")
     it.ask("ACL", "SETUSER", "viewer", "resetpass", ">other")
     expect(it.alert).to_have_text("Your login has expired. Log in again.")
     it.log_in("default", "secret")
     it.press("Log out")
     it.log_in("default", "secret")
-    expect(it.heading).to_contain_text("2 of 3 nodes answer")
+    expect(it.heading).to_contain_text("4 of 4 nodes answer")
+
+
+def the_console_works_through_nginx(it):
+    cookies = [{"name": f"sso_{at}", "value": "x" * 4000, "domain": proxy.HOST, "path": "/"} for at in range(3)]
+    it.page.context.add_cookies(cookies)
+    for site in it.nginx.sites:
+        for value in ("1", "2"):
+            it.ask("DYNAMO.PUT", "proxied", "-", value)
+        it.page.goto(site)
+        it.log_in("default", "guess")
+        expect(it.alert).to_contain_text("The user name or password is wrong")
+        it.log_in("default", "secret")
+        expect(it.heading).to_contain_text("4 of 4 nodes answer")
+        it.follow("Siblings")
+        it.follow("proxied")
+        it.press("Keep value 2")
+        it.sees("Done. It has one value.")
+        assert it.ask("GETDEL", "proxied") == "1"
+    it.follow("Overview")
+    it.sees("4 of 4 nodes answer")
+    it.look("proxy")
 
 
 def a_node_that_hangs_or_dies_is_not_shown_as_well(it):
@@ -266,14 +390,21 @@ def a_node_that_hangs_or_dies_is_not_shown_as_well(it):
     it.nodes[2].kill()
     expect(it.alert).to_contain_text("This node cannot be reached.")
     it.look("unreachable")
+    other = it.page.context.new_page()
+    other.goto(it.alert.get_by_role("link", name="node-1").get_attribute("href"))
+    assert other.url == f"http://127.0.0.1:{it.nodes[1].port + 20000}/#overview"
+    expect(other.get_by_role("heading", level=1)).to_have_text("Log in")
+    other.close()
     it.nodes[2].start()
     expect(it.alert).to_have_text("Your login has expired. Log in again.")
 
 
 STEPS = [
     a_healthy_cluster_shows_its_traffic, a_node_dies_and_siblings_arise, history_and_activity_cover_other_nodes,
-    siblings_are_resolved_by_keyboard, any_bytes_survive_and_so_does_an_unseen_value, another_site_can_neither_read_nor_write,
-    a_hundred_nodes_fit_on_the_page, logins_fail_and_end_with_plain_messages, a_node_that_hangs_or_dies_is_not_shown_as_well,
+    siblings_are_resolved_by_keyboard, any_bytes_survive_and_so_does_an_unseen_value, the_charts_of_a_new_page_show_the_past,
+    another_site_can_neither_read_nor_write, a_hundred_nodes_fit_on_the_page, a_join_looks_planned, a_backup_is_made_and_listed,
+    usage_names_a_full_database_and_a_limited_user, a_proxy_shows_nothing_without_a_password, logins_fail_and_end_with_plain_messages,
+    the_console_works_through_nginx, a_node_that_hangs_or_dies_is_not_shown_as_well,
 ]
 
 with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright, contextlib.ExitStack() as stack:
@@ -281,9 +412,11 @@ with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright
     for node in cluster:
         subprocess.run([BINARY, "wait", "--port", str(node.port)], check=True, stdout=subprocess.DEVNULL)
     chromium = shutil.which("chromium") or sys.exit("chromium is not on the PATH")
-    browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", "--disable-quic"])
+    flags = ["--disable-gpu", "--disable-quic", "--no-proxy-server", f"--host-resolver-rules=MAP {proxy.HOST} 127.0.0.1"]
+    browser = playwright.chromium.launch(executable_path=chromium, args=flags)
     stack.callback(browser.close)
-    operator = Operator(browser.new_context(viewport=DESKTOP).new_page(), cluster)
+    context = browser.new_context(viewport=DESKTOP, ignore_https_errors=True)
+    operator = Operator(context.new_page(), cluster, stack, pathlib.Path(directory))
     for step in STEPS:
         step(operator)
         assert not operator.errors, operator.errors

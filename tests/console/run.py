@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Tests the console in headless Chromium, which must be on the PATH.
+"""Tests the console in headless Chromium, directly and through nginx. Both must be installed.
 
-    tests/console/run.py [BINARY]    runs browser.py, and leaves screenshots in target/console
-    tests/console/run.py --lint      only runs ESLint and TypeScript's checker over the console's scripts
+    tests/console/run.py [BINARY]              runs browser.py, and leaves screenshots in target/console
+    tests/console/run.py --picture [BINARY]    makes docs/pictures/console.png anew
+    tests/console/run.py --lint                only runs ESLint and TypeScript's checker over the console's scripts
 """
 
 import os
@@ -30,6 +31,8 @@ else:
         [sys.executable, "-m", "venv", "--clear", python],
         [python / "bin/pip", "install", *PIP, "--requirement", HERE / "requirements.txt"],
     ])
-    binary = os.path.abspath(sys.argv[1]) if sys.argv[1:] else ROOT / "target/release/redynamo"
-    commands = [[python / "bin/python", HERE / "browser.py", binary, ROOT / "target/console"]]
+    named = [it for it in sys.argv[1:] if it != "--picture"]
+    binary = os.path.abspath(named[0]) if named else ROOT / "target/release/redynamo"
+    script, output = ("picture.py", "docs/pictures/console.png") if "--picture" in sys.argv else ("browser.py", "target/console")
+    commands = [[python / "bin/python", HERE / script, binary, ROOT / output]]
 sys.exit(any(subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode for command in commands))

@@ -141,6 +141,7 @@ def starts_cold_in_three_zones(shop: Release) -> None:
 
 def sentinel_names_a_pod(shop: Release) -> None:
     host, port = shop.ask("SENTINEL get-master-addr-by-name mymaster", port=26379)
+    assert port == "26879"
     assert shop.ask("GET key:1", host, int(port)) == ["key:1"]
 
 
@@ -290,9 +291,10 @@ def gets_a_network_policy(shop: Release) -> None:
     node = shop.pod(0).metadata["labels"]
     job = next(pod for name, pod in shop.kubelet.pods.items() if "-change-" in name).metadata["labels"]
     assert selects(policy, node)
-    assert open_ports(node) == open_ports(job) == {"redis", "sentinel", "peer", "admin"}
-    assert open_ports({"app": "web"}) == {"redis", "sentinel", "admin"}
-    assert open_ports(node | {"app.kubernetes.io/instance": "other"}) == {"admin"}
+    assert open_ports(node) == open_ports(job) == {"redis", "sentinel", "sentinel-data", "peer", "admin"}
+    assert open_ports({"app": "web"}) == {"redis", "sentinel", "sentinel-data"}
+    assert open_ports({"app.kubernetes.io/name": "prometheus"}) == {"admin"}
+    assert open_ports(node | {"app.kubernetes.io/instance": "other"}) == set()
 
 
 def changes_over_to_tls(shop: Release) -> None:

@@ -62,6 +62,7 @@ SHOWN = {
     "RedynamoSyncStalled": ("Copies not compared in time", above(0)),
     "RedynamoLayoutDisagreement": ("Layouts that differ", above(0)),
     "RedynamoSlow": ("Command latency", above(2)),
+    "RedynamoDataLimitReached": ("Full databases", above(0)),
     "RedynamoTooManySiblings": ("Keys with siblings", above(100)),
 }
 
@@ -100,8 +101,8 @@ class Run:
         self.cluster, self.prometheus, self.tally = cluster, prometheus, tally
         self.one, self.two, self.three = cluster.nodes
         self.since = time.monotonic()
-        overview = json.loads((BOARDS / "overview.json").read_text())
-        self.panels = {panel["title"]: [target["expr"] for target in panel.get("targets", [])] for panel in overview["panels"]}
+        panels = [panel for name in ("clients", "overview") for panel in json.loads((BOARDS / f"{name}.json").read_text())["panels"]]
+        self.panels = {panel["title"]: [target["expr"] for target in panel.get("targets", [])] for panel in panels}
 
     def begin(self, *alerts):
         """Nobody speaks of it before it happens, which it does next."""
@@ -171,6 +172,28 @@ def slow(run):
     run.expect("commands that take too long", ("RedynamoSlow", run.one))
 
 
+def slow_scripts(run):
+    """No other command runs meanwhile."""
+    run.begin("RedynamoSlow")
+    wire, turns, took = run.two.wire(), 1e8, 0
+    while took < 3.5:
+        run.broken_now()
+        wire.ask("EVAL", f"for i = 1, {turns} do end return redis.call('INCR', KEYS[1])", 1, "slow")
+        took = time.monotonic() - run.since
+        turns *= min(4, 4 / took)
+    run.expect("scripts that take too long", ("RedynamoSlow", run.two))
+
+
+def quotas(run):
+    """A database reaches its own limit, and a user its rate."""
+    run.begin("RedynamoDataLimitReached")
+    wire = run.one.wire()
+    wire.pipeline([("SELECT", 5), ("SET", "large", "x" * 2000), ("CONFIG", "SET", "database-max-data", "5 1kb noeviction")])
+    run.expect("a full database", ("RedynamoDataLimitReached", run.one))
+    wire.pipeline([("FLUSHDB",), ("ACL", "SETUSER", "batch", "on", "nopass", "+ping"), ("CONFIG", "SET", "user-rate", "batch 10")])
+    wire.pipeline([("AUTH", "batch", "any"), *[("PING",)] * 40])
+
+
 def crowded(run):
     """No alert is for that, but a panel."""
     wire = run.two.wire()
@@ -201,7 +224,10 @@ def backups(run):
 
 def dead(run):
     run.begin("RedynamoNodeDown", "RedynamoQuorumAtRisk", "RedynamoHintsPilingUp")
+    counters = [f"gone:{n}" for n in range(30)]
     run.three.kill()
+    # Their tombstones stay while the node is down.
+    run.one.wire().pipeline([("DYNAMO.WITH", "W", 1, word, key) for key in counters for word in ("INCR", "DEL")])
     writer = threading.Thread(target=run.write, args=([run.one], "DYNAMO.WITH", "W", 1))
     writer.start()
     run.expect("a node that is dead", ("RedynamoNodeDown", run.three), ("RedynamoQuorumAtRisk", run.one), ("RedynamoHintsPilingUp", run.one))
@@ -256,7 +282,7 @@ def machines(run):
     run.three.free_disk()
 
 
-FAULTS = [slow, crowded, refused, backups, dead, paused, cut, machines]
+FAULTS = [slow, quotas, crowded, refused, backups, dead, paused, cut, machines]
 
 
 def expressions():
@@ -350,7 +376,10 @@ def watch(directory, options, tally):
         load = Load(cluster.nodes)
         ends.callback(load.stop)
         grow(cluster, prometheus)
-        check(Run(cluster, prometheus, tally), options)
+        run = Run(cluster, prometheus, tally)
+        check(run, options)
+        load.stop()
+        slow_scripts(run)
 
 
 def grow(cluster, prometheus):
