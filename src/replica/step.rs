@@ -161,7 +161,7 @@ impl StepEvaluator<'_> {
         };
         let mut draft = Draft::new(held, self.sealer, context).allow_any_region(databases);
         let answer = change(&mut draft);
-        self.stamps.resume_after(draft.last_stamp());
+        self.stamps.resume_after(draft.scope().last_stamp());
         let unissued = draft.client_sent_unissued_dot();
         let changes = draft.into_changes_by_region();
         if let Some(state) = held.states.values().next() {

@@ -187,7 +187,7 @@ fn both_kinds_of_restore_bring_definitions_and_aliases() {
 }
 
 #[test]
-fn the_scrub_rebuilds_an_index_that_lacks_a_posting() {
+fn the_scrub_rebuilds_an_index_that_lacks_the_postings_of_a_tag() {
     let (mut cluster, _) = indexed(1);
     let node = &mut cluster.nodes[0];
     assert!(node.terminate().success());
@@ -206,7 +206,7 @@ fn the_scrub_rebuilds_an_index_that_lacks_a_posting() {
         .unwrap();
     drop(store);
     let mut wire = node.serve().wire();
-    assert_eq!(found(&mut wire, "docs", "@tag:{t7}").len(), 2);
+    assert_eq!(found(&mut wire, "docs", "@tag:{t7}").len(), 0);
     // The second scrub finds nothing more.
     for _ in 0..2 {
         ok(&mut wire, "DYNAMO.SCRUB NOW");
@@ -379,6 +379,67 @@ fn a_search_in_a_script_or_transaction_sees_the_writes_before_it_and_none_after(
             &format!("{CREATE}; HSET doc:1 tag t; FT.SEARCH docs * NOCONTENT; DEL x"),
         );
         assert_eq!(replies[2], "1 doc:1");
+    }
+}
+
+/// Runs a script from twelve clients of all nodes, ten times each, and returns its replies, sorted.
+fn run_by_many(cluster: &Cluster, nodes: usize, script: &str) -> Vec<String> {
+    let run = |client: usize, mut wire: Wire| {
+        let once = |turn: usize| {
+            let (turn, client) = (turn.to_string(), client.to_string());
+            flat(&wire.call(&["EVAL", script, "0", &turn, &client]))
+        };
+        Vec::from_iter((0..10).map(once))
+    };
+    let mut replies = std::thread::scope(|scope| {
+        let wires = (0..12).map(|client| (client, cluster.nodes[client % nodes].wire()));
+        let clients = Vec::from_iter(wires.map(|(at, wire)| scope.spawn(move || run(at, wire))));
+        Vec::from_iter(clients.into_iter().flat_map(|it| it.join().unwrap()))
+    });
+    replies.sort();
+    replies
+}
+
+#[test]
+fn scripts_that_search_and_write_run_one_after_the_other() {
+    const CLAIM: &str = "local job = redis.call('FT.SEARCH', 'docs', '@tag:{t1|t2|t3}', 'NOCONTENT', 'LIMIT', 0, 1)[2]
+        if job then redis.call('HSET', job, 'tag', 'taken') end
+        return job or 'none'";
+    const REGISTER: &str = "if redis.call('FT.SEARCH', 'docs', '@tag:{user' .. ARGV[1] .. '}')[1] > 0 then return 'taken' end
+        redis.call('HSET', 'doc:' .. ARGV[1] .. ':' .. ARGV[2], 'tag', 'user' .. ARGV[1])
+        return ARGV[1]";
+    for nodes in [1, 3, 5] {
+        let (cluster, mut wire) = indexed(nodes);
+        fill(&mut wire, 30..300, 't');
+        let open = found(&mut wire, "docs", "@tag:{t1|t2|t3}");
+        let mut claimed = run_by_many(&cluster, nodes, CLAIM);
+        claimed.retain(|it| it != "none");
+        assert_eq!(claimed, open, "{nodes} nodes");
+        let mut registered = run_by_many(&cluster, nodes, REGISTER);
+        registered.retain(|it| it != "taken");
+        assert_eq!(registered.concat(), "0123456789", "{nodes} nodes");
+    }
+}
+
+#[test]
+fn a_script_does_not_write_to_a_document_that_was_deleted_after_it_was_found() {
+    const CLAIM: &str = "local job = redis.call('FT.SEARCH', 'docs', '@tag:{open}', 'NOCONTENT')[2]
+        return job and redis.call('HSET', job, 'tag', 'taken') or 0";
+    for nodes in [1, 3] {
+        let (cluster, mut wire) = indexed(nodes);
+        std::thread::scope(|scope| {
+            let mut claiming = cluster.nodes[nodes - 1].wire();
+            let claims = scope.spawn(move || {
+                Vec::from_iter((0..300).map(|_| flat(&claiming.call(&["EVAL", CLAIM, "0"]))))
+            });
+            while !claims.is_finished() {
+                wire.say("HSET doc:job tag open");
+                wire.say("FT.SEARCH docs @tag:{open}");
+                wire.say("DEL doc:job");
+            }
+            // `HSET` counts the field if it has made the hash anew.
+            assert_eq!(claims.join().unwrap().iter().find(|it| *it != "0"), None);
+        });
     }
 }
 

@@ -10,7 +10,7 @@ use redynamo::commands::core::outcome::Obstacle;
 use redynamo::commands::core::questions::Questions;
 use redynamo::commands::core::session::ClientMode;
 use redynamo::commands::{Answer, Call};
-use redynamo::model::Draft;
+use redynamo::model::{Draft, Fault};
 use redynamo::resp::Reply;
 use simulator::World;
 use simulator::world::Crash;
@@ -37,8 +37,8 @@ impl Questions for Evaluations {
         Err(Obstacle::OtherRegion.into())
     }
 
-    fn has_guessed(&self) -> bool {
-        false
+    fn may_commit(&self, _: &mut Draft) -> Result<bool, Fault> {
+        Ok(true)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::call::Call;
 use super::errors::Answer;
-use redynamo_model::Draft;
+use redynamo_model::{Draft, Fault};
 
 /// Answers a step's questions to its client's node. An evaluation cannot wait, so it may fail with
 /// [`OtherRegion`](super::outcome::Obstacle::OtherRegion), and is then repeated once the answers are known.
@@ -11,6 +11,6 @@ pub trait Questions: Send + Sync {
 
     fn answer(&self, call: &Call, draft: &mut Draft) -> Answer;
 
-    /// Returns whether an answer in this evaluation was only a guess. The evaluation must then have no effect.
-    fn has_guessed(&self) -> bool;
+    /// Ends an evaluation. If one of its answers was a guess, or may be outdated, it must have no effect.
+    fn may_commit(&self, draft: &mut Draft) -> Result<bool, Fault>;
 }

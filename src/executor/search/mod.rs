@@ -49,6 +49,7 @@ pub(super) struct SearchState {
     indexes: LocalIndexes,
     cursors: AggregateCursors,
     threads: Semaphore,
+    writing_turn: Semaphore,
     pacing: Pacing,
     /// The default dialect if it is known, and how often it has been forgotten.
     dialect: Mutex<(Option<Bytes>, u64)>,
@@ -62,6 +63,7 @@ impl SearchState {
             indexes: LocalIndexes::new(replica.clone()),
             cursors: AggregateCursors::default(),
             threads: Semaphore::new(MAX_THREADS),
+            writing_turn: Semaphore::new(1),
             pacing: Pacing::default(),
             dialect: Mutex::default(),
             upkeep_due: Notify::new(),

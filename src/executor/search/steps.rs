@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::SemaphorePermit;
 
 use super::Searcher;
 use super::options::with_dialect;
@@ -20,7 +21,12 @@ pub struct StepIndex {
     dialect: Bytes,
 }
 
-impl Searcher<'_> {
+impl<'a> Searcher<'a> {
+    /// Steps that search and write outdate each other's searches, so a node runs them in turn.
+    pub async fn wait_for_turn_to_write(self) -> Option<SemaphorePermit<'a>> {
+        self.0.search.writing_turn.acquire().await.ok()
+    }
+
     /// `None` if the index does not exist.
     pub async fn index_for_step(self, name: &Bytes) -> Result<Option<StepIndex>, CommandResult> {
         let Some(definition) = self.find_index_if_any(name).await? else {

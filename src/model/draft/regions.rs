@@ -80,6 +80,11 @@ impl DraftScope {
         Dot::new(self.context.actor, self.context.counter)
     }
 
+    /// Returns the stamp of the draft's last command.
+    pub fn last_stamp(&self) -> Stamp {
+        self.context.moment.stamp
+    }
+
     /// Returns whether the draft can access every key of its database.
     #[inline]
     pub fn covers_all_keys(&self) -> bool {
@@ -145,11 +150,6 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns the stamp of the draft's last command.
-    pub fn last_stamp(&self) -> Stamp {
-        self.scope.context.moment.stamp
-    }
-
     /// Sets the backing of a draft that has one region.
     pub fn set_replica_backing(&mut self, backing: ReplicaBacking) {
         self.scope.context.backing = backing;
@@ -164,10 +164,11 @@ impl Draft<'_> {
         reaches
     }
 
-    /// Runs `work` with `db` selected, then restores the previous database. The draft must be allowed to access `db`.
+    /// Runs `work` with `db` selected, then restores the previous database. The draft must be allowed to access `db`. One that
+    /// covers all keys may also use the internal database, which no client can select.
     pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
-            self.scope.can_select(db),
+            self.scope.can_select(db) || db == Db::OWN && self.scope.covers_all_keys(),
             "a pending write accessed a database outside its scope"
         );
         let own = std::mem::replace(&mut self.scope.context.region.db, db);

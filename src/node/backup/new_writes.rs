@@ -225,7 +225,7 @@ impl Backups {
         let (row, _) = rows.first().ok_or(BackupError::NoKey)?;
         let RowKey { db, key, .. } = RowKey::decode(row.clone())?;
         if db == Db::OWN {
-            // The other keys of the internal database are cached scripts, which are not restored.
+            // The other keys of the internal database, such as cached scripts, are not restored.
             if key == LIBRARIES_KEY {
                 definitions.libraries.get_or_init(|| rows);
             } else if key == CATALOG_KEY {

@@ -155,7 +155,7 @@ impl Evaluator {
             }
             None => change(&task.as_call(), draft, effects),
         }?;
-        if questions.is_some_and(Questions::has_guessed) {
+        if !questions.map_or(Ok(true), |it| it.may_commit(draft))? {
             return Err(Obstacle::OtherRegion.into());
         }
         Ok(answer)

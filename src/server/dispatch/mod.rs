@@ -13,6 +13,7 @@ pub(crate) mod questions;
 pub(crate) mod readiness;
 pub(crate) mod recording;
 pub(crate) mod scripts;
+mod search_basis;
 mod starting;
 pub(crate) mod tracking;
 

@@ -9,7 +9,8 @@
 //! So the step stays atomic, and holds no lock while it waits for an answer. An evaluation guesses that a command answers as it did
 //! before, and goes on, so that a loop of questions does not take one evaluation each.
 //!
-//! A search includes the documents that the step has written so far, so it is another question after each such write.
+//! A search includes the documents that the step has written so far, so it is another question after each such write. It is
+//! also another one after each change of the step's [basis](super::search_basis).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tokio::task::yield_now;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Server;
+use super::search_basis::SearchBasis;
 use crate::export::migrate::{TRIES, Transfer};
 use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
@@ -35,7 +37,7 @@ use redynamo_commands::generic::listing::keys_in_slot;
 use redynamo_commands::{Call, Prefixed, Session};
 use redynamo_executor::migrate::DumpedKey;
 use redynamo_executor::search::StepIndex;
-use redynamo_model::{Draft, KeyReader};
+use redynamo_model::{Draft, Fault, KeyReader};
 use redynamo_node::Node;
 use redynamo_replica::INDEXED_DB;
 use redynamo_replication::{CommandResult, Task};
@@ -61,8 +63,8 @@ struct State {
     quorum: Quorum,
     /// That quorum, raised by each `DYNAMO.WITH` that the step has called.
     wanted: Quorum,
-    /// The answers by the hash of their question.
-    known: BTreeMap<u128, Known>,
+    /// The answers by the hash of their question, each with the question's generation.
+    known: BTreeMap<u128, (usize, Known)>,
     /// The last reply to each command, by its full name.
     latest: BTreeMap<String, Reply>,
     /// The questions to which the last evaluation had no answer, in order.
@@ -77,6 +79,7 @@ struct State {
     indexes: BTreeMap<Bytes, Result<Option<StepIndex>, Reply>>,
     /// The number of times that questions with the step's own writes have been asked.
     rounds_of_searches: usize,
+    basis: SearchBasis,
     /// The time of the last evaluation, and the seed of all.
     now_ms: u64,
     seed: Option<u64>,
@@ -110,6 +113,8 @@ struct Known {
 
 struct Question {
     hash: u128,
+    /// The generation of the basis for a search, else 0.
+    generation: usize,
     spec: &'static Spec,
     args: Arguments,
     db: Db,
@@ -183,6 +188,7 @@ impl Server {
         });
         let executor = &node.executor;
         task.require_local_evaluation(questions.clone());
+        let mut turn = None;
         for _ in 0..MAX_EVALUATIONS {
             if !task.allows_retry(false) {
                 return CommandResult::client_disconnected();
@@ -203,6 +209,9 @@ impl Server {
                     ..finished
                 };
             }
+            if turn.is_none() && questions.state.lock().basis.generation > 0 {
+                turn = Some(executor.searcher().wait_for_turn_to_write().await);
+            }
             task.quorum = questions.ask_open().await;
         }
         Reply::error(format!("ERR not done: the script still had new questions to the node after {MAX_EVALUATIONS} tries")).into()
@@ -222,7 +231,7 @@ impl NodeQuestions {
         let (open, mut were_right) = (std::mem::take(&mut self.state.lock().open), true);
         self.state.lock().rounds_of_searches += usize::from(
             open.iter()
-                .any(|it| matches!(it.subject, Subject::Search(..))),
+                .any(|it| matches!(&it.subject, Subject::Search(_, own) if !own.is_empty())),
         );
         for mut question in open {
             if let (Subject::Index, Some(name)) = (&question.subject, question.args.get(1)) {
@@ -234,19 +243,20 @@ impl NodeQuestions {
                 continue;
             }
             let (spec, hash, guess) = (question.spec, question.hash, question.guess.take());
+            let generation = question.generation;
             // After a wrong guess the script may not really get to this command.
             if !were_right && (spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::ADMIN)) {
                 break;
             }
             let known = self.state.lock().known.get(&hash).cloned();
             let known = match known {
-                Some(known) => known,
-                None => self.ask(question).await,
+                Some((asked_in, known)) if asked_in == generation => known,
+                _ => self.ask(question).await,
             };
             were_right &= guess.as_ref() == Some(&known);
             let mut state = self.state.lock();
             state.latest.insert(spec.full_name(), known.reply.clone());
-            state.known.insert(hash, known);
+            state.known.insert(hash, (generation, known));
         }
         yield_now().await;
         let mut state = self.state.lock();
@@ -334,18 +344,20 @@ impl NodeQuestions {
     fn recall_search(&self, call: &Call, command: SearchCommand, draft: &mut Draft) -> Answer {
         let (has_flushed, keys) = draft.working_set().changes_in(INDEXED_DB);
         let has_written = draft.db() == INDEXED_DB && (has_flushed || !keys.is_empty());
-        if !has_written || !self.node.executor.searcher().are_all_nodes_current() {
+        if !self.node.executor.searcher().are_all_nodes_current() {
             return self.recall(call, draft, Subject::Nothing);
+        }
+        if !has_written {
+            return self.recall(call, draft, Subject::Search(command, Bytes::new()));
         }
         let index = self.state.lock().indexes.get(call.arg(1)).cloned();
         let subject = match index {
             None => Subject::Index,
             Some(Err(refusal)) => return Ok(refusal),
             Some(Ok(None)) => Subject::Nothing,
-            Some(Ok(Some(index))) => match index.own_writes(command, call.args, draft)? {
-                own_writes if own_writes.is_empty() => Subject::Nothing,
-                own_writes => Subject::Search(command, own_writes),
-            },
+            Some(Ok(Some(index))) => {
+                Subject::Search(command, index.own_writes(command, call.args, draft)?)
+            }
         };
         self.recall(call, draft, subject)
     }
@@ -400,10 +412,17 @@ impl NodeQuestions {
         }
         let mut state = self.state.lock();
         let hash = hasher.digest128();
-        let known = state.known.get(&hash).cloned().or_else(|| {
+        let is_search = matches!(subject, Subject::Search(..));
+        let generation = if is_search { state.basis.generation } else { 0 };
+        let (known, outdated) = match state.known.get(&hash).cloned() {
+            Some((asked_in, known)) if asked_in == generation => (Some(known), None),
+            other => (None, other.map(|it| it.1)),
+        };
+        let known = known.or_else(|| {
             let guess = match &subject {
                 Subject::Index => None,
                 _ if state.open.len() >= MAX_GUESSES || HEADROOM.is_exhausted() => None,
+                _ if outdated.is_some() => outdated,
                 Subject::Migration(OpenMigration {
                     migration, dumps, ..
                 }) => Some(Known {
@@ -425,6 +444,7 @@ impl NodeQuestions {
             };
             state.open.push(Question {
                 hash,
+                generation,
                 spec: call.spec,
                 args: call.args.iter().cloned().collect(),
                 db: draft.db(),
@@ -433,8 +453,11 @@ impl NodeQuestions {
             });
             guess
         });
-        drop(state);
         let Known { reply, moved } = known.ok_or(Obstacle::OtherRegion)?;
+        if is_search {
+            state.basis.add_reply(&reply, draft);
+        }
+        drop(state);
         for key in moved {
             draft.remove(&key)?;
         }
@@ -447,6 +470,7 @@ impl Questions for NodeQuestions {
         let mut state = self.state.lock();
         state.open.clear();
         state.repeats.clear();
+        state.basis.begin_evaluation();
         // A value that had to be sent again may depend on the time, as after `XADD key *`, and so may a document that had
         // to be searched again. Only then does the time stand still.
         if state.most_sends.max(state.rounds_of_searches) < 2 {
@@ -500,7 +524,8 @@ impl Questions for NodeQuestions {
         }
     }
 
-    fn has_guessed(&self) -> bool {
-        !self.state.lock().open.is_empty()
+    fn may_commit(&self, draft: &mut Draft) -> Result<bool, Fault> {
+        let mut state = self.state.lock();
+        Ok(state.open.is_empty() && state.basis.confirm(draft)?)
     }
 }
