@@ -11,11 +11,12 @@ use crate::observe::system;
 use redynamo_base::memory::{HEADROOM, MemoryShares};
 use redynamo_config::{Config, Settings};
 use redynamo_node::{CurrentNode, Node};
-use redynamo_peer::env::blocking;
+use redynamo_peer::env::{Env, blocking};
 
 /// The memory per client that the row cache leaves free, since idle clients may become active faster than the cache can shrink.
 const WAKING_BYTES: u64 = 3 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const PURGES_PER_CHECK: u32 = 10;
 /// How often the node checks whether its allocations have settled, and by how many bytes they may still vary.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(5);
 const SETTLED_BYTES: u64 = 1 << 20;
@@ -61,6 +62,7 @@ pub(crate) async fn watch_memory(
         let node = current.get();
         let env = node.executor.env().clone();
         let for_clients = clients.len() as u64 * WAKING_BYTES;
+        let is_tight = shares.is_set && system::resident() > shares.tight();
         blocking(&*env, move || fit(&node, &shares, for_clients)).await;
         if measured_at.elapsed() >= SETTLE_INTERVAL {
             let before = std::mem::replace(&mut allocated, system::allocated());
@@ -70,7 +72,21 @@ pub(crate) async fn watch_memory(
                 blocking(&*env, system::purge).await;
             }
         }
-        sleep(CHECK_INTERVAL).await;
+        if is_tight {
+            purge_until_next_check(&*env, shares.tight().midpoint(HEADROOM.limit() as u64)).await;
+        } else {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Flushes and merges can leave tens of megabytes of free pages between two checks, for which a process near its limit has no room.
+async fn purge_until_next_check(env: &dyn Env, above_bytes: u64) {
+    for _ in 0..PURGES_PER_CHECK {
+        sleep(CHECK_INTERVAL / PURGES_PER_CHECK).await;
+        if system::resident() > above_bytes {
+            blocking(env, system::purge).await;
+        }
     }
 }
 
