@@ -15,6 +15,8 @@ use super::{Allowance, SearchResult};
 use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::call::Cursor;
 
+pub(super) const DEFAULT_PAGE: Range<usize> = 0..10;
+
 pub(super) enum Stage {
     Apply(Expression, Bytes),
     Filter(Expression),
@@ -88,7 +90,7 @@ pub(super) fn read_stage(
                 }
                 _ => Stage::Arrange {
                     keys: new_keys,
-                    page: new_page.unwrap_or(0..10),
+                    page: new_page.unwrap_or(DEFAULT_PAGE),
                 },
             }
         }
@@ -122,12 +124,11 @@ fn read_order(rest: &mut Cursor) -> SearchResult<SortOrder> {
             return Err(over_limit("SORTBY", MAX_KEYS));
         }
     }
-    let most = if rest.take("MAX") {
-        rest.count("MAX")?
-    } else {
-        0
-    };
-    Ok((keys, (most > 0).then_some(0..most)))
+    let most = rest.take("MAX").then(|| rest.count("MAX")).transpose()?;
+    Ok((
+        keys,
+        most.map(|it| if it > 0 { 0..it } else { DEFAULT_PAGE }),
+    ))
 }
 
 impl Stage {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::aggregate::{Stage, read_stage};
+use super::aggregate::{DEFAULT_PAGE, Stage, read_stage};
 use super::datum::{Datum, ResultRow, column, set_column};
 use super::definition::{FieldType, IndexDefinition};
 use super::query::tokens::escaped;
@@ -37,6 +37,8 @@ struct VectorPart<'a> {
     parameter: &'a Bytes,
     count: usize,
     radius: Option<f64>,
+    /// `EF_RUNTIME`.
+    effort: Option<usize>,
     filter: Option<&'a Bytes>,
     score_name: Option<Bytes>,
 }
@@ -89,15 +91,14 @@ impl<'a> VectorPart<'a> {
                     .into(),
             );
         }
-        let (mut count, mut radius) = (None, None);
+        let (mut count, mut radius, mut effort) = (None, None, None);
         if let Some(method) = rest.take_any(&["KNN", "RANGE"]) {
             for (name, mut value) in read_pairs(method, rest)? {
                 match (method, &name[..]) {
                     ("KNN", "K") => count = Some(read_positive("K", &mut value)?),
                     ("RANGE", "RADIUS") => radius = Some(value.number("RADIUS")?),
-                    ("KNN", "EF_RUNTIME" | "SHARD_K_RATIO") | ("RANGE", "EPSILON") => {
-                        _ = value.number(&name)?
-                    }
+                    ("KNN", "EF_RUNTIME") => effort = Some(read_positive(&name, &mut value)?),
+                    ("KNN", "SHARD_K_RATIO") | ("RANGE", "EPSILON") => _ = value.number(&name)?,
                     _ => return Err(unknown_argument(name.as_bytes())),
                 }
             }
@@ -127,6 +128,7 @@ impl<'a> VectorPart<'a> {
             parameter,
             count: count.unwrap_or(10),
             radius,
+            effort,
             filter: filter.transpose()?,
             score_name: read_score_name(rest)?,
         })
@@ -139,6 +141,9 @@ impl<'a> VectorPart<'a> {
             .filter
             .filter(|it| it.trim_ascii() != b"*")
             .map(|it| [b"(", &it[..], b")"].concat());
+        let effort = self
+            .effort
+            .map_or(String::new(), |it| format!(" EF_RUNTIME {it}"));
         let parts: [&[u8]; 7] = match self.radius {
             Some(radius) => [
                 &field,
@@ -156,7 +161,7 @@ impl<'a> VectorPart<'a> {
                 &field,
                 b" ",
                 &parameter,
-                &format!(" AS {DISTANCE_COLUMN}]").into_bytes(),
+                &format!("{effort} AS {DISTANCE_COLUMN}]").into_bytes(),
             ],
         };
         parts.concat().into()
@@ -275,7 +280,7 @@ impl HybridRequest {
         if is_sorted && !matches!(last_order, Some(Stage::Arrange { .. })) {
             stages.push(Stage::Arrange {
                 keys: Vec::new(),
-                page: 0..10,
+                page: DEFAULT_PAGE,
             });
         }
         let command = |query: Bytes, own: &[Bytes]| {

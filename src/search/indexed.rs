@@ -10,7 +10,7 @@ use super::datum::Datum;
 use super::definition::{FieldType, IndexDefinition, SchemaField};
 use super::refusals::{quoted, text_of};
 use super::vector::VectorSpace;
-use super::words::{Language, lowercase, split_words, term_of};
+use super::words::{Language, fold_case, split_words, term_of};
 use redynamo_base::codec::{put_bytes, put_varint, split_varint};
 use redynamo_base::num::parse_f64;
 use redynamo_base::wire::wire;
@@ -358,7 +358,7 @@ fn sort_key_of(field: &SchemaField, value: &Datum) -> Option<Datum> {
     match value {
         Datum::Text(text) if !field.has("SORTABLE") && text.len() > MAX_SORT_KEY_BYTES => None,
         Datum::Text(text) if field.has("SORTABLE") && !field.has("UNF") => {
-            Some(Datum::Text(lowercase(&text_of(text)).into()))
+            Some(Datum::Text(fold_case(&text_of(text)).into()))
         }
         other => Some(other.clone()),
     }

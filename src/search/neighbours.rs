@@ -40,7 +40,7 @@ const USUAL_EFFORT: usize = 10;
 pub(super) struct Candidates {
     /// `None` for all of the index.
     sets: Option<IdSets>,
-    /// The same as one bitmap, in which a scan looks up each id without a branch. It begins with an empty block.
+    /// The sets as one bitmap, in which a scan looks up each id without a branch. It begins with an empty block.
     bits: Vec<u64>,
     /// For each block from `first_block` on, where its bits begin.
     starts: Vec<usize>,

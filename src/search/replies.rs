@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::aggregate::Stage;
-use super::datum::{Datum, ResultRow, set_column};
+use super::datum::{Datum, ResultRow, column, set_column};
 use super::matcher::Scorer;
 use super::search_request::{SCORE_COLUMN, SearchRequest};
 use super::shard::{SearchHit, ShardAnswer};
@@ -69,6 +69,15 @@ fn row_part(row: &ResultRow) -> (&'static str, Reply) {
     ("extra_attributes", row_reply(row))
 }
 
+fn sort_key_part(key: Option<&Datum>) -> (&'static str, Reply) {
+    let reply = match key {
+        Some(Datum::Number(number)) => Reply::bulk(format!("#{}", format_17(*number))),
+        Some(Datum::Text(text)) => Reply::bulk([b"$", &text[..]].concat()),
+        _ => Reply::Nil,
+    };
+    ("sortkey", reply)
+}
+
 fn results_reply(total: usize, results: Vec<ResultParts>) -> Reply {
     let flat = [int_reply(total)]
         .into_iter()
@@ -91,11 +100,6 @@ pub fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Reply {
     let ((total, hits), options) = (merge(request, answer), &request.options);
     let parts = |mut hit: SearchHit| {
         hit.row.retain(|it| !request.hidden.contains(&it.0));
-        let sort_key = || match &hit.sort_key {
-            Some(Datum::Number(number)) => Reply::bulk(format!("#{}", format_17(*number))),
-            Some(Datum::Text(text)) => Reply::bulk([b"$", &text[..]].concat()),
-            _ => Reply::Nil,
-        };
         let parts = [
             Some(("id", Reply::Bulk(hit.key.clone()))),
             options
@@ -104,7 +108,9 @@ pub fn search_reply(request: &SearchRequest, answer: ShardAnswer) -> Reply {
             options
                 .has("WITHPAYLOADS")
                 .then_some(("payload", Reply::Nil)),
-            options.has("WITHSORTKEYS").then(|| ("sortkey", sort_key())),
+            options
+                .has("WITHSORTKEYS")
+                .then(|| sort_key_part(hit.sort_key.as_ref())),
             (!options.has("NOCONTENT")).then(|| row_part(&hit.row)),
         ];
         parts.into_iter().flatten().collect()
@@ -188,6 +194,15 @@ pub fn rows_of_keys(
     )
 }
 
-pub fn aggregate_reply(total: usize, rows: &[ResultRow]) -> Reply {
-    results_reply(total, rows.iter().map(|row| vec![row_part(row)]).collect())
+pub fn aggregate_reply(request: &SearchRequest, total: usize, rows: &[ResultRow]) -> Reply {
+    let sorted_by = request.stages.iter().rev().find_map(|it| match it {
+        Stage::Arrange { keys, .. } => Some(keys.first()),
+        _ => None,
+    });
+    let parts = |row: &ResultRow| {
+        let key = || sort_key_part(sorted_by.flatten().and_then(|it| column(row, &it.0)));
+        let key = request.options.has("WITHSORTKEYS").then(key);
+        key.into_iter().chain([row_part(row)]).collect()
+    };
+    results_reply(total, rows.iter().map(parts).collect())
 }

@@ -51,6 +51,19 @@ pub(super) fn lowercase(text: &str) -> String {
     text.chars().flat_map(char::to_lowercase).collect()
 }
 
+/// Redis sorts by the folded case, in which `ß` is `ss` and `ς` is `σ`. The capitals lead there for all but the dotless `ı`.
+pub(super) fn fold_case(text: &str) -> String {
+    let mut folded = String::with_capacity(text.len());
+    for letter in text.chars().flat_map(char::to_lowercase) {
+        if letter.is_ascii() || letter == 'ı' {
+            folded.push(letter);
+        } else {
+            folded.extend(letter.to_uppercase().flat_map(char::to_lowercase));
+        }
+    }
+    folded
+}
+
 pub(super) fn term_of(text: &str) -> Bytes {
     Bytes::copy_from_slice(&text.as_bytes()[..text.len().min(MAX_TERM_BYTES)])
 }

@@ -39,6 +39,8 @@ const QUERIES: &[(&str, &str)] = &[
     ("*uic*", "ac"),
     ("w'f?x'", "ac"),
     ("%brwn%", "a"),
+    ("%bronw%", "a"),
+    ("%borwn%", ""),
     ("e\\-mail", "d"),
     ("mail", ""),
     ("ÄRGER", "d"),
@@ -406,6 +408,31 @@ fn equal_results_keep_the_order_of_their_last_writes_within_a_millisecond() {
         wire.pipeline(&["a", "b", "c", "b", "a"].map(write));
         let found = wire.say("FT.SEARCH i * NOCONTENT");
         assert_eq!(found.items()[1..], ["c", "b", "a"].map(Value::from));
+    }
+}
+
+#[test]
+fn infinities_sort_keys_and_limits_follow_redis() {
+    let cluster = Cluster::of(1, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    wire.say("FT.CREATE i SCHEMA t TAG SORTABLE n NUMERIC");
+    for line in ["a t Maße n inf", "b t MASSF n -inf", "c t massa n 0"] {
+        wire.say(&format!("HSET {line}"));
+    }
+    let answers = [
+        ("FT.SEARCH i @n>inf|@n<-inf DIALECT 2", "0"),
+        ("FT.SEARCH i * SORTBY t NOCONTENT", "3 c a b"),
+        (
+            "FT.AGGREGATE i * LIMIT 0 1 SORTBY 1 @t MAX 0",
+            "3 t massa t masse t massf",
+        ),
+        (
+            "FT.AGGREGATE i * WITHSORTKEYS SORTBY 1 @t MAX 1",
+            "3 $massa t massa",
+        ),
+    ];
+    for (line, answer) in answers {
+        assert_eq!(flat(&wire.say(line)), answer, "{line}");
     }
 }
 

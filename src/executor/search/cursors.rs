@@ -174,13 +174,11 @@ impl Searcher<'_> {
                 .drain(..cursor.options.count.min(cursor.rows.len())),
         );
         let has_more = page.len() == cursor.options.count;
+        let rows = aggregate_reply(&cursor.request, page.len(), &page);
         if has_more {
             self.0.search.cursors.put(id, cursor);
         }
-        Reply::array([
-            aggregate_reply(page.len(), &page),
-            Reply::Int(if has_more { id } else { 0 }),
-        ])
+        Reply::array([rows, Reply::Int(if has_more { id } else { 0 })])
     }
 
     /// `FT.CURSOR`.

@@ -302,7 +302,7 @@ impl Searcher<'_> {
                 let answer = self.ask_all(inquiry, ShardTask::Aggregate { args }).await?;
                 let finish = move |_: &Executor, allowance: &mut Allowance| {
                     aggregate_rows(&request, answer, allowance)
-                        .map(|(total, rows)| aggregate_reply(total, &rows))
+                        .map(|(total, rows)| aggregate_reply(&request, total, &rows))
                 };
                 Ok(self.on_search_thread(finish).await?)
             }

@@ -37,7 +37,7 @@ fn with_indexes(definitions: &[&str]) -> LocalIndexes {
 fn with_partitions(count: u16, definitions: &[&str]) -> LocalIndexes {
     let options = Options {
         databases: 1,
-        partitions: Partitions::new(count.into()).unwrap(),
+        partitions: Partitions::new(count).unwrap(),
         cache_bytes: 64 << 20,
         sealer: ContextSigner {
             cluster: ClusterId(7),

@@ -196,8 +196,15 @@ impl TermPattern {
             TermPattern::Glob(glob) => glob::matches(glob, term),
             TermPattern::Fuzzy(word, edits) => {
                 let term = Vec::from_iter(String::from_utf8_lossy(term).chars());
-                term.len().abs_diff(word.len()) <= *edits
-                    && strsim::generic_levenshtein(word, &term) <= *edits
+                let is_near = |word: &[char], term: &[char]| {
+                    term.len().abs_diff(word.len()) <= *edits
+                        && strsim::generic_levenshtein(&word.to_vec(), &term.to_vec()) <= *edits
+                };
+                // Redis' automaton still reports a match one letter later, unless that letter rules out every longer term.
+                let is_just_past = |(_, start): (_, &[char])| {
+                    is_near(word, start) && (0..word.len()).any(|end| is_near(&word[..end], &term))
+                };
+                is_near(word, &term) || term.split_last().is_some_and(is_just_past)
             }
         }
     }

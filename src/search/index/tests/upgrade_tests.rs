@@ -40,7 +40,7 @@ fn restarted(indexes: &LocalIndexes) -> LocalIndexes {
 #[test]
 fn an_index_of_the_former_release_answers_rightly_while_it_is_converted() {
     let mut trial = Trial::new(2);
-    trial.change_documents(900);
+    trial.change_documents(1_800);
     trial.indexes = as_former(&trial.indexes, DEFINITION);
     let mut batches = 0;
     while batches == 0 || trial.indexes.build_or_purge().unwrap() > 0 {

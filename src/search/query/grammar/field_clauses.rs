@@ -187,10 +187,14 @@ impl<'a> Parser<'a> {
     }
 
     fn range(&self, field: usize, (low, is_above): Bound, (high, is_below): Bound) -> Weighted {
-        let clause = Clause::Between {
-            field,
-            low: if is_above { low.next_up() } else { low },
-            high: if is_below { high.next_down() } else { high },
+        let clause = if is_above && low == f64::INFINITY || is_below && high == f64::NEG_INFINITY {
+            Clause::Any(Vec::new())
+        } else {
+            Clause::Between {
+                field,
+                low: if is_above { low.next_up() } else { low },
+                high: if is_below { high.next_down() } else { high },
+            }
         };
         let [from, to] = [is_above, is_below].map(|it| if it { "<" } else { "<=" });
         let name = text_of(&self.index.fields[field].name);
