@@ -85,6 +85,8 @@ pub(super) fn read_stage(
             {
                 Some(Stage::Arrange { keys, page }) if keys.is_empty() || new_keys.is_empty() => {
                     keys.extend(new_keys);
+                    // `LIMIT 0 0` asks for no rows, whatever `MAX` says.
+                    let new_page = new_page.filter(|_| option == "LIMIT" || page.end > 0);
                     *page = new_page.unwrap_or(page.clone());
                     return Ok(());
                 }

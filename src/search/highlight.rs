@@ -222,6 +222,10 @@ fn read_style<'a>(option: &str, rest: &mut Cursor<'a>) -> SearchResult<(&'a [Byt
 impl<'a> Found<'a> {
     fn passages(&self, field: &SchemaField, text: &[u8]) -> Vec<Passage<'a>> {
         let (mut passages, mut gap, mut start) = (Vec::<Passage>::new(), MAX_GAP, 0);
+        if text.is_empty() && field.has("INDEXEMPTY") && self.terms.contains_key(&b""[..]) {
+            passages.push(Passage::default());
+            passages[0].matches.push(0..0);
+        }
         let mut is_escaped = false;
         let ends_word = |byte: &u8| {
             let ends = is_separator(*byte) && !is_escaped;
@@ -311,15 +315,15 @@ fn summarize(
         let first = at.checked_sub(1).map_or(0, |it| passages[it].span().end);
         let last = passages
             .get(at + 1)
-            .map_or(text.len() - 1, |it| it.span().start);
+            .map_or(text.len().saturating_sub(1), |it| it.span().start);
         let part = match summary.words.checked_sub(passage.other_words) {
-            None | Some(0) => passage.span(),
-            Some(words) => with_context(
+            Some(words @ 1..) if !text.is_empty() => with_context(
                 text,
                 passage.span(),
                 (words / 2).saturating_mul(BYTES_PER_WORD),
                 (first, last),
             ),
+            _ => passage.span(),
         };
         out.extend(with_single_spaces(marked(
             text,

@@ -422,6 +422,7 @@ fn infinities_sort_keys_and_limits_follow_redis() {
     let answers = [
         ("FT.SEARCH i @n>inf|@n<-inf DIALECT 2", "0"),
         ("FT.SEARCH i * SORTBY t NOCONTENT", "3 c a b"),
+        ("FT.AGGREGATE i * LIMIT 0 0 SORTBY 1 @t MAX 1", "3"),
         (
             "FT.AGGREGATE i * LIMIT 0 1 SORTBY 1 @t MAX 0",
             "3 t massa t masse t massf",
@@ -434,6 +435,38 @@ fn infinities_sort_keys_and_limits_follow_redis() {
     for (line, answer) in answers {
         assert_eq!(flat(&wire.say(line)), answer, "{line}");
     }
+}
+
+#[test]
+fn an_empty_value_is_refused_only_if_it_is_written_out_for_a_field_without_such_values() {
+    let cluster = Cluster::of(1, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    wire.say("FT.CREATE plain SCHEMA t TEXT g TAG");
+    wire.say("FT.CREATE empty SCHEMA t TEXT INDEXEMPTY");
+    wire.call(&["HSET", "k", "t", "", "g", ""]);
+    let mut ask = |index, query, option| {
+        wire.call(&[
+            "FT.SEARCH",
+            index,
+            query,
+            option,
+            "RETURN",
+            "1",
+            "t",
+            "DIALECT",
+            "2",
+            "PARAMS",
+            "2",
+            "p",
+            "",
+        ])
+    };
+    assert!(ask("plain", "@t:''", "VERBATIM").is_error());
+    assert!(ask("plain", "@g:{''}", "VERBATIM").is_error());
+    assert_eq!(flat(&ask("plain", "''", "VERBATIM")), "0");
+    assert_eq!(flat(&ask("plain", "@g:{$p}", "VERBATIM")), "0");
+    assert_eq!(flat(&ask("empty", "''", "HIGHLIGHT")), "1 k t <b></b>");
+    assert_eq!(flat(&ask("empty", "''", "SUMMARIZE")), "1 k t ... ");
 }
 
 #[test]

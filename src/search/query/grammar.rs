@@ -479,7 +479,8 @@ impl<'a> Parser<'a> {
             .fields
             .iter()
             .filter(|it| it.text_bit() & fields != 0);
-        if word.is_empty() && !searched.clone().any(|it| it.has("INDEXEMPTY")) {
+        let is_named = fields != u64::MAX;
+        if word.is_empty() && is_named && !searched.clone().any(|it| it.has("INDEXEMPTY")) {
             return Err(NO_EMPTY_VALUES.into());
         }
         if class != Class::Parameter && self.is_stop_word(word) {

@@ -125,6 +125,7 @@ impl<'a> Parser<'a> {
                 lines.push(line);
             } else {
                 let (mut words, mut written) = (Vec::new(), Vec::new());
+                let is_parameter = self.next.class == Class::Parameter;
                 while words.is_empty()
                     || self.is_at_plain_word()
                     || self.next.class == Class::Parameter && self.next.stars == (false, false)
@@ -138,7 +139,8 @@ impl<'a> Parser<'a> {
                     words.push(word);
                 }
                 let tag = words.join(" ");
-                if tag.is_empty() && !field.is_some_and(|it| it.has("INDEXEMPTY")) {
+                if tag.is_empty() && !is_parameter && !field.is_some_and(|it| it.has("INDEXEMPTY"))
+                {
                     return Err(NO_EMPTY_VALUES.into());
                 }
                 counts.insert(normalize(&tag), 0);
