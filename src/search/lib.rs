@@ -49,7 +49,7 @@ pub use self::allowance::Allowance;
 pub use self::datum::ResultRow;
 pub use self::definition::IndexDefinition;
 pub use self::hybrid::HybridRequest;
-pub use self::index::{LocalIndexes, Verification};
+pub use self::index::{DecodedCache, LocalIndexes, Verification, search_cache_limit};
 pub use self::index_info::{NodeFigures, info_reply};
 pub use self::own_writes::encode_own_writes;
 pub use self::replies::{

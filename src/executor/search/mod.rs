@@ -37,8 +37,8 @@ use redynamo_replication::{CommandResult, Task, arguments};
 use redynamo_resp::Reply;
 use redynamo_search::refusals::{no_such_index, unknown_argument, unsupported};
 use redynamo_search::{
-    Allowance, HybridRequest, IndexDefinition, LocalIndexes, NodeFigures, SearchRequest,
-    SearchResult, aggregate_reply, aggregate_rows, info_reply, search_reply,
+    Allowance, DecodedCache, HybridRequest, IndexDefinition, LocalIndexes, NodeFigures,
+    SearchRequest, SearchResult, aggregate_reply, aggregate_rows, info_reply, search_reply,
 };
 
 /// The most threads that search at once on a node.
@@ -107,6 +107,10 @@ fn check_access(
 }
 
 impl Searcher<'_> {
+    pub fn cache(&self) -> &DecodedCache {
+        self.0.search.indexes.cache()
+    }
+
     /// Runs a client's command. `rights` is `None` for an unrestricted user.
     pub async fn run(
         self,

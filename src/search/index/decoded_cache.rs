@@ -12,6 +12,11 @@ use quick_cache::sync::Cache;
 
 use redynamo_model::Fault;
 
+/// Returns how much of the memory for rows the cache may take.
+pub fn search_cache_limit(row_bytes: u64) -> u64 {
+    row_bytes / 8 * 7
+}
+
 #[derive(Clone)]
 struct CachedPart {
     version: u64,
@@ -29,15 +34,23 @@ impl Weighter<Bytes, CachedPart> for PartBytes {
 }
 
 /// Parts by the name with which their rows begin.
-pub(super) struct DecodedCache(Cache<Bytes, CachedPart, PartBytes>);
+pub struct DecodedCache(Cache<Bytes, CachedPart, PartBytes>);
 
 impl DecodedCache {
     pub(super) fn new(bytes: u64) -> DecodedCache {
         DecodedCache(Cache::with_weighter(128, bytes, PartBytes))
     }
 
-    pub(super) fn resize(&self, bytes: u64) {
-        if self.0.capacity().abs_diff(bytes) > bytes / 16 {
+    pub fn capacity(&self) -> u64 {
+        self.0.capacity()
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        self.0.weight()
+    }
+
+    pub fn resize(&self, bytes: u64) {
+        if bytes != self.capacity() {
             self.0.set_capacity(bytes);
         }
     }

@@ -23,12 +23,12 @@ pub(super) mod vector_lists;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use self::decoded_cache::DecodedCache;
+pub use self::decoded_cache::{DecodedCache, search_cache_limit};
 use self::index_batch::{IndexBatch, ROW_WORK};
 use self::row_names::{
     DEFINITIONS, DISCARDED, DROPPED, LAST_NUMBER, RowNames, after_all, last_number, with_number,
@@ -66,7 +66,7 @@ pub struct LocalIndexes {
     replica: Arc<Replica>,
     /// `None` until it is read from the store. The lock is held for every change of the indexes' rows.
     indexes: Mutex<Option<Vec<LocalIndex>>>,
-    cache: OnceLock<DecodedCache>,
+    cache: DecodedCache,
 }
 
 /// The result of checking some keys of a partition against an index.
@@ -80,9 +80,9 @@ pub enum Verification {
 impl LocalIndexes {
     pub fn new(replica: Arc<Replica>) -> LocalIndexes {
         LocalIndexes {
+            cache: DecodedCache::new(search_cache_limit(replica.row_cache().capacity())),
             replica,
             indexes: Mutex::default(),
-            cache: OnceLock::new(),
         }
     }
 
@@ -265,12 +265,8 @@ impl LocalIndexes {
         )
     }
 
-    /// Lets the cache follow the row cache, which shrinks when the process nears its limit.
-    fn cache(&self) -> &DecodedCache {
-        let bytes = self.replica.row_cache().capacity() / 2;
-        let cache = self.cache.get_or_init(|| DecodedCache::new(bytes));
-        cache.resize(bytes);
-        cache
+    pub fn cache(&self) -> &DecodedCache {
+        &self.cache
     }
 
     fn batch(&self) -> IndexBatch<'_> {
@@ -316,7 +312,6 @@ impl LocalIndexes {
 
     /// Does one batch of the change log. Returns whether it has reached the log's end.
     pub fn index_changes(&self) -> SearchResult<bool> {
-        self.cache();
         let (mut indexes, log) = (self.lock()?, self.replica.change_log());
         let (all, end) = (0..indexes.len(), log.unread().end);
         self.follow_log(&mut indexes, all, end)?;

@@ -12,6 +12,7 @@ use redynamo_base::memory::{HEADROOM, MemoryShares};
 use redynamo_config::{Config, Settings};
 use redynamo_node::{CurrentNode, Node};
 use redynamo_peer::env::{Env, blocking};
+use redynamo_search::search_cache_limit;
 
 /// The memory per client that the row cache leaves free, since idle clients may become active faster than the cache can shrink.
 const WAKING_BYTES: u64 = 3 << 10;
@@ -91,7 +92,7 @@ async fn purge_until_next_check(env: &dyn Env, above_bytes: u64) {
 }
 
 /// Adjusts the node's caches to the available memory. Under pressure, first returns the allocator's free pages to the operating
-/// system, then shrinks the row cache, then the in-memory indexes. Otherwise lets them grow again. Blocks the thread.
+/// system, then shrinks the row cache, then that of searches and the in-memory indexes. Otherwise lets them grow again. Blocks the thread.
 fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     let replica = node.replica();
     let in_flight = replica.large_values().memory_budget().used() as u64;
@@ -105,6 +106,16 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     if next != capacity {
         cache.resize(next);
     }
+    // One search may need all of its cache, so that gives way only after the rows.
+    let searcher = node.executor.searcher();
+    let pressure = if next == shares.min_rows {
+        resident() + for_clients
+    } else {
+        0
+    };
+    let searched = searcher.cache();
+    let bytes = shares.next_rows(searched.capacity(), searched.memory_bytes(), pressure);
+    searched.resize(bytes.min(search_cache_limit(shares.rows)));
     replica.reclaimer().trim_expiry_indexes(shares.rows);
     if next == shares.min_rows && HEADROOM.is_tight() {
         replica.reclaimer().shrink_region_caches();
