@@ -224,10 +224,11 @@ def backups(run):
 
 def dead(run):
     run.begin("RedynamoNodeDown", "RedynamoQuorumAtRisk", "RedynamoHintsPilingUp")
-    counters = [f"gone:{n}" for n in range(30)]
+    sets = [f"gone:{n}" for n in range(12)]
+    run.one.wire().pipeline([("SADD", key, *range(2000)) for key in sets])
     run.three.kill()
-    # Their tombstones stay while the node is down.
-    run.one.wire().pipeline([("DYNAMO.WITH", "W", 1, word, key) for key in counters for word in ("INCR", "DEL")])
+    # Large collections leave tombstones, which stay while the node is down.
+    run.one.wire().pipeline([("DYNAMO.WITH", "W", 1, "DEL", key) for key in sets])
     writer = threading.Thread(target=run.write, args=([run.one], "DYNAMO.WITH", "W", 1))
     writer.start()
     run.expect("a node that is dead", ("RedynamoNodeDown", run.three), ("RedynamoQuorumAtRisk", run.one), ("RedynamoHintsPilingUp", run.one))
@@ -393,6 +394,16 @@ def grow(cluster, prometheus):
     cluster.wait_until_spread()
 
 
+def index(run):
+    """Writes documents at full speed until Prometheus has seen a backlog."""
+    wire, text = run.one.wire(), " ".join(f"word{n}" for n in range(300))
+    wire.ask("FT.CREATE", "texts", "PREFIX", 1, "text:", "SCHEMA", "body", "TEXT")
+    deadline = time.monotonic() + PATIENCE
+    while not run.prometheus.since_the_start("redynamo_search_backlog > 0") and time.monotonic() < deadline:
+        wire.pipeline([("HSET", f"text:{n}", "body", f"{text} {time.monotonic()}") for n in range(1000)])
+    wire.ask("FT.DROPINDEX", "texts", "DD")
+
+
 def evict(run):
     """Sets a data limit below the stored size, and waits until Prometheus has seen evictions."""
     for node in run.cluster.nodes:
@@ -419,6 +430,7 @@ def check(run, options):
     run.expect_quiet()
     check_links(run.prometheus, run.tally)
     if not options.faults:
+        index(run)
         evict(run)
         check_expressions(run.prometheus, run.tally)
     if options.pictures:

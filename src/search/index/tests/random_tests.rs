@@ -320,3 +320,23 @@ fn each_answer_is_that_of_the_matcher_over_all_documents() {
     }
     assert!(is_sound(&trial.indexes, DEFINITION));
 }
+
+#[test]
+fn among_equal_values_a_descending_order_finds_the_newest_in_an_old_block() {
+    let indexes = with_indexes(&[DEFINITION]);
+    for key in ["a", "b", "c", "d", "e"] {
+        write(&indexes, &format!("HSET {key} n 1"));
+        settle(&indexes);
+        let mut batch = indexes.batch();
+        let gap = if key == "b" { IDS_PER_BLOCK as i64 } else { 0 };
+        batch.add(RowNames(1).last_id(), gap).unwrap();
+        batch.commit().unwrap();
+    }
+    write(&indexes, "HSET b body changed");
+    let shard = shard_of(&indexes, DEFINITION, (&[PARTITION], 0));
+    let args = words("FT.SEARCH i * NOCONTENT SORTBY n DESC LIMIT 0 2");
+    let request = SearchRequest::of_search(shard.definition(), &args).unwrap();
+    let answer = shard.search(&request, &mut Allowance::without_deadline());
+    let hits = merge(&request, answer.unwrap()).1;
+    assert_eq!(Vec::from_iter(hits.iter().map(|it| &it.key)), ["b", "e"]);
+}
