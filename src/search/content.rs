@@ -99,6 +99,15 @@ impl Content {
         }
     }
 
+    pub(super) fn is_single(&self) -> bool {
+        match self {
+            Content::Field(_) => true,
+            Content::Json(values) => {
+                matches!(&values[..], [only] if !matches!(only, Json::Array(_) | Json::Null))
+            }
+        }
+    }
+
     /// Returns the value as dialect 3 shows it.
     pub(super) fn all(self) -> Datum {
         match self {

@@ -73,6 +73,7 @@ pub(super) fn column_of(index: &IndexSnapshot, origin: &Origin) -> Option<usize>
         Origin::Stored {
             attribute,
             is_number,
+            ..
         } if kind == Kind::Hash => fields.iter().position(|it| {
             it.attribute.path == attribute.path
                 && matches!(it.kind, FieldType::Numeric) == *is_number

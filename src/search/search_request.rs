@@ -47,6 +47,7 @@ pub(super) enum Origin {
     Stored {
         attribute: Attribute,
         is_number: bool,
+        is_sortable: bool,
     },
     /// All fields of a hash, under their own names.
     HashFields,
@@ -594,6 +595,7 @@ impl SearchRequest {
             Some(field) => Some(Origin::Stored {
                 attribute: field.attribute.clone(),
                 is_number: matches!(field.kind, FieldType::Numeric),
+                is_sortable: field.has("SORTABLE"),
             }),
             None if matches!(self.origin_of(path), Some(Origin::Distance(_))) => {
                 self.origin_of(path)
@@ -604,6 +606,7 @@ impl SearchRequest {
                 .map(|attribute| Origin::Stored {
                     attribute,
                     is_number: false,
+                    is_sortable: false,
                 }),
         };
         if self.origin_of(name).is_none() {

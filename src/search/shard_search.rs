@@ -459,8 +459,14 @@ impl Run<'_> {
             Origin::Field(field) => content
                 .map(|it| it.first())
                 .or_else(|| record.field(*field)?.sort_key.clone()),
-            Origin::Stored { is_number, .. } => content.map(|content| {
-                let value = if self.request.options.query.dialect > 2 {
+            Origin::Stored {
+                is_number,
+                is_sortable,
+                ..
+            } => content.map(|content| {
+                // Redis takes a sortable field from its index, which holds a single value without brackets.
+                let is_plain = *is_sortable && content.is_single();
+                let value = if self.request.options.query.dialect > 2 && !is_plain {
                     content.all()
                 } else {
                     content.first()

@@ -533,6 +533,11 @@ fn the_stages_of_dialect_3_see_the_first_value_of_a_path() {
     }
     let unloaded = wire.say("FT.AGGREGATE j * FILTER @price==5 GROUPBY 1 @price DIALECT 3");
     assert_eq!(flat(&unloaded), "1 price [5,1]");
+    wire.say("FT.CREATE s ON JSON SCHEMA $.price AS one NUMERIC SORTABLE $..price AS all NUMERIC SORTABLE");
+    let sorted = wire.say("FT.SEARCH s * SORTBY one LIMIT 0 1 RETURN 2 one all DIALECT 3");
+    assert_eq!(flat(&sorted), "3 j2 one 2 all [2,1]");
+    let loaded = wire.say("FT.AGGREGATE s * LOAD 1 @one SORTBY 2 @one DESC MAX 2 DIALECT 3");
+    assert_eq!(flat(&loaded), "3 one 10 one 5");
 }
 
 #[test]
