@@ -251,3 +251,14 @@ fn client_unblock_replies_once_the_blocked_command_has_ended() {
         assert_eq!(blocked.read().unwrap(), Value::Nil);
     }
 }
+
+#[test]
+fn other_clients_see_a_change_of_a_connection_as_soon_as_it_is_confirmed() {
+    let cluster = Cluster::of(1, &[]);
+    let [mut changing, mut listing] = [0; 2].map(|at: usize| cluster.nodes[at].wire());
+    for n in 0..3_000 {
+        changing.say(&format!("CLIENT SETNAME n{n}"));
+        let list = listing.say("CLIENT LIST").text();
+        assert!(list.contains(&format!(" name=n{n} ")), "{n}: {list}");
+    }
+}

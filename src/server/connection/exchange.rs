@@ -302,6 +302,10 @@ impl Connection {
         }
         self.encode_invalidations();
         self.check_limit()?;
+        // Once the client has its reply, `CLIENT LIST` and `CLIENT KILL` must see its new name, user or subscriptions.
+        if self.altered {
+            self.publish_session();
+        }
         if !self.replies.is_empty() {
             self.write(stream).await?;
         }

@@ -696,9 +696,14 @@ impl Connection {
         self.client.is_idle.store(false, Ordering::Relaxed);
         state.last = self.last;
         state.query_buffer = self.requests.undecoded().len();
-        if !std::mem::take(&mut self.altered) {
-            return;
+        drop(state);
+        if std::mem::take(&mut self.altered) {
+            self.publish_session();
         }
+    }
+
+    fn publish_session(&self) {
+        let mut state = self.client.state.lock();
         let (seen, own) = (&state.session, &self.session);
         let changed = (seen.db, seen.protocol, seen.multi) != (own.db, own.protocol, own.multi)
             || (seen.authenticated, seen.subscribed) != (own.authenticated, own.subscribed)
