@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::listener::close_and_drain;
-use super::{Connection, End, FLUSH_BYTES, closing};
+use super::{Connection, End, FLUSH_BYTES, closing, publish_session};
 use crate::clients::Unread;
 use redynamo_base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use redynamo_base::memory::{HEADROOM, Share};
@@ -304,7 +304,7 @@ impl Connection {
         self.check_limit()?;
         // Once the client has its reply, `CLIENT LIST` and `CLIENT KILL` must see its new name, user or subscriptions.
         if self.altered {
-            self.publish_session();
+            publish_session(&self.session, &self.client, &self.server);
         }
         if !self.replies.is_empty() {
             self.write(stream).await?;

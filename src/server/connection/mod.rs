@@ -698,26 +698,27 @@ impl Connection {
         state.query_buffer = self.requests.undecoded().len();
         drop(state);
         if std::mem::take(&mut self.altered) {
-            self.publish_session();
+            publish_session(&self.session, &self.client, &self.server);
         }
     }
+}
 
-    fn publish_session(&self) {
-        let mut state = self.client.state.lock();
-        let (seen, own) = (&state.session, &self.session);
-        let changed = (seen.db, seen.protocol, seen.multi) != (own.db, own.protocol, own.multi)
-            || (seen.authenticated, seen.subscribed) != (own.authenticated, own.subscribed)
-            || (seen.no_evict, seen.no_touch) != (own.no_evict, own.no_touch)
-            || (seen.monitors, seen.notices, seen.login.removals)
-                != (own.monitors, own.notices, own.login.removals)
-            || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
-                != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
-        let options = |it: &Session| it.tracking.as_ref().map(|it| Arc::as_ptr(&it.options));
-        if changed || options(seen) != options(own) {
-            state.session = own.clone();
-        }
-        self.server.clients.note_change();
+/// Copies a session to the register, if it has changed in what other clients can see.
+fn publish_session(own: &Session, client: &Client, server: &Server) {
+    let mut state = client.state.lock();
+    let seen = &state.session;
+    let changed = (seen.db, seen.protocol, seen.multi) != (own.db, own.protocol, own.multi)
+        || (seen.authenticated, seen.subscribed) != (own.authenticated, own.subscribed)
+        || (seen.no_evict, seen.no_touch) != (own.no_evict, own.no_touch)
+        || (seen.monitors, seen.notices, seen.login.removals)
+            != (own.monitors, own.notices, own.login.removals)
+        || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
+            != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
+    let options = |it: &Session| it.tracking.as_ref().map(|it| Arc::as_ptr(&it.options));
+    if changed || options(seen) != options(own) {
+        state.session = own.clone();
     }
+    server.clients.note_change();
 }
 
 /// Detects an HTTP request. Any web page can make a browser send one with commands in its body, and a `POST` or `Host:` line
