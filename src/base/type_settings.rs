@@ -1,4 +1,4 @@
-//! Settings that commands read: the trimming and deduplication of streams, the defaults of Bloom filters, and vector search.
+//! Settings that commands read: the trimming and deduplication of streams, the defaults of Bloom filters, and search.
 
 use std::ops::RangeInclusive;
 
@@ -12,6 +12,37 @@ pub struct TypeSettings {
     pub bloom: BloomDefaults,
     /// `search-exact-vectors`: whether fields that are declared approximate are searched exactly too.
     pub has_exact_vectors: bool,
+    pub query: QueryDefaults,
+}
+
+/// The options of a search that its command does not give.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueryDefaults {
+    pub dialect: u8,
+    pub scorer: &'static str,
+}
+
+impl QueryDefaults {
+    pub const SCORERS: &[&str] = &[
+        "BM25STD",
+        "BM25STD.NORM",
+        "BM25STD.TANH",
+        "BM25",
+        "TFIDF",
+        "TFIDF.DOCNORM",
+        "DISMAX",
+        "DOCSCORE",
+    ];
+    pub const OF_REDIS: QueryDefaults = QueryDefaults {
+        dialect: 1,
+        scorer: Self::SCORERS[0],
+    };
+
+    /// Returns `None` for an unknown scorer.
+    pub fn new(dialect: u8, scorer: &str) -> Option<QueryDefaults> {
+        let scorer = Self::SCORERS.iter().find(|it| **it == scorer)?;
+        Some(QueryDefaults { dialect, scorer })
+    }
 }
 
 /// The parameters of a new Bloom filter that its command does not give.
@@ -60,6 +91,7 @@ impl Default for TypeSettings {
                 expansion: 2,
             },
             has_exact_vectors: false,
+            query: QueryDefaults::OF_REDIS,
         }
     }
 }

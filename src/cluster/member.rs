@@ -70,7 +70,7 @@ pub const QUOTAS: u64 = 1 << 47;
 pub const COMMAND_BATCHES: u64 = 1 << 50;
 
 /// Feature bit: the node takes a step's own writes with a search, lists matches for a cursor, builds indexes with a `FILTER`, and
-/// follows `FT.CONFIG`.
+/// orders and loads the rows of an aggregation as Redis does.
 pub const SEARCHES_IN_STEPS: u64 = 1 << 52;
 
 /// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers pre-votes. Only the simulator clears it

@@ -1,8 +1,14 @@
 //! The declarations of the `FT.*` commands. Their arguments can be understood only with the index, so `redynamo_search` parses them.
 
+use bytes::Bytes;
+
+use super::core::call::is_one_of;
+use super::core::host::Host;
 use super::core::requests::SearchCommand;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Spec};
 use crate::core::handling::Mark;
+use crate::{Answer, Call, Session};
+use redynamo_resp::Reply;
 
 const CHANGES: Flags = Flags::WRITE.and(Flags::NOSCRIPT);
 const BY_MATCHES: &str =
@@ -36,7 +42,9 @@ pub static TABLE: &[Spec] = &[
         .doc("Creates an alias, or moves it to another search index.", "8.0.0", "O(1)"),
     declare!("FT.ALTER", "index SCHEMA ADD field option [option ...]", Alter, CHANGES)
         .doc("Adds fields to a search index.", "8.0.0", "O(1), and O(N) in the background, N the number of keys"),
-    declare!("FT.CONFIG", "<GET | SET> option [value]", Config, Flags::ADMIN.and(Flags::NOSCRIPT))
+    Spec::new("FT.CONFIG", "<GET | SET> option [value]", Group::Search, Handler::Node(configure))
+        .flags(Flags::ADMIN.and(Flags::NOSCRIPT))
+        .mark(Mark::ChangesSettings)
         .doc("Returns or changes the options of search.", "8.0.0", "O(1)")
         .categories(&["search", "admin"]),
     declare!("FT.CREATE", "index option [option ...]", Create, CHANGES)
@@ -68,3 +76,67 @@ pub static TABLE: &[Spec] = &[
         .doc("Returns the different tags of a field.", "8.0.0", "O(N), N the number of tags")
         .categories(&["search", "read", "dangerous"]),
 ];
+
+#[derive(Clone, Copy)]
+enum OptionValue {
+    OfSetting(&'static str),
+    Constant(&'static str),
+}
+
+const OPTIONS: [(&str, OptionValue); 13] = {
+    use OptionValue::{Constant, OfSetting};
+    [
+        ("DEFAULT_DIALECT", OfSetting("search-default-dialect")),
+        ("TIMEOUT", OfSetting("search-timeout")),
+        ("ON_TIMEOUT", OfSetting("search-on-timeout")),
+        ("DEFAULT_SCORER", OfSetting("search-default-scorer")),
+        ("MINPREFIX", Constant("2")),
+        ("MINSTEMLEN", Constant("4")),
+        ("MAXEXPANSIONS", Constant("unlimited")),
+        ("MAXPREFIXEXPANSIONS", Constant("unlimited")),
+        ("MAXSEARCHRESULTS", Constant("1000000")),
+        ("MAXAGGREGATERESULTS", Constant("unlimited")),
+        ("MULTI_TEXT_SLOP", Constant("100")),
+        ("CURSOR_MAX_IDLE", Constant("300000")),
+        ("INDEX_CURSOR_LIMIT", Constant("128")),
+    ]
+};
+
+fn configure(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let (action, name) = (&call.arg(1)[..], call.arg(2));
+    let is_named = |it: &(&str, OptionValue)| is_one_of(name, &[it.0]);
+    if is_one_of(action, &["GET"]) {
+        let named = OPTIONS.into_iter().filter(|it| name == "*" || is_named(it));
+        let pairs = Vec::from_iter(named.map(|(name, value)| {
+            let value = match value {
+                OptionValue::Constant(value) => Some(value.to_owned()),
+                OptionValue::OfSetting(it) => host.config_get(&[it.into()]).pop().map(|it| it.1),
+            };
+            (Reply::status(name), Reply::bulk(value.unwrap_or_default()))
+        }));
+        let nested = pairs.iter().cloned().map(<[Reply; 2]>::from);
+        let nested = Reply::array(nested.map(Reply::array));
+        return Ok(Reply::by_protocol(nested, Reply::Map(pairs)));
+    }
+    let refuse =
+        |what: &str| Err(format!("ERR {what} is not supported by redynamo's search").into());
+    if !is_one_of(action, &["SET"]) {
+        return refuse("This action of FT.CONFIG");
+    }
+    let Some((name, option)) = OPTIONS.into_iter().find(is_named) else {
+        return refuse("This option of FT.CONFIG");
+    };
+    let invalid = || format!("SEARCH_VALUE_BAD Invalid {name} value");
+    let [value] = call.cursor(3).rest() else {
+        return Err(invalid().into());
+    };
+    match option {
+        OptionValue::OfSetting(setting) => host
+            .config_set(session, &[(Bytes::from(setting), value.clone())])
+            .map_err(|_| invalid())?,
+        OptionValue::Constant(it) if is_one_of(value, &[it]) => {}
+        OptionValue::Constant("unlimited") if value == "-1" => {}
+        OptionValue::Constant(_) => return refuse(&format!("Changing {name}")),
+    }
+    Ok(Reply::ok())
+}

@@ -12,7 +12,6 @@ const BUILT_IN: &[&str] = &[
     "libsearch",
     "libvalkey_bloom",
     "rediscompat",
-    "redisearch",
     "rejson",
 ];
 
@@ -36,6 +35,7 @@ impl<'a> PackagedModule<'a> {
         let name = file.and_then(|file| file.split('.').next());
         match name.unwrap_or_default() {
             "redisbloom" => bloom_settings(arguments).map(Self::BuiltIn),
+            "redisearch" => Ok(Self::BuiltIn(search_settings(arguments))),
             name if BUILT_IN.contains(&name) => Ok(Self::BuiltIn(Vec::new())),
             name if ABSENT.contains(&name) => Ok(Self::Absent(name)),
             _ => Err("modules of Redis cannot be loaded here".to_owned()),
@@ -57,6 +57,17 @@ fn bloom_settings(arguments: &[String]) -> Result<Vec<(&'static str, &String)>, 
         }
     }
     Ok(settings)
+}
+
+/// The other arguments tune Redis' own structures, and some have no value.
+fn search_settings(arguments: &[String]) -> Vec<(&'static str, &String)> {
+    let pairs = arguments.iter().zip(arguments.iter().skip(1));
+    let known = pairs.filter_map(|(name, value)| match &name.to_ascii_uppercase()[..] {
+        "DEFAULT_DIALECT" => Some(("search-default-dialect", value)),
+        "DEFAULT_SCORER" => Some(("search-default-scorer", value)),
+        _ => None,
+    });
+    known.collect()
 }
 
 /// Returns whether `name` is a setting of a module that redynamo lacks.

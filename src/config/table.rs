@@ -4,6 +4,7 @@
 use super::value::SettingKind::{self, Bool, Choice, Text, Words};
 use super::{later, redis, schedule, special};
 use Mutability::{Fixed, Live, Protected};
+use redynamo_base::type_settings::QueryDefaults;
 
 /// The declaration of one setting.
 #[derive(Clone, Copy, Debug)]
@@ -511,6 +512,18 @@ const CLIENTS: &[Directive] = &[
     ours("search-exact-vectors", Bool, "no", Live)
         .cluster_wide()
         .doc("Whether vector fields that are declared HNSW or SVS-VAMANA are searched exactly, like FLAT ones."),
+    ours("search-default-dialect", int(1, 4), "1", Live)
+        .cluster_wide()
+        .doc("Dialect of a query that names none."),
+    ours("search-default-scorer", Choice(QueryDefaults::SCORERS), "BM25STD", Live)
+        .cluster_wide()
+        .doc("Scorer of a query that names none."),
+    ours("search-timeout", int(0, LONG), "500", Live)
+        .cluster_wide()
+        .doc("Milliseconds after which Redis cuts a search short. Without effect, because results are never partial."),
+    ours("search-on-timeout", Choice(&["return", "fail", "return-strict"]), "return", Live)
+        .cluster_wide()
+        .doc("What Redis does with a search that it cuts short. Also without effect."),
     ours("redis-version", Choice(&["8.8", "7.2"]), "8.8", Fixed)
         .doc("Redis version reported to clients and scripts; with 7.2, XINFO STREAM returns only that version's fields."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)

@@ -14,7 +14,7 @@ use super::types::{
 use super::value::read_path;
 use redynamo_base::eviction::{DatabaseRule, EvictionPolicy, EvictionRules, MaxData};
 use redynamo_base::id::Db;
-use redynamo_base::type_settings::{BloomDefaults, IdempotencyWindow, TypeSettings};
+use redynamo_base::type_settings::{BloomDefaults, IdempotencyWindow, QueryDefaults, TypeSettings};
 use redynamo_model::compact::{CompactLimits, ListpackLimits};
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -342,6 +342,11 @@ impl Config {
                     expansion: values.number("bf-expansion-factor")?,
                 },
                 has_exact_vectors: values.yes("search-exact-vectors"),
+                query: QueryDefaults::new(
+                    values.number("search-default-dialect")?,
+                    values.named("search-default-scorer"),
+                )
+                .unwrap_or(QueryDefaults::OF_REDIS),
             },
             compact_limits: compact_limits(values)?,
             eviction: EvictionRules {

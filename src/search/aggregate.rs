@@ -31,6 +31,35 @@ pub(super) enum Stage {
     },
 }
 
+/// The places of the values in a row. Redis returns them as the command first mentions them, and others after these.
+#[derive(Default)]
+pub(super) struct ValueOrder(BTreeMap<Bytes, usize>);
+
+impl ValueOrder {
+    /// Each of the `loaded` names comes with the number of stages before it.
+    pub(super) fn new(loaded: impl Iterator<Item = (usize, Bytes)>, stages: &[Stage]) -> Self {
+        let (mut loaded, mut names) = (loaded.peekable(), Vec::new());
+        for (at, stage) in stages.iter().enumerate() {
+            names.extend(std::iter::from_fn(|| loaded.next_if(|it| it.0 <= at)).map(|it| it.1));
+            names.extend(stage.inputs().into_iter().cloned());
+            stage.rename_columns(&mut names);
+        }
+        names.extend(loaded.map(|it| it.1));
+        let mut places = BTreeMap::new();
+        for (at, name) in names.into_iter().enumerate() {
+            places.entry(name).or_insert(at);
+        }
+        ValueOrder(places)
+    }
+
+    pub(super) fn apply(&self, row: &mut ResultRow) {
+        let place = |it: &(Bytes, Datum)| self.0.get(&it.0).copied().unwrap_or(usize::MAX);
+        if !row.is_sorted_by_key(place) {
+            row.sort_indirect_by(|one, other| place(one).cmp(&place(other)));
+        }
+    }
+}
+
 fn read_property(option: &str, name: &Bytes) -> SearchResult<Bytes> {
     if !name.starts_with(b"@") {
         return Err(bad_arguments(
@@ -91,8 +120,12 @@ pub(super) fn read_stage(
                     return Ok(());
                 }
                 _ => Stage::Arrange {
+                    page: new_page.unwrap_or(if new_keys.is_empty() {
+                        0..usize::MAX
+                    } else {
+                        DEFAULT_PAGE
+                    }),
                     keys: new_keys,
-                    page: new_page.unwrap_or(DEFAULT_PAGE),
                 },
             }
         }

@@ -108,11 +108,22 @@ impl Content {
         }
     }
 
-    /// Returns the value as dialect 3 shows it.
-    pub(super) fn all(self) -> Datum {
+    /// Returns the value that dialect 3 and `SORTABLE` fields compare. An empty array has none.
+    pub(super) fn first_item(&self) -> Option<Datum> {
         match self {
-            Content::Field(value) => Datum::Text(value),
-            Content::Json(values) => Datum::Text(Json::Array(values).compact().into()),
+            Content::Field(_) => Some(self.first()),
+            Content::Json(values) => Datum::of_first_item(values),
+        }
+    }
+
+    /// Returns the value as dialect 3 shows it.
+    pub(super) fn all(self) -> Option<Datum> {
+        match self {
+            Content::Field(value) => Some(Datum::Text(value)),
+            Content::Json(values) => match values.first() {
+                Some(Json::Array(items)) if items.is_empty() => None,
+                _ => Some(Datum::Text(Json::Array(values).compact().into())),
+            },
         }
     }
 }

@@ -67,6 +67,14 @@ impl Datum {
         }
     }
 
+    /// Returns the first of a path's values, or its first item if that is an array.
+    pub(super) fn of_first_item(values: &[Json]) -> Option<Datum> {
+        match values.first()? {
+            Json::Array(items) => items.first().map(Datum::of_json),
+            first => Some(Datum::of_json(first)),
+        }
+    }
+
     /// Takes the text in which a shard sends the values of a JSON path.
     pub(super) fn select_first(&mut self) {
         if let Datum::Text(shown) = self
@@ -74,7 +82,7 @@ impl Datum {
         {
             *self = Datum::Selected {
                 shown: shown.clone(),
-                first: Box::new(values.first().map_or(Datum::Null, Datum::of_json)),
+                first: Box::new(Datum::of_first_item(&values).unwrap_or(Datum::Null)),
             };
         }
     }

@@ -17,6 +17,8 @@ use redynamo_base::wire::Wire;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::call::{Cursor, is_one_of, keyword};
 
+/// Redis ignores any further ones.
+const MAX_STOP_WORDS: usize = 1_024;
 const MAX_DEFINITION_BYTES: usize = 128 << 10;
 const MAX_FIELDS: usize = 1_024;
 /// A word's fields are the bits of one number.
@@ -191,7 +193,8 @@ impl IndexDefinition {
                 "SCORE" => self.score = rest.number(option)?,
                 "SCORE_FIELD" => score_field = Some(rest.value(option)?),
                 "STOPWORDS" => {
-                    let words = rest.list(option)?.iter().map(|it| lowercase(&text_of(it)));
+                    let words = rest.list(option)?.iter().take(MAX_STOP_WORDS);
+                    let words = words.map(|it| lowercase(&text_of(it)));
                     self.stop_words.insert(words.collect()).sort_indirect();
                 }
                 "NOFREQS" | "NOFIELDS" | "NOOFFSETS" | "NOHL" | "MAXTEXTFIELDS" => {

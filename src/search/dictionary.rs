@@ -58,7 +58,7 @@ pub(super) fn look_up_terms(
 
 /// If the start of a term is already too far from a fuzzy word, returns a later text before which no term matches.
 fn next_possible(pattern: &TermPattern, term: &[u8]) -> Option<Bytes> {
-    let (TermPattern::Fuzzy(word, edits), Ok(text)) = (pattern, str::from_utf8(term)) else {
+    let (TermPattern::Fuzzy(word, edits, _), Ok(text)) = (pattern, str::from_utf8(term)) else {
         return None;
     };
     if word.len() > MAX_SKIPPING_CHARS {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::aggregate::{DEFAULT_PAGE, Stage, read_stage};
+use super::aggregate::{DEFAULT_PAGE, Stage, ValueOrder, read_stage};
 use super::datum::{Datum, ResultRow, column, set_column};
 use super::definition::{FieldType, IndexDefinition};
 use super::query::tokens::escaped;
@@ -19,6 +19,7 @@ use super::shard::{SearchHit, ShardAnswer};
 use super::vector::DistanceMetric;
 use super::{Allowance, SearchResult};
 use redynamo_base::sort::IndirectSort;
+use redynamo_base::type_settings::QueryDefaults;
 use redynamo_commands::core::call::{Cursor, int_as, int_reply};
 use redynamo_resp::Reply;
 
@@ -200,7 +201,11 @@ fn read_fusion(rest: &mut Cursor) -> SearchResult<(Fusion, usize, Option<Bytes>)
 
 impl HybridRequest {
     /// Parses a whole `FT.HYBRID` command.
-    pub fn parse(index: &IndexDefinition, args: &[Bytes]) -> SearchResult<HybridRequest> {
+    pub fn parse(
+        index: &IndexDefinition,
+        args: &[Bytes],
+        defaults: QueryDefaults,
+    ) -> SearchResult<HybridRequest> {
         let mut rest = Cursor::over(args.get(2..).unwrap_or_default());
         check_expressions(rest.rest())?;
         rest.take("2");
@@ -208,7 +213,7 @@ impl HybridRequest {
             return Err("SEARCH_SYNTAX SEARCH keyword is required".into());
         }
         let (text, mut scorer, mut text_score_name) =
-            (rest.value("SEARCH")?, "BM25STD".into(), None);
+            (rest.value("SEARCH")?, defaults.scorer.into(), None);
         while let Some(option) = rest.take_any(&["SCORER", "YIELD_SCORE_AS"]) {
             match option {
                 "SCORER" => scorer = rest.value(option)?.clone(),
@@ -256,8 +261,10 @@ impl HybridRequest {
             }
         }
         let (fusion, window, score_name) = fused;
+        let mut mentioned = Vec::from_iter(loaded.iter().map(|it| it.1.clone()));
         if !has_load {
             shared.extend(["LOAD", "1", "@__key"].map(Bytes::from));
+            mentioned.extend(["__key", SCORE_COLUMN].map(Bytes::from));
         }
         // The stages may read fields of the schema that are not loaded.
         let ungrouped = stages
@@ -307,7 +314,7 @@ impl HybridRequest {
                 ],
             ),
         ];
-        let rankings = [
+        let mut rankings = [
             SearchRequest::of_aggregate(index, &commands[0])?,
             SearchRequest::of_aggregate(index, &commands[1])?,
         ];
@@ -328,12 +335,15 @@ impl HybridRequest {
                 .iter()
                 .any(|it| it.0 == SCORE_COLUMN && it.1 == SCORE_COLUMN);
         let score_name = score_name.or(is_loaded.then(|| SCORE_COLUMN.into()));
+        let score_names = [text_score_name, vector.score_name, score_name];
+        mentioned.extend(score_names.iter().flatten().cloned());
+        rankings[0].value_order = ValueOrder::new(mentioned.into_iter().map(|it| (0, it)), &stages);
         let request = HybridRequest {
             commands,
             rankings,
             metric: space.metric,
             fusion,
-            score_names: [text_score_name, vector.score_name, score_name],
+            score_names,
             stages,
         };
         request

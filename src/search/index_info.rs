@@ -57,13 +57,14 @@ pub fn info_reply(
     node: NodeFigures,
 ) -> Reply {
     let texts = |texts: &[String]| Reply::array(texts.iter().cloned().map(Reply::bulk));
-    let (failed_key, cause) = answer.last_failure.unwrap_or(("N/A".into(), "N/A".into()));
-    let errors = status_map([
-        ("indexing failures", int_reply(answer.failures)),
-        ("last indexing error", Reply::Bulk(cause)),
-        ("last indexing error key", Reply::Bulk(failed_key)),
-        ("background indexing status", Reply::status("OK")),
-    ]);
+    let mut errors = errors_of(answer.failures, answer.last_failure.clone());
+    errors.push(("background indexing status", Reply::status("OK")));
+    let mut field_errors = vec![(0, None); index.fields.len()];
+    for failures in answer.field_failures() {
+        if let Some((count, last)) = field_errors.get_mut(failures.field) {
+            (*count, *last) = (*count + failures.count, Some(failures.last));
+        }
+    }
     let mut pairs = vec![
         ("index_name", Reply::Bulk(index.name.clone())),
         ("index_options", options_reply(index)),
@@ -117,10 +118,11 @@ pub fn info_reply(
             .map(|it| ("stopwords_list", texts(it))),
     );
     let dialects = ["dialect_1", "dialect_2", "dialect_3", "dialect_4"];
-    let names = |field: &SchemaField| {
+    let statistics = |(field, (count, last)): (&SchemaField, _)| {
         status_map([
             ("identifier", Reply::Bulk(field.attribute.path.clone())),
             ("attribute", Reply::Bulk(field.name.clone())),
+            ("Index Errors", status_map(errors_of(count, last))),
         ])
     };
     pairs.extend([
@@ -128,14 +130,23 @@ pub fn info_reply(
             "dialect_stats",
             status_map(dialects.map(|name| (name, Reply::Int(0)))),
         ),
-        ("Index Errors", errors),
+        ("Index Errors", status_map(errors)),
         (
             "field statistics",
-            Reply::array(index.fields.iter().map(names)),
+            Reply::array(index.fields.iter().zip(field_errors).map(statistics)),
         ),
         ("backlog", int_reply(node.backlog)),
     ]);
     status_map(pairs)
+}
+
+fn errors_of(count: u64, last: Option<(Bytes, Bytes)>) -> Vec<(&'static str, Reply)> {
+    let (key, cause) = last.unwrap_or(("N/A".into(), "N/A".into()));
+    vec![
+        ("indexing failures", int_reply(count)),
+        ("last indexing error", Reply::Bulk(cause)),
+        ("last indexing error key", Reply::Bulk(key)),
+    ]
 }
 
 fn options_reply(index: &IndexDefinition) -> Reply {

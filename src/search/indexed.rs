@@ -35,12 +35,12 @@ pub(super) struct Record {
     pub(super) written: (u64, u64),
     /// After this time the record may describe values that have expired.
     pub(super) deadline: Option<u64>,
-    /// Why the document cannot be indexed. It then has no fields, and matches nothing.
+    /// Why the document cannot be indexed. It then has no values, and matches nothing.
     pub(super) failure: Option<Bytes>,
     pub(super) score: f64,
     /// The number of words, each counted with the weight of its field.
     pub(super) length: u64,
-    /// One for each field of the schema; `None` if the document lacks it.
+    /// One for each field of the schema; `None` if the document lacks it. After a failure, they end with the field that caused it.
     pub(super) fields: Vec<Option<FieldValues>>,
     /// The encoded [`Word`]s in ascending order. Most queries need not decode them.
     words: Bytes,
@@ -99,6 +99,10 @@ impl Record {
 
     pub(super) fn may_have_expired(&self, now: u64) -> bool {
         self.deadline.is_some_and(|it| it <= now)
+    }
+
+    pub(super) fn failed_field(&self) -> Option<usize> {
+        self.failure.as_ref().and(self.fields.len().checked_sub(1))
     }
 
     pub(super) fn field(&self, number: usize) -> Option<&FieldValues> {
@@ -221,11 +225,14 @@ impl Source {
             content
                 .map(|it| analyzer.add_field(number, &it))
                 .transpose()
+                .map_err(|why| (number, why))
         };
         match contents.into_iter().enumerate().map(&mut analyze).collect() {
             Ok(fields) if record.failure.is_none() => record.fields = fields,
             failed => {
-                record.failure = record.failure.or(failed.err().map(Bytes::from));
+                if let (None, Err((field, why))) = (&record.failure, failed) {
+                    (record.failure, record.fields) = (Some(why.into()), vec![None; field + 1]);
+                }
                 return Indexed {
                     record,
                     vectors: Vec::new(),
@@ -280,7 +287,12 @@ impl Analyzer<'_> {
         }
         let mut tags = BTreeSet::new();
         let scalars = scalars_in(content, &field.kind)?;
-        values.sort_key = scalars.first().and_then(|it| sort_key_of(field, it));
+        // Unless it is `SORTABLE`, such a value is compared as the document has it.
+        let is_converted = matches!(content, Content::Json(it) if matches!(it[..], [Json::Array(_) | Json::Bool(_)]));
+        values.sort_key = scalars
+            .first()
+            .filter(|_| !is_converted || field.has("SORTABLE"))
+            .and_then(|it| sort_key_of(field, it));
         for (at, scalar) in scalars.iter().enumerate().filter(|_| !field.has("NOINDEX")) {
             let Datum::Text(bytes) = scalar else {
                 values.numbers.extend(scalar.number());
@@ -302,11 +314,7 @@ impl Analyzer<'_> {
                     }
                 }
                 FieldType::Tag { separator: None } => _ = tags.insert(field.tag_term(&text)),
-                _ => values.numbers.push(
-                    point_in(&text)
-                        .ok_or("SEARCH_PARSE_ARGS Invalid geo string")?
-                        .score(),
-                ),
+                _ => values.numbers.extend(place_in(&text)?.map(|it| it.score())),
             }
         }
         values.tags.extend(
@@ -364,10 +372,41 @@ fn sort_key_of(field: &SchemaField, value: &Datum) -> Option<Datum> {
     }
 }
 
+fn coordinates_in(text: &str) -> Option<[f64; 2]> {
+    let (longitude, latitude) = text.split_once([',', ' '])?;
+    Some([longitude.parse().ok()?, latitude.trim().parse().ok()?])
+}
+
 /// Parses `longitude,latitude`.
 pub(super) fn point_in(text: &str) -> Option<Point> {
-    let (longitude, latitude) = text.split_once([',', ' '])?;
-    Point::new(longitude.parse().ok()?, latitude.trim().parse().ok()?)
+    let [longitude, latitude] = coordinates_in(text)?;
+    Point::new(longitude, latitude)
+}
+
+/// `None` for a place with a `NaN`, which programs write for an unknown one. Redis indexes such a document.
+fn place_in(text: &str) -> Result<Option<Point>, String> {
+    if text.len() > 128 {
+        return Err("SEARCH_PARSE_ARGS Geo string cannot be longer than 128 bytes".into());
+    }
+    let [longitude, latitude] =
+        coordinates_in(text).ok_or("SEARCH_PARSE_ARGS Invalid geo string")?;
+    match Point::new(longitude, latitude) {
+        None if !longitude.is_nan() && !latitude.is_nan() => Err(format!(
+            "SEARCH_GEO_COORDINATES_INVALID Invalid geo coordinates: {longitude:.6}, {latitude:.6}"
+        )),
+        point => Ok(point),
+    }
+}
+
+/// Returns Redis' reason why a field cannot have a single value of this type.
+fn wrong_type(value: &Json) -> String {
+    let reason = match value {
+        Json::String(_) => "String type can represent only TEXT, TAG, GEO or GEOMETRY field",
+        Json::Bool(_) => "Boolean type can be represent only TAG field",
+        Json::Object(_) => "Object type can represent only GEOMETRY fields",
+        _ => "Numeric type can represent only NUMERIC field",
+    };
+    format!("SEARCH_JSON_TYPE_INVALID Invalid JSON type: {reason}")
 }
 
 /// Returns the numbers of a numeric field, or the strings of another.
@@ -395,10 +434,11 @@ fn scalars_in(content: &Content, kind: &FieldType) -> Result<Vec<Datum>, String>
     let scalar = |value: &Json| match (value, value.as_f64()) {
         (Json::String(text), _) if !is_numeric => Ok(Datum::Text(text.clone().into())),
         (_, Some(number)) if is_numeric => Ok(Datum::Number(number)),
-        _ => Err(format!(
-            "SEARCH_JSON_TYPE_INVALID Invalid JSON type for a {} field",
-            kind.name()
-        )),
+        _ if content.is_single() => Err(wrong_type(value)),
+        _ if is_numeric => {
+            Err("SEARCH_VALUE_BAD NUMERIC fields can only contain numeric or nulls".into())
+        }
+        _ => Err("SEARCH_VALUE_BAD TEXT/TAG fields can only contain strings or nulls".into()),
     };
     values
         .iter()
@@ -420,7 +460,7 @@ fn vectors_in(content: &Content, space: VectorSpace) -> Result<Vec<u8>, String> 
     let mut vectors = Vec::new();
     for value in values.iter().filter(|it| **it != Json::Null) {
         let Json::Array(items) = value else {
-            return Err("SEARCH_JSON_TYPE_INVALID Invalid JSON type for a VECTOR field".into());
+            return Err(wrong_type(value));
         };
         let (given, expected) = (items.len(), space.dimensions);
         if given != expected {

@@ -55,7 +55,7 @@ pub use self::own_writes::encode_own_writes;
 pub use self::replies::{
     aggregate_reply, aggregate_rows, matching_keys, rows_of_keys, search_reply,
 };
-pub use self::search_request::{CursorOptions, SearchRequest};
+pub use self::search_request::{CursorOptions, SearchRequest, for_current_shards, with_defaults};
 pub use self::shard::{Shard, ShardAnswer};
 
 pub type SearchResult<T> = Result<T, redynamo_commands::CommandError>;

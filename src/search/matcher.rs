@@ -3,6 +3,8 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::indexed::{Record, Word};
 use super::query::{Clause, Probe, Proximity, Scope, Terms, Weighted};
 use super::refusals::over_limit;
@@ -198,6 +200,18 @@ impl<'a> Matcher<'a> {
                 .iter()
                 .for_each(|it| self.add_matched_words(it, found)),
         }
+    }
+
+    /// Returns whether the vector range whose distance has this name is among the clauses by which the document matches.
+    pub(super) fn matches_by_range(&self, query: &Weighted, name: &Bytes) -> bool {
+        let has_range = match &query.clause {
+            Clause::Within(probe, _) => probe.distance_name.as_ref() == Some(name),
+            clause => clause
+                .parts()
+                .iter()
+                .any(|it| self.matches_by_range(it, name)),
+        };
+        has_range && self.matches(query, false).is_some()
     }
 
     /// Returns `None` once there has been too much work. Nothing matches from then on.

@@ -44,6 +44,10 @@ impl Rank {
         }
     }
 
+    fn of_age(written: (u64, u64)) -> Rank {
+        Rank(Standing::Missing, written)
+    }
+
     fn of_value(value: Option<Datum>, descends: bool, written: (u64, u64)) -> Rank {
         let standing = match value {
             None => Standing::Missing,
@@ -90,10 +94,17 @@ pub(super) fn column_of(index: &IndexSnapshot, origin: &Origin) -> Option<usize>
     has_values.then_some(field)
 }
 
+#[derive(Clone, Copy)]
+enum Criterion {
+    Score,
+    Age,
+    /// A field, and whether it descends.
+    Column(usize, bool),
+}
+
 /// What the results are ordered by, and the ranks of the best ones so far.
 pub(super) struct Ranking {
-    /// A field, and whether it descends. `None` for the score.
-    column: Option<(usize, bool)>,
+    criterion: Criterion,
     needed: usize,
     best: BinaryHeap<Rank>,
 }
@@ -101,24 +112,28 @@ pub(super) struct Ranking {
 impl Ranking {
     /// `None` if the index cannot tell the order.
     pub(super) fn new(request: &SearchRequest, index: &IndexSnapshot) -> Option<Ranking> {
-        let column = match &request.order {
-            None if index.has_former_rows => return None,
-            None => None,
+        let criterion = match &request.order {
+            None | Some((Origin::Nothing, _)) if index.has_former_rows => return None,
+            None => Criterion::Score,
             // Each score is divided by the best of all.
             Some(_) if request.options.scorer == Scorer::Bm25Normalized => return None,
-            Some((origin, descends)) => Some((column_of(index, origin)?, *descends)),
+            Some((Origin::Nothing, _)) => Criterion::Age,
+            Some((origin, descends)) => Criterion::Column(column_of(index, origin)?, *descends),
         };
         Some(Ranking {
-            column,
+            criterion,
             needed: request.page.end,
             best: BinaryHeap::new(),
         })
     }
 
     pub(super) fn add(&mut self, hit: &SearchHit) {
-        self.best.push(match self.column {
-            None => Rank::of_score(hit.score, hit.written),
-            Some((_, descends)) => Rank::of_value(hit.sort_key.clone(), descends, hit.written),
+        self.best.push(match self.criterion {
+            Criterion::Score => Rank::of_score(hit.score, hit.written),
+            Criterion::Age => Rank::of_age(hit.written),
+            Criterion::Column(_, descends) => {
+                Rank::of_value(hit.sort_key.clone(), descends, hit.written)
+            }
         });
         if self.best.len() > self.needed {
             self.best.pop();
@@ -138,10 +153,14 @@ impl Ranking {
         (plan, scoring): (&Plan, &Scoring),
     ) -> SearchResult<Rank> {
         let table = &block.table;
-        let Some((field, descends)) = self.column else {
-            let sum = plan.best_sum(block, scoring);
-            let bound = scoring.upper_bound(sum, table.best_score, table.shortest);
-            return Ok(Rank::of_bound(bound, table.oldest));
+        let (field, descends) = match self.criterion {
+            Criterion::Score => {
+                let sum = plan.best_sum(block, scoring);
+                let bound = scoring.upper_bound(sum, table.best_score, table.shortest);
+                return Ok(Rank::of_bound(bound, table.oldest));
+            }
+            Criterion::Age => return Ok(Rank::of_age(table.oldest)),
+            Criterion::Column(field, descends) => (field, descends),
         };
         let column = block.values(field)?;
         if !column.unknown.clone().and(places).is_empty() {
@@ -169,7 +188,11 @@ impl Ranking {
                 contenders.push(Reverse((rank, place)));
             }
         };
-        if let Some((field, descends)) = self.column {
+        if let Criterion::Age = self.criterion {
+            places
+                .places()
+                .for_each(|place| offer(Rank::of_age(table.written[place]), place));
+        } else if let Criterion::Column(field, descends) = self.criterion {
             let column = block.values(field)?;
             for place in places.places() {
                 let known = || Rank::of_value(column.value(place), descends, table.written[place]);

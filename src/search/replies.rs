@@ -156,8 +156,10 @@ pub(super) fn run_stages(
     for stage in stages {
         rows = stage.run(rows, total, allowance)?;
     }
-    rows.iter_mut()
-        .for_each(|row| row.retain(|it| !request.hidden.contains(&it.0)));
+    for row in &mut rows {
+        row.retain(|it| !request.hidden.contains(&it.0));
+        request.value_order.apply(row);
+    }
     Ok(rows)
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::SearchResult;
-use super::aggregate::{Stage, read_stage};
+use super::aggregate::{Stage, ValueOrder, read_stage};
 use super::content::Attribute;
 use super::definition::{FieldType, IndexDefinition};
 use super::highlight::Highlighting;
@@ -17,6 +17,7 @@ use super::refusals::{
 };
 use super::words::Language;
 use redynamo_base::kind::Kind;
+use redynamo_base::type_settings::QueryDefaults;
 use redynamo_commands::core::call::{Cursor, int_as, is_one_of, keyword};
 
 const MAX_RESULTS: usize = 1_000_000;
@@ -27,7 +28,32 @@ const MAX_EXPRESSION_BYTES: usize = 128 << 10;
 const MAX_IDLE_MS: usize = 300_000;
 /// The option with which a hybrid search asks the shards for a ranking.
 pub(super) const UNSCORED_TAGS: &str = "_UNSCORED_TAGS";
+/// The option with which the client's node says that no node of release 0.4.0 takes part in an aggregation. Those order its rows by
+/// score, and compute with the text of all values of a path.
+const CURRENT_SHARDS: &str = "_CURRENT_SHARDS";
 pub(super) const SCORE_COLUMN: &str = "__score";
+
+/// Puts options right after the query of a command, where the command's own override them.
+fn with_options(args: &[Bytes], options: &[Bytes]) -> Vec<Bytes> {
+    match args.split_at_checked(3) {
+        Some((start, own)) => [start, options, own].concat(),
+        None => args.to_vec(),
+    }
+}
+
+/// Adds the settings of the client's node to a command, so that all shards use the same.
+pub fn with_defaults(args: &[Bytes], defaults: QueryDefaults) -> Vec<Bytes> {
+    if defaults == QueryDefaults::OF_REDIS {
+        return args.to_vec();
+    }
+    let dialect = defaults.dialect.to_string();
+    let options = ["DIALECT", &dialect, "SCORER", defaults.scorer];
+    with_options(args, &options.map(|it| it.to_owned().into()))
+}
+
+pub fn for_current_shards(args: &[Bytes]) -> Vec<Bytes> {
+    with_options(args, &[CURRENT_SHARDS.into()])
+}
 
 /// A value of each result.
 #[derive(Clone)]
@@ -38,6 +64,8 @@ pub(super) struct Column {
 
 #[derive(Clone)]
 pub(super) enum Origin {
+    /// No value. To order by it is to order by age.
+    Nothing,
     Key,
     Score,
     /// A place among the query's named distances.
@@ -70,6 +98,7 @@ pub struct SearchRequest {
     pub(super) stages: Vec<Stage>,
     /// Whether `order` and `page` do all that the first stage asks for.
     pub(super) is_arranged_by_shards: bool,
+    pub(super) value_order: ValueOrder,
     pub(super) highlighting: Option<Highlighting>,
     /// The fields that set the language and the score of a document, which Redis leaves out of its replies.
     pub(super) hidden: Vec<Bytes>,
@@ -110,6 +139,10 @@ impl RequestOptions {
 
     pub(super) fn has(&self, flag: &str) -> bool {
         self.flags.iter().any(|it| it == flag)
+    }
+
+    fn is_optimized(&self) -> bool {
+        self.has("WITHOUTCOUNT") || self.query.dialect > 3 && !self.has("WITHCOUNT")
     }
 
     /// Reads an option that both commands have.
@@ -170,7 +203,7 @@ impl RequestOptions {
             "TIMEOUT" => _ = rest.count(option)?,
             "FORMAT" if rest.take("STRING") => {}
             "NOCONTENT" | "WITHSCORES" | "WITHPAYLOADS" | "WITHSORTKEYS" | "ADDSCORES"
-            | "WITHCOUNT" | "WITHOUTCOUNT" => {
+            | "WITHCOUNT" | "WITHOUTCOUNT" | CURRENT_SHARDS => {
                 self.flags
                     .extend((!self.has(option)).then(|| option.to_owned()));
             }
@@ -268,6 +301,7 @@ impl SearchRequest {
             page: 0..usize::MAX,
             stages: Vec::new(),
             is_arranged_by_shards: false,
+            value_order: ValueOrder::default(),
             highlighting: None,
             hidden: index
                 .language_field
@@ -325,31 +359,6 @@ impl SearchRequest {
     pub(super) fn is_selection(&self, origin: &Origin) -> bool {
         self.options.query.dialect > 2
             && matches!(origin, Origin::Stored { attribute, .. } if attribute.is_json())
-    }
-
-    /// Returns an aggregation's command with a `LOAD` of the fields that only its stages name, if that changes the reply: dialect 3
-    /// shows all values of a path, but the index has only the first. Shards cannot do this by themselves, because a client's node
-    /// of release 0.4.0 would compute with the text of all values.
-    pub fn with_implied_loads(
-        &self,
-        index: &IndexDefinition,
-        args: &[Bytes],
-    ) -> Option<Vec<Bytes>> {
-        let is_implied = |it: &&Column| matches!(it.origin, Origin::Field(field) if !index.fields[field].has("SORTABLE"));
-        let implied = self
-            .columns
-            .iter()
-            .filter(|_| index.kind == Kind::Json && self.options.query.dialect > 2)
-            .filter(is_implied);
-        let loads = Vec::from_iter(implied.flat_map(|it| {
-            [
-                "LOAD".into(),
-                "1".into(),
-                [b"@", &it.name[..]].concat().into(),
-            ]
-        }));
-        let (start, options) = args.split_at_checked(3).filter(|_| !loads.is_empty())?;
-        Some([start, &loads, options].concat())
     }
 
     /// Answers a whole `FT.EXPLAIN` command.
@@ -479,6 +488,8 @@ impl SearchRequest {
         let query = rest.value("FT.AGGREGATE")?;
         check_expressions(rest.rest())?;
         let (mut loaded, mut loads_everything, mut stages) = (Vec::new(), false, Vec::new());
+        // For each loaded value, the number of stages before it.
+        let mut load_places = Vec::new();
         while let Some(argument) = rest.next_arg() {
             match (&keyword_of(argument)[..], &mut options.cursor) {
                 ("LOAD", _) if stages.iter().any(|it| matches!(it, Stage::Group { .. })) => {
@@ -488,7 +499,10 @@ impl SearchRequest {
                     );
                 }
                 ("LOAD", _) if rest.take("*") => loads_everything = true,
-                ("LOAD", _) => read_names("LOAD", &mut rest, &mut loaded)?,
+                ("LOAD", _) => {
+                    read_names("LOAD", &mut rest, &mut loaded)?;
+                    load_places.resize(loaded.len(), stages.len());
+                }
                 ("WITHCURSOR", cursor) => {
                     *cursor = Some(CursorOptions {
                         count: 1_000,
@@ -512,6 +526,11 @@ impl SearchRequest {
                 origin: Origin::Score,
             });
         }
+        let computed = request.columns.iter().map(|it| (0, it.name.clone()));
+        let named = load_places
+            .into_iter()
+            .zip(loaded.iter().map(|it| it.1.clone()));
+        request.value_order = ValueOrder::new(computed.chain(named), &stages);
         loaded
             .iter()
             .for_each(|(path, name)| request.load(index, path, name));
@@ -519,17 +538,30 @@ impl SearchRequest {
         if loads_everything {
             request.load_everything(index);
         }
-        let nearest = request
-            .query
-            .nearest
-            .as_ref()
-            .map(|_| Origin::Distance(request.query.named_distances.len() - 1));
-        request.order = nearest.map(|it| (it, false));
+        request.order = match request.query.nearest {
+            Some(_) => Some((Origin::Distance(0), false)),
+            None if !request.options.has(CURRENT_SHARDS) => None,
+            // Only Redis' optimizer gives a `LIMIT` the best scores.
+            None if request.options.is_optimized()
+                && stages.iter().any(|it| matches!(it, Stage::Arrange { .. })) =>
+            {
+                None
+            }
+            None => Some((Origin::Nothing, false)),
+        };
+        // Redis stops at a `LIMIT`, so later rows cost nothing, and cause no error.
+        let applied = stages
+            .iter()
+            .take_while(|it| matches!(it, Stage::Apply(..)))
+            .count();
+        if matches!(stages.get(applied), Some(Stage::Arrange { keys, .. }) if keys.is_empty()) {
+            stages[..=applied].rotate_right(1);
+        }
         // Let the shards leave out what the first stage would drop.
         if let Some(Stage::Arrange { keys, page }) = stages.first() {
             let origin = keys
                 .first()
-                .and_then(|(name, descends)| Some((request.origin_of(name)?, *descends)));
+                .and_then(|(name, descends)| Some((request.sort_origin(index, name)?, *descends)));
             if keys.len() == origin.iter().len() {
                 // The text of a selection has another order than its first value.
                 request.is_arranged_by_shards = origin
@@ -555,12 +587,16 @@ impl SearchRequest {
             Vec::from_iter(self.columns.iter().map(|it| it.name.clone())),
             false,
         );
+        // Dialect 3 shows all values of a path, but the index has only the first.
+        let shows_all_values = index.kind == Kind::Json
+            && self.options.query.dialect > 2
+            && self.options.has(CURRENT_SHARDS);
         for stage in stages {
             for name in stage.inputs() {
                 match index.field_number(name).filter(|_| !is_grouped) {
                     _ if known.contains(name) => continue,
                     None if loads_everything && !is_grouped && index.kind == Kind::Hash => continue,
-                    Some(_) if loads_everything => self.load(index, name, name),
+                    Some(_) if loads_everything || shows_all_values => self.load(index, name, name),
                     Some(field) => self.columns.push(Column {
                         name: name.clone(),
                         origin: Origin::Field(field),
@@ -579,6 +615,17 @@ impl SearchRequest {
             stage.rename_columns(&mut known);
         }
         Ok(())
+    }
+
+    /// Returns what a shard can sort by in place of a value. For a field with all its values, that is the first, which the index has.
+    fn sort_origin(&self, index: &IndexDefinition, name: &Bytes) -> Option<Origin> {
+        let origin = self.origin_of(name)?;
+        let is_loaded = |field: &usize| matches!(&origin, Origin::Stored { attribute, .. } if attribute.path == index.fields[*field].attribute.path);
+        let field = index
+            .field_number(name)
+            .filter(is_loaded)
+            .filter(|_| self.is_selection(&origin) && self.options.has(CURRENT_SHARDS));
+        Some(field.map_or(origin, Origin::Field))
     }
 
     fn origin_of(&self, name: &[u8]) -> Option<Origin> {

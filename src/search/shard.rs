@@ -42,7 +42,32 @@ pub struct ShardAnswer {
 wire!(struct SearchHit { key, written, score, distance, sort_key, row });
 wire!(struct ShardAnswer { hits, total, best_score, has_lost_hits, failures, last_failure, unbuilt_partitions, different_words });
 
+/// The documents of a shard that one field keeps out of the index. They travel as a hit, which release 0.4.0 ignores.
+pub(super) struct FieldFailures {
+    pub(super) field: usize,
+    pub(super) count: u64,
+    /// A key, and the reason.
+    pub(super) last: (Bytes, Bytes),
+}
+
+wire!(struct FieldFailures { field, count, last });
+
+impl FieldFailures {
+    fn into_hit(self) -> SearchHit {
+        SearchHit {
+            key: self.to_bytes(),
+            ..SearchHit::default()
+        }
+    }
+}
+
 impl ShardAnswer {
+    pub(super) fn field_failures(&self) -> impl Iterator<Item = FieldFailures> {
+        self.hits
+            .iter()
+            .filter_map(|it| Wire::from_bytes(it.key.clone()).ok())
+    }
+
     pub fn add(&mut self, other: ShardAnswer) {
         self.hits.extend(other.hits);
         self.total += other.total;
@@ -94,12 +119,25 @@ impl Shard<'_> {
                 .map(|it| index.count(&names.documents_in(*it, have_failed)))
                 .sum::<Result<u64, _>>()
         };
+        let last_failure = |field| -> SearchResult<Option<(Bytes, Bytes)>> {
+            let row = index.get(&names.last_failure(field))?;
+            Ok(row.and_then(|it| Wire::from_bytes(it).ok()))
+        };
+        let mut hits = Vec::new();
+        for field in 0..index.definition.fields.len() {
+            let Some(last) = last_failure(Some(field))? else {
+                continue;
+            };
+            let rows = self.partitions.iter();
+            let counts = rows.map(|it| index.count(&names.failures_by_field(*it, field)));
+            let count = counts.sum::<Result<u64, _>>()?;
+            hits.push(FieldFailures { field, count, last }.into_hit());
+        }
         Ok(ShardAnswer {
+            hits,
             total: count(false)?,
             failures: count(true)?,
-            last_failure: index
-                .get(&names.last_failure())?
-                .and_then(|it| Wire::from_bytes(it).ok()),
+            last_failure: last_failure(None)?,
             unbuilt_partitions: index
                 .unbuilt_partitions()?
                 .iter()

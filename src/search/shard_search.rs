@@ -449,34 +449,46 @@ impl Run<'_> {
     ) -> SearchResult<Option<Datum>> {
         let stored = self.stored_attribute(origin, record).zip(document);
         let content = stored.map_or(Ok(None), |(attribute, document)| document.get(attribute))?;
+        let dialect = self.request.options.query.dialect;
         let value = match origin {
             Origin::Key => Some(Datum::Text(hit.key.clone())),
             Origin::Score => Some(Datum::Number(hit.score)),
-            Origin::Distance(at) => match &self.request.query.named_distances[*at].1 {
-                Probe { radius: None, .. } => Some(Datum::Number(hit.distance)),
-                range => self.shard.index.distance(range, id)?.map(Datum::Number),
+            Origin::Distance(at) => match &self.request.query.named_distances[*at] {
+                (_, Probe { radius: None, .. }) => Some(Datum::Number(hit.distance)),
+                (name, range) => {
+                    let is_within = |_: &Probe, ids: &[u64]| ids.binary_search(&id).is_ok();
+                    let matcher = Matcher::new(&self.scoring, record, &is_within);
+                    let distance = self.shard.index.distance(range, id)?;
+                    distance
+                        .filter(|_| matcher.matches_by_range(self.filter, name))
+                        .map(Datum::Number)
+                }
             },
-            Origin::Field(field) => content
-                .map(|it| it.first())
-                .or_else(|| record.field(*field)?.sort_key.clone()),
+            Origin::Field(field) => match content {
+                None => record.field(*field).and_then(|it| it.sort_key.clone()),
+                Some(content)
+                    if dialect > 2 || self.shard.definition().fields[*field].has("SORTABLE") =>
+                {
+                    content.first_item()
+                }
+                Some(content) => Some(content.first()),
+            },
             Origin::Stored {
                 is_number,
                 is_sortable,
                 ..
-            } => content.map(|content| {
+            } => content.and_then(|content| {
                 // Redis takes a sortable field from its index, which holds a single value without brackets.
                 let is_plain = *is_sortable && content.is_single();
-                let value = if self.request.options.query.dialect > 2 && !is_plain {
-                    content.all()
+                let value = if dialect > 2 && !is_plain {
+                    content.all()?
                 } else {
                     content.first()
                 };
-                is_number
-                    .then(|| value.number())
-                    .flatten()
-                    .map_or(value, Datum::Number)
+                let number = is_number.then(|| value.number()).flatten();
+                Some(number.map_or(value, Datum::Number))
             }),
-            Origin::HashFields => None,
+            Origin::Nothing | Origin::HashFields => None,
         };
         Ok(value.map(|it| {
             if let Datum::Text(text) = it {

@@ -117,6 +117,7 @@ class NodeRunner(ExistsRedisEnv):
             raise unittest.SkipTest
         self.flush()
         self.getConnection().execute_command("FT.CONFIG", "SET", "DEFAULT_DIALECT", dialect[1] if dialect else 1)
+        self.getConnection().execute_command("FT.CONFIG", "SET", "DEFAULT_SCORER", "BM25STD")
 
     def getConnection(self, shardId: int = 1) -> redis.Redis:
         return redis.Redis(self.host, self.port, decode_responses=self.decodeResponses, protocol=self.protocol)

@@ -63,6 +63,7 @@ mod save;
 mod scripts;
 mod search;
 mod search_queries;
+mod search_rows;
 mod secrets;
 mod see;
 mod sentinel;

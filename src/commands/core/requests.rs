@@ -191,7 +191,6 @@ pub enum SearchCommand {
     TagValues,
     Explain,
     ExplainInLines,
-    Config,
 }
 
 impl SearchCommand {

@@ -3,7 +3,6 @@
 
 mod cursors;
 pub mod index_catalog;
-mod options;
 mod pacing;
 mod scatter;
 mod steps;
@@ -12,18 +11,17 @@ mod upkeep;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use self::cursors::AggregateCursors;
 use self::index_catalog::Catalog;
-use self::options::with_dialect;
 use self::pacing::Pacing;
 pub use self::steps::StepIndex;
 use super::Executor;
 use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts::replication::SEARCH_QUERY;
+use redynamo_base::type_settings::QueryDefaults;
 use redynamo_cluster::SEARCHES_IN_STEPS;
 use redynamo_commands::acl::needs::{READ, WRITE};
 use redynamo_commands::core::credential::Rights;
@@ -38,7 +36,8 @@ use redynamo_resp::Reply;
 use redynamo_search::refusals::{no_such_index, unknown_argument, unsupported};
 use redynamo_search::{
     Allowance, DecodedCache, HybridRequest, IndexDefinition, LocalIndexes, NodeFigures,
-    SearchRequest, SearchResult, aggregate_reply, aggregate_rows, info_reply, search_reply,
+    SearchRequest, SearchResult, aggregate_reply, aggregate_rows, for_current_shards, info_reply,
+    search_reply, with_defaults,
 };
 
 /// The most threads that search at once on a node.
@@ -51,8 +50,6 @@ pub(super) struct SearchState {
     threads: Semaphore,
     writing_turn: Semaphore,
     pacing: Pacing,
-    /// The default dialect if it is known, and how often it has been forgotten.
-    dialect: Mutex<(Option<Bytes>, u64)>,
     /// Notified when this node may have got its first index, and when it stops.
     upkeep_due: Notify,
 }
@@ -65,7 +62,6 @@ impl SearchState {
             threads: Semaphore::new(MAX_THREADS),
             writing_turn: Semaphore::new(1),
             pacing: Pacing::default(),
-            dialect: Mutex::default(),
             upkeep_due: Notify::new(),
         }
     }
@@ -139,6 +135,10 @@ impl Searcher<'_> {
         self.0.view().load().all_support(SEARCHES_IN_STEPS)
     }
 
+    fn query_defaults(self) -> QueryDefaults {
+        self.0.replica().row_cache().type_settings().query
+    }
+
     fn require_current_nodes(self, what: &str) -> SearchResult<()> {
         if !self.are_all_nodes_current() {
             return Err(unsupported(format_args!(
@@ -177,7 +177,6 @@ impl Searcher<'_> {
                     catalog.index_names().cloned().map(Reply::Bulk).collect(),
                 ));
             }
-            SearchCommand::Config => return self.configure(&call).await,
             SearchCommand::Create if task.db != INDEXED_DB => {
                 return Err(Reply::error("Cannot create index on db != 0").into());
             }
@@ -281,7 +280,7 @@ impl Searcher<'_> {
     ) -> Result<Reply, CommandResult> {
         let (index, args) = (
             inquiry.index,
-            with_dialect(&inquiry.task.args, self.default_dialect().await?),
+            with_defaults(&inquiry.task.args, self.query_defaults()),
         );
         match command {
             SearchCommand::Explain => Ok(Reply::bulk(SearchRequest::explain(index, &args)?)),
@@ -293,13 +292,12 @@ impl Searcher<'_> {
                 ))
             }
             SearchCommand::Aggregate => {
-                let (mut request, mut args) = (SearchRequest::of_aggregate(index, &args)?, args);
-                if let Some(longer) = request
-                    .with_implied_loads(index, &args)
-                    .filter(|_| self.are_all_nodes_current())
-                {
-                    (request, args) = (SearchRequest::of_aggregate(index, &longer)?, longer);
-                }
+                let args = if self.are_all_nodes_current() {
+                    for_current_shards(&args)
+                } else {
+                    args
+                };
+                let request = SearchRequest::of_aggregate(index, &args)?;
                 if let Some(options) = request.cursor() {
                     return self.open_cursor(inquiry, (request, args), options).await;
                 }
@@ -328,7 +326,7 @@ impl Searcher<'_> {
 
     async fn hybrid(self, inquiry: Inquiry<'_>) -> Result<Reply, CommandResult> {
         let (request, began) = (
-            HybridRequest::parse(inquiry.index, &inquiry.task.args)?,
+            HybridRequest::parse(inquiry.index, &inquiry.task.args, self.query_defaults())?,
             Instant::now(),
         );
         let [text, vector] = request

@@ -6,19 +6,19 @@ use bytes::Bytes;
 use tokio::sync::SemaphorePermit;
 
 use super::Searcher;
-use super::options::with_dialect;
+use redynamo_base::type_settings::QueryDefaults;
 use redynamo_commands::core::requests::SearchCommand;
 use redynamo_model::Draft;
 use redynamo_replication::CommandResult;
 use redynamo_search::{
-    HybridRequest, IndexDefinition, SearchRequest, SearchResult, encode_own_writes,
+    HybridRequest, IndexDefinition, SearchRequest, SearchResult, encode_own_writes, with_defaults,
 };
 
 /// What an evaluation, which cannot wait, must know to prepare a search.
 #[derive(Clone)]
 pub struct StepIndex {
     definition: Arc<IndexDefinition>,
-    dialect: Bytes,
+    defaults: QueryDefaults,
 }
 
 impl<'a> Searcher<'a> {
@@ -34,7 +34,7 @@ impl<'a> Searcher<'a> {
         };
         Ok(Some(StepIndex {
             definition: Arc::new(definition),
-            dialect: self.default_dialect().await?,
+            defaults: self.query_defaults(),
         }))
     }
 }
@@ -47,15 +47,15 @@ impl StepIndex {
         args: &[Bytes],
         draft: &mut Draft,
     ) -> SearchResult<Bytes> {
-        let (index, query) = (&*self.definition, || {
-            with_dialect(args, self.dialect.clone())
-        });
+        let (index, query) = (&*self.definition, || with_defaults(args, self.defaults));
         let requests = match command {
             SearchCommand::Search => SearchRequest::of_search(index, &query()).map(|it| vec![it]),
             SearchCommand::Aggregate => {
                 SearchRequest::of_aggregate(index, &query()).map(|it| vec![it])
             }
-            SearchCommand::Hybrid => HybridRequest::parse(index, args).map(|it| it.rankings.into()),
+            SearchCommand::Hybrid => {
+                HybridRequest::parse(index, args, self.defaults).map(|it| it.rankings.into())
+            }
             _ => Ok(Vec::new()),
         };
         // A wrong command gets its error when it runs, after the check of its user's rights.

@@ -107,7 +107,6 @@ impl Searcher<'_> {
         let mut unwanted = self
             .on_thread(|this| this.search.indexes.definitions())
             .await?;
-        self.forget_dialect();
         let (read_at, catalog) = (Instant::now(), self.read_catalog().await?);
         self.0
             .search

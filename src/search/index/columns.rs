@@ -61,7 +61,7 @@ pub(super) fn entry_of(
         _ => false,
     };
     match (&values.numbers[..], &values.sort_key) {
-        ([number], _) | ([], Some(Datum::Number(number))) if !number.is_nan() => {
+        ([number], Some(_)) | ([], Some(Datum::Number(number))) if !number.is_nan() => {
             [&[NUMBER], &number.to_le_bytes()[..]].concat().into()
         }
         ([], Some(Datum::Text(text))) if has_texts && text.len() <= MAX_SORT_KEY_BYTES => {

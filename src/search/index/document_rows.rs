@@ -87,10 +87,10 @@ impl IndexBatch<'_> {
                 .map_or(0, |it| it.written.1);
             record.written.1 = kept.max(stamp);
             if let Some(text) = &record.failure {
-                self.set(
-                    names.last_failure(),
-                    Some((key.clone(), text.clone()).to_bytes()),
-                );
+                let failure = (key.clone(), text.clone()).to_bytes();
+                for field in [None, record.failed_field()] {
+                    self.set(names.last_failure(field), Some(failure.clone()));
+                }
             }
         }
         let record = new.as_ref().map(|it| &it.record);
@@ -105,11 +105,14 @@ impl IndexBatch<'_> {
             .into_iter()
             .filter_map(|(it, sign)| Some((it?, sign)))
         {
-            let has_failed = record.failure.is_some();
-            self.add(
-                names.documents_in(self.replica.partitions().of_key(key), has_failed),
-                sign,
-            )?;
+            let (has_failed, partition) = (
+                record.failure.is_some(),
+                self.replica.partitions().of_key(key),
+            );
+            self.add(names.documents_in(partition, has_failed), sign)?;
+            if let Some(field) = record.failed_field() {
+                self.add(names.failures_by_field(partition, field), sign)?;
+            }
             self.add(names.documents(), if has_failed { 0 } else { sign })?;
             self.add(names.total_length(), sign * record.length.cast_signed())?;
         }

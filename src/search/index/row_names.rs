@@ -20,9 +20,10 @@
 //! | `x` index `a` field id | the lists of a document's vectors |
 //! | `x` index `s` partition | the token from which the partition has yet to be compared with its keys |
 //! | `x` index `n` partition, `x` index `f` partition | the number of documents, and of those that cannot be indexed |
+//! | `x` index `f` partition field | the number of those that a field causes |
 //! | `x` index `I`, `V`, `N`, `L`, `T` | the last id and version; the numbers of documents, of their words, and of different words |
 //! | `x` index `U` | the id from which the documents of release 0.4.0 have yet to be [converted](super::former_indexes) |
-//! | `x` index `F` | the key and the reason of the last failure |
+//! | `x` index `F`, `x` index `F` field | the key and the reason of the last failure |
 
 use bytes::Bytes;
 
@@ -213,8 +214,13 @@ impl RowNames {
         self.row(b"T", b"")
     }
 
-    pub(crate) fn last_failure(self) -> Bytes {
-        self.row(b"F", b"")
+    /// The last failure that a field has caused, or the last of all.
+    pub(crate) fn last_failure(self, field: Option<usize>) -> Bytes {
+        field.map_or_else(|| self.row(b"F", b""), |it| self.of_field(b'F', it, b""))
+    }
+
+    pub(crate) fn failures_by_field(self, partition: Partition, field: usize) -> Bytes {
+        with_number(&self.documents_in(partition, true), field as u64)
     }
 
     /// Returns the postings of a document's numbers in ascending order.

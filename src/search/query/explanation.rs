@@ -109,10 +109,11 @@ fn attributes_of(weighted: &Weighted) -> String {
     if weighted.weight != 1.0 {
         attributes += &format!(" $weight: {};", format_significant(weighted.weight, 6));
     }
-    if let Clause::All(_, near) = weighted.clause
-        && !near.is_phrase
-        && (near.slop.is_some() || near.in_order)
-    {
+    let near = match weighted.clause {
+        Clause::All(_, near) => near,
+        _ => weighted.idle_proximity,
+    };
+    if !near.is_phrase && (near.slop.is_some() || near.in_order) {
         attributes.extend(near.slop.map(|it| format!(" $slop: {it};")));
         attributes += &format!(" $inorder: {};", near.in_order);
     }

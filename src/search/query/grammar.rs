@@ -408,7 +408,11 @@ impl<'a> Parser<'a> {
             let word = lowercase(&self.term()?);
             (0..edits).try_for_each(|_| self.expect("%"))?;
             (
-                Some(TermPattern::Fuzzy(word.chars().collect(), edits)),
+                Some(TermPattern::Fuzzy(
+                    word.chars().collect(),
+                    edits,
+                    self.options.dialect > 1,
+                )),
                 format!("FUZZY{{{word}}}"),
             )
         } else if class == Class::Glob || stars != (false, false) {
@@ -536,7 +540,7 @@ impl<'a> Parser<'a> {
             // Unlike in the patterns of `KEYS`, a bracket has no meaning.
             let pattern =
                 TermPattern::Glob(normalize(&glob.replace("\\[", "[").replace('[', "\\[")));
-            return Ok((Some(pattern), format!("WILDCARD{{{glob}}}")));
+            return Ok((Some(pattern), format!("WILDCARD{{{}}}", unescape(&glob))));
         }
         let affix = normalize(&self.term()?);
         let (is_long, text) = (affix.len() >= MIN_AFFIX_BYTES, text_of(&affix).into_owned());

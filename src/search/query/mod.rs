@@ -19,7 +19,7 @@ pub(super) struct ParsedQuery {
     pub(super) filter: Weighted,
     /// The number of nearest neighbours, and of what.
     pub(super) nearest: Option<(usize, Probe)>,
-    /// The vectors whose distances are part of each result.
+    /// The vectors whose distances are part of each result, starting with that of `nearest`.
     pub(super) named_distances: Vec<(Bytes, Probe)>,
     /// The search for the nearest neighbours, as an explanation shows it.
     nearest_in_words: Option<String>,
@@ -35,6 +35,8 @@ pub(super) struct Probe {
     pub(super) radius: Option<f64>,
     /// `EF_RUNTIME`, if the query gives it.
     pub(super) effort: Option<usize>,
+    /// The name under which the results have the distance of a range.
+    pub(super) distance_name: Option<Bytes>,
 }
 
 impl Probe {
@@ -53,6 +55,8 @@ pub(super) struct Weighted {
     named_fields: u64,
     /// The lines of the clause itself in an explanation, if one was asked for.
     lines: Vec<String>,
+    /// The attributes of a clause on which they have no effect, for an explanation.
+    idle_proximity: Proximity,
 }
 
 #[derive(Clone)]
@@ -87,6 +91,7 @@ impl From<Clause> for Weighted {
             weight: 1.0,
             named_fields: u64::MAX,
             lines: Vec::new(),
+            idle_proximity: Proximity::default(),
         }
     }
 }
@@ -171,8 +176,8 @@ pub(super) enum TermPattern {
     Suffix(Bytes),
     Infix(Bytes),
     Glob(Bytes),
-    /// A word, and the most edits.
-    Fuzzy(Vec<char>, usize),
+    /// A word, the most edits, and whether an empty value can match.
+    Fuzzy(Vec<char>, usize, bool),
 }
 
 impl TermPattern {
@@ -194,7 +199,8 @@ impl TermPattern {
             TermPattern::Suffix(suffix) => term.ends_with(suffix),
             TermPattern::Infix(part) => memchr::memmem::find(term, part).is_some(),
             TermPattern::Glob(glob) => glob::matches(glob, term),
-            TermPattern::Fuzzy(word, edits) => {
+            TermPattern::Fuzzy(.., false) if term.is_empty() => false,
+            TermPattern::Fuzzy(word, edits, _) => {
                 let term = Vec::from_iter(String::from_utf8_lossy(term).chars());
                 let is_near = |word: &[char], term: &[char]| {
                     term.len().abs_diff(word.len()) <= *edits

@@ -28,7 +28,7 @@ pub(super) struct Lexeme<'a> {
 pub(super) struct Lexer<'a> {
     query: &'a str,
     at: usize,
-    has_single_quotes: bool,
+    is_dialect_2_or_later: bool,
     is_after_field: bool,
 }
 
@@ -117,11 +117,11 @@ pub(crate) fn between_quotes(text: &str, quote: char) -> Option<&str> {
 }
 
 impl<'a> Lexer<'a> {
-    pub(super) fn new(query: &'a str, has_single_quotes: bool) -> Self {
+    pub(super) fn new(query: &'a str, is_dialect_2_or_later: bool) -> Self {
         Lexer {
             query,
             at: 0,
-            has_single_quotes,
+            is_dialect_2_or_later,
             is_after_field: false,
         }
     }
@@ -167,7 +167,10 @@ impl<'a> Lexer<'a> {
 
     /// Returns the value with which `text` begins, and its length there.
     fn value_at(&self, text: &'a str) -> Option<(Class, &'a str, usize)> {
-        let single_quoted = |text| self.has_single_quotes.then(|| between_quotes(text, '\''))?;
+        let single_quoted = |text| {
+            self.is_dialect_2_or_later
+                .then(|| between_quotes(text, '\''))?
+        };
         if let Some(glob) = text.strip_prefix('w').and_then(single_quoted) {
             return Some((Class::Glob, glob, glob.len() + 3));
         }
@@ -176,6 +179,11 @@ impl<'a> Lexer<'a> {
         }
         if let Some(name) = name_after(text, '$') {
             return Some((Class::Parameter, name, name.len() + 1));
+        }
+        // In dialect 1, a point before the first digit is punctuation.
+        let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
+        if !self.is_dialect_2_or_later && digits.starts_with('.') {
+            return None;
         }
         match (word_length(text), number_length(text)) {
             (0, 0) => None,

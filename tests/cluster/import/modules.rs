@@ -233,7 +233,7 @@ fn a_node_starts_with_the_configuration_and_files_of_redis_stack() {
         "redisgears.so v8-plugin-path /opt/redis-stack/lib/libredisgears_v8_plugin.so",
     ];
     let lines = modules.map(|module| format!("loadmodule /opt/redis-stack/lib/{module}\n"));
-    let settings = "appendonly yes\nsearch-timeout 100\nts-encoding COMPRESSED\ncf-bucket-size 4\nbf-expansion-factor 3\n";
+    let settings = "appendonly yes\nsearch-workers 2\nts-encoding COMPRESSED\ncf-bucket-size 4\nbf-expansion-factor 3\n";
     fs::write(&conf, lines.concat() + settings).unwrap();
     let mut node = Node::new(dir.path(), "node", &["--partitions", "16"]);
     node.config_file = Some(conf);
@@ -253,7 +253,7 @@ fn a_node_starts_with_the_configuration_and_files_of_redis_stack() {
     );
     assert!(wire.say("DUMP seen") == wire.say("DUMP same"));
     let ignored =
-        "ignored: redistimeseries, redisgears, search-timeout, ts-encoding, cf-bucket-size\n";
+        "ignored: redistimeseries, redisgears, search-workers, ts-encoding, cf-bucket-size\n";
     assert!(node.log().contains(ignored), "{}", node.log());
 
     for (line, error) in [

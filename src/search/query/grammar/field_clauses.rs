@@ -131,7 +131,7 @@ impl<'a> Parser<'a> {
                     || self.next.class == Class::Parameter && self.next.stars == (false, false)
                 {
                     let (Lexeme { class, text, .. }, word) = (self.next, self.term()?);
-                    written.push(if class == Class::Parameter {
+                    written.push(if matches!(class, Class::Parameter | Class::Quoted) {
                         word.clone()
                     } else {
                         text.to_owned()
@@ -288,6 +288,7 @@ impl<'a> Parser<'a> {
             vector: vector.into(),
             radius,
             effort: None,
+            distance_name: None,
         })
     }
 
@@ -336,6 +337,7 @@ impl<'a> Parser<'a> {
         }
         self.nearest_in_words = Some(format!("{words}, yields distance as `{}`", quoted(&name)));
         self.name_distance(name, &probe)?;
+        self.named_distances.rotate_right(1);
         self.nearest = Some((count, probe));
         self.expect_class(Class::End).map(drop)
     }
@@ -396,16 +398,24 @@ impl<'a> Parser<'a> {
                         .filter(|it| *it >= 0.0)
                         .ok_or_else(invalid)?
                 }
-                ("SLOP", Clause::All(_, near)) => {
-                    near.slop = int_as::<i64>(&value).ok_or_else(invalid)?.try_into().ok()
+                (attribute @ ("SLOP" | "INORDER"), clause) => {
+                    let near = match clause {
+                        Clause::All(_, near) => near,
+                        _ => &mut target.idle_proximity,
+                    };
+                    if attribute == "SLOP" {
+                        near.slop = int_as::<i64>(&value).ok_or_else(invalid)?.try_into().ok()
+                    } else {
+                        near.in_order = truth()?
+                    }
                 }
-                ("INORDER", Clause::All(_, near)) => near.in_order = truth()?,
                 ("PHONETIC", _) if truth()? => return Err(unsupported("PHONETIC")),
-                ("SLOP" | "INORDER" | "PHONETIC", _) => {}
+                ("PHONETIC", _) => {}
                 ("YIELD_DISTANCE_AS", Clause::Within(probe, _)) => {
                     target.lines.iter_mut().for_each(|it| {
                         *it += &format!(", yields distance as `{}`", quoted(&value))
                     });
+                    probe.distance_name = Some(value.clone());
                     self.name_distance(value, probe)?
                 }
                 (tuning, Clause::Within(..)) if TUNING.contains(&tuning) => target
