@@ -102,13 +102,13 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ),
 ];
 
-/// Commands of a pipeline of this depth in a cluster of three. Then the allocations of each at its coordinator, and at a node that
-/// forwards it and stores a copy. A task or a channel would be one.
-const CLUSTER_COSTS: [(&str, usize, [usize; 2]); 4] = [
-    ("GET page:#", 32, [1, 0]),
-    ("SET page:# value", 32, [14, 8]),
-    ("GET page:#", 1, [1, 12]),
-    ("SET page:# value", 1, [93, 50]),
+/// Commands of a pipeline of this depth in a cluster of three. Then its allocations, peer messages, tasks and timers at its
+/// coordinator, and at a node that forwards it and stores a copy.
+const CLUSTER_COSTS: [(&str, usize, [[usize; 4]; 2]); 4] = [
+    ("GET page:#", 32, [[32, 0, 0, 0], [21, 1, 1, 0]]),
+    ("SET page:# value", 32, [[462, 4, 1, 0], [283, 2, 2, 0]]),
+    ("GET page:#", 1, [[1, 0, 0, 0], [12, 1, 1, 0]]),
+    ("SET page:# value", 1, [[86, 4, 1, 0], [49, 2, 2, 0]]),
 ];
 
 fn counts() -> [usize; 6] {
@@ -118,7 +118,7 @@ fn counts() -> [usize; 6] {
             .find_map(|it| it.strip_prefix(name)?.parse().ok())
             .unwrap()
     };
-    let (heap, [copied, rows, hashes]) = (ALLOCATOR.stats(), tally::counts());
+    let (heap, [copied, rows, hashes, ..]) = (ALLOCATOR.stats(), tally::counts());
     [
         heap.allocations + heap.reallocations,
         field("wchar: "),
@@ -182,12 +182,12 @@ fn hashes_while_blocked(socket: &Path, keys: usize) -> usize {
     (0..2).map(of_a_second).min().unwrap()
 }
 
-/// Lets two further nodes join, and returns the rows of [`CLUSTER_COSTS`] that take more allocations than recorded.
+/// Lets two further nodes join, and returns the rows of [`CLUSTER_COSTS`] that cost more than recorded.
 fn dearer_in_cluster(
     client: &mut BufReader<UnixStream>,
     dir: &Path,
     [port, peer_port]: [u16; 2],
-) -> Vec<(&'static str, usize)> {
+) -> Vec<(&'static str, [usize; 4])> {
     let (mut wire, mut line, mut dearer) = (Wire::to(port), String::new(), Vec::new());
     wire.say("FLUSHALL");
     let seed = format!("127.0.0.1:{peer_port}");
@@ -220,19 +220,32 @@ fn dearer_in_cluster(
         for (command, depth, recorded) in CLUSTER_COSTS {
             let lines = (0..depth).map(|n| command.replace('#', &n.to_string()) + "\n");
             let requests = encode(&String::from_iter(lines));
-            let allocations = |_| {
-                let before = ALLOCATOR.stats();
-                exchange(client, &requests, &mut line);
-                let after = ALLOCATOR.stats() - before;
-                (after.allocations + after.reallocations) / depth
+            let counts = || {
+                let (heap, [.., messages, tasks, timers]) = (ALLOCATOR.stats(), tally::counts());
+                [
+                    heap.allocations + heap.reallocations,
+                    messages,
+                    tasks,
+                    timers,
+                ]
             };
-            let mut all = Vec::from_iter((0..SAMPLES * OPERATIONS_OF_SAMPLE).map(allocations));
+            let sample = |_| {
+                let before = counts();
+                exchange(client, &requests, &mut line);
+                let after = counts();
+                [0, 1, 2, 3].map(|at| after[at] - before[at])
+            };
+            let mut all = Vec::from_iter((0..SAMPLES * OPERATIONS_OF_SAMPLE).map(sample));
             // The least would be a sample that left its write to the next one.
-            let usual = *all
-                .select_nth_unstable(SAMPLES * OPERATIONS_OF_SAMPLE / 10)
-                .1;
-            println!("{usual} {command:?} at depth {depth}, coordinated by {coordinator}");
-            if usual > recorded[role] + recorded[role] / 5 {
+            let rank = all.len() / 3;
+            let usual =
+                [0, 1, 2, 3].map(|at| all.select_nth_unstable_by_key(rank, |it| it[at]).1[at]);
+            println!("{usual:?} {command:?} at depth {depth}, coordinated by {coordinator}");
+            if usual
+                .iter()
+                .zip(recorded[role])
+                .any(|(now, then)| *now > then + then / 5)
+            {
                 dearer.push((command, usual));
             }
         }

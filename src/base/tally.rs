@@ -10,10 +10,16 @@ pub enum Tallied {
     EncodedRows,
     /// Those for tokens, the row cache and digests.
     Hashes,
+    /// The requests and responses that are sent to peers.
+    Messages,
+    /// Those that are spawned through an `Env` or for a peer's request.
+    Tasks,
+    /// How often a connection or link sets its timer.
+    Timers,
 }
 
 static IS_COUNTING: AtomicBool = AtomicBool::new(false);
-static COUNTS: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
+static COUNTS: [AtomicUsize; 6] = [const { AtomicUsize::new(0) }; 6];
 
 impl Tallied {
     #[inline]
@@ -24,8 +30,8 @@ impl Tallied {
     }
 }
 
-/// Returns the copied bytes, encoded rows and hashes since the first call.
-pub fn counts() -> [usize; 3] {
+/// Returns the counts since the first call, in the order of [`Tallied`].
+pub fn counts() -> [usize; 6] {
     IS_COUNTING.store(true, Relaxed);
     COUNTS.each_ref().map(|it| it.load(Relaxed))
 }

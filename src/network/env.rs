@@ -9,6 +9,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::links::Links;
 use redynamo_base::id::NodeId;
+use redynamo_base::tally::Tallied;
 use redynamo_peer::env::{CallError, Env};
 use redynamo_peer::{Request, Response};
 use redynamo_server::observe::system;
@@ -51,6 +52,7 @@ impl Env for TokioEnv {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
+        Tallied::Tasks.add(1);
         tokio::spawn(task);
     }
 

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,8 +32,9 @@ use redynamo_base::timeouts::server::{
 };
 use redynamo_cluster::{FEATURES, Member};
 use redynamo_node::{CurrentNode, Node};
-use redynamo_peer::env::CallError;
+use redynamo_peer::env::{CallError, let_ready_tasks_run};
 use redynamo_peer::frame::{UNANSWERED, take_frame};
+use redynamo_peer::lazy_timer::LazyTimer;
 use redynamo_peer::{
     ClusterRequest, CommandRequest, DeltaRequest, LargeRequest, Request, Response, StepRequest,
     SyncRequest,
@@ -417,15 +419,18 @@ impl Link {
             // Wrap `successor` in `FuturesUnordered`, so that the loop below polls it only when it is woken, not on every
             // iteration.
             let mut successor = FuturesUnordered::from_iter([successor]);
+            let mut timer = LazyTimer::default();
             let better = loop {
                 tokio::select! {
                     biased;
                     Some(better) = successor.next() => break better?,
-                    () = self.wait_for_requests() => {}
+                    () = self.wait_for_requests(&mut timer) => {}
                 }
                 // Yield so that other ready tasks can add requests to this socket write, unless they were batched already.
                 if !self.state.lock().has_batch {
                     yield_now().await;
+                    // The batches and rounds of the same poll have yielded too.
+                    let_ready_tasks_run().await;
                 }
                 let out = self.state.lock().take_output();
                 self.write(&mut writing, &out).await?;
@@ -464,12 +469,16 @@ impl Link {
         ended
     }
 
-    async fn wait_for_requests(&self) {
+    async fn wait_for_requests(&self, timer: &mut LazyTimer) {
         while self.state.lock().out.is_empty() {
             self.bell.notified().await;
         }
+        let deadline = Instant::now() + COALESCE_DELAY;
         while self.state.lock().may_wait
-            && timeout(COALESCE_DELAY, self.bell.notified()).await.is_ok()
+            && timer
+                .timeout_at(deadline, pin!(self.bell.notified()))
+                .await
+                .is_some()
         {}
     }
 

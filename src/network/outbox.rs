@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 
+use redynamo_base::tally::Tallied;
 use redynamo_peer::frame::put_frame;
 
 /// The size at which a batch of outgoing frames is full.
@@ -26,6 +27,7 @@ pub(super) struct Outbox {
 impl Outbox {
     /// Adds the frame whose body `write` appends.
     pub(crate) fn push(&mut self, id: u64, is_urgent: bool, write: impl FnOnce(&mut BytesMut)) {
+        Tallied::Messages.add(1);
         if is_urgent && !self.closed.is_empty() {
             return put_frame(&mut self.urgent, id, write);
         }

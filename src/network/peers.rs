@@ -26,10 +26,11 @@ use super::protection::LinkPolicy;
 use redynamo_base::id::NodeId;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::metrics;
+use redynamo_base::tally::Tallied;
 use redynamo_base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT, PEER_TIME_SLICE};
 use redynamo_node::{CurrentNode, Node};
 use redynamo_peer::frame::{UNANSWERED, take_frame};
-use redynamo_peer::{NextResponse, PendingResponse, Request, Response};
+use redynamo_peer::{CommandRequest, NextResponse, PendingResponse, Request, Response};
 use redynamo_tls::{Party, Refused, Stream};
 
 /// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
@@ -41,7 +42,7 @@ const MAX_ANSWER_BYTES: usize = 16 << 20;
 #[derive(Default)]
 struct ResponseQueue {
     out: Mutex<Outbox>,
-    /// Whether the queue contains the reply to a forwarded command.
+    /// Whether a forwarded command has arrived or been answered since the last write.
     forwarded: AtomicBool,
     /// Notified when there is something to write.
     bell: Notify,
@@ -207,9 +208,10 @@ async fn serve_peer(
             let (out, _) = answers.out.lock().take();
             if out.is_empty() {
                 answers.bell.notified().await;
-                // Yield so that other finished forwarded commands can add their replies to this write.
-                if answers.forwarded.swap(false, Ordering::Relaxed) {
+                // Yield so that other forwarded commands can add their replies to this write.
+                if answers.forwarded.load(Ordering::Relaxed) {
                     yield_now().await;
+                    answers.forwarded.store(false, Ordering::Relaxed);
                 }
             } else {
                 answers.written.notify_one();
@@ -263,9 +265,12 @@ fn answer_request(
     request: Request,
     answers: &Arc<ResponseQueue>,
 ) {
+    if matches!(request, Request::Command(CommandRequest::Batch { .. })) {
+        answers.forwarded.store(true, Ordering::Relaxed);
+    }
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let answer = node.answer_peer_request(from, request);
             drop(node);
             answers.push_when_ready(id, answer).await;
@@ -275,6 +280,11 @@ fn answer_request(
     let mut answer = node.answer_peer_request(from, request);
     match (&mut answer).now_or_never() {
         Some(response) => answers.push(id, &response),
-        None => drop(tokio::spawn(answers.clone().push_when_ready(id, answer))),
+        None => spawn(answers.clone().push_when_ready(id, answer)),
     }
+}
+
+fn spawn(answering: impl Future<Output = ()> + Send + 'static) {
+    Tallied::Tasks.add(1);
+    tokio::spawn(answering);
 }

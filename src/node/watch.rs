@@ -106,6 +106,10 @@ impl Drop for MonitoredCall {
     }
 }
 
+#[warn(
+    clippy::missing_trait_methods,
+    reason = "a default would bypass the wrapped `Env`"
+)]
 impl Env for MonitoredEnv {
     fn now_ms(&self) -> u64 {
         self.env.now_ms()
@@ -113,6 +117,10 @@ impl Env for MonitoredEnv {
 
     fn uptime_ms(&self) -> u64 {
         self.env.uptime_ms()
+    }
+
+    fn cpu_time(&self) -> Duration {
+        self.env.cpu_time()
     }
 
     fn thread_cpu_time(&self) -> Duration {

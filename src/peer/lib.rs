@@ -19,6 +19,7 @@ mod fill;
 pub mod frame;
 pub mod handshake;
 mod key_ranges;
+pub mod lazy_timer;
 mod news;
 mod objection;
 mod parts;

@@ -12,17 +12,19 @@ use futures_util::future::{FutureExt, join, join_all};
 use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::CommandOutcome;
 use redynamo::commands::core::session::{ClientMode, Quorum};
+use redynamo::commands::resolve;
 use redynamo::config::StrictDatabases;
 use redynamo::env::{CallError, Env};
 use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest};
-use redynamo::replication::CommandResult;
+use redynamo::replication::{CommandResult, Task, arguments};
 use redynamo::resp::Reply;
 use simulator::net::PendingCall;
 use simulator::world::Crash;
 use simulator::{World, assertions};
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::plants::steps::Bug;
@@ -333,4 +335,84 @@ fn each_script_runs_once_whichever_node_is_killed_during_its_round() {
             queue.world.end();
         });
     }
+}
+
+/// Starts an `MSET` of two new keys at node 0 for each of `others`, which coordinates the second.
+fn start_writes(world: &World, others: &[usize]) -> Vec<JoinHandle<CommandResult>> {
+    let executor = world.node(0).unwrap().0.executor.clone();
+    let start = |(client, other): (usize, &usize)| {
+        let [own, far] = [0, *other].map(|at| coordinated_by(world, at).nth(10 + client).unwrap());
+        let args = arguments([
+            "MSET".into(),
+            own.into(),
+            "1".into(),
+            far.into(),
+            "1".into(),
+        ]);
+        let started = executor.start(Task::new(
+            resolve(&args).unwrap(),
+            args,
+            Db(0),
+            Quorum::PLAIN,
+        ));
+        let executor = executor.clone();
+        tokio::spawn(async move { executor.await_finished(started).await })
+    };
+    others.iter().enumerate().map(start).collect()
+}
+
+#[test]
+fn writes_on_different_keys_that_arrive_together_take_one_commit_and_learn_only_their_own_dots() {
+    simulate(async {
+        let queue = Queue::start(1).await;
+        let commits = queue.count_commits();
+        let results = join_all(start_writes(&queue.world, &[1; 20])).await;
+        assert_eq!(commits.load(SeqCst), 1);
+        for result in results.into_iter().skip(1).map(Result::unwrap) {
+            assert_eq!((&result.reply, result.wrote.all().len()), (&Reply::ok(), 2));
+        }
+        queue.world.end();
+    });
+}
+
+#[test]
+fn a_coordinator_that_hangs_holds_up_only_briefly_the_writes_that_do_not_need_it() {
+    for others in [[1, 2, 2, 2], [2, 2, 1, 2]] {
+        simulate(async {
+            let queue = Queue::start(1).await;
+            queue.world.set_paused(1, true);
+            let running = start_writes(&queue.world, &others);
+            sleep(queue.world.config.options.peer_timeout / 2).await;
+            for (write, other) in running.iter().zip(others) {
+                assert_eq!(write.is_finished(), other == 2, "{others:?}");
+            }
+            queue.world.set_paused(1, false);
+            for result in join_all(running).await {
+                assert_eq!(result.unwrap().reply, Reply::ok());
+            }
+            queue.world.end();
+        });
+    }
+}
+
+#[test]
+fn a_joined_script_learns_the_dots_of_the_keys_that_it_does_not_declare() {
+    simulate(async {
+        let queue = Queue::start(1).await;
+        for result in queue.add_from_all_clients().await.into_iter().flatten() {
+            let Reply::Int(id) = result.reply else {
+                panic!("{result:?}")
+            };
+            let job = queue
+                .world
+                .config
+                .partitions
+                .of_key(format!("job:{id}").as_bytes());
+            assert!(
+                result.wrote.all().iter().any(|it| it.0.partition == job),
+                "job {id}"
+            );
+        }
+        queue.world.end();
+    });
 }

@@ -196,6 +196,8 @@ pub const KEY_LOG_KEPT: PeerTimeouts = times(4);
 pub const REAPER_OVERDUE: PeerTimeouts = times(4);
 /// The interval of background maintenance for client-side caching, and the pause before a failed poll of a peer is retried.
 pub const TRACKING_PAUSE: Duration = Duration::from_millis(100);
+/// While a step across coordinators runs, the next one waits at most this long for tasks on other keys to join it.
+pub const GATHER: Duration = Duration::from_millis(20);
 /// The longest wait for locks that may be part of a deadlock.
 pub const UNORDERED_LOCK: PeerTimeouts = EIGHTH;
 /// The time within which repeated contention marks a key as hot.

@@ -19,7 +19,6 @@ use redynamo_peer::{
     Response,
 };
 use redynamo_replication::shared::inbox::{Recipient, TaskInbox, TaskOutcome};
-use redynamo_replication::shared::task::StepState;
 use redynamo_replication::shared::trace::{Trace, attach_events, await_result_and_trace_events};
 use redynamo_replication::{CommandResult, StartedCommand, Task};
 
@@ -125,7 +124,7 @@ fn task_of(
         spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < node.options.databases);
     is_valid.then(|| Task {
         hops,
-        step: StepState::from_options(step),
+        options: step,
         until_ms,
         ..Task::new(spec, args, db, quorum)
     })

@@ -94,8 +94,7 @@ pub(super) fn start_after_takeover(
         let only_reads = lock_mode_of(&task) == KeyLockMode::Shared;
         let has_stand_ins = may_run_without_majority(&router.core, region, task.quorum, only_reads);
         // Only a step can run a script and then drop its writes.
-        let may_decide =
-            stand_ins::decides(&task) || task.has_script() && !task.step_options().any_keys;
+        let may_decide = stand_ins::decides(&task) || task.has_script() && !task.options.any_keys;
         let may_go_on = has_stand_ins
             && !(may_decide && stand_ins::is_guarded(&router.core, region, task.quorum));
         let deadline = task.deadline(&router.core, began);
@@ -121,9 +120,8 @@ pub(super) fn start_after_takeover(
             is_here,
         )
         .await;
-        let mut entered = task.step_options().any_keys.then_some(entered);
-        let is_read =
-            matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
+        let mut entered = task.options.any_keys.then_some(entered);
+        let is_read = matches!(task.spec.in_step(), Handler::Read(_)) && !task.options.any_keys;
         let started = match waited {
             _ if !task.allows_retry(false) => return CommandResult::client_disconnected(),
             Err(TakeoverError::Moved) if is_stranded() => {
@@ -169,7 +167,7 @@ fn start_on_stand_ins(
     task: Task,
     load: Option<LoadGuard>,
 ) -> StartedCommand {
-    if task.step_options().attempt.is_some() {
+    if task.options.attempt.is_some() {
         return StartedCommand::Done(resend::owners_unreachable_error());
     }
     if load.is_some() && !view.is_sole_member_and_owner() {
@@ -288,7 +286,7 @@ pub(super) fn start_unfenced_task(
     task: Task,
     term_to_confirm: Option<Term>,
 ) -> StartedCommand {
-    let options = task.step_options();
+    let options = task.options;
     if options.attempt.is_some() {
         return StartedCommand::Done(resend::wrong_term_error(None));
     }

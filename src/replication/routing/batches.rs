@@ -183,7 +183,7 @@ fn with_request<T>(
     forwarded.extend(commands.iter_mut().flatten().map(|it| ForwardedCommand {
         db: it.task.db,
         quorum: it.task.quorum,
-        step: it.task.step_options(),
+        step: it.task.options,
         encoding: it.task.encoding,
         args: std::mem::take(&mut it.task.args),
     }));
@@ -243,7 +243,7 @@ fn finish_or_continue(
             })
         );
     let first = if needs_texts {
-        task.step_state_mut().options.attempt = None;
+        task.options.attempt = None;
         None
     } else {
         let view = view.clone();

@@ -162,7 +162,7 @@ impl Router {
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
                         && task.until_ms.is_none()
-                        && !task.step_options().any_keys
+                        && !task.options.any_keys
                         && self.progress.last_progress_at(Some(region)) >= Some(sent);
                     if !was_held_up || !task.allows_retry(true) {
                         return finished;
@@ -186,7 +186,7 @@ impl Router {
                 Err(CallError::NotSent) => {}
                 Ok(_) if writes => return misanswered(),
                 Err(CallError::NoAnswer) if writes => {
-                    metrics::UNKNOWN_OUTCOMES.add(task.step_options().attempt.is_none().into());
+                    metrics::UNKNOWN_OUTCOMES.add(task.options.attempt.is_none().into());
                     return CommandResult::failed(SILENT, "");
                 }
                 _ => {}
@@ -212,10 +212,7 @@ impl Router {
         hops: u8,
     ) -> PeerAnswer {
         trace::record_event(TraceEvent::SendsOn(node));
-        let (step, time_limit) = (
-            task.step_options(),
-            self.time_limit_of_forwarded(&task.args),
-        );
+        let (step, time_limit) = (task.options, self.time_limit_of_forwarded(&task.args));
         let request = Request::Command(CommandRequest::Execute {
             hops,
             db: task.db,

@@ -92,7 +92,7 @@ impl Router {
         first_key_region: Region,
         task: &Task,
     ) -> ExecutionPath {
-        let (options, handler) = (task.step_options(), task.spec.in_step());
+        let (options, handler) = (task.options, task.spec.in_step());
         let (is_single, is_read) = (
             view.is_sole_member_and_owner(),
             matches!(handler, Handler::Read(_)),
@@ -307,7 +307,7 @@ fn must_run_here(task: &Task) -> bool {
         || task
             .calls()
             .any(|(_, call)| call.spec.has(Mark::AskedWithinStep))
-        || task.operates_on_whole_database() && task.step_options().one_database
+        || task.operates_on_whole_database() && task.options.one_database
 }
 
 /// Returns whether a majority of the current owners can confirm this node's term. A read needs no pending owners.

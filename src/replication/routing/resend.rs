@@ -58,7 +58,7 @@ pub(super) async fn forward_with_retries(
             if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
                 router.gate.wait_until_open().await;
             }
-            task.step_state_mut().options.attempt = None;
+            task.options.attempt = None;
             let started =
                 across::spawn_cross_node_step(router.steps.across(), region, task.clone(), None);
             return Box::pin(router.await_finished(started)).await;
@@ -72,7 +72,7 @@ pub(super) async fn forward_with_retries(
         if answered.is_none() {
             begin_attempt(router, &view, (region, learned), task, is_fenced);
         }
-        let attempt = task.step_options().attempt;
+        let attempt = task.options.attempt;
         let finished = router.send_once(region, task, runner, answered).await;
         runner = runner.filter(|_| {
             tried == 0 && finished.outcome == CommandOutcome::NotDone(Obstacle::OtherTerm)
@@ -181,9 +181,7 @@ fn begin_attempt(
         number: router.steps.consensus().next_step_or_attempt_id(),
         term: router.replica.terms().latest(region.partition).max(learned),
     });
-    if attempt != task.step_options().attempt {
-        task.step_state_mut().options.attempt = attempt;
-    }
+    task.options.attempt = attempt;
     attempt
 }
 
@@ -221,7 +219,7 @@ pub(super) fn should_run_locally(
     task: &Task,
     timed_out_on_peer: bool,
 ) -> bool {
-    if !task.step_options().any_keys {
+    if !task.options.any_keys {
         return false;
     }
     let partitions = router.replica.partitions();

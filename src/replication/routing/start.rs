@@ -43,7 +43,7 @@ impl Router {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
-        if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
+        if task.options.any_keys {
             return self.submit_in_region(entry::first_key_region(&self.core, &task), task, caller);
         }
         match self.single_region_of_keys(&task) {
@@ -149,7 +149,7 @@ impl Router {
     pub fn runs_before_later_tasks(&self, task: &Task) -> bool {
         let mut task = task.clone();
         if !matches!(self.single_region_of_keys(&task), Ok(Some(_))) {
-            task.step_state_mut().options.any_keys = true;
+            task.options.any_keys = true;
         }
         let home = entry::first_key_region(&self.core, &task);
         matches!(

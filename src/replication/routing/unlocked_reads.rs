@@ -54,7 +54,7 @@ pub(super) fn divide(router: &Router, view: &ClusterView, task: &Task) -> Option
     let partitions = router.replica.partitions();
     let is_possible = task.hops == 0
         && task.args.len() < MANY_ARGUMENTS
-        && task.step.as_ref().is_some_and(|it| !it.needs_locks)
+        && !task.step.as_ref().is_some_and(|it| it.needs_locks)
         && !entry::are_all_equal(
             task.key_ids()
                 .iter()

@@ -238,6 +238,10 @@ impl DeliveryReceipt {
     }
 }
 
+#[warn(
+    clippy::missing_trait_methods,
+    reason = "a default would bypass the wrapped `Env`"
+)]
 impl Env for ChangeStreams {
     fn now_ms(&self) -> u64 {
         self.env.now_ms()
@@ -245,6 +249,10 @@ impl Env for ChangeStreams {
 
     fn uptime_ms(&self) -> u64 {
         self.env.uptime_ms()
+    }
+
+    fn cpu_time(&self) -> Duration {
+        self.env.cpu_time()
     }
 
     fn thread_cpu_time(&self) -> Duration {
@@ -271,5 +279,11 @@ impl Env for ChangeStreams {
         self.questions.flush_batch(to);
         self.flush_batch(to, None);
         self.env.call(to, request)
+    }
+
+    fn send(&self, to: NodeId, request: &Request) {
+        self.questions.flush_batch(to);
+        self.flush_batch(to, None);
+        self.env.send(to, request);
     }
 }

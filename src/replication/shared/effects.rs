@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 
+use super::wrote::WrittenPartitions;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::wire::wire;
 use redynamo_commands::core::caching::WriterId;
@@ -19,6 +20,8 @@ pub struct PendingEffects {
     pub(crate) has_written_awaited_key: bool,
     /// Counts the write commands that scripts have run.
     pub(crate) script_writes: usize,
+    /// Where those have written in a cluster, since a script need not name its keys.
+    pub(crate) script_partitions: WrittenPartitions,
     pub events: Vec<Event>,
     pub news: Vec<News>,
     pub monitored: ScriptMonitorLines,

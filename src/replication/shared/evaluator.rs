@@ -205,9 +205,15 @@ impl Evaluator {
             &mut effects.has_written_awaited_key,
         );
         let is_script = script_call::is_eval(call.spec);
+        let is_in_cluster = !matches!(facts.script_rows, ScriptRows::Local);
+        let mut partitions = (is_script && is_in_cluster).then_some(&mut effects.script_partitions);
         let mut note = |call: &Call, draft: &mut Draft| {
             if matches!(call.spec.in_step(), Handler::Write(_)) {
                 *script_writes += usize::from(is_script);
+                if let Some(partitions) = &mut partitions {
+                    let all = self.core.replica.partitions();
+                    partitions.add(call.keys().map(|key| all.of_key(key)));
+                }
                 *has_fed |= facts
                     .is_awaited
                     .is_some_and(|is_awaited| call.keys().any(|key| is_awaited(draft.db(), key)));

@@ -69,7 +69,8 @@ pub struct Task {
     pub until_ms: Option<u64>,
     /// The client that waits for the command on this node, if the command must not be retried after that client has left.
     pub requester: Option<Requester>,
-    /// Options and state for running the command as a step in a cluster.
+    /// The options for running it as a step, which are forwarded with it.
+    pub options: StepOptions,
     pub step: Option<Box<StepState>>,
 }
 
@@ -131,6 +132,7 @@ impl Task {
             hops: 0,
             until_ms: None,
             requester: None,
+            options: StepOptions::default(),
             step: None,
         }
     }
@@ -357,10 +359,6 @@ impl Task {
             )
     }
 
-    pub(crate) fn step_options(&self) -> StepOptions {
-        self.step.as_ref().map(|it| it.options).unwrap_or_default()
-    }
-
     #[inline]
     pub(crate) fn step_state_mut(&mut self) -> &mut StepState {
         self.step.get_or_insert_default()
@@ -368,13 +366,12 @@ impl Task {
 
     /// Lets the task use any keys and, for a client in standalone mode, any databases.
     pub(crate) fn allow_any_keys(&mut self, mode: ClientMode) {
-        let options = &mut self.step_state_mut().options;
-        (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
+        (self.options.any_keys, self.options.one_database) = (true, mode == ClientMode::Cluster);
     }
 
     /// Returns the number of databases that the task's draft may switch to.
     pub(crate) fn selectable_database_count(&self, core: &Replicator) -> u16 {
-        if self.step_options().one_database {
+        if self.options.one_database {
             0
         } else {
             core.databases
@@ -426,11 +423,9 @@ pub fn arguments(args: impl IntoIterator<Item = Bytes>) -> Arguments {
     args.into_iter().collect()
 }
 
-/// The step options and retry state of a [`Task`]. It is not allocated for a plain command's first try.
+/// The retry state of a [`Task`]. It is not allocated for a first try.
 #[derive(Clone, Default)]
 pub struct StepState {
-    /// The options that are forwarded with the task.
-    pub options: StepOptions,
     /// The deadline for all retries, set when the task is first rerouted.
     pub(crate) deadline: Option<Instant>,
     pub(crate) reroutes: u32,
@@ -449,17 +444,4 @@ pub struct StepState {
     pub(crate) has_read_ahead: bool,
     questions: Option<Arc<dyn Questions>>,
     turn: Option<u64>,
-}
-
-impl StepState {
-    /// Returns a task's initial step state, or `None` if `options` are the defaults, which need no allocation.
-    #[inline]
-    pub fn from_options(options: StepOptions) -> Option<Box<StepState>> {
-        (options != StepOptions::default()).then(|| {
-            Box::new(StepState {
-                options,
-                ..StepState::default()
-            })
-        })
-    }
 }

@@ -7,12 +7,32 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use redynamo_base::id::{ActorId, Region};
+use redynamo_base::id::{ActorId, Partition, Region};
 use redynamo_causality::Dot;
 
 /// The writes of one command, each as its region and its last dot.
 #[derive(Debug, Clone, Default)]
 pub struct CommandWrites(SmallVec<[(Region, Dot); 1]>);
+
+/// The partitions in which a command may have written.
+#[derive(Default)]
+pub(crate) struct WrittenPartitions(SmallVec<[Partition; 8]>);
+
+impl WrittenPartitions {
+    pub(crate) fn add(&mut self, partitions: impl Iterator<Item = Partition>) {
+        for partition in partitions {
+            if let Err(at) = self.0.binary_search(&partition) {
+                self.0.insert(at, partition);
+            }
+        }
+    }
+
+    /// Returns the command's share of the writes of its round. With all of them, a round's cost would grow with its square.
+    pub(crate) fn select(&self, all: impl Iterator<Item = (Region, Dot)>) -> CommandWrites {
+        let own = all.filter(|it| self.0.binary_search(&it.0.partition).is_ok());
+        CommandWrites(own.collect())
+    }
+}
 
 impl CommandWrites {
     #[inline]

@@ -4,22 +4,27 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use redynamo_base::timeouts::server::CLOSE_CHECK;
 use redynamo_commands::core::requester::Requester;
+use redynamo_peer::lazy_timer::LazyTimer;
 use redynamo_tls::Stream;
 
 /// Runs `work`, and tells `requester` if the connection closes meanwhile.
 pub(super) async fn watch(
-    stream: &Stream,
+    (stream, timer): (&Stream, &mut LazyTimer),
     requester: Option<&Requester>,
     mut work: impl Future<Output = ()> + Unpin,
 ) {
     let Some(requester) = requester else {
         return work.await;
     };
-    if timeout(CLOSE_CHECK, &mut work).await.is_err() {
+    if timer
+        .timeout_at(Instant::now() + CLOSE_CHECK, &mut work)
+        .await
+        .is_none()
+    {
         Box::pin(watch_long_wait(stream, requester, work)).await;
     }
 }

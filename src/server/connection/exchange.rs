@@ -30,6 +30,7 @@ use redynamo_base::metrics;
 use redynamo_commands::Session;
 use redynamo_config::OutputLimit;
 use redynamo_node::Node;
+use redynamo_peer::lazy_timer::LazyTimer;
 use redynamo_replication::CommandResult;
 use redynamo_replication::shared::large::long_replies::{
     count_remaining_elements, encode_next_elements,
@@ -66,6 +67,7 @@ pub(super) struct Exchange {
     at_end: bool,
     /// Whether the client has sent any bytes.
     has_spoken: bool,
+    pub(super) close_check: LazyTimer,
 }
 
 impl Exchange {
@@ -200,6 +202,7 @@ impl Connection {
         self.queue.shrink_to(self.queue.len() * 2);
         self.waiting.shrink_to_fit();
         self.pipeline.release();
+        self.exchange.close_check = LazyTimer::default();
     }
 
     /// Disconnects a client that has stopped reading, if memory has stayed exhausted or its output buffer limit is exceeded.
@@ -275,7 +278,14 @@ impl Connection {
         let waited = self.waiting.len();
         if waited > 0 {
             let requester = self.session.requester.clone();
-            closing::watch(stream, requester.as_ref(), pin!(self.drain(node))).await;
+            let mut timer = std::mem::take(&mut self.exchange.close_check);
+            closing::watch(
+                (stream, &mut timer),
+                requester.as_ref(),
+                pin!(self.drain(node)),
+            )
+            .await;
+            self.exchange.close_check = timer;
         }
         if self.session.has_unshared_subscriptions {
             self.share_subscriptions().await;

@@ -376,9 +376,11 @@ impl Connection {
                     if request.args.len() >= MANY_ARGUMENTS {
                         node.executor.env().step_aside();
                     }
+                    let mut timer = std::mem::take(&mut self.exchange.close_check);
                     if let Some(rest) = self.serve_one(node, request, &mut began) {
-                        closing::watch(stream, requester.as_ref(), rest).await;
+                        closing::watch((stream, &mut timer), requester.as_ref(), rest).await;
                     }
+                    self.exchange.close_check = timer;
                     if self.session.closing || self.must_end() {
                         return Err(End::AfterReply);
                     }

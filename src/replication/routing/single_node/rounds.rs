@@ -51,10 +51,11 @@ pub(super) fn should_join(router: &Router, task: &Task) -> bool {
         return false;
     }
     matches!(task.spec.in_step(), Handler::Write(_))
-        && task
+        && task.options.any_keys
+        && !task
             .step
             .as_ref()
-            .is_some_and(|it| !it.runs_here && !it.runs_alone)
+            .is_some_and(|it| it.runs_here || it.runs_alone)
         && (task.quorum == Quorum::PLAIN && task.hops == 0 && Trace::current().is_none())
         && task.is_script() == task.has_script()
         && router
@@ -101,7 +102,7 @@ async fn run_oldest_round(router: Arc<Router>) {
 
 impl GatheredTasks {
     fn accepts(&self, task: &Task, regions: &BTreeSet<Region>) -> bool {
-        let class = |it: &Task| (it.db, it.step_options().one_database);
+        let class = |it: &Task| (it.db, it.options.one_database);
         (self.tasks.len() < MAX_ROUND_COMMANDS && self.bytes < MAX_ROUND_BYTES)
             && class(&self.tasks[0]) == class(task)
             && !self.regions.is_disjoint(regions)

@@ -155,8 +155,13 @@ async fn join_or_try(
 ) -> ControlFlow<CommandResult, (Setback, Option<Box<CommandResult>>)> {
     if let (Sharing::Joins, Some(class)) = (plan.retries.sharing, plan.class) {
         let leave_at = plan.deadline.at.min(Instant::now() + across.core.timeout);
-        if let Some(outcome) =
-            join_open_round(across, class, (task, home, &plan.expected), leave_at).await
+        if let Some(outcome) = join_open_round(
+            across,
+            (class, plan.gathers(task)),
+            (task, home, &plan.expected),
+            leave_at,
+        )
+        .await
         {
             let setback = match outcome {
                 JoinOutcome::Finished(it) => {

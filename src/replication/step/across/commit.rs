@@ -1,6 +1,7 @@
 //! Commits an evaluated step, and replies to its tasks.
 
 use std::collections::BTreeMap;
+use std::vec::IntoIter;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
@@ -10,6 +11,7 @@ use super::evaluate::StepEvaluation;
 use super::open_rounds::JoinOutcome;
 use super::try_state::CrossNodeStep;
 use crate::shared::effects::PendingEffects;
+use crate::shared::wrote::CommandWrites;
 use crate::step::consensus::resend;
 use crate::step::entry;
 use crate::step::locks::KeyLockMode;
@@ -34,7 +36,7 @@ impl CrossNodeStep<'_> {
         self.round = None;
         self.runner.confirm_locks_held().await?;
         self.publish_effects();
-        Ok(self.reply_to_tasks(evaluated, &[]))
+        Ok(self.reply_to_tasks(evaluated, Vec::new().into_iter()))
     }
 
     /// Publishes the effects of a step that has committed, or changed nothing.
@@ -44,17 +46,30 @@ impl CrossNodeStep<'_> {
             .for_each(|it| self.across.consensus.publisher.publish_effects(it));
     }
 
+    /// Returns the writes of the joined tasks, and then those of the first. That may flush a database, so it gets them all.
+    fn writes_of_tasks(&mut self, dots: &[(Region, Dot)]) -> IntoIter<CommandWrites> {
+        let partitions = self.across.replica.partitions();
+        let joined = self.joined.iter().zip(self.noted.iter_mut().skip(1));
+        let own = joined.map(|(joined, effects)| {
+            let keys = joined.task.key_ids().iter();
+            let written = &mut effects.script_partitions;
+            written.add(keys.map(|key| key.region(partitions).partition));
+            written.select(dots.iter().copied())
+        });
+        Vec::from_iter(own.chain([dots.to_vec().into()])).into_iter()
+    }
+
     /// Replies to the joined tasks, and returns the result of the first.
     fn reply_to_tasks(
         &mut self,
         evaluated: StepEvaluation,
-        dots: &[(Region, Dot)],
+        mut writes: IntoIter<CommandWrites>,
     ) -> CommandResult {
         for (joined, answer) in self.joined.drain(..).zip(evaluated.joined_answers) {
-            let finished = Box::new(result_of(&joined.task, answer, dots));
+            let finished = Box::new(result_of(&joined.task, answer, writes.next()));
             joined.end(JoinOutcome::Finished(finished));
         }
-        result_of(self.task, evaluated.answer, dots)
+        result_of(self.task, evaluated.answer, writes.next_back())
     }
 
     /// Returns for each task whether its reply waits until the clients that are blocked on `fed` are served. A woken client's own
@@ -172,13 +187,14 @@ impl CrossNodeStep<'_> {
             fed = set_of(targets).into_iter().collect();
         }
         let have_fed = self.which_tasks_have_fed(&fed);
+        let mut writes = self.writes_of_tasks(&packed.dots);
         across.consensus.publisher.publish_batch(&messages);
         self.publish_effects();
         if !self.dots.comes_with_rows() || is_large || !self.runner.may_reply_before_apply(&packed)
         {
             self.round = None;
             self.runner.commit(&packed, &fed, is_blocking).await?;
-            return Ok(self.reply_to_tasks(evaluated, &packed.dots));
+            return Ok(self.reply_to_tasks(evaluated, writes));
         }
         let served = self
             .runner
@@ -197,7 +213,7 @@ impl CrossNodeStep<'_> {
             .zip(&have_fed[1..])
         {
             let finished =
-                JoinOutcome::Finished(Box::new(result_of(&joined.task, answer, &packed.dots)));
+                JoinOutcome::Finished(Box::new(result_of(&joined.task, answer, writes.next())));
             if *has_fed {
                 across
                     .core
@@ -210,14 +226,13 @@ impl CrossNodeStep<'_> {
         if have_fed[0] {
             served.await;
         }
-        Ok(result_of(task, evaluated.answer, &packed.dots))
+        Ok(result_of(task, evaluated.answer, writes.next_back()))
     }
 }
 
-fn result_of(task: &Task, answer: Answer, dots: &[(Region, Dot)]) -> CommandResult {
-    let dots = if answer.is_ok() { dots } else { &[] };
+fn result_of(task: &Task, answer: Answer, writes: Option<CommandWrites>) -> CommandResult {
     CommandResult {
-        wrote: dots.to_vec().into(),
+        wrote: writes.filter(|_| answer.is_ok()).unwrap_or_default(),
         ..on_draft::answer_to_result(task, answer)
     }
 }

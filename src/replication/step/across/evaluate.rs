@@ -161,7 +161,7 @@ impl CrossNodeStep<'_> {
             .noted
             .iter()
             .any(|it| !it.news.is_empty() || !it.events.is_empty());
-        let is_forwarded = |task: &Task| task.step_options().attempt.is_some();
+        let is_forwarded = |task: &Task| task.options.attempt.is_some();
         let homes = self
             .joined
             .iter()

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tokio::time::{Duration, Instant};
+use tokio::time::{Duration, Instant, timeout};
 
 use super::dot_supply::DotEvent;
 use super::evaluate::DotCounts;
+use super::open_rounds::OpenRound;
 use super::retries::LockOrder;
 use super::try_state::CrossNodeStep;
 use crate::shared::script_call;
@@ -19,6 +20,7 @@ use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::sort::set_of;
+use redynamo_base::timeouts::replication::UNORDERED_LOCK;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::{Group, Handler};
 use redynamo_model::RowKey;
@@ -55,9 +57,9 @@ impl CrossNodeStep<'_> {
                 !plan.retries.sharing.has_keys_of_others(),
             );
             let round = self.round.insert(round);
-            if plan.retries.order == LockOrder::AtOnce {
+            if plan.retries.order == LockOrder::AtOnce && plan.gathers(self.task) {
                 round
-                    .gather_unrelated_batches(&across.two_phase, self.task)
+                    .gather_unrelated_tasks(&across.two_phase, self.task)
                     .await;
             }
             round
@@ -128,7 +130,20 @@ impl CrossNodeStep<'_> {
             counts.entry(region).or_insert(DOTS_OF_DERIVED_KEY);
         }
         let in_order = plan.locks_node_by_node() && !is_whole;
-        self.fetch(queries, counts, in_order).await
+        if !self.has_unrelated_tasks() {
+            return self.fetch(queries, counts, in_order).await;
+        }
+        // Then each task tries again with its own keys.
+        let limit = across.two_phase.participants.round_trips(&across.core, 2)
+            + UNORDERED_LOCK.of(across.core.timeout);
+        let locked = timeout(limit, self.fetch(queries, counts, in_order)).await;
+        locked.unwrap_or(Err(CrossNodeStepError::Aborted))
+    }
+
+    pub(super) fn has_unrelated_tasks(&self) -> bool {
+        self.round
+            .as_ref()
+            .is_some_and(OpenRound::has_unrelated_tasks)
     }
 
     /// Admits the tasks that wait for the round, if there are at least `fewest`, and locks their keys.
@@ -171,7 +186,7 @@ impl CrossNodeStep<'_> {
     /// of the node that it asked. Returns false, and locks nothing, if stand-ins serve a part of them.
     async fn try_lock_whole_databases(&mut self) -> Result<bool, CrossNodeStepError> {
         let (across, task) = (self.across, self.task);
-        let scope = if !task.step_options().one_database {
+        let scope = if !task.options.one_database {
             ScanScope::Everywhere
         } else if task.hops > 0 && task.named_keys().is_empty() {
             return Err(Obstacle::OtherRegion.into());

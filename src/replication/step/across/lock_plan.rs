@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::open_rounds::RoundClass;
 use super::retries::{LockOrder, Retries};
+use crate::Task;
 use crate::step::locks::KeyLockMode;
 use crate::step::two_phase::runner::LockDeadline;
 use redynamo_base::id::Db;
@@ -28,6 +29,12 @@ impl LockPlan {
     /// Returns the class of the tasks that may join the next try; `None` if it runs alone.
     pub(super) fn admitted_class(&self) -> Option<RoundClass> {
         self.class.filter(|_| self.retries.sharing.admits_others())
+    }
+
+    /// Returns whether the task shares a step with those on other keys. After a setback, only a pipeline does.
+    pub(super) fn gathers(&self, task: &Task) -> bool {
+        !task.has_script()
+            && (task.is_batch() || task.spec.waits.is_none() && self.retries.is_first_try())
     }
 
     pub(super) fn locks_node_by_node(&self) -> bool {

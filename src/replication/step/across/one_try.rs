@@ -177,7 +177,7 @@ impl CrossNodeStep<'_> {
         });
         let message = self.across.replica.large_values().size_thresholds().message;
         if self.runner.rows.bytes + pages.sum::<usize>() > MAX_BATCH_MESSAGES * message
-            && self.tasks().any(Task::is_batch)
+            && (self.has_unrelated_tasks() || self.tasks().any(Task::is_batch))
         {
             return Err(Obstacle::OtherRegion.into());
         }
@@ -320,7 +320,7 @@ impl CrossNodeStep<'_> {
         let term = self.runner.rows.regions.get(&home).map(|it| it.0);
         let (term, attempt) = (
             term.filter(|term| *term != Term::NONE),
-            task.step_options().attempt?,
+            task.options.attempt?,
         );
         (Some(attempt.term) != term).then(|| resend::wrong_term_error(term))
     }

@@ -1,6 +1,7 @@
 //! Rounds across coordinators. Until a step has its rows, later writes on this node that name one of its keys join it. They run after
 //! it on its draft and commit with it, so contention makes batches and not queues. See rule 27 (joined tasks).
 //!
+//! Writes on other keys join too if they arrive together, so that each participant gets one message for all of them, and syncs once.
 //! A round asks for its locks when the rounds before it on the same keys have committed. Its requests then follow their commits.
 //!
 //! ```text
@@ -27,6 +28,7 @@ use crate::step::two_phase::runner::may_reply_at_commit;
 use crate::{CommandResult, Task};
 use redynamo_base::id::{Db, Region};
 use redynamo_base::ongoing::Ongoing;
+use redynamo_base::timeouts::replication::GATHER;
 use redynamo_commands::core::session::Quorum;
 
 /// How many of the latest rounds on a key a task tries to join.
@@ -58,7 +60,7 @@ impl RoundClass {
         may_share.then_some(RoundClass {
             db: task.db,
             quorum: task.quorum,
-            one_database: task.step_options().one_database,
+            one_database: task.options.one_database,
             is_blocking: task.spec.waits.is_some()
                 && !may_reply_at_commit(&rounds.core, home, task.quorum),
         })
@@ -98,6 +100,8 @@ struct RoundEntry {
     class: Option<RoundClass>,
     heads: BTreeSet<Bytes>,
     takes_new_keys: bool,
+    /// Whether a task has joined that shares no key with the round. Among pipelines, none counts as such.
+    has_unrelated_task: bool,
     /// Whether the round has asked for its locks.
     has_begun: bool,
     runs_alone: bool,
@@ -118,8 +122,8 @@ pub(super) struct OpenRounds(Mutex<Registry>);
 struct Registry {
     rounds: BTreeMap<u64, RoundEntry>,
     by_head: BTreeSet<(Bytes, u64)>,
-    /// The round that batches on other keys may join.
-    gathering: Option<u64>,
+    /// The round that tasks on other keys may join, and whether a pipeline has opened it.
+    gathering: Option<(u64, bool)>,
     /// The latest round that they could join.
     gathered: Option<u64>,
 }
@@ -166,6 +170,7 @@ impl OpenRounds {
             class,
             heads,
             takes_new_keys,
+            has_unrelated_task: false,
             has_begun: false,
             runs_alone: class.is_none(),
             waiting: Vec::new(),
@@ -207,7 +212,7 @@ impl OpenRounds {
 /// not need, so the task leaves it if it is not admitted by `leave_at`.
 pub(super) async fn join_open_round(
     across: &CrossNodeRunner,
-    class: RoundClass,
+    (class, gathers): (RoundClass, bool),
     (task, home, heads): (&Task, Region, &BTreeSet<Bytes>),
     leave_at: Instant,
 ) -> Option<JoinOutcome> {
@@ -224,14 +229,16 @@ pub(super) async fn join_open_round(
             .iter()
             .flat_map(|head| open.rounds_on(head).take(MAX_ROUNDS_TRIED))
             .peekable();
-        let (step, _) = if related.peek().is_some() {
+        let is_related = related.peek().is_some();
+        let (step, _) = if is_related {
             related.find(fits)?
         } else {
-            let step = open.gathering.filter(|_| is_plain_batch(task))?;
+            let (step, _) = open.gathering.filter(|_| gathers)?;
             Some((step, open.rounds.get(&step)?))
                 .filter(|it| fits(it) && it.1.heads.len() + heads.len() <= MAX_UNRELATED_KEYS)?
         };
         drop(related);
+        let are_pipelines = task.is_batch() && open.gathering.is_some_and(|it| it.1);
         let Registry {
             rounds, by_head, ..
         } = &mut *open;
@@ -242,6 +249,7 @@ pub(super) async fn join_open_round(
         by_head.extend(further.map(|head| (head.clone(), step)));
         let number = across.consensus.next_step_or_attempt_id();
         (round.tasks, round.bytes) = (round.tasks + 1, round.bytes + bytes);
+        round.has_unrelated_task |= !is_related && !are_pipelines;
         round.enough.take_if(|(count, _)| round.tasks >= *count);
         round.waiting.push(JoinedTask {
             number,
@@ -271,39 +279,42 @@ pub(super) async fn join_open_round(
     }))
 }
 
-fn is_plain_batch(task: &Task) -> bool {
-    task.is_batch() && !task.has_script()
-}
-
 impl OpenRound<'_> {
-    /// Lets the pipelines of other connections join that of `task`, since they need most coordinators anyway: those that are ready now,
-    /// and, if the last such round still runs, those of the next round trip.
-    pub(super) async fn gather_unrelated_batches(&self, two_phase: &TwoPhase, task: &Task) {
-        if !is_plain_batch(task) {
-            return;
-        }
+    /// Lets tasks on other keys join that of `task`: those that are ready now, and those that arrive while the last such round runs.
+    /// Its participants are syncing their disks, for which this round would have to wait anyway.
+    pub(super) async fn gather_unrelated_tasks(&self, two_phase: &TwoPhase, task: &Task) {
         let earlier = {
             let mut open = self.rounds.0.lock();
             if open.round_before(self.step).is_some() {
                 return;
             }
-            open.gathering = Some(self.step);
+            open.gathering = Some((self.step, task.is_batch()));
             let earlier = open.gathered.replace(self.step);
             earlier.and_then(|it| Some(open.rounds.get(&it)?.running.end()))
         };
         if let Some(earlier) = earlier {
-            let _ = timeout(
-                two_phase.participants.round_trips(&two_phase.core, 1),
-                earlier.wait(),
-            )
-            .await;
+            let round_trips = |count| two_phase.participants.round_trips(&two_phase.core, count);
+            let most = if task.is_batch() {
+                round_trips(1)
+            } else {
+                round_trips(2).min(GATHER)
+            };
+            let _ = timeout(most, earlier.wait()).await;
         }
         yield_now().await;
         self.rounds
             .0
             .lock()
             .gathering
-            .take_if(|it| *it == self.step);
+            .take_if(|it| it.0 == self.step);
+    }
+
+    /// Returns whether a slow key or node would hold up a task that does not need it.
+    pub(super) fn has_unrelated_tasks(&self) -> bool {
+        let open = self.rounds.0.lock();
+        open.rounds
+            .get(&self.step)
+            .is_some_and(|it| it.has_unrelated_task)
     }
 
     /// Waits for the rounds on the same keys that are older, or have begun.

@@ -127,6 +127,10 @@ impl Retries {
         }
     }
 
+    pub(super) fn is_first_try(&self) -> bool {
+        *self == Retries::new(Sharing::Joins, LockOrder::AtOnce)
+    }
+
     /// Moves to the state that follows `setback`, and returns what to do.
     pub(super) fn decide(&mut self, setback: Setback, facts: &RetryFacts) -> NextMove {
         use Setback::{Aborted, Contended, Dismissed, Excluded, InDoubt, Missed, Refused};

@@ -144,7 +144,7 @@ impl StoredReplies {
 /// Appends a forwarded write's reply to [`Intent::replies`], from which the forwarding node can recover it if the response is
 /// lost. For an oversized reply, only the attempt's number is stored.
 pub(crate) fn append_recoverable_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
-    if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
+    if let (Some(attempt), Ok(reply)) = (task.options.attempt, answer) {
         let fits = !matches!(reply, Reply::Long(_))
             && !reply.has_long()
             && reply.weight() <= MAX_REPLY_BYTES;

@@ -93,19 +93,19 @@ struct KeyLockEntry {
 struct TokenHasher(u64);
 
 /// An entry in the lock queue: a command to batch into a round, or a plain lock request.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly all are commands, which would each need a box"
+)]
 pub(crate) enum LockWaiter {
-    Job(Box<QueuedTask>),
+    Job(QueuedTask),
     Turn(KeyIds, KeyLockMode, oneshot::Sender<KeyLockGuard>),
 }
 
 /// The commands that one scan of the lock queue has granted their keys together. They run as one round.
 pub(crate) struct TaskBatch {
     pub(crate) guard: KeyLockGuard,
-    #[allow(
-        clippy::vec_box,
-        reason = "jobs are large and already boxed in the queue; unboxing would copy them"
-    )]
-    pub(crate) jobs: Vec<Box<QueuedTask>>,
+    pub(crate) jobs: Vec<QueuedTask>,
     bytes: usize,
     pub(crate) has_script: bool,
 }
@@ -265,7 +265,7 @@ impl KeyLocks {
                 match left {
                     Some(LockWaiter::Job(job)) if should_give_up(&job) => {
                         table.decrement_waiter_counts(&job.keys, KeyLockMode::Exclusive);
-                        pass.expelled.push(*job);
+                        pass.expelled.push(job);
                     }
                     Some(LockWaiter::Turn(keys, mode, turn)) if turn.is_closed() => {
                         table.decrement_waiter_counts(&keys, mode)
@@ -607,7 +607,7 @@ impl TaskBatch {
             && !(job.needs_stored_rows && (shares_keys || self.has_script))
     }
 
-    fn push(&mut self, job: Box<QueuedTask>) {
+    fn push(&mut self, job: QueuedTask) {
         self.bytes += job.bytes;
         self.has_script |= job.has_script;
         self.jobs.push(job);

@@ -6,6 +6,7 @@ use crate::shared::inbox::{LocalTry, ReturnAddress, TaskOutcome, may_need_other_
 use crate::shared::load::LoadGuard;
 use crate::shared::task::KeyIds;
 use crate::shared::trace::Trace;
+use crate::shared::wrote::WrittenPartitions;
 use crate::{StartedCommand, Task};
 use redynamo_base::id::{Db, Partition, Region, Term};
 use redynamo_commands::core::session::Quorum;
@@ -16,6 +17,7 @@ pub(crate) struct QueuedTask {
     pub(crate) home: Region,
     /// The command's declared keys, plus those discovered during evaluation.
     pub(crate) keys: KeyIds,
+    pub(crate) written: WrittenPartitions,
     /// Commands may share a round only if these values are equal. `None` if the command must run alone.
     pub(crate) class: Option<(Db, Partition, Quorum, bool)>,
     pub(crate) has_script: bool,
@@ -54,7 +56,7 @@ impl QueuedTask {
 
     pub(crate) fn may_run_under(&self, term: Term) -> bool {
         self.task
-            .step_options()
+            .options
             .attempt
             .is_none_or(|attempt| attempt.term == term)
     }

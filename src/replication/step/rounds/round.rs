@@ -1,7 +1,7 @@
 //! Rounds: commands whose keys all have this coordinator, run in order over one draft and committed as one step.
 
 use std::cell::{Cell, LazyCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -40,11 +40,7 @@ use redynamo_resp::Reply;
 /// A batch of commands that share their key locks and commit as one step.
 struct Round {
     guard: KeyLockGuard,
-    #[allow(
-        clippy::vec_box,
-        reason = "unboxing the jobs of a batch would copy them"
-    )]
-    jobs: Vec<Box<QueuedTask>>,
+    jobs: Vec<QueuedTask>,
     has_script: bool,
     in_progress: Option<ProgressGuard>,
     /// The time of the last evaluation.
@@ -90,7 +86,7 @@ pub(crate) fn queue_task_for_round(
         task.db,
         view.first_partition_with_same_owners(home.partition),
         task.quorum,
-        task.step_options().one_database,
+        task.options.one_database,
     );
     let job = QueuedTask {
         class: (trace.is_none() && rounds.script_turns.is_fast_enough_to_batch(&task))
@@ -103,12 +99,13 @@ pub(crate) fn queue_task_for_round(
         _entered: load_guard,
         failed_reads: rounds.replica.known_damage().failed_reads(),
         keys: task.key_ids().clone(),
+        written: Default::default(),
         task,
         home,
         trace,
         caller,
     };
-    enqueue_lock_waiter(rounds, LockWaiter::Job(Box::new(job)), false);
+    enqueue_lock_waiter(rounds, LockWaiter::Job(job), false);
 }
 
 /// Queues a lock request, at the front if `at_front` is set.
@@ -127,7 +124,7 @@ pub(super) fn enqueue_lock_waiter(rounds: &Arc<Rounds>, waiter: LockWaiter, at_f
 /// Returns jobs to the front of the lock queue.
 fn requeue_at_front(
     rounds: &Arc<Rounds>,
-    jobs: impl IntoIterator<Item = Box<QueuedTask>, IntoIter: DoubleEndedIterator>,
+    jobs: impl IntoIterator<Item = QueuedTask, IntoIter: DoubleEndedIterator>,
 ) {
     for mut job in jobs.into_iter().rev() {
         job.class = job
@@ -216,7 +213,7 @@ impl Round {
         {
             job.is_in_time = rounds.evaluator.check_deadline(&job.task).is_ok();
             turn = Box::pin(rounds.script_turns.acquire_permit(&rounds.core, job.home)).await;
-        } else if self.has_script && self.jobs.iter().any(|job| is_slow(job)) {
+        } else if self.has_script && self.jobs.iter().any(is_slow) {
             // A script has proved slow while it waited. In a shared round it would run without a permit.
             return requeue_at_front(&rounds, self.jobs);
         }
@@ -254,7 +251,7 @@ impl Round {
             let job = self.jobs.remove(at);
             // The job may need a whole database, which a round cannot lock.
             if error.outcome() == CommandOutcome::NotDone(Obstacle::OtherRegion)
-                && job.task.step_options().any_keys
+                && job.task.options.any_keys
                 && !job.task.is_batch()
             {
                 send_across_coordinators(job, self.now_ms);
@@ -358,14 +355,14 @@ impl Round {
                             .is_some_and(|term| job.may_run_under(*term))
                     };
                     let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
-                    if !jobs.iter().all(|job| is_in_place(job)) || !guard.try_add_keys(&all) {
+                    if !jobs.iter().all(is_in_place) || !guard.try_add_keys(&all) {
                         return Err(DraftDropReason::Contended);
                     }
                     let is_in_doubt = |job: &QueuedTask| {
                         rounds.locks.any_unlocked_while_undecided(&job.keys)
                             && stand_ins::needs_decided_keys(&rounds.core, job.home, &job.task)
                     };
-                    if let Some(at) = jobs.iter().position(|job| is_in_doubt(job)) {
+                    if let Some(at) = jobs.iter().position(is_in_doubt) {
                         return Err(DraftDropReason::InDoubt(at));
                     }
                     rounds.consensus.publisher.delete_accessed_expired_keys(
@@ -398,7 +395,7 @@ impl Round {
     }
 
     async fn commit(
-        self,
+        mut self,
         rounds: &Arc<Rounds>,
         evaluated: RoundEvaluation,
         deltas: Vec<(IntentPart, Delta)>,
@@ -457,6 +454,9 @@ impl Round {
         };
         let failure = match committed {
             Ok(proposal) => {
+                for (job, effects) in self.jobs.iter_mut().zip(&mut effects) {
+                    job.written = std::mem::take(&mut effects.script_partitions);
+                }
                 effects
                     .into_iter()
                     .for_each(|effects| rounds.consensus.publisher.publish_effects(effects));
@@ -510,31 +510,18 @@ impl Round {
             None => Ok([rounds.core.view.load().me].into_iter().collect()),
         };
         let partitions = rounds.replica.partitions();
-        for (job, answer) in jobs.into_iter().zip(evaluated.answers) {
+        for (mut job, answer) in jobs.into_iter().zip(evaluated.answers) {
             let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
             let mut finished = answer_to_result(&job.task, answer);
             if !writes {
                 job.notify_caller_task_ran(StartedCommand::Done(finished));
                 continue;
             }
-            let part_of = |key: &KeyId| {
-                parts.get(
-                    parts
-                        .binary_search_by_key(&key.region(partitions), |it| it.region)
-                        .ok()?,
-                )
-            };
-            finished.wrote = match &job.keys[..] {
-                [key] if !job.has_script => part_of(key).map(|part| (part.region, part.dot)).into(),
-                keys => {
-                    let own: BTreeSet<&IntentPart> = if job.has_script {
-                        parts.iter().collect()
-                    } else {
-                        keys.iter().filter_map(part_of).collect()
-                    };
-                    Vec::from_iter(own.iter().map(|part| (part.region, part.dot))).into()
-                }
-            };
+            job.written
+                .add(job.keys.iter().map(|key| key.region(partitions).partition));
+            finished.wrote = job
+                .written
+                .select(parts.iter().map(|it| (it.region, it.dot)));
             let finished = match &copies {
                 Ok(nodes) if job.task.quorum.report => {
                     let owners = rounds.core.view.load().ring.owner_count(job.home);
@@ -576,14 +563,14 @@ impl Round {
 }
 
 /// Routes a job again, as one that no round can run.
-fn send_across_coordinators(mut job: Box<QueuedTask>, evaluated_at_ms: Option<u64>) {
+fn send_across_coordinators(mut job: QueuedTask, evaluated_at_ms: Option<u64>) {
     let state = job.task.step_state_mut();
     (state.spans, state.evaluated_at_ms) = (true, evaluated_at_ms);
     job.return_for_rerouting();
 }
 
 /// Reports a job with very many keys as a large operation, so that other nodes extend their timeouts.
-fn report_progress_if_large(core: &Replicator, jobs: &[Box<QueuedTask>]) -> Option<ProgressGuard> {
+fn report_progress_if_large(core: &Replicator, jobs: &[QueuedTask]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
     Some(core.begin_large_operation(large.home))
 }
@@ -621,7 +608,7 @@ impl RoundMember for RunningJob<'_> {
 
 fn evaluate_jobs(
     rounds: &Rounds,
-    jobs: &mut [Box<QueuedTask>],
+    jobs: &mut [QueuedTask],
     shared: (&mut Draft, &mut [PendingEffects]),
     accessed_keys: &RefCell<Vec<KeyId>>,
 ) -> Result<Vec<Answer>, DraftDropReason> {
