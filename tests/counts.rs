@@ -25,15 +25,16 @@ const SAMPLES: usize = 10;
 const OPERATIONS_OF_SAMPLE: usize = 50;
 
 /// Commands that are sent together, in which `#` is a serial number and `~` a long list of floats. Then their allocations, the bytes
-/// that they write to files, the system calls for that, and the bytes copied, rows encoded and hashes of [`tally`].
+/// that they write to files, the system calls for that, and the bytes copied, rows encoded and hashes of [`tally`]. Two of the
+/// allocations are their batch's.
 const COSTS: [(&str, [usize; 6]); 24] = [
-    ("SET page:# value EX 600", [13, 125, 1, 53, 1, 6]),
-    ("GET page:#", [1, 0, 0, 53, 0, 4]),
+    ("SET page:# value EX 600", [14, 125, 1, 53, 1, 5]),
+    ("GET page:#", [2, 0, 0, 53, 0, 3]),
     (
         "MGET page:# page:1000 page:1001 page:1002",
-        [13, 0, 0, 212, 0, 16],
+        [9, 0, 0, 212, 0, 16],
     ),
-    ("INCR visits", [9, 117, 1, 74, 1, 6]),
+    ("INCR visits", [10, 117, 1, 74, 1, 5]),
     (
         "MULTI\nHSET login:# a 1 b 2 c 3\nEXPIRE login:# 600\nSADD team #\nEXEC",
         [85, 492, 1, 345, 6, 27],
@@ -55,7 +56,7 @@ const COSTS: [(&str, [usize; 6]); 24] = [
          redis.call('LREM',KEYS[2],1,ARGV[1]) 2 ready busy #",
         [107, 194, 1, 251, 4, 23],
     ),
-    ("EVAL return(1) 0", [14, 0, 0, 0, 0, 0]),
+    ("EVAL return(1) 0", [19, 0, 0, 0, 0, 0]),
     // A command's arguments, a collection as its reply, and the libraries.
     (
         "EVAL for\tat=1,10\tdo\tredis.call('EXISTS',KEYS[1],KEYS[1],'a','b',at)end 1 page:#",
@@ -69,9 +70,9 @@ const COSTS: [(&str, [usize; 6]); 24] = [
         "EVAL return(cjson.encode(cmsgpack.unpack(cmsgpack.pack(cjson.decode(ARGV[1]))))) 0 {\"a\":[1,2,3],\"b\":\"#\"}",
         [57, 0, 0, 0, 0, 0],
     ),
-    ("INFO server", [7, 0, 0, 0, 0, 0]),
+    ("INFO server", [9, 0, 0, 0, 0, 0]),
     ("INFO", [237, 0, 0, 0, 0, 0]),
-    ("INFO replication", [18, 0, 0, 0, 0, 0]),
+    ("INFO replication", [20, 0, 0, 0, 0, 0]),
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one STREAMS feed >",
         [113, 594, 1, 846, 8, 35],
@@ -89,7 +90,7 @@ const COSTS: [(&str, [usize; 6]); 24] = [
         "JSON.SET row:# $ [1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16]",
         [161, 1334, 1, 1273, 18, 74],
     ),
-    ("JSON.GET row:1000", [2, 0, 0, 38, 0, 7]),
+    ("JSON.GET row:1000", [3, 0, 0, 38, 0, 6]),
     ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
     // These come last, because the flushes that they cause would outlast all samples of a small command.
     (
@@ -105,10 +106,10 @@ const COSTS: [(&str, [usize; 6]); 24] = [
 /// Commands of a pipeline of this depth in a cluster of three. Then its allocations, peer messages, tasks and timers at its
 /// coordinator, and at a node that forwards it and stores a copy.
 const CLUSTER_COSTS: [(&str, usize, [[usize; 4]; 2]); 4] = [
-    ("GET page:#", 32, [[32, 0, 0, 0], [21, 1, 1, 0]]),
-    ("SET page:# value", 32, [[462, 4, 1, 0], [283, 2, 2, 0]]),
-    ("GET page:#", 1, [[1, 0, 0, 0], [12, 1, 1, 0]]),
-    ("SET page:# value", 1, [[86, 4, 1, 0], [49, 2, 2, 0]]),
+    ("GET page:#", 32, [[3, 0, 1, 0], [24, 1, 3, 0]]),
+    ("SET page:# value", 32, [[467, 4, 3, 0], [289, 2, 4, 0]]),
+    ("GET page:#", 1, [[2, 0, 1, 0], [15, 1, 3, 0]]),
+    ("SET page:# value", 1, [[88, 4, 3, 0], [51, 2, 4, 0]]),
 ];
 
 fn counts() -> [usize; 6] {

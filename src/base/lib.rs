@@ -3,6 +3,7 @@
 // The simulator runs this crate: see `clippy.toml`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod aside;
 pub mod codec;
 pub mod crc64;
 pub mod eviction;

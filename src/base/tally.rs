@@ -12,7 +12,7 @@ pub enum Tallied {
     Hashes,
     /// The requests and responses that are sent to peers.
     Messages,
-    /// Those that are spawned through an `Env` or for a peer's request.
+    /// Those that are spawned through an `Env`, for clients, or for a peer's request.
     Tasks,
     /// How often a connection or link sets its timer.
     Timers,

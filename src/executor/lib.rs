@@ -148,6 +148,7 @@ pub fn internal_command(name: &[u8]) -> Option<&'static Spec> {
         &transaction::EXEC,
         &transaction::BATCH,
         &transaction::READS,
+        &transaction::SHARE,
         &transaction::FINGERPRINT,
         &script_call::EVAL,
         &evict::EVICT,

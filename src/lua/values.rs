@@ -128,7 +128,7 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
     let rich = protocol == Protocol::Resp3;
     let string = |text: &[u8]| lua.create_string(text).map(Value::String);
     match reply {
-        Reply::Bulk(text) | Reply::Encoded(text) => string(text),
+        Reply::Bulk(text) | Reply::Encoded { bytes: text, .. } => string(text),
         Reply::Int(whole) => Ok(Value::Number(*whole as f64)),
         Reply::Simple(text) => single(lua, "ok", string(text)?),
         Reply::Error(text) => error(lua, text),

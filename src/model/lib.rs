@@ -41,5 +41,5 @@ pub use row::RowKey;
 pub use summarize::TouchedRow;
 pub use text::ReadText;
 pub use text::SizeThresholds;
-pub use view::{ClusterWideFeatures, Fault, RowSource, View};
+pub use view::{ClusterWideFeatures, Fault, PeekedCell, RowSource, View};
 pub use visible::VisibleRow;

@@ -23,6 +23,7 @@ use redynamo_causality::context::{Context, ContextSigner};
 use redynamo_causality::expiry::Deadline;
 use redynamo_causality::text::{PagedString, StringReadError};
 use redynamo_causality::{Cell, Clock, Moment, StringData};
+use redynamo_resp::Protocol;
 
 /// Why rows could not be read or changed, through no fault of the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,10 +87,39 @@ const NO_PAGES: &str = "internal error: this row source cannot read the pages of
 /// A lazy iterator over rows in order.
 pub type KeyedCellIter = Box<dyn Iterator<Item = Result<KeyedCell, Fault>> + Send>;
 
+/// A cell that needs no allocation if it is decoded for one reader.
+pub enum PeekedCell {
+    Own(Cell),
+    Shared(Arc<Cell>),
+}
+
+impl PeekedCell {
+    #[inline]
+    pub fn cell(&self) -> &Cell {
+        match self {
+            PeekedCell::Own(cell) => cell,
+            PeekedCell::Shared(cell) => cell,
+        }
+    }
+
+    #[inline]
+    pub fn into_shared(self) -> Arc<Cell> {
+        match self {
+            PeekedCell::Own(cell) => Arc::new(cell),
+            PeekedCell::Shared(cell) => cell,
+        }
+    }
+}
+
 /// Provides rows to views and drafts. A missing row reads as an empty cell.
 pub trait RowSource {
     /// Reads a row by its encoded key. Like all reads in this trait, it excludes versions hidden by a range tombstone.
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
+
+    /// Like [`Self::read_row`], for a head row that the caller does not keep.
+    fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
+        self.read_row(row).map(PeekedCell::Shared)
+    }
 
     /// Reads up to `limit` stored rows of one key in `[from, to)`, ascending. Also returns a cursor if there may be more.
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
@@ -291,6 +321,8 @@ pub struct View<'a> {
     db: Db,
     moment: Moment,
     has_met_expired: bool,
+    /// The protocol of the client, if the reply goes to it unread.
+    pub protocol: Option<Protocol>,
 }
 
 impl<'a> View<'a> {
@@ -306,6 +338,7 @@ impl<'a> View<'a> {
             db,
             moment,
             has_met_expired: false,
+            protocol: None,
         }
     }
 
@@ -359,11 +392,13 @@ impl<'a> View<'a> {
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
     pub fn string(&mut self, key: &[u8]) -> Result<Option<StringData>, Fault> {
-        let cell = self.cell(key)?;
+        let peeked = self.row_source.peek_head(&RowKey::head(self.db, key))?;
+        let cell = peeked.cell();
+        self.has_met_expired |= may_have_expired_data(cell, self.now());
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
         }
-        Ok(VisibleRow::of(&cell, self.now()).map(|visible| visible.resolved_value()))
+        Ok(VisibleRow::of(cell, self.now()).map(|visible| visible.resolved_value()))
     }
 
     /// Returns the type of `key` as ordinary commands see it, or `None` if the key does not exist.

@@ -69,7 +69,7 @@ impl Env for TokioEnv {
         // `block_in_place` moves this thread's tasks to another thread, but they may move back if that thread blocks too. To
         // verify the move, block this thread briefly outside `block_in_place`, and retry if a test task does not run meanwhile.
         for _ in 0..HANDOVER_ATTEMPTS {
-            tokio::task::block_in_place(|| is_runtime_responsive(HANDOVER_TIMEOUT));
+            redynamo_base::aside::block_in_place(|| is_runtime_responsive(HANDOVER_TIMEOUT));
             if is_runtime_responsive(HANDOVER_TIMEOUT / 10) {
                 return;
             }

@@ -21,13 +21,10 @@ use crate::{Response, StepOptions};
 use redynamo_base::codec::{DecodeError, Decoded, Reader};
 use redynamo_base::id::Db;
 use redynamo_commands::core::session::Quorum;
-use redynamo_resp::{Arguments, Protocol, Reply, encode};
+use redynamo_resp::{Arguments, Protocol, Reply};
 
 /// The number of [`Response::Replies`].
 const REPLIES: u8 = 122;
-
-/// A larger reply stays a tree, which its client's node can send in parts.
-const MAX_ENCODED_BYTES: usize = 64 << 10;
 
 /// A client's command in a batch. The fields are those of [`Execute`](crate::CommandRequest::Execute).
 #[derive(Debug, Clone)]
@@ -54,7 +51,7 @@ codec!(
     }
 );
 
-/// Which collections in a reply the client's node would only encode, so that the coordinator may do that in its place.
+/// Which collections in a reply the client's node would only encode, so that they need no tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReplyEncoding {
     #[default]
@@ -81,23 +78,21 @@ codec!(
 );
 
 impl ReplyEncoding {
-    /// Replaces the collections in `reply` with their encodings, which are cut from `buffer`.
-    pub fn apply(self, reply: &mut Reply, buffer: &mut BytesMut) {
-        match (self, &mut *reply) {
-            (ReplyEncoding::Items(protocol), Reply::Array(items)) => items
-                .iter_mut()
-                .for_each(|item| ReplyEncoding::Whole(protocol).apply(item, buffer)),
-            (
-                ReplyEncoding::Whole(protocol),
-                Reply::Array(_) | Reply::Set(_) | Reply::Map(_) | Reply::Pairs(_),
-            ) => {
-                let bytes = reply.weight();
-                if bytes <= MAX_ENCODED_BYTES {
-                    buffer.reserve(2 * bytes);
-                    encode(reply, protocol, buffer);
-                    *reply = Reply::Encoded(buffer.split().freeze());
-                }
+    #[inline]
+    pub fn protocol(self) -> Option<Protocol> {
+        match self {
+            ReplyEncoding::None => None,
+            ReplyEncoding::Whole(protocol) | ReplyEncoding::Items(protocol) => Some(protocol),
+        }
+    }
+
+    /// Encodes the collections in `reply` that their commands have not.
+    pub fn apply(self, reply: &mut Reply) {
+        match (self, reply) {
+            (ReplyEncoding::Items(protocol), Reply::Array(items)) => {
+                items.iter_mut().for_each(|it| it.encode_in_place(protocol));
             }
+            (ReplyEncoding::Whole(protocol), reply) => reply.encode_in_place(protocol),
             _ => {}
         }
     }
@@ -171,6 +166,8 @@ impl Response {
 
 #[cfg(test)]
 mod tests {
+    use redynamo_resp::encode;
+
     use super::*;
 
     fn replies(responses: Vec<(u16, Response)>) -> Response {
@@ -208,7 +205,7 @@ mod tests {
             Reply::error("ERR stays readable"),
         ];
         for encoding in ENCODINGS {
-            let (ReplyEncoding::Whole(protocol) | ReplyEncoding::Items(protocol)) = encoding else {
+            let Some(protocol) = encoding.protocol() else {
                 continue;
             };
             let bytes = |reply: &Reply| {
@@ -217,7 +214,7 @@ mod tests {
                 out
             };
             let (tree, mut reply) = (Reply::Array(items.clone()), Reply::Array(items.clone()));
-            encoding.apply(&mut reply, &mut BytesMut::new());
+            encoding.apply(&mut reply);
             assert_ne!(reply, tree);
             assert_eq!(bytes(&reply), bytes(&tree));
             if let Reply::Array(encoded) = reply {

@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
-use tokio::task::block_in_place;
 
 use super::identity::Identity;
 use super::long_work::{
     AccessRequest, ExpectedDuration, InterruptReason, LongWorkRegistry, RegionAccess,
 };
 use super::region::RegionState;
+use redynamo_base::aside::block_in_place;
 use redynamo_base::id::{Db, Partition, Region};
 use redynamo_base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
 use redynamo_model::{Fault, KeySet};

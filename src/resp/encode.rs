@@ -57,7 +57,7 @@ fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut
         Reply::Verbatim { format, text } if resp3 => verbatim(format, text, out),
         Reply::Verbatim { text, .. } => bulk(text, out),
         Reply::Long(long) => encode_at(&long.whole(), protocol, depth, out),
-        Reply::Encoded(bytes) => out.extend_from_slice(bytes),
+        Reply::Encoded { bytes, .. } => out.extend_from_slice(bytes),
     }
 }
 
@@ -247,7 +247,7 @@ mod tests {
             ),
             Reply::Long(long) => frame2(&long.whole()),
             Reply::ByProtocol(both) => frame2(&both[0]),
-            Reply::Encoded(_) => unreachable!("no command returns it"),
+            Reply::Encoded { .. } => unreachable!("no command returns it"),
         }
     }
 
@@ -327,7 +327,7 @@ mod tests {
             }
             Reply::Long(long) => frame3(&long.whole()),
             Reply::ByProtocol(both) => frame3(&both[1]),
-            Reply::Encoded(_) => unreachable!("no command returns it"),
+            Reply::Encoded { .. } => unreachable!("no command returns it"),
         }
     }
 

@@ -63,8 +63,12 @@ pub enum Reply {
     Long(Long),
     /// Separate replies for RESP2 and RESP3, if neither can be derived from the other.
     ByProtocol(Box<[Reply; 2]>),
-    /// A reply that another node has already encoded in its client's protocol. It is copied to the socket unread.
-    Encoded(Bytes),
+    /// A collection in its client's protocol, which is copied to the socket unread. `nils` of its `count` items are null.
+    Encoded {
+        bytes: Bytes,
+        count: u16,
+        nils: u16,
+    },
 }
 
 impl From<NoHeadroom> for Reply {
@@ -149,9 +153,9 @@ impl Reply {
     pub fn weight(&self) -> usize {
         let pair = |(one, other): &(Reply, Reply)| one.weight() + other.weight();
         8 + match self {
-            Reply::Bulk(bytes) | Reply::Encoded(bytes) | Reply::Verbatim { text: bytes, .. } => {
-                bytes.len()
-            }
+            Reply::Bulk(bytes)
+            | Reply::Encoded { bytes, .. }
+            | Reply::Verbatim { text: bytes, .. } => bytes.len(),
             Reply::Array(items) | Reply::Set(items) => items.iter().map(Reply::weight).sum(),
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
                 pairs.iter().map(pair).sum()
@@ -177,7 +181,11 @@ impl Reply {
             Reply::Bulk(bytes) => put_tagged(tag::BULK, bytes, out),
             Reply::BigNumber(digits) => put_tagged(tag::BIG_NUMBER, digits, out),
             Reply::Decimal(digits) => put_tagged(tag::DECIMAL, digits, out),
-            Reply::Encoded(bytes) => put_tagged(tag::ENCODED, bytes, out),
+            Reply::Encoded { bytes, count, nils } => {
+                put_tagged(tag::ENCODED, bytes, out);
+                out.put_u16(*count);
+                out.put_u16(*nils);
+            }
             Reply::Nil => out.put_u8(tag::NIL),
             Reply::NilArray => out.put_u8(tag::NIL_ARRAY),
             Reply::Bool(value) => out.put_u8(if *value { tag::TRUE } else { tag::FALSE }),
@@ -226,7 +234,11 @@ impl Reply {
             tag::BULK => Reply::Bulk(reader.bytes()?),
             tag::BIG_NUMBER => Reply::BigNumber(reader.bytes()?),
             tag::DECIMAL => Reply::Decimal(reader.bytes()?),
-            tag::ENCODED => Reply::Encoded(reader.bytes()?),
+            tag::ENCODED => Reply::Encoded {
+                bytes: reader.bytes()?,
+                count: reader.u16()?,
+                nils: reader.u16()?,
+            },
             tag::NIL => Reply::Nil,
             tag::NIL_ARRAY => Reply::NilArray,
             tag::TRUE => Reply::Bool(true),

@@ -79,8 +79,6 @@ const NODE_ID_KEY: &[u8] = b"id";
 
 /// The maximum number of threads for blocking work, such as scans, anti-entropy and cleanup.
 const BLOCKING_THREADS: usize = 32;
-/// A connection runs three times for a request. At tokio's 61, the next poll of the sockets would mix up those phases.
-const TASKS_BETWEEN_POLLS: u32 = 255;
 
 /// A one-line message on why a node failed to start or stopped unexpectedly.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -138,7 +136,6 @@ fn run_node_once(
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.io_threads.unwrap_or_else(io_threads))
         .enable_all()
-        .event_interval(TASKS_BETWEEN_POLLS)
         .max_blocking_threads(BLOCKING_THREADS)
         .thread_name("redynamo-io")
         .build()

@@ -492,6 +492,16 @@ pub struct CommitWait {
     registered: Option<Waker>,
 }
 
+impl CommitWait {
+    /// For a caller that has already let others add their writes.
+    pub fn without_yielding() -> CommitWait {
+        CommitWait {
+            let_others_go_first: true,
+            registered: None,
+        }
+    }
+}
+
 impl Inner {
     fn policy(&self) -> SyncPolicy {
         match self.policy.load(Ordering::Relaxed) {

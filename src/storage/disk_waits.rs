@@ -86,7 +86,7 @@ impl DiskWaits {
     fn run<T>(&self, may_wait: bool, read: impl FnOnce() -> (T, Duration)) -> T {
         let (found, waited) = if may_wait && has_other_threads() {
             self.waiting.fetch_add(1, Ordering::Relaxed);
-            let done = tokio::task::block_in_place(read);
+            let done = redynamo_base::aside::block_in_place(read);
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             done
         } else {

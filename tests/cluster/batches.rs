@@ -3,8 +3,8 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::process::{Cluster, SPREAD, eventually, signal};
-use super::wire::{Value, request};
+use super::process::{Cluster, Node, SPREAD, eventually, signal};
+use super::wire::{Value, Wire, request};
 
 const DEPTH: i64 = 2_000;
 
@@ -114,10 +114,20 @@ fn without_leases_a_pipeline_reads_small_and_large_values_in_order() {
     }
 }
 
-/// The node that forwards them is paused while they are sent, so that one poll brings all the commands.
+/// Sends a command on each wire while `node` is paused, so that one poll brings them all.
+fn send_together(node: &Node, wires: &mut [Wire; 3], lines: [&str; 3]) {
+    signal(node.pid(), "STOP");
+    for (wire, line) in wires.iter_mut().zip(lines) {
+        let args = Vec::from_iter(line.split(' '));
+        wire.send(&request(&args)).unwrap();
+    }
+    signal(node.pid(), "CONT");
+}
+
 #[test]
 fn a_slow_read_does_not_hold_up_the_other_commands_of_its_batch() {
-    let cluster = Cluster::of(3, &super::caching::PATIENT);
+    let words = [&super::caching::PATIENT[..], &["--io-threads", "1"]].concat();
+    let cluster = Cluster::of(3, &words);
     cluster.fail_over_to(0);
     let mut wire = cluster.nodes[0].wire();
     for key in ["{k}a", "{k}b"] {
@@ -131,31 +141,71 @@ fn a_slow_read_does_not_hold_up_the_other_commands_of_its_batch() {
     }
     wire.say("SET quick v");
     await_leases(&cluster, 0, "quick");
-    let forwarder = &cluster.nodes[1];
-    let mut wires = [(); 3].map(|()| forwarder.wire());
-    wires.iter_mut().for_each(|it| drop(it.say("GET quick")));
-    let quick_ones_come_first = |_| {
-        signal(forwarder.pid(), "STOP");
-        let lines = ["GET quick", "SINTERCARD 2 {k}a {k}b", "GET quick"];
-        for (wire, line) in wires.iter_mut().zip(lines) {
-            wire.send(&request(&Vec::from_iter(line.split(' '))))
-                .unwrap();
-        }
-        signal(forwarder.pid(), "CONT");
-        let [before, slow, after] = &mut wires;
-        for quick in [before, after] {
-            assert_eq!(quick.read().unwrap(), Value::from("v"));
-        }
-        sleep(Duration::from_millis(10));
-        let socket = slow.writer();
-        socket.set_nonblocking(true).unwrap();
-        let is_running = socket.peek(&mut [0]).is_err();
-        socket.set_nonblocking(false).unwrap();
-        assert_eq!(slow.read().unwrap(), Value::Int(0));
-        is_running
-    };
-    // A busy machine may delay the test itself.
-    assert!((0..5).any(quick_ones_come_first));
+    // The batch of a node that forwards them, and that of their coordinator.
+    for node in [&cluster.nodes[1], &cluster.nodes[0]] {
+        let mut wires = [(); 3].map(|()| node.wire());
+        wires.iter_mut().for_each(|it| drop(it.say("GET quick")));
+        let quick_ones_come_first = |_| {
+            let lines = ["GET quick", "SINTERCARD 2 {k}a {k}b", "GET quick"];
+            send_together(node, &mut wires, lines);
+            let [before, slow, after] = &mut wires;
+            for quick in [before, after] {
+                assert_eq!(quick.read().unwrap(), Value::from("v"));
+            }
+            sleep(Duration::from_millis(10));
+            let socket = slow.writer();
+            socket.set_nonblocking(true).unwrap();
+            let is_running = socket.peek(&mut [0]).is_err();
+            socket.set_nonblocking(false).unwrap();
+            assert_eq!(slow.read().unwrap(), Value::Int(0));
+            is_running
+        };
+        // A busy machine may delay the test itself.
+        assert!((0..5).any(quick_ones_come_first));
+    }
+}
+
+#[test]
+fn an_endless_script_or_a_broken_request_leaves_the_rest_of_its_batch_alone() {
+    let cluster = Cluster::of(1, &["--io-threads", "1"]);
+    let node = &cluster.nodes[0];
+    let mut wires = [(); 3].map(|()| node.wire());
+    wires.iter_mut().for_each(|it| drop(it.say("PING")));
+    let endless = "EVAL while(true)do\tend 1 other";
+    send_together(node, &mut wires, ["INCR n", endless, "INCR n"]);
+    let [before, script, after] = &mut wires;
+    let sum = before.read().unwrap().int() + after.read().unwrap().int();
+    assert_eq!(sum, 3);
+    eventually("the script is killed", || {
+        before.say("SCRIPT KILL") == Value::from("OK")
+    });
+    assert!(script.read().unwrap().is_error());
+    send_together(node, &mut wires, ["INCR n", "POST /", "INCR n"]);
+    let [before, closed, after] = &mut wires;
+    let sum = before.read().unwrap().int() + after.read().unwrap().int();
+    assert_eq!(sum, 7);
+    assert!(closed.read().is_err());
+}
+
+#[test]
+fn the_slow_log_of_a_single_node_has_the_time_of_each_script_in_a_pipeline() {
+    let cluster = Cluster::of(1, &["--slowlog-log-slower-than", "200000"]);
+    let mut wire = cluster.nodes[0].wire();
+    let slow = "for at = 1, 3e8 do end";
+    let quick = request(&["EVAL", "return redis.call('INCR', KEYS[1])", "1", "k"]);
+    let get = request(&["GET", "k"]);
+    wire.pipeline(&[
+        quick.clone(),
+        request(&["EVAL", slow, "1", "k"]),
+        quick,
+        get,
+    ]);
+    let entries = wire.say("SLOWLOG GET");
+    let scripts = entries
+        .items()
+        .iter()
+        .map(|it| it.items()[3].items()[1].text());
+    assert_eq!(Vec::from_iter(scripts), [slow]);
 }
 
 #[test]

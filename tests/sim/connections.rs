@@ -16,11 +16,11 @@ use redynamo::env::Env;
 use redynamo::executor::Executor;
 use redynamo::node::Failover;
 use redynamo::peer::{CommandRequest, Request as PeerRequest};
-use redynamo::replication::routing::pipeline::Pipeline;
 use redynamo::replication::shared::transaction;
 use redynamo::replication::{CommandResult, Task};
 use redynamo::resp::Reply;
 use simulator::World;
+use simulator::clients::run_in_order;
 use simulator::net::{Cut, PendingCall};
 use simulator::world::Crash;
 use tokio::sync::oneshot;
@@ -268,21 +268,6 @@ impl SimConnection {
         }));
         told
     }
-}
-
-pub async fn run_in_order(
-    executor: &Arc<Executor>,
-    tasks: Vec<Task>,
-    mode: ClientMode,
-) -> Vec<CommandResult> {
-    let mut pipeline = Pipeline::default();
-    let at_once = tasks
-        .into_iter()
-        .filter_map(|it| pipeline.queue_or_run_now(executor, it));
-    let mut results: Vec<CommandResult> = at_once.collect();
-    pipeline.run(executor, mode, None).await;
-    results.extend(std::iter::from_fn(|| pipeline.next_result()));
-    results
 }
 
 async fn run_apart(executor: &Arc<Executor>, tasks: Vec<Task>) -> Vec<CommandResult> {

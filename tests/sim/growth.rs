@@ -16,14 +16,15 @@ use redynamo::env::{CallError, Env};
 use redynamo::executor::scripts::script;
 use redynamo::lua::Program;
 use redynamo::node::Failover;
-use redynamo::peer::{Action, Request, Response, StepRequest, StepResponse};
+use redynamo::peer::{Action, CommandRequest, Request, Response, StepRequest, StepResponse};
 use redynamo::replication::Task;
 use redynamo::resp::Reply;
+use simulator::clients::run_in_order;
 use simulator::net::PendingCall;
 use simulator::{World, assertions};
 use tokio::time::{Instant, sleep};
 
-use super::connections::{run_in_order, task_of, words};
+use super::connections::{task_of, words};
 use super::joined::action_of;
 use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
@@ -411,8 +412,9 @@ fn read_beside_a_write(command: &str, expected: Reply) {
         intercept(world, move |to, request, send| {
             if to != slow
                 || !matches!(
-                    step_of(&request),
-                    Some(StepRequest::ReadUnlocked { .. } | StepRequest::QueryUnlocked { .. })
+                    (&request, step_of(&request)),
+                    (Request::Command(CommandRequest::Batch { .. }), _)
+                        | (_, Some(StepRequest::QueryUnlocked { .. }))
                 )
                 || !is_first.swap(false, SeqCst)
             {
@@ -422,12 +424,22 @@ fn read_beside_a_write(command: &str, expected: Reply) {
             Box::pin(async move {
                 sleep(ms(60)).await;
                 let mut answer = env.call(to, &request).await;
-                if let Ok(Response::Step(response)) = &mut answer
-                    && let StepResponse::Unchanged { micros, .. }
-                    | StepResponse::UnchangedRows { micros, .. } = &mut **response
-                    && has_bug
-                {
-                    *micros = u64::MAX;
+                match answer.as_mut().ok().filter(|_| has_bug) {
+                    Some(Response::Step(response)) => {
+                        if let StepResponse::UnchangedRows { micros, .. } = &mut **response {
+                            *micros = u64::MAX;
+                        }
+                    }
+                    Some(Response::Replies(batch)) => {
+                        if let Response::Finished {
+                            reply: Reply::Array(share),
+                            ..
+                        } = &mut batch.responses[0].1
+                        {
+                            *share.last_mut().unwrap() = Reply::Int(i64::MAX);
+                        }
+                    }
+                    _ => {}
                 }
                 answer
             })

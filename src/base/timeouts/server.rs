@@ -14,6 +14,8 @@ pub const LARGE_BATCH_HOLD: Duration = Duration::from_millis(500);
 /// With many clients connected, connections take turns even for small batches of requests. One turn delays the others for at most
 /// this long.
 pub const CROWDED_BATCH_HOLD: Duration = Duration::from_millis(50);
+/// After this long, a connection sends the replies that it has, and lets others run before its further requests.
+pub const LONGEST_TURN: Duration = Duration::from_millis(10);
 /// How often a connection whose commands wait for other nodes checks whether its client has closed it.
 pub const CLOSE_CHECK: Duration = Duration::from_millis(20);
 /// How long `CLIENT UNBLOCK` waits for the other connection, which may be stuck writing to its client.

@@ -16,13 +16,16 @@ pub fn hits_and_misses(spec: &Spec, reply: &Reply) -> (u64, u64) {
             let misses = values.iter().filter(|value| **value == Reply::Nil).count() as u64;
             (values.len() as u64 - misses, misses)
         }
+        Reply::Encoded { count, nils, .. } if counts_items_as_lookups(spec) => {
+            (count.saturating_sub(*nils).into(), (*nils).into())
+        }
         _ => (0, 0),
     }
 }
 
 /// Returns whether each item of a command's reply is a hit or a miss, as for `MGET`.
 #[inline]
-pub fn counts_items_as_lookups(spec: &Spec) -> bool {
+fn counts_items_as_lookups(spec: &Spec) -> bool {
     spec.key_by_key == KeyByKey::Split(Combine::Interleave)
 }
 

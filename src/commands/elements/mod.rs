@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::core::call::{
     Call, Cursor, above_zero, from_front, int_as, int_reply, keyword, ranged, signed,
@@ -61,29 +62,38 @@ pub fn all<const N: usize>(
 ) -> Answer {
     let key = call.arg(1);
     let now = view.now();
-    let mut items = Vec::new();
-    match view.open_collection(key, kind)? {
-        None => {}
+    let mut elements = Vec::new();
+    if let Some(held) = view.open_collection(key, kind)? {
         // A streamed reply must announce its number of elements first. If some may have expired, that number is unknown without a
         // scan, so do not stream.
-        Some(held) if held.count > READ_AT_ONCE && held.hidden_until.is_none() => {
+        if held.count > READ_AT_ONCE && held.hidden_until.is_none() {
             return scrolled(view, key, held, (b"", held.count), shape, show);
         }
-        Some(held) if held.count <= piece::MAX_ORDERED_ELEMENTS => {
-            let mut elements = Vec::new();
-            view.for_each_element(key, held, |element| {
-                elements.push(element);
-                Ok::<(), Fault>(())
-            })?;
-            piece::arrange(held.kind, &mut elements, now);
-            items.extend(elements.iter().flat_map(|element| show(element, now)));
-        }
-        Some(held) => view.for_each_element(key, held, |element| {
-            items.extend(show(&element, now));
+        elements.reserve(held.count.min(READ_AT_ONCE) as usize);
+        view.for_each_element(key, held, |element| {
+            elements.push(element);
             Ok::<(), Fault>(())
-        })?,
+        })?;
+        if held.count <= piece::MAX_ORDERED_ELEMENTS {
+            piece::arrange(held.kind, &mut elements, now);
+        }
     }
-    Ok(shape.reply(items))
+    let items = elements.iter().flat_map(|element| show(element, now));
+    Ok(shape.write(view.protocol, items))
+}
+
+/// Returns the reply with a value or null for each name.
+pub(crate) fn values_of<'a>(
+    view: &mut View,
+    names: impl Iterator<Item = &'a Bytes>,
+    mut read: impl FnMut(&mut View, &Bytes) -> Result<Option<Bytes>, Fault>,
+) -> Answer {
+    let mut values = SmallVec::<[_; 32]>::new();
+    for name in names {
+        values.push(read(view, name)?);
+    }
+    let items = values.iter().cloned().map(Reply::bulk_or_nil);
+    Ok(ReplyShape::Array.write(view.protocol, items))
 }
 
 /// Returns a streamed reply of `count` elements, starting at row name `from`. The collection must have at least `count` elements

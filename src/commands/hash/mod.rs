@@ -251,10 +251,9 @@ fn hget(call: &Call, view: &mut View) -> Answer {
 fn hmget(call: &Call, view: &mut View) -> Answer {
     let held = view.open_collection(call.arg(1), Kind::Hash)?;
     let fields = call.args.get(2..).unwrap_or_default();
-    let values = fields
-        .iter()
-        .map(|field| Ok(Reply::bulk_or_nil(text(view, call.arg(1), held, field)?)));
-    Ok(Reply::Array(values.collect::<Result<_, Fault>>()?))
+    crate::elements::values_of(view, fields.iter(), |view, field| {
+        text(view, call.arg(1), held, field)
+    })
 }
 
 fn hexists(call: &Call, view: &mut View) -> Answer {

@@ -34,9 +34,8 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
         return scrolled(view, key, held, (&start, len), ReplyShape::Array, show);
     }
     let (elements, now) = (slice(view, key, held, first, len)?, view.now());
-    Ok(Reply::array(
-        elements.iter().flat_map(|element| show(element, now)),
-    ))
+    let items = elements.iter().flat_map(|element| show(element, now));
+    Ok(ReplyShape::Array.write(view.protocol, items))
 }
 
 /// Returns the list element at `index`. A negative index counts from the end.

@@ -12,7 +12,7 @@ use redynamo_base::kind::Kind;
 use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
-use redynamo_resp::Reply;
+use redynamo_resp::{Reply, ReplyShape};
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
     show(call, view, Operation::Inter)
@@ -32,7 +32,7 @@ fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     if elements.len() as u64 <= piece::MAX_ORDERED_ELEMENTS {
         piece::arrange(Kind::Set, &mut elements, view.now());
     }
-    Ok(Reply::Set(elements.iter().map(member_reply).collect()))
+    Ok(ReplyShape::Set.write(view.protocol, elements.iter().map(member_reply)))
 }
 
 pub(super) fn sinterstore(call: &Call, draft: &mut Draft) -> Answer {

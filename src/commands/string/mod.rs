@@ -239,11 +239,12 @@ fn reply_with(view: &mut View, text: &StringData, range: Range<usize>) -> Answer
 }
 
 fn mget(call: &Call, view: &mut View) -> Answer {
-    let texts = call.keys().map(|key| match view.string_bytes(key) {
-        Err(Fault::WrongKind) => Ok(Reply::Nil),
-        found => found.map(Reply::bulk_or_nil),
-    });
-    Ok(Reply::Array(texts.collect::<Result<_, Fault>>()?))
+    crate::elements::values_of(view, call.keys(), |view, key| {
+        match view.string_bytes(key) {
+            Err(Fault::WrongKind) => Ok(None),
+            found => found,
+        }
+    })
 }
 
 fn mset(call: &Call, draft: &mut Draft) -> Answer {

@@ -280,7 +280,11 @@ fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<CollectionInfo
 pub(super) fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let asked = Asked::parse(call, 1, operation, Answers::Members, view)?;
     let with_scores = asked.with_scores;
-    Ok(shown(asked.combine(view, operation)?, with_scores))
+    Ok(shown(
+        &asked.combine(view, operation)?,
+        with_scores,
+        view.protocol,
+    ))
 }
 
 pub(crate) fn zintercard(call: &Call, view: &mut View) -> Answer {

@@ -13,7 +13,7 @@ use redynamo_model::key_reader::{
 };
 use redynamo_model::score::to_stored_bytes;
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
-use redynamo_resp::{Long, Reply, ReplyShape};
+use redynamo_resp::{Long, Protocol, Reply, ReplyShape};
 
 /// Returns the score of a sorted set member.
 pub fn score(
@@ -104,10 +104,10 @@ impl RankWindow {
         }
         .read(view, key, held)?;
         if few.len() as u64 <= READ_AT_ONCE {
-            return Ok(shown(few, with_scores));
+            return Ok(shown(&few, with_scores, view.protocol));
         }
         if held.hidden_until.is_some() {
-            return Ok(shown(self.read(view, key, held)?, with_scores));
+            return Ok(shown(&self.read(view, key, held)?, with_scores, None));
         }
         self.long(view, key, held, with_scores)
     }
@@ -214,10 +214,14 @@ pub(crate) fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Resu
 }
 
 /// Builds a reply that lists the members, with or without their scores.
-pub(crate) fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
+pub(crate) fn shown(members: &[Scored], with_scores: bool, protocol: Option<Protocol>) -> Reply {
+    let member = |it: &Scored| Reply::Bulk(it.member.clone());
     if with_scores {
-        Reply::Pairs(members.into_iter().map(Scored::pair).collect())
+        let pairs = members
+            .iter()
+            .flat_map(|it| [member(it), Reply::Double(it.score)]);
+        ReplyShape::Pairs.write(protocol, pairs)
     } else {
-        Reply::array(members.into_iter().map(|scored| Reply::Bulk(scored.member)))
+        ReplyShape::Array.write(protocol, members.iter().map(member))
     }
 }

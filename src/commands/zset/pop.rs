@@ -15,7 +15,7 @@ pub(super) fn pop_end(call: &Call, draft: &mut Draft, max: bool) -> Answer {
     let count = call.args.get(2).map(|arg| positive(arg)).transpose()?;
     let popped = pop(draft, call.arg(1), max, count.unwrap_or(1))?.unwrap_or_default();
     Ok(match count {
-        Some(_) => shown(popped, true),
+        Some(_) => shown(&popped, true, None),
         None => Reply::array(popped.into_iter().flat_map(member_and_score)),
     })
 }

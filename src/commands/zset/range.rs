@@ -329,7 +329,11 @@ pub(super) fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Ans
     {
         return window.show(view, key, held, asked.with_scores);
     }
-    Ok(shown(asked.read(view, key)?, asked.with_scores))
+    Ok(shown(
+        &asked.read(view, key)?,
+        asked.with_scores,
+        view.protocol,
+    ))
 }
 
 pub(crate) fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use futures_util::future::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Node;
 use redynamo_base::id::{Db, NodeId};
+use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::outcome::Obstacle;
 use redynamo_executor::{Executor, internal_command};
@@ -113,8 +113,8 @@ fn task_of(
         db,
         quorum,
         step,
+        encoding,
         args,
-        ..
     } = command;
     let spec = match args.first()? {
         name if name.starts_with(b".") => internal_command(name)?,
@@ -125,6 +125,7 @@ fn task_of(
     is_valid.then(|| Task {
         hops,
         options: step,
+        encoding,
         until_ms,
         ..Task::new(spec, args, db, quorum)
     })
@@ -197,26 +198,35 @@ impl InboundBatch {
     }
 
     fn start_commands(&self) {
+        let view = self.node.executor.view().load();
         while let Some((position, command)) = self.take_unstarted() {
             let caller = Recipient(&self.inbox, position);
-            if let Some(started) = self.submit(command, caller) {
+            if let Some(started) = self.submit(&view, command, caller) {
                 caller.deliver(TaskOutcome::Ran(started));
             }
         }
     }
 
     #[inline]
-    fn submit(&self, command: ForwardedCommand, caller: Recipient) -> Option<StartedCommand> {
+    fn submit(
+        &self,
+        view: &ClusterView,
+        command: ForwardedCommand,
+        caller: Recipient,
+    ) -> Option<StartedCommand> {
         let executor = &self.node.executor;
         let Some(mut task) = task_of(&self.node, command, 1, self.until_ms) else {
             let unknown = CommandResult::too_few_replicas(PeerRefusal::UnknownCommand);
             return Some(StartedCommand::Done(unknown));
         };
+        if task.is_share_of_read() {
+            return Some(executor.start_share(task));
+        }
         if let Err(missing) = executor.complete_script_texts(&mut task) {
             return Some(StartedCommand::Done(missing.into()));
         }
         match ResultPacing::of(executor, &task) {
-            pacing if pacing == ResultPacing::default() => executor.submit(task, caller),
+            pacing if pacing == ResultPacing::default() => executor.submit(view, task, caller),
             pacing => Some(pacing.apply(executor, executor.start(task))),
         }
     }
@@ -225,7 +235,7 @@ impl InboundBatch {
     async fn next_response(self: Arc<Self>, mut left: usize, mut has_waited: bool) -> Response {
         let executor = &self.node.executor;
         let (mut responses, mut bytes) = (Vec::with_capacity(left), 0);
-        let (mut buffer, mut took) = (BytesMut::new(), None);
+        let mut took = None;
         while left > 0 && bytes < RESPONSE_BYTES {
             let (position, outcome) = match self.inbox.try_next() {
                 Some(arrived) => arrived,
@@ -246,7 +256,7 @@ impl InboundBatch {
                 let took = *took.get_or_insert_with(|| self.began.elapsed());
                 executor.record_latency(took, &finished.reply);
             }
-            self.encodings[usize::from(position)].apply(&mut finished.reply, &mut buffer);
+            self.encodings[usize::from(position)].apply(&mut finished.reply);
             let response = build_response(executor, self.from, finished);
             bytes += response.approximate_bytes();
             responses.push((position, response));

@@ -27,7 +27,7 @@ use redynamo_model::compact::CompactLimits;
 use redynamo_model::key_reader::RowPage;
 use redynamo_model::view::{KeyUsage, KeyedCellIter};
 use redynamo_model::{
-    Fault, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
+    Fault, PeekedCell, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
 };
 use redynamo_storage::Store;
 
@@ -60,11 +60,14 @@ impl<'a> RegionRows<'a> {
         let Some(kin) = RowKey::collection_prefix(row) else {
             return Ok(Arc::default());
         };
-        let head = self.cache.get_or_load_head_row(self.store, kin)?;
+        let head = self
+            .cache
+            .get_or_load_head_row(self.store, kin)?
+            .into_shared();
         if RowKey::is_head(row) {
             Ok(head)
         } else if head.needs_collection_cleanup() || self.state.clear.is_some() {
-            decode_into_scratch(&self.read_uncached(row)?)
+            decode_into_scratch(&self.read_uncached(row)?).map(Arc::new)
         } else {
             self.read_element_row(row)
         }
@@ -76,7 +79,7 @@ impl<'a> RegionRows<'a> {
             return Ok(Arc::default());
         };
         let shown = |head: &Cell, stored: &[u8]| {
-            let cell = decode_into_scratch(stored)?;
+            let cell = Arc::new(decode_into_scratch(stored)?);
             Ok(without_tombstoned_versions(
                 cell,
                 head.tombstoned_dots().as_deref(),
@@ -89,7 +92,10 @@ impl<'a> RegionRows<'a> {
             self.cache.count_hit();
             return cell;
         }
-        let head = self.cache.get_or_load_head_row(self.store, kin)?;
+        let head = self
+            .cache
+            .get_or_load_head_row(self.store, kin)?
+            .into_shared();
         if head.summary().is_none() {
             return Ok(Arc::default());
         }
@@ -123,22 +129,30 @@ impl ReadText for RegionRows<'_> {
 
 impl RowSource for RegionRows<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        if RowKey::is_head(row) {
+            return self.peek_head(row).map(PeekedCell::into_shared);
+        }
         self.meter_rows_read(1)?;
         self.state.check_reservation_allows_row(row)?;
+        let cell = self.read_element_row(row)?;
+        Ok(without_tombstoned_versions(cell, self.state.clear.as_ref()))
+    }
+
+    #[inline]
+    fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
+        self.meter_rows_read(1)?;
+        self.state.check_reservation_allows_row(row)?;
+        let peeked = self.cache.get_or_load_head_row(self.store, row)?;
         let clear = self.state.clear.as_ref();
-        if !RowKey::is_head(row) {
-            return Ok(without_tombstoned_versions(
-                self.read_element_row(row)?,
-                clear,
-            ));
+        let is_hidden = |clear: &Clock| peeked.cell().dots().any(|dot| clear.contains(dot));
+        if !clear.is_some_and(is_hidden) && !self.has_stale_summary(peeked.cell()) {
+            return Ok(peeked);
         }
-        let cell =
-            without_tombstoned_versions(self.cache.get_or_load_head_row(self.store, row)?, clear);
+        let mut cell = without_tombstoned_versions(peeked.into_shared(), clear);
         if self.has_stale_summary(&cell) {
-            self.with_current_summary(row, cell)
-        } else {
-            Ok(cell)
+            cell = self.with_current_summary(row, cell)?;
         }
+        Ok(PeekedCell::Shared(cell))
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {

@@ -39,7 +39,7 @@ use redynamo_base::tally::Tallied;
 use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::{Cell, Clock, StringData};
 use redynamo_model::compact::CompactLimits;
-use redynamo_model::{Fault, RowKey};
+use redynamo_model::{Fault, PeekedCell, RowKey};
 use redynamo_storage::{CommitTicket, Committer, Space, Store};
 
 pub struct RowCache {
@@ -451,7 +451,7 @@ impl RowCache {
         &self,
         store: &dyn Store,
         row_prefix: &[u8],
-    ) -> Result<Arc<Cell>, Fault> {
+    ) -> Result<PeekedCell, Fault> {
         let hash = self.hash(row_prefix);
         let table = self.shard(hash).rows.read();
         let cell = match table.get(hash) {
@@ -461,15 +461,16 @@ impl RowCache {
             {
                 None
             }
-            Some(CachedKey::Packed(stored)) => Some(decode_into_scratch(stored)?),
-            Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
-            None => {
-                (!table.has_ever_evicted_stored_key() && !self.is_warming_up()).then(Arc::default)
-            }
+            Some(CachedKey::Packed(stored)) => Some(PeekedCell::Own(decode_into_scratch(stored)?)),
+            Some(CachedKey::Decoded(key)) => Some(PeekedCell::Shared(key.0.clone())),
+            None => (!table.has_ever_evicted_stored_key() && !self.is_warming_up())
+                .then(|| PeekedCell::Own(Cell::default())),
         };
         drop(table);
         let Some(cell) = cell else {
-            return self.load_head(store, row_prefix, hash);
+            return self
+                .load_head(store, row_prefix, hash)
+                .map(PeekedCell::Shared);
         };
         self.count_hit();
         Ok(cell)
@@ -535,10 +536,11 @@ pub(super) fn read_encoded_cell_or_empty(store: &dyn Store, row: &[u8]) -> Resul
 
 /// Decodes a cached cell for use within one command. Empty input yields a blank cell.
 #[inline]
-pub(super) fn decode_into_scratch(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
+pub(super) fn decode_into_scratch(stored: &[u8]) -> Result<Cell, Fault> {
     match Cell::read_single_value(stored, scratch::copy) {
-        Some(cell) => Ok(Arc::new(cell)),
-        None => decode_zero_copy(scratch::copy(stored)),
+        Some(cell) => Ok(cell),
+        None if stored.is_empty() => Ok(Cell::default()),
+        None => decode_stored_cell(scratch::copy(stored)),
     }
 }
 
@@ -668,7 +670,12 @@ mod tests {
         let store = MemoryStore::new();
         cache.prefetch_heads_into_cpu_cache((0..20_010).map(|n| cache.hash(&row(n))));
         for n in 0..20_000 {
-            assert_eq!(cache.get_or_load_head_row(&store, &row(n)), Ok(cell(n)));
+            assert_eq!(
+                cache
+                    .get_or_load_head_row(&store, &row(n))
+                    .map(PeekedCell::into_shared),
+                Ok(cell(n))
+            );
         }
     }
 

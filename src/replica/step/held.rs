@@ -24,7 +24,7 @@ use redynamo_model::intent::KeyId;
 use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
 use redynamo_model::key_reader::{PAGE_ROWS, RowPage};
 use redynamo_model::view::{KeyUsage, KeyedCellIter};
-use redynamo_model::{DraftContext, Fault, RowKey, RowSource, SizeThresholds};
+use redynamo_model::{DraftContext, Fault, PeekedCell, RowKey, RowSource, SizeThresholds};
 use redynamo_ring::Token;
 
 /// The regions that a step holds. It holds either locks or key reservations, never both, because ending a reservation needs its
@@ -217,6 +217,11 @@ impl RowSource for HeldRegions<'_> {
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.add_processed_rows(1)?;
         self.rows_of_region_containing(row)?.read_row(row)
+    }
+
+    fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
+        self.add_processed_rows(1)?;
+        self.rows_of_region_containing(row)?.peek_head(row)
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {

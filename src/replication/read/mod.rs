@@ -372,7 +372,7 @@ impl QuorumReader {
                         ))
                     } else {
                         misses = self.publisher.key_miss_events(task, view);
-                        Some((command(&call, view), view.has_read_expired_key()))
+                        Some((task.run_read(command, view), view.has_read_expired_key()))
                     }
                 })?;
         trace::record_event(TraceEvent::Evaluated);

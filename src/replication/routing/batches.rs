@@ -3,8 +3,10 @@
 //! Only a command's first try travels in a batch. One that does not succeed there continues alone in [`forward`](super::forward),
 //! as if it had been sent from there.
 
+use std::convert::identity;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 use tokio::time::Instant;
@@ -25,6 +27,7 @@ use redynamo_peer::env::CallError;
 use redynamo_peer::{
     BatchReplies, CommandRequest, ForwardedCommand, Request, Response, StepResponse,
 };
+use redynamo_resp::Reply;
 
 const MAX_COMMANDS: usize = 128;
 /// A larger command travels alone, and a batch is closed once it has this size.
@@ -140,7 +143,8 @@ async fn send_oldest_batch(router: Arc<Router>) {
     let (view, sent) = (router.view.load_full(), Instant::now());
     let time_limit = router.time_limit_of_forwarded(&[]);
     let until_ms = router.latest_start_in_peer_uptime_ms(node, time_limit, None);
-    metrics::FORWARDS.add(commands.len() as u64);
+    let is_command = |it: &&OutgoingCommand| !it.task.is_share_of_read();
+    metrics::FORWARDS.add(commands.iter().flatten().filter(is_command).count() as u64);
     let mut call = with_request(&mut commands, until_ms, |it| router.env.call(node, it));
     let finish = |command, answer| {
         finish_or_continue(&router, command, &view, PeerAnswer { node, sent, answer })
@@ -234,6 +238,16 @@ fn finish_or_continue(
         },
         other => other,
     };
+    if task.is_share_of_read() {
+        // It is not sent again: its read then takes locks.
+        let transfers = router.transfers.clone();
+        let fetched = async move {
+            let response = transfers.fetch_response_if_large(answered.node, answered.answer.ok()?);
+            CommandResult::from_response(response.await.ok()?, identity)
+        };
+        let result = fetched.map(|it| it.unwrap_or_else(|| Reply::Nil.into()));
+        return caller.deliver(TaskOutcome::Ran(StartedCommand::Later(result.boxed())));
+    }
     let needs_texts = has_omitted
         && matches!(
             answered.answer,

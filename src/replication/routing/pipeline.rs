@@ -8,11 +8,14 @@
 //! A batch runs like a transaction, so its commands stay in order, and it is resent after a failover like a single write. It may hold
 //! scripts and transactions, and span coordinators. In a lane, a batch starts when the one before it has finished. A pipeline is one
 //! lane, unless its client expects no order between coordinators: then each has a lane, and these run concurrently.
+//!
+//! A pipeline has no task or future: its connection polls it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, FutureExt};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -34,6 +37,7 @@ use redynamo_commands::core::session::ClientMode;
 use redynamo_commands::core::spec::{Flags, Group, Handler};
 use redynamo_peer::ReplyEncoding;
 use redynamo_resp::Reply;
+use redynamo_storage::CommitTicket;
 
 /// The size limit of a batch. It keeps a batch below the number of arguments at which a command counts as long work.
 const BATCH_BYTES: usize = 120 << 10;
@@ -45,24 +49,30 @@ const ARGUMENT_BYTES: usize = 192;
 const MAX_SEPARATE_RUNS: usize = 2;
 
 /// Runs a script or transaction that needs the answers of its client's node.
-pub type AskingRunner<'a> = dyn Fn(Task) -> BoxFuture<'a, CommandResult> + Sync + 'a;
+pub type AskingRunner<'a> = dyn Fn(Task) -> BoxFuture<'static, CommandResult> + 'a;
 
-/// What the lanes of a pipeline share.
+/// A command's result, and the commit that its reply must wait for. Only a single node leaves that wait to the caller.
+pub type PipelineResult = (CommandResult, Option<CommitTicket>);
+
+/// What a pipeline needs to start its commands.
 #[derive(Clone, Copy)]
-struct LaneRunner<'r, 'a> {
-    router: &'r Arc<Router>,
-    mode: ClientMode,
-    run_asking: Option<&'r AskingRunner<'a>>,
+pub struct PipelineRoute<'a> {
+    pub router: &'a Arc<Router>,
+    pub view: &'a ClusterView,
+    pub mode: ClientMode,
+    pub run_asking: Option<&'a AskingRunner<'a>>,
 }
 
 /// The commands of one connection whose replies are outstanding.
 #[derive(Default)]
 pub struct Pipeline {
-    /// The first command, if it was submitted at once.
-    first: Option<Option<StartedCommand>>,
-    queued: Lane,
+    /// All commands begin here.
+    main: Lane,
+    /// Whether they also run there.
+    is_ordered: bool,
+    side_by_side: Vec<Lane>,
     results: Results,
-    inbox: TaskInbox,
+    count: usize,
     has_writes: bool,
 }
 
@@ -73,10 +83,33 @@ struct Command {
 }
 
 /// Commands that run in order.
-type Lane = VecDeque<Command>;
+#[derive(Default)]
+struct Lane {
+    commands: VecDeque<Command>,
+    running: Option<Try>,
+    /// How the try goes on; `None` while it is queued, and its outcome comes to `inbox`.
+    started: Option<StartedCommand>,
+    inbox: TaskInbox,
+    /// The length of a batch halves when one is refused, and doubles when one has run.
+    longest_batch: Option<usize>,
+    is_retry: bool,
+}
+
+/// What a lane waits for.
+#[derive(Clone, Copy)]
+enum Try {
+    /// The command at this position, which has left the lane.
+    Single(usize),
+    /// This many leading commands, since this time.
+    Batch(usize, Instant),
+    /// The first command, as a step over any keys.
+    Step,
+    /// A refused step, in another way.
+    RetriedStep,
+}
 
 /// Results, each with the position of its command.
-type Results = VecDeque<(usize, CommandResult)>;
+type Results = VecDeque<(usize, PipelineResult)>;
 
 impl Pipeline {
     /// Returns whether a command can wait in a pipeline: it reads or writes the keys that it names, and does not block.
@@ -84,14 +117,12 @@ impl Pipeline {
         let Call { spec, args } = *call;
         matches!(spec.run, Handler::Read(_) | Handler::Write(_))
             && spec.allows(args.len())
-            && (spec.waits.is_none() && !spec.has(Mark::Debugs))
+            && spec
+                .waits
+                .is_none_or(|it| matches!((it.timeout)(call), Ok(None)))
+            && !spec.has(Mark::Debugs)
             && !call.reads_undeclared_keys()
             && (spec.keys.single(args).is_some() || call.keys().next().is_some())
-    }
-
-    #[inline]
-    pub(crate) fn len(&self) -> usize {
-        usize::from(self.first.is_some()) + self.queued.len() + self.results.len()
     }
 
     pub fn has_writes(&self) -> bool {
@@ -101,70 +132,200 @@ impl Pipeline {
     /// Adds a command that the pipeline [takes](Pipeline::can_queue), or a script or transaction that names a key, watches none and
     /// selects no database. If nothing precedes it and it finishes at once, as a read under a lease does, returns its result instead.
     #[inline]
-    pub fn queue_or_run_now(&mut self, router: &Arc<Router>, task: Task) -> Option<CommandResult> {
-        let is_local = || {
-            let view = router.view.load();
-            coordinator_of(&view, &task) == Some(view.me)
+    pub fn queue_or_run_now(&mut self, route: PipelineRoute, task: Task) -> Option<PipelineResult> {
+        let (view, writes) = (route.view, matches!(task.spec.run, Handler::Write(_)));
+        let may_finish = || {
+            task.is_plain_command() && view.is_sole_member()
+                || !writes && coordinator_of(view, &task) == Some(view.me)
         };
-        let (position, writes) = (self.len(), matches!(task.spec.run, Handler::Write(_)));
-        if position > 0 || writes || !is_local() {
-            self.has_writes |= writes;
-            self.queued.push_back(Command { position, task });
-            return None;
+        let (position, main) = (self.count, &mut self.main);
+        if position > 0 || !may_finish() {
+            main.commands.push_back(Command { position, task });
+        } else {
+            match route.router.submit(view, task, Recipient(&main.inbox, 0)) {
+                Some(StartedCommand::Done(finished)) => return Some((finished, None)),
+                Some(StartedCommand::Committed(finished, ticket)) if view.is_sole_member() => {
+                    return Some((finished, Some(ticket)));
+                }
+                started => (main.running, main.started) = (Some(Try::Single(0)), started),
+            }
         }
-        match router.submit(task, Recipient(&self.inbox, 0)) {
-            Some(StartedCommand::Done(finished)) => return Some(finished),
-            submitted => self.first = Some(submitted),
-        }
+        self.has_writes |= writes;
+        self.count += 1;
         None
     }
 
     /// Adds the result of a request that was refused, so that it keeps its place among the replies.
     pub fn add_finished(&mut self, finished: CommandResult) {
-        self.results.push_back((self.len(), finished));
+        self.results.push_back((self.count, (finished, None)));
+        self.count += 1;
     }
 
-    /// Runs all commands. Their [results](Pipeline::next_result) must be taken before further commands are added, and the pipeline
-    /// must be dropped if this is cancelled.
-    pub async fn run(
-        &mut self,
-        router: &Arc<Router>,
-        mode: ClientMode,
-        run_asking: Option<&AskingRunner<'_>>,
-    ) {
-        let runner = LaneRunner {
-            router,
-            mode,
-            run_asking,
-        };
-        if let Some(first) = self.first.take() {
-            let finished = router.await_submitted(first, &self.inbox).await;
-            self.results.push_front((0, finished));
+    /// Runs all commands. None may be added from the first poll until all [results](Pipeline::next_result) are taken.
+    pub fn poll(&mut self, route: PipelineRoute, context: &mut Context<'_>) -> Poll<()> {
+        let results = &mut self.results;
+        while !self.is_ordered {
+            ready!(self.main.poll_try(route, results, context));
+            self.side_by_side
+                .retain_mut(|lane| lane.poll(route, results, context).is_pending());
+            if !self.side_by_side.is_empty() {
+                return Poll::Pending;
+            }
+            self.is_ordered = route.keeps_order(&self.main.commands);
+            if !self.is_ordered {
+                self.side_by_side = route.take_lanes(&mut self.main.commands);
+            }
         }
-        if runner.keeps_order(&self.queued) {
-            runner
-                .run_in_order(&mut self.queued, &self.inbox, &mut self.results)
-                .await;
-        } else {
-            Box::pin(runner.run_in_lanes(&mut self.queued, &mut self.results)).await;
-        }
-        self.has_writes = false;
-        if self.results.len() > 1 {
-            let results = self.results.make_contiguous();
+        ready!(self.main.poll(route, results, context));
+        (self.is_ordered, self.count, self.has_writes) = (false, 0, false);
+        if results.len() > 1 {
+            let results = results.make_contiguous();
             results.sort_unstable_by_key(|(position, _)| *position);
         }
+        Poll::Ready(())
     }
 
     /// Takes the result of the earliest command.
     #[inline]
-    pub fn next_result(&mut self) -> Option<CommandResult> {
-        self.results.pop_front().map(|(_, finished)| finished)
+    pub fn next_result(&mut self) -> Option<PipelineResult> {
+        self.results.pop_front().map(|(_, result)| result)
     }
 
     /// Frees the buffers, unless commands are outstanding.
     pub fn release(&mut self) {
-        if self.len() == 0 {
+        if self.count == 0 {
             *self = Pipeline::default();
+        }
+    }
+}
+
+impl Lane {
+    #[inline]
+    fn poll(
+        &mut self,
+        route: PipelineRoute,
+        results: &mut Results,
+        context: &mut Context<'_>,
+    ) -> Poll<()> {
+        loop {
+            ready!(self.poll_try(route, results, context));
+            if self.commands.is_empty() {
+                (self.longest_batch, self.is_retry) = (None, false);
+                return Poll::Ready(());
+            }
+            self.start_try(route, results);
+        }
+    }
+
+    fn start_try(&mut self, route: PipelineRoute, results: &mut Results) {
+        let (commands, caller) = (&*self.commands.make_contiguous(), Recipient(&self.inbox, 0));
+        let length = route.batch_length(commands, self.longest_batch.unwrap_or(usize::MAX));
+        let Command { position, task } = &commands[0];
+        if task.is_abandoned_by_client() || self.is_retry && !task.allows_retry(false) {
+            let refuse = |it: Command| (it.position, (CommandResult::client_disconnected(), None));
+            results.extend(self.commands.drain(..length).map(refuse));
+            self.is_retry = false;
+        } else if length > 1 {
+            self.running = Some(Try::Batch(length, Instant::now()));
+            self.started = route.submit_batch(&commands[..length], caller);
+        } else if route.is_step_over_any_keys(task) {
+            // These try the other ways by themselves.
+            let retries = task.quorum.report || route.view.is_sole_member_and_owner();
+            self.running = Some(if retries { Try::RetriedStep } else { Try::Step });
+            self.started = route.submit_step(task, caller);
+        } else {
+            self.running = Some(Try::Single(*position));
+            let submit = |it: Command| route.router.submit(route.view, it.task, caller);
+            self.started = self.commands.pop_front().and_then(submit);
+        }
+    }
+
+    /// Waits for the running try, if there is one, and adds its results.
+    #[inline]
+    fn poll_try(
+        &mut self,
+        route: PipelineRoute,
+        results: &mut Results,
+        context: &mut Context<'_>,
+    ) -> Poll<()> {
+        while let Some(running) = self.running {
+            let result = ready!(self.poll_result(route, context));
+            self.running = None;
+            let (length, count) = match running {
+                Try::Single(position) => {
+                    results.push_back((position, result));
+                    (1, 1)
+                }
+                Try::Batch(length, began) => {
+                    let (batch, before) =
+                        (&self.commands.make_contiguous()[..length], results.len());
+                    route.split_result(batch, result, began, results);
+                    (length, self.commands.drain(..results.len() - before).len())
+                }
+                Try::Step | Try::RetriedStep => {
+                    self.retry_step_or_add_result(route, running, result, results);
+                    (1, 1)
+                }
+            };
+            self.is_retry = count == 0;
+            self.longest_batch = match count {
+                0 => Some(length / 2),
+                some if some < length => Some(2 * some),
+                _ => self.longest_batch.map(|it| it.saturating_mul(2)),
+            };
+        }
+        Poll::Ready(())
+    }
+
+    #[inline]
+    fn poll_result(
+        &mut self,
+        route: PipelineRoute,
+        context: &mut Context<'_>,
+    ) -> Poll<PipelineResult> {
+        let started = match self.started.take() {
+            Some(started) => started,
+            None => route.router.resume(ready!(self.inbox.poll_next(context)).1),
+        };
+        let mut later = match started {
+            StartedCommand::Done(finished) => return Poll::Ready((finished, None)),
+            StartedCommand::Committed(finished, ticket) if route.view.is_sole_member() => {
+                return Poll::Ready((finished, Some(ticket)));
+            }
+            // The next command may go to another node, which must not store it first.
+            StartedCommand::Committed(finished, ticket) => {
+                let router = route.router.clone();
+                async move { router.await_commit(finished, ticket).await }.boxed()
+            }
+            StartedCommand::Later(later) => later,
+        };
+        let polled = later.poll_unpin(context);
+        self.started = polled.is_pending().then_some(StartedCommand::Later(later));
+        polled.map(|finished| (finished, None))
+    }
+
+    /// Tries the other ways to run a step that has had no effect.
+    fn retry_step_or_add_result(
+        &mut self,
+        route: PipelineRoute,
+        tried: Try,
+        (finished, ticket): PipelineResult,
+        results: &mut Results,
+    ) {
+        let Some(command) = self.commands.pop_front() else {
+            return;
+        };
+        let asks = finished.needs_other_regions() && !command.task.is_plain_command();
+        if matches!(tried, Try::Step) && !finished.outcome.may_be_done() {
+            let step = route.step_of(&command.task);
+            self.started = Some(route.router.retry_refused_step(step, finished));
+            self.running = Some(Try::RetriedStep);
+            self.commands.push_front(command);
+        } else if let Some(run) = route.run_asking.filter(|_| asks) {
+            self.started = Some(StartedCommand::Later(run(command.task)));
+            self.running = Some(Try::Single(command.position));
+        } else {
+            results.push_back((command.position, (finished, ticket)));
         }
     }
 }
@@ -244,88 +405,34 @@ pub(super) fn gives_same_result_in_batch(call: &Call) -> bool {
             || call.keys().all(|key| key.len() <= MAX_KEY_BYTES))
 }
 
-impl LaneRunner<'_, '_> {
+impl PipelineRoute<'_> {
     /// Returns whether the commands form one lane.
-    fn keeps_order(self, commands: &Lane) -> bool {
+    #[inline]
+    fn keeps_order(self, commands: &VecDeque<Command>) -> bool {
         let is_weak = |it: &Command| {
-            let (router, region) = (self.router, entry::first_key_region(self.router, &it.task));
-            entry::lacks_quorum_overlap(router, &router.view.load(), region, it.task.quorum, false)
+            let region = entry::first_key_region(self.router, &it.task);
+            entry::lacks_quorum_overlap(self.router, self.view, region, it.task.quorum, false)
         };
         commands.len() <= 1
             || self.mode == ClientMode::Standalone && !commands.front().is_some_and(is_weak)
+            || entry::are_all_equal(commands.iter().map(|it| self.lane_of(it)))
     }
 
-    async fn run_in_lanes(self, remaining: &mut Lane, results: &mut Results) {
-        while !remaining.is_empty() {
-            let running = self
-                .take_lanes(remaining)
-                .into_values()
-                .map(|mut lane| async move {
-                    let mut results = Results::new();
-                    self.run_in_order(&mut lane, &TaskInbox::default(), &mut results)
-                        .await;
-                    results
-                });
-            results.extend(join_all(running).await.into_iter().flatten());
-        }
+    /// Commands that span coordinators share keys with any lane, as may a script, so they run apart from the others.
+    fn lane_of(self, Command { task, .. }: &Command) -> Option<NodeId> {
+        coordinator_of(self.view, task).filter(|_| !task.has_script())
     }
 
     /// Removes from `remaining` the leading commands that may run side by side, and groups them into lanes.
-    fn take_lanes(self, remaining: &mut Lane) -> BTreeMap<Option<NodeId>, Lane> {
-        if self.keeps_order(remaining) {
-            return [(None, std::mem::take(remaining))].into();
-        }
-        let view = self.router.view.load();
+    fn take_lanes(self, remaining: &mut VecDeque<Command>) -> Vec<Lane> {
         let (mut lanes, mut spans) = (BTreeMap::<_, Lane>::new(), None);
-        while let Some(Command { task, .. }) = remaining.front() {
-            // Commands that span coordinators share keys with any lane, as may a script, so they run apart from the others.
-            let node = coordinator_of(&view, task).filter(|_| !task.has_script());
-            if *spans.get_or_insert(node.is_none()) != node.is_none() {
-                break;
-            }
-            lanes.entry(node).or_default().extend(remaining.pop_front());
+        while let Some(node) = remaining.front().map(|it| self.lane_of(it))
+            && *spans.get_or_insert(node.is_none()) == node.is_none()
+        {
+            let lane = lanes.entry(node).or_default();
+            lane.commands.extend(remaining.pop_front());
         }
-        lanes
-    }
-
-    /// Runs commands in order. The length of a batch halves when one is refused, and doubles when one has run.
-    async fn run_in_order(self, lane: &mut Lane, inbox: &TaskInbox, results: &mut Results) {
-        let (router, mut most, mut is_retry) = (self.router, usize::MAX, false);
-        while !lane.is_empty() {
-            let (commands, before) = (&*lane.make_contiguous(), results.len());
-            let (length, first) = (self.batch_length(commands, most), &commands[0]);
-            if first.task.is_abandoned_by_client() || is_retry && !first.task.allows_retry(false) {
-                let refuse = |it: Command| (it.position, CommandResult::client_disconnected());
-                results.extend(lane.drain(..length).map(refuse));
-            } else if length > 1 {
-                let (batch, began) = (&commands[..length], Instant::now());
-                let submitted = self.submit_batch(batch, inbox);
-                let finished = router.await_submitted(submitted, inbox).await;
-                self.split_result(batch, finished, began, results);
-                lane.drain(..results.len() - before);
-            } else if self.is_step_over_any_keys(&first.task) {
-                let submitted = self.submit_step(&first.task, inbox);
-                let mut finished = router.await_submitted(submitted, inbox).await;
-                if !finished.outcome.may_be_done() {
-                    finished = Box::pin(self.retry_step(&first.task, finished)).await;
-                }
-                results.push_back((first.position, finished));
-                lane.pop_front();
-            } else {
-                let position = first.position;
-                let submitted = lane
-                    .pop_front()
-                    .and_then(|it| router.submit(it.task, Recipient(inbox, 0)));
-                results.push_back((position, router.await_submitted(submitted, inbox).await));
-            }
-            let finished = results.len() - before;
-            is_retry = finished == 0;
-            most = match finished {
-                0 => length / 2,
-                some if some < length => 2 * some,
-                _ => most.saturating_mul(2),
-            };
-        }
+        lanes.into_values().collect()
     }
 
     fn is_step_over_any_keys(self, task: &Task) -> bool {
@@ -345,28 +452,14 @@ impl LaneRunner<'_, '_> {
         step
     }
 
-    fn submit_step(self, task: &Task, inbox: &TaskInbox) -> Option<StartedCommand> {
+    fn submit_step(self, task: &Task, caller: Recipient) -> Option<StartedCommand> {
         if task.quorum.report {
             return Some(
                 self.router
                     .start_atomic_cross_slot_task(task.clone(), self.mode),
             );
         }
-        self.router.submit(self.step_of(task), Recipient(inbox, 0))
-    }
-
-    /// Tries the other ways to run a step that has `finished` without effect.
-    async fn retry_step(self, task: &Task, mut finished: CommandResult) -> CommandResult {
-        if !task.quorum.report {
-            let started = self.router.retry_refused_step(self.step_of(task), finished);
-            finished = self.router.await_finished(started).await;
-        }
-        match self.run_asking {
-            Some(run) if finished.needs_other_regions() && !task.is_plain_command() => {
-                run(task.clone()).await
-            }
-            _ => finished,
-        }
+        self.router.submit(self.view, self.step_of(task), caller)
     }
 
     /// Returns how many of the leading commands run next: at least one, and up to `max_commands`. A batch with writes ends after its
@@ -375,9 +468,8 @@ impl LaneRunner<'_, '_> {
         if lane.len() == 1 {
             return 1;
         }
-        let view = self.router.view.load();
-        let batch = &lane[..self.count_compatible(&view, lane, max_commands).max(1)];
-        let node = |command: &Command| coordinator_of(&view, &command.task);
+        let batch = &lane[..self.count_compatible(lane, max_commands).max(1)];
+        let node = |command: &Command| coordinator_of(self.view, &command.task);
         let runs = SmallVec::<[_; 3]>::from_iter(
             batch
                 .chunk_by(|one, next| node(one) == node(next))
@@ -395,57 +487,57 @@ impl LaneRunner<'_, '_> {
     }
 
     /// Returns how many of the leading commands, up to `max_commands`, can form a batch.
-    fn count_compatible(self, view: &ClusterView, lane: &[Command], max_commands: usize) -> usize {
+    fn count_compatible(self, lane: &[Command], max_commands: usize) -> usize {
         let mut bytes = 0;
         let joins = |command: &&Command| {
             bytes += command.args_size_bytes();
             bytes <= BATCH_BYTES
                 && (command.task.db, command.task.quorum) == (lane[0].task.db, lane[0].task.quorum)
-                && command.can_run_in_batch(self.router, view)
+                && command.can_run_in_batch(self.router, self.view)
         };
         lane.iter().take(max_commands).take_while(joins).count()
     }
 
     /// Submits several commands as one step.
-    fn submit_batch(self, commands: &[Command], inbox: &TaskInbox) -> Option<StartedCommand> {
+    fn submit_batch(self, commands: &[Command], caller: Recipient) -> Option<StartedCommand> {
         let (first, tasks) = (&commands[0].task, commands.iter().map(|it| &it.task));
         let has_writes = commands.iter().any(Command::is_write);
-        let mut batch = transaction::build_pipeline_batch_task(first, has_writes, tasks.clone());
+        let mut batch = transaction::build_pipeline_batch_task(first, has_writes, tasks);
         batch.allow_any_keys(if batch.has_script() {
             self.mode
         } else {
             ClientMode::Standalone
         });
-        let protocol = |task: &Task| match task.encoding {
-            ReplyEncoding::Whole(protocol) | ReplyEncoding::Items(protocol) => Some(protocol),
-            ReplyEncoding::None => None,
-        };
-        if let Some(protocol) =
-            protocol(first).filter(|it| tasks.map(protocol).all(|own| own == Some(*it)))
-        {
-            batch.encoding = ReplyEncoding::Items(protocol);
-        }
-        self.router.submit(batch, Recipient(inbox, 0))
+        // A change of protocol waits for the pipeline.
+        batch.encoding = first
+            .encoding
+            .protocol()
+            .map_or(ReplyEncoding::None, ReplyEncoding::Items);
+        self.router.submit(self.view, batch, caller)
     }
 
     /// Adds the results of those `commands` that have run in a batch. There are none if a shorter batch may succeed.
     fn split_result(
         self,
         commands: &[Command],
-        finished: CommandResult,
+        (finished, ticket): PipelineResult,
         began: Instant,
         results: &mut Results,
     ) {
-        let (view, before) = (self.router.view.load(), results.len());
+        let (view, before) = (self.view, results.len());
         let fail_all = |results: &mut Results, failure: CommandResult| {
-            results.extend(commands.iter().map(|it| (it.position, failure.clone())));
+            results.extend(
+                commands
+                    .iter()
+                    .map(|it| (it.position, (failure.clone(), ticket))),
+            );
         };
         let Reply::Array(replies) = finished.reply else {
             // Shorter batches would each wait as long again.
             let is_final = !matches!(finished.outcome, CommandOutcome::NotDone(_))
                 || finished.lacked_replicas()
                     && began.elapsed() >= SLOW_REFUSAL.of(self.router.timeout)
-                    && self.count_compatible(&view, commands, 2) == 2;
+                    && self.count_compatible(commands, 2) == 2;
             if is_final {
                 fail_all(results, finished);
             }
@@ -464,7 +556,7 @@ impl LaneRunner<'_, '_> {
             } else {
                 reply.into()
             };
-            Some((command.position, finished))
+            Some((command.position, (finished, ticket)))
         };
         results.extend(commands.iter().map_while(result_of));
         let count = results.len() - before;
@@ -475,7 +567,7 @@ impl LaneRunner<'_, '_> {
         }
         if commands
             .iter()
-            .all(|it| coordinator_of(&view, &it.task).is_some_and(|node| node != view.me))
+            .all(|it| coordinator_of(view, &it.task).is_some_and(|node| node != view.me))
         {
             metrics::FORWARDS.add(count as u64 - 1);
             metrics::FORWARDED_BATCHES.increment();

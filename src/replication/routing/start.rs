@@ -34,20 +34,26 @@ pub const MULTI_PARTITION_REPORT_ERROR: &str =
 impl Router {
     /// Starts a task that reads or writes keys. The caller has checked its arity.
     pub fn start(self: &Arc<Self>, task: Task) -> StartedCommand {
-        self.with_own_inbox(|caller| self.submit(task, caller))
+        self.with_own_inbox(|caller| self.submit(&self.view.load(), task, caller))
     }
 
     /// Like [`Router::start`], but returns `None` if the task is queued for a round or a peer. Its outcome then comes to `caller`,
-    /// who passes it to [`Router::resume`].
-    pub fn submit(self: &Arc<Self>, task: Task, caller: Recipient) -> Option<StartedCommand> {
+    /// who passes it to [`Router::resume`]. No change of owners completes while `view` is held.
+    pub fn submit(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        task: Task,
+        caller: Recipient,
+    ) -> Option<StartedCommand> {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
         }
         if task.options.any_keys {
-            return self.submit_in_region(entry::first_key_region(&self.core, &task), task, caller);
+            let home = entry::first_key_region(&self.core, &task);
+            return self.submit_in_region(view, home, task, caller);
         }
         match self.single_region_of_keys(&task) {
-            Ok(Some(region)) => self.submit_in_region(region, task, caller),
+            Ok(Some(region)) => self.submit_in_region(view, region, task, caller),
             Ok(None) => Some(self.start_atomic_cross_slot_task(task, ClientMode::Standalone)),
             Err(error) => Some(StartedCommand::Done(error.into())),
         }
@@ -63,19 +69,6 @@ impl Router {
         }
     }
 
-    /// Returns the result of the only task that was `submitted` with `inbox`.
-    pub(super) async fn await_submitted(
-        self: &Arc<Self>,
-        submitted: Option<StartedCommand>,
-        inbox: &TaskInbox,
-    ) -> CommandResult {
-        let started = match submitted {
-            Some(started) => started,
-            None => self.resume(inbox.next().await.1),
-        };
-        self.await_finished(started).await
-    }
-
     /// Submits a task for a caller that has no inbox.
     #[inline]
     pub(super) fn with_own_inbox(
@@ -85,9 +78,10 @@ impl Router {
         let inbox = TaskInbox::default();
         submit(Recipient(&inbox, 0)).unwrap_or_else(|| {
             let this = self.clone();
-            StartedCommand::Later(Box::pin(
-                async move { this.await_submitted(None, &inbox).await },
-            ))
+            StartedCommand::Later(Box::pin(async move {
+                let started = this.resume(inbox.next().await.1);
+                this.await_finished(started).await
+            }))
         })
     }
 
@@ -100,7 +94,8 @@ impl Router {
         if task.quorum.report {
             return match self.single_region_of_keys(&task) {
                 Ok(Some(region)) if task.spec.in_draft.is_none() => {
-                    self.with_own_inbox(|caller| self.submit_in_region(region, task, caller))
+                    let view = self.view.load();
+                    self.with_own_inbox(|caller| self.submit_in_region(&view, region, task, caller))
                 }
                 other => StartedCommand::Done(
                     other
@@ -186,13 +181,12 @@ impl Router {
     /// Submits a task whose first key lies in `home`.
     pub(super) fn submit_in_region(
         self: &Arc<Self>,
+        view: &ClusterView,
         home: Region,
         mut task: Task,
         caller: Recipient,
     ) -> Option<StartedCommand> {
-        // Hold the view while starting: an ownership change cannot complete while the view is referenced.
-        let view = self.view.load();
-        Some(match self.choose_path(&view, home, &task) {
+        Some(match self.choose_path(view, home, &task) {
             ExecutionPath::Refuse(finished) => StartedCommand::Done(*finished),
             ExecutionPath::Wait(delay) => self.wait_then_start_task(delay, home, task),
             ExecutionPath::SingleNode(regions) => {
@@ -202,15 +196,15 @@ impl Router {
                 across::spawn_cross_node_step(self.steps.across(), home, task, None)
             }
             ExecutionPath::ReadWithoutLocks(reads) => {
-                unlocked_reads::start(self, &view, task, reads)
+                unlocked_reads::start(self, view, task, reads)
             }
             ExecutionPath::Forward(runner) => {
-                let entered = match LoadGuard::admit(&self.load, &view, &task.args) {
+                let entered = match LoadGuard::admit(&self.load, view, &task.args) {
                     Ok(entered) => entered,
                     Err(overloaded) => return Some(StartedCommand::Done(overloaded)),
                 };
                 if runner.is_none()
-                    && let Some(batch) = self.choose_batch(&view, home, &mut task)
+                    && let Some(batch) = self.choose_batch(view, home, &mut task)
                 {
                     self.add_to_batch(batch, (home, task), entered, caller.address());
                     return None;
@@ -223,14 +217,14 @@ impl Router {
             }
             ExecutionPath::Coordinate(path) => {
                 trace::record_event(TraceEvent::Coordinates(home.partition));
-                trace::record_down_owners(&view, home);
+                trace::record_down_owners(view, home);
                 self.record_access_to_keys(&task);
                 if !is_watch_fingerprint_command(task.spec) || view.is_sole_replica(home) {
-                    return self.submit_as_coordinator(&view, home, path, task, caller);
+                    return self.submit_as_coordinator(view, home, path, task, caller);
                 }
                 self.start_replicated_watch(task, |task| {
                     self.with_own_inbox(|own| {
-                        self.submit_as_coordinator(&view, home, path, task, own)
+                        self.submit_as_coordinator(view, home, path, task, own)
                     })
                 })
             }

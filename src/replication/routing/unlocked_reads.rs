@@ -2,6 +2,8 @@
 //!
 //! Each coordinator runs its share of the commands, and says for how long their keys have been unchanged. If that reaches back to
 //! before the requests were sent, all replies show that moment. Otherwise the task runs again as a step.
+//!
+//! A share travels in the [batch](super::batches) for its coordinator, or alone if it cannot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,11 +14,12 @@ use tokio::time::{Instant, timeout};
 
 use super::Router;
 use super::pipeline::{Pipeline, gives_same_result_in_batch};
+use crate::shared::inbox::{Recipient, TaskInbox};
 use crate::shared::load::LoadGuard;
 use crate::shared::{trace, transaction};
 use crate::step::consensus::calls::send_step_request;
 use crate::step::entry;
-use crate::step::rounds::leased_reads::reaches_back_to;
+use crate::step::rounds::leased_reads::{reaches_back_to, read_share};
 use crate::step::rounds::on_draft::answer_to_result;
 use crate::{MANY_ARGUMENTS, StartedCommand, Task, arguments};
 use redynamo_base::id::NodeId;
@@ -24,14 +27,14 @@ use redynamo_base::metrics;
 use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::LIVENESS_CHECK;
 use redynamo_cluster::ClusterView;
-use redynamo_commands::Call;
 use redynamo_commands::core::spec::{Combine, Handler, KeyByKey};
+use redynamo_commands::{Call, Spec};
 use redynamo_peer::{StepRequest, StepResponse};
 use redynamo_resp::{Arguments, Reply};
 
 /// A task's commands, divided among their coordinators.
 pub(super) struct DividedReads {
-    shares: BTreeMap<NodeId, Vec<Arguments>>,
+    shares: BTreeMap<NodeId, Vec<(&'static Spec, Arguments)>>,
     sources: Vec<ReplySource>,
 }
 
@@ -76,7 +79,7 @@ pub(super) fn divide(router: &Router, view: &ClusterView, task: &Task) -> Option
                 .shares
                 .entry(first)
                 .or_default()
-                .push(call.args.iter().cloned().collect());
+                .push((call.spec, call.args.iter().cloned().collect()));
             reads.sources.push(ReplySource::One(first));
             continue;
         }
@@ -90,9 +93,13 @@ pub(super) fn divide(router: &Router, view: &ClusterView, task: &Task) -> Option
                 .or_insert_with(|| arguments([call.arg(0).clone()]))
                 .push(key.clone());
         }
-        parts
-            .into_iter()
-            .for_each(|(node, args)| reads.shares.entry(node).or_default().push(args));
+        parts.into_iter().for_each(|(node, args)| {
+            reads
+                .shares
+                .entry(node)
+                .or_default()
+                .push((call.spec, args))
+        });
         reads.sources.push(ReplySource::Several(combine, nodes));
     }
     Some(reads)
@@ -125,20 +132,12 @@ pub(super) fn start(
     }))
 }
 
-async fn read(router: &Router, task: &Task, reads: DividedReads) -> Option<Reply> {
+async fn read(router: &Arc<Router>, task: &Task, reads: DividedReads) -> Option<Reply> {
     let (sent, db) = (Instant::now(), task.db);
-    let ask = |(node, commands): (NodeId, Vec<Arguments>)| async move {
-        let args = transaction::encode_reads(db, commands.iter())
-            .into_iter()
-            .collect();
-        let response = send_step_request(
-            router.steps.consensus(),
-            node,
-            StepRequest::ReadUnlocked { db, args },
-        )
-        .await;
-        match response {
-            StepResponse::Unchanged { replies, micros } if reaches_back_to(sent, micros) => {
+    let ask = |(node, commands): (NodeId, Vec<(&'static Spec, Arguments)>)| async move {
+        let calls = commands.iter().map(|(spec, args)| Call { spec, args });
+        match send_share(router, node, transaction::build_share_task(db, calls)).await {
+            Some((replies, micros)) if reaches_back_to(sent, micros) => {
                 Ok((node, replies.into_iter()))
             }
             _ => Err(()),
@@ -154,6 +153,77 @@ async fn read(router: &Router, task: &Task, reads: DividedReads) -> Option<Reply
         return replies.next()?;
     }
     replies.collect::<Option<_>>().map(Reply::Array)
+}
+
+/// Returns the replies of a share, and for how many microseconds its keys have been unchanged.
+async fn send_share(
+    router: &Arc<Router>,
+    node: NodeId,
+    mut share: Task,
+) -> Option<(Vec<Reply>, u64)> {
+    let (region, view) = (
+        entry::first_key_region(router, &share),
+        router.view.load_full(),
+    );
+    let finished = if node == view.me {
+        drop(view);
+        router.await_finished(router.start_share(share)).await
+    } else if let Some(batch) = router.choose_batch(&view, region, &mut share) {
+        let (inbox, entered) = (
+            TaskInbox::default(),
+            LoadGuard::admit(&router.load, &view, &share.args).ok()?,
+        );
+        drop(view);
+        router.add_to_batch(
+            batch,
+            (region, share),
+            entered,
+            Recipient(&inbox, 0).address(),
+        );
+        router
+            .await_finished(router.resume(inbox.next().await.1))
+            .await
+    } else {
+        drop(view);
+        let (db, args) = (share.db, share.args.into_vec());
+        let request = StepRequest::ReadUnlocked { db, args };
+        return match send_step_request(router.steps.consensus(), node, request).await {
+            StepResponse::Unchanged { replies, micros } => Some((replies, micros)),
+            _ => None,
+        };
+    };
+    let Reply::Array(mut replies) = finished.reply else {
+        return None;
+    };
+    match replies.pop()? {
+        Reply::Int(micros) => Some((replies, micros.try_into().ok()?)),
+        _ => None,
+    }
+}
+
+impl Router {
+    /// Runs this node's [share](transaction::SHARE) of a read.
+    pub fn start_share(self: &Arc<Self>, share: Task) -> StartedCommand {
+        let answer = |router: &Router, share: &Task| match read_share(router.steps.rounds(), share)
+        {
+            Some(StepResponse::Unchanged {
+                mut replies,
+                micros,
+            }) => {
+                replies.push(Reply::Int(micros.try_into().unwrap_or(i64::MAX)));
+                Reply::Array(replies).into()
+            }
+            _ => Reply::Nil.into(),
+        };
+        let Some(rows) = self.disk_reads().slow_rows_of(&share) else {
+            return StartedCommand::Done(answer(self, &share));
+        };
+        let router = self.clone();
+        StartedCommand::Later(Box::pin(async move {
+            router.disk_reads().read_ahead(rows).await;
+            answer(&router, &share)
+        }))
+    }
 }
 
 fn combine_replies(

@@ -16,7 +16,6 @@ use redynamo_base::timeouts::replication::PUBLISH_TURN;
 use redynamo_commands::core::call::int_reply;
 use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_commands::core::outcome::Obstacle;
-use redynamo_commands::core::questions::Questions;
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Answer, Call, CommandError, events};
 use redynamo_lua::ScriptLog;
@@ -147,7 +146,7 @@ impl Evaluator {
         let questions = task.server_command_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
         let mut change = |call: &Call, draft: &mut Draft, effects: &mut PendingEffects| {
-            self.run_call_and_collect_effects(call, draft, (questions, facts), effects)
+            self.run_call_and_collect_effects(call, draft, (task, facts), effects)
         };
         let answer = match task.queued_commands() {
             Some(queue) => {
@@ -188,9 +187,10 @@ impl Evaluator {
         &self,
         call: &Call,
         draft: &mut Draft,
-        (questions, facts): (Option<&dyn Questions>, &KeyFacts),
+        (task, facts): (&Task, &KeyFacts),
         effects: &mut PendingEffects,
     ) -> Answer {
+        let questions = task.server_command_handler();
         if let Some(message) = transaction::parse_publish_call(call) {
             let receivers = self.publisher.subscriber_count(&message);
             effects.news.push(message);
@@ -243,7 +243,10 @@ impl Evaluator {
         }
         let command = |call: &Call, draft: &mut Draft| match call.spec.in_step() {
             Handler::Write(write) => write(call, draft),
-            Handler::Read(read) => draft.with_read_view(|view| read(call, view)),
+            Handler::Read(read) => draft.with_read_view(|view| {
+                view.protocol = task.encoding.protocol();
+                read(call, view)
+            }),
             _ => questions.ok_or(Obstacle::OtherRegion)?.answer(call, draft),
         };
         if !has_events

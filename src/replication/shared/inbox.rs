@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -73,14 +73,17 @@ impl TaskInbox {
 
     /// Waits for the next outcome, and returns it with the number of its task.
     pub fn next(&self) -> impl Future<Output = (u16, TaskOutcome)> {
-        poll_fn(|context| {
-            let mut arrivals = self.arrivals().lock();
-            let outcome = arrivals.outcomes.pop_front();
-            if outcome.is_none() {
-                arrivals.waker = Some(context.waker().clone());
-            }
-            outcome.map_or(Poll::Pending, Poll::Ready)
-        })
+        poll_fn(|context| self.poll_next(context))
+    }
+
+    #[inline]
+    pub fn poll_next(&self, context: &mut Context<'_>) -> Poll<(u16, TaskOutcome)> {
+        let mut arrivals = self.arrivals().lock();
+        let outcome = arrivals.outcomes.pop_front();
+        if outcome.is_none() {
+            arrivals.waker = Some(context.waker().clone());
+        }
+        outcome.map_or(Poll::Pending, Poll::Ready)
     }
 
     /// Returns the next outcome if it has arrived.

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::script_call;
-use super::transaction::{self, QueuedCommands};
+use super::transaction::{self, BATCH, QueuedCommands, READS, SHARE};
 use crate::{CommandResult, Replicator};
 use redynamo_base::id::Db;
 use redynamo_base::invariant::check;
@@ -21,10 +21,10 @@ use redynamo_commands::core::handling::Mark;
 use redynamo_commands::core::questions::Questions;
 use redynamo_commands::core::requester::Requester;
 use redynamo_commands::core::session::{ClientMode, Quorum};
-use redynamo_commands::core::spec::{Flags, Group, Spec};
+use redynamo_commands::core::spec::{Flags, Group, ReadFn, Spec};
 use redynamo_commands::{Call, CommandError};
 use redynamo_model::intent::KeyId;
-use redynamo_model::{Draft, KeySet, RowKey};
+use redynamo_model::{Draft, KeySet, RowKey, View};
 use redynamo_peer::{ReplyEncoding, StepOptions};
 use redynamo_replica::long_work::ROW_BYTES;
 use redynamo_replica::{ExpectedDuration, Replica};
@@ -57,7 +57,7 @@ pub struct Task {
     pub kind: TaskKind,
     /// Must be reset if the keys among `args` change.
     pub hashed_keys: HashedKeys,
-    /// What of the reply may arrive already encoded, if the task is forwarded.
+    /// What of the reply may be encoded at once.
     pub encoding: ReplyEncoding,
     pub db: Db,
     /// The quorum options that the client has chosen for this command.
@@ -93,7 +93,10 @@ impl TaskKind {
             TaskKind::Script
         } else if ptr::eq(spec, &transaction::EXEC) {
             queue().map_or(TaskKind::Command, TaskKind::Transaction)
-        } else if ptr::eq(spec, &transaction::BATCH) || ptr::eq(spec, &transaction::READS) {
+        } else if [&BATCH, &READS, &SHARE]
+            .into_iter()
+            .any(|it| ptr::eq(spec, it))
+        {
             queue().map_or(TaskKind::Command, TaskKind::Batch)
         } else {
             TaskKind::Command
@@ -137,11 +140,28 @@ impl Task {
         }
     }
 
+    /// Saves hashing the only key of a command again.
+    #[inline]
+    pub fn with_token(mut self, token: Token) -> Task {
+        self.hashed_keys = KeyIds::from_slice(&[KeyId(self.db, token)]).into();
+        self
+    }
+
     #[inline]
     pub fn as_call(&self) -> Call<'_> {
         Call {
             spec: self.spec,
             args: &self.args,
+        }
+    }
+
+    /// Runs the task, whose handler is `read`.
+    #[inline]
+    pub(crate) fn run_read(&self, read: ReadFn, view: &mut View) -> Answer {
+        view.protocol = self.encoding.protocol();
+        match self.queued_commands() {
+            Some(queue) => transaction::run_reads(queue, &self.args, view),
+            None => read(&self.as_call(), view),
         }
     }
 
@@ -224,6 +244,10 @@ impl Task {
 
     pub(crate) fn is_script(&self) -> bool {
         matches!(self.kind, TaskKind::Script)
+    }
+
+    pub fn is_share_of_read(&self) -> bool {
+        ptr::eq(self.spec, &SHARE)
     }
 
     pub(crate) fn is_batch(&self) -> bool {

@@ -45,6 +45,8 @@ pub static EXEC: Spec = transaction_or_batch_spec(".EXEC", EVALUATOR_HANDLER).ev
 pub static BATCH: Spec =
     transaction_or_batch_spec(".BATCH", EVALUATOR_HANDLER).events(Events::Inner);
 pub static READS: Spec = transaction_or_batch_spec(".READS", Handler::Read(run_read_batch));
+/// A coordinator's share of a read without locks. Its reply ends with the microseconds for which its keys have been unchanged.
+pub static SHARE: Spec = transaction_or_batch_spec(".SHARE", Handler::Read(run_read_batch));
 pub static FINGERPRINT: Spec = Spec::new(
     ".SEEN",
     "key",
@@ -108,46 +110,76 @@ const SELECT: &str = ".SELECT";
 const WATCH: &str = ".WATCH";
 const MULTI: &str = ".MULTI";
 
-/// Builds the `.EXEC` task for `commands`, each paired with its database. The transaction begins in `db`.
+/// Builds the `.EXEC` task for `commands`, each with its database. The transaction begins in `db`.
 pub fn build_exec_task<'c>(
     db: Db,
     quorum: Quorum,
     watched: &[WatchedKey],
     commands: impl Iterator<Item = (Db, &'c Arguments)>,
 ) -> Task {
-    Task::new(
+    let calls = commands.map(|(db, args)| (db, look_up(args)));
+    build_exec_task_of_calls(db, quorum, watched, calls)
+}
+
+/// Like [`build_exec_task`], for commands that are looked up already.
+pub fn build_exec_task_of_calls<'c>(
+    db: Db,
+    quorum: Quorum,
+    watched: &[WatchedKey],
+    commands: impl Iterator<Item = (Db, Call<'c>)>,
+) -> Task {
+    let (args, queue) = join_watches_and_commands(&EXEC, db, watched, commands);
+    Task::of_kind(
+        TaskKind::Transaction(Arc::new(queue)),
         &EXEC,
-        encode_watches_and_commands(&EXEC, db, watched, commands),
+        args,
         db,
         quorum,
     )
 }
 
-fn encode_watches_and_commands<'c>(
+/// Returns the call for a command within a transaction. An unknown one fails with a syntax error.
+pub fn look_up(args: &[Bytes]) -> Call<'_> {
+    let spec = queued_command_spec(args).unwrap_or(&EXEC);
+    Call { spec, args }
+}
+
+/// Returns the arguments that travel between nodes, and what parsing them would find.
+fn join_watches_and_commands<'c>(
     spec: &Spec,
     db: Db,
     watched: &[WatchedKey],
-    commands: impl Iterator<Item = (Db, &'c Arguments)>,
-) -> Arguments {
+    commands: impl Iterator<Item = (Db, Call<'c>)>,
+) -> (Arguments, QueuedCommands) {
     let (here, elsewhere): (Vec<_>, Vec<_>) = watched.iter().partition(|key| key.db == db);
-    let mut args = arguments([spec.name.into(), encode_count(here.len())]);
+    let (mut args, mut places) = (Arguments::with_capacity(USUAL_ARGUMENTS), Vec::new());
+    args.extend([spec.name.into(), encode_count(here.len())]);
     for WatchedKey { key, seen, .. } in here {
+        places.push((db, args.len()));
         args.extend([key.clone(), seen.clone()]);
     }
     let mut selected = db;
-    args.reserve(USUAL_ARGUMENTS);
     let mut push = |db: Db, command: &[Bytes]| {
         if std::mem::replace(&mut selected, db) != db {
             args.extend([encode_count(2), SELECT.into(), encode_count(db.0.into())]);
         }
         args.push(encode_count(command.len()));
         args.extend(command.iter().cloned());
+        args.len() - command.len()..args.len()
     };
     for WatchedKey { db, key, seen, .. } in elsewhere {
-        push(*db, &[WATCH.into(), key.clone(), seen.clone()]);
+        places.push((
+            *db,
+            push(*db, &[WATCH.into(), key.clone(), seen.clone()]).start + 1,
+        ));
     }
-    commands.for_each(|(db, command)| push(db, command));
-    args
+    let commands = Vec::from_iter(commands.map(|(db, call)| QueuedCommand {
+        db,
+        spec: call.spec,
+        args: push(db, call.args),
+        continues: false,
+    }));
+    (args, QueuedCommands::of(places, commands))
 }
 
 /// Packs pipelined commands into one task, with the database and quorums of `first`. Nothing is looked up or hashed again.
@@ -187,9 +219,10 @@ pub(crate) fn build_pipeline_batch_task<'c>(
     }
 }
 
-/// Returns the arguments of a `.READS` batch.
-pub(crate) fn encode_reads<'c>(db: Db, commands: impl Iterator<Item = &'c Arguments>) -> Arguments {
-    encode_watches_and_commands(&READS, db, &[], commands.map(|it| (db, it)))
+pub(crate) fn build_share_task<'c>(db: Db, commands: impl Iterator<Item = Call<'c>>) -> Task {
+    let (args, queue) = join_watches_and_commands(&SHARE, db, &[], commands.map(|it| (db, it)));
+    let kind = TaskKind::Batch(Arc::new(queue));
+    Task::of_kind(kind, &SHARE, args, db, Quorum::PLAIN)
 }
 
 fn encode_count(count: usize) -> Bytes {
@@ -398,13 +431,17 @@ pub(crate) fn execute_queue(
 /// `.READS`: runs a batch of read commands.
 pub(crate) fn run_read_batch(call: &Call, view: &mut View) -> Answer {
     let queue = QueuedCommands::parse(call.args, view.db()).ok_or(SYNTAX)?;
+    run_reads(&queue, call.args, view)
+}
+
+pub(super) fn run_reads(queue: &QueuedCommands, args: &[Bytes], view: &mut View) -> Answer {
     let mut reply_bytes = if HEADROOM.is_limited() {
         BATCH_REPLY_BYTES
     } else {
         READS_REPLY_BYTES
     };
     let mut replies = Vec::with_capacity(queue.commands.len());
-    for (_, call) in queue.calls(call.args) {
+    for (_, call) in queue.calls(args) {
         let Handler::Read(read) = call.spec.run else {
             return Err(SYNTAX.into());
         };

@@ -91,6 +91,7 @@ fn lacks_a_value(reply: &Reply) -> bool {
     match reply {
         Reply::Array(all) | Reply::Set(all) => all.is_empty() || all.iter().any(is_nothing),
         Reply::Map(all) | Reply::Pairs(all) | Reply::Named(all) => all.is_empty(),
+        Reply::Encoded { count, nils, .. } => *count == 0 || *nils > 0,
         Reply::ByProtocol(forms) => lacks_a_value(&forms[0]),
         _ => is_nothing(reply),
     }

@@ -88,9 +88,7 @@ pub(crate) fn delivery(
 
 fn post(client: &Client, add: impl FnOnce(&mut Mail)) {
     add(client.mailbox.mail.lock().get_or_insert_default());
-    if !client.mailbox.has_mail.swap(true, Ordering::AcqRel)
-        && let Some(task) = client.task.get()
-    {
-        task.wake_by_ref();
+    if !client.mailbox.has_mail.swap(true, Ordering::AcqRel) {
+        client.wake();
     }
 }

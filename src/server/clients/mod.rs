@@ -1,6 +1,7 @@
 //! The connected clients: their registry, which `CLIENT LIST` and `CLIENT KILL` use, their subscriptions ([`pubsub`]) and
-//! invalidations ([`mailbox`]), and what applies to them all ([`pause`], [`hangs`], [`rename`]).
+//! invalidations ([`mailbox`]), and what applies to them all ([`batching`], [`pause`], [`hangs`], [`rename`]).
 
+pub(crate) mod batching;
 pub(crate) mod follower_lag;
 pub(crate) mod hangs;
 pub(crate) mod ids;
@@ -60,24 +61,52 @@ pub(crate) struct Unblock {
 
 /// The state of a connection that is shared with other tasks.
 pub(crate) struct Client {
-    /// Notified to close the connection.
-    pub(crate) kill: Notify,
+    is_killed: AtomicBool,
     /// Whether the connection is to close once it has answered the commands that it has started.
     pub(crate) is_dismissed: AtomicBool,
-    /// Signalled to make the connection ask its client to move to another node.
-    pub(crate) moving: Notify,
+    /// Whether the connection is to ask its client to move to another node.
+    pub(crate) must_move: AtomicBool,
     /// When the connection was accepted.
     pub(crate) since: Instant,
     /// Whether the client is waiting for a `CLIENT PAUSE` to end.
     pub(crate) paused: AtomicBool,
     /// Whether the client has sent nothing for a while.
     pub(crate) is_idle: AtomicBool,
-    /// Wakes the connection's task.
-    pub(crate) task: OnceLock<Waker>,
+    pub(crate) waker: OnceLock<Waker>,
     /// Invalidations that wait to be written.
     pub(crate) mailbox: Mailbox,
     /// A snapshot of the connection for `CLIENT LIST`, updated after each batch of requests.
     pub(crate) state: Mutex<ClientState>,
+}
+
+impl Client {
+    /// Has the connection check whether it has anything to do.
+    pub(crate) fn wake(&self) {
+        self.waker.get().inspect(|waker| waker.wake_by_ref());
+    }
+
+    /// Closes the connection without sending its replies.
+    pub(crate) fn kill(&self) {
+        self.signal(&self.is_killed);
+    }
+
+    #[inline]
+    pub(crate) fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn dismiss(&self) {
+        self.signal(&self.is_dismissed);
+    }
+
+    pub(crate) fn ask_to_move(&self) {
+        self.signal(&self.must_move);
+    }
+
+    fn signal(&self, flag: &AtomicBool) {
+        flag.store(true, Ordering::SeqCst);
+        self.wake();
+    }
 }
 
 /// A snapshot of a connection after its last batch of requests.
@@ -185,10 +214,7 @@ impl Clients {
             if !client.is_idle.load(Ordering::Relaxed)
                 && client.state.lock().active.elapsed() >= BUFFER_IDLE_TIMEOUT
             {
-                client.is_idle.store(true, Ordering::Relaxed);
-                if let Some(task) = client.task.get() {
-                    task.wake_by_ref();
-                }
+                client.signal(&client.is_idle);
             }
         }
     }
@@ -212,13 +238,13 @@ impl Clients {
             asked_at_master: None,
         };
         let client = Arc::new(Client {
-            kill: Notify::new(),
+            is_killed: AtomicBool::new(false),
             is_dismissed: AtomicBool::new(false),
-            moving: Notify::new(),
+            must_move: AtomicBool::new(false),
             since: now,
             paused: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
-            task: OnceLock::new(),
+            waker: OnceLock::new(),
             mailbox: Mailbox::default(),
             state: Mutex::new(state),
         });
@@ -253,7 +279,7 @@ impl Clients {
     pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
         for client in self.all() {
-            client.task.get().inspect(|task| task.wake_by_ref());
+            client.wake();
         }
     }
 
@@ -266,7 +292,7 @@ impl Clients {
     pub(crate) fn kill(&self, ids: &[u64]) {
         for &id in ids {
             if let Some(client) = self.get(id) {
-                client.kill.notify_one();
+                client.kill();
                 self.remove(id);
             }
         }
@@ -304,7 +330,7 @@ impl Clients {
     }
 }
 
-/// The memory of a connection excluding its buffers: session, registry entry and task.
+/// The memory of a connection excluding its buffers: its session and registry entry.
 pub(crate) const CONNECTION_BYTES: u64 = 2048;
 
 /// The sums and maxima of [`client_facts`] over all clients.

@@ -297,7 +297,7 @@ impl LocalSubscribers for PubSub {
         let listens = |it: &&Subscriber| !it.names.is_empty() && !it.inbox.is_sentinel;
         for subscriber in register.clients.values().filter(listens) {
             subscriber.inbox.is_cut_off.store(true, Ordering::Relaxed);
-            subscriber.inbox.client.kill.notify_one();
+            subscriber.inbox.client.kill();
         }
     }
 
@@ -448,7 +448,7 @@ impl Inbox {
                 "Client id={id} addr={addr} closed for overcoming of output buffer limits."
             );
             drop(state);
-            self.client.kill.notify_one();
+            self.client.kill();
         }
     }
 
@@ -576,14 +576,7 @@ mod tests {
         }
 
         fn is_killed(&self, id: u64) -> bool {
-            use futures_util::FutureExt;
-            self.clients
-                .get(id)
-                .unwrap()
-                .kill
-                .notified()
-                .now_or_never()
-                .is_some()
+            self.clients.get(id).unwrap().is_killed()
         }
     }
 

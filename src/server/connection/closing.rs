@@ -1,55 +1,55 @@
 //! Notices that a client closes its connection while its commands wait for other nodes.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use redynamo_base::timeouts::server::CLOSE_CHECK;
 use redynamo_commands::core::requester::Requester;
 use redynamo_peer::lazy_timer::LazyTimer;
 use redynamo_tls::Stream;
 
-/// Runs `work`, and tells `requester` if the connection closes meanwhile.
-pub(super) async fn watch(
-    (stream, timer): (&Stream, &mut LazyTimer),
-    requester: Option<&Requester>,
-    mut work: impl Future<Output = ()> + Unpin,
-) {
-    let Some(requester) = requester else {
-        return work.await;
-    };
-    if timer
-        .timeout_at(Instant::now() + CLOSE_CHECK, &mut work)
-        .await
-        .is_none()
-    {
-        Box::pin(watch_long_wait(stream, requester, work)).await;
-    }
+/// Watches the waits of one connection, one after the other.
+#[derive(Default)]
+pub(super) struct CloseWatch {
+    timer: LazyTimer,
+    next_check: Option<Instant>,
+    /// Whether the present wait has outlasted its first check.
+    is_long: bool,
 }
 
-async fn watch_long_wait(
-    stream: &Stream,
-    requester: &Requester,
-    mut work: impl Future<Output = ()> + Unpin,
-) {
-    if stream.is_closed() {
-        requester.note_closed();
-        return work.await;
-    }
-    // The socket wakes no task for a close while requests are unread. So check before each poll of `work`, which may resend a
-    // command, and periodically for the commands that run in tasks of their own.
-    let mut tick = pin!(sleep(CLOSE_CHECK));
-    poll_fn(|context| {
-        if stream.is_closed() {
+impl CloseWatch {
+    /// Polls `work`, whose wait has begun at `now` if this is its first poll. Tells `requester` if the connection closes meanwhile.
+    #[inline]
+    pub(super) fn poll(
+        &mut self,
+        (stream, requester): (&Stream, Option<&Requester>),
+        now: std::time::Instant,
+        context: &mut Context<'_>,
+        work: impl FnOnce(&mut Context<'_>) -> Poll<()>,
+    ) -> Poll<()> {
+        let Some(requester) = requester else {
+            return work(context);
+        };
+        // The socket wakes nobody for a close while requests are unread. So check before each poll of `work`, which may resend a
+        // command, and periodically for the commands that run in tasks of their own.
+        if self.is_long && stream.is_closed() {
             requester.note_gave_up();
         }
-        while tick.as_mut().poll(context) == Poll::Ready(()) {
-            tick.set(sleep(CLOSE_CHECK));
+        if work(context).is_ready() {
+            self.next_check = None;
+            if std::mem::take(&mut self.is_long) {
+                requester.end_wait();
+            }
+            return Poll::Ready(());
         }
-        Pin::new(&mut work).poll(context)
-    })
-    .await;
-    requester.end_wait();
+        let next_check = self.next_check.get_or_insert((now + CLOSE_CHECK).into());
+        while self.timer.poll_until(*next_check, context).is_ready() {
+            *next_check = Instant::now() + CLOSE_CHECK;
+            if !std::mem::replace(&mut self.is_long, true) && stream.is_closed() {
+                requester.note_closed();
+            }
+        }
+        Poll::Pending
+    }
 }

@@ -23,7 +23,7 @@ struct Addition {
 /// Charges a command against the write allowances set by eviction, without waiting. Returns whether the command may start.
 #[inline]
 pub(super) fn try_pay(
-    session: &Session,
+    (session, db): (&Session, Db),
     node: &Node,
     spec: Option<&'static Spec>,
     args: &Arguments,
@@ -33,7 +33,7 @@ pub(super) fn try_pay(
         !credit.is_throttling_writes() || !credit.is_data_limit_reached() && credit.try_spend(args)
     };
     !credits.of_node().is_throttling_writes()
-        || addition((session, session.db), spec, args).is_none_or(|it| {
+        || addition((session, db), spec, args).is_none_or(|it| {
             credits.of_database(it.db).is_none_or(|own| pays(own))
                 && (!it.adds_to_node || pays(credits.of_node()))
         })

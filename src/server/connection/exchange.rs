@@ -1,4 +1,4 @@
-//! A connection's socket I/O. Replies are written at the end of their batch. Unsent bytes are buffered and written while further
+//! A connection's socket I/O. Replies are written at the end of their turn. Unsent bytes are buffered and written while further
 //! requests are read, because many clients send a whole pipeline before they read the first reply.
 //!
 //! Requests keep running while their unread replies fit into [`MOST_UNREAD`], or into `client-output-buffer-limit` if that is
@@ -6,7 +6,7 @@
 //! a buffer budget. When half of it is used, requests wait until earlier replies are read; when all is used, a connection with
 //! over a megabyte of pending requests is closed.
 //!
-//! Small buffers are not counted, but add up over thousands of connections. So a connection frees them between batches when it is
+//! Small buffers are not counted, but add up over thousands of connections. So a connection frees them between turns when it is
 //! idle, when there are very many clients, or when [free memory](HEADROOM) is low. When memory is exhausted, a client that reads
 //! no replies is disconnected.
 
@@ -14,7 +14,7 @@ use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
@@ -22,16 +22,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::listener::close_and_drain;
-use super::{Connection, End, FLUSH_BYTES, closing, publish_session};
+use super::moving::encode_notice;
+use super::{Connection, End, FLUSH_BYTES, publish_session};
 use crate::clients::Unread;
 use redynamo_base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use redynamo_base::memory::{HEADROOM, Share};
 use redynamo_base::metrics;
 use redynamo_commands::Session;
 use redynamo_config::OutputLimit;
-use redynamo_node::Node;
 use redynamo_peer::lazy_timer::LazyTimer;
-use redynamo_replication::CommandResult;
 use redynamo_replication::shared::large::long_replies::{
     count_remaining_elements, encode_next_elements,
 };
@@ -67,7 +66,7 @@ pub(super) struct Exchange {
     at_end: bool,
     /// Whether the client has sent any bytes.
     has_spoken: bool,
-    pub(super) close_check: LazyTimer,
+    idle_timer: LazyTimer,
 }
 
 impl Exchange {
@@ -77,26 +76,58 @@ impl Exchange {
 }
 
 impl Connection {
-    /// Waits for requests, invalidations or a shutdown, and writes pending output meanwhile.
-    pub(super) async fn read(&mut self, stream: &mut Stream) -> Result<(), End> {
-        while !std::mem::take(&mut self.exchange.has_read) {
-            if self.exchange.at_end {
-                return Err(End::AfterReply);
-            }
-            let idle = self.server.settings.config().timeout;
-            let idle = idle.filter(|_| !self.session.receives_pushes() && !self.is_blocked());
-            match idle {
-                Some(idle) => timeout(idle, self.go_on(stream))
-                    .await
-                    .map_err(|_| End::Gone)??,
-                None => self.go_on(stream).await?,
-            }
-        }
-        Ok(())
+    /// Returns whether the connection has more to do between turns than [`Self::poll_requests`].
+    #[inline]
+    pub(super) fn awaits_more_than_input(&self) -> bool {
+        self.waits.is_some()
+            || self.metering.is_waiting()
+            || self.session.receives_pushes()
+            || !self.exchange.unsent.is_empty()
     }
 
-    /// Reads input or writes pending output, whichever is possible first.
-    async fn go_on(&mut self, stream: &mut Stream) -> Result<(), End> {
+    /// Waits for requests, invalidations, a notice or a shutdown. No output may be pending.
+    pub(super) fn poll_requests(
+        &mut self,
+        stream: &mut Stream,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), End>> {
+        while !std::mem::take(&mut self.exchange.has_read) {
+            if self.exchange.at_end {
+                return Poll::Ready(Err(End::AfterReply));
+            }
+            if encode_notice(self) {
+                break;
+            }
+            let is_frugal = self.check_buffers()?;
+            match self.poll_input(context, stream, is_frugal) {
+                Poll::Ready(read) => self.note_read(read)?,
+                Poll::Pending if self.client.mailbox.has_mail() || self.must_end() => break,
+                Poll::Pending => {
+                    let Some(idle) = idle_timeout(self) else {
+                        return Poll::Pending;
+                    };
+                    let deadline = self.client.state.lock().active + idle;
+                    ready!(self.exchange.idle_timer.poll_until(deadline, context));
+                    return Poll::Ready(Err(End::Gone));
+                }
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Like [`Self::poll_requests`], and writes pending output meanwhile.
+    pub(super) async fn read(&mut self, stream: &mut Stream) -> Result<(), End> {
+        while !(self.exchange.unsent.is_empty() || self.exchange.has_read || self.exchange.at_end) {
+            let longest = idle_timeout(self).unwrap_or(Duration::MAX);
+            let exchanged = Box::pin(timeout(longest, self.go_on(stream)));
+            exchanged.await.map_err(|_| End::Gone)??;
+        }
+        poll_fn(|context| self.poll_requests(stream, context)).await
+    }
+
+    /// Enforces the limits of the buffers before a read. Returns whether they must be kept small.
+    #[inline]
+    fn check_buffers(&mut self) -> Result<bool, End> {
         let limit = self.server.settings.config().client_query_buffer_limit;
         if self.requests.pending_bytes() as u64 > limit {
             return Err(self.close_because("its requests exceed client-query-buffer-limit"));
@@ -112,31 +143,25 @@ impl Connection {
         if is_frugal {
             self.release_buffers();
         }
-        let read = if self.exchange.unsent.is_empty() {
-            let read = poll_fn(
-                |context| match self.poll_input(context, stream, is_frugal) {
-                    Poll::Pending if self.client.mailbox.has_mail() || self.must_end() => {
-                        Poll::Ready(None)
-                    }
-                    read => read.map(Some),
-                },
-            );
-            let Some(read) = read.await else {
-                self.exchange.has_read = true;
-                return Ok(());
-            };
-            read
-        } else {
-            self.reserve_input(is_frugal);
-            let Exchange { unsent, at_end, .. } = &mut self.exchange;
-            let (mut reader, mut writer) = tokio::io::split(stream);
-            let is_exhausted = HEADROOM.is_exhausted();
-            tokio::select! {
-                sent = writer.write_buf(unsent) => return self.note_sent(sent),
-                read = reader.read_buf(self.requests.buffer()), if !*at_end && !is_exhausted => read,
-                () = sleep(CHECK_INTERVAL) => return self.check_stalled(is_exhausted),
-            }
-        };
+        Ok(is_frugal)
+    }
+
+    /// Writes pending output or reads input, whichever is possible first.
+    async fn go_on(&mut self, stream: &mut Stream) -> Result<(), End> {
+        let is_frugal = self.check_buffers()?;
+        self.reserve_input(is_frugal);
+        let Exchange { unsent, at_end, .. } = &mut self.exchange;
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let is_exhausted = HEADROOM.is_exhausted();
+        tokio::select! {
+            sent = writer.write_buf(unsent) => self.note_sent(sent),
+            read = reader.read_buf(self.requests.buffer()), if !*at_end && !is_exhausted => self.note_read(read),
+            () = sleep(CHECK_INTERVAL) => self.check_stalled(is_exhausted),
+        }
+    }
+
+    #[inline]
+    fn note_read(&mut self, read: std::io::Result<usize>) -> Result<(), End> {
         match read.map_err(|_| End::Gone)? {
             0 => self.exchange.at_end = true,
             _ if !self.exchange.has_spoken
@@ -202,7 +227,6 @@ impl Connection {
         self.queue.shrink_to(self.queue.len() * 2);
         self.waiting.shrink_to_fit();
         self.pipeline.release();
-        self.exchange.close_check = LazyTimer::default();
     }
 
     /// Disconnects a client that has stopped reading, if memory has stayed exhausted or its output buffer limit is exceeded.
@@ -250,18 +274,22 @@ impl Connection {
     }
 
     /// Whether the connection's requests have to wait until its client has read some replies.
-    fn has_too_much_unread(&self) -> bool {
-        let (limit, unread) = (self.limit(), self.exchange.unsent.len());
-        limit.hard == 0 && limit.soft == 0 && unread > MOST_UNREAD
-            || unread > COUNTED_BYTES && self.server.clients.buffers().is_half_used()
-            || unread > 0 && self.server.clients.must_be_frugal()
+    #[inline]
+    pub(super) fn has_too_much_unread(&self) -> bool {
+        let (unread, clients) = (self.exchange.unsent.len(), &self.server.clients);
+        let is_unlimited = |limit: OutputLimit| limit.hard == 0 && limit.soft == 0;
+        unread > MOST_UNREAD && is_unlimited(self.limit())
+            || unread > COUNTED_BYTES && clients.buffers().is_half_used()
+            || unread > 0 && clients.must_be_frugal()
     }
 
     fn note_sent(&mut self, sent: std::io::Result<usize>) -> Result<(), End> {
         sent.map_err(|_| End::Gone)?;
         let unsent = &mut self.exchange.unsent;
         if unsent.is_empty() {
-            self.client.state.lock().output = 0;
+            let mut state = self.client.state.lock();
+            (state.output, state.active) = (0, tokio::time::Instant::now());
+            drop(state);
             if unsent.capacity() > kept_bytes() {
                 *unsent = BytesMut::new();
             }
@@ -269,42 +297,10 @@ impl Connection {
         self.check_limit()
     }
 
-    /// Waits for the batch's pending commands and its commit, then sends the replies.
-    pub(super) async fn finish_batch(
-        &mut self,
-        node: &Node,
-        stream: &mut Stream,
-    ) -> Result<(), End> {
-        let waited = self.waiting.len();
-        if waited > 0 {
-            let requester = self.session.requester.clone();
-            let mut timer = std::mem::take(&mut self.exchange.close_check);
-            closing::watch(
-                (stream, &mut timer),
-                requester.as_ref(),
-                pin!(self.drain(node)),
-            )
-            .await;
-            self.exchange.close_check = timer;
-        }
-        if self.session.has_unshared_subscriptions {
-            self.share_subscriptions().await;
-        }
+    /// Does what must precede the sending of a turn's replies, whose commit has ended.
+    pub(super) fn seal_replies(&mut self) -> Result<(), End> {
         self.metering.report();
-        self.turn.end(waited, self.replies.encoded_bytes());
-        let (mut ended, commit) = (Ok(()), self.replies.take_commit());
-        if commit.is_none() && waited == 0 {
-            self.phases.let_others_run().await;
-        }
-        if let Some((ticket, at)) = commit
-            && let Err(error) = self.server.committed(node, ticket).await
-        {
-            // The commit failed, so one error replaces all replies that depend on it. The client cannot match replies to requests
-            // after that, so the connection closes.
-            self.replies.truncate(at);
-            self.encode(&CommandResult::unknown_outcome(error).reply);
-            ended = Err(End::AfterReply);
-        }
+        self.turn.end(self.replies.encoded_bytes());
         // Send invalidations after the replies, or the client could cache a value that is already invalidated. With `REDIRECT`
         // they use another connection, so they wait until the replies are written.
         if self.redirects() == Some(false) {
@@ -316,23 +312,12 @@ impl Connection {
         if self.altered {
             publish_session(&self.session, &self.client, &self.server);
         }
-        if !self.replies.is_empty() {
-            self.write(stream).await?;
-        }
-        if self.redirects() == Some(true) {
-            Box::pin(self.send_all(stream)).await?;
-            self.release_invalidations();
-        }
-        ended
+        Ok(())
     }
 
     /// Writes as much output as the socket accepts. While too much is unread, new requests are buffered but not run.
     pub(super) async fn write(&mut self, stream: &mut Stream) -> Result<(), End> {
-        self.replies.discard_after_end();
-        self.server.stats.here().writes.add(1);
-        let size = self.replies.encoded_bytes();
-        self.server.stats.here().output_bytes.add(size as u64);
-        let mut written = 0;
+        let (size, mut written) = (count_output(self), 0);
         for (place, protocol, long) in self.replies.take_streamed() {
             self.exchange
                 .unsent
@@ -340,6 +325,21 @@ impl Connection {
             Box::pin(self.write_long(stream, protocol, &long)).await?;
             written = place;
         }
+        self.write_buffer(stream, size)?;
+        self.await_reader(stream).await
+    }
+
+    /// Like [`Self::write`], if no reply is streamed, and without waiting for the client.
+    #[inline]
+    pub(super) fn write_at_once(&mut self, stream: &mut Stream) -> Result<(), End> {
+        if self.replies.is_empty() {
+            return Ok(());
+        }
+        let size = count_output(self);
+        self.write_buffer(stream, size)
+    }
+
+    fn write_buffer(&mut self, stream: &mut Stream, size: usize) -> Result<(), End> {
         let unsent = &mut self.exchange.unsent;
         let sent = if unsent.is_empty() {
             send_now(stream, self.replies.buffer())?
@@ -359,7 +359,11 @@ impl Connection {
         {
             return Err(self.close_for_memory());
         }
-        while !self.exchange.unsent.is_empty() && self.has_too_much_unread() {
+        Ok(())
+    }
+
+    pub(super) async fn await_reader(&mut self, stream: &mut Stream) -> Result<(), End> {
+        while self.has_too_much_unread() {
             Box::pin(self.go_on(stream)).await?;
         }
         Ok(())
@@ -368,7 +372,7 @@ impl Connection {
     /// Writes all pending output, and buffers the requests that arrive meanwhile.
     pub(super) async fn send_all(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !self.exchange.unsent.is_empty() {
-            self.go_on(stream).await?;
+            Box::pin(self.go_on(stream)).await?;
         }
         Ok(())
     }
@@ -440,13 +444,7 @@ impl Connection {
     }
 
     /// Closes the connection after all replies are written. Further input is discarded.
-    pub(super) async fn close_after_replies(
-        &mut self,
-        node: &Node,
-        stream: &mut Stream,
-    ) -> Result<(), End> {
-        self.client.mailbox.close();
-        self.finish_batch(node, stream).await?;
+    pub(super) async fn shut_down(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;
             // Keep a byte, which shows that requests are unread.
@@ -461,6 +459,35 @@ impl Connection {
         }
         Ok(())
     }
+}
+
+/// Returns whether a client that sends nothing is idle.
+pub(super) fn only_awaits_requests(
+    Connection {
+        session, client, ..
+    }: &Connection,
+) -> bool {
+    !session.receives_pushes() && client.state.lock().unblock.is_none()
+}
+
+#[inline]
+fn idle_timeout(connection: &Connection) -> Option<Duration> {
+    let timeout = connection.server.settings.config().timeout;
+    timeout.filter(|_| only_awaits_requests(connection))
+}
+
+/// Returns the size of the replies that are about to be written, and adds it to the statistics.
+#[inline]
+fn count_output(
+    Connection {
+        replies, server, ..
+    }: &mut Connection,
+) -> usize {
+    replies.discard_after_end();
+    let (counts, size) = (server.stats.here(), replies.encoded_bytes());
+    counts.writes.add(1);
+    counts.output_bytes.add(size as u64);
+    size
 }
 
 /// Returns the capacity, in bytes, above which a connection frees an empty output buffer instead of reusing it.

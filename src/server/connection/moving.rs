@@ -1,35 +1,28 @@
 //! Sends maintenance notifications, which ask a client to move to another node, while the connection waits for requests.
 
-use super::{Connection, End};
+use std::sync::atomic::Ordering;
+
+use super::Connection;
+use super::exchange::only_awaits_requests;
 use redynamo_commands::core::session::{ClientMode, Notices};
-use redynamo_tls::Stream;
 
-impl Connection {
-    /// Returns whether the client has enabled maintenance notifications and has not received `MOVING` yet.
-    pub(super) fn may_be_moved(&self) -> bool {
-        self.session.notices != Notices::Off && !self.was_moved
-    }
-
-    pub(super) async fn read_or_move(&mut self, stream: &mut Stream) -> Result<(), End> {
-        while self.may_be_moved() {
-            let client = self.client.clone();
-            tokio::select! {
-                biased;
-                () = client.moving.notified() => {}
-                read = self.read(stream) => return read,
-            }
-            let notice = match self.session.mode {
-                ClientMode::Standalone => {
-                    self.was_moved = true;
-                    self.server.handover.notice(&self.session)
-                }
-                ClientMode::Cluster => self.server.slots.notice_for(&mut self.session),
-            };
-            if let Some(notice) = notice {
-                self.encode(&notice);
-                self.write(stream).await?;
-            }
+/// Buffers a notification if one is due. Returns whether it has.
+#[inline]
+pub(super) fn encode_notice(connection: &mut Connection) -> bool {
+    let is_due = connection.client.must_move.load(Ordering::SeqCst)
+        && connection.session.notices != Notices::Off
+        && !connection.was_moved
+        && only_awaits_requests(connection)
+        && connection.client.must_move.swap(false, Ordering::SeqCst);
+    let notice = is_due.then(|| match connection.session.mode {
+        ClientMode::Standalone => {
+            connection.was_moved = true;
+            connection.server.handover.notice(&connection.session)
         }
-        self.read(stream).await
-    }
+        ClientMode::Cluster => connection.server.slots.notice_for(&mut connection.session),
+    });
+    notice
+        .flatten()
+        .inspect(|it| connection.encode(it))
+        .is_some()
 }

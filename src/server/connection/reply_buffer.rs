@@ -12,7 +12,7 @@ use redynamo_storage::CommitTicket;
 /// Values of at least this size are streamed to the client in parts of [`FLUSH_BYTES`](super::FLUSH_BYTES).
 const LARGE_BYTES: usize = 4 << 20;
 
-/// The replies of the current batch.
+/// The replies of the current turn.
 #[derive(Default)]
 pub(super) struct ReplyBuffer {
     output: BytesMut,
@@ -42,6 +42,10 @@ impl ReplyBuffer {
     }
 
     #[inline]
+    pub(super) fn has_streamed(&self) -> bool {
+        !self.long.is_empty()
+    }
+
     pub(super) fn take_streamed(&mut self) -> Vec<(usize, Protocol, Long)> {
         std::mem::take(&mut self.long)
     }
@@ -57,11 +61,16 @@ impl ReplyBuffer {
         self.commit.is_some()
     }
 
-    /// Takes the ticket of the commit that must finish before the buffered replies are sent, and the buffer offset of the first
+    /// Returns the ticket of the commit that must finish before the buffered replies are sent, and the buffer offset of the first
     /// reply that waits for it.
     #[inline]
-    pub(super) fn take_commit(&mut self) -> Option<(CommitTicket, usize)> {
-        self.commit.take()
+    pub(super) fn commit(&self) -> Option<(CommitTicket, usize)> {
+        self.commit
+    }
+
+    #[inline]
+    pub(super) fn forget_commit(&mut self) {
+        self.commit = None;
     }
 
     /// Marks all replies that are buffered from now on as never to be sent.

@@ -8,11 +8,10 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use super::Called;
+use super::{BatchContext, Called};
 use crate::dispatch::Server;
 use redynamo_commands::core::spec::Handler;
 use redynamo_commands::{Session, Spec};
-use redynamo_node::Node;
 use redynamo_resp::{Arguments, Decoder, Limits, ProtocolError};
 use redynamo_ring::Token;
 
@@ -23,6 +22,8 @@ const AHEAD: usize = 64;
 pub(super) struct Decoded {
     pub(crate) called: Called,
     pub(crate) args: Arguments,
+    /// That of its only key, if it was read ahead.
+    pub(crate) token: Option<Token>,
 }
 
 impl Decoded {
@@ -31,6 +32,7 @@ impl Decoded {
         Decoded {
             called: server.lookup(&mut args),
             args,
+            token: None,
         }
     }
 
@@ -107,7 +109,7 @@ impl RequestReader {
     pub(super) fn next_request(
         &mut self,
         server: &Server,
-        node: &Node,
+        batch: &BatchContext,
         session: &Session,
     ) -> Result<Option<Decoded>, ProtocolError> {
         if self.ahead.is_empty() {
@@ -119,7 +121,7 @@ impl RequestReader {
                 return Ok(Some(first));
             }
             self.ahead.push_back(first);
-            self.read_ahead(server, node, session);
+            self.read_ahead(server, batch, session);
         }
         Ok(self.ahead.pop_front())
     }
@@ -129,7 +131,7 @@ impl RequestReader {
         self.ahead.push_front(request);
     }
 
-    fn read_ahead(&mut self, server: &Server, node: &Node, session: &Session) {
+    fn read_ahead(&mut self, server: &Server, batch: &BatchContext, session: &Session) {
         while self.ahead.len() < AHEAD
             && self.ahead.back().is_some_and(|it| it.plain().is_some())
             && let Some(args) = self.decoder.decode_ordinary(&mut self.input)
@@ -138,11 +140,17 @@ impl RequestReader {
             self.ahead.push_back(next);
         }
         let (mut keys, mut writes) = (SmallVec::<[(Token, &[u8]); AHEAD]>::new(), false);
-        let view = node.executor.view().load();
+        let BatchContext { node, view, .. } = batch;
         let is_here =
             |token| view.coordinator(view.ring.partitions().of_token(token)) == Some(view.me);
-        for (spec, key) in self.ahead.iter().filter_map(|it| it.plain().zip(it.key())) {
-            let token = Token::of(key);
+        for request in &mut self.ahead {
+            request.token = request.key().map(Token::of);
+        }
+        let single_keys = self
+            .ahead
+            .iter()
+            .filter_map(|it| Some((it.plain()?, it.key()?, it.token?)));
+        for (spec, key, token) in single_keys {
             writes |= matches!(spec.run, Handler::Write(_));
             if is_here(token) && keys.iter().all(|(earlier, _)| *earlier != token) {
                 keys.push((token, key));

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::{Called, Connection, Rest, Running, credit, messaging};
+use super::{BatchContext, Called, Connection, Rest, Running, credit, later, messaging};
 use crate::dispatch::Server;
 use crate::dispatch::questions::searches_in_step;
 use crate::dispatch::recording::{client_event, record_outcome};
@@ -18,7 +18,6 @@ use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
 use redynamo_base::num::parse_i64;
 use redynamo_commands::core::caching::TrackingMode;
-use redynamo_commands::core::call_counts::counts_items_as_lookups;
 use redynamo_commands::core::errors::{check_key_length, miscounted};
 use redynamo_commands::core::handling::{InMulti, Mark};
 use redynamo_commands::core::host::Host;
@@ -87,10 +86,11 @@ impl Queued {
         ) || spec.has(Mark::AskedWithinStep)
     }
 
-    /// Returns the arguments with which the command is part of the step, if it is.
-    fn in_step(&self) -> Option<&Arguments> {
+    /// Returns the call with which the command is part of the step, if it is.
+    fn in_step(&self) -> Option<Call<'_>> {
         match &self.role {
-            Role::InStep(internal) => Some(internal.as_ref().unwrap_or(&self.args)),
+            Role::InStep(Some(internal)) => Some(transaction::look_up(internal)),
+            Role::InStep(None) => Some(self.call()),
             _ => None,
         }
     }
@@ -116,47 +116,43 @@ impl Queued {
 
 impl Connection {
     /// Handles a request between `MULTI` and `EXEC`.
-    pub(super) fn serve_in_transaction<'a>(
-        &'a mut self,
-        node: &'a Arc<Node>,
+    pub(super) fn serve_in_transaction(
+        &mut self,
+        batch: &BatchContext,
         called: Called,
         args: Arguments,
-        began: &'a mut Instant,
-    ) -> Rest<'a> {
-        let (spec, db) = self.admit_in_transaction(called, &args, began)?;
+    ) -> Option<Rest> {
+        let (spec, db) = self.admit_in_transaction(called, &args)?;
         self.last = Some(spec);
+        let node = &batch.node;
         match spec.in_multi {
-            InMulti::Executes => return self.exec(node, spec, args, began),
+            InMulti::Executes => return self.exec(batch, spec, args),
             InMulti::AtOnce => {
-                return Some(Box::pin(async move {
-                    self.drain(node).await;
-                    self.show(Some(spec), &args);
-                    let (finished, _) = finished(self.start_now(node, spec, args)).await;
-                    if self.session.multi.is_none() {
-                        self.queue.clear();
-                    }
-                    self.take_unwatched(finished, Some(spec), began);
-                }));
+                return later(move |this, node| {
+                    Box::pin(async move {
+                        this.drain(node).await;
+                        this.show(Some(spec), &args);
+                        let (finished, _) = finished(this.start_now(node, spec, args)).await;
+                        if this.session.multi.is_none() {
+                            this.queue.clear();
+                        }
+                        this.take_unwatched(finished, Some(spec));
+                    })
+                });
             }
-            InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
-                self.refuse(NOT_IN_MULTI.into(), began)
+            InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => self.refuse(NOT_IN_MULTI.into()),
+            InMulti::Queued if !credit::try_pay((&self.session, db), node, Some(spec), &args) => {
+                return later(move |this, node| {
+                    Box::pin(async move {
+                        let (session, stats) = ((&this.session, db), &this.server.stats);
+                        match credit::pay(session, stats, node, Some(spec), &args).await {
+                            Ok(()) => this.enqueue(spec, args, db),
+                            Err(full) => this.refuse(full),
+                        }
+                    })
+                });
             }
-            InMulti::Queued
-                if node
-                    .executor
-                    .write_credits()
-                    .of_node()
-                    .is_throttling_writes() =>
-            {
-                return Some(Box::pin(async move {
-                    let stats = &self.server.stats;
-                    match credit::pay((&self.session, db), stats, node, Some(spec), &args).await {
-                        Ok(()) => self.enqueue(spec, args, db, began),
-                        Err(full) => self.refuse(full, began),
-                    }
-                }));
-            }
-            InMulti::Queued => self.enqueue(spec, args, db, began),
+            InMulti::Queued => self.enqueue(spec, args, db),
         }
         None
     }
@@ -166,13 +162,12 @@ impl Connection {
         &mut self,
         called: Called,
         args: &Arguments,
-        began: &mut Instant,
     ) -> Option<(&'static Spec, Db)> {
         let spec = match called {
             Ok(spec) => spec,
             Err(error) => {
                 self.server.stats.here().unknown_commands.add(1);
-                self.refuse(error, began);
+                self.refuse(error);
                 return None;
             }
         };
@@ -186,30 +181,30 @@ impl Connection {
         };
         if let Err(error) = admitted {
             self.server.stats.rejected(spec);
-            self.reject(spec, error, began);
+            self.reject(spec, error);
             return None;
         }
         Some((spec, db))
     }
 
     /// Rejects a command. If it is `EXEC` itself, the transaction is discarded.
-    fn reject(&mut self, spec: &'static Spec, error: CommandError, began: &mut Instant) {
+    fn reject(&mut self, spec: &'static Spec, error: CommandError) {
         if spec.in_multi != InMulti::Executes {
-            return self.refuse(error, began);
+            return self.refuse(error);
         }
-        self.refuse(aborted(error), began);
+        self.refuse(aborted(error));
         (self.session.multi, self.session.watched) = (None, None);
         self.queue.clear();
     }
 
-    pub(super) fn refuse(&mut self, error: CommandError, began: &mut Instant) {
+    pub(super) fn refuse(&mut self, error: CommandError) {
         if let Some(multi) = &mut self.session.multi {
             multi.failed = true;
         }
-        self.take_unwatched(error.into_reply().into(), None, began);
+        self.take_unwatched(error.into_reply().into(), None);
     }
 
-    fn enqueue(&mut self, spec: &'static Spec, args: Arguments, db: Db, began: &mut Instant) {
+    fn enqueue(&mut self, spec: &'static Spec, args: Arguments, db: Db) {
         let most = self.server.settings.config().client_query_buffer_limit;
         if let Some(multi) = &mut self.session.multi {
             multi.queued = multi.queued.saturating_add(1);
@@ -220,7 +215,7 @@ impl Connection {
             let needed = multi.bytes as usize + self.queue.len() * EXECUTED_BYTES;
             if let Err(refused) = HEADROOM.check(needed) {
                 self.queue = Vec::new();
-                return self.refuse(refused.into(), began);
+                return self.refuse(refused.into());
             }
         }
         self.queue.push(Queued {
@@ -231,36 +226,35 @@ impl Connection {
             lists_reads: false,
             role: Role::Deferred,
         });
-        self.take_unwatched(Reply::status("QUEUED").into(), None, began);
+        self.take_unwatched(Reply::status("QUEUED").into(), None);
     }
 
-    fn exec<'a>(
-        &'a mut self,
-        node: &'a Arc<Node>,
-        spec: &'static Spec,
-        args: Arguments,
-        began: &'a mut Instant,
-    ) -> Rest<'a> {
-        let is_pipelined = self.may_pipeline_transaction();
+    fn exec(&mut self, batch: &BatchContext, spec: &'static Spec, args: Arguments) -> Option<Rest> {
+        let (node, is_pipelined) = (&batch.node, self.may_pipeline_transaction());
         let must_wait = !is_pipelined && !self.waiting.is_empty()
             || self.server.pause.active().is_some()
             || node.replica().is_commit_queue_full()
             || node.executor.publisher().has_backlog()
             || node.replica().change_log().is_over_limit();
         if !must_wait {
-            return self.start_transaction(node, (spec, &args), is_pipelined, began);
+            return self.start_transaction(batch, (spec, &args), is_pipelined);
         }
-        Some(Box::pin(async move {
-            if !is_pipelined {
-                self.drain(node).await;
-            }
-            if self.session.multi.is_some_and(|it| !it.failed) {
-                self.await_turn_of_transaction(node).await;
-            }
-            if let Some(rest) = self.start_transaction(node, (spec, &args), is_pipelined, began) {
-                rest.await;
-            }
-        }))
+        later(move |this, node| {
+            Box::pin(async move {
+                if !is_pipelined {
+                    this.drain(node).await;
+                }
+                if this.session.multi.is_some_and(|it| !it.failed) {
+                    this.await_turn_of_transaction(node).await;
+                }
+                let exec = (spec, &args);
+                let rest =
+                    this.start_transaction(&BatchContext::of(node.clone()), exec, is_pipelined);
+                if let Some(rest) = rest {
+                    rest(this, node).await;
+                }
+            })
+        })
     }
 
     /// Waits out a pause, and for room in the commit queue and on the links, and for the indexer.
@@ -284,20 +278,19 @@ impl Connection {
             .await;
     }
 
-    fn start_transaction<'a>(
-        &'a mut self,
-        node: &'a Arc<Node>,
+    fn start_transaction(
+        &mut self,
+        batch: &BatchContext,
         (spec, args): (&'static Spec, &Arguments),
         is_pipelined: bool,
-        began: &'a mut Instant,
-    ) -> Rest<'a> {
+    ) -> Option<Rest> {
         let multi = self.session.multi.take().unwrap_or_default();
         let watched = self.session.watched.take().map(|it| it.lock().clone());
         let queue = std::mem::take(&mut self.queue);
-        let mut running = Running::unwatched(Some(spec), *began);
+        let mut running = Running::unwatched(Some(spec), self.now);
         let Multi { failed: false, .. } = multi else {
             self.show(Some(spec), args);
-            self.take_answer(Reply::error(ABORTED).into(), None, running, began);
+            self.take_answer(Reply::error(ABORTED).into(), None, running);
             return None;
         };
         let queue = self.placed(queue);
@@ -310,25 +303,24 @@ impl Connection {
         running.begin_trace(&self.server);
         self.show(Some(spec), args);
         if is_pipelined && !self.is_traced_alone(&running) {
-            self.add_to_pipeline(node, queue, running, began);
+            self.add_transaction_to_pipeline(batch, queue, running);
             return None;
         }
-        Some(Box::pin(async move {
-            let (trace, watched) = (
-                running.trace.as_ref().map(|it| &it.0),
-                watched.unwrap_or_default(),
-            );
-            self.session.executes = true;
-            let (finished, ticket) = self.run_transaction(node, queue, &watched, trace).await;
-            self.session.executes = false;
-            self.take_answer(finished, ticket, running, began);
-        }))
+        later(|this, node| {
+            Box::pin(async move {
+                let trace = running.trace.as_ref().map(|it| &it.0);
+                let watched = watched.unwrap_or_default();
+                this.session.executes = true;
+                let (finished, ticket) = this.run_transaction(node, queue, &watched, trace).await;
+                this.session.executes = false;
+                this.take_answer(finished, ticket, running);
+            })
+        })
     }
 
     /// Returns whether the queued transaction can join the pipeline: it consists only of commands that its step can run.
     fn may_pipeline_transaction(&mut self) -> bool {
-        if !self.uses_pipeline()
-            || self.session.watched.is_some()
+        if self.session.watched.is_some()
             || self.session.tracking.is_some()
             || self.server.pause.active().is_some()
         {
@@ -344,12 +336,11 @@ impl Connection {
         !self.queue.is_empty() && self.queue.iter().map(Queued::call).all(fits)
     }
 
-    fn add_to_pipeline(
+    fn add_transaction_to_pipeline(
         &mut self,
-        node: &Node,
+        batch: &BatchContext,
         mut queue: Vec<Queued>,
         mut running: Running,
-        began: &mut Instant,
     ) {
         for queued in &mut queue {
             queued.role =
@@ -362,13 +353,10 @@ impl Connection {
             &queue,
             &[],
         );
-        if !queue.iter().any(|it| counts_items_as_lookups(it.spec)) {
-            task.encoding = ReplyEncoding::Items(self.session.protocol);
-        }
-        match self.pipeline.queue_or_run_now(&node.executor, task) {
-            Some(finished) => self.take_answer(finished, None, running, began),
-            None => self.waiting.push(running),
-        }
+        task.encoding = ReplyEncoding::Items(self.session.protocol);
+        self.add_to_pipeline(batch, task, running);
+        queue.clear();
+        self.queue = queue;
     }
 
     async fn run_transaction(
@@ -658,7 +646,7 @@ fn task_of_step(
     let commands = queue.iter().filter_map(|it| Some((it.db, it.in_step()?)));
     Task {
         requester: session.requester.clone(),
-        ..transaction::build_exec_task(db, quorum, watched, commands)
+        ..transaction::build_exec_task_of_calls(db, quorum, watched, commands)
     }
 }
 
@@ -693,7 +681,7 @@ fn count_early(queue: &[Queued]) -> usize {
 }
 
 /// Awaits a started command. Returns its result, and the commit that its reply must wait for.
-pub(super) async fn finished(started: StartedCommand) -> (CommandResult, Option<CommitTicket>) {
+async fn finished(started: StartedCommand) -> (CommandResult, Option<CommitTicket>) {
     match started {
         StartedCommand::Done(finished) => (finished, None),
         StartedCommand::Committed(finished, ticket) => (finished, Some(ticket)),

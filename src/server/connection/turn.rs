@@ -3,43 +3,48 @@
 //! The size of a reply from another node is unknown until it arrives. So under `maxmemory` only a few replies may be pending at
 //! first, and the limit doubles after each flush of small replies.
 
-use std::sync::Arc;
+use std::time::Instant;
 
-use super::{Connection, End, FLUSH_BYTES};
+use super::{Connection, FLUSH_BYTES};
 use redynamo_base::memory::{HEADROOM, NoHeadroom, STEP};
+use redynamo_base::timeouts::server::LONGEST_TURN;
 use redynamo_commands::Spec;
 use redynamo_commands::core::spec::Flags;
-use redynamo_node::Node;
 use redynamo_replication::CommandResult;
-use redynamo_tls::Stream;
 
-/// After this many requests the connection yields to other tasks: about one socket read of small requests.
+/// After this many requests the connection lets others run: about one socket read of small requests.
 const REQUESTS: usize = 1_000;
 /// Under `maxmemory`, a connection adapts its limit of pending pipelined replies to their size. The first number is the initial
-/// limit. The second caps the limit at the start of each batch, whose replies may be larger than the previous batch's.
+/// limit. The second caps the limit after each read, whose replies may be larger than those before.
 const FIRST_WAITING: (usize, usize) = (4, 32);
 /// Under memory pressure, replies are flushed at this size.
 const FRUGAL_FLUSH_BYTES: usize = 16 * 1024;
 
-/// The counters that decide when a pipeline's replies are flushed: the requests served since the last flush, and the maximum
-/// number of requests that may be awaiting their results.
+/// A connection's requests between two flushes of their replies.
 pub(super) struct PipelineTurn {
     served: usize,
+    /// When the first of them started.
+    began: Instant,
+    /// How many requests may await their results at once, and how many did when the turn stopped.
     most_waiting: usize,
+    waited: usize,
+    has_more: bool,
 }
 
 impl PipelineTurn {
-    pub(crate) fn new() -> PipelineTurn {
+    pub(super) fn new(now: Instant) -> PipelineTurn {
         PipelineTurn {
             served: 0,
+            began: now,
             most_waiting: FIRST_WAITING.0,
+            waited: 0,
+            has_more: false,
         }
     }
 
-    /// Resets the limits for a new batch, whose replies may be larger than those of the last.
+    /// Resets the limit for newly read requests.
     #[inline]
-    pub(crate) fn begin_batch(&mut self) {
-        self.served = 0;
+    pub(super) fn reset_limit(&mut self) {
         self.most_waiting = if HEADROOM.is_limited() {
             self.most_waiting.min(FIRST_WAITING.1)
         } else {
@@ -47,10 +52,29 @@ impl PipelineTurn {
         };
     }
 
-    /// Adjusts, after a flush, how many pipelined requests may await their results at once. The flush wrote `bytes` and waited
-    /// for `waited` replies. Under `maxmemory`, large replies lower the limit; otherwise it grows if it was reached.
     #[inline]
-    pub(crate) fn end(&mut self, waited: usize, bytes: usize) {
+    pub(super) fn count_request(&mut self, now: Instant) {
+        if self.served == 0 {
+            self.began = now;
+        }
+        self.served += 1;
+    }
+
+    /// Records that no further request starts, although some may be buffered.
+    #[inline]
+    pub(super) fn stop(&mut self, waiting: usize, has_more: bool) {
+        (self.waited, self.has_more) = (waiting, has_more);
+    }
+
+    #[inline]
+    pub(super) fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Adjusts the limit to replies of `bytes`. Under `maxmemory`, large ones lower it; otherwise it grows if it was reached.
+    #[inline]
+    pub(super) fn end(&mut self, bytes: usize) {
+        let waited = std::mem::take(&mut self.waited);
         self.served = 0;
         if bytes > FLUSH_BYTES && waited > 0 && HEADROOM.is_limited() {
             self.most_waiting = (waited * FLUSH_BYTES / bytes).max(1);
@@ -60,36 +84,23 @@ impl PipelineTurn {
     }
 }
 
-impl Connection {
-    /// Counts a request, and returns whether the replies must be flushed.
-    #[inline]
-    pub(super) fn ends_turn(&mut self) -> bool {
-        self.turn.served += 1;
-        self.turn.served == REQUESTS
-            || self.waiting.len() >= self.turn.most_waiting
-            || self.replies.encoded_bytes() >= FLUSH_BYTES
-            || self.replies.encoded_bytes() >= FRUGAL_FLUSH_BYTES
-                && self.server.clients.must_be_frugal()
-    }
+/// Returns whether the replies must be sent before another request starts.
+#[inline]
+pub(super) fn must_flush(connection: &Connection) -> bool {
+    let (turn, bytes) = (&connection.turn, connection.replies.encoded_bytes());
+    turn.served > 0
+        && (turn.served >= REQUESTS
+            || connection.waiting.len() >= turn.most_waiting
+            || bytes >= FLUSH_BYTES
+            || bytes >= FRUGAL_FLUSH_BYTES && connection.server.clients.must_be_frugal()
+            || turn.served > 1 && connection.now > turn.began + LONGEST_TURN)
+}
 
-    /// Returns whether the batch is subject to the concurrency limits under `maxmemory`.
-    #[inline]
-    pub(super) fn must_queue(&self) -> bool {
-        HEADROOM.is_limited()
-            && (self.requests.pending_bytes() >= STEP || self.server.clients.is_crowded())
-    }
-
-    /// Serves a batch of requests once the throttle shared by all clients admits a batch of its size.
-    pub(super) async fn queue_batch(
-        &mut self,
-        node: &Arc<Node>,
-        stream: &mut Stream,
-    ) -> Result<(), End> {
-        let (server, bytes) = (self.server.clone(), self.requests.pending_bytes());
-        // The future is allocated only when the batch starts, because thousands of connections may wait here.
-        let batch = async { Box::pin(self.serve_batch(node, stream)).await };
-        server.clients.throttle(bytes, batch).await
-    }
+/// Returns whether the buffered requests are subject to the concurrency limits under `maxmemory`.
+#[inline]
+pub(super) fn must_queue(connection: &Connection) -> bool {
+    HEADROOM.is_limited()
+        && (connection.requests.pending_bytes() >= STEP || connection.server.clients.is_crowded())
 }
 
 /// Replaces the reply of a read with an OOM error if there is no memory to buffer it.

@@ -434,8 +434,7 @@ mod tests {
         assert_eq!((facts.query_buffer, facts.output_buffer_peak), (100, 1000));
         assert_eq!(facts.total_memory, CONNECTION_BYTES + 1100);
         server.kill(&[1, 77]);
-        let mut ended = at_once(client.kill.notified());
-        assert!(ended.take().is_some(), "its connection is rung for");
+        assert!(client.is_killed());
     }
 
     /// Returns the future's output if it is ready.

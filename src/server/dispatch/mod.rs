@@ -30,7 +30,6 @@ use crate::observe::monitor;
 use crate::shared::SharedChange;
 use redynamo_base::id::Db;
 use redynamo_base::memory::{HEADROOM, NoHeadroom};
-use redynamo_commands::core::call_counts::counts_items_as_lookups;
 use redynamo_commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
 use redynamo_commands::core::handling::{InMulti, Mark};
 use redynamo_commands::core::host::{Host, Pause, PauseScope};
@@ -42,9 +41,7 @@ use redynamo_commands::transactions::{WatchedKey, aborted};
 use redynamo_commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
 use redynamo_executor::Executor;
 use redynamo_node::Node;
-use redynamo_peer::ReplyEncoding;
 use redynamo_replica::INDEXED_DB;
-use redynamo_replication::routing::pipeline::Pipeline;
 use redynamo_replication::shared::trace::{Trace, await_result_and_trace_events, events_to_reply};
 use redynamo_replication::{CommandResult, ConnectionWrites, StartedCommand, Task};
 use redynamo_resp::{Arguments, Reply};
@@ -102,30 +99,20 @@ impl Server {
         (started, Some(spec))
     }
 
-    /// Checks permissions, and adds a command, or the task of its `script`, to a pipeline. Returns its result if it has one
-    /// already, and its declaration unless it was refused.
-    pub(crate) fn start_pipelined(
+    /// Checks the permissions for a command or script that goes to a pipeline, and tracks its keys.
+    #[inline]
+    pub(crate) fn admit_for_pipeline(
         &self,
         node: &Arc<Node>,
         session: &mut Session,
-        (spec, args): (&'static Spec, Arguments),
-        script: Option<Box<Task>>,
-        pipeline: &mut Pipeline,
-    ) -> (Option<CommandResult>, Option<&'static Spec>) {
-        let call = Call { spec, args: &args };
-        if let Err(error) = self.admits(session, &call, session.db) {
-            self.stats.rejected(spec);
-            return (Some(error.into_reply().into()), None);
-        }
+        call: &Call,
+    ) -> Result<(), CommandError> {
+        self.admits(session, call, session.db)
+            .inspect_err(|_| self.stats.rejected(call.spec))?;
         if session.tracking.is_some() {
-            self.track(node, session, &call, session.quorum);
+            self.track(node, session, call, session.quorum);
         }
-        let mut task =
-            script.map_or_else(|| task_of(session, spec, args, session.quorum), |it| *it);
-        if !counts_items_as_lookups(spec) {
-            task.encoding = ReplyEncoding::Whole(session.protocol);
-        }
-        (pipeline.queue_or_run_now(&node.executor, task), Some(spec))
+        Ok(())
     }
 
     pub(crate) fn start_admitted(
@@ -321,7 +308,12 @@ impl Server {
 }
 
 #[inline]
-fn task_of(session: &Session, spec: &'static Spec, args: Arguments, quorum: Quorum) -> Task {
+pub(crate) fn task_of(
+    session: &Session,
+    spec: &'static Spec,
+    args: Arguments,
+    quorum: Quorum,
+) -> Task {
     Task {
         requester: session.requester.clone(),
         ..Task::new(spec, args, session.db, quorum)

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use super::Admin;
 use super::readiness::LinkFailures;
 use crate::clients::Clients;
+use crate::clients::batching::OpenBatches;
 use crate::clients::hangs::HangWatch;
 use crate::clients::pause::PauseGate;
 use crate::clients::pubsub::PubSub;
@@ -65,6 +66,7 @@ pub struct Server {
     pub(crate) renames: Option<Renames>,
     pub(crate) tls: Arc<Tls>,
     pub(crate) clients: Arc<Clients>,
+    pub(crate) batches: Arc<OpenBatches>,
     pub(crate) accounts: Arc<Accounts>,
     pub(crate) logins: Arc<Logins>,
     pub(crate) admin: &'static dyn Admin,
@@ -158,6 +160,7 @@ impl Server {
             renames,
             tls,
             clients,
+            batches: Arc::default(),
             accounts,
             pause,
             hangs: Arc::new(HangWatch::new()),

@@ -173,7 +173,7 @@ impl Handover {
         if state.session.notices == Notices::Off || !goes {
             return false;
         }
-        client.moving.notify_one();
+        client.ask_to_move();
         may_move(&state)
     }
 

@@ -13,7 +13,6 @@ mod topology;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -251,10 +250,9 @@ impl Sentinel {
         for client in self.clients.all() {
             let state = client.state.lock();
             if state.asked_at_master == Some(!is_master[usize::from(state.session.tls)]) {
-                client.is_dismissed.store(true, Ordering::SeqCst);
-                client.task.get().inspect(|task| task.wake_by_ref());
+                client.dismiss();
             } else if state.session.is_sentinel && !has_quorum {
-                client.kill.notify_one();
+                client.kill();
             }
         }
     }

@@ -92,7 +92,7 @@ impl Slots {
             for client in self.clients.all() {
                 let session = &client.state.lock().session;
                 if session.mode == ClientMode::Cluster && session.notices != Notices::Off {
-                    client.moving.notify_one();
+                    client.ask_to_move();
                 }
             }
         };

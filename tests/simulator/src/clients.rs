@@ -26,7 +26,7 @@ use redynamo_executor::Executor;
 use redynamo_executor::blocking::waiting;
 use redynamo_peer::env::Env;
 use redynamo_peer::{CommandRequest, Request};
-use redynamo_replication::routing::pipeline::Pipeline;
+use redynamo_replication::routing::pipeline::{Pipeline, PipelineRoute};
 use redynamo_replication::{CommandResult, Task};
 use redynamo_resp::{Arguments, Reply};
 
@@ -166,7 +166,9 @@ impl SimClient {
         });
         let (sender, received) = oneshot::channel();
         env.spawn(Box::pin(async move {
-            let _ = sender.send(pipeline(&node.executor, first, second).await);
+            let _ = sender.send(
+                run_in_order(&node.executor, vec![first, second], ClientMode::Standalone).await,
+            );
         }));
         let finished = timeout(TIMEOUT, received).await.ok().and_then(Result::ok);
         let mut results = finished.into_iter().flatten();
@@ -308,17 +310,38 @@ pub fn is_forwarding(request: &Request) -> bool {
     )
 }
 
-/// Pipelines two writes to one key, as a client connection does.
-async fn pipeline(executor: &Arc<Executor>, first: Task, second: Task) -> Vec<CommandResult> {
-    let mut pipeline = Pipeline::default();
-    for task in [first, second] {
-        assert!(
-            pipeline.queue_or_run_now(executor, task).is_none(),
-            "a write is queued"
+/// Runs tasks in a pipeline, as a client connection does.
+pub async fn run_in_order(
+    router: &Arc<Executor>,
+    tasks: Vec<Task>,
+    mode: ClientMode,
+) -> Vec<CommandResult> {
+    let (mut pipeline, mut unqueued, mut results) =
+        (Pipeline::default(), tasks.into_iter(), Vec::new());
+    std::future::poll_fn(|context| {
+        let route = PipelineRoute {
+            router,
+            view: &router.view().load(),
+            mode,
+            run_asking: None,
+        };
+        results.extend(
+            unqueued
+                .by_ref()
+                .filter_map(|it| pipeline.queue_or_run_now(route, it)),
         );
+        pipeline.poll(route, context)
+    })
+    .await;
+    results.extend(std::iter::from_fn(|| pipeline.next_result()));
+    let mut stored = Vec::new();
+    for (finished, ticket) in results {
+        stored.push(match ticket {
+            Some(ticket) => router.await_commit(finished, ticket).await,
+            None => finished,
+        });
     }
-    pipeline.run(executor, ClientMode::Standalone, None).await;
-    std::iter::from_fn(|| pipeline.next_result()).collect()
+    stored
 }
 
 /// Dispatches a command as the server does.

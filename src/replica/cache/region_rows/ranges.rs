@@ -178,7 +178,10 @@ impl RegionRows<'_> {
         let kin = RowKey::collection_prefix(&scan.from).ok_or_else(|| {
             Fault::Store("cannot determine which key a scanned row range belongs to".into())
         })?;
-        self.cache.get_or_load_head_row(self.store, kin)
+        Ok(self
+            .cache
+            .get_or_load_head_row(self.store, kin)?
+            .into_shared())
     }
 
     /// Reads up to `max_rows` rows or `max_bytes` bytes from the cache. If it reaches an uncached range, it advances `scan` to that

@@ -99,7 +99,7 @@ pub(crate) fn execute_on_draft(
             effects
                 .events
                 .extend(rounds.consensus.publisher.key_miss_events(task, view));
-            read(&call, view)
+            task.run_read(read, view)
         }),
         Handler::Write(_) => rounds
             .evaluator
