@@ -90,13 +90,10 @@ fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
     let Some(visible) = VisibleRow::from_versions(cell.versions(), now) else {
         return Ok(None);
     };
-    let mut registers = Registers::decode(visible.resolved_value().inline_bytes())?;
-    for (_, value) in visible.values() {
-        if let Ok(other) = Registers::decode(value.data.inline_bytes()) {
-            registers.merge(&other);
-        }
-    }
-    Ok(Some(registers))
+    let shown = Registers::decode(visible.resolved_value().inline_bytes())?;
+    let siblings = visible.values().filter(|_| cell.versions().len() > 1);
+    let valid = siblings.filter_map(|(_, value)| Registers::decode(value.data.inline_bytes()).ok());
+    Ok(Some(valid.fold(shown, Registers::merged)))
 }
 
 /// Returns the union of a key's siblings, if it is a HyperLogLog.
@@ -134,10 +131,10 @@ fn pfcount(call: &Call, view: &mut View) -> Answer {
     let mut all = Registers::default();
     for key in call.keys() {
         let now = view.now();
-        view.string_bytes(key)?;
+        view.string(key)?;
         let cell = view.cell(key)?;
         if let Some(registers) = noted(&*view.load_large_values(cell)?, now)? {
-            all.merge(&registers);
+            all = all.merged(registers);
         }
     }
     Ok(int_reply(all.estimate()))
@@ -147,7 +144,7 @@ fn pfmerge(call: &Call, draft: &mut Draft) -> Answer {
     let mut all = Registers::default();
     for key in call.keys() {
         if let Some(registers) = noted_in(draft, key)? {
-            all.merge(&registers);
+            all = all.merged(registers);
         }
     }
     put(draft, call.arg(1), &all)?;
@@ -174,7 +171,7 @@ fn pfdebug(call: &Call, draft: &mut Draft) -> Answer {
     if is("TODENSE") {
         return Ok(Reply::Int(is_sparse.into()));
     }
-    Ok(Reply::array(registers.iter().map(int_reply)))
+    Ok(Reply::array(registers.to_vec().into_iter().map(int_reply)))
 }
 
 #[cfg(test)]

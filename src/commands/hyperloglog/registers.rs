@@ -5,6 +5,8 @@
 //! (least significant bit first) or runs of equal registers in one or two bytes each. This code always marks the cached estimate
 //! as stale.
 
+use std::cmp::Reverse;
+
 /// The number of registers. The lowest 14 bits of an element's hash select one.
 const REGISTERS: usize = 1 << INDEX_BITS;
 
@@ -18,6 +20,8 @@ const STALE: (usize, u8) = (15, 1 << 7);
 const DENSE_BYTES: usize = HEADER + REGISTERS * 6 / 8;
 /// The largest register value that the sparse encoding can hold.
 const MOST_IN_RUN: u8 = 32;
+/// More registers than this are packed, which takes as much memory, and has no insertions.
+const MOST_LISTED: usize = REGISTERS * 3 / 16;
 /// Maximum run lengths of the sparse opcodes `ZERO`, `XZERO` and `VAL`.
 const LONGEST: [usize; 3] = [64, REGISTERS, 4];
 
@@ -39,17 +43,26 @@ pub enum Invalid {
 }
 
 /// A decoded HyperLogLog.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Registers {
-    each: Box<[u8]>,
+    values: Values,
     /// The stored encoding. A dense HyperLogLog never becomes sparse again.
     pub(crate) encoding: Encoding,
+}
+
+/// Each form is close to an encoding, so that a command need not visit every register.
+#[derive(Debug, Clone)]
+enum Values {
+    /// The index and value of each register that is not zero, in order.
+    Listed(Vec<(u16, u8)>),
+    /// Four registers in every three bytes.
+    Packed(Vec<[u8; 3]>),
 }
 
 impl Default for Registers {
     fn default() -> Self {
         Registers {
-            each: vec![0; REGISTERS].into(),
+            values: Values::Listed(Vec::new()),
             encoding: Encoding::Sparse,
         }
     }
@@ -62,12 +75,17 @@ impl Registers {
     /// Fails if the string is not a valid HyperLogLog.
     pub(crate) fn decode(text: &[u8]) -> Result<Registers, Invalid> {
         let body = text.get(HEADER..).filter(|_| text.starts_with(MAGIC));
-        let (each, encoding) = match (text.get(MAGIC.len()), body) {
-            (Some(0), Some(body)) if text.len() == DENSE_BYTES => (dense(body), Encoding::Dense),
-            (Some(1), Some(body)) => (runs(body).ok_or(Invalid::Damaged)?, Encoding::Sparse),
+        let (values, encoding) = match (text.get(MAGIC.len()), body) {
+            (Some(0), Some(body)) if text.len() == DENSE_BYTES => {
+                (Values::Packed(body.as_chunks().0.to_vec()), Encoding::Dense)
+            }
+            (Some(1), Some(body)) => (
+                Values::Listed(runs(body).ok_or(Invalid::Damaged)?),
+                Encoding::Sparse,
+            ),
             _ => return Err(Invalid::Other),
         };
-        Ok(Registers { each, encoding })
+        Ok(Registers { values, encoding })
     }
 
     /// Encodes the registers. The encoding stays sparse as long as it can represent them within `sparse_bytes`.
@@ -83,65 +101,123 @@ impl Registers {
         if let Some(byte) = text.get_mut(STALE.0) {
             *byte = STALE.1;
         }
-        match sparse {
-            Some(runs) => text.extend_from_slice(&runs),
-            None => self
-                .each
-                .chunks(4)
-                .for_each(|four| text.extend_from_slice(&packed(four))),
+        match (sparse, &self.values) {
+            (Some(runs), _) => text.extend_from_slice(&runs),
+            (None, Values::Packed(all)) => text.extend_from_slice(all.as_flattened()),
+            (None, Values::Listed(some)) => text.extend_from_slice(pack_all(some).as_flattened()),
         }
         text
     }
 
     fn as_runs(&self, most: usize) -> Option<Vec<u8>> {
-        let mut out = Vec::new();
-        for run in self.each.chunk_by(|one, other| one == other) {
-            let value = *run.first()?;
-            if value > MOST_IN_RUN {
-                return None;
+        let unpacked;
+        let listed = match &self.values {
+            Values::Listed(listed) => listed,
+            Values::Packed(_) => {
+                unpacked = Vec::from_iter((0..).zip(self.to_vec()).filter(|it| it.1 > 0));
+                &unpacked
             }
+        };
+        let (mut out, mut next) = (Vec::with_capacity(2 * listed.len() + 2), 0);
+        for run in listed.chunk_by(|one, other| (one.0 + 1, one.1) == *other) {
+            let (first, value) = *run.first().filter(|it| it.1 <= MOST_IN_RUN)?;
+            put_run(0, usize::from(first) - next, &mut out);
             put_run(value, run.len(), &mut out);
-            if out.len() > most {
-                return None;
-            }
+            next = usize::from(first) + run.len();
         }
-        Some(out)
+        put_run(0, REGISTERS - next, &mut out);
+        (out.len() <= most).then_some(out)
     }
 
     /// Adds an element. Returns whether a register changed.
     pub(crate) fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur64(element);
         let rank = ((hash >> INDEX_BITS) | 1 << RANK_BITS).trailing_zeros() as u8 + 1;
-        let Some(register) = self.each.get_mut(hash as usize & (REGISTERS - 1)) else {
-            return false;
+        self.raise((hash as usize & (REGISTERS - 1)) as u16, rank)
+    }
+
+    fn raise(&mut self, index: u16, value: u8) -> bool {
+        let listed = match &mut self.values {
+            Values::Packed(all) => return raise_packed(all, index, value),
+            Values::Listed(listed) => listed,
         };
-        let grows = *register < rank;
-        *register = rank.max(*register);
-        grows
+        match listed.binary_search_by_key(&index, |it| it.0) {
+            Ok(at) if listed[at].1 >= value => return false,
+            Ok(at) => listed[at].1 = value,
+            Err(at) => listed.insert(at, (index, value)),
+        }
+        if listed.len() > MOST_LISTED {
+            self.values = Values::Packed(pack_all(listed));
+        }
+        true
     }
 
-    /// Merges `other` by taking the maximum of each register.
-    pub(crate) fn merge(&mut self, other: &Registers) {
-        self.each
-            .iter_mut()
-            .zip(&other.each)
-            .for_each(|(own, other)| *own = (*own).max(*other));
-        self.encoding = self.encoding.max(other.encoding);
+    /// Returns the union: the maximum of each register.
+    pub(crate) fn merged(self, other: Registers) -> Registers {
+        let values = match (self.values, other.values) {
+            (Values::Packed(mut own), Values::Packed(other)) => {
+                for (own, other) in own.iter_mut().zip(other) {
+                    let (one, other) = (unpack(*own), unpack(other));
+                    *own = pack(std::array::from_fn(|at| one[at].max(other[at])));
+                }
+                Values::Packed(own)
+            }
+            (Values::Packed(mut all), Values::Listed(some))
+            | (Values::Listed(some), Values::Packed(mut all)) => {
+                some.into_iter()
+                    .for_each(|(index, value)| _ = raise_packed(&mut all, index, value));
+                Values::Packed(all)
+            }
+            (Values::Listed(mut own), Values::Listed(other)) => {
+                own.extend(other);
+                // The stable sort merges two sorted runs in linear time.
+                own.sort_by_key(|&(index, value)| (index, Reverse(value)));
+                own.dedup_by_key(|it| it.0);
+                if own.len() > MOST_LISTED {
+                    Values::Packed(pack_all(&own))
+                } else {
+                    Values::Listed(own)
+                }
+            }
+        };
+        let encoding = self.encoding.max(other.encoding);
+        Registers { values, encoding }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = u8> + '_ {
-        self.each.iter().copied()
+    /// Returns the value of each register.
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
+        match &self.values {
+            Values::Packed(all) => all.iter().copied().flat_map(unpack).collect(),
+            Values::Listed(some) => pack_all(some).into_iter().flat_map(unpack).collect(),
+        }
+    }
+
+    /// Returns how many registers have each value.
+    fn histogram(&self) -> [u32; 64] {
+        // One for each register of four, since increments of one count would wait for each other.
+        let mut counts = [[0u32; 64]; 4];
+        match &self.values {
+            Values::Packed(all) => {
+                for four in all {
+                    for (counts, value) in counts.iter_mut().zip(unpack(*four)) {
+                        counts[usize::from(value)] += 1;
+                    }
+                }
+            }
+            Values::Listed(some) => {
+                counts[0][0] = (REGISTERS - some.len()) as u32;
+                some.iter()
+                    .for_each(|it| counts[0][usize::from(it.1 & 63)] += 1);
+            }
+        }
+        std::array::from_fn(|value| counts.iter().map(|it| it[value]).sum())
     }
 
     /// Estimates the cardinality with Ertl's improved estimator (arXiv 1702.01284), without empirical bias correction.
     pub(crate) fn estimate(&self) -> u64 {
         const ALPHA: f64 = 0.721_347_520_444_481_7;
-        let mut counts = [0u32; RANK_BITS + 2];
-        for register in self.iter() {
-            if let Some(count) = counts.get_mut(usize::from(register)) {
-                *count += 1;
-            }
-        }
+        let histogram = self.histogram();
+        let counts: [u32; RANK_BITS + 2] = std::array::from_fn(|value| histogram[value]);
         let m = REGISTERS as f64;
         let [zeros, middle @ .., full] = counts;
         let mut sum = m * tau((m - f64::from(full)) / m);
@@ -153,41 +229,56 @@ impl Registers {
     }
 }
 
-fn dense(body: &[u8]) -> Box<[u8]> {
-    let triples = body.as_chunks::<3>().0.iter();
-    triples
-        .flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
-        .collect()
+#[inline]
+fn unpack([a, b, c]: [u8; 3]) -> [u8; 4] {
+    [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2]
 }
 
-fn packed(four: &[u8]) -> [u8; 3] {
-    let bits = four
-        .iter()
-        .rev()
-        .fold(0u32, |bits, register| bits << 6 | u32::from(register & 63));
-    let [a, b, c, _] = bits.to_le_bytes();
-    [a, b, c]
+#[inline]
+fn pack([a, b, c, d]: [u8; 4]) -> [u8; 3] {
+    [a | b << 6, b >> 2 | c << 4, c >> 4 | d << 2]
+}
+
+fn pack_all(listed: &[(u16, u8)]) -> Vec<[u8; 3]> {
+    let mut all = vec![[0; 3]; REGISTERS / 4];
+    for (index, value) in listed {
+        raise_packed(&mut all, *index, *value);
+    }
+    all
+}
+
+/// Returns whether the register has grown.
+fn raise_packed(all: &mut [[u8; 3]], index: u16, value: u8) -> bool {
+    let Some(packed) = all.get_mut(usize::from(index / 4)) else {
+        return false;
+    };
+    let mut four = unpack(*packed);
+    let register = &mut four[usize::from(index % 4)];
+    let grows = *register < value;
+    *register = value.max(*register);
+    *packed = pack(four);
+    grows
 }
 
 /// Decodes the sparse encoding. Returns `None` if the register count is wrong.
-fn runs(body: &[u8]) -> Option<Box<[u8]>> {
-    let mut out = Vec::with_capacity(REGISTERS);
-    let mut bytes = body.iter().copied();
+fn runs(body: &[u8]) -> Option<Vec<(u16, u8)>> {
+    let mut listed = Vec::with_capacity(body.len().min(MOST_LISTED));
+    let (mut bytes, mut next) = (body.iter().copied(), 0u16);
     while let Some(first) = bytes.next() {
-        let (value, times) = match first >> 6 {
-            0 => (0, usize::from(first & 63) + 1),
-            1 => (
-                0,
-                (usize::from(first & 63) << 8 | usize::from(bytes.next()?)) + 1,
-            ),
-            _ => ((first >> 2 & 31) + 1, usize::from(first & 3) + 1),
+        let start = next;
+        next += 1 + match first >> 6 {
+            0 => u16::from(first & 63),
+            1 => u16::from_be_bytes([first & 63, bytes.next()?]),
+            _ => u16::from(first & 3),
         };
-        if out.len() + times > REGISTERS {
+        if usize::from(next) > REGISTERS {
             return None;
         }
-        out.resize(out.len() + times, value);
+        if first >= 1 << 7 {
+            (start..next).for_each(|index| listed.push((index, (first >> 2 & 31) + 1)));
+        }
     }
-    (out.len() == REGISTERS).then(|| out.into())
+    (usize::from(next) == REGISTERS).then_some(listed)
 }
 
 /// Appends a run of equal registers, splitting it if it exceeds the maximum run length.
@@ -265,12 +356,13 @@ mod tests {
 
         #[test]
         fn encoding_round_trips(elements in prop::collection::vec(any::<u32>(), 0..300), limit in 0usize..4000) {
-            let mut registers = of(elements);
+            let registers = of(elements);
             let text = registers.encode(limit);
             let fits = text.len() != DENSE_BYTES;
-            registers.encoding = if fits { Encoding::Sparse } else { Encoding::Dense };
             prop_assert!(!fits || text.len() <= HEADER + limit);
-            prop_assert_eq!(Registers::decode(&text), Ok(registers));
+            let decoded = Registers::decode(&text).unwrap();
+            prop_assert_eq!(decoded.encoding == Encoding::Sparse, fits);
+            prop_assert_eq!((decoded.to_vec(), decoded.estimate()), (registers.to_vec(), registers.estimate()));
         }
 
         #[test]
@@ -290,14 +382,16 @@ mod tests {
 
         #[test]
         fn merge_is_commutative_and_equals_adding_all_elements(
-            one in prop::collection::vec(any::<u32>(), 0..100),
-            other in prop::collection::vec(any::<u32>(), 0..100),
+            ends in (0..6_000u32, 0..6_000u32, 0..6_000u32),
         ) {
-            let (mut ab, mut ba) = (of(one.clone()), of(other.clone()));
-            ab.merge(&of(other.clone()));
-            ba.merge(&of(one.clone()));
-            prop_assert_eq!(&ab, &ba);
-            prop_assert_eq!(ab, of(one.into_iter().chain(other)));
+            let (one, other) = (0..ends.0, ends.1..ends.1 + ends.2);
+            let ab = of(one.clone()).merged(of(other.clone()));
+            let ba = of(other.clone()).merged(of(one.clone()));
+            let all = of(one.chain(other));
+            for limit in [3_000, usize::MAX] {
+                prop_assert_eq!(ab.encode(limit), all.encode(limit));
+                prop_assert_eq!(ba.encode(limit), all.encode(limit));
+            }
         }
     }
 
@@ -328,11 +422,19 @@ mod tests {
             b"hello world, this is a text",
             b"HYLL\x00\0\0\0\0\0\0\0\0\0\0\x80\x7f\xff",
         ] {
-            assert_eq!(Registers::decode(text), Err(Invalid::Other), "{text:?}");
+            assert_eq!(
+                Registers::decode(text).err(),
+                Some(Invalid::Other),
+                "{text:?}"
+            );
         }
         for body in [&b""[..], b"\x7f", b"\x7f\xff\x00", b"\x7f\xfe", b"\x80"] {
             let text = [b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\0", body].concat();
-            assert_eq!(Registers::decode(&text), Err(Invalid::Damaged), "{body:?}");
+            assert_eq!(
+                Registers::decode(&text).err(),
+                Some(Invalid::Damaged),
+                "{body:?}"
+            );
         }
     }
 }
