@@ -243,6 +243,8 @@ pub(crate) fn survives_a_restart(world: &World) -> Result<(), String> {
             .iter()
             .filter(|(_, owners)| owners.iter().any(|owner| owner.me == node.me));
         let owned: Vec<Region> = owned.map(|(region, _)| *region).collect();
+        // Background work, such as the collection of a tombstone, may be in the tree and the counts but not yet in the store.
+        node.replica().committer().commit_pending();
         let mut before = Vec::new();
         for region in &owned {
             before.push(held_by(node.replica(), *region)?);
