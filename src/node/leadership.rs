@@ -414,7 +414,8 @@ impl DemotionReview<'_> {
             .filter_map(|it| self.detector.clock_offset_ms(*it))
             .collect();
         let skew_ms = options.max_skew.as_millis() as u64;
-        if self.core.has_resigned() {
+        // A node without a successor stops without resigning, and then refuses writes.
+        if self.core.has_resigned() || self.core.is_stopping() {
             Some(DemotionReason::Stopping)
         } else if is_clock_wrong(&ahead_ms, self.view.nodes.len(), skew_ms) {
             Some(DemotionReason::WrongClock)
