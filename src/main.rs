@@ -38,6 +38,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Check(settings)) => check(&settings),
         Ok(Invocation::Local(plan)) => ended(cli::local::run_until_signal(&plan)),
         Ok(Invocation::Export(export, entrance)) => ended(export.run(&entrance)),
+        Ok(Invocation::Downgrade(dir)) => ended(cli::downgrade::run(&dir)),
         Ok(Invocation::Ping(entrance)) => ping(&entrance),
         Ok(Invocation::Wait(entrance, timeout)) => ended(cli::ping::wait(&entrance, timeout)),
         Ok(Invocation::Import(import, entrance)) => ended(import.run(entrance)),

@@ -30,6 +30,10 @@ pub fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     SCRATCH.with_borrow_mut(|(piece, block)| {
         piece.clear();
         write(piece);
+        if piece.len() > BLOCK {
+            // Neither the thread nor the block should keep a buffer that has grown so large.
+            return std::mem::take(piece).into();
+        }
         append(block, piece)
     })
 }

@@ -2,6 +2,7 @@
 //! the cells of two replicas.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
@@ -113,6 +114,15 @@ pub struct DotComparison {
 }
 
 impl Cell {
+    /// Returns an empty cell without allocating one.
+    #[inline]
+    pub fn shared_empty() -> Arc<Cell> {
+        thread_local! {
+            static EMPTY: Arc<Cell> = Arc::default();
+        }
+        EMPTY.try_with(Arc::clone).unwrap_or_default()
+    }
+
     pub fn from_versions(versions: impl IntoIterator<Item = Version>) -> Cell {
         let mut cell = Cell::default();
         for version in versions {

@@ -8,6 +8,7 @@ mod backup;
 mod client;
 mod completion;
 mod departure;
+pub mod downgrade;
 pub mod export;
 mod help;
 pub mod import;
@@ -86,6 +87,8 @@ pub enum Invocation {
     Import(redynamo_import::Import, survey::Entrance),
     /// Write a cluster's data as an RDB file.
     Export(export::ExportOptions, survey::Entrance),
+    /// Lower the format of a data directory.
+    Downgrade(std::path::PathBuf),
     /// Print a help page.
     Explain(String),
     /// Run an admin subcommand, such as `join` or `backup`.
@@ -180,6 +183,7 @@ pub fn read(
             local::Plan::new(nodes, words, around.environment).map(Invocation::Local)
         }
         Some(("help", matches)) => help::about(&directives(matches)),
+        Some(("downgrade", matches)) => downgrade::read(&directives(matches)),
         Some(("version", _)) => Err(shown("--version")),
         Some((name, matches)) => {
             let mut flags = directives(matches);
@@ -460,6 +464,7 @@ fn command() -> Command {
         .subcommand(Command::new("version").about("Show the version"))
         .subcommands(orders::subcommands())
         .subcommand(export::subcommand())
+        .subcommand(downgrade::subcommand())
         .subcommand(shows("status", "Show the cluster's status; exit code 1 if there is a serious problem"))
         .subcommand(shows("top", "Monitor load, latency, hints, repairs and hot keys"))
         .subcommand(shows(

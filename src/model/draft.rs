@@ -150,7 +150,13 @@ struct Row {
     /// For a head row, the state of the key's collections if the draft has changed them.
     collections: Option<Box<Collections>>,
     /// The number of the last savepoint that saved this row, and the row's index in that savepoint.
-    kept: Option<(u32, usize)>,
+    kept: Option<(u32, u32)>,
+    /// The position of the key's head row, which a draft always loads first.
+    head_at: u32,
+    /// Links the rows of a key: from its head row to the element that was loaded last, and from each to the one before.
+    previous_at: u32,
+    /// For a head row, the position of the key's sorted changes, once it has been scanned after a change.
+    changes_at: Option<u32>,
 }
 
 /// The state of a key's collections after the draft's changes.
@@ -214,7 +220,7 @@ impl<'a> Draft<'a> {
             row_source,
             sealer: signer,
             scope: DraftScope::new(context),
-            rows: WorkingSet::default(),
+            rows: WorkingSet::new(context.actor),
             has_read: false,
             names_unissued: false,
         }
@@ -491,7 +497,7 @@ impl<'a> Draft<'a> {
                 .for_each(|row| row.assert_delta_reproduces_change(self.scope.context()));
         }
         // Use a plain loop, because an iterator chain would copy each row in memory more often.
-        let mut changed = SmallVec::new();
+        let mut changed = SmallVec::with_capacity(self.rows.len());
         for row in self.rows.drain() {
             if row.is_changed() {
                 changed.push(row.into_changed_row());
@@ -526,9 +532,6 @@ impl<'a> Draft<'a> {
         }
     }
 }
-
-/// Up to this many rows, a linear search is faster than a map.
-const LINEAR_SEARCH_MAX_ROWS: usize = 16;
 
 impl Row {
     fn is_changed(&self) -> bool {
@@ -614,7 +617,7 @@ impl Row {
             0 => {}
             // All versions are removed, so avoid cloning a cell that readers share.
             all if all == self.cell.versions().len() && self.cell.summary().is_none() => {
-                self.cell = Arc::default()
+                self.cell = Cell::shared_empty()
             }
             _ => Arc::make_mut(&mut self.cell).retain(|version| !should_supersede(version)),
         }

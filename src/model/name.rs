@@ -7,14 +7,20 @@ use xxhash_rust::xxh3::xxh3_64;
 use redynamo_base::scan_order::ScanOrder;
 
 /// The length of the hash prefix of an element name.
-pub(crate) const HASH_BYTES: usize = 8;
+pub const HASH_BYTES: usize = 8;
 
 pub const ORDER: ScanOrder = ScanOrder::of_bits(63);
 
-/// Prefixes a member or field with its hash, which has 63 bits.
+/// Returns the hash of a member or field, which has 63 bits.
+#[inline]
+pub fn hash_of_member(member: &[u8]) -> u64 {
+    (xxh3_64(member) >> 1).max(1)
+}
+
+/// Prefixes a member or field with its hash.
 pub fn with_hash_prefix(member: &[u8]) -> Bytes {
     let mut name = BytesMut::with_capacity(HASH_BYTES + member.len());
-    name.put_u64((xxh3_64(member) >> 1).max(1));
+    name.put_u64(hash_of_member(member));
     name.put_slice(member);
     name.freeze()
 }

@@ -105,6 +105,7 @@ impl PeekedCell {
     #[inline]
     pub fn into_shared(self) -> Arc<Cell> {
         match self {
+            PeekedCell::Own(cell) if cell.has_nothing_to_store() => Cell::shared_empty(),
             PeekedCell::Own(cell) => Arc::new(cell),
             PeekedCell::Shared(cell) => cell,
         }
@@ -115,6 +116,12 @@ impl PeekedCell {
 pub trait RowSource {
     /// Reads a row by its encoded key. Like all reads in this trait, it excludes versions hidden by a range tombstone.
     fn read_row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault>;
+
+    /// Like [`Self::read_row`], for a key whose head row, as this source gave it, has no elements. Unless that was a guess, the
+    /// source need only count the work.
+    fn read_row_of_key_without_elements(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.read_row(row)
+    }
 
     /// Like [`Self::read_row`], for a head row that the caller does not keep.
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {

@@ -20,7 +20,8 @@ use self::dot_changes::{
     apply_row_change, assert_dots_match_rows, head_rows_first, record_deletions,
 };
 pub(super) use self::several::RegionDraft;
-use self::storing::{encode_cell_for_storage, encode_row_change};
+use self::storing::encode_cell_for_storage;
+use self::summaries::ElementEdits;
 use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::HeadRowToCache;
 use super::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
@@ -52,7 +53,8 @@ use redynamo_model::summarize::added_tombstone_union;
 use redynamo_model::{Delta, Fault, RowKey, RowSource, reindex};
 use redynamo_ring::partition::Partitions;
 use redynamo_ring::slot::Token;
-use redynamo_storage::{Change, CommitTicket, Committer, Space};
+use redynamo_storage::edits::split_element_row;
+use redynamo_storage::{Change, CommitTicket, Committer, EditList, Space};
 
 /// A row's state before and after the change being applied.
 pub(super) struct RowUpdate {
@@ -79,7 +81,9 @@ struct EncodedRows {
     heads: RowUpdates,
     /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
     marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
-    others: Vec<Change>,
+    /// The edits of elements, each with the position of its key in `heads`.
+    lists: Vec<(usize, EditList)>,
+    edited_rows: usize,
     moved: RankUpdates,
     growth: DataSize,
     /// Encoded log records: the clock's new dots and, from offset `derived_at`, the changes to Merkle tree and counts.
@@ -88,18 +92,27 @@ struct EncodedRows {
 }
 
 impl EncodedRows {
-    /// Returns the changes to write to the store, and their number. Call it only once: it takes the row keys from `self.heads`
-    /// instead of copying them.
+    /// Returns the changes to write to the store, and the number of their rows. Call it only once: it takes row keys from
+    /// `self.heads` instead of copying them.
     #[inline]
     fn take_store_changes_and_count(&mut self) -> (impl Iterator<Item = Change>, usize) {
-        let count = self.heads.len() + self.others.len();
+        let (count, keeps_keys) = (self.heads.len() + self.edited_rows, !self.lists.is_empty());
+        let edit = |(at, list): &(usize, EditList)| {
+            Change::edit_elements(self.heads[*at].row.clone(), list.clone())
+        };
+        let lists: SmallVec<[Change; 1]> = self.lists.iter().map(edit).collect();
         let heads = self.heads.iter_mut().zip(&self.marks);
-        let heads = heads.map(|(head, mark)| Change {
+        let heads = heads.map(move |(head, mark)| Change {
             space: Space::Data,
-            key: std::mem::take(&mut head.row),
+            key: if keeps_keys {
+                head.row.clone()
+            } else {
+                std::mem::take(&mut head.row)
+            },
             value: mark.2.clone(),
+            is_edit_list: false,
         });
-        (heads.chain(self.others.iter().cloned()), count)
+        (heads.chain(lists), count)
     }
 }
 
@@ -204,10 +217,12 @@ impl RowWriter<'_> {
             last_dot_counter == last.counter || last_dot_counter <= self.identity.dot_lease_limit(),
             "{region} issued version number {last_dot_counter}, beyond its reserved range"
         );
-        let mut gained = GainedDots::default();
-        (state.counter..last_dot_counter).for_each(|n| gained.push(state.own_actor_dot(n + 1)));
+        let issued = state.counter + 1..last_dot_counter + 1;
+        let mut gained: GainedDots = issued
+            .map(|counter| Dot::new(last.actor, counter))
+            .collect();
         let mut delta = Delta::new(region);
-        let mut updates = RowUpdates::new();
+        let mut updates = RowUpdates::with_capacity(changed.len());
         let first = state.own_actor_dot(state.counter + 1);
         let passed = |dot: &Dot| dot.actor == first.actor && dot.counter >= first.counter;
         delta.first = (last_dot_counter > state.counter).then_some(first);
@@ -302,8 +317,8 @@ impl RowWriter<'_> {
         if let Some(clear) = &delta.clear {
             self.apply_peer_tombstone(state, delta.region, clear)?;
         }
-        let mut updates = RowUpdates::new();
-        let mut gained = GainedDots::default();
+        let mut updates = RowUpdates::with_capacity(delta.rows.len());
+        let mut gained = GainedDots::with_capacity(delta.rows.len());
         gained.extend(
             delta
                 .dot_of_flush_or_empty_delta()
@@ -313,11 +328,20 @@ impl RowWriter<'_> {
         let is_own_step = delta
             .first
             .is_some_and(|it| Some(it.actor) == state.actor && it.counter > state.forgot);
+        let (mut hides, mut hidden_in) = (None, None);
         for (row, change) in head_rows_first(&delta.rows) {
             let before = self.reader.locked_region_rows(state).read_row(row)?;
-            let hides = self.tombstoned_dots_after_updates(state, row, &updates)?;
+            // The elements of a key follow each other, and the same tombstones hide them.
+            let key = split_element_row(row).map(|(key, _)| key);
+            if key.is_none() || key != hidden_in {
+                (hides, hidden_in) = (
+                    self.tombstoned_dots_after_updates(state, row, &updates)?,
+                    key,
+                );
+            }
             let known = gained.len();
-            let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, change);
+            let after =
+                apply_row_change(&before, state, hides.as_ref(), &mut gained, (row, change));
             let stands = after.as_ref().unwrap_or(&before);
             if self.watches.any_active() {
                 let (unseen, is_own) = (gained[known..].iter(), |dot| delta.has_issued_dot(dot));
@@ -396,7 +420,7 @@ impl RowWriter<'_> {
         change.new.extend(new.cloned());
         let mut gained = GainedDots::default();
         let hides = self.reader.tombstoned_dots(state, row)?;
-        let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, &change);
+        let after = apply_row_change(&before, state, hides.as_ref(), &mut gained, (row, &change));
         if after.is_none() && gained.is_empty() {
             return Ok(None);
         }
@@ -607,16 +631,25 @@ impl RowWriter<'_> {
         if !state.syncs_in_flight.is_empty() {
             record_deletions(&mut state.syncs_in_flight, &updates, gained);
         }
-        let mut growth = DataSize::default();
-        let (mut heads, cells, moved) =
-            if updates.iter().all(RowUpdate::is_head_without_collections) {
-                (updates, NonHeadRows::new(), RankUpdates::new())
-            } else {
-                self.add_summaries_and_index_rows(state, updates, &mut growth)?
-            };
+        let mut edits = ElementEdits::default();
+        // The key of a string may still have elements that the region's range tombstone hides.
+        let are_strings =
+            state.clear.is_none() && updates.iter().all(RowUpdate::is_head_without_collections);
+        let mut heads = if are_strings {
+            updates
+        } else {
+            self.edit_keys(state, updates, pages, &mut edits)?
+        };
+        let ElementEdits {
+            lists,
+            edited_rows,
+            moved,
+            mut growth,
+            latest_stamps,
+        } = edits;
         self.change_log
-            .before_heads_change(region, &heads, &cells)?;
-        let (mut marks, mut others) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(cells.len()));
+            .before_heads_change(region, heads.iter().zip(latest_stamps))?;
+        let mut marks = SmallVec::<[_; 1]>::with_capacity(heads.len());
         for head in &mut heads {
             if self.watches.any_active() {
                 let key = KeyId(region.db, head.token);
@@ -630,10 +663,6 @@ impl RowWriter<'_> {
                 merkle_hash_change(self.hash_seed, &head.row, &head.before, &head.after);
             let hash = self.row_cache.hash(&head.row);
             marks.push((hash, difference, encode_cell_for_storage(&head.after)));
-        }
-        for (row, mut cell) in cells {
-            self.store_large_values(state, pages, (&row, None), &mut cell)?;
-            others.push(encode_row_change(row, &cell));
         }
         for RowUpdate { row, after, .. } in &heads {
             // Update the region's list of keys that await range tombstone cleanup. Skip this in the common case that the list is
@@ -656,7 +685,8 @@ impl RowWriter<'_> {
         Ok(EncodedRows {
             heads,
             marks,
-            others,
+            lists,
+            edited_rows,
             moved,
             growth,
             notes,
@@ -675,9 +705,9 @@ impl RowWriter<'_> {
     ) {
         state.size.add(&encoded_rows.growth);
         state.last = ticket;
-        for (head, (hash, difference, stored)) in
-            encoded_rows.heads.into_iter().zip(encoded_rows.marks)
-        {
+        let mut lists = encoded_rows.lists.into_iter().peekable();
+        let heads = encoded_rows.heads.into_iter().zip(encoded_rows.marks);
+        for (at, (head, (hash, difference, stored))) in heads.enumerate() {
             let leaf = merkle_leaf_of(self.partitions, head.token);
             state.tree.xor_into_leaf(leaf, difference);
             if state.update_key_counts_and_expiry(head.token, &head.before, &head.after) {
@@ -690,9 +720,9 @@ impl RowWriter<'_> {
                 starts_empty: head.starts_empty,
             };
             self.row_cache.put_head(new, ticket);
-        }
-        for row in encoded_rows.others {
-            self.cache_element(state, row, ticket);
+            while let Some((_, list)) = lists.next_if(|(key, _)| *key == at) {
+                self.cache_edits(state, (&head.row, hash), list, ticket);
+            }
         }
         if !encoded_rows.moved.is_empty() {
             let mut rows = self.reader.locked_region_rows(state);
@@ -705,7 +735,18 @@ impl RowWriter<'_> {
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
             state.record_remote_change();
         }
-        gained.into_iter().for_each(|dot| _ = state.clock.add(dot));
+        for run in gained
+            .chunk_by(|a, b| a.actor == b.actor && a.counter.checked_add(1) == Some(b.counter))
+        {
+            match run {
+                [first, .., last] => {
+                    _ = state
+                        .clock
+                        .add_interval(first.actor, first.counter, last.counter)
+                }
+                _ => run.iter().for_each(|dot| _ = state.clock.add(*dot)),
+            }
+        }
     }
 
     /// Rebuilds a region's counts and Merkle tree from the rows that its range tombstone does not hide. Takes linear time.
@@ -775,9 +816,6 @@ impl RowWriter<'_> {
             .map(drop)
     }
 }
-
-/// The row keys and new contents of changed rows other than head rows.
-type NonHeadRows = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
 type RowUpdates = SmallVec<[RowUpdate; 1]>;
 

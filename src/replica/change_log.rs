@@ -5,7 +5,6 @@
 //!
 //! Its rows in [`Space::Search`] are `P`, the prefixes of the logged keys; `C`, the first unread position; and `L` with a position.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -152,36 +151,23 @@ impl ChangeLog {
     }
 
     #[inline]
-    pub(super) fn before_heads_change(
+    pub(super) fn before_heads_change<'a>(
         &self,
         region: Region,
-        heads: &[RowUpdate],
-        elements: &[(Bytes, Arc<Cell>)],
+        heads_and_stamps: impl Iterator<Item = (&'a RowUpdate, u64)>,
     ) -> Result<(), Fault> {
         if self.is_active() && region.db == INDEXED_DB {
-            self.append_keys(heads, elements)
+            self.append_keys(heads_and_stamps)
         } else {
             Ok(())
         }
     }
 
     #[cold]
-    fn append_keys(
+    fn append_keys<'a>(
         &self,
-        heads: &[RowUpdate],
-        elements: &[(Bytes, Arc<Cell>)],
+        heads: impl Iterator<Item = (&'a RowUpdate, u64)>,
     ) -> Result<(), Fault> {
-        let mut stamps = BTreeMap::new();
-        for (row, cell) in elements {
-            let latest = stamps
-                .entry(RowKey::head_of(row).unwrap_or_default())
-                .or_insert(0);
-            *latest = cell
-                .versions()
-                .iter()
-                .map(|it| it.stamp.0)
-                .fold(*latest, u64::max);
-        }
         let is_document = |head: &Cell| {
             head.summary().is_some_and(|it| {
                 it.parts
@@ -189,15 +175,12 @@ impl ChangeLog {
                     .any(|part| matches!(part.kind, Kind::Hash | Kind::Json))
             })
         };
-        let changed = heads
-            .iter()
-            .filter(|it| is_document(&it.before) || is_document(&it.after));
-        for RowUpdate { row, .. } in changed {
+        let changed = heads.filter(|(it, _)| is_document(&it.before) || is_document(&it.after));
+        for (RowUpdate { row, .. }, stamp) in changed {
             let mut state = self.state.lock();
             if let Ok(RowKey { key, .. }) = RowKey::decode(row.clone())
                 && state.prefixes.iter().any(|it| key.starts_with(it))
             {
-                let stamp = stamps.get(row).copied().unwrap_or(0);
                 self.append(&mut state, LoggedChange::Key { key, stamp })?;
             }
         }

@@ -30,6 +30,7 @@ use redynamo_base::metrics;
 use redynamo_base::timeouts::server::{
     DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT,
 };
+use redynamo_cluster::FEATURES;
 use redynamo_cluster::Membership;
 use redynamo_config::{Config, Settings};
 use redynamo_network::env::random;
@@ -328,7 +329,20 @@ impl StoreMonitor {
     /// Returns the free disk space, how much is required, and the memory of table indexes.
     async fn measure_space(&mut self) -> Option<(DiskCapacity, DiskNeeds, IndexMemory)> {
         let (dir, store) = (self.dir(), self.open.store.clone());
-        let measure = move || Ok((DiskCapacity::measure(&dir)?, store.usage()));
+        // Until all members are upgraded, each can return to the former release as it is.
+        let are_all_upgraded = self
+            .current
+            .get()
+            .executor
+            .view()
+            .load()
+            .all_support(FEATURES);
+        let measure = move || {
+            if are_all_upgraded && let Err(error) = store.raise_format() {
+                tracing::debug!("The data format stays for now: {error}");
+            }
+            Ok((DiskCapacity::measure(&dir)?, store.usage()))
+        };
         let measuring = self.space.run_with_timeout(DISK_SPACE_TIMEOUT, measure);
         let (space, usage) = measuring.await?.ok()?;
         let free_min = self.settings.config().disk_free_min;

@@ -40,8 +40,10 @@ pub fn read_node_rows(dir: &Path) -> Option<Batch> {
     let raw = Bytes::from(fs::read(dir.join(NODE_FILE)).ok()?);
     let mut rows = Batch::new();
     segment::read_rows(&segment::frame_at(&raw, 0, 0)?.rows, |space, row| {
-        let (key, value) = (row.key_bytes(), row.value());
-        rows.push(Change { space, key, value });
+        rows.extend(
+            row.value()
+                .map(|value| Change::put(space, row.key_bytes(), value)),
+        );
     })
     .ok()?;
     Some(rows)

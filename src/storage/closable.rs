@@ -90,6 +90,10 @@ impl Store for ClosableStore {
         self.with_store(|store| store.visit(space, from, to, visit))
     }
 
+    fn visit_heads(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> StoreResult<()> {
+        self.with_store(|store| store.visit_heads(from, to, visit))
+    }
+
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.with_store(|store| store.range(space, from, to, limit))
     }
@@ -152,6 +156,10 @@ impl Store for ClosableStore {
         if let Some(open) = self.inner.load_full() {
             open.store.await_flushes(timeout);
         }
+    }
+
+    fn raise_format(&self) -> StoreResult<()> {
+        self.with_store(|store| store.raise_format())
     }
 
     fn begin_flush(&self) {

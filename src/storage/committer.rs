@@ -727,12 +727,11 @@ impl Drop for FailOnPanic<'_> {
     }
 }
 
-/// Keeps only the last change to each row. Duplicates are found by hash, because sorting by key costs 5% of a pipelined `LPUSH`.
+/// Keeps only the last change to each row, and all edit lists. Duplicates are found by hash, because sorting by key costs 5% of a pipelined `LPUSH`.
 fn keep_last_change_per_row(batch: &mut Batch) {
-    let hashes = batch
-        .iter()
-        .map(|change| xxh3_64_with_seed(&change.key, change.space as u64));
-    let mut order: Vec<(u64, usize)> = hashes.zip(0..).collect();
+    let rows = batch.iter().zip(0..).filter(|(it, _)| !it.is_edit_list);
+    let hashes = rows.map(|(it, at)| (xxh3_64_with_seed(&it.key, it.space as u64), at));
+    let mut order: Vec<(u64, usize)> = hashes.collect();
     order.sort_unstable();
     let mut is_replaced = vec![false; batch.len()];
     for ((hash, at), (next_hash, next)) in order.iter().zip(order.iter().skip(1)) {

@@ -19,6 +19,7 @@
 //! - After a failed append, sync or ingestion, the store is read-only until it is reopened.
 
 mod background;
+mod downgrade;
 mod early_flush;
 mod layers;
 mod sorting;
@@ -36,26 +37,30 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use self::background::{lower_thread_priority, staggered};
-use self::layers::{FrozenLayers, Layers, MergeIterator};
+use self::layers::{FrozenLayers, Layers, MergeIterator, UnflushedEntries};
 use self::sorting::UnsortedFrames;
 use super::blobs::BlobFiles;
 use super::capacity::DiskCapacity;
 use super::disk_options::DiskOptions;
 use super::disk_waits::DiskWaits;
-use super::format::{DataDir, Fingerprint, OpenError, boot_id};
-use super::memtable::{Memtable, Rows};
+use super::edits::{key_of_row, one_change_per_row, row_of, split_element_row};
+use super::format::{DataDir, FORMAT_VERSION, Fingerprint, OpenError, boot_id};
+use super::memtable::Memtable;
 use super::segment;
+use super::span::Span;
 use super::staged::{self, Stage, StagedFile};
 use super::tables::{Tables, damaged_store};
 use super::wal::{self, RecoveredWal, SealedSegment, Wal, Writer};
 use super::{
-    Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, RangeResult, RowIterator,
-    RowResult, Space, StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor, aside,
-    check_key,
+    Batch, Blobs, Change, Damage, Durability, KeyspaceSnapshot, RangeResult, RowIterator, Space,
+    StagedBatch, Store, StoreError, StoreUsage, StoredPage, Visitor, aside, check_key,
 };
 use redynamo_base::timeouts::storage::{
     FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
 };
+
+/// After skipping this many elements of one key, a scan of head rows seeks to the next key.
+const SKIPPED_ROWS_BEFORE_SEEK: usize = 64;
 
 /// A [`Store`] in a data directory, with its sort, flush and merge threads.
 pub struct DiskStore {
@@ -162,6 +167,15 @@ impl DiskStore {
         })
     }
 
+    /// Validates a batch, and returns it as the directory's format logs it.
+    fn prepare(&self, batch: Batch) -> Result<Batch, StoreError> {
+        batch.iter().try_for_each(Change::validate)?;
+        Ok(match self.dir.format() {
+            FORMAT_VERSION => batch,
+            _ => one_change_per_row(batch),
+        })
+    }
+
     fn make_durable(&self, durability: Durability) -> Result<(), StoreError> {
         match durability {
             Durability::Buffered => Ok(()),
@@ -210,13 +224,48 @@ impl Store for DiskStore {
         Ok(())
     }
 
+    fn visit_heads(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
+        let mut from = Some(Bytes::copy_from_slice(from));
+        while let Some(first) = from.take() {
+            let span = Span {
+                wants_only_heads: true,
+                ..Span::new(Space::Data, &first, to)
+            };
+            let mut skipped = 0;
+            for row in self.waits.iterate(|| self.shared.merged_rows(span)) {
+                let (row, value) = row?;
+                skipped = split_element_row(&row).map_or(0, |_| skipped + 1);
+                if skipped == 0 && visit(&row, &value).is_break() {
+                    break;
+                }
+                if skipped >= SKIPPED_ROWS_BEFORE_SEEK {
+                    from = key_of_row(&row)
+                        .map(|key| row_of(key, &[u8::MAX]))
+                        .filter(|end| *end > row);
+                    if from.is_some() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        let rows = || self.shared.merged_rows(space, from, to);
+        let rows = || self.shared.merged_rows(Span::new(space, from, to));
         self.waits.read(|| rows().take(limit).collect())
     }
 
     fn range_back(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
-        let rows = || self.shared.merged_rows_descending(space, from, to);
+        let rows = || {
+            self.shared
+                .merged_rows(Span::new(space, from, to).descending())
+        };
         self.waits.read(|| rows().take(limit).collect())
     }
 
@@ -227,24 +276,22 @@ impl Store for DiskStore {
         descends: bool,
         limit: usize,
     ) -> Result<StoredPage, StoreError> {
-        let (shared, Range { start, end }) = (&self.shared, range);
-        self.waits.read(|| {
-            if descends {
-                StoredPage::from_rows(shared.merged_rows_descending(space, start, end), limit)
-            } else {
-                StoredPage::from_rows(shared.merged_rows(space, start, end), limit)
-            }
-        })
+        let span = Span {
+            descends,
+            ..Span::new(space, range.start, range.end)
+        };
+        self.waits
+            .read(|| StoredPage::from_rows(self.shared.merged_rows(span), limit))
     }
 
     fn iter_range(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
         self.waits
-            .iterate(|| self.shared.merged_rows(space, from, to))
+            .iterate(|| self.shared.merged_rows(Span::new(space, from, to)))
     }
 
     fn iter_range_back(&self, space: Space, from: &[u8], to: &[u8]) -> RowIterator {
-        self.waits
-            .iterate(|| self.shared.merged_rows_descending(space, from, to))
+        let span = Span::new(space, from, to).descending();
+        self.waits.iterate(|| self.shared.merged_rows(span))
     }
 
     fn snapshot_keyspace(&self, space: Space) -> Result<Arc<dyn KeyspaceSnapshot>, StoreError> {
@@ -259,13 +306,12 @@ impl Store for DiskStore {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        batch.iter().try_for_each(Change::validate)?;
-        self.shared.append(&batch)?;
+        self.shared.append(&self.prepare(batch)?)?;
         self.make_durable(durability)
     }
 
     fn stage(&self, batch: Batch) -> Result<StagedBatch, StoreError> {
-        batch.iter().try_for_each(Change::validate)?;
+        let batch = self.prepare(batch)?;
         self.shared.check_not_failed()?;
         let file = StagedFile::write(self.shared.wal.dir(), batch).map_err(|error| {
             StoreError::NoSpace(
@@ -285,8 +331,7 @@ impl Store for DiskStore {
         match staged.0 {
             Stage::Plain(first) => self.write([first, batch].concat(), durability),
             Stage::File(file) => {
-                batch.iter().try_for_each(Change::validate)?;
-                self.shared.append_staged(*file, batch)?;
+                self.shared.append_staged(*file, self.prepare(batch)?)?;
                 self.make_durable(durability)
             }
         }
@@ -302,6 +347,17 @@ impl Store for DiskStore {
 
     fn await_flushes(&self, timeout: Duration) {
         self.shared.await_flush_backlog(0, timeout);
+    }
+
+    fn raise_format(&self) -> Result<(), StoreError> {
+        if self.dir.format() != FORMAT_VERSION {
+            let cannot = |error| StoreError::Failed(format!("{error}").into());
+            self.dir.set_format(FORMAT_VERSION).map_err(cannot)?;
+            tracing::info!(
+                "The data directory now has format {FORMAT_VERSION}: run 'redynamo downgrade' before a return to 0.4.0"
+            );
+        }
+        Ok(())
     }
 
     fn begin_flush(&self) {
@@ -484,47 +540,13 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the rows in `[from, to)` from a consistent snapshot of the memtables and tables.
-    fn merged_rows(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl Iterator<Item = RowResult> + use<> {
-        let (layers, tables) = self.memtable_and_table_rows(space, from, to);
-        MergeIterator::new(layers, tables)
-    }
-
-    fn memtable_and_table_rows(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-    ) -> (
-        Vec<Rows>,
-        impl DoubleEndedIterator<Item = RowResult> + use<>,
-    ) {
-        let rows = self.current_memtables();
-        let layers = if !to.is_empty() && from >= to {
-            Vec::new()
-        } else {
-            rows.range(space, from, to)
-        };
+    /// Returns the rows of `span` from a consistent snapshot of the memtables and tables.
+    fn merged_rows(&self, span: Span) -> MergeIterator {
+        let memtables = self.current_memtables();
+        let entries = UnflushedEntries::new(memtables.newest_first(), span);
         let snapshot = self.tables.snapshot();
-        drop(rows);
-        (layers, self.tables.rows(&snapshot, space, from, to))
-    }
-
-    /// Returns the rows in `[from, to)` in descending order, from a consistent snapshot of the memtables and tables.
-    fn merged_rows_descending(
-        &self,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl Iterator<Item = RowResult> + use<> {
-        let (layers, tables) = self.memtable_and_table_rows(space, from, to);
-        let layers = layers.into_iter().map(Rows::into_descending).collect();
-        MergeIterator::new(layers, tables.rev())
+        drop(memtables);
+        entries.over(|span| self.tables.rows(&snapshot, span))
     }
 
     /// Runs the flush thread, which prepares a spare WAL segment and flushes the oldest sealed one to the tables.
@@ -691,5 +713,7 @@ fn open_wal(
 
 #[cfg(test)]
 mod crashes;
+#[cfg(test)]
+mod key_tests;
 #[cfg(test)]
 mod tests;

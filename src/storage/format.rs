@@ -17,8 +17,9 @@
 //! A directory is created in this order: `LOCK`, `FORMAT.new`, `rows/`, `blobs/`, `journal/`, and finally `FORMAT.new` is renamed
 //! to `FORMAT`. A directory without `FORMAT` thus holds no data, and an interrupted creation is simply repeated. Format 1 is
 //! refused. Format 2 has one tree per keyspace, and formats before 4 lack pages, blobs and staged batches. Format 5 adds
-//! checkpoints and their notes, intents, JSON, Bloom filters and trees with larger blocks. An upgrade replaces
-//! `FORMAT` as its last action, before any write to the WAL. Files are replaced by writing and syncing a new file, renaming it,
+//! checkpoints and their notes, intents, JSON, Bloom filters and trees with larger blocks. Format 6 adds edit lists in the log and
+//! packed keys in the tables; rows of format 5 stay valid beside them, so nothing is converted. An upgrade replaces
+//! `FORMAT` as its last action, before any write in the new format. Files are replaced by writing and syncing a new file, renaming it,
 //! and syncing the directory.
 
 use std::fmt;
@@ -27,6 +28,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
@@ -38,7 +40,10 @@ use super::{Damage, Space, StoreError, aside};
 use redynamo_base::codec::Reader;
 
 /// The data format that this version writes. Increment it for any on-disk change that an older version would misread.
-pub const FORMAT_VERSION: u32 = 5;
+pub const FORMAT_VERSION: u32 = 6;
+
+/// The format of release 0.4.0. An upgraded directory keeps it until it is [raised](super::Store::raise_format).
+pub const FORMER_FORMAT: u32 = 5;
 
 /// The oldest format that this program migrates.
 const OLDEST_FORMAT: u32 = 2;
@@ -149,8 +154,8 @@ pub(crate) struct DataDir {
     path: PathBuf,
     lock: File,
     fresh: bool,
-    version: u32,
-    /// Serializes updates of the `MARK` file, which share one temporary file.
+    version: AtomicU32,
+    /// Serializes updates of the `MARK` and `FORMAT` files, each of which has one temporary file.
     marking: Mutex<()>,
     damage: Arc<Damage>,
 }
@@ -190,7 +195,7 @@ impl DataDir {
             path: path.to_owned(),
             lock,
             fresh,
-            version,
+            version: version.into(),
             marking: Mutex::new(()),
             damage: Arc::default(),
         };
@@ -232,7 +237,7 @@ impl DataDir {
     pub(crate) fn has_keyspace(&self, space: Space) -> bool {
         !self.fresh
             && space != Space::Search
-            && (space != Space::Pages || self.version >= PAGES_FORMAT)
+            && (space != Space::Pages || self.format() >= PAGES_FORMAT)
     }
 
     /// Creates the blob directory if necessary and returns its path. Copy tools may omit an empty directory.
@@ -251,16 +256,33 @@ impl DataDir {
 
     /// Completes the creation or upgrade of the directory by installing its `FORMAT` file.
     pub(crate) fn install_format_file(&mut self) -> Result<(), OpenError> {
-        if !self.fresh && self.version == FORMAT_VERSION {
-            return Ok(());
+        if self.fresh {
+            let target = self.path.join(FORMAT);
+            fs::rename(self.path.join(FORMAT_NEW), &target).map_err(OpenError::io(&target))?;
+            self.sync_paths()?;
+            self.fresh = false;
+        } else if self.format() < FORMER_FORMAT {
+            self.set_format(FORMER_FORMAT)?;
         }
-        let (new, target) = (self.path.join(FORMAT_NEW), self.path.join(FORMAT));
-        if !self.fresh {
-            write_synced(&new, encode_format().as_bytes()).map_err(OpenError::io(&new))?;
-        }
-        fs::rename(new, &target).map_err(OpenError::io(&target))?;
-        self.sync_paths()?;
-        (self.fresh, self.version) = (false, FORMAT_VERSION);
+        Ok(())
+    }
+
+    /// Returns the format that may be written.
+    pub(crate) fn format(&self) -> u32 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Durably changes the directory's format.
+    pub(crate) fn set_format(&self, version: u32) -> Result<(), OpenError> {
+        let _one_at_a_time = self.marking.lock();
+        replace_file(
+            &self.path,
+            FORMAT_NEW,
+            FORMAT,
+            encode_format(version).as_bytes(),
+        )
+        .map_err(OpenError::io(&self.path.join(FORMAT)))?;
+        self.version.store(version, Ordering::Release);
         Ok(())
     }
 
@@ -304,7 +326,8 @@ impl DataDir {
             remove_file(&self.path.join(name))?;
         }
         let note = self.path.join(FORMAT_NEW);
-        write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
+        write_synced(&note, encode_format(FORMAT_VERSION).as_bytes())
+            .map_err(OpenError::io(&note))?;
         // Remove `FORMAT.loading` last, after a sync. If the process crashes earlier, that file shows the next start that the
         // leftover files are redynamo's own and may be deleted.
         let loading = self.path.join(FORMAT_LOADING);
@@ -331,7 +354,7 @@ impl DataDir {
 /// are kept.
 pub fn mark_for_recreation(path: &Path) -> Result<(), OpenError> {
     let note = path.join(FORMAT_NEW);
-    write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
+    write_synced(&note, encode_format(FORMAT_VERSION).as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
     // Remove the `FORMAT` file last. If a crash left `MARK` without `FORMAT`, the next start would mistake `MARK` for another
     // program's file.
@@ -391,16 +414,16 @@ fn take_lock(path: &Path) -> Result<File, OpenError> {
     }
 }
 
-fn encode_format() -> String {
+fn encode_format(version: u32) -> String {
     let body = format!(
-        "{FORMAT_MAGIC}\nformat {FORMAT_VERSION}\ncreated by {}\n",
+        "{FORMAT_MAGIC}\nformat {version}\ncreated by {}\n",
         env!("CARGO_PKG_VERSION")
     );
     format!("{body}checksum {:016x}\n", xxh3_64(body.as_bytes()))
 }
 
 /// Reads the directory's format version and checks that it is supported.
-fn check_format(dir: &Path) -> Result<u32, OpenError> {
+pub(super) fn check_format(dir: &Path) -> Result<u32, OpenError> {
     let path = dir.join(FORMAT);
     let raw = fs::read(&path).map_err(OpenError::io(&path))?;
     let damaged = || OpenError::damaged(dir, "its FORMAT file cannot be read");
@@ -639,7 +662,7 @@ mod tests {
         assert!(
             error
                 .to_string()
-                .ends_with("has data format 7; this program knows up to 5"),
+                .ends_with("has data format 7; this program knows up to 6"),
             "{error}"
         );
     }
@@ -672,7 +695,7 @@ mod tests {
         assert!(!dir.is_fresh());
         assert_eq!(check_format(tmp.path()).unwrap(), 2);
         dir.install_format_file().unwrap();
-        assert_eq!(check_format(tmp.path()).unwrap(), FORMAT_VERSION);
+        assert_eq!(check_format(tmp.path()).unwrap(), FORMER_FORMAT);
     }
 
     #[test]

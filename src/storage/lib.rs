@@ -13,7 +13,10 @@
 //! | a failed write | fully present or absent after reopening | the same |
 //! | corruption | detected by checksum on read; in the WAL, on open | the same |
 //!
-//! This module does not interpret rows (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
+//! Readers see rows. The store knows which rows of [`Space::Data`] belong to one key: it logs their changes as one list ([`edits`]),
+//! and keeps a small key in one stored row (`tables/pack.rs`).
+//!
+//! This module does not interpret values (cells, clocks, Redis types) or decide when they may be deleted. Only the on-disk store
 //! spawns threads; callers supply those for [`Committer::run`] and [`Committer::run_sync_loop`]. Only waiting for a commit is async. A
 //! network thread may do point reads, and buffered writes while the store [`is ready`](Store::can_write_without_stall), but no other operations.
 
@@ -30,6 +33,7 @@ mod damage;
 mod disk;
 mod disk_options;
 mod disk_waits;
+pub mod edits;
 mod file_check;
 pub mod format;
 pub mod map;
@@ -37,6 +41,7 @@ pub mod memory;
 mod memtable;
 mod notes;
 mod segment;
+mod span;
 mod staged;
 #[cfg(test)]
 mod suite;
@@ -60,6 +65,7 @@ pub use committer::{Committer, SyncPolicy};
 pub use damage::{DAMAGE_HELP, Damage, DamagedPart};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
+pub use edits::{EditList, EditListWriter};
 pub use file_check::StoreFileVerifier;
 pub use format::Fingerprint;
 pub use format::{FORMAT_VERSION, OpenError};
@@ -117,7 +123,7 @@ impl Space {
     }
 }
 
-/// A write or deletion of one row.
+/// A write or deletion of one row, or the [`edits`] of a key's elements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub space: Space,
@@ -125,6 +131,8 @@ pub struct Change {
     pub key: Bytes,
     /// The row's new content, at most 4 GiB; `None` removes the row.
     pub value: Option<Bytes>,
+    /// Whether `key` is a head row, and `value` an [`EditList`].
+    pub is_edit_list: bool,
 }
 
 impl Change {
@@ -133,6 +141,7 @@ impl Change {
             space,
             key: key.into(),
             value: Some(value.into()),
+            is_edit_list: false,
         }
     }
 
@@ -142,6 +151,7 @@ impl Change {
             space,
             key: key.into(),
             value: None,
+            is_edit_list: false,
         }
     }
 
@@ -156,6 +166,14 @@ impl Change {
     /// Validates the key and the value's size. Stores call this before writing any part of a batch.
     pub fn validate(&self) -> Result<(), StoreError> {
         check_key(&self.key)?;
+        // Only a long list can hold a long name.
+        if self.is_edit_list && self.size_bytes() > MAX_ROW_KEY_BYTES {
+            let longest = |list: EditList| list.iter().map(|edit| edit.name.len()).max();
+            let len = self.key.len() - 1 + self.edit_list().and_then(longest).unwrap_or(0);
+            if len > MAX_ROW_KEY_BYTES {
+                return Err(StoreError::KeyLength(len));
+            }
+        }
         match &self.value {
             Some(value) if u32::try_from(value.len()).is_err() => {
                 Err(StoreError::ValueTooLong(value.len()))
@@ -229,6 +247,24 @@ pub trait Store: Send + Sync + 'static {
         to: &[u8],
         visit: &mut Visitor<'_>,
     ) -> Result<(), StoreError>;
+
+    /// Like [`Store::visit`], for the head rows of [`Space::Data`] alone.
+    fn visit_heads(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<(), StoreError> {
+        self.visit(
+            Space::Data,
+            from,
+            to,
+            &mut |row, value| match edits::split_element_row(row) {
+                Some(_) => ControlFlow::Continue(()),
+                None => visit(row, value),
+            },
+        )
+    }
 
     /// Returns up to `limit` rows of `[from, to)` in key order. An empty `to` means no upper bound.
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult;
@@ -305,6 +341,11 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the registry of corrupt data. It is always empty for a store without files.
     fn damage(&self) -> Arc<Damage> {
         Arc::default()
+    }
+
+    /// Begins to write the newest [format](FORMAT_VERSION), which the former release cannot read. Does nothing if it has begun.
+    fn raise_format(&self) -> Result<(), StoreError> {
+        Ok(())
     }
 
     /// Starts flushing the current WAL segment to tables even though it is not full.

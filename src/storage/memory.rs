@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
+use super::edits::one_change_per_row;
 use super::{
     Batch, BlobWriter, Blobs, Change, Durability, Fingerprint, RangeResult, Space, Store,
     StoreError, StoreUsage, Visitor,
@@ -357,7 +358,10 @@ fn rows_between<'a>(
 }
 
 fn apply(rows: &mut Rows, batch: Batch) {
-    for Change { space, key, value } in batch {
+    for Change {
+        space, key, value, ..
+    } in one_change_per_row(batch)
+    {
         let rows = &mut rows[space as usize];
         match value {
             Some(value) => drop(rows.insert(key, value)),

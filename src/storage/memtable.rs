@@ -12,12 +12,16 @@
 //! write. A reader clones the group pointers of its range (hundreds for 500,000 rows), which gives it a cheap snapshot that never
 //! blocks writers.
 //!
+//! In [`Space::Data`] the tree has one entry for each key: its head row, with the edits of its [`Elements`].
+//!
 //! Rows are sorted as they arrive rather than at flush time; otherwise every range scan would first have to sort a whole segment.
 //! See `disk/sorting.rs`.
 
 mod branch;
+mod elements;
 mod guide;
 mod leaf;
+mod row;
 mod rows;
 
 use std::hint::black_box;
@@ -27,24 +31,20 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::Space;
+use super::edits::{HEAD_NAME, row_of, split_element_row};
+use super::span::Span;
 use branch::{Branch, HasFirstKey};
+pub(super) use elements::Elements;
 use guide::SortedEntries;
 use leaf::Leaf;
-pub(super) use rows::{RowCursor, Rows};
+pub(super) use row::{Content, Row};
+pub(super) use rows::{Rows, SpanRows};
 
 /// The maximum number of leaves under one inner node of the B+ tree.
 const GROUP_LEAVES: usize = 128;
 
 /// The number of rows whose B+ tree leaves are prefetched together during a bulk insert.
 const ROWS_PER_PREFETCH: usize = 16;
-
-/// A row or tombstone. The value directly follows the key, as in the WAL.
-#[derive(Debug, Clone)]
-pub(super) struct Row {
-    bytes: Bytes,
-    key_len: u16,
-    removed: bool,
-}
 
 /// The rows of one WAL segment, sorted by keyspace and key.
 #[derive(Debug, Default)]
@@ -62,36 +62,14 @@ struct Index {
 /// An inner node whose children are leaves.
 type Group = Branch<Leaf>;
 
-impl Row {
-    /// Creates a row whose first `key_len` bytes are the key.
-    pub(crate) fn new(bytes: Bytes, key_len: u16, removed: bool) -> Row {
-        Row {
-            bytes,
-            key_len,
-            removed,
-        }
-    }
-
-    pub(crate) fn key(&self) -> &[u8] {
-        self.bytes.get(..self.key_len.into()).unwrap_or_default()
-    }
-
-    /// Returns the key without copying it.
-    pub(crate) fn key_bytes(&self) -> Bytes {
-        self.bytes
-            .slice(..usize::from(self.key_len).min(self.bytes.len()))
-    }
-
-    /// Returns the value without copying it; `None` for a tombstone.
-    pub(crate) fn value(&self) -> Option<Bytes> {
-        let start = usize::from(self.key_len).min(self.bytes.len());
-        (!self.removed).then(|| self.bytes.slice(start..))
-    }
-}
-
 impl Memtable {
-    /// Inserts a row or tombstone.
+    /// Inserts a row, a tombstone or an edit list.
     pub(crate) fn put(&mut self, space: Space, row: Row) {
+        let row = if space == Space::Data {
+            row.into_entry_of_key()
+        } else {
+            row
+        };
         self.spaces[space as usize].put(row);
     }
 
@@ -139,14 +117,28 @@ impl Memtable {
         );
     }
 
-    /// Looks up a row or tombstone. `None` means that older memtables or the tables must be searched.
-    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Option<&Row> {
-        self.index(space).get(key)
+    /// Looks up a row. `Some(None)` means that it was removed, and `None` that older memtables or the tables must be searched.
+    pub(crate) fn get(&self, space: Space, row: &[u8]) -> Option<Option<Bytes>> {
+        match split_element_row(row).filter(|_| space == Space::Data) {
+            Some((key, name)) => self.elements(&row_of(key, HEAD_NAME))?.get(name),
+            None => self.index(space).get(row)?.change(),
+        }
     }
 
-    /// Returns a snapshot of the rows in `[from, to)`. An empty `to` means no upper bound.
+    /// Returns the edits of the elements of the key whose head row is `head`.
+    pub(crate) fn elements(&self, head: &[u8]) -> Option<&Elements> {
+        self.index(Space::Data).get(head)?.elements()
+    }
+
+    /// Returns a snapshot of the entries in `[from, to)`. An empty `to` means no upper bound.
     pub(crate) fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
         self.index(space).range(from, to)
+    }
+
+    /// Returns a snapshot of the entries that have rows in `span`.
+    pub(crate) fn entries(&self, span: &Span) -> Rows {
+        let head = span.first_head();
+        self.range(span.space, head.as_ref().unwrap_or(&span.from), &span.to)
     }
 
     /// Returns a snapshot of one keyspace.
@@ -214,7 +206,7 @@ fn put_into(group: &mut Group, row: Row) -> Option<usize> {
     let leaf = group.child_mut(at)?;
     let place = match leaf.search(row.key()) {
         Ok(found) => {
-            leaf.replace(found, row);
+            leaf.update(found, row);
             return None;
         }
         Err(place) => place,

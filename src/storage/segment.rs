@@ -3,7 +3,7 @@
 //! ```text
 //! segment  magic 8 · version 4 · number 8 · salt 8 · boot id 16 · xxh3 8        then frames (all sizes in bytes)
 //! frame    xxh3 8 · magic 4 · length 8 · sequence 8 · last synced sequence 8    then `length` bytes of rows
-//! row      keyspace 1 (high bit set for a tombstone) · key length 2 · value length 4 · key · value
+//! row      keyspace 1 (+ 0x80: a tombstone, + 0x40: an edit list) · key length 2 · value length 4 · key · value
 //! ```
 //!
 //! Integers are big-endian. A frame's checksum covers the rest of the frame and is seeded with the segment's random salt, so a
@@ -33,6 +33,7 @@ pub(super) const ROW_HEADER_BYTES: usize = 7;
 
 const CHECKSUM_BYTES: usize = 8;
 const TOMBSTONE_FLAG: u8 = 0x80;
+const EDIT_LIST_FLAG: u8 = 0x40;
 
 /// The header of a WAL segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,8 +113,19 @@ pub(super) fn put_frame(
     out.put_u64(frame_len(changes).saturating_sub(FRAME_HEADER_BYTES) as u64);
     out.put_u64(sequence);
     out.put_u64(synced);
-    for Change { space, key, value } in changes {
-        let mut header = [*space as u8 | if value.is_none() { TOMBSTONE_FLAG } else { 0 }; 7];
+    for Change {
+        space,
+        key,
+        value,
+        is_edit_list,
+    } in changes
+    {
+        let flag = match value {
+            None => TOMBSTONE_FLAG,
+            Some(_) if *is_edit_list => EDIT_LIST_FLAG,
+            Some(_) => 0,
+        };
+        let mut header = [*space as u8 | flag; 7];
         let value = value.as_deref().unwrap_or_default();
         header[1..3].copy_from_slice(&(key.len() as u16).to_be_bytes());
         header[3..].copy_from_slice(&(value.len() as u32).to_be_bytes());
@@ -186,7 +198,7 @@ pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decod
         .and_then(<[u8]>::first_chunk::<ROW_HEADER_BYTES>)
     {
         let space = Space::ALL
-            .get(usize::from(kind & !TOMBSTONE_FLAG))
+            .get(usize::from(kind & !(TOMBSTONE_FLAG | EDIT_LIST_FLAG)))
             .ok_or(DecodeError::Unknown("space"))?;
         let key_len = u16::from_be_bytes([*k0, *k1]);
         let value_len = u32::from_be_bytes([*v0, *v1, *v2, *v3]) as usize;
@@ -198,7 +210,8 @@ pub(super) fn read_rows(rows: &Bytes, mut each: impl FnMut(Space, Row)) -> Decod
             return Err(DecodeError::Truncated);
         }
         let row = Row::new(rows.slice(begin..end), key_len, kind & TOMBSTONE_FLAG != 0);
-        each(*space, row);
+        let is_list = kind & EDIT_LIST_FLAG != 0;
+        each(*space, if is_list { row.into_edit_list() } else { row });
         at = end;
     }
     if at == rows.len() {
@@ -222,6 +235,7 @@ mod tests {
                     space,
                     key: key.into(),
                     value: value.map(Bytes::from),
+                    is_edit_list: false,
                 }
             });
         prop::collection::vec(change, 0..6)
@@ -241,6 +255,7 @@ mod tests {
                 space,
                 key: row.key_bytes(),
                 value: row.value(),
+                is_edit_list: false,
             })
         };
         read_rows(&frame.rows, each).unwrap();

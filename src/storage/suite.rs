@@ -393,6 +393,7 @@ fn change() -> impl Strategy<Value = Change> {
             space,
             key: key.into(),
             value: value.map(Bytes::from),
+            is_edit_list: false,
         })
 }
 

@@ -13,11 +13,14 @@ mod block_size;
 pub(super) mod manifest;
 mod merging;
 mod moving;
+mod pack;
 mod policies;
+mod reading;
 mod skipping;
 mod stale;
 #[cfg(test)]
 pub(super) mod tests;
+mod write_back;
 
 use std::io;
 use std::ops::Bound;
@@ -28,22 +31,26 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use ::fjall::config::BlockSizePolicy;
-use ::fjall::{AbstractTree, Database, Error, Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
+use ::fjall::{AbstractTree, Database, Error, Keyspace, KeyspaceCreateOptions};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 use self::block_size::{TREES, block_bytes, detach_from_block};
 use self::moving::TreeSplits;
+pub(super) use self::reading::{FrozenTables, TablesSnapshot};
 use self::stale::StaleEstimate;
+use self::write_back::ingest;
 use super::capacity::DiskCapacity;
 use super::damage::is_data_loss;
 use super::disk_options::DiskOptions;
+use super::edits::split_element_row;
 use super::format::{DataDir, OpenError, parse_file_names};
-use super::memtable::{Memtable, Row};
+use super::memtable::Memtable;
+use super::span::Span;
 use super::wal::FlushPosition;
 use super::{
-    Damage, DamagedPart, MAX_ROW_KEY_BYTES, RESERVED_KEY, RowResult, Space, StoreError,
+    Damage, DamagedPart, MAX_ROW_KEY_BYTES, RESERVED_KEY, RowIterator, Space, StoreError,
     StoreFileVerifier, StoreUsage,
 };
 use redynamo_base::codec::Reader;
@@ -81,6 +88,8 @@ pub(super) struct Tables {
     /// For each keyspace: when the last copy into larger blocks began.
     enlarged_at: [Mutex<Option<Instant>>; Space::ALL.len()],
     compress: bool,
+    /// Whether flushes may [pack](pack) keys.
+    packs: AtomicBool,
     steps: CompactionCounters,
     damage: Arc<Damage>,
     /// Set while merging is suspended because of a corrupt table.
@@ -93,61 +102,6 @@ struct CompactionCounters {
     running: AtomicU64,
     done: AtomicU64,
     micros: AtomicU64,
-}
-
-/// A snapshot of all tables.
-pub(super) struct TablesSnapshot {
-    snapshot: Snapshot,
-    cuts: Arc<TreeSplits>,
-    damage: Arc<Damage>,
-}
-
-/// A snapshot of the tables of one keyspace.
-pub(super) struct FrozenTables {
-    moment: TablesSnapshot,
-    trees: [Keyspace; TREES],
-    space: Space,
-}
-
-impl TablesSnapshot {
-    fn rows(
-        &self,
-        trees: [&Keyspace; TREES],
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl DoubleEndedIterator<Item = RowResult> + use<> {
-        let [before, behind] = self.cuts.ranges_by_tree(space, from, to).map(|part| {
-            let (tree, from, to) = part?;
-            let bounds = bounds(from, to)?;
-            let rows = self.snapshot.range::<&[u8], _>(trees[tree], bounds);
-            Some(rows.map(move |row| (tree, row)))
-        });
-        let behind = behind.into_iter().flatten();
-        let rows = before.into_iter().flatten().chain(behind);
-        let pair = |(tree, row): (usize, ::fjall::Guard)| {
-            row.into_inner()
-                .map(|(key, value)| (detach_from_block(tree, key), detach_from_block(tree, value)))
-        };
-        let damage = self.damage.clone();
-        rows.map(move |row| pair(row).map_err(|error| read_error(&damage, &error)))
-            .filter(|row| !matches!(row, Ok((key, _)) if *key == RESERVED_KEY[..]))
-    }
-}
-
-impl FrozenTables {
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let tree = self.moment.cuts.tree_of(self.space, key);
-        let value = self.moment.snapshot.get(&self.trees[tree], key);
-        let value = value.map_err(|error| read_error(&self.moment.damage, &error))?;
-        Ok(value.map(|value| detach_from_block(tree, value)))
-    }
-
-    /// Returns the rows of `[from, to)` in key order.
-    pub(crate) fn rows(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = RowResult> + use<> {
-        self.moment
-            .rows(self.trees.each_ref(), self.space, from, to)
-    }
 }
 
 impl Tables {
@@ -172,12 +126,16 @@ impl Tables {
     }
 
     pub(crate) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if space == Space::Data && split_element_row(key).is_some() {
+            // Its two lookups must see the same tables.
+            return self.snapshot().get(self.trees_by_index(space), space, key);
+        }
         let cuts = self.cuts.read();
         let tree = cuts.tree_of(space, key);
-        self.tree(space, tree)
-            .get(key)
-            .map(|value| value.map(|value| detach_from_block(tree, value)))
-            .map_err(|error| read_error(&self.damage, &error))
+        let stored = self.tree(space, tree).get(key);
+        let stored = stored.map_err(|error| read_error(&self.damage, &error))?;
+        let stored = stored.map(|value| detach_from_block(tree, value));
+        reading::without_elements(&self.damage, space, key, stored)
     }
 
     pub(crate) fn snapshot(&self) -> TablesSnapshot {
@@ -189,29 +147,23 @@ impl Tables {
         }
     }
 
-    /// Returns the rows of `[from, to)` in a snapshot, in key order. An empty `to` means no upper bound.
-    pub(crate) fn rows(
-        &self,
-        moment: &TablesSnapshot,
-        space: Space,
-        from: &[u8],
-        to: &[u8],
-    ) -> impl DoubleEndedIterator<Item = RowResult> + use<> {
-        let trees = std::array::from_fn(|tree| self.tree(space, tree));
-        let rows = moment.rows(trees, space, from, to);
-        let micros = if space == Space::Data {
-            self.skipped_micros.clone()
-        } else {
-            Arc::default()
-        };
-        skipping::SlowScanTimer::new(rows, micros)
+    /// Returns the rows of `span` in a snapshot.
+    pub(crate) fn rows(&self, moment: &TablesSnapshot, span: &Span) -> RowIterator {
+        let rows = moment.rows(self.trees_by_index(span.space), span);
+        match span.space {
+            Space::Data => Box::new(skipping::SlowScanTimer::new(
+                rows,
+                self.skipped_micros.clone(),
+            )),
+            _ => rows,
+        }
     }
 
     /// Takes a snapshot of one keyspace.
     pub(crate) fn snapshot_keyspace(&self, space: Space) -> FrozenTables {
         FrozenTables {
             moment: self.snapshot(),
-            trees: std::array::from_fn(|tree| self.tree(space, tree).clone()),
+            trees: self.trees_by_index(space).map(Keyspace::clone),
             space,
         }
     }
@@ -228,12 +180,13 @@ impl Tables {
                 Space::Search,
             ] {
                 if memtable.row_count(space) > 0 {
-                    self.ingest_and_count_stale(space, memtable, || {
+                    self.ingest_and_count_stale(space, || {
                         self.ingest_space(space, memtable, None)
                     })?;
                 }
             }
             self.ingest_space(Space::Clocks, memtable, Some(marker))
+                .map(drop)
         })
     }
 
@@ -320,21 +273,8 @@ impl Tables {
         Space::ALL.into_iter().flat_map(|it| self.trees_of(it))
     }
 
-    /// Flushes one keyspace of a memtable to tables. Also stores `marker`, the flushed WAL position, if given.
-    pub(crate) fn ingest_space(
-        &self,
-        space: Space,
-        memtable: &Memtable,
-        marker: Option<FlushPosition>,
-    ) -> Result<(), Error> {
-        let (cuts, marker) = (self.cuts.read().clone(), marker.map(encode_marker));
-        for (tree, from, to) in cuts.ranges_by_tree(space, b"", b"").into_iter().flatten() {
-            // Record the flushed WAL position only with the last key range, once all other rows are written.
-            let marker = marker.clone().filter(|_| to.is_empty());
-            let rows = memtable.range(space, from, to);
-            ingest(self.tree(space, tree), rows, marker)?;
-        }
-        Ok(())
+    fn trees_by_index(&self, space: Space) -> [&Keyspace; TREES] {
+        std::array::from_fn(|tree| self.tree(space, tree))
     }
 }
 
@@ -352,38 +292,6 @@ impl CompactionCounters {
             .fetch_add(u64::from(matches!(done, Ok(true))), Ordering::Relaxed);
         done
     }
-}
-
-/// Bulk-loads sorted rows into an LSM tree. `reserved` is optional store metadata, written under `RESERVED_KEY`.
-fn ingest(
-    tree: &Keyspace,
-    rows: impl Iterator<Item = Row>,
-    mut reserved: Option<Vec<u8>>,
-) -> Result<(), Error> {
-    let mut rows = rows.peekable();
-    if rows.peek().is_none() && reserved.is_none() {
-        return Ok(());
-    }
-    manifest::check_run_limit(tree)?;
-    let mut ingestion = tree.start_ingestion()?;
-    for (at, row) in rows.enumerate() {
-        if row.key() > &RESERVED_KEY[..]
-            && let Some(reserved) = reserved.take()
-        {
-            ingestion.write(RESERVED_KEY.as_slice(), reserved)?;
-        }
-        match row.value() {
-            Some(value) => ingestion.write(row.key_bytes(), value)?,
-            // Omit the tombstone if the tables do not contain the row. Never omit the first entry, so that the flush is not
-            // empty: a flush that is repeated after a crash must still sync the manifest.
-            None if at > 0 && matches!(tree.contains_key(row.key()), Ok(false)) => {}
-            None => ingestion.write_tombstone(row.key_bytes())?,
-        }
-    }
-    if let Some(reserved) = reserved {
-        ingestion.write(RESERVED_KEY.as_slice(), reserved)?;
-    }
-    ingestion.finish()
 }
 
 fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
@@ -418,6 +326,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         index_limit: options.index_bytes,
         enlarged_at: Default::default(),
         compress: options.compress,
+        packs: AtomicBool::new(true),
         cuts: RwLock::default(),
         writing: Mutex::default(),
         failure: OnceLock::new(),

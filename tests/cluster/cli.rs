@@ -36,7 +36,7 @@ fn version_and_help_go_to_standard_output() {
     assert_eq!(
         text(&output.stdout),
         format!(
-            "redynamo v={version} redis_version=8.8.0 bits={bits} commit={commit} data_format=5\n"
+            "redynamo v={version} redis_version=8.8.0 bits={bits} commit={commit} data_format=6\n"
         )
     );
     let output = redynamo(&["--help"], "");

@@ -493,6 +493,44 @@ fn if_all_replicas_start_damaged_their_files_are_kept_and_reads_fail() {
     restart_healthy(&mut cluster.nodes[0]);
 }
 
+/// As 0.3.0 does with a store of 0.4.0 that it cannot read. The steps are those of `docs/damage.md`.
+#[test]
+fn intact_stores_that_were_all_set_aside_can_be_put_back() {
+    let keys = keys(KEYS);
+    let mut cluster = cluster_with(&keys, SMALL);
+    for node in &mut cluster.nodes {
+        stop(node);
+        redynamo::storage::aside::request_replacement(&node.dir, "a mistake").unwrap();
+    }
+    for node in &mut cluster.nodes {
+        node.start().wait_until_it_answers();
+    }
+    for node in &mut cluster.nodes {
+        node.terminate();
+        let steps =
+            "rm -rf FORMAT MARK rows journal blobs && mv damaged/store-1/* . && rm -r WHY damaged";
+        let manual =
+            fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/damage.md")).unwrap();
+        assert!(manual.contains(steps));
+        let mut shell = std::process::Command::new("sh");
+        assert!(
+            shell
+                .args(["-c", steps])
+                .current_dir(&node.dir)
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    for node in &mut cluster.nodes {
+        node.start();
+    }
+    cluster.wait_until_whole();
+    for node in &cluster.nodes {
+        keys.iter().for_each(|key| check(node, key, SMALL));
+    }
+}
+
 #[test]
 fn a_damaged_store_is_not_discarded_if_it_holds_the_only_replica_of_a_database() {
     let mut cluster = cluster_with(&keys(1), SMALL);

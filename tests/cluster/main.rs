@@ -25,6 +25,7 @@ mod damage;
 mod departures;
 mod disk;
 mod disk_faults;
+mod downgrade;
 mod eviction;
 mod export;
 mod failovers;

@@ -304,7 +304,7 @@ fn info_names_the_version_the_commit_and_the_data_format() {
     for line in [
         concat!("redynamo_version:", env!("CARGO_PKG_VERSION")),
         concat!("redynamo_commit:", env!("BUILT_FROM")),
-        "redynamo_data_format:5",
+        "redynamo_data_format:6",
     ] {
         assert!(info.lines().any(|it| it == line), "no {line} in {info}");
     }
@@ -433,4 +433,9 @@ fn a_message_without_a_number_reaches_its_subscribers() {
         message.items(),
         ["message", "news", "hello"].map(Value::from)
     );
+}
+
+pub fn former() -> std::path::PathBuf {
+    let former = std::env::var_os("REDYNAMO_FORMER").map(Into::into);
+    former.expect("REDYNAMO_FORMER names a build of 0.4.0 (commit ef61f5ca)")
 }

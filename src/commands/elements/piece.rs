@@ -9,6 +9,7 @@ use super::scored::Scored;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::parse_i64;
 use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::name::HASH_BYTES;
 pub(crate) use redynamo_model::order::MAX_ORDERED_ELEMENTS;
 use redynamo_model::{Element, Fault, KeyReader, order};
 
@@ -62,7 +63,7 @@ fn is_integer(element: &Element) -> bool {
 }
 
 fn integer(element: &Element) -> Option<i64> {
-    parse_i64(&member_of(element))
+    parse_i64(element.name.get(HASH_BYTES..)?)
 }
 
 #[cfg(test)]

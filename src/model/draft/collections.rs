@@ -99,7 +99,7 @@ impl Draft<'_> {
     pub fn remove_element(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> Result<bool, Fault> {
         let head_at = self.editor().find_or_load_head(key)?;
         let row = long_member::element_row_key(&self.rows.row_at(head_at).key, kind.tag(), name);
-        if !self.editor().load_if_exists(&row)? {
+        if !self.editor().load_if_exists(head_at, &row)? {
             return Ok(false);
         }
         self.remove_element_row(key, kind, (head_at, row))
@@ -118,7 +118,8 @@ impl Draft<'_> {
         // Put the scanned cell into the draft, to avoid reading the row again. Do not if the cell may be incomplete, because the
         // scan omitted versions that expired with the key.
         if collection.hidden_until.is_none() && self.rows.position_of(&row).is_none() {
-            self.rows.push_row(row.clone(), element.cell.clone());
+            self.rows
+                .push_row(row.clone(), element.cell.clone(), Some(head_at));
         }
         self.remove_element_row(key, collection.kind, (head_at, row))
     }

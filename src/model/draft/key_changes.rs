@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{LINEAR_SEARCH_MAX_ROWS, Row};
+use super::Row;
 use crate::key_reader::{PAGE_ROWS, RowPage};
 use crate::rank::{RankChanges, holds_element};
 use crate::row::{RowKey, next_row_key};
@@ -16,6 +16,9 @@ use crate::summarize::index_row_of;
 use crate::view::{Fault, KeyedCellIter, RowSource};
 use redynamo_base::kind::{RowRole, RowTag};
 use redynamo_causality::Cell;
+
+/// Work on up to this many rows is not worth avoiding.
+const FEW_ROWS: usize = 16;
 
 /// The rows of `[from, to)`, and the direction in which they are read.
 #[derive(Clone)]
@@ -97,7 +100,7 @@ impl KeyChanges {
     pub(crate) fn update_from_draft_rows(&mut self, head: &Bytes, rows: &[Row]) {
         // If many rows have changed, discard the cached rank corrections (`moves`): rebuilding them at the next rank query is
         // cheaper than updating them row by row.
-        if self.stale.len() > LINEAR_SEARCH_MAX_ROWS + self.rows.len() / 8 {
+        if self.stale.len() > FEW_ROWS + self.rows.len() / 8 {
             self.moves.clear();
         }
         for at in std::mem::take(&mut self.stale) {
@@ -217,7 +220,7 @@ impl KeyChanges {
             page.retain(|(row, _)| !self.replaced.contains_key(row));
             // Remember ranges in which the draft has replaced every stored row, so that later scans skip them. With few replaced
             // rows, rereading them is cheaper, because the ends of a collection are cached.
-            if self.replaced.len() > LINEAR_SEARCH_MAX_ROWS {
+            if self.replaced.len() > FEW_ROWS {
                 let found = page
                     .first()
                     .map(|(row, _)| rest.bound_for_scan_starting_at(row));

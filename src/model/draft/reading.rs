@@ -24,7 +24,8 @@ impl Draft<'_> {
         let (mut rows, next) = if !self.rows.elements_unchanged(from) {
             let (range, limit) = (RowRange::new(from, to, is_descending), limit.max(1));
             let is_cleared = self.rows.is_range_deleted(from);
-            let changes = self.rows.key_changes_for_row(from);
+            let head_at = self.editor().find_or_load_head_of(from)?;
+            let changes = self.rows.key_changes_at(head_at);
             let stored = if is_cleared {
                 RowPage::default()
             } else {
@@ -54,12 +55,13 @@ impl Draft<'_> {
         if self.rows.elements_unchanged(from) {
             return Ok(stored);
         }
+        let head_at = self.editor().find_or_load_head_of(from)?;
         let mut own = self
             .rows
-            .key_changes_for_row(from)
+            .key_changes_at(head_at)
             .draft_rows(range, usize::MAX);
         self.load_values_of_elements(&mut own)?;
-        let changes = self.rows.key_changes_for_row(from);
+        let changes = self.rows.key_changes_at(head_at);
         Ok(changes.merge_into_iter(stored, own, *descends))
     }
 
@@ -133,15 +135,16 @@ impl KeyReader for Draft<'_> {
         if self.rows.elements_unchanged(row) {
             return self.row_source.rank(row);
         }
+        let head_at = self.editor().find_or_load_head_of(row)?;
         if self.rows.is_range_deleted(row) {
             return Ok(self
                 .rows
-                .key_changes_for_row(row)
+                .key_changes_at(head_at)
                 .rank_changes(row)
                 .added
                 .rank(row));
         }
-        let changes = self.rows.key_changes_for_row(row);
+        let changes = self.rows.key_changes_at(head_at);
         changes.rank_changes(row).rank(self.row_source, row)
     }
 
@@ -151,10 +154,8 @@ impl KeyReader for Draft<'_> {
             return self.row_source.at_rank(row_prefix, rank);
         }
         let is_cleared = self.rows.is_range_deleted(row_prefix);
-        let changes = self
-            .rows
-            .key_changes_for_row(row_prefix)
-            .rank_changes(row_prefix);
+        let head_at = self.editor().find_or_load_head_of(row_prefix)?;
+        let changes = self.rows.key_changes_at(head_at).rank_changes(row_prefix);
         if is_cleared {
             return Ok(changes.added.at_rank(rank).cloned());
         }

@@ -200,6 +200,8 @@ impl Draft<'_> {
     /// Returns the changed rows and the last dot counter of each region that the draft has changed.
     pub fn into_changes_by_region(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
+        // Most drafts have one region, and the first then gets room for all rows.
+        let mut room = self.rows.len();
         for row in self.rows.drain() {
             let context = self.scope.context_for(&row.key);
             if invariant::is_checking() {
@@ -207,6 +209,7 @@ impl Draft<'_> {
             }
             if row.is_changed() {
                 let (changed, counter) = regions.entry(context.region).or_default();
+                changed.reserve(std::mem::take(&mut room));
                 changed.push(row.into_changed_row());
                 *counter = context.counter;
             }

@@ -4,13 +4,19 @@
 //! savepoint and for ordered reads.
 
 mod collection_rows;
+mod positions;
 mod removal_dot;
 mod savepoint;
 
+use self::positions::RowPositions;
 pub use self::savepoint::KeyTransition;
 use self::savepoint::Savepoint;
 use super::*;
 use crate::key_list::FlushMethod;
+use redynamo_base::kind::RowTag;
+
+/// A transaction may delete and refill a key many times. Beyond this many rows, finding the live ones must not walk the others.
+const MAX_WALKED_ROWS: usize = if cfg!(test) { 4 } else { 128 };
 
 /// The rows of a draft, in the order in which they were loaded.
 #[derive(Default)]
@@ -18,11 +24,10 @@ pub struct WorkingSet {
     rows: SmallVec<[Row; 1]>,
     /// The index of the head row that was last asked for. A command asks for it again at each element.
     last_head: usize,
-    /// Maps row keys to indexes in `rows`. Built only when there are many rows.
-    places: BTreeMap<Bytes, usize>,
-    /// The draft's changed rows in sorted order, by head row key, so that scans can overlay them on the stored rows. Built only
+    places: RowPositions,
+    /// The changed rows of a key in sorted order, so that scans can overlay them on the stored rows. Built only
     /// for keys that are scanned after a change.
-    key_changes: BTreeMap<Bytes, KeyChanges>,
+    key_changes: Vec<KeyChanges>,
     /// Whether the draft has deleted a collection with a range tombstone.
     has_cleared: bool,
     /// The databases that the draft has flushed. Their stored rows read as absent.
@@ -56,6 +61,17 @@ impl Draft<'_> {
 }
 
 impl WorkingSet {
+    pub(super) fn new(actor: ActorId) -> WorkingSet {
+        WorkingSet {
+            places: RowPositions::with_seed(actor.0),
+            ..WorkingSet::default()
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
     pub(super) fn row_at(&self, row_index: usize) -> &Row {
         &self.rows[row_index]
     }
@@ -94,41 +110,60 @@ impl WorkingSet {
         }
     }
 
-    /// Adds a loaded row to the draft, and returns its index.
-    pub(super) fn push_row(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
-        if self.rows.len() >= LINEAR_SEARCH_MAX_ROWS || !self.places.is_empty() {
-            if self.places.is_empty() {
-                self.build_row_index();
-            }
-            self.places.insert(key.clone(), self.rows.len());
+    /// Adds a loaded row to the draft, and returns its index. `head_at` is that of its head row, unless it is one itself.
+    pub(super) fn push_row(
+        &mut self,
+        key: Bytes,
+        cell: Arc<Cell>,
+        head_at: Option<usize>,
+    ) -> usize {
+        // Growing in small steps would move each row several times.
+        if self.rows.len() == self.rows.capacity() {
+            self.rows.reserve(self.rows.len().max(15));
         }
-        let more = cell.summary().is_some();
         self.rows.push(Row {
             key,
+            more: cell.summary().is_some(),
             before: cell.clone(),
             cell,
             made: SmallVec::new(),
             superseded: SmallVec::new(),
-            more,
             collections: None,
             kept: None,
+            head_at: 0,
+            previous_at: 0,
+            changes_at: None,
         });
+        self.link_last_row(head_at)
+    }
+
+    fn link_last_row(&mut self, head_at: Option<usize>) -> usize {
         let at = self.rows.len() - 1;
+        let head_at = head_at.unwrap_or(at);
+        self.rows[at].previous_at = at as u32;
+        self.rows[at].previous_at =
+            std::mem::replace(&mut self.rows[head_at].previous_at, at as u32);
+        (self.rows[at].head_at, self.rows[at].changes_at) = (head_at as u32, None);
+        self.places.add_last(&self.rows);
         self.mark_row_dirty_for_scans(at);
         at
     }
 
-    fn build_row_index(&mut self) {
-        let keys = self.rows.iter().map(|row| row.key.clone());
-        self.places = keys.zip(0..).collect();
+    #[inline]
+    pub(super) fn position_of(&self, key: &[u8]) -> Option<usize> {
+        self.places.find(&self.rows, key.split_last()?)
     }
 
-    pub(super) fn position_of(&self, key: &Bytes) -> Option<usize> {
-        if self.places.is_empty() {
-            self.rows.iter().position(|row| row.key == *key)
-        } else {
-            self.places.get(key).copied()
+    /// Returns the index of the head row of the key that `row` belongs to.
+    fn head_position_of(&self, row: &[u8]) -> Option<usize> {
+        let last = self.rows.get(self.last_head);
+        if last.is_some_and(|it| {
+            it.head_at as usize == self.last_head && RowKey::belongs_to_key(row, &it.key)
+        }) {
+            return Some(self.last_head);
         }
+        let (_, key) = RowKey::collection_prefix(row)?.split_last()?;
+        self.places.find(&self.rows, (&RowTag::HEAD.byte(), key))
     }
 
     /// Returns whether the draft has changed no element of the key that `row` belongs to.
@@ -136,53 +171,50 @@ impl WorkingSet {
         !self.withdrew && !self.is_in_flushed_db(row) && self.collections_of(row).is_none()
     }
 
-    /// Returns the draft's changes to the key that `row` belongs to, sorted for scanning.
-    pub(super) fn key_changes_for_row(&mut self, row: &[u8]) -> &mut KeyChanges {
-        let head = RowKey::head_of(row).unwrap_or_default();
-        let is_new = !self.key_changes.contains_key(&head);
-        let all = is_new.then(|| self.element_row_positions(&head));
-        let changes = self.key_changes.entry(head.clone()).or_default();
-        changes.stale.extend(all.into_iter().flatten());
-        changes.update_from_draft_rows(&head, &self.rows);
+    /// Returns the draft's changes to the key whose head row is at `head_at`, sorted for scanning.
+    pub(super) fn key_changes_at(&mut self, head_at: usize) -> &mut KeyChanges {
+        let at = match self.rows[head_at].changes_at {
+            Some(at) => at as usize,
+            None => {
+                let mut changes = KeyChanges::default();
+                changes.stale.extend(self.element_row_positions(head_at));
+                self.rows[head_at].changes_at = Some(self.key_changes.len() as u32);
+                self.key_changes.push(changes);
+                self.key_changes.len() - 1
+            }
+        };
+        let changes = &mut self.key_changes[at];
+        changes.update_from_draft_rows(&self.rows[head_at].key, &self.rows);
         changes
     }
 
     /// Records that the row at `row_index` is new or changing, so that the next scan of its key sees the change.
     #[inline]
     fn mark_row_dirty_for_scans(&mut self, row_index: usize) {
-        let row = &self.rows[row_index].key;
-        if !self.key_changes.is_empty()
-            && let Some((head, changes)) =
-                self.key_changes.range_mut::<Bytes, _>(..=row).next_back()
-            && head != row
-            && RowKey::belongs_to_key(row, head)
-            && changes.stale.last() != Some(&row_index)
+        let head_at = self.rows[row_index].head_at as usize;
+        if let Some(at) = self.rows[head_at].changes_at
+            && let stale = &mut self.key_changes[at as usize].stale
+            && head_at != row_index
+            && stale.last() != Some(&row_index)
         {
-            changes.stale.push(row_index);
+            stale.push(row_index);
         }
     }
 
-    /// Returns the indexes of a key's rows in the draft, except the head row.
-    fn element_row_positions(&self, head: &Bytes) -> Vec<usize> {
-        let is_meant = |at: &usize| {
-            let row = &self.rows[*at].key;
-            row != head && RowKey::belongs_to_key(row, head)
-        };
-        if self.places.is_empty() {
-            return (0..self.rows.len()).filter(is_meant).collect();
-        }
-        let places = self
-            .places
-            .range(head.clone()..RowKey::key_upper_bound(head));
-        places.map(|(_, at)| *at).filter(is_meant).collect()
+    /// Returns the indexes of a key's rows in the draft, except the head row, latest first.
+    fn element_row_positions(&self, head_at: usize) -> impl Iterator<Item = usize> {
+        let previous = |at: &usize| Some(self.rows[*at].previous_at as usize);
+        std::iter::successors(previous(&head_at), previous).take_while(move |at| *at != head_at)
     }
 
     /// Returns the indexes of a key's rows in the draft, except the head row. Empty rows may be omitted.
-    fn live_element_row_positions(&mut self, head: &Bytes) -> Vec<usize> {
-        if self.places.is_empty() {
-            return self.element_row_positions(head);
+    fn live_element_row_positions(&mut self, head_at: usize) -> Vec<usize> {
+        let mut few = Vec::from_iter(self.element_row_positions(head_at).take(MAX_WALKED_ROWS));
+        if few.len() < MAX_WALKED_ROWS {
+            few.reverse();
+            return few;
         }
-        let live: Vec<Bytes> = self.key_changes_for_row(head).row_keys().cloned().collect();
+        let live: Vec<Bytes> = self.key_changes_at(head_at).row_keys().cloned().collect();
         live.iter()
             .filter_map(|row| self.position_of(row))
             .collect()
@@ -204,19 +236,9 @@ impl WorkingSet {
 
     /// Returns the collection state of the key that `row` belongs to, if the draft has changed it.
     pub(super) fn collections_of(&self, row: &[u8]) -> Option<&Collections> {
-        let last = self.rows.get(self.last_head);
-        let head = if let Some(head) =
-            last.filter(|it| it.collections.is_some() && RowKey::belongs_to_key(row, &it.key))
-        {
-            head
-        } else if self.places.is_empty() {
-            let is_head =
-                |head: &&Row| head.collections.is_some() && RowKey::belongs_to_key(row, &head.key);
-            self.rows.iter().find(is_head)?
-        } else {
-            &self.rows[self.position_of(&RowKey::head_of(row)?)?]
-        };
-        head.collections.as_deref()
+        self.rows[self.head_position_of(row)?]
+            .collections
+            .as_deref()
     }
 
     /// Returns the head row keys of the collections that the draft has changed.
@@ -275,16 +297,18 @@ impl RowEditor<'_> {
             }
             self.set.flushed.push(db);
         }
-        self.set.rows.retain(|row| {
-            let stays = row.key.first() != Some(&db.0);
-            if !stays {
-                self.scope.context_for(&row.key).counter -= row.made.len() as u64;
-            }
-            stays
-        });
-        // These refer to rows by their positions.
+        // All else refers to rows by their positions.
         self.set.key_changes.clear();
-        self.set.build_row_index();
+        self.set.places.clear();
+        for row in std::mem::take(&mut self.set.rows) {
+            if row.key.first() == Some(&db.0) {
+                self.scope.context_for(&row.key).counter -= row.made.len() as u64;
+            } else {
+                let head_at = self.set.head_position_of(&row.key);
+                self.set.rows.push(row);
+                self.set.link_last_row(head_at);
+            }
+        }
         self.set_savepoint();
         Ok(FlushMethod::AtCommit)
     }
@@ -299,25 +323,63 @@ impl RowEditor<'_> {
     }
 
     pub(super) fn find_or_load_row(&mut self, key: Bytes) -> Result<usize, Fault> {
+        if !RowKey::is_head(&key) {
+            let head_at = self.find_or_load_head_of(&key)?;
+            return self.find_or_load_element(head_at, key);
+        }
         if let Some(at) = self.set.position_of(&key) {
             return Ok(at);
         }
         let cell = self.read_from_source(&key)?;
-        Ok(self.set.push_row(key, cell))
+        Ok(self.set.push_row(key, cell, None))
     }
 
-    /// Loads a row into the draft if it exists, and returns whether it does.
-    pub(super) fn load_if_exists(&mut self, key: &Bytes) -> Result<bool, Fault> {
+    /// Returns the index of the head row of the key that `row` belongs to.
+    pub(super) fn find_or_load_head_of(&mut self, row: &[u8]) -> Result<usize, Fault> {
+        if let Some(at) = self.set.head_position_of(row) {
+            return Ok(at);
+        }
+        let head =
+            RowKey::head_of(row).ok_or_else(|| Fault::Store("a row belongs to no key".into()))?;
+        self.find_or_load_row(head)
+    }
+
+    pub(super) fn find_or_load_element(
+        &mut self,
+        head_at: usize,
+        row: Bytes,
+    ) -> Result<usize, Fault> {
+        if let Some(at) = self.set.position_of(&row) {
+            return Ok(at);
+        }
+        let cell = self.read_element_from_source(head_at, &row)?;
+        Ok(self.set.push_row(row, cell, Some(head_at)))
+    }
+
+    /// Loads an element into the draft if it exists, and returns whether it does.
+    pub(super) fn load_if_exists(&mut self, head_at: usize, row: &Bytes) -> Result<bool, Fault> {
         *self.has_read = true;
-        if let Some(at) = self.set.position_of(key) {
+        if let Some(at) = self.set.position_of(row) {
             return Ok(!self.set.rows[at].cell.is_empty());
         }
-        let cell = self.read_from_source(key)?;
+        let cell = self.read_element_from_source(head_at, row)?;
         let exists = !cell.is_empty();
         if exists {
-            self.set.push_row(key.clone(), cell);
+            self.set.push_row(row.clone(), cell, Some(head_at));
         }
         Ok(exists)
+    }
+
+    fn read_element_from_source(
+        &mut self,
+        head_at: usize,
+        row: &Bytes,
+    ) -> Result<Arc<Cell>, Fault> {
+        // A key without a summary has no elements.
+        if self.set.rows[head_at].before.summary().is_none() && !self.set.is_range_deleted(row) {
+            return self.row_source.read_row_of_key_without_elements(row);
+        }
+        self.read_from_source(row)
     }
 
     /// Reads a row that is not in the draft yet.
@@ -325,7 +387,7 @@ impl RowEditor<'_> {
         // The rows that the draft has deleted with a range tombstone read as empty. A head row is still read, which locks its key.
         let is_cleared = self.set.is_range_deleted(key);
         if is_cleared && !RowKey::is_head(key) {
-            return Ok(Arc::default());
+            return Ok(Cell::shared_empty());
         }
         self.scope.lock_region_of(self.row_source, key)?;
         let cell = self.row_source.read_row(key)?;

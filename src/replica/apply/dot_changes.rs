@@ -94,8 +94,10 @@ pub(super) fn apply_row_change(
     state: &RegionState,
     tombstoned_dots: Option<&Clock>,
     gained: &mut GainedDots,
-    change: &RowChange,
+    (row, change): (&[u8], &RowChange),
 ) -> Option<Cell> {
+    // The cache keeps the cell of a head row, but copies the bytes of an element.
+    let is_head = RowKey::is_head(row);
     let known = state.known_dots(tombstoned_dots);
     // Check for duplicates only among the dots that this row adds to `gained`. A dot belongs to one row, and searching those of
     // all rows would take quadratic time.
@@ -120,7 +122,11 @@ pub(super) fn apply_row_change(
         if !known.tombstone_covers(version.dot) {
             after
                 .get_or_insert_with(|| before.clone())
-                .insert(version.detached_from_receive_buffer());
+                .insert(if is_head {
+                    version.detached_from_receive_buffer()
+                } else {
+                    version.clone()
+                });
         }
         gained.push(version.dot);
     }

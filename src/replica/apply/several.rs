@@ -58,7 +58,7 @@ impl RowWriter<'_> {
         mut changes: Vec<Change>,
         drafts: &mut [RegionDraft],
     ) -> Result<CommitTicket, Fault> {
-        let mut pages = PageChanges::default();
+        let (mut pages, mut count) = (PageChanges::default(), changes.len());
         let mut regions = Vec::with_capacity(drafts.len());
         for (state, region, draft) in drafts {
             let (state, region, (changed, counter)) =
@@ -70,12 +70,14 @@ impl RowWriter<'_> {
             let (_, updates, gained) =
                 self.draft_to_delta_and_updates(state, region, changed, counter, None)?;
             let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
-            changes.extend(ready.take_store_changes_and_count().0);
+            let (rows, row_count) = ready.take_store_changes_and_count();
+            changes.extend(rows);
+            count += row_count;
             regions.push((state, region, gained, ready, counter));
         }
         changes.extend(pages.to_store_changes());
 
-        let count = changes.len();
+        let count = count.max(changes.len());
         let is_large = count >= STAGED_MIN_ROWS * regions.len().min(MAX_STAGING_FACTOR)
             || changes.iter().map(Change::size_bytes).sum::<usize>() >= STAGED_MIN_BYTES;
         // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved keys:

@@ -18,7 +18,8 @@ use redynamo_base::scratch::carve;
 use redynamo_base::tally::Tallied;
 use redynamo_causality::{Cell, Version};
 use redynamo_model::{Fault, RowKey};
-use redynamo_storage::{Change, CommitTicket, Space, StoreError};
+use redynamo_storage::edits::split_element_row;
+use redynamo_storage::{Change, CommitTicket, EditList, EditListWriter, Space, StoreError};
 
 /// A change of at least this many rows is committed before it is cached. The row cache cannot evict uncommitted rows, and would
 /// scan them all on every insertion.
@@ -115,12 +116,20 @@ impl RowWriter<'_> {
     ) -> Result<(), Fault> {
         let mut pages = PageChanges::default();
         self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
-        let row = encode_row_change(row, &cell);
-        let changes = pages.to_store_changes().chain([row.clone()]);
+        let stored = encode_cell_for_storage(&cell);
+        let (head, list) = edits_for_row(&row, stored.as_deref());
+        let own = RowKey::is_head(&row).then(|| Change {
+            value: stored.clone(),
+            ..Change::remove(Space::Data, head.clone())
+        });
+        let changes = pages
+            .to_store_changes()
+            .chain(own)
+            .chain([Change::edit_elements(head, list)]);
         let ticket = self.intake.submit(changes, clock_log_entry)?;
         state.last = ticket;
         self.pages.record_submitted_changes(pages, ticket);
-        self.cache_row(state, row, cell, ticket);
+        self.cache_row(state, (&row, stored.as_deref()), cell, ticket);
         Ok(())
     }
 
@@ -159,23 +168,34 @@ impl RowWriter<'_> {
     pub(crate) fn cache_row(
         &self,
         state: &mut RegionState,
-        row: Change,
+        (row, stored): (&[u8], Option<&[u8]>),
         cell: Arc<Cell>,
         ticket: CommitTicket,
     ) {
-        if !RowKey::is_head(&row.key) {
-            return self.cache_element(state, row, ticket);
+        let (head, list) = edits_for_row(row, stored);
+        let hash = self.row_cache.hash(&head);
+        if list.is_empty() {
+            self.row_cache.put_head(
+                HeadRowToCache::new(hash, cell, stored.unwrap_or_default()),
+                ticket,
+            );
         }
-        let stored = row.value.unwrap_or_default();
-        let head = HeadRowToCache::new(self.row_cache.hash(&row.key), cell, &stored);
-        self.row_cache.put_head(head, ticket);
+        self.cache_edits(state, (&head, hash), list, ticket);
     }
 
-    pub(super) fn cache_element(&self, state: &mut RegionState, row: Change, ticket: CommitTicket) {
-        let stored = row.value.unwrap_or_default();
-        self.row_cache.put_element(&row.key, &stored);
-        let pending = state.pending.get_mut();
-        pending.put(row.key, stored, ticket, self.committer.committed());
+    /// Caches edits that were submitted to storage, for the key with this head row and cache hash.
+    pub(super) fn cache_edits(
+        &self,
+        state: &mut RegionState,
+        (head, hash): (&Bytes, u128),
+        list: EditList,
+        ticket: CommitTicket,
+    ) {
+        if !list.is_empty() {
+            self.row_cache.apply_edits(hash, &list);
+            let pending = state.pending.get_mut();
+            pending.put(head.clone(), list, ticket, self.committer.committed());
+        }
     }
 
     /// Queues one batch for commit: the rows in `encoded_rows`, their pages, the clock's new dots and an optional hint.
@@ -201,7 +221,9 @@ impl RowWriter<'_> {
             // A staged (separately written) batch stores the region's whole clock. Avoid one while a long command has reserved
             // keys: that command may store the clock too, and each copy would lack the other's dots.
             let may_stage = hint.is_none() && state.reserved_keys().is_none();
-            if may_stage && (changes.len() >= STAGED_MIN_ROWS || bytes >= STAGED_MIN_BYTES) {
+            if may_stage
+                && (changes.len().max(count) >= STAGED_MIN_ROWS || bytes >= STAGED_MIN_BYTES)
+            {
                 state
                     .effort
                     .add_processed_rows(usize::MAX, self.long_work)?;
@@ -270,16 +292,24 @@ impl RowWriter<'_> {
     }
 }
 
-pub(super) fn encode_row_change(key: Bytes, cell: &Cell) -> Change {
-    Change {
-        space: Space::Data,
-        key,
-        value: encode_cell_for_storage(cell),
+/// Returns the head row of the key of `row`, and the edit that sets `row` to `stored`. For a head row the list is empty.
+fn edits_for_row(row: &[u8], stored: Option<&[u8]>) -> (Bytes, EditList) {
+    let mut edits = EditListWriter::default();
+    if let Some((_, name)) = split_element_row(row) {
+        edits.push(name, stored);
     }
+    (RowKey::head_of(row).unwrap_or_default(), edits.take(false))
 }
 
 /// Encodes a cell for storage. Returns `None` for a blank cell, whose row is deleted.
 pub(super) fn encode_cell_for_storage(cell: &Cell) -> Option<Bytes> {
+    let size = |version: &Version| version.payload.data_len() + 64;
+    let expect = cell.versions().iter().map(size).sum();
+    (!cell.has_nothing_to_store()).then(|| carve(expect, |out| put_cell_for_storage(cell, out)))
+}
+
+#[inline]
+pub(super) fn put_cell_for_storage(cell: &Cell, out: &mut Vec<u8>) {
     // A stored row must not contain a patch or a reference to bytes on a peer: both are valid only in the delta that carried
     // them. See rule 13 (patches).
     enforce!(
@@ -288,7 +318,5 @@ pub(super) fn encode_cell_for_storage(cell: &Cell) -> Option<Bytes> {
         "a row is stored without the bytes of its value"
     );
     Tallied::EncodedRows.add(1);
-    let size = |version: &Version| version.payload.data_len() + 64;
-    let expect = cell.versions().iter().map(size).sum();
-    (!cell.has_nothing_to_store()).then(|| carve(expect, |out| cell.put_stored(out)))
+    cell.put_stored(out);
 }

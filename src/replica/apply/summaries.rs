@@ -1,4 +1,5 @@
-//! Updates the key summaries, index rows and rank counts of collections when their elements change.
+//! Turns the changed rows of a key into its new head row and one list of edits, with the summary, index rows and rank counts that
+//! follow from them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,47 +7,131 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{NonHeadRows, RowUpdate, RowUpdates, RowWriter};
+use super::storing::put_cell_for_storage;
+use super::{RowUpdate, RowUpdates, RowWriter};
 use crate::cache::ranks::{RankUpdates, rank_updates_for_moved_row};
 use crate::cache::row_cache::without_tombstoned_versions;
 use crate::data_size::DataSize;
+use crate::pages::PageChanges;
 use crate::region::{RegionState, makes_siblings, row_hash};
 use redynamo_base::kind::RowTag;
 use redynamo_base::metrics;
-use redynamo_causality::Cell;
+use redynamo_causality::{Cell, Clock};
 use redynamo_model::rank::holds_element;
 use redynamo_model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
 use redynamo_model::{Fault, RowKey, RowSource, TouchedRow, reindex};
 use redynamo_ring::slot::Token;
+use redynamo_storage::{EditList, EditListWriter};
 
-/// The updated head rows, the updated element and index rows, and the insertions and removals to
-/// apply to the rank counts.
-type SummarizedUpdates = (RowUpdates, NonHeadRows, RankUpdates);
+/// A list of edits ends once it has this size, so that the cache can evict between two.
+const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
+
+/// What a change does to the elements of a region's keys.
+#[derive(Default)]
+pub(super) struct ElementEdits {
+    /// At least one list for each key, with the key's position among the head rows.
+    pub(super) lists: Vec<(usize, EditList)>,
+    pub(super) edited_rows: usize,
+    /// For each key, the latest stamp of its written elements.
+    pub(super) latest_stamps: SmallVec<[u64; 1]>,
+    pub(super) moved: RankUpdates,
+    pub(super) growth: DataSize,
+}
+
+/// Collects the edits of one key at a time.
+struct KeyEditor<'e> {
+    edits: &'e mut ElementEdits,
+    list: EditListWriter,
+    /// The encoded cell of the last edit.
+    stored: Vec<u8>,
+    /// Whether the key's next list replaces all its elements.
+    is_whole: bool,
+    latest_stamp: u64,
+}
+
+impl KeyEditor<'_> {
+    fn put(&mut self, head: &[u8], row: &[u8], cell: &Cell) {
+        if self.list.size_bytes() >= MAX_LIST_BYTES {
+            self.end_list();
+        }
+        self.stored.clear();
+        if !cell.is_empty() {
+            put_cell_for_storage(cell, &mut self.stored);
+        }
+        let name = row.get(head.len().saturating_sub(1)..).unwrap_or_default();
+        self.list
+            .push(name, Some(&self.stored[..]).filter(|it| !it.is_empty()));
+        self.edits.edited_rows += 1;
+        let stamps = cell.versions().iter().map(|it| it.stamp.0);
+        self.latest_stamp = stamps.fold(self.latest_stamp, u64::max);
+    }
+
+    fn end_list(&mut self) {
+        let list = self.list.take(std::mem::take(&mut self.is_whole));
+        self.edits
+            .lists
+            .push((self.edits.latest_stamps.len(), list));
+    }
+
+    fn end_key(&mut self) {
+        self.end_list();
+        self.edits
+            .latest_stamps
+            .push(std::mem::take(&mut self.latest_stamp));
+    }
+}
 
 impl RowWriter<'_> {
-    /// Completes a change to collections with the rows derived from it. Returns each key's head row with its updated key summary,
-    /// and the changed element and index rows. Adds the change in the elements' size to `size_change`.
-    pub(super) fn add_summaries_and_index_rows(
+    /// Returns the head row of each changed key with its new summary, and adds the changes of its other rows to `edits`.
+    pub(super) fn edit_keys(
+        &self,
+        state: &mut RegionState,
+        updates: RowUpdates,
+        pages: &mut PageChanges,
+        edits: &mut ElementEdits,
+    ) -> Result<RowUpdates, Fault> {
+        let mut editor = KeyEditor {
+            edits,
+            list: EditListWriter::with_capacity((updates.len() * 128).min(MAX_LIST_BYTES)),
+            stored: Vec::with_capacity(128),
+            is_whole: false,
+            latest_stamp: 0,
+        };
+        let keys = self.group_by_key(state, updates)?;
+        let mut heads = RowUpdates::with_capacity(keys.len());
+        for key in keys {
+            heads.push(self.edit_key(state, key, pages, &mut editor)?);
+            editor.end_key();
+        }
+        Ok(heads)
+    }
+
+    fn group_by_key(
         &self,
         state: &RegionState,
         updates: RowUpdates,
-        size_change: &mut DataSize,
-    ) -> Result<SummarizedUpdates, Fault> {
-        let mut keys = KeyUpdates::default();
+    ) -> Result<SmallVec<[KeyUpdate; 1]>, Fault> {
+        let (mut keys, count) = (KeyUpdates::default(), updates.len());
         for update in updates {
             let key = match keys.get_mut(&update.row) {
                 Some(key) => key,
                 None => {
-                    let Some(row) = RowKey::head_of(&update.row) else {
-                        continue;
+                    let (row, head) = match update.tag {
+                        RowTag::HEAD => (update.row.clone(), update.before.clone()),
+                        _ => {
+                            let row = RowKey::head_of(&update.row).unwrap_or_default();
+                            let head = self.reader.locked_region_rows(state).read_row(&row)?;
+                            (row, head)
+                        }
                     };
-                    let head = self.reader.locked_region_rows(state).read_row(&row)?;
+                    // Most changes have one key.
+                    let touched = Vec::with_capacity(if keys.list.is_empty() { count } else { 0 });
                     keys.add(KeyUpdate {
                         row,
                         token: update.token,
                         before: head.clone(),
                         after: head,
-                        touched: SmallVec::new(),
+                        touched,
                     })
                 }
             };
@@ -60,96 +145,149 @@ impl RowWriter<'_> {
                 }),
             }
         }
-        let mut heads = SmallVec::new();
-        let mut others = SmallVec::new();
-        let mut moved = RankUpdates::new();
-        let ranked = !state.ranks.borrow().is_empty();
-        for KeyUpdate {
+        Ok(keys.list)
+    }
+
+    fn edit_key(
+        &self,
+        state: &mut RegionState,
+        key: KeyUpdate,
+        pages: &mut PageChanges,
+        editor: &mut KeyEditor,
+    ) -> Result<RowUpdate, Fault> {
+        let KeyUpdate {
             row,
             token,
             before,
             after,
             touched,
-        } in keys.list
-        {
-            let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
-            let clear = added_tombstone_union(&before, &after);
-            let may_hide = state.clear.is_some()
-                || before.needs_collection_cleanup()
-                || after.needs_collection_cleanup();
-            let summary = updated_key_summary(&before, &after, &touched, &state.clock, hash);
-            let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
-                || clear.is_some() && summary.is_some();
-            let mut summary = match summary {
-                Some(summary) => summary,
-                None => {
-                    let mut heads = self.reader.locked_region_rows(state);
-                    let index =
-                        reindex::index_updates_for_key(&mut heads, &row, clear.as_ref(), &touched)?;
-                    others.extend(index);
-                    heads.recompute_summary(&row, &before, &after, &touched)?
-                }
-            };
-            if ranked && clear.is_some() {
-                state.ranks.borrow_mut().remove_counts_of_key(&row);
+        } = key;
+        let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
+        let clear = added_tombstone_union(&before, &after);
+        let may_hide = state.clear.is_some()
+            || before.needs_collection_cleanup()
+            || after.needs_collection_cleanup();
+        let summary = updated_key_summary(&before, &after, &touched, &state.clock, hash);
+        let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
+            || clear.is_some() && summary.is_some();
+        let (mut summary, mut derived) = match summary {
+            Some(summary) => (summary, Vec::new()),
+            None => {
+                let mut rows = self.reader.locked_region_rows(state);
+                let index =
+                    reindex::index_updates_for_key(&mut rows, &row, clear.as_ref(), &touched)?;
+                (
+                    rows.recompute_summary(&row, &before, &after, &touched)?,
+                    index,
+                )
             }
-            let cells = (&*before, &*after);
-            others.extend(self.build_deleted_counter_total_rows(
-                state,
-                &row,
-                cells,
-                &touched,
-                &mut summary,
-            )?);
-            summary.under = state.under;
-            let after = Arc::new(after.with_summary(summary));
-            for TouchedRow {
-                tag,
-                row: other,
-                before,
-                after,
-            } in touched
-            {
-                if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
-                    metrics::siblings_made(kind);
-                }
-                if may_hide {
-                    let stored = self
-                        .reader
-                        .locked_region_rows(state)
-                        .read_including_tombstoned(&other)?;
-                    size_change.account_for_element_change(&other, &stored, &after);
-                } else {
-                    size_change.account_for_element_change(&other, &before, &after);
-                }
-                let shown = without_tombstoned_versions(after.clone(), clear.as_ref());
-                let index = (
-                    index_row_of(&row, tag, &other, &before),
-                    index_row_of(&row, tag, &other, &shown),
-                );
-                if ranked {
-                    let place = |cell: &Cell| holds_element(cell).then(|| other.clone());
-                    moved.extend(rank_updates_for_moved_row(place(&before), place(&after)));
-                    let place =
-                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
-                    moved.extend(rank_updates_for_moved_row(place(&index.0), place(&index.1)));
-                }
-                if index.0 != index.1 {
-                    others.extend(index.0.map(|(row, _)| (row, Arc::default())));
-                    others.extend(index.1.map(|(row, cell)| (row, Arc::new(cell))));
-                }
-                others.push((other, after));
-            }
-            heads.push(RowUpdate {
-                row,
-                token,
-                tag: RowTag::HEAD,
-                before,
-                after,
-                starts_empty,
-            });
+        };
+        if clear.is_some() {
+            state.ranks.get_mut().remove_counts_of_key(&row);
         }
-        Ok((heads, others, moved))
+        derived.extend(self.build_deleted_counter_total_rows(
+            state,
+            &row,
+            (&before, &after),
+            &touched,
+            &mut summary,
+        )?);
+        summary.under = state.under;
+
+        // The summary counts every row but the hidden ones and those of indexes.
+        let written = touched.iter().filter(|it| !it.after.is_empty()).count();
+        let rows: u64 = summary.parts.iter().map(|part| part.rows).sum();
+        let is_whole = !may_hide && !touched.is_empty() && rows == written as u64;
+        editor.is_whole = is_whole;
+        for (other, mut cell) in derived {
+            self.store_large_values(state, pages, (&other, None), &mut cell)?;
+            editor.put(&row, &other, &cell);
+        }
+        for touched in touched {
+            let stored = match may_hide {
+                true => Some(
+                    self.reader
+                        .locked_region_rows(state)
+                        .read_including_tombstoned(&touched.row)?,
+                ),
+                false => None,
+            };
+            let stored = stored.as_ref().unwrap_or(&touched.before);
+            editor
+                .edits
+                .growth
+                .account_for_element_change(&touched.row, stored, &touched.after);
+            self.edit_index_row(
+                state,
+                (&row, &touched),
+                (clear.as_ref(), is_whole),
+                pages,
+                editor,
+            )?;
+            if let Some(kind) = touched
+                .tag
+                .kind()
+                .filter(|_| makes_siblings(&touched.before, &touched.after))
+            {
+                metrics::siblings_made(kind);
+            }
+            let mut after = touched.after;
+            self.store_large_values(state, pages, (&touched.row, None), &mut after)?;
+            editor.put(&row, &touched.row, &after);
+        }
+        Ok(RowUpdate {
+            after: Arc::new(after.with_summary(summary)),
+            row,
+            token,
+            tag: RowTag::HEAD,
+            before,
+            starts_empty,
+        })
+    }
+
+    /// Moves the index row of an element, and notes how the element and that row change the ranks. `clear` is the range tombstone
+    /// that the change adds. A whole list repeats even an index row that stays.
+    fn edit_index_row(
+        &self,
+        state: &mut RegionState,
+        (
+            head,
+            TouchedRow {
+                tag,
+                row,
+                before,
+                after,
+            },
+        ): (&Bytes, &TouchedRow),
+        (clear, is_whole): (Option<&Clock>, bool),
+        pages: &mut PageChanges,
+        editor: &mut KeyEditor,
+    ) -> Result<(), Fault> {
+        let shown = clear.map(|_| without_tombstoned_versions(after.clone(), clear));
+        let old = index_row_of(head, *tag, row, before);
+        let new = index_row_of(head, *tag, row, shown.as_ref().unwrap_or(after));
+        if !state.ranks.get_mut().is_empty() {
+            let moved = &mut editor.edits.moved;
+            let place = |cell: &Cell| holds_element(cell).then(|| row.clone());
+            moved.extend(rank_updates_for_moved_row(place(before), place(after)));
+            let place = |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
+            moved.extend(rank_updates_for_moved_row(place(&old), place(&new)));
+        }
+        if old == new && !is_whole {
+            return Ok(());
+        }
+        let old = old.map(|(row, _)| (row, Cell::default()));
+        let old = old.filter(|(old, _)| new.as_ref().is_none_or(|(new, _)| old != new));
+        for (row, cell) in old.into_iter().chain(new) {
+            if self.pages.needs_paging(&cell) {
+                let mut cell = Arc::new(cell);
+                self.store_large_values(state, pages, (&row, None), &mut cell)?;
+                editor.put(head, &row, &cell);
+            } else {
+                editor.put(head, &row, &cell);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -159,7 +297,7 @@ struct KeyUpdate {
     token: Token,
     before: Arc<Cell>,
     after: Arc<Cell>,
-    touched: SmallVec<[TouchedRow; 1]>,
+    touched: Vec<TouchedRow>,
 }
 
 /// The keys that a change affects, in order of appearance. There is usually only one.

@@ -8,48 +8,62 @@ use bytes::Bytes;
 use redynamo_base::sort::IndirectSort;
 use redynamo_model::KeySet;
 use redynamo_model::row::next_row_key;
-use redynamo_storage::CommitTicket;
+use redynamo_storage::edits::split_element_row;
+use redynamo_storage::{CommitTicket, EditList};
 
-/// Up to this many rows are searched linearly.
-const LINEAR_SEARCH_MAX_ROWS: usize = if cfg!(test) { 2 } else { 256 };
+/// Up to this many lists are searched linearly.
+const LINEAR_SEARCH_MAX_LISTS: usize = if cfg!(test) { 2 } else { 32 };
 
-/// Rows that were submitted to storage and may not be committed yet.
+/// Edits that were submitted to storage and may not be committed yet.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRows {
-    /// Commit ticket, row key and encoded row, in submission order. An empty row is a deletion.
-    submitted: VecDeque<(CommitTicket, Bytes, Bytes)>,
-    /// An index by row key over the first `sorted` entries of `submitted`, with each row's latest value. The remaining entries
-    /// are indexed when a read needs them.
+    /// Commit ticket, head row and edits, in submission order.
+    submitted: VecDeque<(CommitTicket, Bytes, EditList)>,
+    /// An index by row key over the first `sorted` entries of `submitted`, with each row's latest value, which is empty for a
+    /// deletion. The remaining entries are indexed when a read needs them.
     rows: BTreeMap<Bytes, (Bytes, CommitTicket)>,
     sorted: usize,
 }
 
+/// Returns the row key and the encoded row of each edit.
+fn rows_of<'a>(head: &'a [u8], list: &'a EditList) -> impl Iterator<Item = (Bytes, &'a [u8])> {
+    let key = head.split_last().map_or(head, |(_, key)| key);
+    list.iter().map(move |edit| {
+        (
+            [key, edit.name].concat().into(),
+            edit.value.unwrap_or_default(),
+        )
+    })
+}
+
 impl PendingRows {
-    /// Records a row submitted with `ticket`; an empty `cell` is a deletion. Drops the entries that are already `committed`.
+    /// Records edits that were submitted with `ticket`. Drops the entries that are already `committed`.
     pub(crate) fn put(
         &mut self,
-        row: Bytes,
-        cell: Bytes,
+        head: Bytes,
+        list: EditList,
         ticket: CommitTicket,
         committed: CommitTicket,
     ) {
+        self.submitted.push_back((ticket, head, list));
         while matches!(self.submitted.front(), Some((oldest, ..)) if *oldest <= committed)
-            && let Some((oldest, row, _)) = self.submitted.pop_front()
+            && let Some((oldest, head, list)) = self.submitted.pop_front()
         {
             if self.sorted > 0 {
                 self.sorted -= 1;
-                if matches!(self.rows.get(&row), Some((_, latest)) if *latest <= oldest) {
-                    self.rows.remove(&row);
+                for (row, _) in rows_of(&head, &list) {
+                    if matches!(self.rows.get(&row), Some((_, latest)) if *latest <= oldest) {
+                        self.rows.remove(&row);
+                    }
                 }
             }
         }
-        self.submitted.push_back((ticket, row, cell));
     }
 
     /// Removes and returns the rows of the given keys.
     pub(crate) fn split_off(&mut self, keys: &KeySet) -> PendingRows {
         let all = std::mem::take(self).submitted.into_iter();
-        let (submitted, others) = all.partition(|(_, row, _)| keys.contains_key_of_row(row));
+        let (submitted, others) = all.partition(|(_, head, _)| keys.contains_key_of_row(head));
         self.submitted = others;
         PendingRows {
             submitted,
@@ -67,12 +81,20 @@ impl PendingRows {
 
     /// Returns a pending row's encoded value, unless it was submitted after `latest_readable`.
     pub(crate) fn get(&mut self, row: &[u8], latest_readable: CommitTicket) -> Option<Bytes> {
-        if self.submitted.len() > LINEAR_SEARCH_MAX_ROWS {
+        if self.submitted.len() > LINEAR_SEARCH_MAX_LISTS {
             let mut found = self.range(row, &next_row_key(row), latest_readable);
             return found.pop().map(|(_, cell)| cell);
         }
-        let (ticket, _, cell) = self.submitted.iter().rfind(|(_, other, _)| other == row)?;
-        (*ticket <= latest_readable).then(|| cell.clone())
+        let (key, name) = split_element_row(row)?;
+        let of_key = self
+            .submitted
+            .iter()
+            .rev()
+            .filter(|(_, head, _)| head.starts_with(key));
+        let mut edits =
+            of_key.filter_map(|(ticket, _, list)| Some((ticket, list, list.find(name)?)));
+        let (ticket, list, edit) = edits.next()?;
+        (*ticket <= latest_readable).then(|| list.bytes().slice_ref(edit.value.unwrap_or_default()))
     }
 
     /// Returns the pending rows of `[from, to)` in order, except those submitted after `latest_readable`.
@@ -82,8 +104,11 @@ impl PendingRows {
         to: &[u8],
         latest_readable: CommitTicket,
     ) -> Vec<(Bytes, Bytes)> {
-        for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
-            self.rows.insert(row.clone(), (cell.clone(), *ticket));
+        for (ticket, head, list) in self.submitted.iter().skip(self.sorted) {
+            for (row, cell) in rows_of(head, list) {
+                self.rows
+                    .insert(row, (list.bytes().slice_ref(cell), *ticket));
+            }
         }
         self.sorted = self.submitted.len();
         if from >= to || self.rows.is_empty() {
@@ -108,10 +133,25 @@ mod tests {
     #[test]
     fn row_stays_pending_until_its_latest_write_is_committed() {
         let mut pending = PendingRows::default();
-        let cell = Bytes::from("cell");
-        pending.put("b".into(), cell.clone(), CommitTicket(1), CommitTicket(0));
-        pending.put("a".into(), cell.clone(), CommitTicket(2), CommitTicket(0));
-        pending.put("b".into(), Bytes::new(), CommitTicket(3), CommitTicket(0));
+        let (head, cell) = (Bytes::from("\0"), Some(&b"cell"[..]));
+        pending.put(
+            head.clone(),
+            EditList::of_one(b"b", cell),
+            CommitTicket(1),
+            CommitTicket(0),
+        );
+        pending.put(
+            head.clone(),
+            EditList::of_one(b"a", cell),
+            CommitTicket(2),
+            CommitTicket(0),
+        );
+        pending.put(
+            head.clone(),
+            EditList::of_one(b"b", None),
+            CommitTicket(3),
+            CommitTicket(0),
+        );
         assert_eq!(
             names(&mut pending, 9),
             [("a".into(), true), ("b".into(), false)]
@@ -121,7 +161,12 @@ mod tests {
             [("a".into(), true)],
             "a failed commit is not reported"
         );
-        pending.put("c".into(), cell, CommitTicket(4), CommitTicket(2));
+        pending.put(
+            head,
+            EditList::of_one(b"c", cell),
+            CommitTicket(4),
+            CommitTicket(2),
+        );
         assert_eq!(
             names(&mut pending, 9),
             [("b".into(), false), ("c".into(), true)]

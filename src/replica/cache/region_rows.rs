@@ -79,6 +79,9 @@ impl<'a> RegionRows<'a> {
             return Ok(Arc::default());
         };
         let shown = |head: &Cell, stored: &[u8]| {
+            if stored.is_empty() {
+                return Ok(Cell::shared_empty());
+            }
             let cell = Arc::new(decode_into_scratch(stored)?);
             Ok(without_tombstoned_versions(
                 cell,
@@ -92,17 +95,14 @@ impl<'a> RegionRows<'a> {
             self.cache.count_hit();
             return cell;
         }
-        let head = self
-            .cache
-            .get_or_load_head_row(self.store, kin)?
-            .into_shared();
-        if head.summary().is_none() {
-            return Ok(Arc::default());
+        let head = self.cache.get_or_load_head_row(self.store, kin)?;
+        if head.cell().summary().is_none() {
+            return Ok(Cell::shared_empty());
         }
         self.cache.count_miss(self.store);
         let stored = self.read_uncached(row)?;
         self.cache.put_element(row, &stored);
-        shown(&head, &stored)
+        shown(head.cell(), &stored)
     }
 
     fn read_uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
@@ -136,6 +136,10 @@ impl RowSource for RegionRows<'_> {
         self.state.check_reservation_allows_row(row)?;
         let cell = self.read_element_row(row)?;
         Ok(without_tombstoned_versions(cell, self.state.clear.as_ref()))
+    }
+
+    fn read_row_of_key_without_elements(&mut self, _: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.meter_rows_read(1).map(|()| Cell::shared_empty())
     }
 
     #[inline]

@@ -40,7 +40,7 @@ use redynamo_base::type_settings::TypeSettings;
 use redynamo_causality::{Cell, Clock, StringData};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::{Fault, PeekedCell, RowKey};
-use redynamo_storage::{CommitTicket, Committer, Space, Store};
+use redynamo_storage::{CommitTicket, Committer, EditList, Space, Store};
 
 pub struct RowCache {
     /// Indexed by the upper 32 bits of the hash. The count is a power of two.
@@ -236,6 +236,14 @@ impl RowCache {
         if let Some(kin) = RowKey::collection_prefix(row) {
             self.modify_elements(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
         }
+    }
+
+    /// Applies edits that were submitted to storage to the key with this hash, if it is cached.
+    pub(crate) fn apply_edits(&self, hash: u128, list: &EditList) {
+        self.modify_shard(self.shard(hash), |table| {
+            table.modify_elements(hash, |rows| rows.apply(list))
+        });
+        self.evict_to_capacity();
     }
 
     /// Changes the cached rows of a key, if it is cached.

@@ -40,6 +40,7 @@ impl PageChanges {
             space: Space::Pages,
             key: key.clone(),
             value: value.clone(),
+            is_edit_list: false,
         })
     }
 

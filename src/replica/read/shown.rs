@@ -4,7 +4,6 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::walk::SKIPPED_ROWS_BEFORE_SEEK;
 use super::{RowReader, break_if};
 use crate::cache::row_cache::copy_and_decode_cell;
 use redynamo_base::id::Region;
@@ -12,6 +11,9 @@ use redynamo_base::kind::RowRole;
 use redynamo_causality::{Cell, Clock};
 use redynamo_model::{Fault, RowKey};
 use redynamo_storage::Space;
+
+/// After skipping this many index rows of one key, a scan seeks to the next key.
+const SKIPPED_ROWS_BEFORE_SEEK: usize = 64;
 
 impl RowReader<'_> {
     /// Calls `each` with the visible rows of `[from, to)` in order, until it breaks or `max_rows` rows, including hidden ones, were

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{RowReader, break_if, row_bounds};
+use super::{RowReader, row_bounds};
 use crate::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
 use crate::expiry_index::head_deadline;
 use crate::region::{RegionState, token_span, tokens_of_leaf};
@@ -17,9 +17,6 @@ use redynamo_model::key_reader::kind_of_head;
 use redynamo_model::{Fault, RowKey, RowSource};
 use redynamo_ring::slot::Token;
 use redynamo_storage::Space;
-
-/// After skipping this many rows of one key, a scan seeks to the next key.
-pub(super) const SKIPPED_ROWS_BEFORE_SEEK: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScannedKey {
@@ -157,8 +154,7 @@ impl RowReader<'_> {
         Ok(rows)
     }
 
-    /// Calls `each` with the visible head rows whose tokens are in `[from_token, to_token)`, until it breaks. Skips element rows, and seeks
-    /// past large collections.
+    /// Calls `each` with the visible head rows whose tokens are in `[from_token, to_token)`, until it breaks.
     pub(crate) fn walk_heads(
         &self,
         region: Region,
@@ -178,60 +174,39 @@ impl RowReader<'_> {
     ) -> Result<(), Fault> {
         let (start, width) = token_span(self.partitions, region.partition);
         let bound = |token| RowKey::token_lower_bound(region.db, token);
-        let mut from = Some(bound(tokens.start.max(start)));
-        let end = bound(tokens.end.min(start + width));
-        while let Some(first) = from.take() {
-            from = self.walk_heads_until_big_collection(
-                region,
-                locked_state,
-                &first,
-                &end,
-                &mut each,
-            )?;
-        }
-        Ok(())
-    }
-
-    /// Walks head rows until it meets a key with many rows; returns the row key to resume at.
-    fn walk_heads_until_big_collection(
-        &self,
-        region: Region,
-        locked_state: Option<&RegionState>,
-        first: &Bytes,
-        end: &Bytes,
-        each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
-    ) -> Result<Option<Bytes>, Fault> {
+        let (first, end) = (
+            bound(tokens.start.max(start)),
+            bound(tokens.end.min(start + width)),
+        );
         let clear = match locked_state {
             Some(state) => state.clear.clone(),
             None => {
                 let Some(state) = self.regions.lock_existing(region) else {
-                    return Ok(None);
+                    return Ok(());
                 };
                 self.intake.check_range_tombstone_not_lost(&state)?;
                 state.clear.clone()
             }
         };
         let mut failed = None;
-        let mut passed = 0;
-        let mut next = None;
-        self.store.visit(Space::Data, first, end, &mut |row, raw| {
-            if !RowKey::is_head(row) {
-                passed += 1;
-                next = RowKey::head_of(row)
-                    .filter(|_| passed >= SKIPPED_ROWS_BEFORE_SEEK)
-                    .map(|head| RowKey::key_upper_bound(&head));
-                return break_if(next.is_some());
-            }
-            passed = 0;
-            match self.decode_scanned_head(region, locked_state, row, raw, clear.as_ref()) {
+        self.store.visit_heads(
+            &first,
+            &end,
+            &mut |row, raw| match self.decode_scanned_head(
+                region,
+                locked_state,
+                row,
+                raw,
+                clear.as_ref(),
+            ) {
                 Ok((parts, cell)) => each(parts.token, parts.key, &cell),
                 Err(error) => {
                     failed = Some(error);
                     ControlFlow::Break(())
                 }
-            }
-        })?;
-        failed.map_or(Ok(next), Err)
+            },
+        )?;
+        failed.map_or(Ok(()), Err)
     }
 
     /// Decodes a scanned head row, omitting versions that `range_tombstone` hides.

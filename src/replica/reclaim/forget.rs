@@ -127,9 +127,8 @@ impl Reclaimer<'_> {
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.
         for row in rows {
-            let removal = Change::remove(Space::Data, row);
             self.apply_path
-                .cache_row(&mut state, removal, Arc::default(), ticket);
+                .cache_row(&mut state, (&row, None), Arc::default(), ticket);
         }
         Ok(Some(ticket))
     }

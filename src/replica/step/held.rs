@@ -219,6 +219,12 @@ impl RowSource for HeldRegions<'_> {
         self.rows_of_region_containing(row)?.read_row(row)
     }
 
+    fn read_row_of_key_without_elements(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.add_processed_rows(1)?;
+        self.rows_of_region_containing(row)?
+            .read_row_of_key_without_elements(row)
+    }
+
     fn peek_head(&mut self, row: &Bytes) -> Result<PeekedCell, Fault> {
         self.add_processed_rows(1)?;
         self.rows_of_region_containing(row)?.peek_head(row)

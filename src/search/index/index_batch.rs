@@ -263,6 +263,7 @@ impl<'a> IndexBatch<'a> {
             committer.submit(
                 self.rows.into_iter().map(|(key, value)| Change {
                     space: Space::Search,
+                    is_edit_list: false,
                     key,
                     value,
                 }),

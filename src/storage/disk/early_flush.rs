@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::Shared;
 use super::background::staggered;
 use crate::Space;
-use crate::memtable::Rows;
+use crate::memtable::{Content, Rows};
+use crate::span::Span;
 
 /// The minimum number of memtable tombstones that justifies an early flush to free memory.
 pub(super) const EARLY_FLUSH_TOMBSTONES: usize = 10_000;
@@ -31,8 +32,7 @@ impl Shared {
     pub(super) fn seal_to_reclaim_disk(&self) {
         let tables = &self.tables;
         let removes_much = Space::ALL.into_iter().any(|space| {
-            let (rows, count) = self.active_rows(space);
-            let replaced = tables.bytes_replaced_by(space, rows, count);
+            let replaced = tables.bytes_replaced_by(space, || self.active_entries(space));
             replaced > 0 && tables.is_worth_rewriting(space, replaced, self.capacity(), false)
         });
         if removes_much {
@@ -43,21 +43,21 @@ impl Shared {
     /// Seals the active segment early if its memtable is mostly tombstones. Deleted rows hold memory until a flush, which an idle
     /// node would otherwise never reach.
     pub(super) fn seal_if_mostly_tombstones(&self) {
-        let (rows, count) = self.active_rows(Space::Data);
+        let entries = || self.active_entries(Space::Data);
+        let count = entries().estimate_row_count();
         let removed = if count < EARLY_FLUSH_TOMBSTONES {
             0
         } else {
-            rows.filter(|row| row.value().is_none()).count()
+            let rows = entries().flatten_within(Span::all(Space::Data));
+            rows.filter(|row| row.content() == Content::Removed).count()
         };
         if removed >= EARLY_FLUSH_TOMBSTONES.max(count / 2) {
             self.seal_unless_that_waits();
         }
     }
 
-    /// Returns the rows of `space` in the active memtable, and their number.
-    fn active_rows(&self, space: Space) -> (Rows, usize) {
-        let active = &self.current_memtables().active;
-        (active.range(space, b"", b""), active.row_count(space))
+    fn active_entries(&self, space: Space) -> Rows {
+        self.current_memtables().active.range(space, b"", b"")
     }
 
     fn seal_unless_that_waits(&self) {

@@ -1,11 +1,15 @@
 //! Reads that merge the memtables, newest first, with the sorted tables.
 
+use std::cmp::Ordering;
+use std::iter::Peekable;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::disk_waits::DiskWaits;
-use crate::memtable::{Memtable, RowCursor, Rows};
+use crate::edits::split_element_row;
+use crate::memtable::{Content, Memtable, Row, Rows, SpanRows};
+use crate::span::Span;
 use crate::tables::FrozenTables;
 use crate::wal::SealedSegment;
 use crate::{KeyspaceSnapshot, RowIterator, RowResult, Space, StoreError};
@@ -50,84 +54,162 @@ impl KeyspaceSnapshot for FrozenLayers {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let mut memtables = self.memtables.iter();
         match memtables.find_map(|rows| rows.get(self.space, key)) {
-            Some(row) => Ok(row.value()),
+            Some(value) => Ok(value),
             None => self.waits.look_up(key, || self.tables.get(key)),
         }
     }
 
     fn iter_range(&self, from: &[u8], to: &[u8]) -> RowIterator {
-        let memtables = self.memtables.iter();
-        let layers = memtables.map(|rows| rows.range(self.space, from, to));
+        let entries = UnflushedEntries::new(self.memtables.iter(), Span::new(self.space, from, to));
         self.waits
-            .iterate(|| MergeIterator::new(layers.collect(), self.tables.rows(from, to)))
+            .iterate(|| entries.over(|span| self.tables.rows(span)))
     }
 }
 
 impl Layers {
     /// Looks up a row in the memtables. Returns `Some(None)` for a tombstone.
     pub(crate) fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        let row = self.newest_first().find_map(|rows| rows.get(space, key));
-        row.map(|row| row.value())
+        self.newest_first().find_map(|rows| rows.get(space, key))
     }
 
-    /// Returns an iterator over the range for each memtable, newest first.
-    pub(crate) fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
-        let ranges = self.newest_first().map(|rows| rows.range(space, from, to));
-        ranges.collect()
-    }
-
-    fn newest_first(&self) -> impl Iterator<Item = &Memtable> {
+    pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Memtable> {
         let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
         std::iter::once(&self.active).chain(sealed)
     }
 }
 
-/// Merges the memtables and tables in key order. The newest entry for a key wins.
-pub(super) struct MergeIterator<L, I> {
-    layers: Vec<L>,
-    next: Option<RowResult>,
-    stored: I,
+/// A snapshot of what the memtables hold of a span.
+pub(super) struct UnflushedEntries {
+    span: Span,
+    /// Newest first.
+    layers: Vec<Rows>,
+    needs_tables: bool,
 }
 
-impl<L: RowCursor, I: Iterator<Item = RowResult>> Iterator for MergeIterator<L, I> {
+impl UnflushedEntries {
+    pub(crate) fn new<'a>(newest_first: impl Iterator<Item = &'a Memtable>, span: Span) -> Self {
+        let (mut layers, mut needs_tables) = (Vec::new(), !span.is_empty());
+        let only_elements_of = span
+            .first_head()
+            .filter(|head| span.is_within_one_key() && *head < span.from);
+        for memtable in newest_first {
+            if needs_tables {
+                layers.push(memtable.entries(&span));
+                let elements = only_elements_of
+                    .as_ref()
+                    .and_then(|head| memtable.elements(head));
+                needs_tables = !elements.is_some_and(|it| it.is_whole());
+            }
+        }
+        UnflushedEntries {
+            span,
+            layers,
+            needs_tables,
+        }
+    }
+
+    /// Merges the entries with the rows of the tables.
+    pub(crate) fn over(self, tables: impl FnOnce(&Span) -> RowIterator) -> MergeIterator {
+        let UnflushedEntries {
+            span,
+            layers,
+            needs_tables,
+        } = self;
+        let flatten = |entries: Rows| entries.flatten_within(span.clone()).peekable();
+        let mut stored = if needs_tables {
+            tables(&span)
+        } else {
+            Box::new(std::iter::empty())
+        };
+        MergeIterator {
+            layers: layers.into_iter().map(flatten).collect(),
+            next: stored.next(),
+            stored,
+            span,
+            whole: None,
+        }
+    }
+}
+
+/// Merges the memtables and tables in the order of a span. The newest entry for a row wins.
+pub(super) struct MergeIterator {
+    span: Span,
+    /// Newest first.
+    layers: Vec<Peekable<SpanRows>>,
+    next: Option<RowResult>,
+    stored: RowIterator,
+    /// The last key that was met whole, and the newest layer that holds it so.
+    whole: Option<(Bytes, usize)>,
+}
+
+impl Iterator for MergeIterator {
     type Item = RowResult;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
+            let span = &self.span;
+            let heads = self.layers.iter_mut().map(Peekable::peek).enumerate();
             // `min_by` returns the first of equal keys, which comes from the newest memtable.
-            let heads = self.layers.iter().filter_map(L::peek);
-            let newest = heads.min_by(|a, b| L::order(a.key(), b.key())).cloned();
-            let Some(row) = newest else {
-                return self.next_table_row();
+            let newest = heads
+                .filter_map(|(layer, row)| Some((layer, row?)))
+                .min_by(|(_, a), (_, b)| order_of_rows(span, a, b));
+            let against_stored = match (&self.next, newest) {
+                (None, None) => return None,
+                (Some(Err(_)), _) => return self.next_table_row(),
+                (Some(Ok(_)), None) => Ordering::Greater,
+                (Some(Ok((key, _))), Some((_, row))) => order_against(span, row, key),
+                (None, Some(_)) => Ordering::Less,
             };
-            match &self.next {
-                Some(Err(_)) => return self.next_table_row(),
-                Some(Ok((key, _))) if L::order(key, row.key()).is_lt() => {
-                    return self.next_table_row();
+            let Some((layer, _)) = newest.filter(|_| against_stored.is_le()) else {
+                match self.next_table_row() {
+                    Some(Ok((key, _))) if self.is_hidden(&key, usize::MAX) => continue,
+                    row => return row,
                 }
-                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.next_table_row()),
-                _ => {}
+            };
+            let row = self.layers[layer].next()?;
+            if against_stored.is_eq() {
+                self.next_table_row();
             }
-            let alike = |rows: &&mut L| rows.peek().is_some_and(|other| other.key() == row.key());
-            self.layers.iter_mut().filter(alike).for_each(L::advance);
-            if let Some(value) = row.value() {
+            for older in &mut self.layers[layer + 1..] {
+                older.next_if(|other| other.key() == row.key());
+            }
+            if row.content() == Content::HidesOlderElements {
+                self.whole = Some((row.key_bytes(), layer));
+            } else if let Some(value) = row.value().filter(|_| !self.is_hidden(row.key(), layer)) {
                 return Some(Ok((row.key_bytes(), value)));
             }
         }
     }
 }
 
-impl<L: RowCursor, I: Iterator<Item = RowResult>> MergeIterator<L, I> {
-    /// Merges the memtable cursors `layers`, given newest first, with the table rows `stored`.
-    pub(crate) fn new(layers: Vec<L>, mut stored: I) -> Self {
-        MergeIterator {
-            layers,
-            next: stored.next(),
-            stored,
-        }
-    }
-
+impl MergeIterator {
     fn next_table_row(&mut self) -> Option<RowResult> {
         std::mem::replace(&mut self.next, self.stored.next())
+    }
+
+    /// Returns whether `row` is an element of a key that is whole in a layer newer than `layer`.
+    fn is_hidden(&self, row: &[u8], layer: usize) -> bool {
+        self.whole.as_ref().is_some_and(|(key, newest)| {
+            layer > *newest && row.starts_with(key) && split_element_row(row).is_some()
+        })
+    }
+}
+
+/// Compares a row of a memtable with a row key. The announcement of a whole key precedes the key's rows in either direction.
+fn order_against(span: &Span, row: &Row, other: &[u8]) -> Ordering {
+    let key = row.key();
+    if row.content() == Content::HidesOlderElements
+        && other.len() > key.len()
+        && other.starts_with(key)
+    {
+        return Ordering::Less;
+    }
+    span.order(key, other)
+}
+
+fn order_of_rows(span: &Span, a: &Row, b: &Row) -> Ordering {
+    match b.content() {
+        Content::HidesOlderElements => order_against(span, b, a.key()).reverse(),
+        _ => order_against(span, a, b.key()),
     }
 }

@@ -110,6 +110,7 @@ fn reads_return_the_same_rows_before_during_and_after_a_flush() {
             space: Space::Data,
             key: key.clone(),
             value: value.clone(),
+            is_edit_list: false,
         }];
         store.write(batch, Durability::Buffered).unwrap();
         match value {

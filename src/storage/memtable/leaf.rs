@@ -88,10 +88,11 @@ impl Leaf {
             .map_or(0, |(first, last)| u64::from(first ^ last))
     }
 
-    pub(crate) fn replace(&mut self, at: usize, row: Row) {
+    /// Applies a later change to the row at position `at`.
+    pub(crate) fn update(&mut self, at: usize, row: Row) {
         let place = self.places.get(at).copied().map(usize::from);
-        if let Some(old) = place.and_then(|place| self.rows.get_mut(place)) {
-            *old = Some(row);
+        if let Some(Some(old)) = place.and_then(|place| self.rows.get_mut(place)) {
+            old.update(row);
         }
     }
 

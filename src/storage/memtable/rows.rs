@@ -1,12 +1,15 @@
 //! Forward and reverse iterators over a snapshot of a memtable range.
 
-use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::guide::SortedEntries;
-use super::{Group, Row};
+use super::{Content, Group, Row};
+use crate::span::Span;
+
+/// Rows in the order of a scan.
+pub(crate) type SpanRows = Box<dyn Iterator<Item = Row> + Send>;
 
 /// An ascending iterator over a snapshot of a key range, including tombstones.
 #[derive(Debug, Default)]
@@ -47,6 +50,39 @@ impl Rows {
         if self.leaf >= group.len() {
             (self.group, self.leaf) = (self.group + 1, 0);
         }
+    }
+
+    /// Counts the entries, and the elements of those that have many.
+    pub(crate) fn estimate_row_count(self) -> usize {
+        self.map(|entry| 1 + entry.elements().map_or(0, |it| it.sorted_count()))
+            .sum()
+    }
+
+    pub(super) fn in_direction(self, descends: bool) -> SpanRows {
+        if descends {
+            Box::new(self.into_descending())
+        } else {
+            Box::new(self)
+        }
+    }
+
+    /// Returns the rows that these entries have in `span`, with their elements.
+    pub(crate) fn flatten_within(self, span: Span) -> SpanRows {
+        let mut entries = self.in_direction(span.descends);
+        let mut of_key: SpanRows = Box::new(std::iter::empty());
+        Box::new(std::iter::from_fn(move || {
+            loop {
+                if let Some(row) = of_key.next() {
+                    return Some(row);
+                }
+                let entry = entries.next()?;
+                if entry.elements().is_some() && !span.wants_only_heads {
+                    of_key = rows_of_key(entry, &span);
+                } else if has_own_row_in(&entry, &span) {
+                    return Some(entry);
+                }
+            }
+        }))
     }
 
     /// Turns the range into a descending one.
@@ -113,53 +149,55 @@ impl DescendingRows {
     }
 }
 
+fn has_own_row_in(entry: &Row, span: &Span) -> bool {
+    entry.content() != Content::Unchanged && entry.key() >= &span.from[..]
+}
+
+/// Returns the head row and the elements of an entry, as far as they lie in `span`.
+fn rows_of_key(entry: Row, span: &Span) -> SpanRows {
+    let key = entry
+        .key_bytes()
+        .slice(..entry.key().len().saturating_sub(1));
+    let is_whole = entry.elements().is_some_and(|it| it.is_whole());
+    let hiding = is_whole
+        .then(|| Row::hiding_elements_of(key.clone()))
+        .into_iter();
+    let named = entry
+        .elements()
+        .map(|it| it.range(span.names_of(&key), span.descends));
+    let elements = named
+        .into_iter()
+        .flatten()
+        .map(move |row| row.under_key(&key));
+    let head = has_own_row_in(&entry, span).then_some(entry);
+    if span.descends {
+        Box::new(hiding.chain(elements).chain(head))
+    } else {
+        Box::new(hiding.chain(head).chain(elements))
+    }
+}
+
 impl Iterator for Rows {
     type Item = Row;
 
     fn next(&mut self) -> Option<Row> {
-        let row = self.peek()?.clone();
-        self.advance();
+        let leaf = self.groups.get(self.group)?.child(self.leaf)?;
+        let is_within = |row: &&Row| self.to.is_empty() || row.key() < &self.to[..];
+        let row = leaf.row(self.row).filter(is_within)?.clone();
+        self.row += 1;
+        self.skip_exhausted_leaf();
         Some(row)
     }
 }
 
-/// A position in a range of rows that moves in one direction.
-pub(crate) trait RowCursor {
-    /// Compares keys in the order in which the cursor returns them.
-    fn order(a: &[u8], b: &[u8]) -> Ordering;
-    fn peek(&self) -> Option<&Row>;
-    fn advance(&mut self);
-}
+impl Iterator for DescendingRows {
+    type Item = Row;
 
-impl RowCursor for Rows {
-    fn order(a: &[u8], b: &[u8]) -> Ordering {
-        a.cmp(b)
-    }
-
-    fn peek(&self) -> Option<&Row> {
-        let leaf = self.groups.get(self.group)?.child(self.leaf)?;
-        let row = leaf.row(self.row)?;
-        (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
-    }
-
-    fn advance(&mut self) {
-        self.row += 1;
-        self.skip_exhausted_leaf();
-    }
-}
-
-impl RowCursor for DescendingRows {
-    fn order(a: &[u8], b: &[u8]) -> Ordering {
-        b.cmp(a)
-    }
-
-    fn peek(&self) -> Option<&Row> {
+    fn next(&mut self) -> Option<Row> {
         let leaf = self.groups.last()?.child(self.leaf)?;
-        leaf.row(self.left.checked_sub(1)?)
-    }
-
-    fn advance(&mut self) {
-        self.left = self.left.saturating_sub(1);
+        let row = leaf.row(self.left.checked_sub(1)?)?.clone();
+        self.left -= 1;
         self.skip_exhausted_leaf();
+        Some(row)
     }
 }

@@ -29,26 +29,25 @@ proptest! {
         from in key(), to in key(),
     ) {
         let (mut memtable, mut model) = (Memtable::default(), BTreeMap::new());
-        memtable.put_all(rows.iter().map(|(key, value)| (Space::Data, row(key, value.as_deref()))));
+        memtable.put_all(rows.iter().map(|(key, value)| (Space::Hints, row(key, value.as_deref()))));
         for (key, value) in &rows {
             model.insert(Bytes::from(key.clone()), value.clone().map(Bytes::from));
         }
-        prop_assert_eq!(memtable.row_count(Space::Data), model.len());
+        prop_assert_eq!(memtable.row_count(Space::Hints), model.len());
         prop_assert_eq!(memtable.row_count(Space::Node), 0);
         for (key, _) in &rows {
-            prop_assert_eq!(memtable.get(Space::Data, key).map(Row::value), model.get(&key[..]).cloned());
+            prop_assert_eq!(memtable.get(Space::Hints, key), model.get(&key[..]).cloned());
         }
-        prop_assert_eq!(memtable.get(Space::Data, &from).map(Row::value), model.get(&from[..]).cloned());
+        prop_assert_eq!(memtable.get(Space::Hints, &from), model.get(&from[..]).cloned());
         let within = model.iter().filter(|(k, _)| from[..] <= k[..] && k[..] < to[..]);
         let expected: Vec<_> = within.map(|(k, v)| (k.clone(), v.clone())).collect();
-        prop_assert_eq!(&listed(memtable.range(Space::Data, &from, &to)), &expected);
-        let mut back = memtable.range(Space::Data, &from, &to).into_descending();
+        prop_assert_eq!(&listed(memtable.range(Space::Hints, &from, &to)), &expected);
+        let mut back = memtable.range(Space::Hints, &from, &to).into_descending();
         for (key, value) in expected.iter().rev() {
-            prop_assert_eq!(back.peek().map(|row| (row.key_bytes(), row.value())), Some((key.clone(), value.clone())));
-            back.advance();
-        }
-        prop_assert!(back.peek().is_none());
-        prop_assert_eq!(listed(memtable.range(Space::Data, b"", b"")), model.into_iter().collect::<Vec<_>>());
+            prop_assert_eq!(back.next().map(|row| (row.key_bytes(), row.value())), Some((key.clone(), value.clone())));
+                    }
+        prop_assert!(back.next().is_none());
+        prop_assert_eq!(listed(memtable.range(Space::Hints, b"", b"")), model.into_iter().collect::<Vec<_>>());
     }
 }
 
@@ -84,10 +83,9 @@ fn rows_are_sorted_regardless_of_insertion_order() {
                 .range(Space::Hints, &key(&100), &key(&39_000))
                 .into_descending();
             for n in (100..39_000).rev() {
-                assert_eq!(back.peek().map(Row::key), Some(&key(&n)[..]));
-                back.advance();
+                assert_eq!(back.next().unwrap().key(), &key(&n)[..]);
             }
-            assert!(back.peek().is_none());
+            assert!(back.next().is_none());
             assert_eq!(memtable.row_count(Space::Hints), ascending.len());
             assert!(
                 order
@@ -101,13 +99,13 @@ fn rows_are_sorted_regardless_of_insertion_order() {
 #[test]
 fn range_iterator_does_not_see_later_writes() {
     let mut memtable = Memtable::default();
-    (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n], Some(b"old"))));
-    let rows = memtable.range(Space::Data, &[10], &[20]);
-    (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n], None)));
-    (0..200u8).for_each(|n| memtable.put(Space::Data, row(&[n, 1], Some(b"new"))));
+    (0..200u8).for_each(|n| memtable.put(Space::Hints, row(&[n], Some(b"old"))));
+    let rows = memtable.range(Space::Hints, &[10], &[20]);
+    (0..200u8).for_each(|n| memtable.put(Space::Hints, row(&[n], None)));
+    (0..200u8).for_each(|n| memtable.put(Space::Hints, row(&[n, 1], Some(b"new"))));
     let expected: Vec<_> = (10..20u8)
         .map(|n| (Bytes::from(vec![n]), Some(Bytes::from("old"))))
         .collect();
     assert_eq!(listed(rows), expected);
-    assert_eq!(memtable.row_count(Space::Data), 400);
+    assert_eq!(memtable.row_count(Space::Hints), 400);
 }

@@ -40,7 +40,7 @@ pub(super) const MIN_FREE_BYTES_TO_COPY: u64 = 1 << 20;
 
 /// For each keyspace: how its keys are split between its LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct TreeSplits([TreeSplit; Space::ALL.len()]);
+pub(crate) struct TreeSplits([TreeSplit; Space::ALL.len()]);
 
 /// How the keys of one keyspace are split between its LSM trees.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -91,6 +91,11 @@ impl TreeSplits {
         } else {
             cut.from
         }
+    }
+
+    /// Returns whether the split key begins with `prefix`, so that rows with that prefix may be in both trees.
+    pub(super) fn is_within(&self, space: Space, prefix: &[u8]) -> bool {
+        self.0[space as usize].until.starts_with(prefix)
     }
 
     /// Returns the index of the tree that holds all rows, or `None` while they are being copied.
@@ -358,7 +363,7 @@ impl Tables {
         if tree.tree.l0_run_count() >= super::merging::RUNS_BEHIND {
             tree.major_compact()?;
         }
-        ingest(tree, std::iter::empty(), Some(cuts.encoded()))
+        ingest(tree, Some(cuts.encoded()), |_| Ok(()))
     }
 }
 
@@ -417,7 +422,9 @@ mod tests {
             assert_eq!(before, model);
             assert_eq!(all(&tables), model, "round {round}");
             assert_eq!(
-                tables.rows(&held, Space::Data, b"", b"").count(),
+                tables
+                    .rows(&held, &crate::span::Span::all(Space::Data))
+                    .count(),
                 model.len(),
                 "a reader's moment stays"
             );
@@ -488,7 +495,11 @@ mod tests {
         );
         // Simulate a crash after compaction copied rows but before it recorded its progress, then delete those rows.
         let other = tables.tree(Space::Data, 1);
-        ingest(other, memtable(&rows).range(Space::Data, &[150], b""), None).unwrap();
+        let mut copies = memtable(&rows).range(Space::Data, &[150], b"");
+        ingest(other, None, |write| {
+            copies.try_for_each(|row| write(row.key_bytes(), row.value()))
+        })
+        .unwrap();
         drop((tables, dir));
         let (_dir, tables) = open(tmp.path());
         let removed = (150..200u8).map(|n| (vec![n], None)).collect();

@@ -51,9 +51,3 @@ impl<I: Iterator> Iterator for SlowScanTimer<I> {
         self.time(I::next)
     }
 }
-
-impl<I: DoubleEndedIterator> DoubleEndedIterator for SlowScanTimer<I> {
-    fn next_back(&mut self) -> Option<I::Item> {
-        self.time(I::next_back)
-    }
-}

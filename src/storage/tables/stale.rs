@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use ::fjall::{AbstractTree, Error, Keyspace};
 
 use super::super::capacity::DiskCapacity;
-use super::super::memtable::{Memtable, Row, Rows};
+use super::super::memtable::{Content, Rows};
+use super::super::span::Span;
 use super::block_size::BLOCK_SIZES;
 use super::moving::uses_copying_compaction;
 use super::{Space, Tables};
@@ -76,21 +77,15 @@ impl StaleEstimate {
 }
 
 impl Tables {
-    /// Calls `ingestion`, which writes `memtable` to sorted tables. Then updates the estimates of the compression ratio and of
+    /// Calls `ingestion`, which writes a memtable to sorted tables. Then updates the estimates of the compression ratio and of
     /// the bytes that overwritten or deleted rows occupy.
     pub(super) fn ingest_and_count_stale(
         &self,
         space: Space,
-        memtable: &Memtable,
-        ingestion: impl FnOnce() -> Result<(), Error>,
+        ingestion: impl FnOnce() -> Result<FlushedBytes, Error>,
     ) -> Result<(), Error> {
-        let rows = || memtable.range(space, b"", b"");
-        let replaced = self.bytes_replaced_by(space, rows(), memtable.row_count(space));
-        let written = estimate_by_sampling(rows(), memtable.row_count(space), |row| {
-            (row.key().len() + row.value().map_or(0, |value| value.len())) as u64
-        });
         let before = self.db.seqno();
-        ingestion()?;
+        let FlushedBytes { written, replaced } = ingestion()?;
         let ingested = |tree: &Keyspace| -> u64 {
             let version = tree.tree.current_version();
             let tables = version.iter_tables();
@@ -108,17 +103,25 @@ impl Tables {
         Ok(())
     }
 
-    /// Estimates the uncompressed bytes in tables that `rows` overwrite or delete. `count` is the number of rows.
-    pub(crate) fn bytes_replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
-        estimate_by_sampling(rows, count, |row| {
-            let cuts = self.cuts.read();
-            let size = self
-                .tree(space, cuts.tree_of(space, row.key()))
-                .size_of(row.key());
-            // A tombstone repeats the key, and is dropped together with the row.
-            let keys = row.key().len() as u64 * (1 + u64::from(row.value().is_none()));
-            size.ok().flatten().map_or(0, |size| u64::from(size) + keys)
+    /// Estimates the uncompressed bytes in tables that the `entries` of a memtable overwrite or delete.
+    pub(crate) fn bytes_replaced_by(&self, space: Space, entries: impl Fn() -> Rows) -> u64 {
+        let mut sampler = Sampler::new(entries().estimate_row_count());
+        let rows = entries().flatten_within(Span::all(space));
+        rows.map(|row| {
+            sampler.weigh(|| {
+                self.bytes_of_stored_row(space, row.key(), row.content() == Content::Removed)
+            })
         })
+        .sum()
+    }
+
+    /// Returns the bytes that become stale if `row` is overwritten or removed.
+    pub(super) fn bytes_of_stored_row(&self, space: Space, row: &[u8], is_removed: bool) -> u64 {
+        let cuts = self.cuts.read();
+        let size = self.tree(space, cuts.tree_of(space, row)).size_of(row);
+        // A tombstone repeats the key, and is dropped together with the row.
+        let keys = row.len() as u64 * (1 + u64::from(is_removed));
+        size.ok().flatten().map_or(0, |size| u64::from(size) + keys)
     }
 
     /// Returns whether a keyspace's obsolete bytes, plus `more` bytes, justify rewriting all its live rows. The threshold is
@@ -198,35 +201,56 @@ impl Tables {
     }
 }
 
-/// Estimates the sum of `bytes` over `count` rows by sampling.
-fn estimate_by_sampling(rows: Rows, count: usize, bytes: impl Fn(Row) -> u64) -> u64 {
-    let every = (count / MIN_SAMPLES)
-        .clamp(1, SAMPLE_EVERY)
-        .max(count / MAX_SAMPLES);
-    // Sample randomly: keys often have the same number of rows each, so a fixed stride could hit only one kind of row.
-    let mut rng = Rng::new(count as u64);
-    let taken = rows.filter(|_| rng.below(every as u64) == 0);
-    let some: u64 = taken.map(bytes).sum();
-    some.saturating_mul(every as u64)
+/// What a flush has written to a keyspace, before compression.
+#[derive(Debug, Default)]
+pub(crate) struct FlushedBytes {
+    pub(super) written: u64,
+    /// An estimate of the stored rows that it overwrote or deleted.
+    pub(super) replaced: u64,
+}
+
+/// Estimates a sum over rows from a random sample. Keys often have the same number of rows each, so a fixed stride could hit only
+/// one kind of row.
+pub(super) struct Sampler {
+    every: u64,
+    rng: Rng,
+}
+
+impl Sampler {
+    pub(super) fn new(row_count: usize) -> Sampler {
+        let every = (row_count / MIN_SAMPLES)
+            .clamp(1, SAMPLE_EVERY)
+            .max(row_count / MAX_SAMPLES);
+        Sampler {
+            every: every as u64,
+            rng: Rng::new(row_count as u64),
+        }
+    }
+
+    /// Returns what the next row adds to the estimate. Calls `bytes` only for a row of the sample.
+    pub(super) fn weigh(&mut self, bytes: impl FnOnce() -> u64) -> u64 {
+        match self.rng.below(self.every) {
+            0 => bytes().saturating_mul(self.every),
+            _ => 0,
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
-
-    use super::super::tests::{key, memtable};
     use super::*;
 
     #[test]
     fn a_large_memtable_is_estimated_from_a_bounded_number_of_rows() {
-        let rows = (0..100_000).map(|n| (key(n), Some(vec![0; n as usize % 101])));
-        let (memtable, reads) = (memtable(&rows.collect()), Cell::new(0));
-        let estimate =
-            estimate_by_sampling(memtable.range(Space::Data, b"", b""), 100_000, |row| {
-                reads.set(reads.get() + 1);
-                row.value().unwrap().len() as u64
-            });
-        assert!(reads.get() < 1_200, "{reads:?}");
+        let (mut sampler, mut reads) = (Sampler::new(100_000), 0);
+        let weigh = |number: u64| {
+            sampler.weigh(|| {
+                reads += 1;
+                number % 101
+            })
+        };
+        let estimate: u64 = (0..100_000).map(weigh).sum();
+        assert!(reads < 1_200, "{reads}");
         assert!(estimate.abs_diff(5_000_000) < 500_000, "{estimate}");
     }
 }

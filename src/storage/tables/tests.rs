@@ -12,6 +12,7 @@ use super::manifest::MAX_RUNS;
 use super::merging::{RUNS_BEHIND, RUNS_CONGESTED, RUNS_FULL, level_0_runs};
 use super::moving::MIN_FREE_BYTES_TO_COPY;
 use super::*;
+use crate::memtable::Row;
 use redynamo_base::rng::Rng;
 
 type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
@@ -56,12 +57,11 @@ pub(crate) fn memtable(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Memtable {
 pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let moment = tables.snapshot();
     let rows: Vec<_> = tables
-        .rows(&moment, Space::Data, b"", b"")
+        .rows(&moment, &Span::all(Space::Data))
         .map(Result::unwrap)
         .collect();
     let mut back: Vec<_> = tables
-        .rows(&moment, Space::Data, b"", b"")
-        .rev()
+        .rows(&moment, &Span::all(Space::Data).descending())
         .map(Result::unwrap)
         .collect();
     back.reverse();
@@ -447,7 +447,7 @@ fn tombstones_that_take_little_space_are_compacted_once_reads_keep_meeting_them(
     assert_eq!(tombstones_after_tidying(), 20_000);
     let is_clean_after_read = |_| {
         let first = tables
-            .rows(&tables.snapshot(), Space::Data, b"", b"")
+            .rows(&tables.snapshot(), &Span::all(Space::Data))
             .next();
         assert_eq!(first.unwrap().unwrap().0, key(20_001));
         tombstones_after_tidying() == 0
@@ -512,16 +512,40 @@ fn lookups_and_ranges_are_exact_at_the_borders_of_index_partitions() {
                 .filter_map(|(key, value)| {
                     Some((Bytes::from(key.clone()), Bytes::from(value.clone()?)))
                 });
-            let rows = || {
+            let rows = |descends| {
                 tables
-                    .rows(&moment, Space::Data, &from, &to)
+                    .rows(
+                        &moment,
+                        &Span {
+                            descends,
+                            ..Span::new(Space::Data, &from, &to)
+                        },
+                    )
                     .map(Result::unwrap)
             };
-            assert!(rows().eq(expected.clone()), "round {round}, from {n}");
-            assert!(
-                rows().rev().eq(expected.rev()),
-                "round {round}, back to {n}"
-            );
+            assert!(rows(false).eq(expected.clone()), "round {round}, from {n}");
+            assert!(rows(true).eq(expected.rev()), "round {round}, back to {n}");
         }
+    }
+}
+
+impl Tables {
+    pub(crate) fn count_stored_rows(&self) -> usize {
+        let trees = self.trees_by_index(Space::Data);
+        self.snapshot()
+            .stored_rows(trees, Space::Data, b"", b"")
+            .count()
+    }
+
+    /// Counts tombstones and overwritten rows too.
+    pub(crate) fn count_entries(&self) -> usize {
+        self.trees_of(Space::Data)
+            .map(Keyspace::approximate_len)
+            .sum()
+    }
+
+    pub(crate) fn first_data_file(&self) -> std::path::PathBuf {
+        let mut files = std::fs::read_dir(self.tree(Space::Data, 0).path().join("tables")).unwrap();
+        files.next().unwrap().unwrap().path()
     }
 }

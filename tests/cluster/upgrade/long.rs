@@ -1,11 +1,12 @@
 //! Upgrades a cluster node by node under load. `REDYNAMO_FORMER=path` names a build of the previous release.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
+use super::former;
 use crate::cursors::{OF_COLLECTIONS, Scan, fill_collections, fill_keys, is_short, long_names};
+use crate::downgrade::downgrade;
 use crate::procedures::restart_in_turn;
 use crate::process::{Cluster, Node, SPREAD, TIMEOUT, eventually, holdings, program};
 use crate::sentinel::{MASTER, add_only_sentinel_port, listed_ports, roles, sentinel};
@@ -244,11 +245,6 @@ fn upgrade(cluster: &mut Cluster, go_on: impl Fn()) {
     }
 }
 
-fn former() -> PathBuf {
-    let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
-    former.expect("REDYNAMO_FORMER names a build of 0.4.0 (commit ef61f5ca)")
-}
-
 #[test]
 #[ignore = "long: needs a build of 0.4.0 in REDYNAMO_FORMER"]
 fn every_sentinel_names_servers_that_confirm_their_roles_during_an_upgrade() {
@@ -368,6 +364,9 @@ fn an_index_answers_rightly_after_an_upgrade_a_return_to_0_4_0_and_another_upgra
         };
         check(&mut wire);
         node.terminate();
+        if next.is_some() {
+            downgrade(node);
+        }
         node.build = next;
         check(&mut node.serve().wire());
     }

@@ -9,12 +9,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::element_claims::ElementClaims;
 use super::env::SimEnv;
 use super::oracle::Oracle;
 use super::plant::{Plant, end_of, forget_counting};
 use redynamo_base::codec::Reader;
 use redynamo_base::rng::Rng;
 use redynamo_causality::Cell;
+use redynamo_storage::edits::one_change_per_row;
 use redynamo_storage::memory::DiskImage;
 use redynamo_storage::{
     Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, RangeResult, Space,
@@ -206,8 +208,9 @@ impl Store for SimDisk {
     }
 
     fn write(&self, mut batch: Batch, mut durability: Durability) -> Result<(), StoreError> {
-        self.oracle.lock().sees_batch(&batch, None);
-        self.wear.lock().written += batch.len() as u64;
+        let rows = one_change_per_row(batch.clone());
+        self.oracle.lock().sees_batch(&rows, None);
+        self.wear.lock().written += rows.len() as u64;
         let is_paged = |change: &&Change| {
             let cell = change
                 .value
@@ -216,8 +219,10 @@ impl Store for SimDisk {
             change.space == Space::Data
                 && cell.is_some_and(|cell| cell.is_ok_and(|it| it.has_large_value()))
         };
-        let paged: Batch = batch.iter().filter(is_paged).cloned().collect();
+        let paged: Batch = rows.iter().filter(is_paged).cloned().collect();
+        let claims = ElementClaims::of(&batch);
         if let Some(plant) = self.plant {
+            batch = rows;
             plant.on_batch(&mut batch, self.rng.lock().next_u64());
             if plant == Plant::DiskLies {
                 durability = Durability::Buffered;
@@ -232,6 +237,12 @@ impl Store for SimDisk {
         }
         self.rows.write(batch, durability)?;
         self.oracle.lock().sees_batch(&paged, Some(&self.rows));
+        if let Some(why) = claims
+            .first_false_one(&self.rows)
+            .filter(|_| self.plant.is_none())
+        {
+            self.oracle.lock().violate(why);
+        }
         Ok(())
     }
 

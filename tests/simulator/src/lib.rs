@@ -19,6 +19,7 @@ pub mod clients;
 pub(crate) mod collections;
 pub mod config;
 pub(crate) mod disk;
+mod element_claims;
 pub mod env;
 pub(crate) mod hashes;
 pub mod history;

@@ -90,7 +90,7 @@ impl RowEditor<'_> {
         let head = self.set.rows[head_index].cell.versions();
         let ends = expiry::key_level_deadline(head);
         let past = ends.expiry_cutoff_ms_if_passed(head, self.scope.context().moment.now);
-        let at = self.find_or_load_row(row)?;
+        let at = self.find_or_load_element(head_index, row)?;
         let before = self.set.rows[at].cell.clone();
         let mut edit = self.set.edit(at, self.scope);
         match past {
@@ -219,7 +219,7 @@ impl RowEditor<'_> {
     ) -> Result<(), Fault> {
         let head_at = self.find_or_load_row(head.clone())?;
         for ((tag, row), cancelled) in cancelled {
-            if self.load_if_exists(row)? {
+            if self.load_if_exists(head_at, row)? {
                 self.change_row(head_at, *tag, row.clone(), |edit| {
                     edit.subtract_deleted_increments(cancelled)
                 })?;
@@ -277,7 +277,7 @@ impl RowEditor<'_> {
         *self.has_read = true;
         let (head_at, known) = (self.find_or_load_head(key)?, self.set.rows.len());
         let head = self.set.rows[head_at].key.clone();
-        let own = self.set.live_element_row_positions(&head).into_iter();
+        let own = self.set.live_element_row_positions(head_at).into_iter();
         let own = own.map(|at| &self.set.rows[at]);
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
@@ -292,6 +292,10 @@ impl RowEditor<'_> {
                 if let Some((tag, change)) =
                     tag.and_then(|tag| Some((tag, edit_for_row(tag, &cell)?)))
                 {
+                    // The row need not be read again.
+                    if self.set.position_of(&row).is_none() {
+                        self.set.push_row(row.clone(), cell, Some(head_at));
+                    }
                     self.change_row(head_at, tag, row, change)?;
                 }
             }
@@ -326,7 +330,7 @@ impl RowEditor<'_> {
             .edit(head_index, self.scope)
             .write(Payload::RangeTombstone(clear));
         let mut parts = KindSummaries::new();
-        for at in self.set.live_element_row_positions(&head) {
+        for at in self.set.live_element_row_positions(head_index) {
             self.set.record_row_in_savepoint(at);
             // Only counter tombstones survive the deletion. They stay counted, because the draft may change their rows again.
             let row = &mut self.set.rows[at];

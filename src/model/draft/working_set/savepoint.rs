@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Collections, RowEditor, WorkingSet};
+use super::{Collections, Row, RowEditor, WorkingSet};
 use crate::key_reader::is_expired_key;
 use crate::name::strip_hash_prefix;
 use crate::row::RowKey;
@@ -142,22 +142,11 @@ impl WorkingSet {
         let mut places = BTreeMap::new();
         for before in &saved.rows {
             let row = &self.rows[before.at];
-            let Some(head) = RowKey::head_of(&row.key) else {
-                continue;
-            };
-            let place = match places.get(&head) {
-                Some(place) => *place,
-                None => {
-                    // The draft always holds the head row of a key whose element it changed.
-                    let Some(became) = self.key_transition(saved, head.clone()) else {
-                        continue;
-                    };
-                    changed.push(became);
-                    places.insert(head.clone(), changed.len() - 1);
-                    changed.len() - 1
-                }
-            };
-            if row.key != head {
+            let place = *places.entry(row.head_at).or_insert_with(|| {
+                changed.push(self.key_transition(saved, &self.rows[row.head_at as usize]));
+                changed.len() - 1
+            });
+            if row.head_at as usize != before.at {
                 let change = (row.key.clone(), before.cell.clone(), row.cell.clone());
                 changed[place].rows.push(change);
             }
@@ -165,21 +154,20 @@ impl WorkingSet {
         changed
     }
 
-    fn key_transition(&self, saved: &Savepoint, head: Bytes) -> Option<KeyTransition> {
-        let now = &self.rows[self.position_of(&head)?];
+    fn key_transition(&self, saved: &Savepoint, now: &Row) -> KeyTransition {
         let place = now.kept.filter(|(save, _)| *save == self.saves);
-        let kept = place.and_then(|(_, place)| saved.rows.get(place));
+        let kept = place.and_then(|(_, place)| saved.rows.get(place as usize));
         let after = now.current_cell();
         let before = kept.map_or_else(
             || after.clone(),
             |kept| now.cell_with_summary(&kept.cell, kept.collections.as_deref()),
         );
-        Some(KeyTransition {
-            head,
+        KeyTransition {
+            head: now.key.clone(),
             before,
             after,
             rows: Vec::new(),
-        })
+        }
     }
 
     /// Saves a row in the current savepoint before the row changes.
@@ -197,7 +185,7 @@ impl WorkingSet {
                 more: row.more,
                 collections: row.collections.clone(),
             });
-            row.kept = Some((self.saves, saved.rows.len() - 1));
+            row.kept = Some((self.saves, saved.rows.len() as u32 - 1));
         }
     }
 }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use self::piece::RowBlock;
+use redynamo_storage::EditList;
 
 /// Longer rows are not cached. They occur only in storage format 2, until their values are moved into pages.
 const MAX_ROW_BYTES: usize = 16 << 20;
@@ -66,7 +67,10 @@ pub(super) enum WalkEnd {
 impl CachedRows {
     /// Creates an empty cache. `is_known_empty` means that the key is known to have no rows.
     pub(crate) fn new(is_known_empty: bool) -> CachedRows {
-        let first = RowBlock::new(b"", is_known_empty);
+        CachedRows::with_block(RowBlock::new(b"", is_known_empty))
+    }
+
+    fn with_block(first: RowBlock) -> CachedRows {
         CachedRows {
             weight: first.memory_bytes(),
             first,
@@ -103,9 +107,12 @@ impl CachedRows {
 
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        let piece = self
-            .blocks_descending_from(&LowerBound::from_name(name))
-            .next()?;
+        let piece = match self.is_single_block() {
+            true => &self.first,
+            false => self
+                .blocks_descending_from(&LowerBound::from_name(name))
+                .next()?,
+        };
         let (at, is_there) = piece.find_index_and_is_exact(name);
         let entry = piece.entry(at);
         entry.is_known.then(|| {
@@ -124,6 +131,23 @@ impl CachedRows {
             self.mark_range_cached(name, &[name, &[0]].concat());
             self.modify_block(name, |piece| piece.put_if_range_cached(name, value));
         }
+    }
+
+    /// Applies a list of edits. After a whole one, all rows of the key are known.
+    pub(crate) fn apply(&mut self, list: &EditList) {
+        if !list.is_whole() {
+            return list
+                .iter()
+                .for_each(|edit| self.put(edit.name, edit.value.unwrap_or_default()));
+        }
+        let written = list
+            .iter()
+            .filter_map(|edit| Some((edit.name, edit.value?)));
+        let mut rows: SmallVec<[_; 32]> = written.collect();
+        rows.sort_unstable_by_key(|(name, _)| *name);
+        let (first, rest) = RowBlock::from_sorted(&rows);
+        *self = CachedRows::with_block(first);
+        rest.iter().for_each(|(name, value)| self.put(name, value));
     }
 
     /// Caches `rows`, which must be all visible rows in `[from, to)`, and marks that range as completely cached.
@@ -244,8 +268,8 @@ impl CachedRows {
 
     /// Modifies the block of cached rows that covers `name`, then splits the block if too large or drops it if redundant.
     fn modify_block<T>(&mut self, name: &[u8], change: impl FnOnce(&mut RowBlock) -> T) -> T {
-        let name = LowerBound::from_name(name);
-        let found = self.others.range_mut(..=&name).next_back();
+        let bound = (!self.is_single_block()).then(|| LowerBound::from_name(name));
+        let found = bound.and_then(|bound| self.others.range_mut(..=bound).next_back());
         let piece = found.map_or(&mut self.first, |(_, piece)| piece);
         self.weight -= piece.memory_bytes();
         let result = change(piece);

@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const MAX_BLOCK_ENTRIES: usize = if cfg!(test) { 6 } else { 64 };
 const MAX_BLOCK_BYTES: usize = if cfg!(test) { 200 } else { 4096 };
 
+/// A row's name and value.
+type NamedRow<'a> = (&'a [u8], &'a [u8]);
+
 /// The cached rows of one contiguous range of a collection, sorted by name. The range starts at the first entry's name.
 #[derive(Debug, Default)]
 pub(super) struct RowBlock {
@@ -50,6 +53,27 @@ impl RowBlock {
         let mut piece = RowBlock::default();
         piece.insert(0, bound, b"", is_range_cached);
         piece
+    }
+
+    /// Creates the first block of a key that has no other rows than the sorted `rows`. Also returns those that do not fit.
+    pub(crate) fn from_sorted<'r, 'a>(rows: &'r [NamedRow<'a>]) -> (RowBlock, &'r [NamedRow<'a>]) {
+        let (mut count, mut bytes) = (0, 0);
+        for (name, value) in rows.iter().take(MAX_BLOCK_ENTRIES - 1) {
+            if bytes + name.len() + value.len() > MAX_BLOCK_BYTES {
+                break;
+            }
+            (count, bytes) = (count + 1, bytes + name.len() + value.len());
+        }
+        let mut block = RowBlock {
+            bytes: Vec::with_capacity(bytes),
+            places: Vec::with_capacity(count + 1),
+            ..RowBlock::default()
+        };
+        let (fitting, rest) = rows.split_at(count);
+        for (name, value) in [(&[][..], &[][..])].iter().chain(fitting) {
+            block.insert(block.len(), name, value, true);
+        }
+        (block, rest)
     }
 
     pub(crate) fn len(&self) -> usize {

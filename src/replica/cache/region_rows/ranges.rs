@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::RegionRows;
 use crate::cache::elements::{MAX_NAME_BYTES, WalkEnd};
@@ -191,28 +192,35 @@ impl RegionRows<'_> {
         scan: &mut RangeScan,
         (max_rows, max_bytes): (usize, usize),
     ) -> (Vec<StoredRow>, WalkEnd) {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
         if scan.from >= scan.to {
-            return (rows, WalkEnd::Complete);
+            return (Vec::new(), WalkEnd::Complete);
         }
         let Some(len) = scan.key_prefix_len() else {
-            return (rows, WalkEnd::Unknown(Vec::new()));
+            return (Vec::new(), WalkEnd::Unknown(Vec::new()));
         };
         let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
-        let take = |name: &[u8], value: &[u8]| {
-            rows.push(build_stored_row_from_parts(prefix, name, &[value]));
-            bytes += prefix.len() + name.len() + value.len();
-            rows.len() < max_rows && bytes < max_bytes
-        };
-        let end = self
-            .cache
-            .with_cached_head_and_elements(&scan.from[..=len], |_, cached| {
-                Some(if scan.descends {
-                    cached.scan_descending(from, to, take)
-                } else {
-                    cached.scan_ascending(from, to, take)
-                })
-            });
+        // One buffer takes all rows.
+        let (mut lengths, mut end) = (SmallVec::<[(usize, usize); 32]>::new(), None);
+        let mut bytes = carve(0, |out| {
+            let take = |name: &[u8], value: &[u8]| {
+                [prefix, name, value]
+                    .iter()
+                    .for_each(|part| out.extend_from_slice(part));
+                lengths.push((prefix.len() + name.len(), value.len()));
+                lengths.len() < max_rows && out.len() < max_bytes
+            };
+            end = self
+                .cache
+                .with_cached_head_and_elements(&scan.from[..=len], |_, cached| {
+                    Some(if scan.descends {
+                        cached.scan_descending(from, to, take)
+                    } else {
+                        cached.scan_ascending(from, to, take)
+                    })
+                });
+        });
+        let split = |(key_len, value_len)| (bytes.split_to(key_len), bytes.split_to(value_len));
+        let rows = lengths.into_iter().map(split).collect();
         if let Some(WalkEnd::Unknown(name)) = &end {
             scan.start_at([prefix, name].concat().into());
         }

@@ -13,6 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::trace::SPARED_CALLS;
 use crate::capacity::DiskCapacity;
+use crate::disk::key_tests::edit_some_key;
+use crate::edits::one_change_per_row;
 use crate::tables::tests::{add_run, key, make_former_database, noise};
 use crate::wal::{RecoveredWal, Wal};
 use crate::{Batch, Change, DiskOptions, DiskStore, Durability, Space, Store};
@@ -160,13 +162,18 @@ fn generate_batch(seed: u64, number: u64) -> Batch {
         Change::put(space, row, half.repeat(2))
     };
     let count = Change::put(Space::Node, COUNT, key(number));
-    (0..5).map(change).chain([count]).collect()
+    let mut batch: Batch = (0..4).map(change).chain([count]).collect();
+    if number > FORMER_COMMITS {
+        batch.extend(edit_some_key(&mut rng));
+    }
+    batch
 }
 
 fn rows_after(seed: u64, commits: u64) -> BTreeMap<(Space, Bytes), Bytes> {
     let mut rows = BTreeMap::new();
-    for Change { space, key, value } in
-        (1..=commits).flat_map(|number| generate_batch(seed, number))
+    for Change {
+        space, key, value, ..
+    } in (1..=commits).flat_map(|number| one_change_per_row(generate_batch(seed, number)))
     {
         match value {
             Some(value) => rows.insert((space, key), value),

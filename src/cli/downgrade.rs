@@ -1,0 +1,63 @@
+//! `redynamo downgrade`: returns the data directory of a stopped node to the format of the former release.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use clap::Command;
+use indicatif::ProgressBar;
+
+use super::output::print_line;
+use super::{Invocation, Refusal, with_raw_words};
+use redynamo_storage::format::FORMER_FORMAT;
+use redynamo_storage::{DiskOptions, DiskStore};
+
+const DETAILS: &str = "\
+Stop the node first. Small collections are rewritten with a row for each element, which can take three times their disk space.
+If the command is interrupted, the directory still opens with this version, and the command can be repeated.";
+
+pub(super) fn subcommand() -> Command {
+    with_raw_words("downgrade", "redynamo downgrade DIR")
+        .about("Prepare the data directory of a stopped node for a return to 0.4.0")
+        .after_help(DETAILS)
+}
+
+pub(super) fn read(words: &[String]) -> Result<Invocation, Refusal> {
+    let words = Vec::from_iter(words.iter().map(String::as_str));
+    match words[..] {
+        ["--help" | "-h"] => super::help::about(&["downgrade".to_owned()]),
+        [dir] | ["--dir", dir] if !dir.starts_with('-') => Ok(Invocation::Downgrade(dir.into())),
+        _ => Err(Refusal::Other(
+            "redynamo downgrade takes one argument: the data directory of a stopped node".into(),
+        )),
+    }
+}
+
+pub fn run(dir: &Path) -> Result<(), String> {
+    let owner = dir
+        .metadata()
+        .map_err(|error| format!("{}: {error}", dir.display()))?
+        .uid();
+    // The node could not write the files that another user creates.
+    if owner != rustix::process::geteuid().as_raw() {
+        return Err(format!(
+            "{} belongs to the user with id {owner}: run this command as that user",
+            dir.display()
+        ));
+    }
+    let options = DiskOptions {
+        cache_bytes: 16 << 20,
+        segment_bytes: 8 << 20,
+        ..DiskOptions::default()
+    };
+    let spinner = ProgressBar::new_spinner();
+    let done = DiskStore::downgrade(dir, options, |keys| {
+        spinner.set_message(format!("{keys} keys"))
+    });
+    spinner.finish_and_clear();
+    done.map_err(|error| error.to_string())?;
+    print_line(format_args!(
+        "{} has data format {FORMER_FORMAT}, which 0.4.0 reads",
+        dir.display()
+    ));
+    Ok(())
+}

@@ -1,0 +1,371 @@
+//! Tests that the rows of a key read the same wherever they are: in lists or trees of a memtable, or packed or loose in the tables.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::ControlFlow;
+
+use super::*;
+use crate::edits::EditListWriter;
+use crate::format::{FORMER_FORMAT, check_format};
+use crate::tables::tests::noise;
+use redynamo_base::id::Db;
+use redynamo_base::kind::Kind;
+use redynamo_base::rng::Rng;
+use redynamo_model::RowKey;
+use redynamo_model::name::with_hash_prefix;
+
+const OPTIONS: DiskOptions = DiskOptions {
+    cache_bytes: 1 << 20,
+    index_bytes: 1 << 20,
+    segment_bytes: 1 << 20,
+    segments_waiting: usize::MAX,
+    table_bytes: 1 << 20,
+    compress: true,
+};
+/// So small that a copying compaction stops within keys.
+const ROOM: DiskCapacity = DiskCapacity {
+    free: 1 << 30,
+    size: 64 << 8,
+};
+const KEYS: u64 = 6;
+const NAMES: u64 = 24;
+
+type Model = BTreeMap<Bytes, Bytes>;
+
+fn head(number: u64) -> Bytes {
+    RowKey::head(Db(0), &[number as u8; 3][..1 + number as usize % 3])
+}
+
+/// Even names are hashed, as the fields of a hash are.
+fn name(number: u64) -> Vec<u8> {
+    match number % 2 {
+        0 => [&[Kind::Hash as u8], &with_hash_prefix(&[number as u8])[..]].concat(),
+        _ => vec![Kind::List as u8, 0, number as u8],
+    }
+}
+
+fn element(key: u64, number: u64) -> Bytes {
+    row_of(key_of_row(&head(key)).unwrap(), &name(number))
+}
+
+/// Changes one key in one of the ways that a replica may.
+pub(super) fn edit_some_key(rng: &mut Rng) -> Batch {
+    let (key, mut list) = (rng.below(KEYS), EditListWriter::default());
+    let value = |rng: &mut Rng| noise(rng.next_u64(), 1 + rng.below(70) as usize);
+    let is_whole = rng.chance(0.25);
+    if is_whole {
+        (0..NAMES).for_each(|number| list.push(&name(number), None));
+    }
+    let count = [0, 1, 2, 6, 30][rng.below(5) as usize];
+    let numbers = Vec::from_iter((0..count).map(|_| rng.below(NAMES)));
+    for number in &numbers {
+        let value = (is_whole || rng.chance(0.7)).then(|| value(rng));
+        list.push(&name(*number), value.as_deref());
+    }
+    let list = Change::edit_elements(head(key), list.take(is_whole));
+    match rng.below(6) {
+        0 if is_whole && numbers.is_empty() => vec![Change::remove(Space::Data, head(key)), list],
+        // A purge may remove the head row first.
+        0 if !is_whole => vec![Change::remove(Space::Data, head(key)), list],
+        1 if !is_whole => vec![list],
+        2 if !is_whole => vec![Change::put(
+            Space::Data,
+            element(key, rng.below(NAMES)),
+            value(rng),
+        )],
+        // A value may begin like a packed key.
+        3 => vec![
+            Change::put(
+                Space::Data,
+                head(key),
+                [&[0x80, 0], &value(rng)[..]].concat(),
+            ),
+            list,
+        ],
+        // Before a whole list, any elements without a head row have been edited.
+        _ => vec![Change::put(Space::Data, head(key), value(rng)), list],
+    }
+    .into_iter()
+    .flat_map(|change| {
+        let is_first_of_whole = is_whole && !change.is_edit_list;
+        let touch = is_first_of_whole
+            .then(|| Change::edit_elements(head(key), EditListWriter::default().take(false)));
+        touch.into_iter().chain([change])
+    })
+    .collect()
+}
+
+fn open(path: &Path) -> DiskStore {
+    DiskStore::open_without_threads(path, OPTIONS, 1).unwrap()
+}
+
+fn write(store: &DiskStore, model: &mut Model, batch: Batch) {
+    for Change { key, value, .. } in one_change_per_row(batch.clone()) {
+        match value {
+            Some(value) => model.insert(key, value),
+            None => model.remove(&key),
+        };
+    }
+    store.write(batch, Durability::Buffered).unwrap();
+}
+
+fn flush_oldest(store: &DiskStore) {
+    let oldest = store.shared.rows.read().sealed.first().cloned();
+    store.shared.flush_one(oldest.as_deref()).unwrap();
+}
+
+fn flush(store: &DiskStore) {
+    store.begin_flush();
+    while store.usage().flushes_pending > 0 {
+        flush_oldest(store);
+    }
+}
+
+fn stored_row_count(store: &DiskStore) -> usize {
+    store.shared.tables.count_stored_rows()
+}
+
+fn bound(rng: &mut Rng, key: u64) -> Bytes {
+    match rng.below(6) {
+        0 => head(key),
+        1 => RowKey::key_upper_bound(&head(key)),
+        2 => RowKey::tag_upper_bound(&head(key), Kind::Hash.tag()),
+        3 => head(key).slice(..9),
+        _ => element(key, rng.below(NAMES)),
+    }
+}
+
+fn assert_reads_match(store: &DiskStore, model: &Model, rng: &mut Rng, context: &str) {
+    let all = Vec::from_iter(model.clone());
+    assert_eq!(
+        store.range(Space::Data, b"", b"", usize::MAX).unwrap(),
+        all,
+        "{context}"
+    );
+    let snapshot = store.snapshot_keyspace(Space::Data).unwrap();
+    for _ in 0..4 {
+        let key = rng.below(KEYS);
+        let other = if rng.chance(0.6) {
+            key
+        } else {
+            rng.below(KEYS)
+        };
+        let (from, to) = (bound(rng, key), bound(rng, other));
+        assert_eq!(
+            store.get(Space::Data, &from).unwrap().as_ref(),
+            model.get(&from),
+            "{context}"
+        );
+        assert_eq!(
+            snapshot.get(&from).unwrap().as_ref(),
+            model.get(&from),
+            "{context}"
+        );
+        let mut rows = Vec::from_iter(
+            all.iter()
+                .filter(|(row, _)| (&from..&to).contains(&row))
+                .cloned(),
+        );
+        assert_eq!(
+            store.range(Space::Data, &from, &to, usize::MAX).unwrap(),
+            rows,
+            "{context}"
+        );
+        assert_eq!(snapshot.range(&from, &to).unwrap(), rows, "{context}");
+        let mut heads = Vec::new();
+        let mut note = |row: &[u8], value: &[u8]| {
+            heads.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(value)));
+            ControlFlow::Continue(())
+        };
+        store.visit_heads(&from, &to, &mut note).unwrap();
+        assert!(
+            rows.iter()
+                .filter(|(row, _)| RowKey::is_head(row))
+                .eq(&heads),
+            "{context}"
+        );
+        rows.reverse();
+        assert_eq!(
+            store
+                .range_back(Space::Data, &from, &to, usize::MAX)
+                .unwrap(),
+            rows,
+            "{context}"
+        );
+    }
+}
+
+#[test]
+fn keys_read_like_rows_through_flushes_repeated_flushes_copies_and_restarts() {
+    let seeds = std::env::var("REDYNAMO_SEEDS").map_or(4, |it| it.parse().unwrap());
+    for seed in 0..seeds {
+        let (tmp, mut rng, mut model) =
+            (tempfile::tempdir().unwrap(), Rng::new(seed), Model::new());
+        let mut store = open(tmp.path());
+        for step in 0..500 {
+            match rng.below(40) {
+                0..4 => store.begin_flush(),
+                4..8 => flush_oldest(&store),
+                // As after a crash just before the end of a flush.
+                8..10 => {
+                    let oldest = store.shared.rows.read().sealed.first().cloned();
+                    oldest.map(|it| {
+                        store
+                            .shared
+                            .tables
+                            .ingest_space(Space::Data, &it.memtable, None)
+                            .unwrap()
+                    });
+                }
+                10..12 => {
+                    _ = store
+                        .shared
+                        .tables
+                        .copy_live_rows(Space::Data, ROOM)
+                        .unwrap()
+                }
+                12 => _ = store.shared.tables.merge(&|| ROOM, &|| false).unwrap(),
+                13 if step % 3 == 0 => {
+                    drop(store);
+                    store = open(tmp.path());
+                }
+                _ => write(&store, &mut model, edit_some_key(&mut rng)),
+            }
+            assert_reads_match(
+                &store,
+                &model,
+                &mut rng,
+                &format!("seed {seed}, step {step}"),
+            );
+        }
+    }
+}
+
+/// Writes the first `count` elements of a key, with values of `len` bytes.
+fn put_elements(key: u64, count: u64, len: usize, is_whole: bool) -> Batch {
+    let mut list = EditListWriter::default();
+    (0..count)
+        .for_each(|number| list.push(&name(number), Some(&noise(key + number + len as u64, len))));
+    vec![
+        Change::put(Space::Data, head(key), "head"),
+        Change::edit_elements(head(key), list.take(is_whole)),
+    ]
+}
+
+#[test]
+fn a_key_is_one_stored_row_unless_it_is_large_or_rewriting_it_would_not_pay() {
+    // The elements at first, those that a later write changes, and the stored rows after each.
+    for (count, edited, rows) in [
+        (5, 1, [1, 1]),
+        (20, 10, [1, 1]),
+        (20, 1, [1, 21]),
+        (60, 59, [61, 61]),
+    ] {
+        let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+        let store = open(tmp.path());
+        let rows_after = |batch| {
+            write(&store, &mut model, batch);
+            flush(&store);
+            assert_eq!(
+                store.range(Space::Data, b"", b"", usize::MAX).unwrap(),
+                Vec::from_iter(model.clone())
+            );
+            stored_row_count(&store)
+        };
+        assert_eq!(
+            [
+                put_elements(0, count, 20, true),
+                put_elements(0, edited, 21, false)
+            ]
+            .map(rows_after),
+            rows
+        );
+    }
+}
+
+#[test]
+fn a_key_that_dies_young_leaves_nothing_in_the_tables() {
+    let tmp = tempfile::tempdir().unwrap();
+    let store = open(tmp.path());
+    for key in 0..200 {
+        let removal = [
+            Change::remove(Space::Data, head(key)),
+            Change::edit_elements(head(key), EditListWriter::default().take(true)),
+        ];
+        store
+            .write(
+                [put_elements(key, 20, 20, true), removal.into()].concat(),
+                Durability::Buffered,
+            )
+            .unwrap();
+    }
+    flush(&store);
+    // A flush always writes its first entry.
+    assert_eq!(store.shared.tables.count_entries(), 1);
+}
+
+#[test]
+fn a_flush_over_a_damaged_packed_key_goes_on_and_its_lost_elements_are_errors() {
+    let tmp = tempfile::tempdir().unwrap();
+    let store = open(tmp.path());
+    store
+        .write(put_elements(0, 5, 20, true), Durability::Buffered)
+        .unwrap();
+    flush(&store);
+    let table = store.shared.tables.first_data_file();
+    drop(store);
+    let mut bytes = fs::read(&table).unwrap();
+    bytes[80] ^= 1;
+    fs::write(&table, bytes).unwrap();
+
+    let store = open(tmp.path());
+    store
+        .write(put_elements(0, 1, 21, false), Durability::Buffered)
+        .unwrap();
+    flush(&store);
+    assert_eq!(store.get(Space::Data, &head(0)), Ok(Some("head".into())));
+    assert_eq!(
+        store
+            .get(Space::Data, &element(0, 0))
+            .unwrap()
+            .unwrap()
+            .len(),
+        21
+    );
+    assert!(matches!(
+        store.get(Space::Data, &element(0, 1)),
+        Err(StoreError::Damaged(_))
+    ));
+}
+
+#[test]
+fn a_downgrade_leaves_only_plain_rows_and_the_format_stays_until_it_is_raised() {
+    let (tmp, mut rng, mut model) = (tempfile::tempdir().unwrap(), Rng::new(1), Model::new());
+    let store = open(tmp.path());
+    (0..20).for_each(|key| write(&store, &mut model, put_elements(key, 5, 20, true)));
+    flush(&store);
+    assert_eq!(stored_row_count(&store), 20);
+    write(&store, &mut model, put_elements(20, 5, 20, true));
+    drop(store);
+    for _ in 0..2 {
+        DiskStore::downgrade(tmp.path(), OPTIONS, |_| ()).unwrap();
+    }
+    assert_eq!(check_format(tmp.path()).unwrap(), FORMER_FORMAT);
+
+    let store = open(tmp.path());
+    assert_eq!(
+        (store.usage().flushes_pending, stored_row_count(&store)),
+        (0, 21 * 6)
+    );
+    write(&store, &mut model, put_elements(21, 5, 20, true));
+    flush(&store);
+    assert_eq!(stored_row_count(&store), 22 * 6);
+    store.raise_format().unwrap();
+    write(&store, &mut model, put_elements(21, 5, 21, true));
+    flush(&store);
+    assert_eq!(
+        (check_format(tmp.path()).unwrap(), stored_row_count(&store)),
+        (FORMAT_VERSION, 21 * 6 + 1)
+    );
+    assert_reads_match(&store, &model, &mut rng, "at the end");
+}

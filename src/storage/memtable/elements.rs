@@ -1,0 +1,150 @@
+//! The edits of one key's elements in a memtable.
+//!
+//! They stay the lists that the log holds, and are sorted only if someone reads them or they are flushed. A key that is rewritten
+//! or deleted before that has cost nothing for each element. The edits of a busy or large key move into a tree of their own.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
+
+use super::{Index, Row, SpanRows};
+use crate::EditList;
+use crate::edits::Edit;
+
+/// The most lists, and their bytes, that a reader has to search or sort.
+const MAX_LISTS: usize = if cfg!(test) { 3 } else { 32 };
+const MAX_LIST_BYTES: usize = if cfg!(test) { 600 } else { 32 << 10 };
+
+#[derive(Debug, Clone)]
+pub(crate) struct Elements {
+    is_whole: bool,
+    /// Whether a whole list has replaced edits that were not whole. Those may have removed elements that have no head row.
+    has_dropped_edits: bool,
+    edits: Edits,
+}
+
+#[derive(Debug, Clone)]
+enum Edits {
+    /// Oldest first.
+    Lists(SmallVec<[EditList; 1]>),
+    /// The last edit of each name.
+    Sorted(Box<Index>),
+}
+
+impl Elements {
+    pub(super) fn new(list: EditList) -> Elements {
+        let mut elements = Elements {
+            is_whole: list.is_whole(),
+            has_dropped_edits: false,
+            edits: Edits::Lists(smallvec![]),
+        };
+        elements.push(list);
+        elements
+    }
+
+    /// Applies `later`, which holds one list.
+    pub(super) fn update(this: &mut Arc<Elements>, mut later: Arc<Elements>) {
+        if later.is_whole {
+            Arc::make_mut(&mut later).has_dropped_edits = this.has_dropped_edits || !this.is_whole;
+            *this = later;
+            return;
+        }
+        match Arc::unwrap_or_clone(later).edits {
+            Edits::Lists(lists) => lists
+                .into_iter()
+                .for_each(|list| Arc::make_mut(this).push(list)),
+            Edits::Sorted(rows) => {
+                let index = Arc::make_mut(this).sort();
+                rows.range(b"", b"").for_each(|row| index.put(row));
+            }
+        }
+    }
+
+    fn push(&mut self, list: EditList) {
+        let bytes = |lists: &[EditList]| lists.iter().map(|it| it.bytes().len()).sum::<usize>();
+        match &mut self.edits {
+            _ if list.is_empty() => {}
+            Edits::Lists(lists)
+                if lists.len() < MAX_LISTS
+                    && bytes(lists) + list.bytes().len() <= MAX_LIST_BYTES =>
+            {
+                lists.push(list)
+            }
+            _ => put_list(self.sort(), &list),
+        }
+    }
+
+    fn sort(&mut self) -> &mut Index {
+        match self.edits {
+            Edits::Sorted(ref mut index) => index,
+            Edits::Lists(ref lists) => {
+                let mut index = Box::default();
+                lists.iter().for_each(|list| put_list(&mut index, list));
+                self.edits = Edits::Sorted(index);
+                self.sort()
+            }
+        }
+    }
+
+    /// Whether the key has no elements but those that are written here.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.is_whole
+    }
+
+    pub(crate) fn has_dropped_edits(&self) -> bool {
+        self.has_dropped_edits
+    }
+
+    /// Returns the number of edits if they are many, and otherwise 0.
+    pub(crate) fn sorted_count(&self) -> usize {
+        match &self.edits {
+            Edits::Lists(_) => 0,
+            Edits::Sorted(index) => index.rows,
+        }
+    }
+
+    /// Looks up an element, with the result of [`Memtable::get`](super::Memtable::get).
+    pub(super) fn get(&self, name: &[u8]) -> Option<Option<Bytes>> {
+        let edited = match &self.edits {
+            Edits::Lists(lists) => (lists.iter().rev())
+                .find_map(|list| Some(row_of_edit(list, list.find(name)?).value())),
+            Edits::Sorted(index) => index.get(name).map(Row::value),
+        };
+        edited.or(self.is_whole.then_some(None))
+    }
+
+    /// Returns the last edit of each name in `[from, to)`, in order. An empty `to` means no upper bound.
+    pub(crate) fn range(&self, (from, to): (&[u8], &[u8]), descends: bool) -> SpanRows {
+        let lists = match &self.edits {
+            Edits::Sorted(index) => return index.range(from, to).in_direction(descends),
+            Edits::Lists(lists) => lists,
+        };
+        let mut edits = Vec::new();
+        for list in lists {
+            let is_meant = |edit: &Edit| edit.name >= from && (to.is_empty() || edit.name < to);
+            edits.extend(list.iter().filter(is_meant).map(|edit| (list, edit)));
+        }
+        // The sort is stable, so the last edit of a name comes first.
+        edits.reverse();
+        edits.sort_by_key(|(_, edit)| edit.name);
+        edits.dedup_by_key(|(_, edit)| edit.name);
+        if descends {
+            edits.reverse();
+        }
+        let rows = edits
+            .into_iter()
+            .map(|(list, edit)| row_of_edit(list, edit));
+        Box::new(Vec::from_iter(rows).into_iter())
+    }
+}
+
+fn put_list(index: &mut Index, list: &EditList) {
+    list.iter()
+        .for_each(|edit| index.put(row_of_edit(list, edit)));
+}
+
+fn row_of_edit(list: &EditList, edit: Edit) -> Row {
+    let bytes = list.bytes().slice_ref(edit.both);
+    Row::new(bytes, edit.name.len() as u16, edit.value.is_none())
+}
