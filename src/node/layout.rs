@@ -259,6 +259,9 @@ impl LayoutChanges {
         let has_place = latest.member(self.core.me).is_some();
         if membership.state_of(&own) == MemberState::Leaving
             && !has_place
+            // Until then this node may stand in for an owner, and acknowledge a write that it would take with it.
+            && self.view_matches_membership(membership)
+            && self.members.are_old_epoch_commands_done()
             && self.holds_no_regions_or_hints()
         {
             return !self.has_commands_blocking_leave() && membership.remove(self.core.me);
@@ -295,7 +298,10 @@ impl LayoutChanges {
     /// Whether this node has handed off all its regions and hints.
     fn holds_no_regions_or_hints(&self) -> bool {
         let hints = self.core.replica().hints().stats();
+        // The intent of a step on stand-ins is the only record of its writes until it is delivered.
+        let intents = self.core.replica().intents().all();
         hints.values().all(|kept| kept.count == 0)
+            && intents.iter().all(|it| it.id.needs_majority())
             && self.core.stored_regions_except(|_| false).is_empty()
     }
 

@@ -128,6 +128,14 @@ fn random_simulation_seeds_keep_all_consistency_guarantees() {
     keep_promises(SEEDS, wants_collections());
 }
 
+/// A node left with a write that it had taken as a stand-in, and former owners retried an intent for ever.
+#[test]
+fn seeds_in_which_nodes_lose_their_partitions_keep_all_guarantees() {
+    [17_990_874_928_596, 17_990_874_928_930]
+        .into_iter()
+        .for_each(replay);
+}
+
 /// With strict quorums, a broken link causes only refusals and unknown outcomes. An increment that a later coordinator has
 /// already counted must return UNKNOWN, or two clients would get the same value.
 #[test]

@@ -189,8 +189,8 @@ async fn apply_intent_deltas(
         .chunks(16)
         .for_each(|some| node.replica().reader().prefetch_deltas(some.iter()));
     for mut delta in deltas {
-        let partition = delta.region.partition;
-        let coordinator = || node.executor.view().load().coordinator(partition);
+        let region = delta.region;
+        let coordinator = || node.executor.view().load().coordinator(region.partition);
         let source = reporter.or_else(coordinator).unwrap_or(node.me);
         apply::drop_patches_with_stale_base(node.replica(), &mut delta);
         let request = Request::Delta(DeltaRequest::Apply {
@@ -199,15 +199,21 @@ async fn apply_intent_deltas(
             conditional: false,
         });
         if !can_apply_without_waiting(node, &request) {
-            later.push(node.answer_peer_request(source, request));
+            later.push((region, node.answer_peer_request(source, request)));
             continue;
         }
         match apply_delta(node, &request, now_ms) {
             Ok(applied) if applied.can_acknowledge_on_commit() => {}
-            Ok(applied) => later.push(acknowledge(node, source, applied)),
-            Err(fault) => later.push(respond_now(failure_response(fault))),
+            Ok(applied) => later.push((region, acknowledge(node, source, applied))),
+            Err(fault) => later.push((region, respond_now(failure_response(fault)))),
         }
     }
-    let mut responses = join_all(later).await.into_iter();
-    responses.all(|it| matches!(it, Response::Done | Response::NonVoting))
+    let (regions, later): (Vec<_>, Vec<_>) = later.into_iter().unzip();
+    let mut responses = join_all(later).await.into_iter().zip(regions);
+    // A former owner may have dropped the base of a patch with the region, and nothing would bring it back. The present owners
+    // have copied the intent or its writes: see rule 18 (fences).
+    let is_given_up = |region| !node.executor.view().load().is_joint_owner(region);
+    responses.all(|(it, region)| {
+        matches!(it, Response::Done | Response::NonVoting) || is_given_up(region)
+    })
 }
