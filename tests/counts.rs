@@ -28,7 +28,7 @@ const OPERATIONS_OF_SAMPLE: usize = 50;
 /// that they write to files, the system calls for that, and the bytes copied, rows encoded and hashes of [`tally`]. Two of the
 /// allocations are their batch's.
 const COSTS: [(&str, [usize; 6]); 24] = [
-    ("SET page:# value EX 600", [14, 125, 1, 53, 1, 5]),
+    ("SET page:# value EX 600", [13, 125, 1, 53, 1, 5]),
     ("GET page:#", [2, 0, 0, 53, 0, 3]),
     (
         "MGET page:# page:1000 page:1001 page:1002",
@@ -37,69 +37,69 @@ const COSTS: [(&str, [usize; 6]); 24] = [
     ("INCR visits", [10, 117, 1, 74, 1, 5]),
     (
         "MULTI\nHSET login:# a 1 b 2 c 3\nEXPIRE login:# 600\nSADD team #\nEXEC",
-        [85, 492, 1, 345, 6, 27],
+        [57, 450, 1, 437, 6, 15],
     ),
     (
         "HGETALL login:#\nEXPIRE login:# 600",
-        [23, 160, 1, 304, 1, 14],
+        [21, 189, 1, 305, 1, 12],
     ),
     (
         "ZINCRBY scores 1 player\nZREVRANK scores player",
-        [33, 322, 1, 550, 3, 22],
+        [28, 284, 1, 644, 3, 18],
     ),
     (
         "RPUSH ready #\nLMOVE ready busy LEFT RIGHT\nLREM busy 1 #",
-        [105, 190, 1, 544, 8, 42],
+        [90, 321, 1, 604, 4, 34],
     ),
     (
         "EVAL redis.call('RPUSH',KEYS[1],ARGV[1]);redis.call('LMOVE',KEYS[1],KEYS[2],'LEFT','RIGHT');\
          redis.call('LREM',KEYS[2],1,ARGV[1]) 2 ready busy #",
-        [107, 194, 1, 251, 4, 23],
+        [91, 202, 1, 283, 0, 17],
     ),
     ("EVAL return(1) 0", [19, 0, 0, 0, 0, 0]),
     // A command's arguments, a collection as its reply, and the libraries.
     (
         "EVAL for\tat=1,10\tdo\tredis.call('EXISTS',KEYS[1],KEYS[1],'a','b',at)end 1 page:#",
-        [54, 0, 0, 794, 0, 65],
+        [42, 0, 0, 794, 0, 65],
     ),
     (
         "EVAL return(redis.call('HGETALL',KEYS[1])) 1 login:#",
-        [41, 0, 0, 216, 0, 7],
+        [43, 0, 0, 216, 0, 7],
     ),
     (
         "EVAL return(cjson.encode(cmsgpack.unpack(cmsgpack.pack(cjson.decode(ARGV[1]))))) 0 {\"a\":[1,2,3],\"b\":\"#\"}",
-        [57, 0, 0, 0, 0, 0],
+        [62, 0, 0, 0, 0, 0],
     ),
     ("INFO server", [9, 0, 0, 0, 0, 0]),
-    ("INFO", [237, 0, 0, 0, 0, 0]),
+    ("INFO", [238, 0, 0, 0, 0, 0]),
     ("INFO replication", [20, 0, 0, 0, 0, 0]),
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one STREAMS feed >",
-        [113, 594, 1, 846, 8, 35],
+        [108, 526, 1, 960, 8, 29],
     ),
     // Hundreds of entries are pending by now.
     (
         "XADD feed * a 1\nXREADGROUP GROUP readers one CLAIM 600000 STREAMS feed >",
-        [131, 615, 1, 1267, 8, 38],
+        [127, 547, 1, 1381, 8, 32],
     ),
     (
         "JSON.SET user:# $ {\"a\":[1,2,3],\"b\":\"c\"}\nJSON.GET user:#",
-        [113, 538, 1, 928, 7, 41],
+        [77, 424, 1, 1013, 7, 22],
     ),
     (
         "JSON.SET row:# $ [1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16]",
-        [161, 1334, 1, 1273, 18, 74],
+        [82, 971, 1, 1552, 18, 22],
     ),
     ("JSON.GET row:1000", [3, 0, 0, 38, 0, 6]),
-    ("BF.ADD seen #", [61, 559, 1, 1078, 3, 20]),
+    ("BF.ADD seen #", [59, 526, 1, 1145, 3, 16]),
     // These come last, because the flushes that they cause would outlast all samples of a small command.
     (
         "JSON.SET embedding:# $ [~0.5]",
-        [4417, 67385, 3, 73259, 770, 3082],
+        [2672, 45179, 2, 49509, 770, 774],
     ),
     (
         "JSON.SET wide:# $ [~~0.5]",
-        [8710, 127_354, 3, 139_286, 1537, 6151],
+        [5273, 90629, 2, 91679, 1537, 1542],
     ),
 ];
 

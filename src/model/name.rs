@@ -1,10 +1,11 @@
 //! The encoding of members and fields in row keys: each is prefixed with eight bytes of its hash, so rows sort by hash. A scan
 //! therefore resumes at a hash, one seek finds a random element, and all sets store their members in the same order.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use redynamo_base::scan_order::ScanOrder;
+use redynamo_base::scratch::carve;
 
 /// The length of the hash prefix of an element name.
 pub const HASH_BYTES: usize = 8;
@@ -17,12 +18,12 @@ pub fn hash_of_member(member: &[u8]) -> u64 {
     (xxh3_64(member) >> 1).max(1)
 }
 
-/// Prefixes a member or field with its hash.
+/// Prefixes a member or field with its hash, in a [short-lived](redynamo_base::scratch) buffer.
 pub fn with_hash_prefix(member: &[u8]) -> Bytes {
-    let mut name = BytesMut::with_capacity(HASH_BYTES + member.len());
-    name.put_u64(hash_of_member(member));
-    name.put_slice(member);
-    name.freeze()
+    carve(HASH_BYTES + member.len(), |name| {
+        name.put_u64(hash_of_member(member));
+        name.put_slice(member);
+    })
 }
 
 /// Returns the hash prefix of an element name.

@@ -6,6 +6,7 @@
 //! To avoid quadratic time, a dot is searched for only in its own row: one change may have a million rows.
 
 mod dot_changes;
+mod recount;
 mod seen;
 mod several;
 mod storing;
@@ -21,7 +22,7 @@ use self::dot_changes::{
 };
 pub(super) use self::several::RegionDraft;
 use self::storing::encode_cell_for_storage;
-use self::summaries::ElementEdits;
+use self::summaries::{EditLists, ElementEdits};
 use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::HeadRowToCache;
 use super::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
@@ -50,7 +51,7 @@ use redynamo_causality::{Cell, Clock, Dot, KnownDots, RowChange, Version};
 use redynamo_model::draft::ChangedRow;
 use redynamo_model::intent::KeyId;
 use redynamo_model::summarize::added_tombstone_union;
-use redynamo_model::{Delta, Fault, RowKey, RowSource, reindex};
+use redynamo_model::{Delta, Fault, RowKey, RowSource};
 use redynamo_ring::partition::Partitions;
 use redynamo_ring::slot::Token;
 use redynamo_storage::edits::split_element_row;
@@ -81,8 +82,7 @@ struct EncodedRows {
     heads: RowUpdates,
     /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
     marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
-    /// The edits of elements, each with the position of its key in `heads`.
-    lists: Vec<(usize, EditList)>,
+    lists: EditLists,
     edited_rows: usize,
     moved: RankUpdates,
     growth: DataSize,
@@ -632,10 +632,12 @@ impl RowWriter<'_> {
             record_deletions(&mut state.syncs_in_flight, &updates, gained);
         }
         let mut edits = ElementEdits::default();
-        // The key of a string may still have elements that the region's range tombstone hides.
-        let are_strings =
-            state.clear.is_none() && updates.iter().all(RowUpdate::is_head_without_collections);
-        let mut heads = if are_strings {
+        let mut heads = if updates.iter().all(RowUpdate::is_head_without_collections) {
+            // The key of a string may still have elements that the region's range tombstone hides.
+            let keys = state.clear.as_ref().map_or(0, |_| updates.len());
+            edits
+                .lists
+                .extend((0..keys).map(|at| (at, EditList::EMPTY)));
             updates
         } else {
             self.edit_keys(state, updates, pages, &mut edits)?
@@ -749,71 +751,22 @@ impl RowWriter<'_> {
         }
     }
 
-    /// Rebuilds a region's counts and Merkle tree from the rows that its range tombstone does not hide. Takes linear time.
-    fn rebuild_derived_state(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
-        state.reset_derived_state();
-        let mut fault = None;
-        for row in self.reader.stored_row_keys(region)? {
-            match self.reader.locked_region_rows(state).read_row(&row) {
-                Ok(cell) => self.add_head_to_derived_state(state, &row, &cell),
-                Err(error) => fault = Some(error),
-            }
-            let rebuilt = reindex::repairs_for_index_row(
-                &mut self.reader.locked_region_rows(state),
-                &row,
-                None,
-            );
-            rebuilt
-                .and_then(|rows| self.store_rows(state, rows))
-                .unwrap_or_else(|error| fault = Some(error));
-        }
-        fault.map_or(Ok(()), Err)
-    }
-
-    /// Adds a visible head row to the region's counts and Merkle tree. The key's elements are included through its key summary.
-    pub(super) fn add_head_to_derived_state(
-        &self,
-        state: &mut RegionState,
-        row: &Bytes,
-        cell: &Cell,
-    ) {
-        let Some(token) = RowKey::token_of(row).filter(|_| RowKey::is_head(row)) else {
-            return;
-        };
-        state.update_tombstone_cleanup_list(row, cell);
-        let leaf = merkle_leaf_of(self.partitions, token);
-        let hash = merkle_hash_change(self.hash_seed, row, &Cell::default(), cell);
-        state.tree.xor_into_leaf(leaf, hash);
-        state.update_key_counts_and_expiry(token, &Cell::default(), cell);
-        state
-            .size
-            .account_for_head_change(row, &Cell::default(), cell);
-    }
-
-    /// Adds a stored row of any kind to a derived state that is computed from scratch.
-    pub(super) fn add_row_to_derived_state(
-        &self,
-        state: &mut RegionState,
-        row: &Bytes,
-        cell: &Cell,
-    ) {
-        self.add_head_to_derived_state(state, row, cell);
-        state
-            .size
-            .account_for_element_change(row, &Cell::default(), cell);
-    }
-
-    /// Rewrites a row's stored representation. No dot is issued, so peers see no change.
-    pub(super) fn rewrite_row_locally(
+    /// Rewrites the stored form of rows, given their visible cells. No dot is issued, so peers see no change.
+    pub(super) fn rewrite_rows_locally(
         &self,
         state: &mut RegionState,
         region: Region,
-        row: Bytes,
-        (before, after): (Arc<Cell>, Arc<Cell>),
+        rows: impl IntoIterator<Item = (Bytes, Arc<Cell>, Arc<Cell>)>,
     ) -> Result<(), Fault> {
-        let update = self.validated_row_update(region, row, before, after)?;
-        self.apply_updates(state, region, [update].into(), GainedDots::new(), None)
-            .map(drop)
+        let update = |(row, before, after)| self.validated_row_update(region, row, before, after);
+        let updates = rows
+            .into_iter()
+            .map(update)
+            .collect::<Result<RowUpdates, _>>()?;
+        if !updates.is_empty() {
+            self.apply_updates(state, region, updates, GainedDots::new(), None)?;
+        }
+        Ok(())
     }
 }
 

@@ -94,6 +94,11 @@ impl Store for ClosableStore {
         self.with_store(|store| store.visit_heads(from, to, visit))
     }
 
+    fn is_packed(&self, head: &[u8]) -> bool {
+        self.with_store(|store| Ok(store.is_packed(head)))
+            .unwrap_or(false)
+    }
+
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         self.with_store(|store| store.range(space, from, to, limit))
     }

@@ -256,6 +256,17 @@ impl Store for DiskStore {
         Ok(())
     }
 
+    fn is_packed(&self, head: &[u8]) -> bool {
+        let is_whole = |it: &Memtable| it.elements(head).is_some_and(|it| it.is_whole());
+        let is_in_memory = self.shared.current_memtables().newest_first().any(is_whole);
+        // The read that follows reports an error.
+        is_in_memory
+            || self
+                .waits
+                .look_up(head, || self.shared.tables.is_packed(head))
+                .unwrap_or(false)
+    }
+
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult {
         let rows = || self.shared.merged_rows(Span::new(space, from, to));
         self.waits.read(|| rows().take(limit).collect())

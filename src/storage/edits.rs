@@ -10,10 +10,12 @@
 //!
 //! A list means the same as a [`Change`] for each edit. It also tells the store two things, which spare it from reading:
 //!
-//! - A **whole** list leaves the key with no elements but those that it writes. The store forgets the earlier ones, and may
-//!   [pack](crate::tables::pack) the new ones.
+//! - A **whole** list leaves the key with no elements but those that it writes. Its removals come before its writes of the same
+//!   name. The store forgets the earlier elements, and may pack the new ones.
 //! - A batch that changes the head of a key with elements has a list for that key, which may be empty. A head that comes without
 //!   one replaces a packed key.
+
+use std::cmp::Ordering;
 
 use bytes::Bytes;
 
@@ -43,10 +45,6 @@ pub struct Edit<'a> {
 pub struct EditListWriter(Vec<u8>);
 
 impl EditListWriter {
-    pub fn with_capacity(bytes: usize) -> EditListWriter {
-        EditListWriter(Vec::with_capacity(bytes))
-    }
-
     #[inline]
     pub fn push(&mut self, name: &[u8], value: Option<&[u8]>) {
         put_varint(&mut self.0, name.len() as u64);
@@ -71,6 +69,9 @@ impl EditListWriter {
 }
 
 impl EditList {
+    /// Says that a key's elements stay as they are.
+    pub const EMPTY: EditList = EditList(Bytes::from_static(&[0]));
+
     pub fn of_one(name: &[u8], value: Option<&[u8]>) -> EditList {
         let mut writer = EditListWriter::default();
         writer.push(name, value);
@@ -121,6 +122,15 @@ impl EditList {
 pub fn split_element_row(row: &[u8]) -> Option<(&[u8], &[u8])> {
     let key = key_of_row(row)?;
     Some((key, &row[key.len()..])).filter(|(_, name)| *name != HEAD_NAME)
+}
+
+/// Compares names bytewise. Their first bytes mostly decide, which needs no call.
+#[inline]
+pub fn compare_names(a: &[u8], b: &[u8]) -> Ordering {
+    match (a.first_chunk(), b.first_chunk()) {
+        (Some(x), Some(y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
+        _ => a.cmp(b),
+    }
 }
 
 /// The name of a head row.

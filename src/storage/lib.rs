@@ -266,6 +266,11 @@ pub trait Store: Send + Sync + 'static {
         )
     }
 
+    /// Returns whether the elements of the key with this head row are probably stored together.
+    fn is_packed(&self, _head: &[u8]) -> bool {
+        false
+    }
+
     /// Returns up to `limit` rows of `[from, to)` in key order. An empty `to` means no upper bound.
     fn range(&self, space: Space, from: &[u8], to: &[u8], limit: usize) -> RangeResult;
 

@@ -102,7 +102,7 @@ fn deleted_collections_cost_no_work_while_a_node_is_down() {
     let away = (at + 1) % 3;
     cluster.nodes[away].terminate();
     let node = &cluster.nodes[at];
-    let members = String::from_iter((0..40).map(|n| format!(" {n}")));
+    let members = String::from_iter((0..200).map(|n| format!(" {n}")));
     for_each(node, 0..100, &format!("SADD set:#{members}"));
     for_each(node, 0..100, "DEL set:#");
     for work in ["row_cache_hits", "tombstone_search_rows"] {

@@ -44,7 +44,7 @@ pub(super) fn groups(call: &Call, view: &mut View) -> Answer {
     let stream = existing(call, view)?;
     let mut shown = Vec::new();
     for group in stream.groups(view)? {
-        let count = stream.consumers(view, &group)?.len() as u64;
+        let count = stream.count_consumers(view, &group)?;
         let pending = stream.count_pending(view, &group)?;
         let [read, lag] = progress(&stream, &group);
         shown.push(Reply::map([

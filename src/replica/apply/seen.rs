@@ -75,7 +75,7 @@ impl Replica {
                 == cell
             {
                 self.row_writer()
-                    .store_rows(&mut state, [(row.clone(), Arc::default())])?;
+                    .store_elements(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
         let mut cell = Cell::clone(&*self.reader().locked_region_rows(&state).read_row(head)?);

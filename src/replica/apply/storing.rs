@@ -98,17 +98,38 @@ impl RowWriter<'_> {
         }
     }
 
-    /// Stores rows that are local to this replica, or whose change is invisible to peers.
-    pub(crate) fn store_rows(
+    /// Stores elements that are local to this replica, with one list for each run of rows of a key.
+    pub(crate) fn store_elements(
         &self,
         state: &mut RegionState,
         rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
     ) -> Result<(), Fault> {
-        rows.into_iter()
-            .try_for_each(|row| self.store_row(state, row, &[]))
+        let mut rows = rows.into_iter().peekable();
+        while let Some(head) = rows.peek().and_then(|(row, _)| RowKey::head_of(row)) {
+            let (mut pages, mut edits) = (PageChanges::default(), EditListWriter::default());
+            while let Some((row, mut cell)) =
+                rows.next_if(|(row, _)| RowKey::belongs_to_key(row, &head))
+            {
+                self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
+                edits.push(
+                    &row[head.len() - 1..],
+                    encode_cell_for_storage(&cell).as_deref(),
+                );
+            }
+            let list = edits.take(false);
+            let changes = pages
+                .to_store_changes()
+                .chain([Change::edit_elements(head.clone(), list.clone())]);
+            let ticket = self.intake.submit(changes, &[])?;
+            state.last = ticket;
+            self.pages.record_submitted_changes(pages, ticket);
+            self.cache_edits(state, (&head, self.row_cache.hash(&head)), list, ticket);
+        }
+        Ok(())
     }
 
-    fn store_row(
+    /// Stores a head row whose change is invisible to peers.
+    fn store_head_row(
         &self,
         state: &mut RegionState,
         (row, mut cell): (Bytes, Arc<Cell>),
@@ -117,19 +138,16 @@ impl RowWriter<'_> {
         let mut pages = PageChanges::default();
         self.store_large_values(state, &mut pages, (&row, None), &mut cell)?;
         let stored = encode_cell_for_storage(&cell);
-        let (head, list) = edits_for_row(&row, stored.as_deref());
-        let own = RowKey::is_head(&row).then(|| Change {
+        let head = Change {
             value: stored.clone(),
-            ..Change::remove(Space::Data, head.clone())
-        });
-        let changes = pages
-            .to_store_changes()
-            .chain(own)
-            .chain([Change::edit_elements(head, list)]);
+            ..Change::remove(Space::Data, row.clone())
+        };
+        let elements_stay = Change::edit_elements(row.clone(), EditList::EMPTY);
+        let changes = pages.to_store_changes().chain([head, elements_stay]);
         let ticket = self.intake.submit(changes, clock_log_entry)?;
         state.last = ticket;
         self.pages.record_submitted_changes(pages, ticket);
-        self.cache_row(state, (&row, stored.as_deref()), cell, ticket);
+        self.cache_head(&row, (cell, stored.as_deref().unwrap_or_default()), ticket);
         Ok(())
     }
 
@@ -148,7 +166,7 @@ impl RowWriter<'_> {
             entries.put_head_change(merkle_leaf_of(self.partitions, token), 0, before, &after);
             entries.finish(self.stamps.latest());
         }
-        self.store_row(state, (row.clone(), after.clone()), &note)?;
+        self.store_head_row(state, (row.clone(), after.clone()), &note)?;
         state.update_key_counts_and_expiry(token, before, &after);
         Ok(())
     }
@@ -161,26 +179,21 @@ impl RowWriter<'_> {
         after: Cell,
     ) -> Result<(), Fault> {
         state.update_tombstone_cleanup_list(row, &after);
-        self.store_rows(state, [(row.clone(), Arc::new(after))])
+        self.store_head_row(state, (row.clone(), Arc::new(after)), &[])
     }
 
-    /// Caches a row that was submitted to storage.
-    pub(crate) fn cache_row(
-        &self,
-        state: &mut RegionState,
-        (row, stored): (&[u8], Option<&[u8]>),
-        cell: Arc<Cell>,
-        ticket: CommitTicket,
-    ) {
-        let (head, list) = edits_for_row(row, stored);
-        let hash = self.row_cache.hash(&head);
-        if list.is_empty() {
-            self.row_cache.put_head(
-                HeadRowToCache::new(hash, cell, stored.unwrap_or_default()),
-                ticket,
-            );
-        }
-        self.cache_edits(state, (&head, hash), list, ticket);
+    fn cache_head(&self, row: &[u8], (cell, stored): (Arc<Cell>, &[u8]), ticket: CommitTicket) {
+        let head = HeadRowToCache::new(self.row_cache.hash(row), cell, stored);
+        self.row_cache.put_head(head, ticket);
+    }
+
+    /// Caches the removal of a row, which was submitted to storage.
+    pub(crate) fn cache_removal(&self, state: &mut RegionState, row: &[u8], ticket: CommitTicket) {
+        let Some(((_, name), head)) = split_element_row(row).zip(RowKey::head_of(row)) else {
+            return self.cache_head(row, (Cell::shared_empty(), b""), ticket);
+        };
+        let list = EditList::of_one(name, None);
+        self.cache_edits(state, (&head, self.row_cache.hash(&head)), list, ticket);
     }
 
     /// Caches edits that were submitted to storage, for the key with this head row and cache hash.
@@ -290,15 +303,6 @@ impl RowWriter<'_> {
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
-}
-
-/// Returns the head row of the key of `row`, and the edit that sets `row` to `stored`. For a head row the list is empty.
-fn edits_for_row(row: &[u8], stored: Option<&[u8]>) -> (Bytes, EditList) {
-    let mut edits = EditListWriter::default();
-    if let Some((_, name)) = split_element_row(row) {
-        edits.push(name, stored);
-    }
-    (RowKey::head_of(row).unwrap_or_default(), edits.take(false))
 }
 
 /// Encodes a cell for storage. Returns `None` for a blank cell, whose row is deleted.

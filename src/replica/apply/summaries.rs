@@ -26,11 +26,19 @@ use redynamo_storage::{EditList, EditListWriter};
 /// A list of edits ends once it has this size, so that the cache can evict between two.
 const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
 
+/// Lists of edits, each with the position of its key among the head rows.
+pub(super) type EditLists = SmallVec<[(usize, EditList); 1]>;
+
+thread_local! {
+    /// The buffers of a [`KeyEditor`] between two changes.
+    static BUFFERS: std::cell::Cell<(EditListWriter, Vec<u8>)> = std::cell::Cell::default();
+}
+
 /// What a change does to the elements of a region's keys.
 #[derive(Default)]
 pub(super) struct ElementEdits {
-    /// At least one list for each key, with the key's position among the head rows.
-    pub(super) lists: Vec<(usize, EditList)>,
+    /// At least one list for each key.
+    pub(super) lists: EditLists,
     pub(super) edited_rows: usize,
     /// For each key, the latest stamp of its written elements.
     pub(super) latest_stamps: SmallVec<[u64; 1]>,
@@ -90,10 +98,11 @@ impl RowWriter<'_> {
         pages: &mut PageChanges,
         edits: &mut ElementEdits,
     ) -> Result<RowUpdates, Fault> {
+        let (list, stored) = BUFFERS.take();
         let mut editor = KeyEditor {
             edits,
-            list: EditListWriter::with_capacity((updates.len() * 128).min(MAX_LIST_BYTES)),
-            stored: Vec::with_capacity(128),
+            list,
+            stored,
             is_whole: false,
             latest_stamp: 0,
         };
@@ -103,6 +112,7 @@ impl RowWriter<'_> {
             heads.push(self.edit_key(state, key, pages, &mut editor)?);
             editor.end_key();
         }
+        BUFFERS.set((editor.list, editor.stored));
         Ok(heads)
     }
 
@@ -125,7 +135,8 @@ impl RowWriter<'_> {
                         }
                     };
                     // Most changes have one key.
-                    let touched = Vec::with_capacity(if keys.list.is_empty() { count } else { 0 });
+                    let touched =
+                        SmallVec::with_capacity(if keys.list.is_empty() { count } else { 0 });
                     keys.add(KeyUpdate {
                         row,
                         token: update.token,
@@ -203,16 +214,16 @@ impl RowWriter<'_> {
             self.store_large_values(state, pages, (&other, None), &mut cell)?;
             editor.put(&row, &other, &cell);
         }
-        for touched in touched {
-            let stored = match may_hide {
-                true => Some(
-                    self.reader
-                        .locked_region_rows(state)
-                        .read_including_tombstoned(&touched.row)?,
-                ),
-                false => None,
-            };
-            let stored = stored.as_ref().unwrap_or(&touched.before);
+        let stored = if may_hide {
+            let rows = Vec::from_iter(touched.iter().map(|it| &it.row));
+            self.reader
+                .locked_region_rows(state)
+                .read_all_including_tombstoned(&rows)?
+        } else {
+            Vec::new()
+        };
+        for (at, touched) in touched.into_iter().enumerate() {
+            let stored = stored.get(at).unwrap_or(&touched.before);
             editor
                 .edits
                 .growth
@@ -297,7 +308,7 @@ struct KeyUpdate {
     token: Token,
     before: Arc<Cell>,
     after: Arc<Cell>,
-    touched: Vec<TouchedRow>,
+    touched: SmallVec<[TouchedRow; 1]>,
 }
 
 /// The keys that a change affects, in order of appearance. There is usually only one.

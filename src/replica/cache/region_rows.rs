@@ -88,16 +88,23 @@ impl<'a> RegionRows<'a> {
                 head.tombstoned_dots().as_deref(),
             ))
         };
-        let cached = self.cache.with_cached_head_and_elements(kin, |head, rows| {
-            Some(shown(head, rows.get(&row[kin.len() - 1..])?))
-        });
-        if let Some(cell) = cached {
+        let read_cached = || {
+            self.cache.with_cached_head_and_elements(kin, |head, rows| {
+                Some(shown(head, rows.get(&row[kin.len() - 1..])?))
+            })
+        };
+        if let Some(cell) = read_cached() {
             self.cache.count_hit();
             return cell;
         }
         let head = self.cache.get_or_load_head_row(self.store, kin)?;
         if head.cell().summary().is_none() {
             return Ok(Cell::shared_empty());
+        }
+        if self.cache_key_if_packed(head.cell(), row)?
+            && let Some(cell) = read_cached()
+        {
+            return cell;
         }
         self.cache.count_miss(self.store);
         let stored = self.read_uncached(row)?;
@@ -272,8 +279,10 @@ impl RegionRows<'_> {
         let part = tag
             .kind()
             .and_then(|kind| head.summary()?.kind_summary(kind));
-        Ok(part.is_some_and(|part| part.count > MAX_SCANNED_ROWS)
-            && !self.cache.has_commit_failed())
+        Ok(
+            part.is_some_and(|part| part.rows > MAX_SCANNED_ROWS)
+                && !self.cache.has_commit_failed(),
+        )
     }
 
     /// Returns whether a key's summary was computed before the region's current range tombstone, and so may count deleted rows.

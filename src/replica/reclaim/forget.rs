@@ -127,8 +127,7 @@ impl Reclaimer<'_> {
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.
         for row in rows {
-            self.apply_path
-                .cache_row(&mut state, (&row, None), Arc::default(), ticket);
+            self.apply_path.cache_removal(&mut state, &row, ticket);
         }
         Ok(Some(ticket))
     }

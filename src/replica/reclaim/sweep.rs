@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::Reclaimer;
-use crate::cache::row_cache::copy_and_decode_cell;
+use crate::cache::row_cache::{copy_and_decode_cell, without_tombstoned_versions};
 use crate::expiry_index::head_deadline;
 use crate::read::row_bounds;
 use crate::region::RegionState;
@@ -15,7 +14,7 @@ use crate::{AcceptedWrites, view_of};
 use redynamo_base::id::Region;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_base::sort::set_of;
-use redynamo_causality::{Cell, Clock, Dot, KindSummary};
+use redynamo_causality::{Clock, Dot, KindSummary};
 use redynamo_model::key_reader::{PAGE_ROWS, kind_of_head};
 use redynamo_model::row::next_row_key;
 use redynamo_model::{Fault, KeyReader, RowKey, RowSource};
@@ -146,13 +145,15 @@ impl Reclaimer<'_> {
         let Some(clear) = state.clear.clone() else {
             return Ok(None);
         };
+        let mut hidden_rows = Vec::new();
         for (row, raw) in &page.rows {
             let cell = copy_and_decode_cell(raw)?;
             let doubtful = cell.summary().is_some_and(|it| it.under != state.under);
             if doubtful || cell.dots().any(|dot| clear.contains(dot)) {
-                self.purge_row(&mut state, region, row, &clear)?;
+                hidden_rows.push(row);
             }
         }
+        self.purge_rows(&mut state, region, hidden_rows, &clear)?;
         if page.stopped_at.is_none() {
             state.hidden_until = state.hidden_until.filter(|until| *until != awaited_commit);
         }
@@ -213,6 +214,7 @@ impl Reclaimer<'_> {
         let Some(hidden) = cell.unpurged_deleted_dots().cloned() else {
             return Ok(None);
         };
+        let mut hidden_rows = Vec::new();
         for (row, raw) in &page.rows {
             let is_kept = RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag == RowTag::SEEN);
             if !is_kept
@@ -220,9 +222,10 @@ impl Reclaimer<'_> {
                     .dots()
                     .any(|dot| hidden.contains(dot))
             {
-                self.purge_row(&mut state, region, row, &hidden)?;
+                hidden_rows.push(row);
             }
         }
+        self.purge_rows(&mut state, region, hidden_rows, &hidden)?;
         Ok(page.stopped_at.map(|row| next_row_key(&row)))
     }
 
@@ -282,33 +285,32 @@ impl Reclaimer<'_> {
             .read(region, |it| it.clock.covers(range_tombstone))
     }
 
-    /// Rewrites a row without the versions in `tombstoned_dots`.
-    fn purge_row(
+    /// Rewrites rows without the versions in `tombstoned_dots`.
+    fn purge_rows(
         &self,
         state: &mut RegionState,
         region: Region,
-        row: &Bytes,
+        rows: Vec<&Bytes>,
         tombstoned_dots: &Clock,
     ) -> Result<(), Fault> {
-        if RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
-            return self.purge_index_row(state, row, tombstoned_dots);
+        let is_index = |row: &&Bytes| {
+            RowKey::tag_and_element(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index)
+        };
+        let (index_rows, others): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_index);
+        let (mut rewritten, mut local) = (Vec::new(), Vec::new());
+        for row in others {
+            let cell = self.reader.locked_region_rows(state).read_row(row)?;
+            rewritten.push((row.clone(), cell.clone(), cell));
         }
-        let cell = self.reader.locked_region_rows(state).read_row(row)?;
         self.apply_path
-            .rewrite_row_locally(state, region, row.clone(), (cell.clone(), cell))
-    }
-
-    /// Stores an index row without the versions in `tombstoned_dots`. Index rows are local to this replica.
-    fn purge_index_row(
-        &self,
-        state: &mut RegionState,
-        row: &Bytes,
-        tombstoned_dots: &Clock,
-    ) -> Result<(), Fault> {
-        let mut cell = Cell::clone(&*self.reader.locked_region_rows(state).read_row(row)?);
-        cell.retain(|version| !tombstoned_dots.contains(version.dot));
-        self.apply_path
-            .store_rows(state, [(row.clone(), Arc::new(cell))])
+            .rewrite_rows_locally(state, region, rewritten)?;
+        // Index rows are local to this replica.
+        for row in index_rows {
+            let mut cell = self.reader.locked_region_rows(state).read_row(row)?;
+            cell = without_tombstoned_versions(cell, Some(tombstoned_dots));
+            local.push((row.clone(), cell));
+        }
+        self.apply_path.store_elements(state, local)
     }
 
     /// Returns whether a deleted collection, whose rows are already purged, still records the totals that its counters had at

@@ -45,8 +45,11 @@ impl Reclaimer<'_> {
         let mut state = self.regions.lock(region);
         let cell = self.reader.locked_region_rows(&state).read_row(&row)?;
         if self.pages.needs_paging(&cell) {
-            self.apply_path
-                .rewrite_row_locally(&mut state, region, row, (cell.clone(), cell))?;
+            self.apply_path.rewrite_rows_locally(
+                &mut state,
+                region,
+                [(row, cell.clone(), cell)],
+            )?;
         }
         Ok(true)
     }

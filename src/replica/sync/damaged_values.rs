@@ -100,11 +100,10 @@ impl AntiEntropy<'_> {
             }
         }
         if replaced > 0 {
-            self.apply_path.rewrite_row_locally(
+            self.apply_path.rewrite_rows_locally(
                 &mut state,
                 region,
-                row,
-                (before, Arc::new(after)),
+                [(row, before, Arc::new(after))],
             )?;
             redynamo_base::metrics::VALUES_REPAIRED.add(replaced);
         }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::{DiskStore, to_open_error};
 use crate::format::{FORMER_FORMAT, OpenError, check_format};
-use crate::{Change, DiskOptions, Durability, EditListWriter, Store, StoreError};
+use crate::{Change, DiskOptions, Durability, EditList, Space, Store, StoreError};
+use redynamo_model::RowKey;
 
 /// The number of keys between two reports of progress.
 const KEYS_PER_BATCH: usize = if cfg!(test) { 3 } else { 20_000 };
@@ -49,10 +50,14 @@ impl DiskStore {
             };
             (from, keys) = ([last, &[0][..]].concat().into(), keys + heads.len() as u64);
             // A flush rewrites each key that has a list.
-            let touch = |head| Change::edit_elements(head, EditListWriter::default().take(false));
+            let touch = |head| Change::edit_elements(head, EditList::EMPTY);
             let mut packed = Vec::new();
             for head in heads {
-                packed.extend(self.shared.tables.is_packed(&head)?.then(|| touch(head)));
+                if self.shared.tables.is_packed(&head)? {
+                    // This fails for a key whose elements are lost, which the former format cannot express.
+                    self.range(Space::Data, &head, &RowKey::key_upper_bound(&head), 2)?;
+                    packed.push(touch(head));
+                }
             }
             if !packed.is_empty() {
                 self.write(packed, Durability::Buffered)?;

@@ -284,6 +284,41 @@ fn a_key_is_one_stored_row_unless_it_is_large_or_rewriting_it_would_not_pay() {
 }
 
 #[test]
+fn a_flush_that_fails_between_the_two_trees_of_a_split_key_is_repeated_rightly() {
+    let (tmp, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let store = open(tmp.path());
+    write(&store, &mut model, put_elements(0, 60, 20, true));
+    flush(&store);
+    let source = store.shared.tables.first_data_file();
+    let (source, aside) = (source.parent().unwrap(), tmp.path().join("aside"));
+    store
+        .shared
+        .tables
+        .copy_live_rows(Space::Data, ROOM)
+        .unwrap();
+    assert!(store.shared.tables.is_copying(Space::Data));
+
+    let mut list = EditListWriter::default();
+    (1..60).for_each(|number| list.push(&name(number), None));
+    list.push(&name(0), Some(b"the only one"));
+    write(
+        &store,
+        &mut model,
+        vec![Change::edit_elements(head(0), list.take(true))],
+    );
+    store.begin_flush();
+    fs::rename(source, &aside).unwrap();
+    let oldest = store.shared.rows.read().sealed.first().cloned();
+    assert!(store.shared.flush_one(oldest.as_deref()).is_err());
+    fs::rename(&aside, source).unwrap();
+    drop(store);
+
+    let store = open(tmp.path());
+    flush(&store);
+    assert_reads_match(&store, &model, &mut Rng::new(1), "after the repeated flush");
+}
+
+#[test]
 fn a_key_that_dies_young_leaves_nothing_in_the_tables() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path());

@@ -10,7 +10,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::{Index, Row, SpanRows};
 use crate::EditList;
-use crate::edits::Edit;
+use crate::edits::{Edit, compare_names};
 
 /// The most lists, and their bytes, that a reader has to search or sort.
 const MAX_LISTS: usize = if cfg!(test) { 3 } else { 32 };
@@ -120,15 +120,19 @@ impl Elements {
             Edits::Sorted(index) => return index.range(from, to).in_direction(descends),
             Edits::Lists(lists) => lists,
         };
-        let mut edits = Vec::new();
+        let mut edits = Vec::with_capacity(64);
         for list in lists {
-            let is_meant = |edit: &Edit| edit.name >= from && (to.is_empty() || edit.name < to);
+            let is_within =
+                |name: &[u8]| (from.is_empty() || name >= from) && (to.is_empty() || name < to);
+            // A whole list hides what it removes anyway.
+            let is_meant =
+                |edit: &Edit| (edit.value.is_some() || !list.is_whole()) && is_within(edit.name);
             edits.extend(list.iter().filter(is_meant).map(|edit| (list, edit)));
         }
         // The sort is stable, so the last edit of a name comes first.
         edits.reverse();
-        edits.sort_by_key(|(_, edit)| edit.name);
-        edits.dedup_by_key(|(_, edit)| edit.name);
+        edits.sort_by(|(_, a), (_, b)| compare_names(a.name, b.name));
+        edits.dedup_by(|(_, a), (_, b)| compare_names(a.name, b.name).is_eq());
         if descends {
             edits.reverse();
         }

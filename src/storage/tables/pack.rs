@@ -84,7 +84,7 @@ impl StoredHead {
 
 /// Packs the elements that sorted `rows` write. Returns `None` as soon as they need more than `max_bytes`.
 pub(super) fn pack(rows: impl Iterator<Item = Row>, max_bytes: usize) -> Option<Bytes> {
-    let (mut out, mut name, mut former_name) = (Vec::new(), Vec::new(), Vec::new());
+    let [mut out, mut name, mut former_name] = [1024, 64, 64].map(Vec::with_capacity);
     let mut former_value = [0; MASKED_BYTES];
     for row in rows {
         let Some(value) = row.value_slice() else {
@@ -108,15 +108,18 @@ pub(super) fn pack(rows: impl Iterator<Item = Row>, max_bytes: usize) -> Option<
 
         put_varint(&mut out, value.len() as u64);
         let (first, rest) = value.split_at(value.len().min(MASKED_BYTES));
-        let (mut mask, mut differing, mut count) = (0u32, [0; MASKED_BYTES], 0);
-        for (at, (byte, former)) in first.iter().zip(&mut former_value).enumerate() {
-            let is_same = std::mem::replace(former, *byte) == *byte;
-            mask |= u32::from(is_same) << at;
-            differing[count] = *byte;
-            count += usize::from(!is_same);
-        }
+        let mut begin = former_value;
+        begin[..first.len()].copy_from_slice(first);
+        let is_same = |at: usize| u32::from(begin[at] == former_value[at]) << at;
+        let used = (1 << first.len()) - 1;
+        let mask = (0..MASKED_BYTES).map(is_same).sum::<u32>() & used;
         out.extend_from_slice(&mask.to_le_bytes()[..3]);
-        out.extend_from_slice(&differing[..count]);
+        let mut differing = !mask & used;
+        while differing != 0 {
+            out.push(begin[differing.trailing_zeros() as usize]);
+            differing &= differing - 1;
+        }
+        former_value = begin;
         out.extend_from_slice(rest);
     }
     Some(out.into())

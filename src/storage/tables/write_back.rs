@@ -96,12 +96,12 @@ impl Tables {
         self.packs.store(false, Relaxed);
     }
 
+    /// Returns whether the head row holds more than the head.
     pub(crate) fn is_packed(&self, head: &[u8]) -> Result<bool, StoreError> {
         let stored = self
             .snapshot()
             .get_head(self.trees_by_index(Space::Data), head)?;
-        let elements = stored.map_or(StoredElements::Loose, |it| it.elements);
-        Ok(!packed_rows(&self.damage, b"", &elements)?.is_empty())
+        Ok(stored.is_some_and(|it| it.elements != StoredElements::Loose))
     }
 }
 
@@ -154,7 +154,7 @@ impl KeyWriter<'_> {
             Ok(Vec::new())
         };
         let replaced = unless_damaged(replaced, &mut stored.is_lost)?;
-        let elements = || overlay(self.edits.range(ALL_NAMES, false), unpacked.iter().cloned());
+        let elements = || merge_rows(self.edits.range(ALL_NAMES, false), unpacked.iter().cloned());
 
         let changed = self.entry.change();
         let head = changed.clone().unwrap_or(stored.head.clone());
@@ -184,7 +184,7 @@ impl KeyWriter<'_> {
         let loose = (!is_packed).then(elements).into_iter().flatten();
         // If all elements are known, so are the rows that need a tombstone.
         let loose = loose.filter(|row| !is_all_known || row.value_slice().is_some());
-        overlay(loose, replaced.into_iter())
+        merge_rows(loose, replaced.into_iter())
             .try_for_each(|row| write(row_of(key, row.key()), row.value()))
     }
 
@@ -259,7 +259,7 @@ fn unless_damaged<T: Default>(read: Result<T, StoreError>, is_lost: &mut bool) -
 }
 
 /// Merges two sorted lists of rows. Of two with the same key, the newer one stays.
-fn overlay(
+fn merge_rows(
     newer: impl Iterator<Item = Row>,
     older: impl Iterator<Item = Row>,
 ) -> impl Iterator<Item = Row> {

@@ -169,6 +169,11 @@ impl Store for SimDisk {
         self.wear.lock().written / 256 % 2 == 1
     }
 
+    fn is_packed(&self, head: &[u8]) -> bool {
+        // For half of the keys, so that each run has both ways of reading.
+        head.get(8).is_some_and(|token| token % 2 == 0)
+    }
+
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let planted = self
             .first_mark

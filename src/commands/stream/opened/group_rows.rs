@@ -275,12 +275,35 @@ impl Opened<'_> {
         reader: &mut impl KeyReader,
         group: &ConsumerGroup,
     ) -> Result<u64, Fault> {
-        let mut count = 0;
-        self.walk_pending(reader, group, group.pending_from, |_, _| {
-            count += 1;
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(count)
+        let (from, to) = (
+            pending_row(&group.name, group.pending_from),
+            behind(&pending_rows(&group.name)),
+        );
+        self.count_sides(reader, &from, &to)
+    }
+
+    pub(crate) fn count_consumers(
+        &self,
+        reader: &mut impl KeyReader,
+        group: &ConsumerGroup,
+    ) -> Result<u64, Fault> {
+        let rows = consumer_rows(&group.name);
+        self.count_sides(reader, &rows, &behind(&rows))
+    }
+
+    /// Counts the metadata rows in `[from, to)`. Unless they are few, it takes the difference of two ranks.
+    fn count_sides(
+        &self,
+        reader: &mut impl KeyReader,
+        from: &[u8],
+        to: &[u8],
+    ) -> Result<u64, Fault> {
+        const FEW: usize = 16;
+        let (tag, span) = (RowTag::STREAM_SIDE, ElementRange::new(from, Some(to)));
+        match reader.read_page_with_tag(self.key, self.held, tag, span, FEW)? {
+            (all, None) => Ok(all.len() as u64),
+            _ => reader.count_in_range(self.key, self.held, tag, span),
+        }
     }
 }
 

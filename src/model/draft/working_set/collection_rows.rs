@@ -14,7 +14,7 @@ fn row_by_row_delete_max_rows() -> u64 {
     if cfg!(test) || limits::are_shrunk() {
         4
     } else {
-        32
+        128
     }
 }
 

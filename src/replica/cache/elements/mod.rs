@@ -21,6 +21,7 @@ use smallvec::SmallVec;
 
 use self::piece::RowBlock;
 use redynamo_storage::EditList;
+use redynamo_storage::edits::compare_names;
 
 /// Longer rows are not cached. They occur only in storage format 2, until their values are moved into pages.
 const MAX_ROW_BYTES: usize = 16 << 20;
@@ -107,11 +108,11 @@ impl CachedRows {
 
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
-        let piece = match self.is_single_block() {
-            true => &self.first,
-            false => self
-                .blocks_descending_from(&LowerBound::from_name(name))
-                .next()?,
+        let piece = if self.is_single_block() {
+            &self.first
+        } else {
+            self.blocks_descending_from(&LowerBound::from_name(name))
+                .next()?
         };
         let (at, is_there) = piece.find_index_and_is_exact(name);
         let entry = piece.entry(at);
@@ -144,7 +145,7 @@ impl CachedRows {
             .iter()
             .filter_map(|edit| Some((edit.name, edit.value?)));
         let mut rows: SmallVec<[_; 32]> = written.collect();
-        rows.sort_unstable_by_key(|(name, _)| *name);
+        rows.sort_unstable_by(|a, b| compare_names(a.0, b.0));
         let (first, rest) = RowBlock::from_sorted(&rows);
         *self = CachedRows::with_block(first);
         rest.iter().for_each(|(name, value)| self.put(name, value));

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use super::RegionRows;
 use crate::cache::elements::{MAX_NAME_BYTES, WalkEnd};
 use crate::cache::row_cache::{decode_zero_copy, without_tombstoned_versions};
+use redynamo_base::kind::Kind;
 use redynamo_base::scratch::carve;
 use redynamo_causality::Cell;
 use redynamo_model::key_reader::RowPage;
@@ -26,6 +27,11 @@ const CACHE_COPY_MAX_ROWS_AND_BYTES: (usize, usize) = if cfg!(test) {
 } else {
     (1_024, 256 << 10)
 };
+
+/// A key with more rows is hardly ever packed, so the store is not asked.
+const MAX_PACKED_ROWS: u64 = 1_024;
+
+const CACHE_BYTES_PER_PACKED_ROW: u64 = 1 << 10;
 
 /// A row key and the encoded row.
 type StoredRow = (Bytes, Bytes);
@@ -225,6 +231,48 @@ impl RegionRows<'_> {
             scan.start_at([prefix, name].concat().into());
         }
         (rows, end.unwrap_or(WalkEnd::Unknown(Vec::new())))
+    }
+
+    /// Like [`Self::read_including_tombstoned`], for several elements of one key. One scan finds them if they are neighbours or most of the key.
+    pub(crate) fn read_all_including_tombstoned(
+        &self,
+        rows: &[&Bytes],
+    ) -> Result<Vec<Arc<Cell>>, Fault> {
+        let (scanned, end) = match rows.iter().min().zip(rows.iter().max()) {
+            Some((first, last)) if first < last => {
+                let scan = RangeScan::new(first, &next_row_key(last), false);
+                let (scanned, next) = self.read_stored_range(&scan, 2 * rows.len())?;
+                (scanned, next.unwrap_or(scan.to))
+            }
+            _ => Default::default(),
+        };
+        let read = |row: &&Bytes| match scanned.binary_search_by_key(row, |(row, _)| row) {
+            Ok(at) => decode_zero_copy(scanned[at].1.clone()),
+            Err(_) if **row < end => Ok(Cell::shared_empty()),
+            Err(_) => self.read_including_tombstoned(row),
+        };
+        rows.iter().map(read).collect()
+    }
+
+    /// Caches all elements of the key of `row` if the store keeps them together, so that reading one has cost as much. Returns
+    /// whether it does.
+    pub(super) fn cache_key_if_packed(&self, head: &Cell, row: &[u8]) -> Result<bool, Fault> {
+        let parts = head.summary().map_or(&[][..], |it| &it.parts);
+        let rows: u64 = parts.iter().map(|part| part.rows).sum();
+        // A cache that cannot keep the key would read it again for each element.
+        let is_small =
+            rows <= MAX_PACKED_ROWS.min(self.cache.capacity() / CACHE_BYTES_PER_PACKED_ROW);
+        let Some(row) = RowKey::head_of(row).filter(|row| is_small && self.store.is_packed(row))
+        else {
+            return Ok(false);
+        };
+        let all = RangeScan::new(
+            &RowKey::element(&row, Kind::Hash.tag(), b""),
+            &RowKey::key_upper_bound(&row),
+            false,
+        );
+        self.read_range_and_cache(head, &all, 2 * MAX_PACKED_ROWS as usize)
+            .map(|_| true)
     }
 
     /// Reads a range from the store and the commit queue, and caches the visible rows and some that follow them.
