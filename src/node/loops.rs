@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::shared::NodeCore;
 use redynamo_base::id::Region;
+use redynamo_base::memory::HEADROOM;
 use redynamo_model::Fault;
 use redynamo_peer::{LargeRequest, Request};
 use redynamo_replica::{AcceptedWrites, Replica};
@@ -32,6 +33,8 @@ const MAX_COLLECTION_PAUSE: Duration = Duration::from_secs(600);
 const COLLECTION_PAUSE_PER_ROW: Duration = Duration::from_micros(100);
 /// The number of rows that one purge batch examines. Commands on the partition wait for the batch.
 const PURGE_BATCH_ROWS: usize = 250;
+/// A purge goes on after this many pauses, since a flush may be waiting for the disk space that it frees.
+const MAX_PURGE_PAUSES: u32 = 100;
 
 /// The small periodic jobs: expiry, purging, checkpoints and the like.
 pub struct PeriodicJobs {
@@ -120,7 +123,20 @@ impl PeriodicJobs {
     }
 
     /// Keeps a purge from queueing deletions faster than they are stored. A full queue would refuse the writes of clients.
-    async fn wait_for_commit_queue(&self) -> Result<(), Fault> {
+    async fn wait_for_store(&self) -> Result<(), Fault> {
+        // Flushes and compactions take memory that nothing can refuse, so a purge does not add to it near the limit.
+        let is_working = |it: &Replica| {
+            let usage = it.store().usage();
+            usage.flushes_pending + usage.compactions_running > 0
+        };
+        for _ in 0..MAX_PURGE_PAUSES {
+            if !HEADROOM.is_tight()
+                || self.core.run_blocking_on_replica(is_working).await != Some(true)
+            {
+                break;
+            }
+            sleep(RECLAIM_BUSY_PAUSE).await;
+        }
         if self.core.replica().committer().bytes_pending() >= max_page_bytes() {
             self.core.wait_for_commits().await?;
         }
@@ -148,7 +164,7 @@ impl PeriodicJobs {
             let step = self.core.run_blocking_on_replica(purge).await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
-            self.wait_for_commit_queue().await?;
+            self.wait_for_store().await?;
         }
         self.core.wait_for_commits().await?;
         self.core.replica().reclaimer().drop_range_tombstone(region)
@@ -191,7 +207,7 @@ impl PeriodicJobs {
             // The node is stopping and hidden rows may remain, so the key is not marked as purged.
             let Some(step) = step else { return Ok(()) };
             from = step?;
-            self.wait_for_commit_queue().await?;
+            self.wait_for_store().await?;
             let rows = if from.is_some() { PURGE_BATCH_ROWS } else { 0 };
             self.core.pace_repair(rows, 0).await;
         }
