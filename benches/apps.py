@@ -4,6 +4,7 @@
     benches/apps.py --on redis1,1 cache logins       one node beside Redis
     benches/apps.py --on redis3,3 --rate 6000 steady three beside Redis with two replicas, at a fixed rate
     benches/apps.py --on 3,4,5 --apart 450 jobs      what further nodes cost, with 1 ms between them
+    benches/apps.py --on 3,3+archive cache           what the archive costs
 
 Prints medians, and their ratios to those of the first store. CPU is in microseconds an operation: of all processes, and of the
 busiest. Nodes have their default settings, and clients use all of them. Redis has `appendonly yes`, and its clients do not WAIT.
@@ -35,10 +36,12 @@ COLUMNS = ["a second", "CPU", "busiest", "p50 ms", "p99 ms", "p99.9 ms"]
 class Store:
     def __init__(self, name: str, stack: contextlib.ExitStack, options: argparse.Namespace) -> None:
         self.name, self.options = name, options
-        count = int(name.removeprefix("redis"))
+        count = int(name.removeprefix("redis").removesuffix("+archive"))
         folders = [stack.enter_context(tempfile.TemporaryDirectory(prefix="redynamo-apps-")) for _ in range(count)]
         self.servers: list[nodes.Server] = []
         self.ports = self.start_redis(stack, folders) if name.startswith("redis") else self.start_nodes(stack, folders)
+        if name.endswith("+archive"):
+            nodes.ask(self.ports[0], "CONFIG SET archive-keep 1d")
         nodes.ask(self.ports[0], "XGROUP CREATE feed readers $ MKSTREAM")
 
     def start_redis(self, stack: contextlib.ExitStack, folders: list[str]) -> list[int]:
@@ -118,13 +121,13 @@ def main() -> None:
     nodes.DEFAULTS = os.devnull
     with contextlib.ExitStack() as stack:
         stores = [Store(name, stack, options) for name in options.on.split(",")]
-        print(" " * 16, *(f"{column:>16}" for column in COLUMNS))
+        print(" " * 20, *(f"{column:>16}" for column in COLUMNS))
         for load in options.loads:
             rounds = [[store.measure(load) for store in stores] for _ in range(options.rounds)]
             medians = [list(map(statistics.median, zip(*runs, strict=True))) for runs in zip(*rounds, strict=True)]
             for store, figures in zip(stores, medians, strict=True):
                 cells = (f"{own:10.1f} {own / (first or 1):5.2f}" for own, first in zip(figures, medians[0], strict=True))
-                print(f"{load:<10}{store.name:<6}", *cells, flush=True)
+                print(f"{load:<10}{store.name:<10}", *cells, flush=True)
         for store in stores:
             peak = sum(int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) for status in store.proc("status"))
             print(f"peak memory of {store.name}: {peak >> 10} MB")

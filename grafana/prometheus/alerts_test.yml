@@ -197,6 +197,19 @@ tests:
           - {labels: '{alertname="RedynamoBackupFailed", instance="failing:1"}', value: 1}
           - {labels: '{alertname="RedynamoBackupTooOld", instance="failing:1"}', value: 1}
 
+  - name: an archive that stays behind is named, and an idle one or another node's is not
+    interval: 1m
+    input_series:
+      - {series: 'redynamo_archive_lag_seconds{job="redynamo", instance="behind:1"}', values: "5 5 20+60x5"}
+      - {series: 'redynamo_archive_lag_seconds{job="redynamo", instance="idle:1"}', values: "5x7"}
+      - {series: 'redynamo_archive_lag_seconds{job="redynamo", instance="other:1"}', values: "0x7"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 2m, exp_samples: []}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="RedynamoArchiveBehind", instance="behind:1"}', value: 1}
+
   - name: a certificate is named a month before it ends, and a node without one never
     interval: 1m
     input_series:

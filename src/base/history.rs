@@ -101,6 +101,8 @@ pub struct ClientEvent {
     what: String,
     user: String,
     address: String,
+    /// When the command began, if the event is recorded only at its end.
+    began_ms: Option<u64>,
 }
 
 impl ClientEvent {
@@ -111,7 +113,14 @@ impl ClientEvent {
             what: one_line(what, MAX_TEXT_CHARS / 2),
             user: one_line(&String::from_utf8_lossy(user), MAX_TEXT_CHARS / 8),
             address: one_line(address, MAX_TEXT_CHARS / 8),
+            began_ms: None,
         }
+    }
+
+    /// Dates the event before its command runs, so that a restore to that time has none of the command's effects.
+    pub fn beginning_now(mut self) -> ClientEvent {
+        self.began_ms = Some(wall_ms());
+        self
     }
 
     pub fn remarking(mut self, remark: &str) -> ClientEvent {
@@ -122,7 +131,7 @@ impl ClientEvent {
     /// Logs the event, and adds it to the history.
     pub fn record(&self) {
         tracing::info!("{}", self.text());
-        HISTORY.record_client_event(self, wall_ms());
+        HISTORY.record_client_event(self, self.began_ms.unwrap_or_else(wall_ms));
     }
 
     fn text(&self) -> String {

@@ -4,26 +4,32 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use jiff::Timestamp;
 use tokio::time::sleep;
 
+use super::archives;
 use super::client::{NodeClient, field, int, is_true, items, text};
+use super::moment::{parse_time, time_before_event};
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use redynamo_commands::core::known_error::KnownError;
-use redynamo_node::{BackupCoverage, BackupStage};
+use redynamo_commands::core::operator::{LATEST_MOMENT, OWN_ARCHIVE};
+use redynamo_node::{BackupCoverage, BackupStage, moment_text};
 use redynamo_resp::Reply;
 
 /// How often to poll a node for completion.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) const RESTORE_USAGE: &str =
-    "NAME [missing|replace|users|settings] [match PATTERN] [partial] [--db NUMBER] [--dry-run]";
+pub(super) const RESTORE_USAGE: &str = "[NAME] [missing|replace|exact|users|settings] [match PATTERN] [partial] [--at TIME | --before EVENT] [--db NUMBER] [--dry-run]";
 
-/// The counters reported by a restore in `missing` or `replace` mode.
+const MODES: [&str; 6] = ["missing", "anew", "replace", "exact", "users", "settings"];
+
+/// The counters reported by a restore that writes keys anew.
 const KEY_COUNTS: &[&str] = &[
     "keys-written",
     "keys-existing",
     "keys-ended",
     "keys-forbidden",
+    "keys-deleted",
 ];
 
 /// The outcome of a backup or a restore.
@@ -172,14 +178,20 @@ fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
     })
 }
 
-/// Lists the backups visible to the connected node.
+/// Returns the backups and archives that the connected node can see.
 pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     client.ask(&["DYNAMO.BACKUPS", "REFRESH"])?;
     let listing = poll_while(client, "DYNAMO.BACKUPS", is_running).await?;
     match field(&listing, "error") {
-        Reply::Nil => Ok(field(&listing, "backups").clone()),
+        Reply::Nil => Ok(listing),
         error => Err(io::Error::other(text(error))),
     }
+}
+
+pub(super) fn restore_usage() -> io::Error {
+    io::Error::other(format!(
+        "redynamo restore {RESTORE_USAGE}; 'match', --db and --dry-run require 'missing', 'replace' or 'exact'; only --at and --before need no NAME"
+    ))
 }
 
 /// Restores a backup through the connected node if it can read all files, otherwise through each node that has files. `words` are
@@ -189,35 +201,74 @@ pub(super) async fn restore(
     client: &mut NodeClient,
     words: &[&str],
 ) -> io::Result<Report> {
-    let usage = || {
-        io::Error::other(format!(
-            "redynamo restore {RESTORE_USAGE}; 'match', --db and --dry-run require 'missing' or 'replace'"
-        ))
+    let (name, options) = match words {
+        [first, ..]
+            if ["at", "before"].contains(first)
+                && words.len() == 2
+                && !MODES.contains(&words[1])
+                && words[1] != "partial" =>
+        {
+            (OWN_ARCHIVE, words)
+        }
+        [first, .., "at" | "before", _] | [first, .., "at" | "before", _, "dryrun"]
+            if MODES.contains(first) =>
+        {
+            (OWN_ARCHIVE, words)
+        }
+        [name, options @ ..] => (*name, options),
+        [] => return Err(restore_usage()),
     };
-    let (name, options) = words.split_first().ok_or_else(usage)?;
     let (columns, mut rest) = match options {
-        ["missing" | "anew" | "replace", rest @ ..] => (Some(KEY_COUNTS), rest),
+        ["missing" | "anew" | "replace" | "exact", rest @ ..] => (Some(KEY_COUNTS), rest),
         ["users", rest @ ..] => (Some(&["users-written"][..]), rest),
         ["settings", rest @ ..] => (Some(&["settings-written"][..]), rest),
         rest => (None, rest),
     };
     let (mut partial, takes_keys) = (false, columns == Some(KEY_COUNTS));
-    while !rest.is_empty() {
-        partial |= rest.first() == Some(&"partial");
-        rest = match rest {
-            ["partial", rest @ ..] => rest,
-            ["match" | "db", _, rest @ ..] | ["dryrun", rest @ ..] if takes_keys => rest,
-            _ => return Err(usage()),
+    let (mut at_ms, mut args) = (None, vec!["DYNAMO.RESTORE", name]);
+    args.extend(&options[..options.len() - rest.len()]);
+    while let [word, after @ ..] = rest {
+        partial |= *word == "partial";
+        let taken = match (*word, after.first()) {
+            ("partial", _) => 1,
+            ("dryrun", _) if takes_keys => 1,
+            ("match" | "db", Some(_)) if takes_keys => 2,
+            ("at" | "before", Some(value)) if at_ms.is_none() => {
+                at_ms = Some(match *word {
+                    "at" => parse_time(value, Timestamp::now())?,
+                    _ => time_before_event(client, value)?,
+                });
+                rest = &after[1..];
+                continue;
+            }
+            _ => return Err(restore_usage()),
         };
+        args.extend(&rest[..taken]);
+        rest = &rest[taken..];
     }
+    let at = at_ms.map(|ms| {
+        if ms == LATEST_MOMENT {
+            "LATEST".to_owned()
+        } else {
+            ms.to_string()
+        }
+    });
+    args.extend(at.iter().flat_map(|at| ["AT", at]));
     let shared = is_true(&client.ask(&["DYNAMO.BACKUP"])?, "shared");
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let reads_all = shared || columns.is_some();
-    let words = [&["DYNAMO.RESTORE"], words].concat();
+    let reads_all = shared || columns.is_some() || at_ms.is_some();
+    let mut holder = None;
+    if let Some(at_ms) = at_ms.filter(|_| !shared) {
+        let spans = archives::list(entrance, client).await?;
+        holder = archives::node_with_moment(&spans, name, at_ms).map(str::to_owned);
+    }
     let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
     for member in items(&members) {
         let node = SurveyedNode::of(member);
-        if reads_all && !is_true(member, "myself") {
+        let is_chosen = holder
+            .as_ref()
+            .map_or(is_true(member, "myself"), |it| *it == node.name);
+        if reads_all && !is_chosen {
             continue;
         }
         if partial && !is_true(member, "live") {
@@ -227,7 +278,7 @@ pub(super) async fn restore(
             ));
             continue;
         }
-        let ended = wait(begin(entrance, &node, &words), name).await;
+        let ended = wait(begin(entrance, &node, &args), name).await;
         outcomes.push(NodeOutcome::new(node.name, ended));
     }
     outcomes.retain(|one| shared || !one.is(KnownError::NoBackup));
@@ -236,6 +287,14 @@ pub(super) async fn restore(
     }
     let restored = outcomes.iter().find(|one| one.error.is_none());
     if let Some(restored) = restored {
+        let moment =
+            int(field(&restored.status, "moment-ms")).map(|it| moment_text(it.unsigned_abs()));
+        warnings.extend(
+            moment
+                .iter()
+                .map(|it| format!("The restored moment is {it}")),
+        );
+        let source = moment.map_or(String::new(), |it| format!(" --at {it}"));
         warnings.extend(describe_keys(&restored.status));
         let forbidden = restored.list("forbidden").join(", ");
         if !forbidden.is_empty() {
@@ -257,11 +316,12 @@ pub(super) async fn restore(
                     "These settings do not fit this cluster, as the node's log explains: {names}"
                 ));
             } else if !names.is_empty() {
-                warnings.push(format!("These {what} differ from the backup: {names}. 'redynamo restore {name} {mode}' rolls them back"));
+                warnings.push(format!("These {what} differ from the backup: {names}. 'redynamo restore {name} {mode}{source}' rolls them back"));
             }
         }
         if let Some(coverage) = restored.coverage()
             && coverage.complete != Some(true)
+            && at_ms.is_none()
         {
             let missing = coverage.describe_missing();
             warnings.push(format!("The backup may lack keys: {missing}"));
@@ -288,6 +348,7 @@ fn describe_keys(status: &Reply) -> Vec<String> {
         let key = format!("\"{key}\" in database {}", text(field(entry, "db")));
         match text(field(entry, "outcome")).as_str() {
             "due" => format!("Would write {key}"),
+            "surplus" => format!("Would delete {key}"),
             "exists" => format!("Skipped {key}: it exists"),
             "ended" => format!("Skipped {key}: it has expired, or was deleted before the backup"),
             _ => format!("Skipped {key}: this user may not write it"),
@@ -297,7 +358,7 @@ fn describe_keys(status: &Reply) -> Vec<String> {
     let is_dry_run = is_true(status, "dry-run");
     let counts = KEY_COUNTS
         .iter()
-        .filter(|it| is_dry_run || **it != "keys-written");
+        .filter(|it| is_dry_run || !["keys-written", "keys-deleted"].contains(it));
     let count: i64 = counts.filter_map(|it| int(field(status, it))).sum();
     let unnamed = count - lines.len() as i64;
     if unnamed > 0 {

@@ -3,6 +3,7 @@
 //! `redynamo [config-file] [--directive value ...]` is the syntax of redis-server. Values may look like flags, so clap passes
 //! these arguments unparsed to [`redynamo_config::Sources`], and handles only subcommands, help and version.
 
+mod archives;
 pub mod background;
 mod backup;
 mod client;
@@ -14,7 +15,8 @@ mod help;
 pub mod import;
 pub mod local;
 mod mistakes;
-pub(crate) mod orders;
+pub(crate) mod moment;
+mod orders;
 pub mod output;
 pub mod ping;
 mod report;

@@ -15,7 +15,7 @@ use super::completion::{until_compared, until_known_to_all};
 use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
 use super::survey::{Entrance, connect, named};
-use super::{backup, report, take_flag, take_value, with_raw_words};
+use super::{archives, backup, report, take_flag, take_value, with_raw_words};
 use redynamo_admin::survey::status::{bytes, duration, table};
 use redynamo_base::timeouts::cli::JOIN_TIMEOUT;
 use redynamo_commands::core::known_error::KnownError;
@@ -99,11 +99,15 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
         "NAME [partial]",
         "Back up the cluster at one moment, to a directory or a bucket",
     ),
-    ("backups", "", "List the backups"),
+    (
+        "backups",
+        "[archive]",
+        "List the backups, and the spans of the archive that can be restored",
+    ),
     (
         "restore",
         backup::RESTORE_USAGE,
-        "Restore a backup into a new cluster, bring back deleted keys, or roll back",
+        "Restore a backup or any moment of the archive: fill a new cluster, bring back deleted keys, or roll back",
     ),
     (
         "scrub",
@@ -156,11 +160,10 @@ impl Order {
     pub(super) fn take(name: &str, words: &mut Vec<String>) -> Order {
         let mut options = Vec::new();
         if name == "restore" {
-            options.extend(
-                take_value(words, "--db")
-                    .into_iter()
-                    .flat_map(|db| ["db".to_owned(), db]),
-            );
+            for flag in ["--db", "--at", "--before"] {
+                let value = take_value(words, flag).into_iter();
+                options.extend(value.flat_map(|value| [flag[2..].to_owned(), value]));
+            }
             options.extend(take_flag(words, "--dry-run").then(|| "dryrun".to_owned()));
         }
         let own = words.iter().take_while(|it| !it.starts_with("--")).count();
@@ -252,11 +255,22 @@ impl Order {
                 self.conclude(backup::make(entrance, client, name, words.len() > 2).await?)
             }
             ["backups"] => {
-                self.show(&backup::list(client).await?);
+                self.show(field(&backup::list(client).await?, "backups"));
+                if !self.json {
+                    self.show_archives(&archives::list(entrance, client).await?);
+                }
                 Ok(true)
             }
+            ["restore"] | ["backups", "archive"] => {
+                let found = archives::list(entrance, client).await?;
+                self.show_archives(&found);
+                match words[..] {
+                    ["restore"] => Err(backup::restore_usage()),
+                    _ => Ok(true),
+                }
+            }
             ["restore", ..] => self.conclude(backup::restore(entrance, client, &words[1..]).await?),
-            ["backups", ..] => Err(io::Error::other("redynamo backups")),
+            ["backups", ..] => Err(io::Error::other("redynamo backups [archive]")),
             ["layout", "stage", "remove" | "replace", ..] => {
                 // Warn of data loss now rather than at `layout commit`: staging a removal already removes the member from the
                 // cluster, and defers only the new layout.
@@ -290,6 +304,12 @@ impl Order {
                 let begin = [&[name.as_str()][..], &words[1..]].concat();
                 self.change(client, entrance, &plan, &begin).await
             }
+        }
+    }
+
+    fn show_archives(&self, spans: &[archives::ListedSpan]) {
+        if self.json || !spans.is_empty() {
+            self.show(&Reply::array(spans.iter().map(archives::ListedSpan::row)));
         }
     }
 

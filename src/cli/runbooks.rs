@@ -7,6 +7,7 @@ macro_rules! pages {
     };
 }
 pages!(
+    "RedynamoArchiveBehind",
     "RedynamoBackupFailed",
     "RedynamoBackupTooOld",
     "RedynamoCertificateExpiring",

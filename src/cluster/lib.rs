@@ -27,10 +27,12 @@ pub use member::{
     REPORTS_REACH, REQUIRED_FEATURES, SCANS_OF_REGIONS, SHARES_CLIENTS, WATCHES,
 };
 pub use member::{
+    BATCH_STREAMS, MembershipDigest, SEARCHES_IN_STEPS, SentinelPorts, has_required_features,
+};
+pub use member::{
     COMMAND_BATCHES, DRAWS_KEYS, ORDERS_TURNS, QUOTAS, SCRIPT_CLIENTS, SCRIPT_SEEDS,
     SPREADS_COORDINATORS,
 };
-pub use member::{MembershipDigest, SEARCHES_IN_STEPS, SentinelPorts, has_required_features};
 pub use outlook::PeerUptimes;
 pub use outlook::PingReport;
 pub use view::ClusterView;

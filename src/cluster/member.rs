@@ -36,7 +36,8 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | ORDERS_TURNS
     | QUOTAS
     | COMMAND_BATCHES
-    | SEARCHES_IN_STEPS;
+    | SEARCHES_IN_STEPS
+    | BATCH_STREAMS;
 
 /// Feature bit: the node keeps unfenced increments out of the counter shares of steps, and answers questions about deleted
 /// counters and lost copies.
@@ -72,6 +73,9 @@ pub const COMMAND_BATCHES: u64 = 1 << 50;
 /// Feature bit: the node takes a step's own writes with a search, lists matches for a cursor, builds indexes with a `FILTER`, and
 /// orders and loads the rows of an aggregation as Redis does.
 pub const SEARCHES_IN_STEPS: u64 = 1 << 52;
+
+/// Feature bit: the node feeds streams of batches, such as that of the archive.
+pub const BATCH_STREAMS: u64 = 1 << 53;
 
 /// Feature bit: the node exchanges [demotions](super::demotions) with its pings, and answers pre-votes. Only the simulator clears it
 /// ([`super::ClusterView::has_demotions`]).

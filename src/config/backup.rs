@@ -1,6 +1,7 @@
 //! Typed backup settings: location, schedule and S3 access.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use http::Uri;
 
@@ -20,6 +21,8 @@ pub struct BackupConfig {
     pub keep: usize,
     /// Whether `backup-keep` was set explicitly.
     pub keep_is_set: bool,
+    /// How far back the archive reaches; `None`: there is none.
+    pub archive_keep: Option<Duration>,
 }
 
 /// The value of `backup-location`.
@@ -78,6 +81,7 @@ impl BackupConfig {
             schedule,
             keep: values.number("backup-keep")?,
             keep_is_set: values.is_set("backup-keep"),
+            archive_keep: parse_duration(values.named("archive-keep")).filter(|it| !it.is_zero()),
         })
     }
 }
@@ -155,6 +159,39 @@ impl BucketConfig {
     }
 }
 
+/// The units of a duration: their seconds and names, of which the first is the canonical one.
+const UNITS: [(u64, &[&str]); 5] = [
+    (7 * 86_400, &["w", "week", "weeks"]),
+    (86_400, &["d", "day", "days"]),
+    (3600, &["h", "hour", "hours"]),
+    (60, &["m", "min", "minute", "minutes"]),
+    (1, &["s", "sec", "second", "seconds"]),
+];
+
+/// Parses a whole number with a unit, such as `7d` or `90 minutes`. Only 0 needs no unit.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let text = text.trim().to_ascii_lowercase();
+    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let unit = UNITS.iter().find(|it| it.1.contains(&unit.trim_start()));
+    let unit = unit.map(|it| it.0).or((text == "0").then_some(0))?;
+    Some(Duration::from_secs(
+        u64::from(number.parse::<u32>().ok()?) * unit,
+    ))
+}
+
+pub(super) fn duration_words(words: &[String], _previous: &str) -> Result<String, String> {
+    let duration = parse_duration(&words.join(" "));
+    let why = "argument must be a whole number with a unit, such as 7d, 36h or 90m, or 0";
+    let seconds = duration.ok_or(why)?.as_secs();
+    let fits = UNITS[1..]
+        .iter()
+        .find(|it| seconds > 0 && seconds.is_multiple_of(it.0));
+    let text = fits.map_or("0".to_owned(), |(unit, names)| {
+        format!("{}{}", seconds / unit, names[0])
+    });
+    parse_duration(&text).map(|_| text).ok_or(why.to_owned())
+}
+
 fn is_endpoint(text: &str) -> bool {
     let is_http = |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https"));
     !text.contains('@') && text.parse().is_ok_and(is_http)
@@ -181,6 +218,36 @@ mod tests {
         match settings.config().backup.location.clone() {
             Some(SharedLocation::Bucket(bucket)) => *bucket,
             other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_duration_needs_a_unit_in_any_usual_spelling() {
+        let read =
+            |text: &str| duration_words(&Vec::from_iter(text.split(' ').map(Into::into)), "");
+        for text in [
+            "7d",
+            "7D",
+            "1w",
+            "7 days",
+            "168 Hours",
+            "10080min",
+            "604800s",
+        ] {
+            assert_eq!(read(text).as_deref(), Ok("7d"), "{text}");
+        }
+        assert_eq!([read("0"), read("0d")], [Ok("0".into()), Ok("0".into())]);
+        for text in [
+            "7",
+            "",
+            "d",
+            "-1d",
+            "1.5d",
+            "1 month",
+            "1d 2h",
+            "99999999999s",
+        ] {
+            assert!(read(text).is_err(), "{text}");
         }
     }
 

@@ -38,7 +38,7 @@ mod value;
 mod words;
 
 pub use backup::BucketConfig;
-pub use backup::{BackupConfig, SharedLocation};
+pub use backup::{BackupConfig, SharedLocation, parse_duration};
 pub use cluster_values::{ClusterValues, SettingRecord, SettingText};
 pub use error::{ConfigError, Origin, nearest_of};
 pub use overview::join_port;

@@ -2,7 +2,7 @@
 //! `CONFIG`, the help and the example file are all derived from it.
 
 use super::value::SettingKind::{self, Bool, Choice, Text, Words};
-use super::{later, redis, schedule, special};
+use super::{backup, later, redis, schedule, special};
 use Mutability::{Fixed, Live, Protected};
 use redynamo_base::type_settings::QueryDefaults;
 
@@ -441,6 +441,9 @@ const BACKUPS: &[Directive] = &[
     ours("backup-keep", int(0, INT), "7", Live)
         .cluster_wide()
         .doc("Complete scheduled backups to keep; older scheduled ones are removed. 0: keep all."),
+    ours("archive-keep", Words(backup::duration_words), "0", Live)
+        .cluster_wide()
+        .doc("How far back any moment can be restored, such as 7d or 36h. Changes are archived beside the backups. 0: no archive."),
     ours("backup-s3-endpoint", Text, "", Fixed)
         .doc("URL of the S3 service. Empty: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's for the region."),
     ours("backup-s3-region", Text, "", Fixed)

@@ -21,6 +21,7 @@ pub mod name;
 pub mod order;
 pub mod rank;
 pub mod reindex;
+pub mod removals;
 pub mod row;
 pub mod score;
 pub mod summarize;

@@ -7,14 +7,15 @@
 //! A restore that preserves dots cannot bring back keys that this cluster has deleted, because its clocks mark those versions as
 //! superseded. Such a restore is meant for another cluster. In the original one, restore the keys as new writes.
 
+mod archive;
 mod backup_error;
-mod frame;
 mod history;
 mod inventory;
 mod job;
 mod key_tally;
 mod listing;
 mod new_writes;
+mod newer_keys;
 mod restore;
 mod retention;
 mod site;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
+pub use self::archive::{ArchiveStatus, moment_text};
 pub use self::backup_error::BackupError;
 pub use self::inventory::BackupCoverage;
 pub(crate) use self::inventory::BackupInventory;
@@ -46,6 +48,7 @@ use redynamo_base::history::log_event;
 use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::operator::{BackupPart, RestoredNames};
 use redynamo_config::BackupConfig;
+use redynamo_executor::export::frame::Frame;
 use redynamo_peer::env::blocking;
 use redynamo_storage::backup::catalog::DATA_SUFFIX;
 use redynamo_storage::backup::{BackupReader, FramePosition};
@@ -94,6 +97,8 @@ pub struct BackupStatus {
     pub ended_ms: u64,
     /// The id of the cut that this node writes or has written.
     pub cut: Option<u64>,
+    /// The moment of the archive that a restore has chosen.
+    pub moment_ms: Option<u64>,
     /// The number of regions processed.
     pub regions: u64,
     /// The number of rows processed.
@@ -178,6 +183,7 @@ pub struct Backups {
     /// The results of the most recent backups, loaded from the store on first use.
     last_backup: OnceLock<Mutex<LastBackup>>,
     listing: Mutex<Listing>,
+    archive: Mutex<ArchiveStatus>,
 }
 
 impl Backups {
@@ -195,12 +201,20 @@ impl Backups {
             job: Mutex::default(),
             backup: Mutex::default(),
             listing: Mutex::default(),
+            archive: Mutex::default(),
         })
     }
 
-    /// Connects the backups to the server's settings. Later calls have no effect.
-    pub fn set_host(&self, host: Weak<dyn BackupHost>) {
-        let _ = self.host.set(host);
+    /// Connects the backups to the server's settings. Later calls have no effect, and return false.
+    pub fn set_host(&self, host: Weak<dyn BackupHost>) -> bool {
+        self.host.set(host).is_ok()
+    }
+
+    fn origin_frame(&self) -> Frame {
+        Frame::Origin {
+            cluster: self.members.membership().cluster,
+            partitions: self.core.replica().partitions(),
+        }
     }
 
     fn host(&self) -> BackupResult<Arc<dyn BackupHost>> {

@@ -33,8 +33,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 pub(crate) use self::backup::Backups;
-pub use self::backup::{BackupCoverage, BackupError, BackupStage};
-pub use self::backup::{BackupHost, BackupTrigger};
+pub use self::backup::{ArchiveStatus, BackupHost, BackupTrigger, moment_text};
+pub use self::backup::{BackupCoverage, BackupError, BackupStage, BackupStatus};
 pub(crate) use self::catch_up::CatchUp;
 pub use self::current::CurrentNode;
 pub use self::describe::StatusSource;

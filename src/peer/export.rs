@@ -45,6 +45,19 @@ messages! {
         /// Keeps the export alive by resetting its idle timeout.
         6 => Keep,
         7 => Close,
+        /// Like `Open`, for a stream of batches.
+        10 => OpenStream(partitions: Vec<Partition>),
+        /// Like `Hold`, for at most this many milliseconds. Replies whether writes have paused.
+        11 => HoldBriefly(ms: u32),
+        /// Ends the batch `number` and resumes writes. With `copies_all`, the batch `number + 1` holds all rows. Replies whether
+        /// the pause and the coordinator's terms have lasted, and lists the regions that may have changed.
+        12 => CutBatch { number: u64, copies_all: bool },
+        /// Resumes writes without a cut.
+        13 => Resume,
+        /// Catches up again after a cut has failed. Replies whether that has succeeded.
+        14 => Prepare,
+        /// Returns the next chunk of a batch. The first request lists the regions to compare, with the receiver's clocks.
+        15 => ReadBatch { number: u64, since: Option<Vec<(Region, Clock)>> },
     }
 }
 

@@ -23,6 +23,7 @@ use self::dot_changes::{
 pub(super) use self::several::RegionDraft;
 use self::storing::encode_cell_for_storage;
 use self::summaries::{EditLists, ElementEdits};
+use super::batch_feed::FeedEntries;
 use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::HeadRowToCache;
 use super::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
@@ -89,6 +90,7 @@ struct EncodedRows {
     /// Encoded log records: the clock's new dots and, from offset `derived_at`, the changes to Merkle tree and counts.
     notes: Vec<u8>,
     derived_at: usize,
+    for_feeds: Option<FeedEntries>,
 }
 
 impl EncodedRows {
@@ -537,6 +539,7 @@ impl RowWriter<'_> {
         let mut all = state.clear.clone().unwrap_or_default();
         all.join(range_tombstone);
         state.syncs_in_flight.record_superseded(range_tombstone);
+        state.feeds.append_flush(range_tombstone);
         state.set_range_tombstone(Some(all));
         Ok(())
     }
@@ -631,6 +634,7 @@ impl RowWriter<'_> {
         if !state.syncs_in_flight.is_empty() {
             record_deletions(&mut state.syncs_in_flight, &updates, gained);
         }
+        let for_feeds = (!state.feeds.is_empty()).then(|| FeedEntries::of(&updates));
         let mut edits = ElementEdits::default();
         let mut heads = if updates.iter().all(RowUpdate::is_head_without_collections) {
             // The key of a string may still have elements that the region's range tombstone hides.
@@ -693,6 +697,7 @@ impl RowWriter<'_> {
             growth,
             notes,
             derived_at,
+            for_feeds,
         })
     }
 
@@ -707,6 +712,10 @@ impl RowWriter<'_> {
     ) {
         state.size.add(&encoded_rows.growth);
         state.last = ticket;
+        if let Some(entries) = &encoded_rows.for_feeds {
+            let difference = encoded_rows.marks.iter().fold(0, |all, it| all ^ it.1);
+            state.feeds.append(entries, difference);
+        }
         let mut lists = encoded_rows.lists.into_iter().peekable();
         let heads = encoded_rows.heads.into_iter().zip(encoded_rows.marks);
         for (at, (head, (hash, difference, stored))) in heads.enumerate() {

@@ -21,6 +21,7 @@
 mod apply;
 mod arrivals;
 mod audit;
+mod batch_feed;
 mod cache;
 mod change_log;
 mod checkpoint;
@@ -63,6 +64,7 @@ use redynamo_ring::partition::Partitions;
 use redynamo_storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncPolicy};
 
 pub use self::arrivals::RemoteWriteCounts;
+pub use self::batch_feed::{BatchFeed, LoggedRow, LoggedRows, RegionDifference, RegionPosition};
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;
 use self::change_log::ChangeLog;

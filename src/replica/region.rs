@@ -11,6 +11,7 @@ use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
+use super::batch_feed::RegionFeeds;
 use super::cache::pending::PendingRows;
 use super::cache::ranks::RankIndex;
 use super::checkpoint::CheckpointState;
@@ -48,6 +49,7 @@ pub struct RegionState {
     /// Set while rows hidden by the range tombstone remain to be purged. Once this ticket is committed, all those rows have
     /// reached the store, where the purge can find them.
     pub(crate) hidden_until: Option<CommitTicket>,
+    pub(crate) feeds: RegionFeeds,
     /// The actor that issues dots here; `None` in a record of the old format.
     pub(crate) actor: Option<ActorId>,
     /// The last dot counter issued in this region. It is kept when a stand-in drops the region's clock.
@@ -359,6 +361,7 @@ impl RegionState {
             applied: Clock::new(),
             clear: self.clear.clone(),
             hidden_until: self.hidden_until,
+            feeds: self.feeds.clone(),
             actor: self.actor,
             counter: self.counter,
             learned: NO_REMOTE_CHANGE,

@@ -321,6 +321,7 @@ impl StoreMonitor {
     async fn install_node(&self, node: Arc<Node>) {
         node.members.store_current_membership();
         node.start();
+        node.backups.start_archive();
         self.links.report_connected_peers(&node);
         node.gossip.ping_all().await;
         self.server.switch_to(node);

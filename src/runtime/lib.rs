@@ -243,6 +243,7 @@ async fn serve(
     node.members.store_current_membership();
     server.switch_to(node.clone());
     node.start();
+    node.backups.start_archive();
     if let Some(load) = &load {
         tokio::select! {
             biased;

@@ -5,12 +5,15 @@
 pub mod catalog;
 mod directory;
 mod file;
+pub mod pieces;
 
 use std::fmt::Display;
 use std::io::{self, Read, Write};
 
 pub use self::directory::BackupDirectory;
-pub use self::file::{BackupReader, BackupWriter, FileSummary, FramePosition, corruption_error};
+pub use self::file::{
+    BackupReader, BackupWriter, FileSummary, FramePosition, PackedFrame, corruption_error,
+};
 
 /// A directory or a bucket. It holds backups by name, and each backup is a flat set of files.
 pub trait Location: Display + Send + Sync {

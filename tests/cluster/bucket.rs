@@ -7,12 +7,14 @@ mod services;
 use std::collections::BTreeMap;
 use std::process::Output;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use self::mock::{ACCESS_KEY, Fault, Mock};
+use super::archive::moment;
 use super::backup::{fill, noise, seen, text};
 use super::certificates::Certificates;
 use super::process::{Cluster, Node, eventually, program};
@@ -100,6 +102,25 @@ fn fill_large(node: &Node) -> Value {
         Value::from("OK")
     );
     wire.say("GET large")
+}
+
+#[test]
+fn an_archive_in_a_bucket_loses_nothing_in_a_short_outage() {
+    let bucket = Mock::start(None);
+    let cluster = cluster(3, &bucket, &["--archive-keep", "1d"]);
+    let node = &cluster.nodes[1];
+    let large = fill_large(node);
+    moment(&cluster);
+    bucket.intercept(|request| (request.method == "PUT").then_some(Fault::Refuse(503, "SlowDown")));
+    node.wire().say("SET small:1 during");
+    std::thread::sleep(Duration::from_secs(2));
+    node.wire().say("FLUSHALL");
+    bucket.intercept(|_| None);
+    moment(&cluster);
+    succeeds(node, "restore exact --before flush");
+    assert_eq!(node.wire().say("GET small:1"), "during".into());
+    assert!(node.wire().say("GET large") == large);
+    assert_eq!(names(node), [""; 0]);
 }
 
 #[test]

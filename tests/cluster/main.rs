@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
 mod addresses;
+mod archive;
 mod assertions;
 mod backup;
 mod batches;

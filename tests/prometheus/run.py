@@ -222,6 +222,16 @@ def backups(run):
     run.two.wire().ask("DYNAMO.BACKUP", "nightly")
 
 
+def archive(run):
+    """The archive is written for a few seconds, which two panels show."""
+    run.one.wire().ask("CONFIG", "SET", "archive-keep", "1h")
+    deadline = time.monotonic() + PATIENCE
+    shown = "redynamo_archive_lag_seconds > 0 and rate(redynamo_archive_written_bytes_total[1m]) > 0"
+    while not run.prometheus.now(shown) and time.monotonic() < deadline:
+        time.sleep(0.5)
+    run.one.wire().ask("CONFIG", "SET", "archive-keep", "0")
+
+
 def dead(run):
     run.begin("RedynamoNodeDown", "RedynamoQuorumAtRisk", "RedynamoHintsPilingUp")
     sets = [f"gone:{n}" for n in range(12)]
@@ -283,7 +293,7 @@ def machines(run):
     run.three.free_disk()
 
 
-FAULTS = [slow, quotas, crowded, refused, backups, dead, paused, cut, machines]
+FAULTS = [slow, quotas, crowded, refused, archive, backups, dead, paused, cut, machines]
 
 
 def expressions():

@@ -42,12 +42,12 @@ const BACKUPS: usize = 5;
 
 #[test]
 fn backups_of_three_nodes_restore_a_state_that_once_existed() {
-    run_seeds(Shape::ThreeNodes);
+    run_seeds(|seed| run(Shape::ThreeNodes, seed, |_| {}));
 }
 
 #[test]
 fn backups_of_larger_clusters_restore_a_state_that_once_existed() {
-    run_seeds(Shape::Strict);
+    run_seeds(|seed| run(Shape::Strict, seed, |_| {}));
 }
 
 #[test]
@@ -69,7 +69,8 @@ fn the_checker_detects_backups_for_which_coordinators_do_not_pause() {
     println!("{}", found.expect("some seed shows it"));
 }
 
-fn run_seeds(shape: Shape) {
+/// `run` returns the violations of a seed, and how many restores it has checked.
+pub fn run_seeds(run: impl Fn(u64) -> (Vec<String>, usize) + Sync) {
     let first = number("REDYNAMO_FIRST").unwrap_or_default();
     let mut seeds = first..first + seed_count(SEEDS);
     if let Some(seed) = number("REDYNAMO_SEED") {
@@ -79,7 +80,7 @@ fn run_seeds(shape: Shape) {
     let restored = AtomicUsize::new(0);
     let work = || {
         for seed in std::iter::from_fn(|| left.lock().next()) {
-            let (violations, count) = run(shape, seed, |_| {});
+            let (violations, count) = run(seed);
             restored.fetch_add(count, Ordering::Relaxed);
             if !violations.is_empty() {
                 println!("REDYNAMO_SEED={seed}\n  {}", violations.join("\n  "));
@@ -92,7 +93,7 @@ fn run_seeds(shape: Shape) {
             scope.spawn(work);
         }
     });
-    println!("seeds {seeds:?}: {restored:?} backups were restored");
+    println!("seeds {seeds:?}: {restored:?} restores were checked");
     assert_eq!(failed.into_inner(), [0; 0], "seeds that failed");
 }
 
@@ -197,7 +198,7 @@ fn lose_file(directory: &Path, node: NodeId) {
 }
 
 /// A connection to the node into which a backup was restored.
-struct Restored<'a>(&'a World);
+pub struct Restored<'a>(pub &'a World);
 
 impl Connection for Restored<'_> {
     fn node(&self) -> usize {
@@ -232,7 +233,7 @@ fn intercept(
     *world.net.interceptor.lock() = Some(Arc::new(hook));
 }
 
-fn answer(reply: Reply) -> PendingCall {
+pub fn answer(reply: Reply) -> PendingCall {
     ready(Ok(Response::from(reply))).boxed()
 }
 

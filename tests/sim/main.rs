@@ -21,6 +21,7 @@
 
 mod addresses;
 mod anomalies;
+mod archive;
 mod assertions;
 mod backups;
 mod batches;
@@ -134,6 +135,12 @@ fn seeds_in_which_nodes_lose_their_partitions_keep_all_guarantees() {
     [17_990_874_928_596, 17_990_874_928_930]
         .into_iter()
         .for_each(replay);
+}
+
+/// After a failed commit, a node read a packed key once for each of its elements.
+#[test]
+fn a_seed_with_a_failed_disk_reads_no_key_over_and_over() {
+    replay(17_990_943_415_946);
 }
 
 /// With strict quorums, a broken link causes only refusals and unknown outcomes. An increment that a later coordinator has

@@ -5,9 +5,10 @@ use jiff::Timestamp;
 use super::int;
 use redynamo_commands::core::operator::KeyRights;
 use redynamo_config::Config;
-use redynamo_node::Node;
+use redynamo_node::{Node, moment_text};
 use redynamo_resp::Reply;
 use redynamo_server::observe::system::now_ms;
+use redynamo_storage::backup::pieces::archive_name;
 
 /// Returns the status of the running or most recent backup operation.
 pub(crate) fn backups(node: &Node, config: &Config, rights: &KeyRights) -> Reply {
@@ -29,6 +30,7 @@ pub(crate) fn backups(node: &Node, config: &Config, rights: &KeyRights) -> Reply
     let snapshot = status.cut.map(|id| format!("{id:016x}"));
     let last_good = node.backups.last_backup().good_ms;
     let complete = status.coverage.complete;
+    let archive = node.backups.archive_status();
     let named = status.keys.named.into_iter();
     let named = named
         .filter(|(db, key, _)| rights.may_name(*db, key))
@@ -72,6 +74,13 @@ pub(crate) fn backups(node: &Node, config: &Config, rights: &KeyRights) -> Reply
         ("settings-skipped", texts(status.settings.skipped)),
         ("indexes-written", int(status.indexes.written)),
         ("indexes-skipped", texts(status.indexes.skipped)),
+        ("keys-deleted", int(status.keys.deleted)),
+        ("moment-ms", status.moment_ms.map_or(Reply::Nil, int)),
+        (
+            "archive-stored-ms",
+            archive.stored_ms.map_or(Reply::Nil, int),
+        ),
+        ("archive-error", text(archive.error.unwrap_or_default())),
     ])
 }
 
@@ -103,10 +112,26 @@ pub(crate) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply 
             ("unreachable", texts(coverage.unreachable)),
         ])
     });
+    let own = archive_name(node.membership().cluster);
+    let archives = listing.archives.into_iter().map(|archive| {
+        let spans = archive.spans.iter().map(|(from, to)| {
+            Reply::map(
+                [("from", from), ("to", to)]
+                    .map(|(name, ms)| (name, Reply::bulk(moment_text(*ms)))),
+            )
+        });
+        Reply::map([
+            ("own", Reply::Bool(archive.name == own)),
+            ("name", Reply::bulk(archive.name)),
+            ("spans", Reply::array(spans)),
+            ("missing", texts(archive.missing)),
+        ])
+    });
     Reply::map([
         ("running", Reply::Bool(listing.running)),
         ("error", listing.error.map_or(Reply::Nil, Reply::bulk)),
         ("backups", Reply::array(backups)),
+        ("archives", Reply::array(archives)),
     ])
 }
 

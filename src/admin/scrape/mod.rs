@@ -87,6 +87,10 @@ fn backup_age(server: &Server, page: &mut MetricsPage) {
     page.set(&m::BACKUP_AGE_LIMIT, limit);
     page.set(&m::BACKUP_TIME, last.good_ms.unwrap_or(0) / 1000);
     page.set(&m::BACKUP_FAILED, last.failed || last.incomplete);
+    let archive = server.node().backups.archive_status();
+    page.gauge(&m::ARCHIVE_LAG, &[], archive.lag(now_ms()).as_secs_f64());
+    page.set(&m::ARCHIVE_BYTES, archive.bytes);
+    page.set(&m::ARCHIVE_SCANS, archive.scans);
 }
 
 fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {

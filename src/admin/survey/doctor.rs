@@ -251,7 +251,12 @@ fn warnings(survey: &Survey, symptoms: &[Symptom]) -> Vec<Finding> {
 }
 
 fn backups(survey: &Survey) -> Vec<Finding> {
-    const SYMPTOMS: [Symptom; 2] = [
+    const SYMPTOMS: [Symptom; 3] = [
+        (
+            |own| own.is("archive_behind"),
+            "cannot keep the archive up to date",
+            "redynamo help RedynamoArchiveBehind",
+        ),
         (
             |own| own.is("backup_failed"),
             "could not complete its last backup",

@@ -28,6 +28,7 @@ const COUNTERS: &[&str] = &[
     "uptime_in_seconds",
     "backup_failed",
     "backup_overdue",
+    "archive_behind",
     "storage_disk_bytes",
     "disk_free_bytes",
     "disk_size_bytes",

@@ -23,6 +23,10 @@ pub const FEED_STEP: Duration = Duration::from_secs(600);
 pub const IDLE_LONG_REPLY: Duration = PART_TAKEN_WITHIN.saturating_mul(2);
 /// A large command or transfer extends the timeouts of requests that wait for it, until it makes no progress for this long.
 pub const STUCK_WORK: Duration = Duration::from_secs(300);
+/// How long the archive may leave unwritten that nothing has changed.
+pub const ARCHIVE_IDLE: Duration = Duration::from_secs(5);
+/// An archive that is further behind is reported.
+pub const ARCHIVE_LAG: Duration = Duration::from_secs(10);
 /// How long a node keeps its state for an export after the exporting node's last request.
 pub const IDLE_FEED: Duration = Duration::from_secs(30);
 /// How long data that a peer has yet to fetch (a loan) is kept while its region is busy, since the fetch may be queued.

@@ -154,11 +154,18 @@ impl PartialEq for KeyRights {
 
 impl Eq for KeyRights {}
 
+/// In a restore to a moment, the name that stands for this cluster's archive.
+pub const OWN_ARCHIVE: &str = "archive";
+/// The time that stands for an archive's last moment.
+pub const LATEST_MOMENT: u64 = u64::MAX;
+
 /// The parameters of a restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Restore {
     pub name: String,
     pub how: Return,
+    /// The time to restore, if `name` is an archive.
+    pub at_ms: Option<u64>,
     /// Continue even if files are missing or damaged.
     pub partial: bool,
     pub pattern: Option<Bytes>,
@@ -221,10 +228,18 @@ pub enum Return {
     Missing,
     /// Restore as new writes, overwriting existing keys.
     Replace,
+    /// Like `Replace`, and also delete the selected keys that the backup lacks.
+    Exact,
     /// Restore only ACL users, overwriting existing users and recreating deleted ones.
     Users,
     /// Restore only the cluster-wide settings, overwriting those that an operator has set.
     Settings,
+}
+
+impl Return {
+    pub fn overwrites(self) -> bool {
+        matches!(self, Return::Replace | Return::Exact)
+    }
 }
 
 /// The scope of a manual anti-entropy run.

@@ -7,7 +7,7 @@ use crate::core::call::{Call, int, int_as};
 use crate::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE, SYNTAX};
 use crate::core::host::Host;
 pub use crate::core::operator::OperatorRequest;
-use crate::core::operator::{BackupPart, KeyRights};
+use crate::core::operator::{BackupPart, KeyRights, LATEST_MOMENT};
 pub use crate::core::operator::{FailoverRequest, Restore, Return, SyncScope};
 use crate::core::session::Session;
 use crate::core::spec::{Flags, Handler, Spec};
@@ -66,9 +66,9 @@ pub(crate) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backu
         "O(N), N the number of backups",
     )
     .flags(Flags::ADMIN);
-pub(crate) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | USERS | SETTINGS] [MATCH pattern] [DB index] [DRYRUN] [PARTIAL]", Handler::Node(restore))
+pub(crate) const RESTORE: Spec = sub("RESTORE", "name [MISSING | REPLACE | EXACT | USERS | SETTINGS] [AT <unix-time-milliseconds | LATEST>] [MATCH pattern] [DB index] [DRYRUN] [PARTIAL]", Handler::Node(restore))
     .doc(
-        "Starts a restore; MISSING adds deleted keys, REPLACE, USERS and SETTINGS roll back; PARTIAL allows missing files.",
+        "Starts a restore; MISSING adds deleted keys, REPLACE, EXACT, USERS and SETTINGS roll back; AT reads an archive.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -170,20 +170,37 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
         match (&word.to_ascii_uppercase()[..], restore.how) {
             (b"MISSING" | b"ANEW", Return::AsItWas) => restore.how = Return::Missing,
             (b"REPLACE", Return::AsItWas) => restore.how = Return::Replace,
+            (b"EXACT", Return::AsItWas) => restore.how = Return::Exact,
+            (b"AT", _) if restore.at_ms.is_none() => {
+                restore.at_ms = Some(match rest.take("LATEST") {
+                    true => LATEST_MOMENT,
+                    false => int_as(rest.expect()?)
+                        .ok_or("ERR AT needs a Unix time in milliseconds, or LATEST")?,
+                });
+            }
             (b"USERS", Return::AsItWas) => restore.how = Return::Users,
             (b"SETTINGS", Return::AsItWas) => restore.how = Return::Settings,
-            (b"MATCH", Return::Missing | Return::Replace) if restore.pattern.is_none() => {
+            (b"MATCH", Return::Missing | Return::Replace | Return::Exact)
+                if restore.pattern.is_none() =>
+            {
                 restore.pattern = Some(rest.expect()?.clone());
             }
-            (b"DB", Return::Missing | Return::Replace) if restore.db.is_none() => {
+            (b"DB", Return::Missing | Return::Replace | Return::Exact) if restore.db.is_none() => {
                 let db = u8::try_from(int(rest.expect()?)?).ok();
                 let db = db.filter(|db| u32::from(*db) < host.databases());
                 restore.db = Some(Db(db.ok_or(DB_OUT_OF_RANGE)?));
             }
-            (b"DRYRUN", Return::Missing | Return::Replace) => restore.dry_run = true,
+            (b"DRYRUN", Return::Missing | Return::Replace | Return::Exact) => {
+                restore.dry_run = true
+            }
             (b"PARTIAL", _) => restore.partial = true,
             _ => return Err(SYNTAX.into()),
         }
+    }
+    if restore.partial && (restore.how == Return::Exact || restore.at_ms.is_some()) {
+        return Err(
+            "ERR PARTIAL cannot be used with EXACT or AT, which give only whole states".into(),
+        );
     }
     restore.forbidden = forbidden_parts(session, host, &restore.rights);
     check_rights(&restore, host)?;
@@ -240,6 +257,7 @@ fn event_of(restore: &Restore, session: &Session) -> ClientEvent {
         Return::AsItWas => "everything",
         Return::Missing => "missing keys",
         Return::Replace => "replacing keys",
+        Return::Exact => "replacing and deleting keys",
         Return::Users => "users",
         Return::Settings => "settings",
     };
@@ -404,6 +422,11 @@ pub(crate) mod tests {
             "DYNAMO RESTORE a REPLACE DB -1",
             "DYNAMO RESTORE a REPLACE DB 255",
             "DYNAMO RESTORE a REPLACE DB 0 DB 1",
+            "DYNAMO RESTORE a AT",
+            "DYNAMO RESTORE a AT -1",
+            "DYNAMO RESTORE a AT 1 AT 2",
+            "DYNAMO RESTORE a AT LATEST PARTIAL",
+            "DYNAMO RESTORE a EXACT PARTIAL",
             "DYNAMO SLOW -1",
         ] {
             assert!(asked(line).is_err(), "{line}");

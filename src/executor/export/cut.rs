@@ -24,6 +24,7 @@ use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts;
 use redynamo_base::wire::Wire;
 use redynamo_causality::Clock;
+use redynamo_cluster::BATCH_STREAMS;
 use redynamo_commands::node::follow::Follower;
 use redynamo_peer::{FeedPlan, FeedStep, FetchRequest, Response};
 use redynamo_replication::shared::fetch::{ChunkFetchError, PeerChunkReader};
@@ -44,7 +45,7 @@ pub(super) enum CutPurpose<'a> {
 
 /// The snapshots of a cut, which stay on their nodes. Dropping it releases them.
 pub struct ClusterCut {
-    executor: Arc<Executor>,
+    pub(super) executor: Arc<Executor>,
     /// The id of the cut, and of its feed on each node.
     pub number: u64,
     /// The nodes that have a snapshot.
@@ -55,7 +56,7 @@ pub struct ClusterCut {
     asked: Vec<NodeId>,
 }
 
-type PartitionsByNode = BTreeMap<NodeId, Vec<Partition>>;
+pub(super) type PartitionsByNode = BTreeMap<NodeId, Vec<Partition>>;
 
 impl CutPurpose<'_> {
     fn scope(self) -> ScanScope {
@@ -85,6 +86,31 @@ impl ClusterCut {
         should_retry: impl Fn() -> bool,
     ) -> Result<ClusterCut, ExportError> {
         ClusterCut::take(executor, CutPurpose::Backup, should_retry).await
+    }
+
+    /// Opens the feeds of a stream of batches, which takes its own cuts.
+    pub(super) async fn for_stream(
+        executor: &Arc<Executor>,
+    ) -> Result<(ClusterCut, PartitionsByNode), ExportError> {
+        if !executor.view().load().all_support(BATCH_STREAMS) {
+            return Err(ExportError::Outdated);
+        }
+        let shares = partitions_by_coordinator(executor, ScanScope::Everywhere)?;
+        let mut cut = ClusterCut::new(executor, shares.keys().copied().collect());
+        let open = |node| FeedStep::OpenStream(shares.get(&node).cloned().unwrap_or_default());
+        cut.request_all_drop_failed_optional(&shares, executor.peer_timeout(), open)
+            .await?;
+        Ok((cut, shares))
+    }
+
+    fn new(executor: &Arc<Executor>, nodes: Vec<NodeId>) -> ClusterCut {
+        ClusterCut {
+            executor: executor.clone(),
+            number: executor.env().random(),
+            asked: nodes.clone(),
+            nodes,
+            holders: Vec::new(),
+        }
     }
 
     pub(super) async fn take(
@@ -124,13 +150,7 @@ impl ClusterCut {
                 |it: &NodeId| shares.contains_key(it) || is_backup && view.counts_in_quorum(*it);
             view.nodes.keys().copied().filter(takes_part).collect()
         };
-        let mut cut = ClusterCut {
-            executor: executor.clone(),
-            number: executor.env().random(),
-            asked: nodes.clone(),
-            nodes,
-            holders: Vec::new(),
-        };
+        let mut cut = ClusterCut::new(executor, nodes);
         let open =
             |node| purpose.build_open_feed_request(shares.get(&node).cloned().unwrap_or_default());
         cut.request_all_drop_failed_optional(&shares, executor.peer_timeout(), open)
@@ -240,7 +260,7 @@ impl Drop for ClusterCut {
     }
 }
 
-fn decode_reply<T: Wire>(reply: Reply) -> Result<T, ExportError> {
+pub(super) fn decode_reply<T: Wire>(reply: Reply) -> Result<T, ExportError> {
     match reply {
         Reply::Bulk(bytes) => T::from_bytes(bytes).map_err(|_| ExportError::Lost),
         _ => Err(ExportError::Lost),

@@ -1,19 +1,23 @@
 //! A node's state for one cut. For an export, that is a snapshot of the partitions that it coordinates and then their changes,
-//! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions.
+//! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions. For a stream of
+//! batches, it is their [source](super::batch_source).
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
+use super::batch_source::{BatchSource, UnreadBatch};
 use super::copies::{self, ReplicaSnapshot};
 use super::hold::{CommandPause, check_owner_quorums_up, regions_of};
 use super::records::{RdbEncoder, decode_row};
 use super::{CHUNK_BYTES, ExportError};
 use crate::Executor;
-use redynamo_base::id::{Partition, Region};
+use redynamo_base::id::{Db, Partition, Region};
 use redynamo_base::timeouts;
 use redynamo_base::wire::Wire;
 use redynamo_causality::Clock;
@@ -39,8 +43,9 @@ type FeedTable = TransferTable<Arc<ExportFeed>, MAX_FEEDS>;
 #[derive(Default)]
 pub(crate) struct ExportFeeds {
     exports: FeedTable,
-    /// Backups have their own limit, so that Redis replicas cannot prevent them.
+    /// Backups and streams have their own limits, so that Redis replicas cannot prevent them.
     backups: FeedTable,
+    streams: FeedTable,
     /// The number of times that this node has copied its regions for a backup.
     copies: AtomicU64,
 }
@@ -56,10 +61,9 @@ impl ExportFeeds {
     }
 
     fn table_holding_feed(&self, feed_id: u64) -> &FeedTable {
-        match self.backups.last_used(feed_id) {
-            Some(_) => &self.backups,
-            None => &self.exports,
-        }
+        let mut others = [&self.backups, &self.streams].into_iter();
+        let found = others.find(|table| table.last_used(feed_id).is_some());
+        found.unwrap_or(&self.exports)
     }
 
     /// Also closes the feed, which has no further use and holds up handoff.
@@ -70,12 +74,20 @@ impl ExportFeeds {
     }
 }
 
+/// What a feed serves.
+enum FeedUse {
+    Export(FeedPlan),
+    Backup,
+    /// Lock the source only on threads that may block.
+    Stream(Mutex<BatchSource>),
+}
+
 struct ExportFeed {
-    /// What an export has requested; `None` for a backup.
-    plan: Option<FeedPlan>,
+    usage: FeedUse,
     /// The regions that this node coordinates in the cut.
     regions: Vec<Region>,
-    hold: Mutex<Option<CommandPause>>,
+    /// The pause, and the time at which it ends by itself.
+    hold: Mutex<Option<(CommandPause, Instant)>>,
     /// The data that remains to be exported. Lock it only on threads that may block.
     output: Mutex<FeedOutput>,
     copy: Mutex<Option<ReplicaSnapshot>>,
@@ -107,10 +119,56 @@ pub async fn handle_feed_request(
         .ok_or(ExportError::Lost);
     match step {
         FeedStep::Open(plan) => {
-            open_feed(executor, feed_id, plan.partitions.clone(), Some(plan)).await?;
+            open_feed(
+                executor,
+                feed_id,
+                &plan.partitions.clone(),
+                FeedUse::Export(plan),
+            )
+            .await?;
         }
         FeedStep::OpenBackup(partitions) => {
-            open_feed(executor, feed_id, partitions, None).await?;
+            open_feed(executor, feed_id, &partitions, FeedUse::Backup).await?;
+        }
+        FeedStep::OpenStream(partitions) => {
+            // A batch also has the internal database, with the functions and the definitions of indexes.
+            let internal = partitions.iter().map(|it| Region {
+                db: Db::OWN,
+                partition: *it,
+            });
+            let regions = client_regions(executor, &partitions)
+                .into_iter()
+                .chain(internal);
+            let source = BatchSource::new(regions.collect());
+            open_feed(
+                executor,
+                feed_id,
+                &partitions,
+                FeedUse::Stream(source.into()),
+            )
+            .await?;
+        }
+        FeedStep::HoldBriefly(ms) => {
+            let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
+            let limit = timeouts::node::cut_write_hold(executor.peer_timeout());
+            let end = Instant::now() + limit.min(Duration::from_millis(ms.into()));
+            let paused = CommandPause::begin(executor, &feed.regions, end).await;
+            let held = paused.map(|pause| keep_pause_until(executor, &feed, pause, end));
+            return Ok(Reply::Bool(held.is_ok()));
+        }
+        FeedStep::CutBatch { number, copies_all } => {
+            return cut_batch(executor, feed?, number, copies_all).await;
+        }
+        FeedStep::Resume => drop(feed?.hold.lock().take()),
+        FeedStep::Prepare => {
+            let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
+            let prepared = CommandPause::take_over_and_catch_up(executor, &feed.regions).await;
+            return Ok(Reply::Bool(prepared.is_ok()));
+        }
+        FeedStep::ReadBatch { number, since } => {
+            let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
+            let read = move |feed: &ExportFeed, _: &Replicator| feed.read_batch(number, since);
+            return run_on_blocking_thread(executor, feed, read).await;
         }
         FeedStep::Hold => return pause_writes(executor, &feed?).await,
         FeedStep::Cut => {
@@ -119,10 +177,7 @@ pub async fn handle_feed_request(
         FeedStep::CutBackup(clocks) => {
             return snapshot_for_backup(executor, &feed?, &clocks).await;
         }
-        FeedStep::Release => {
-            let hold = feed?.hold.lock().take();
-            hold.ok_or(ExportError::Slow)?.release(executor).await?;
-        }
+        FeedStep::Release => feed?.release(executor).await?,
         FeedStep::Measure => {
             return run_on_blocking_thread(executor, feed?, |feed, _| {
                 feed.measure_next_rdb_chunk()
@@ -145,28 +200,34 @@ pub async fn handle_feed_request(
     Ok(Reply::ok())
 }
 
+fn client_regions(executor: &Executor, partitions: &[Partition]) -> Vec<Region> {
+    let mut regions = Vec::new();
+    for partition in partitions {
+        regions.extend(regions_of(executor, *partition));
+    }
+    regions.sort_unstable();
+    regions
+}
+
 async fn open_feed(
     executor: &Arc<Executor>,
     feed_id: u64,
-    partitions: Vec<Partition>,
-    plan: Option<FeedPlan>,
+    partitions: &[Partition],
+    usage: FeedUse,
 ) -> Result<(), ExportError> {
-    let mut regions = Vec::new();
-    for partition in partitions {
-        regions.extend(regions_of(executor, partition));
-    }
-    regions.sort_unstable();
+    let regions = client_regions(executor, partitions);
     CommandPause::take_over_and_catch_up(executor, &regions).await?;
     let (feeds, replica) = (&executor.feeds, executor.replica());
-    let (table, _pinned) = match plan {
-        Some(_) => (&feeds.exports, Vec::new()),
-        None => (
+    let (table, _pinned) = match usage {
+        FeedUse::Export(_) => (&feeds.exports, Vec::new()),
+        FeedUse::Stream(_) => (&feeds.streams, Vec::new()),
+        FeedUse::Backup => (
             &feeds.backups,
             replica.regions().map(|it| replica.pin_region(it)).collect(),
         ),
     };
     let feed = ExportFeed {
-        plan,
+        usage,
         regions,
         hold: Mutex::default(),
         output: Mutex::default(),
@@ -186,24 +247,57 @@ async fn pause_writes(
     executor: &Arc<Executor>,
     feed: &Arc<ExportFeed>,
 ) -> Result<Reply, ExportError> {
-    let hold = CommandPause::begin(executor, &feed.regions).await?;
-    *feed.hold.lock() = Some(hold);
+    let deadline = Instant::now() + executor.peer_timeout();
+    let pause = CommandPause::begin(executor, &feed.regions, deadline).await?;
     // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
-    if !executor.view().load().is_sole_member() {
-        let feed = Arc::downgrade(feed);
+    if executor.view().load().is_sole_member() {
+        *feed.hold.lock() = Some((pause, deadline));
+    } else {
         let longest = timeouts::node::cut_write_hold(executor.peer_timeout());
-        executor.env().spawn(Box::pin(async move {
-            sleep(longest).await;
-            if let Some(feed) = feed.upgrade() {
-                feed.hold.lock().take();
-            }
-        }));
+        keep_pause_until(executor, feed, pause, Instant::now() + longest);
     }
-    if feed.plan.is_some() {
+    if !matches!(feed.usage, FeedUse::Backup) {
         return Ok(Reply::ok());
     }
     let clocks = copies::clocks_of(executor, feed.regions.clone()).await?;
     Ok(Reply::Bulk(clocks.to_bytes()))
+}
+
+fn keep_pause_until(
+    executor: &Executor,
+    feed: &Arc<ExportFeed>,
+    pause: CommandPause,
+    end: Instant,
+) {
+    *feed.hold.lock() = Some((pause, end));
+    let feed = Arc::downgrade(feed);
+    executor.env().spawn(Box::pin(async move {
+        sleep_until(end).await;
+        if let Some(feed) = feed.upgrade() {
+            // A stream may be in its next pause by now.
+            let ended = feed.hold.lock().take_if(|it| it.1 == end);
+            drop(ended);
+        }
+    }));
+}
+
+/// Ends a batch and the pause. The batch counts even if the pause has not lasted, since its changes have left the feed.
+async fn cut_batch(
+    executor: &Arc<Executor>,
+    feed: Arc<ExportFeed>,
+    number: u64,
+    copies_all: bool,
+) -> Result<Reply, ExportError> {
+    let cut = move |feed: &ExportFeed, core: &Replicator| {
+        Ok(feed
+            .source()?
+            .lock()
+            .cut(core.replica(), number, copies_all)?)
+    };
+    let listed = run_on_blocking_thread(executor, feed.clone(), cut).await;
+    let is_confirmed = feed.release(executor).await.is_ok()
+        && check_owner_quorums_up(executor, &feed.regions).is_ok();
+    Ok(Reply::Bulk((is_confirmed, listed?).to_bytes()))
 }
 
 /// Takes this node's snapshot for a backup, and returns the regions in which it has reached the coordinators' `clocks`.
@@ -227,11 +321,11 @@ async fn snapshot_for_backup(
     Ok(Reply::Bulk(covered.to_bytes()))
 }
 
-async fn run_on_blocking_thread(
+async fn run_on_blocking_thread<T: Send + 'static>(
     executor: &Arc<Executor>,
     feed: Arc<ExportFeed>,
-    work: fn(&ExportFeed, &Replicator) -> Result<Reply, ExportError>,
-) -> Result<Reply, ExportError> {
+    work: impl FnOnce(&ExportFeed, &Replicator) -> Result<T, ExportError> + Send + 'static,
+) -> Result<T, ExportError> {
     let owned = executor.clone();
     blocking(&**executor.env(), move || work(&feed, &owned))
         .await
@@ -256,7 +350,43 @@ async fn drop_feed_when_idle(executor: Weak<Executor>, feed_id: u64) {
 
 impl ExportFeed {
     fn plan(&self) -> Result<&FeedPlan, ExportError> {
-        self.plan.as_ref().ok_or(ExportError::Lost)
+        match &self.usage {
+            FeedUse::Export(plan) => Ok(plan),
+            _ => Err(ExportError::Lost),
+        }
+    }
+
+    fn source(&self) -> Result<&Mutex<BatchSource>, ExportError> {
+        match &self.usage {
+            FeedUse::Stream(source) => Ok(source),
+            _ => Err(ExportError::Lost),
+        }
+    }
+
+    async fn release(&self, executor: &Arc<Executor>) -> Result<(), ExportError> {
+        let hold = self.hold.lock().take();
+        hold.ok_or(ExportError::Slow)?.0.release(executor).await
+    }
+
+    fn read_batch(
+        &self,
+        number: u64,
+        since: Option<Vec<(Region, Clock)>>,
+    ) -> Result<Reply, ExportError> {
+        let taken = self.source()?.lock().take(number);
+        let mut batch = match since {
+            Some(since) => {
+                let mut batch = taken.unwrap_or_else(|| UnreadBatch::of(BTreeMap::new()));
+                batch.begin(since);
+                batch
+            }
+            None => taken.ok_or(ExportError::Lost)?,
+        };
+        let (bytes, has_ended) = batch.next_chunk()?;
+        if !has_ended {
+            self.source()?.lock().put_back(number, batch);
+        }
+        Ok(Reply::array([Reply::Bulk(bytes), Reply::Bool(has_ended)]))
     }
 
     fn take_snapshot(&self, executor: &Replicator) -> Result<Reply, ExportError> {

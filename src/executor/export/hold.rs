@@ -45,11 +45,9 @@ impl CommandPause {
     pub(super) async fn begin(
         executor: &Arc<Executor>,
         regions: &[Region],
+        deadline: Instant,
     ) -> Result<CommandPause, ExportError> {
-        let (steps, deadline) = (
-            executor.step_engine(),
-            Instant::now() + executor.peer_timeout(),
-        );
+        let steps = executor.step_engine();
         let guard = lock_requests::lock_keys_with_deadline(
             steps.rounds(),
             KeyIds::new(),

@@ -1,11 +1,14 @@
 //! Exports: the whole cluster as one RDB snapshot, and its changes after that as Redis commands.
 //!
-//! The exporting node takes a cut of the cluster, and reads it from a feed at the coordinator of each partition. Backups are
-//! made from such cuts too.
+//! The exporting node takes a cut of the cluster, and reads it from a feed at the coordinator of each partition. Backups and
+//! streams of batches are made from such cuts too.
 
+mod batch_source;
+mod batches;
 mod copies;
 mod cut;
 mod feed;
+pub mod frame;
 mod hold;
 mod records;
 mod summary;
@@ -17,6 +20,8 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
+pub use self::batch_source::batch_memory_limit;
+pub use self::batches::{BatchReader, BatchStream, RegionPositions, StreamCut};
 pub use self::copies::ReplicaSnapshot;
 pub use self::cut::ClusterCut;
 use self::cut::CutPurpose;
@@ -67,6 +72,8 @@ pub enum ExportError {
     /// The layout changed while the export began.
     #[error("partitions are moving between nodes")]
     LayoutChanged,
+    #[error("a node runs 0.4.0, which does not record batches")]
+    Outdated,
     /// The libraries of functions cannot be read.
     #[error("too few nodes responded to read the function libraries")]
     NoFunctions,

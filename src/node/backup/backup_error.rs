@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::archive::MomentError;
 use super::{BackupCoverage, BackupStage};
 use redynamo_base::codec::DecodeError;
 use redynamo_base::id::NodeId;
@@ -30,6 +31,16 @@ pub enum BackupError {
     Snapshot(#[from] ExportError),
     #[error("a later backup of the same name has begun")]
     Superseded,
+    #[error("the coordinators could not pause for a cut")]
+    NoCut,
+    #[error("the clock was set back")]
+    ClockSetBack,
+    #[error(transparent)]
+    Moment(#[from] MomentError),
+    #[error(
+        "the backup is not known to be complete, so 'exact' might delete keys that it should hold: use 'replace'"
+    )]
+    NotExact,
 
     #[error("{}", KnownError::NoBackup.text(.0))]
     NotFound(String),

@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
-use super::frame::Frame;
 use super::{BackupError, BackupResult, BackupSite, BackupStage, Backups};
 use redynamo_base::id::{Partition, Region};
 use redynamo_base::sort::map_of;
 use redynamo_base::timeouts;
 use redynamo_commands::acl::UserRecord;
+use redynamo_executor::export::frame::Frame;
 use redynamo_model::RowKey;
 use redynamo_replica::{LeafRows, RegionPin, RegionSyncSnapshot};
 use redynamo_ring::partition::Partitions;
@@ -63,6 +63,9 @@ impl Backups {
                 Frame::Users(records) => users.extend(records),
                 // `Part` frames hold chunks of large values, which the reader inserts into the rows of the next frame.
                 Frame::Part(_) => {}
+                Frame::Changes(..) | Frame::Batch(_) | Frame::Settings(_) | Frame::Label(_) => {
+                    return Err(BackupError::NoRegion);
+                }
                 Frame::Rows(rows) => {
                     let restored = open.as_mut().ok_or(BackupError::NoRegion)?;
                     self.restore_rows(restored, rows).await?;

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use futures_util::future::join_all;
 
-use super::frame::Frame;
 use super::{BackupResult, BackupSite, Backups};
 use redynamo_base::id::NodeId;
 use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts;
+use redynamo_executor::export::frame::Frame;
 use redynamo_peer::{FetchRequest, Response};
 use redynamo_replication::shared::fetch::PeerChunkReader;
 use redynamo_storage::backup::catalog::{CatalogEntry, Manifest};

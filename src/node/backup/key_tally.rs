@@ -17,6 +17,10 @@ pub enum RestoreOutcome {
     Ended,
     /// The user may know of it, but not write it.
     Forbidden,
+    /// The backup lacks it.
+    Deleted,
+    /// Only the dry run has kept it from being deleted.
+    Surplus,
 }
 
 impl RestoreOutcome {
@@ -28,6 +32,8 @@ impl RestoreOutcome {
             RestoreOutcome::Exists => "exists",
             RestoreOutcome::Ended => "ended",
             RestoreOutcome::Forbidden => "forbidden",
+            RestoreOutcome::Deleted => "deleted",
+            RestoreOutcome::Surplus => "surplus",
         }
     }
 }
@@ -39,6 +45,8 @@ pub struct KeyTally {
     pub existing: u64,
     pub ended: u64,
     pub forbidden: u64,
+    /// Includes the keys that a dry run would delete.
+    pub deleted: u64,
     /// The first keys that were not written.
     pub named: Vec<(Db, Bytes, RestoreOutcome)>,
     named_bytes: usize,
@@ -51,9 +59,10 @@ impl KeyTally {
             RestoreOutcome::Exists => &mut self.existing,
             RestoreOutcome::Ended => &mut self.ended,
             RestoreOutcome::Forbidden => &mut self.forbidden,
+            RestoreOutcome::Deleted | RestoreOutcome::Surplus => &mut self.deleted,
         } += 1;
         let bytes = self.named_bytes + key.len();
-        if outcome != RestoreOutcome::Written
+        if !matches!(outcome, RestoreOutcome::Written | RestoreOutcome::Deleted)
             && self.named.len() < MAX_NAMES
             && bytes <= MAX_NAME_BYTES
         {
@@ -64,6 +73,6 @@ impl KeyTally {
     }
 
     pub(super) fn has_permitted_key(&self) -> bool {
-        self.written + self.existing + self.ended > 0
+        self.written + self.existing + self.ended + self.deleted > 0
     }
 }

@@ -6,6 +6,18 @@ use super::{BackupInventory, BackupResult, Backups};
 use redynamo_base::sort::IndirectSort;
 use redynamo_commands::dynamo::operate::names_backup;
 use redynamo_config::BackupConfig;
+use redynamo_storage::backup::pieces::{
+    ArchiveCatalog, MomentSpan, may_name_archive, name_of_missing,
+};
+
+#[derive(Debug, Clone)]
+pub struct ListedArchive {
+    pub name: String,
+    /// What can be restored, oldest first.
+    pub spans: Vec<MomentSpan>,
+    /// The files that others depend on, but that are not there.
+    pub missing: Vec<String>,
+}
 
 /// The result of the most recent listing of backups.
 #[derive(Debug, Clone, Default)]
@@ -14,6 +26,8 @@ pub struct Listing {
     pub running: bool,
     /// The backups, sorted by name.
     pub entries: Vec<BackupInventory>,
+    /// The archives that this node can read, by name.
+    pub archives: Vec<ListedArchive>,
     pub error: Option<String>,
 }
 
@@ -30,28 +44,38 @@ impl Backups {
         }
         let this = self.clone();
         self.core.spawn(async move {
-            let mut listing = Listing::default();
-            match this.collect_all_inventories(&config).await {
-                Ok(entries) => listing.entries = entries,
-                Err(error) => listing.error = Some(error.to_string()),
-            }
+            let listing = this.list(&config).await.unwrap_or_else(|error| Listing {
+                error: Some(error.to_string()),
+                ..Listing::default()
+            });
             *this.listing.lock() = listing;
         });
     }
 
-    async fn collect_all_inventories(
-        &self,
-        config: &BackupConfig,
-    ) -> BackupResult<Vec<BackupInventory>> {
+    async fn list(&self, config: &BackupConfig) -> BackupResult<Listing> {
         let root = self.open_site("", config, 0).await?;
         let mut names = self.with_location(&root, |it, _| it.backups()).await?;
         names.retain(|name| names_backup(name.as_bytes()));
         names.sort_indirect();
-        let mut all = Vec::new();
+        let mut listing = Listing::default();
         for name in names {
-            all.push(self.collect_inventory(&root.with_name(&name)).await?);
+            let site = root.with_name(&name);
+            if may_name_archive(&name) {
+                let catalog = self.with_location(&site, ArchiveCatalog::read).await?;
+                listing.archives.push(ListedArchive {
+                    spans: catalog.spans(),
+                    missing: catalog.missing().into_iter().map(name_of_missing).collect(),
+                    name,
+                });
+            }
+            listing.entries.push(self.collect_inventory(&site).await?);
         }
-        all.retain(|found| !found.entry.files.is_empty());
-        Ok(all)
+        listing
+            .entries
+            .retain(|found| !found.entry.files.is_empty());
+        listing
+            .archives
+            .retain(|it| !it.spans.is_empty() || !it.missing.is_empty());
+        Ok(listing)
     }
 }

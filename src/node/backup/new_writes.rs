@@ -12,14 +12,15 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
-use super::frame::{Frame, LargeValueBuffer};
 use super::key_tally::RestoreOutcome;
+use super::newer_keys::ExistingKeys;
 use super::{BackupError, BackupInventory, BackupResult, BackupSite, Backups, read_frame};
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::{glob, timeouts};
 use redynamo_causality::Cell;
 use redynamo_commands::acl::UserRecord;
 use redynamo_commands::core::operator::{BackupPart, Restore, Return};
+use redynamo_executor::export::frame::{Frame, LargeValueBuffer};
 use redynamo_executor::scripts::functions::LIBRARIES_KEY;
 use redynamo_executor::search::index_catalog::CATALOG_KEY;
 use redynamo_model::RowKey;
@@ -90,7 +91,7 @@ impl Backups {
     ) -> BackupResult<()> {
         let name = &inventory.entry.name;
         // Verify the files first, so that a damaged backup overwrites no keys.
-        let verifies = restore.partial || restore.how == Return::Replace;
+        let verifies = restore.partial || restore.how.overwrites();
         let mut intact = Vec::new();
         for (node, files) in inventory.held {
             for (number, file) in files {
@@ -163,7 +164,7 @@ impl Backups {
             self.restore_users(&users.unwrap_or_default(), false)
                 .await?;
         }
-        let replace = restore.how == Return::Replace;
+        let replace = restore.how.overwrites();
         if let Some(rows) = indexes.into_inner()
             && restore.includes(BackupPart::Indexes)
         {
@@ -195,14 +196,23 @@ impl Backups {
         let definitions = &found;
         let first_failure = OnceLock::new();
         let failure = &first_failure;
-        let keys = stream::unfold(files, |mut files| async move {
-            match files.read_rows_of_next_key(self, name).await {
-                Ok(rows) => (!rows.is_empty() && failure.get().is_none()).then_some((rows, files)),
-                Err(error) => {
-                    failure.get_or_init(|| error);
-                    None
+        let existing = (restore.how == Return::Exact).then(|| ExistingKeys::new(self, restore));
+        let keys = stream::unfold((files, existing), |(mut files, mut existing)| async move {
+            let next = async {
+                let rows = files.read_rows_of_next_key(self, name).await?;
+                if let Some(existing) = existing.as_mut().filter(|_| failure.get().is_none()) {
+                    let head = rows
+                        .first()
+                        .map(|(row, _)| RowKey::head_of(row).ok_or(BackupError::NoKey));
+                    existing.delete_before(head.transpose()?.as_ref()).await?;
                 }
-            }
+                Ok(rows)
+            };
+            let rows: LeafRows = next
+                .await
+                .map_err(|error| failure.get_or_init(|| error))
+                .ok()?;
+            (!rows.is_empty() && failure.get().is_none()).then_some((rows, (files, existing)))
         });
         let write = |rows| async move {
             if let Err(error) = self
@@ -253,7 +263,7 @@ impl Backups {
         }
         let count = rows.len();
         self.core.pace_repair(count, 0).await;
-        let replace = restore.how == Return::Replace;
+        let replace = restore.how.overwrites();
         let executor = &self.core.executor;
         let written = if restore.dry_run {
             executor.would_restore_key(db, &key, rows, replace).await
@@ -265,6 +275,16 @@ impl Backups {
                 Some(true) if restore.dry_run => RestoreOutcome::Due,
                 Some(true) => RestoreOutcome::Written,
                 Some(false) => RestoreOutcome::Exists,
+                None if restore.how == Return::Exact => {
+                    let (outcome, exists) = self
+                        .delete_keys(restore, db, std::slice::from_ref(&key))
+                        .await?;
+                    if exists {
+                        outcome
+                    } else {
+                        RestoreOutcome::Ended
+                    }
+                }
                 None => RestoreOutcome::Ended,
             };
         let mut status = self.backup.lock();
@@ -475,6 +495,7 @@ impl FileCursor {
                 Some(Frame::Rows(rows)) => self.rows = rows.into(),
                 Some(Frame::Users(records)) => self.users = Some(records),
                 Some(Frame::Part(_)) => {}
+                Some(_) => return Err(BackupError::NoRegion),
             }
         }
         Ok(())

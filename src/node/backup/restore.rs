@@ -1,11 +1,10 @@
 //! Runs a restore: selects the backup files, and validates them before any data changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::frame::Frame;
 use super::{
     BackupError, BackupInventory, BackupResult, BackupSite, BackupStage, Backups, list_data_files,
 };
@@ -14,9 +13,9 @@ use redynamo_causality::Cell;
 use redynamo_commands::acl::UserRecord;
 use redynamo_commands::core::operator::{BackupPart, Restore, Return};
 use redynamo_config::BackupConfig;
+use redynamo_executor::export::frame::Frame;
 use redynamo_model::RowKey;
 use redynamo_storage::backup::BackupReader;
-use redynamo_storage::backup::catalog::Manifest;
 
 impl Backups {
     /// Starts a restore. With a shared location, it reads the files of all nodes there. Otherwise it reads this node's directory
@@ -30,7 +29,7 @@ impl Backups {
         config: BackupConfig,
     ) -> BackupResult<()> {
         let name = restore.name.clone();
-        if config.location.is_none() && restore.how == Return::AsItWas {
+        if config.location.is_none() && restore.at_ms.is_none() && restore.how == Return::AsItWas {
             let files = match list_data_files(&self.core.options.backups.join(&name)) {
                 Ok(files) => files,
                 Err(source) => return Err(BackupError::NotInDirectory { name, source }),
@@ -64,6 +63,9 @@ impl Backups {
         restore: Restore,
         config: &BackupConfig,
     ) -> BackupResult<()> {
+        if let Some(at_ms) = restore.at_ms {
+            return self.restore_moment(&restore, at_ms, config).await;
+        }
         let site = self.open_site(&restore.name, config, 0).await?;
         let found = self.collect_inventory(&site).await?;
         let Some(first) = found.entry.files.first() else {
@@ -76,37 +78,54 @@ impl Backups {
                 BackupError::NotFound(site.name)
             });
         };
-        if site.shared
-            && restore.how == Return::AsItWas
-            && let Ok(reader) = self.open_file(&site, first).await
-        {
-            let this = self.clone();
-            let refusal = self.with_location(&site, move |_, name| {
-                let refusal = this.error_if_keys_were_deleted(reader);
-                Ok(refusal.map(|why| why(name.to_owned())))
-            });
-            refusal.await?.map_or(Ok(()), Err)?;
+        if site.shared && restore.how == Return::AsItWas {
+            self.check_keys_were_not_deleted(&site, first, &site.name)
+                .await?;
         }
         self.check_complete(&found, &restore)?;
         let leading = found.leading.clone();
         if restore.how == Return::Settings {
             let manifest = leading.filter(|it| !it.settings.is_empty());
             let manifest = manifest.ok_or(BackupError::NoSettings)?;
-            return self.restore_settings(manifest, true).await;
+            return self.restore_settings(manifest.settings, true).await;
         }
         self.restore_files(site, found, &restore).await?;
         // In the cluster that made the backup, a setting that differs was changed on purpose. Another cluster gets the settings
         // last, so that limits and quorums do not hinder the restore.
         let is_whole = restore.how != Return::Users && restore.includes(BackupPart::Settings);
         match leading.filter(|it| is_whole && it.cluster != self.members.membership().cluster) {
-            Some(manifest) => self.restore_settings(manifest, false).await,
+            Some(manifest) => self.restore_settings(manifest.settings, false).await,
             None => Ok(()),
         }
     }
 
-    async fn restore_settings(&self, manifest: Manifest, replace: bool) -> BackupResult<()> {
+    /// A file that cannot be read passes, and is reported when it is verified.
+    pub(super) async fn check_keys_were_not_deleted(
+        self: &Arc<Self>,
+        site: &BackupSite,
+        file: &str,
+        name: &str,
+    ) -> BackupResult<()> {
+        let (Ok(reader), this) = (self.open_file(site, file).await, self.clone()) else {
+            return Ok(());
+        };
+        let refusal =
+            self.with_location(
+                site,
+                move |_, _| Ok(this.error_if_keys_were_deleted(reader)),
+            );
+        refusal
+            .await?
+            .map_or(Ok(()), |why| Err(why(name.to_owned())))
+    }
+
+    pub(super) async fn restore_settings(
+        &self,
+        settings: BTreeMap<String, String>,
+        replace: bool,
+    ) -> BackupResult<()> {
         let host = self.host()?;
-        let restored = host.restore_settings(manifest.settings, replace).await;
+        let restored = host.restore_settings(settings, replace).await;
         self.backup.lock().settings = restored;
         Ok(())
     }
@@ -124,15 +143,24 @@ impl Backups {
         let files = self
             .intact_files(&site, &inventory, restore.partial)
             .await?;
+        self.restore_intact_files(&site, &files, restore).await
+    }
+
+    pub(super) async fn restore_intact_files(
+        self: &Arc<Self>,
+        site: &BackupSite,
+        files: &[String],
+        restore: &Restore,
+    ) -> BackupResult<()> {
         if restore.how != Return::AsItWas {
             return self
-                .restore_keys_from_shared_site(&site, &files, restore)
+                .restore_keys_from_shared_site(site, files, restore)
                 .await;
         }
         let (mut regions, mut users) = (BTreeSet::new(), Vec::new());
         for file in files {
             self.wait_for_handoff().await;
-            regions.extend(self.merge_backup_file(&site, &file, &mut users).await?);
+            regions.extend(self.merge_backup_file(site, file, &mut users).await?);
         }
         self.hand_off_restored(regions).await;
         if restore.includes(BackupPart::Users) {
@@ -176,6 +204,9 @@ impl Backups {
                     .map(|id| self.core.view().name_or_id(*id));
                 return Err(BackupError::NodesAway(away.collect()));
             }
+        }
+        if restore.how == Return::Exact {
+            return Err(BackupError::NotExact);
         }
         tracing::warn!(
             "The restore of {} may lack keys: {}",

@@ -91,7 +91,7 @@ impl Backups {
             .await
     }
 
-    async fn remove_backup(&self, site: &BackupSite) -> BackupResult<()> {
+    pub(super) async fn remove_backup(&self, site: &BackupSite) -> BackupResult<()> {
         self.with_location(site, |location, name| {
             let files = location.files(name)?;
             files.iter().try_for_each(|it| location.remove(name, it))

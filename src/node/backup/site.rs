@@ -3,10 +3,10 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use super::frame::Frame;
 use super::{BackupError, BackupResult, Backups};
 use redynamo_bucket::Bucket;
 use redynamo_config::{BackupConfig, SharedLocation};
+use redynamo_executor::export::frame::Frame;
 use redynamo_storage::backup::{
     BackupDirectory, BackupReader, FileSummary, Location, corruption_error,
 };

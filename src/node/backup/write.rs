@@ -5,12 +5,12 @@ use std::io;
 
 use futures_util::future::join;
 
-use super::frame::{Frame, frames_of};
 use super::job::SnapshotToWrite;
 use super::{BackupError, BackupResult, BackupSite, Backups};
 use redynamo_base::history::log_event;
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::sort::set_of;
+use redynamo_executor::export::frame::{Frame, frames_of};
 use redynamo_replica::RegionCopy;
 use redynamo_storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
 use redynamo_storage::backup::{BackupDirectory, BackupWriter, FileSummary};
@@ -175,11 +175,7 @@ impl Backups {
         file: String,
         regions: Vec<(Region, RegionCopy)>,
     ) -> BackupResult<BackupWriter> {
-        let replica = self.core.replica();
-        let origin = Frame::Origin {
-            cluster: self.members.membership().cluster,
-            partitions: replica.partitions(),
-        };
+        let origin = self.origin_frame();
         let access = self.core.executor.access_control();
         let users = access.map(|access| Frame::Users(access.all_users().records()));
         let begin = self.with_location(site, move |location, name| {

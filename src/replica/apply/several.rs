@@ -45,6 +45,7 @@ impl RowWriter<'_> {
                 Ok(ticket) => state.hidden_until = Some(ticket),
                 Err(_) => {
                     state.restore_range_tombstone(clear);
+                    state.feeds.discard();
                     state.is_miscounted |= self.rebuild_derived_state(state, *region).is_err();
                 }
             }

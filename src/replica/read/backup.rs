@@ -54,7 +54,8 @@ impl RowReader<'_> {
             clear: state.clear.clone(),
             branches: Vec::new(),
         };
-        let rows = self.snapshot_visible_rows(region, &state, self.pages.size_thresholds().blob)?;
+        let bounds = row_bounds(self.partitions, region);
+        let rows = self.snapshot_visible_rows(bounds, &state, self.pages.size_thresholds().blob)?;
         Ok(Some(RegionCopy { known, rows }))
     }
 
@@ -73,7 +74,8 @@ impl RowReader<'_> {
             // `take_dirty_keys` returns the same error.
             let _ = tracker.take_dirty_keys(region);
         }
-        let copy = || self.snapshot_visible_rows(region, &state, usize::MAX);
+        let bounds = || row_bounds(self.partitions, region);
+        let copy = || self.snapshot_visible_rows(bounds(), &state, usize::MAX);
         Ok(Some([copy()?, copy()?]))
     }
 
@@ -91,21 +93,26 @@ impl RowReader<'_> {
         if state.has_no_history() {
             return Ok(None);
         }
+        self.commit_writes_of(&state)?;
+        Ok(Some(state))
+    }
+
+    pub(crate) fn commit_writes_of(&self, state: &RegionState) -> Result<(), Fault> {
         while self.committer.committed() < state.last {
             self.committer.commit_pending();
             self.intake.check_operational()?;
         }
-        Ok(Some(state))
+        Ok(())
     }
 
-    fn snapshot_visible_rows(
+    /// Returns the committed rows of `[from, to)`. A key's range tombstones apply only if the range includes its head row.
+    pub(crate) fn snapshot_visible_rows(
         &self,
-        region: Region,
+        [from, to]: [Bytes; 2],
         state: &RegionState,
         min_streamed_bytes: usize,
     ) -> Result<CopiedRows, Fault> {
         let pages = state.has_pages.then(|| self.pages.snapshot()).transpose()?;
-        let [from, to] = row_bounds(self.partitions, region);
         let stored = self.store.iter_range(Space::Data, &from, &to);
         let clear = state.clear.clone();
         let mut hiding = TombstoneFilter::default();

@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use super::Server;
 use crate::export::saves::SaveOrder;
 use crate::observe::system::now_ms;
+use redynamo_base::timeouts::node::ARCHIVE_LAG;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::operator::RestoredNames;
 use redynamo_commands::core::session::ClientMode;
@@ -61,14 +62,17 @@ impl Server {
         (age, due.map_or(0, since))
     }
 
-    /// Returns `INFO` fields that show whether this node has ever written a backup, and whether one has failed or is overdue.
-    pub(super) fn backup_facts(&self) -> [(&'static str, String); 3] {
+    /// Returns `INFO` fields that show whether this node has ever written a backup, and whether one has failed or is overdue,
+    /// or the archive is behind.
+    pub(super) fn backup_facts(&self) -> [(&'static str, String); 4] {
         let last = self.node().backups.last_backup();
         let (age, limit) = self.backup_age_and_limit();
+        let archive = self.node().backups.archive_status();
         [
-            ("backup_made", last.good_ms.is_some()),
+            ("backup_made", last.good_ms.is_some() || archive.bytes > 0),
             ("backup_failed", last.failed || last.incomplete),
             ("backup_overdue", limit > 0 && age > limit),
+            ("archive_behind", archive.lag(now_ms()) > ARCHIVE_LAG),
         ]
         .map(|(name, is_so)| (name, u8::from(is_so).to_string()))
     }

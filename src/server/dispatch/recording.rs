@@ -12,7 +12,8 @@ use redynamo_resp::Reply;
 /// Returns the event of a command, if the history records it.
 #[inline]
 pub(crate) fn client_event(session: &Session, call: &Call, db: Db) -> Option<ClientEvent> {
-    audit::is_recorded(call.spec).then(|| audit::event_of(call, db, &session.user, &session.addr))
+    audit::is_recorded(call.spec)
+        .then(|| audit::event_of(call, db, &session.user, &session.addr).beginning_now())
 }
 
 /// Records `event`, unless its command has surely changed nothing.

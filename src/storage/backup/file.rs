@@ -82,6 +82,32 @@ impl FileSummary {
     }
 }
 
+/// A frame as it is stored, which several files can share.
+#[derive(Clone)]
+pub struct PackedFrame {
+    stored: Bytes,
+    checksum: u64,
+}
+
+impl PackedFrame {
+    pub fn of(frame: &[u8]) -> io::Result<PackedFrame> {
+        let mut stored = lz4::compress_prepend_size(frame);
+        if frame.len().max(stored.len()) > MAX_FRAME_BYTES {
+            let why = "a frame is too long for a backup file";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        }
+        stored.shrink_to_fit();
+        Ok(PackedFrame {
+            checksum: xxh3_64(&stored),
+            stored: stored.into(),
+        })
+    }
+
+    pub fn stored_bytes(&self) -> usize {
+        HEADER_BYTES as usize + self.stored.len()
+    }
+}
+
 pub struct BackupWriter {
     file: Box<dyn Upload>,
     frames: u64,
@@ -104,16 +130,14 @@ impl BackupWriter {
         if frame.is_empty() {
             return Ok(());
         }
-        let stored = lz4::compress_prepend_size(frame);
-        if frame.len().max(stored.len()) > MAX_FRAME_BYTES {
-            let why = "a frame is too long for a backup file";
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
-        }
-        let checksum = xxh3_64(&stored);
-        self.write_header(stored.len() as u32, checksum)?;
-        self.file.write_all(&stored)?;
+        self.put_packed(&PackedFrame::of(frame)?)
+    }
+
+    pub fn put_packed(&mut self, frame: &PackedFrame) -> io::Result<()> {
+        self.write_header(frame.stored.len() as u32, frame.checksum)?;
+        self.file.write_all(&frame.stored)?;
         self.frames += 1;
-        self.summary.add_frame(stored.len(), checksum);
+        self.summary.add_frame(frame.stored.len(), frame.checksum);
         Ok(())
     }
 

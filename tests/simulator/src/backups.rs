@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,13 +18,15 @@ use redynamo_commands::core::operator::{Restore, RestoredNames, Return};
 use redynamo_commands::node::follow::Follower;
 use redynamo_config::{BackupConfig, SharedLocation};
 use redynamo_executor::export::{Export, ExportError};
-use redynamo_node::{BackupHost, BackupTrigger};
+use redynamo_node::{BackupHost, BackupStatus, BackupTrigger};
 use redynamo_replication::step::scanner::ScanScope;
+use redynamo_storage::backup::BackupDirectory;
+use redynamo_storage::backup::pieces::{ArchiveCatalog, MomentSpan, archive_name};
 
 const POLL: Duration = Duration::from_millis(5);
 
 /// A `backup-location`, in place of the server's settings.
-pub struct Vault(BackupConfig);
+pub struct Vault(BackupConfig, PathBuf);
 
 impl BackupHost for Vault {
     fn config_and_disk_reserve(&self) -> (BackupConfig, u64) {
@@ -46,18 +48,27 @@ impl BackupHost for Vault {
 
 impl Vault {
     pub fn new(directory: &Path) -> Arc<Vault> {
-        Arc::new(Vault(BackupConfig {
+        Vault::with_archive(directory, Duration::ZERO)
+    }
+
+    pub fn with_archive(directory: &Path, keep: Duration) -> Arc<Vault> {
+        let config = BackupConfig {
             location: Some(SharedLocation::Directory(directory.to_owned())),
             schedule: None,
             keep: 0,
             keep_is_set: true,
-        }))
+            archive_keep: Some(keep).filter(|it| !it.is_zero()),
+        };
+        Arc::new(Vault(config, directory.to_owned()))
     }
 
     /// Configures the running nodes, including those that have restarted since the last call.
-    fn connect(self: &Arc<Self>, world: &World) {
+    pub fn connect(self: &Arc<Self>, world: &World) {
         for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
-            node.backups.set_host(Arc::<Vault>::downgrade(self));
+            if node.backups.set_host(Arc::<Vault>::downgrade(self)) && self.0.archive_keep.is_some()
+            {
+                node.backups.start_archive();
+            }
         }
     }
 
@@ -94,13 +105,60 @@ impl Vault {
         name: &str,
         as_new_writes: bool,
     ) -> Result<Option<Arc<World>>, String> {
-        let config = SimConfig {
+        let (world, status) = self
+            .restore_into_new(source, name, None, as_new_writes)
+            .await?;
+        let Some(error) = status.error else {
+            return Ok(Some(world));
+        };
+        world.end();
+        if status.coverage.complete == Some(true) {
+            Err(error)
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Returns what can be restored from the archive of `source`.
+    pub fn spans(&self, source: &World) -> Vec<MomentSpan> {
+        let name = archive_name(source.founders().cluster);
+        let catalog = ArchiveCatalog::read(&BackupDirectory::new(self.1.clone()), &name);
+        catalog.map(|it| it.spans()).unwrap_or_default()
+    }
+
+    /// Like [`Vault::restore`] for the archive. Also returns the time of the moment.
+    pub async fn restore_moment(
+        &self,
+        source: &World,
+        at_ms: u64,
+        as_new_writes: bool,
+    ) -> Result<(Arc<World>, u64), String> {
+        let (name, without_archive) =
+            (archive_name(source.founders().cluster), Vault::new(&self.1));
+        let restored = without_archive.restore_into_new(source, &name, Some(at_ms), as_new_writes);
+        let (world, status) = restored.await?;
+        if let Some(error) = status.error {
+            world.end();
+            return Err(error);
+        }
+        Ok((world, status.moment_ms.ok_or("no moment is reported")?))
+    }
+
+    async fn restore_into_new(
+        self: &Arc<Self>,
+        source: &World,
+        name: &str,
+        at_ms: Option<u64>,
+        as_new_writes: bool,
+    ) -> Result<(Arc<World>, BackupStatus), String> {
+        let mut config = SimConfig {
             nodes: 1,
             second: None,
             faults: Faults::default(),
             operators: Operators::default(),
             ..source.config.clone()
         };
+        config.options.backups.clone_from(&self.1);
         let world = World::new(config, source.fork(), None);
         let membership = Membership {
             cluster: ClusterId(8),
@@ -112,6 +170,7 @@ impl Vault {
         let (node, _) = world.node(0).ok_or("the new node does not start")?;
         let restore = Restore {
             name: name.to_owned(),
+            at_ms,
             how: if as_new_writes {
                 Return::Missing
             } else {
@@ -124,16 +183,7 @@ impl Vault {
         while node.backups.backup_status().is_running() {
             sleep(POLL).await;
         }
-        let status = node.backups.backup_status();
-        let Some(error) = status.error else {
-            return Ok(Some(world));
-        };
-        world.end();
-        if status.coverage.complete == Some(true) {
-            Err(error)
-        } else {
-            Ok(None)
-        }
+        Ok((world, node.backups.backup_status()))
     }
 }
 

@@ -48,7 +48,7 @@ impl WallClock {
         self.offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 
-    fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         let elapsed = self.began.elapsed().as_millis() as i64;
         let wrong = self.offset_ms.load(Ordering::Relaxed) + elapsed * self.drift / 1_000_000;
         EPOCH_MS.saturating_add_signed(elapsed + wrong)

@@ -477,6 +477,11 @@ impl World {
         self.machines[at].clock.set(ahead_ms);
     }
 
+    /// Returns the time of each machine, whether or not its node runs.
+    pub fn wall_clocks(&self) -> Vec<u64> {
+        self.machines.iter().map(|it| it.clock.now_ms()).collect()
+    }
+
     /// Gives a node's wall clock a random offset of up to `most_ms`.
     pub(crate) fn disturb_clock(&self, at: usize, most_ms: u64) {
         self.machines[at]

@@ -1,4 +1,4 @@
-// Lists the backups, shows one in progress, and starts one.
+// Lists the backups and the spans of the archive, shows one in progress, and starts one.
 
 import { call } from "./client.js";
 import { badge, card, form, html, note, table, update } from "./dom.js";
@@ -8,6 +8,7 @@ import { count, duration, size, text, time } from "./format.js";
 /** @import { Overview } from "./overview.js" */
 /** @typedef {{stage: string, name: string | null, running: boolean, rows: number, "took-ms": number, error: string | null, shared: boolean, "last-good-ms": number | null}} Status */
 /** @typedef {{name: string, began: string | null, nodes: number | null, verified: number, bytes: number, complete: boolean | null, missing: string[], unreachable: string[]}} Backup */
+/** @typedef {{name: string, own: boolean, spans: {from: string, to: string}[], missing: string[]}} Archive */
 
 const PAUSE_MS = 2000;
 /** Each listing reads the bucket. */
@@ -33,7 +34,7 @@ export function showBackups({ root, run, poll }) {
     if (isDue) [listedAt, listedFor] = [Date.now(), news];
     nodeCount = overview.nodes?.length ?? 0;
     update(state, summary(status, overview));
-    update(list, [backupTable(listing)]);
+    update(list, [backupTable(listing), ...archiveTable(listing.archives ?? [])]);
     if (!root.firstChild) root.append(html("section", {}, html("h1", {}, "Backups"), state, controls, outcome), card("Stored", list, restoring));
   }, () => Math.max(PAUSE_MS, 100 * nodeCount));
 }
@@ -46,7 +47,7 @@ function summary(status, overview) {
   if (status.running) lines.push(line(status.stage, "planned", `${name}: ${count(status.rows)} rows after ${duration(status["took-ms"])}.`));
   if (status.error) lines.push(line("failed", "bad", `${name}: ${text(status.error)}`));
   if (!(overview instanceof Error)) {
-    for (const [fact, label, words] of [["backup_failed", "failed", "The last backup failed at"], ["backup_overdue", "overdue", "A scheduled backup was missed at"]]) {
+    for (const [fact, label, words] of [["backup_failed", "failed", "The last backup failed at"], ["backup_overdue", "overdue", "A scheduled backup was missed at"], ["archive_behind", "behind", "The archive cannot be written at"]]) {
       const nodes = overview.nodes.filter((it) => it.report?.[fact]).map((it) => text(it.name));
       if (nodes.length) lines.push(line(label, "bad", `${words} ${nodes.join(", ")}.`));
     }
@@ -69,4 +70,13 @@ function backupTable({ running, error, backups }) {
   ]);
   if (rows.length) return table("Table of backups", ["Name", "State", "Began", "Size", "Files verified", "Lacks"], rows);
   return note(running ? "Looking…" : "There is no backup.");
+}
+
+/** @param {Archive[]} archives */
+function archiveTable(archives) {
+  const rows = archives.flatMap(({ name, own, spans }) =>
+    spans.toReversed().map((it) => [text(own ? "this cluster's" : name), time(Date.parse(it.from)), time(Date.parse(it.to))]),
+  );
+  const missing = archives.flatMap((it) => it.missing).map((file) => html("p", {}, badge("missing", "bad"), ` ${text(file)}`));
+  return rows.length ? [table("Table of the spans that can be restored", ["Archive", "From", "To"], rows), ...missing] : missing;
 }

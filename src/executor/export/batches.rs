@@ -1,0 +1,325 @@
+//! A stream of batches: the changes of the cluster from one [cut](super::cut) to the next. See rule 34 (batches).
+//!
+//! ```text
+//! the coordinators hold their steps ─▶ each swaps its feed's logs, resumes and confirms ─▶ the batch is read from all of them
+//! ```
+//!
+//! The stream keeps no log of its own. Its receiver states the position of each region, and the first batch is the difference to
+//! that. So a stream that breaks, as in a failover, is simply opened again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::try_join_all;
+use tokio::time::Instant;
+
+use super::batch_source::RegionAtCut;
+use super::cut::{PartitionsByNode, decode_reply};
+use super::frame::region_of_changes;
+use super::{ClusterCut, ExportError};
+use crate::Executor;
+use redynamo_base::codec::split_varint;
+use redynamo_base::id::{NodeId, Region};
+use redynamo_base::timeouts;
+use redynamo_causality::Clock;
+use redynamo_peer::FeedStep;
+use redynamo_replica::RegionPosition;
+use redynamo_resp::Reply;
+use redynamo_resp::parts::items;
+
+/// The shortest limit for the pause of a cut. The limit doubles while cuts fail.
+const MIN_PAUSE_LIMIT: Duration = Duration::from_millis(20);
+
+pub type RegionPositions = BTreeMap<Region, RegionPosition>;
+
+/// The coordinators with which a stream was opened.
+pub struct StreamSources {
+    feeds: ClusterCut,
+    shares: PartitionsByNode,
+}
+
+pub struct BatchStream {
+    sources: Arc<StreamSources>,
+    /// The receiver's state once it has read all batches.
+    positions: RegionPositions,
+    next_number: u64,
+    pause_limit: Duration,
+    usual_pause: Option<Duration>,
+    /// Whether the last cut failed, so that a coordinator may have to take its regions over again.
+    needs_preparing: bool,
+}
+
+/// The end of a batch.
+pub struct StreamCut {
+    /// This node's time while all coordinators paused.
+    pub at_ms: u64,
+    /// Whether the batches up to this one give a state that existed. If not, a later batch completes them.
+    pub is_whole: bool,
+    /// The regions that have changed.
+    pub positions: RegionPositions,
+    pub changes: BatchReader,
+    /// All rows at the cut, if they were asked for.
+    pub copy: Option<BatchReader>,
+}
+
+/// Reads the frames of a batch, in the order of their regions. The coordinators keep a batch until it has been read to its end.
+pub struct BatchReader {
+    sources: Arc<StreamSources>,
+    number: u64,
+    parts: Vec<BatchPart>,
+    /// The part that has the current region.
+    current: usize,
+    /// The approximate size; `None` if regions have to be scanned.
+    pub bytes: Option<usize>,
+}
+
+/// One coordinator's frames.
+struct BatchPart {
+    node: NodeId,
+    /// The regions to compare, until the first request has been sent.
+    since: Option<Vec<(Region, Clock)>>,
+    received: BytesMut,
+    has_ended: bool,
+    next: Option<Bytes>,
+}
+
+impl StreamSources {
+    /// Returns whether the coordinators are still the same.
+    pub fn are_current(&self) -> bool {
+        let view = self.feeds.executor.view().load();
+        self.shares.iter().all(|(node, partitions)| {
+            let mut coordinators = partitions.iter().map(|it| view.coordinator(*it));
+            coordinators.all(|it| it == Some(*node))
+        })
+    }
+
+    /// Returns whether all nodes reply true.
+    async fn all_agree(&self, step: FeedStep) -> Result<bool, ExportError> {
+        let nodes = self.shares.keys();
+        let replies = try_join_all(nodes.map(|it| self.feeds.request_from_node(*it, step.clone())));
+        Ok(replies.await?.iter().all(|it| *it == Reply::Bool(true)))
+    }
+}
+
+impl BatchStream {
+    pub async fn open(executor: &Arc<Executor>) -> Result<BatchStream, ExportError> {
+        let (feeds, shares) = ClusterCut::for_stream(executor).await?;
+        Ok(BatchStream {
+            sources: Arc::new(StreamSources { feeds, shares }),
+            positions: RegionPositions::new(),
+            next_number: 0,
+            pause_limit: MIN_PAUSE_LIMIT,
+            usual_pause: None,
+            needs_preparing: false,
+        })
+    }
+
+    /// Makes the first batch the difference to these positions, instead of a copy of everything.
+    pub fn resume_from(&mut self, positions: RegionPositions) {
+        self.positions = positions;
+    }
+
+    pub fn sources(&self) -> &Arc<StreamSources> {
+        &self.sources
+    }
+
+    pub fn positions(&self) -> &RegionPositions {
+        &self.positions
+    }
+
+    /// Returns how long the quickest of the recent cuts took to pause the coordinators.
+    pub fn usual_pause(&self) -> Duration {
+        self.usual_pause.unwrap_or_default()
+    }
+
+    /// Ends the current batch. Returns `None` if a coordinator cannot pause at present; the batch then goes on.
+    ///
+    /// # Errors
+    /// After an error the stream has to be opened again.
+    pub async fn cut(&mut self, copies_all: bool) -> Result<Option<StreamCut>, ExportError> {
+        let sources = self.sources.clone();
+        let executor = &sources.feeds.executor;
+        if self.needs_preparing && !sources.all_agree(FeedStep::Prepare).await? {
+            return Ok(None);
+        }
+        let began = Instant::now();
+        let cut = if self.hold_all().await? {
+            let usual = self.usual_pause.map(|it| it * 5 / 4);
+            self.usual_pause = usual.into_iter().chain([began.elapsed()]).min();
+            Some(self.cut_all(executor.env().now_ms(), copies_all).await?)
+        } else {
+            sources.all_agree(FeedStep::Resume).await?;
+            None
+        };
+        self.needs_preparing = !cut.as_ref().is_some_and(|it| it.is_whole);
+        self.pause_limit = if self.needs_preparing {
+            (self.pause_limit * 2).min(timeouts::node::cut_write_hold(executor.peer_timeout()))
+        } else {
+            (self.pause_limit * 15 / 16).max(MIN_PAUSE_LIMIT)
+        };
+        Ok(cut)
+    }
+
+    async fn hold_all(&self) -> Result<bool, ExportError> {
+        let hold = FeedStep::HoldBriefly(self.pause_limit.as_millis() as u32);
+        // Lock the nodes in the same order as transactions do, to avoid deadlocks.
+        for node in self.sources.shares.keys() {
+            let reply = self.sources.feeds.request_from_node(*node, hold.clone());
+            if reply.await? != Reply::Bool(true) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn cut_all(&mut self, at_ms: u64, copies_all: bool) -> Result<StreamCut, ExportError> {
+        let (sources, number) = (self.sources.clone(), self.next_number);
+        self.next_number += 2;
+        let step = FeedStep::CutBatch { number, copies_all };
+        let nodes = sources.shares.keys();
+        let replies = nodes.map(|it| sources.feeds.request_from_node(*it, step.clone()));
+        let replies = try_join_all(replies).await?;
+        let mut cut = StreamCut {
+            at_ms,
+            is_whole: sources.are_current(),
+            positions: RegionPositions::new(),
+            changes: BatchReader::new(&sources, number, Some(0)),
+            copy: copies_all.then(|| BatchReader::new(&sources, number + 1, None)),
+        };
+        for ((node, partitions), reply) in sources.shares.iter().zip(replies) {
+            let (is_confirmed, mut listed) = decode_reply::<(bool, Vec<RegionAtCut>)>(reply)?;
+            cut.is_whole &= is_confirmed;
+            if let Some(copy) = &mut cut.copy {
+                let regions = listed.iter().map(|it| (it.region, Clock::new()));
+                copy.parts.push(BatchPart::new(*node, regions.collect()));
+            }
+            // The first cut lists all regions that the node has. The others have lost their rows.
+            if number == 0 {
+                let known = self.positions.keys().copied();
+                let is_listed =
+                    |region: &Region| (listed.binary_search_by_key(region, |it| it.region)).is_ok();
+                let lost = known.filter(|it| partitions.contains(&it.partition) && !is_listed(it));
+                listed.extend(Vec::from_iter(lost.map(|region| RegionAtCut {
+                    region,
+                    position: empty_position(),
+                    logged_bytes: None,
+                })));
+            }
+            if !listed.is_empty() {
+                let since = self.advance(listed, &mut cut);
+                cut.changes.parts.push(BatchPart::new(*node, since));
+            }
+        }
+        Ok(cut)
+    }
+
+    /// Moves the positions to the cut, and returns the regions to compare, each with the dots that the receiver has.
+    fn advance(&mut self, listed: Vec<RegionAtCut>, cut: &mut StreamCut) -> Vec<(Region, Clock)> {
+        let (mut since, empty) = (Vec::new(), empty_position());
+        for RegionAtCut {
+            region,
+            position,
+            logged_bytes,
+        } in listed
+        {
+            let former = self.positions.get(&region).unwrap_or(&empty);
+            match logged_bytes {
+                Some(0) => continue,
+                Some(_) => {}
+                None if position.digest.is_some() && position.digest == former.digest => continue,
+                None if position.clock.covers(&former.clock) => {
+                    since.push((region, former.clock.clone()))
+                }
+                // The node has lost writes that the receiver has, so it may hold versions that those had replaced.
+                None => since.push((region, Clock::new())),
+            }
+            cut.changes.bytes = (cut.changes.bytes.zip(logged_bytes)).map(|(sum, it)| sum + it);
+            self.positions.insert(region, position.clone());
+            cut.positions.insert(region, position);
+        }
+        since
+    }
+}
+
+fn empty_position() -> RegionPosition {
+    RegionPosition {
+        clock: Clock::new(),
+        digest: Some(0),
+    }
+}
+
+impl BatchReader {
+    fn new(sources: &Arc<StreamSources>, number: u64, bytes: Option<usize>) -> BatchReader {
+        BatchReader {
+            sources: sources.clone(),
+            number,
+            parts: Vec::new(),
+            current: 0,
+            bytes,
+        }
+    }
+
+    /// Returns the next encoded [`Frame`](super::frame::Frame), or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
+        let (feeds, number) = (&self.sources.feeds, self.number);
+        if self.parts.iter().any(|it| it.since.is_some()) {
+            try_join_all(self.parts.iter_mut().map(|it| it.read_ahead(feeds, number))).await?;
+        }
+        let Some(part) = self.parts.get_mut(self.current) else {
+            return Ok(None);
+        };
+        part.read_ahead(feeds, number).await?;
+        if part
+            .next
+            .as_deref()
+            .is_none_or(|it| region_of_changes(it).is_some())
+        {
+            let regions = (self.parts.iter().enumerate())
+                .filter_map(|(at, it)| Some((region_of_changes(it.next.as_deref()?)?, at)));
+            self.current = regions.min().map_or(self.current, |(_, at)| at);
+        }
+        Ok(self.parts[self.current].next.take())
+    }
+}
+
+impl BatchPart {
+    fn new(node: NodeId, since: Vec<(Region, Clock)>) -> BatchPart {
+        BatchPart {
+            node,
+            since: Some(since),
+            received: BytesMut::new(),
+            has_ended: false,
+            next: None,
+        }
+    }
+
+    /// Fetches the next frame, unless it is there or there is none.
+    async fn read_ahead(&mut self, feeds: &ClusterCut, number: u64) -> Result<(), ExportError> {
+        while self.next.is_none() {
+            if let Some((len, rest)) = split_varint(&self.received)
+                && rest.len() as u64 >= len
+            {
+                self.received.advance(self.received.len() - rest.len());
+                self.next = Some(self.received.split_to(len as usize).freeze());
+            } else if self.has_ended {
+                return self
+                    .received
+                    .is_empty()
+                    .then_some(())
+                    .ok_or(ExportError::Lost);
+            } else {
+                let since = self.since.take();
+                let step = FeedStep::ReadBatch { number, since };
+                let reply = feeds.request_from_node(self.node, step).await?;
+                let [Reply::Bulk(bytes), Reply::Bool(has_ended)] = items(&reply) else {
+                    return Err(ExportError::Lost);
+                };
+                self.received.extend_from_slice(bytes);
+                self.has_ended = *has_ended;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,374 @@
+//! A feed records the changes of this node's regions between two cuts. See rule 34 (batches).
+//!
+//! Each change appends its rows to a log under the region's lock, so a cut only swaps buffers. The log also follows the region's
+//! digest. A region whose log is missing, has overflowed, or does not explain its digest is copied at the cut instead.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::{BufMut, Bytes};
+use parking_lot::Mutex;
+
+use super::apply::RowUpdate;
+use super::read::row_bounds;
+use super::region::RegionState;
+use super::{CopiedRows, Replica};
+use redynamo_base::codec::{Reader, put_bytes, split_varint};
+use redynamo_base::id::Region;
+use redynamo_base::kind::RowTag;
+use redynamo_base::sort::IndirectSort;
+use redynamo_base::wire::wire;
+use redynamo_causality::{Cell, Clock, StringData};
+use redynamo_model::Fault;
+use redynamo_model::removals::Removals;
+use redynamo_model::row::next_row_key;
+use redynamo_model::summarize::added_tombstones;
+
+/// A longer value is read from the store at the cut, so that it is neither copied under the lock nor kept once for each change.
+const MAX_LOGGED_VALUE_BYTES: usize = 16 << 10;
+
+/// An entry is its kind, its length in four bytes, and a row key. The key is followed by the row's cell,
+const ROW: u8 = 0;
+/// by the length of its large values,
+const LARGE_ROW: u8 = 1;
+/// or by a range tombstone, which is the region's if the key is empty.
+const TOMBSTONE: u8 = 2;
+
+/// How far a region has come.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RegionPosition {
+    /// The dots that the region has seen, with those of its range tombstone.
+    pub clock: Clock,
+    /// Equal digests mean equal rows. `None` while the replica doubts its Merkle tree.
+    pub digest: Option<u64>,
+}
+
+wire!(struct RegionPosition { clock, digest });
+
+/// A region at a cut.
+pub struct RegionCut {
+    pub region: Region,
+    pub position: RegionPosition,
+    pub changes: RegionDifference,
+    /// All rows, if they were asked for.
+    pub copy: Option<CopiedRows>,
+}
+
+/// What is known of a region's changes since the previous cut.
+pub enum RegionDifference {
+    Logged(LoggedRows),
+    /// Two identical copies, since a comparison that finds too much begins again. There are none of a region without history.
+    Unknown(Vec<CopiedRows>),
+}
+
+#[derive(Default)]
+pub struct LoggedRows {
+    entries: Vec<u8>,
+    /// The rows that are not in the log, as they were at the cut.
+    large: BTreeMap<Bytes, CopiedRows>,
+    large_bytes: usize,
+}
+
+/// The last state of a changed row.
+pub enum LoggedRow {
+    /// The row's key and cell, encoded.
+    Small(Bytes),
+    /// Yields the row, unless a range tombstone hides it.
+    Large(CopiedRows),
+}
+
+/// Records changes from its first cut until it is dropped.
+pub struct BatchFeed {
+    regions: Vec<Region>,
+    logs: BTreeMap<Region, Arc<Mutex<RegionLog>>>,
+    /// The memory that the logs may still take.
+    room: Arc<AtomicUsize>,
+}
+
+struct RegionLog {
+    /// `None` if a change is missing.
+    entries: Option<FeedEntries>,
+    /// What the entries make of the digest; `None` after a flush.
+    digest: Option<u128>,
+    room: Arc<AtomicUsize>,
+}
+
+/// Encoded changes.
+#[derive(Default)]
+pub(crate) struct FeedEntries {
+    bytes: Vec<u8>,
+    has_large_rows: bool,
+}
+
+/// The logs to which a region appends its changes.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct RegionFeeds(Vec<Weak<Mutex<RegionLog>>>);
+
+impl FeedEntries {
+    /// Encodes updates while they still have all their rows. They are appended only once the store has accepted them.
+    pub(crate) fn of(updates: &[RowUpdate]) -> FeedEntries {
+        let mut entries = FeedEntries::default();
+        entries.bytes.reserve(256);
+        // Purges and repairs of pages rewrite a row without changing its versions.
+        let changed = updates
+            .iter()
+            .filter(|it| !it.before.dots().eq(it.after.dots()));
+        for update in changed {
+            let (row, after) = (&update.row, &*update.after);
+            if update.tag == RowTag::HEAD {
+                for tombstone in added_tombstones(&update.before, after) {
+                    entries.push(TOMBSTONE, row, |out| tombstone.put(out));
+                }
+            }
+            if is_large(after) {
+                let bytes: usize = after.value_data().map(StringData::len).sum();
+                entries.push(LARGE_ROW, row, |out| out.put_u64(bytes as u64));
+                entries.has_large_rows = true;
+            } else {
+                entries.push(ROW, row, |out| after.put(out));
+            }
+        }
+        entries
+    }
+
+    fn push(&mut self, kind: u8, row: &[u8], put_rest: impl FnOnce(&mut Vec<u8>)) {
+        self.bytes.extend_from_slice(&[kind, 0, 0, 0, 0]);
+        let start = self.bytes.len();
+        put_bytes(&mut self.bytes, row);
+        put_rest(&mut self.bytes);
+        let len = (self.bytes.len() - start) as u32;
+        self.bytes[start - 4..start].copy_from_slice(&len.to_le_bytes());
+    }
+}
+
+fn is_large(cell: &Cell) -> bool {
+    cell.value_data()
+        .any(|text| text.as_large().is_some() || text.len() > MAX_LOGGED_VALUE_BYTES)
+}
+
+struct Entry<'a> {
+    kind: u8,
+    row: &'a [u8],
+    rest: &'a [u8],
+    /// The row key and the rest, as encoded.
+    whole: &'a [u8],
+}
+
+fn entries_of(mut log: &[u8]) -> impl Iterator<Item = Entry<'_>> {
+    std::iter::from_fn(move || {
+        let ([kind, len @ ..], after) = log.split_first_chunk::<5>()?;
+        let whole;
+        (whole, log) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+        let (row_len, after) = split_varint(whole)?;
+        let (row, rest) = after.split_at_checked(row_len as usize)?;
+        Some(Entry {
+            kind: *kind,
+            row,
+            rest,
+            whole,
+        })
+    })
+}
+
+/// Returns the last entry of each row, in the order of the rows.
+fn last_entries(log: &[u8]) -> Vec<Entry<'_>> {
+    let mut rows = Vec::from_iter(entries_of(log).filter(|it| it.kind != TOMBSTONE));
+    rows.reverse();
+    rows.sort_indirect_by_key(|it| it.row);
+    rows.dedup_by_key(|it| it.row);
+    rows
+}
+
+impl LoggedRows {
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Returns an upper estimate of the rows' size.
+    pub fn approx_bytes(&self) -> usize {
+        self.entries.len() + self.large_bytes
+    }
+
+    /// Returns what range tombstones have removed, and the changed rows in order. A deleted row has an empty cell.
+    pub fn into_sorted(mut self) -> Result<(Removals, Vec<LoggedRow>), Fault> {
+        let (log, mut removals) = (Bytes::from(self.entries), Removals::default());
+        for entry in entries_of(&log).filter(|it| it.kind == TOMBSTONE) {
+            let tombstone = Clock::read(&mut Reader::new(log.slice_ref(entry.rest)))
+                .map_err(|error| Fault::Store(error.to_string()))?;
+            removals.add_tombstone(entry.row, &tombstone);
+        }
+        let rows = last_entries(&log).into_iter();
+        let rows = rows.map(|entry| match self.large.remove(entry.row) {
+            Some(copy) => LoggedRow::Large(copy),
+            None => LoggedRow::Small(log.slice_ref(entry.whole)),
+        });
+        Ok((removals, rows.collect()))
+    }
+}
+
+impl RegionFeeds {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Appends a change that has altered the region's digest by `difference`.
+    pub(crate) fn append(&mut self, entries: &FeedEntries, difference: u128) {
+        self.for_each(|log| {
+            log.digest = log.digest.map(|it| it ^ difference);
+            log.append(entries);
+        });
+    }
+
+    pub(crate) fn append_flush(&mut self, tombstone: &Clock) {
+        self.for_each(|log| {
+            let mut entries = FeedEntries::default();
+            entries.push(TOMBSTONE, b"", |out| tombstone.put(out));
+            log.digest = None;
+            log.append(&entries);
+        });
+    }
+
+    /// Discards the logs, because a change in them was taken back.
+    pub(crate) fn discard(&mut self) {
+        self.for_each(|log| drop(log.take()));
+    }
+
+    fn for_each(&mut self, mut change: impl FnMut(&mut RegionLog)) {
+        self.0
+            .retain(|log| log.upgrade().map(|it| change(&mut it.lock())).is_some());
+    }
+}
+
+impl RegionLog {
+    fn append(&mut self, new: &FeedEntries) {
+        let Some(FeedEntries {
+            bytes,
+            has_large_rows,
+        }) = &mut self.entries
+        else {
+            return;
+        };
+        let needed = bytes.len() + new.bytes.len();
+        // All regions share the counter, so only growth is counted.
+        if needed > bytes.capacity() {
+            let capacity = needed.max(bytes.capacity() * 3 / 2).max(1 << 10);
+            let take = |room: usize| room.checked_sub(capacity - bytes.capacity());
+            let taken = (self.room).fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+            if taken.is_err() {
+                return drop(self.take());
+            }
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        bytes.extend_from_slice(&new.bytes);
+        *has_large_rows |= new.has_large_rows;
+    }
+
+    fn take(&mut self) -> Option<FeedEntries> {
+        let entries = self.entries.take()?;
+        self.room
+            .fetch_add(entries.bytes.capacity(), Ordering::Relaxed);
+        Some(entries)
+    }
+}
+
+impl BatchFeed {
+    /// Makes a feed whose logs take at most `max_bytes`.
+    pub fn new(regions: Vec<Region>, max_bytes: usize) -> BatchFeed {
+        BatchFeed {
+            regions,
+            logs: BTreeMap::new(),
+            room: Arc::new(max_bytes.into()),
+        }
+    }
+
+    /// Returns the regions that may have changed since the previous cut; with `copies_all`, all regions and their rows. They show
+    /// one moment only while commands are paused. Blocks the thread.
+    pub fn cut(&mut self, replica: &Replica, copies_all: bool) -> Result<Vec<RegionCut>, Fault> {
+        replica.intake.check_operational()?;
+        let mut cuts = Vec::new();
+        for at in 0..self.regions.len() {
+            let region = self.regions[at];
+            let Some(mut state) = replica.regions.lock_existing(region) else {
+                continue;
+            };
+            let entries = self.restart_log(region, &mut state);
+            if !copies_all && entries.as_ref().is_some_and(|it| it.bytes.is_empty()) {
+                continue;
+            }
+            let reader = replica.reader();
+            let copy = |bounds: [Bytes; 2]| {
+                reader.commit_writes_of(&state)?;
+                let streamed = replica.pages.size_thresholds().blob;
+                reader.snapshot_visible_rows(bounds, &state, streamed)
+            };
+            let copy_region = || copy(row_bounds(replica.partitions, region));
+            let changes = match entries {
+                Some(entries) => RegionDifference::Logged(with_large_rows(entries, &copy)?),
+                None if state.has_no_history() => RegionDifference::Unknown(Vec::new()),
+                None => RegionDifference::Unknown(vec![copy_region()?, copy_region()?]),
+            };
+            cuts.push(RegionCut {
+                region,
+                position: position_of(&state),
+                changes,
+                copy: copies_all.then(copy_region).transpose()?,
+            });
+        }
+        Ok(cuts)
+    }
+
+    /// Begins an empty log, and returns the former entries if they hold all changes.
+    fn restart_log(&mut self, region: Region, state: &mut RegionState) -> Option<FeedEntries> {
+        let log = self.logs.entry(region).or_insert_with(|| {
+            Arc::new(Mutex::new(RegionLog {
+                entries: None,
+                digest: None,
+                room: self.room.clone(),
+            }))
+        });
+        // A region forgets its logs when it is dropped.
+        let logs = &mut state.feeds.0;
+        let is_attached = logs.iter().any(|it| it.as_ptr() == Arc::as_ptr(log));
+        if !is_attached {
+            logs.retain(|it| it.strong_count() > 0);
+            logs.push(Arc::downgrade(log));
+        }
+        let (mut log, digest) = (log.lock(), state.tree.root());
+        let is_explained = log.digest.replace(digest).is_none_or(|it| it == digest);
+        let entries = log.take();
+        log.entries = Some(FeedEntries::default());
+        entries.filter(|_| is_attached && is_explained)
+    }
+}
+
+fn position_of(state: &RegionState) -> RegionPosition {
+    let mut clock = state.clock.clone();
+    state.clear.iter().for_each(|clear| clock.join(clear));
+    let digest = (!state.is_miscounted).then_some(state.tree.root() as u64);
+    RegionPosition { clock, digest }
+}
+
+fn with_large_rows(
+    entries: FeedEntries,
+    copy: &dyn Fn([Bytes; 2]) -> Result<CopiedRows, Fault>,
+) -> Result<LoggedRows, Fault> {
+    let mut sizes = BTreeMap::new();
+    for entry in entries_of(&entries.bytes).take_while(|_| entries.has_large_rows) {
+        match (entry.kind, entry.rest.first_chunk()) {
+            (LARGE_ROW, Some(size)) => _ = sizes.insert(entry.row, u64::from_be_bytes(*size)),
+            (ROW, _) => _ = sizes.remove(entry.row),
+            _ => {}
+        }
+    }
+    let mut rows = LoggedRows::default();
+    for (row, size) in sizes {
+        let row = Bytes::copy_from_slice(row);
+        rows.large_bytes += size as usize;
+        rows.large
+            .insert(row.clone(), copy([row.clone(), next_row_key(&row)])?);
+    }
+    rows.entries = entries.bytes;
+    Ok(rows)
+}
