@@ -396,15 +396,15 @@ impl ClusterView {
     }
 
     /// Returns whether `node` has announced support for `feature`, one of the bits of [`super::FEATURES`].
-    pub fn supports(&self, node: NodeId, feature: u64) -> bool {
+    pub fn supports(&self, node: NodeId, features: u64) -> bool {
         self.nodes
             .get(&node)
-            .is_some_and(|standing| standing.member.features & feature != 0)
+            .is_some_and(|standing| standing.member.features & features == features)
     }
 
-    /// Whether all members announce a feature.
-    pub fn all_support(&self, feature: u64) -> bool {
-        self.nodes.keys().all(|node| self.supports(*node, feature))
+    /// Whether all members announce all of these features.
+    pub fn all_support(&self, features: u64) -> bool {
+        self.nodes.keys().all(|node| self.supports(*node, features))
     }
 
     /// Whether `node` is live and counts in quorums.
@@ -673,6 +673,14 @@ mod tests {
             None,
         );
         ClusterView::new(nodes[0].0, Arc::new(epoch), nodes.iter().cloned().collect())
+    }
+
+    #[test]
+    fn several_features_are_supported_only_if_every_member_has_each() {
+        let mut nodes = [standing(1, true, true), standing(2, true, true)];
+        (nodes[0].1.member.features, nodes[1].1.member.features) = (0b11, 0b01);
+        let view = view_of(2, &nodes);
+        assert!(view.all_support(0b01) && !view.all_support(0b11));
     }
 
     #[test]
