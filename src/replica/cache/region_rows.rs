@@ -101,7 +101,12 @@ impl<'a> RegionRows<'a> {
         if head.cell().summary().is_none() {
             return Ok(Cell::shared_empty());
         }
-        if self.cache_key_if_packed(head.cell(), row)?
+        // After a failed commit the cache serves nothing, and the key would be read again for each element.
+        if self
+            .cache
+            .with_cached_head_and_elements(kin, |_, _| Some(()))
+            .is_some()
+            && self.cache_key_if_packed(head.cell(), row)?
             && let Some(cell) = read_cached()
         {
             return cell;
