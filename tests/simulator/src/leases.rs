@@ -15,15 +15,22 @@ use redynamo_node::Node;
 use redynamo_peer::GrantedLeases;
 
 /// Checks that every node with read leases on `region` has the write `dot`, which a quorum of owners acknowledged. The node
-/// must have applied the write, or hold its intent with the keys locked, so that reads of them wait until it is applied.
+/// must have applied the write, or hold its intent so that reads wait until it is applied: with the keys locked, or before its
+/// fence, which no read precedes.
 pub(crate) fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
     let lacks = |at: &usize| {
         world.node(*at).is_some_and(|(node, _)| {
+            let is_fenced = node
+                .executor
+                .step_engine()
+                .consensus()
+                .own_coordinator_term(region)
+                .is_some();
             let is_locked = node.replica().intents().all().iter().any(|intent| {
                 intent
                     .parts()
                     .any(|part| (part.region, part.dot) == (region, dot))
-                    && node.executor.step_engine().awaits_outcome_of(intent)
+                    && (!is_fenced || node.executor.step_engine().awaits_outcome_of(intent))
             });
             node.executor.leases().has_lease_quorum(region)
                 && !node.replica().clock(region).contains(dot)

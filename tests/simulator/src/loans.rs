@@ -12,9 +12,12 @@ use redynamo_node::Node;
 use redynamo_peer::{DeltaRequest, LargeRequest, Request};
 use redynamo_replication::shared::large::VersionedValues;
 
-/// Reports the deltas in an outgoing request to the oracle.
+/// Reports the deltas and claims in an outgoing request to the oracle.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
     let transfers = node.executor.transfers();
+    if let Request::Term(redynamo_peer::TermRequest::Claim(claims)) = request {
+        return oracle.lock().sees_claims(claims);
+    }
     if let Request::Delta(DeltaRequest::Changes(batch)) = request {
         let show = |change| show_delta(oracle, at_ms, node, &change);
         return batch.changes().for_each(show);

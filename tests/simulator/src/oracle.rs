@@ -8,7 +8,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use redynamo_base::codec::Reader;
-use redynamo_base::id::{ActorId, Db, NodeId, Region, Term};
+use redynamo_base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use redynamo_base::kind::RowRole;
 use redynamo_causality::cell::put_versions;
 use redynamo_causality::{Cell, Dot, Payload, StringData, Version};
@@ -35,6 +35,8 @@ pub struct Oracle {
     undated: BTreeSet<(Region, Dot)>,
     /// Every term that any node has stored, by the key of its partition.
     terms: BTreeMap<Vec<u8>, BTreeSet<Term>>,
+    /// Those and the terms that were claimed. A disk never sees a term that a later one replaces within the same commit.
+    claims: BTreeMap<Vec<u8>, BTreeSet<Term>>,
     violations: Vec<String>,
     trace: u64,
     events: u64,
@@ -61,6 +63,7 @@ impl Oracle {
             given_up: Vec::new(),
             undated: BTreeSet::new(),
             terms: BTreeMap::new(),
+            claims: BTreeMap::new(),
             violations: Vec::new(),
             trace: 0,
             events: 0,
@@ -82,9 +85,16 @@ impl Oracle {
         self.violations.push(what);
     }
 
+    pub(crate) fn sees_claims(&mut self, claims: &[(Partition, Term)]) {
+        for (partition, term) in claims.iter().filter(|it| it.1 != Term::NONE) {
+            let key = [TERM_KEYS.start, &partition.0.to_be_bytes()].concat();
+            self.claims.entry(key).or_default().insert(*term);
+        }
+    }
+
     /// Counts the terms of `to` that have followed one of `from`, at once or later.
     pub fn successions(&self, from: NodeId, to: NodeId) -> usize {
-        let terms = self.terms.values();
+        let terms = self.claims.values();
         let later = terms.flat_map(|terms| terms.iter().skip_while(|it| it.node != from));
         later.filter(|it| it.node == to).count()
     }
@@ -213,6 +223,8 @@ impl Oracle {
             if let (Ok(number), Ok(node)) = (value.u64(), value.u64().map(NodeId)) {
                 let terms = self.terms.entry(change.key.to_vec()).or_default();
                 terms.insert(Term { number, node });
+                let claims = self.claims.entry(change.key.to_vec()).or_default();
+                claims.insert(Term { number, node });
             }
         }
         for change in batch.iter().filter(|change| change.space == Space::Data) {

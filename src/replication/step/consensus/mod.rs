@@ -121,7 +121,7 @@ impl Consensus {
 
     /// Returns the term under which this node has fenced `region`, and so may run its steps.
     #[inline]
-    pub(crate) fn own_coordinator_term(&self, region: Region) -> Option<Term> {
+    pub fn own_coordinator_term(&self, region: Region) -> Option<Term> {
         self.fences.term(region)
     }
 
