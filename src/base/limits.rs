@@ -10,7 +10,7 @@
 //! | one connection's requests in flight | a thousand, and one that is larger | later ones wait |
 //! | unread replies and messages | `client-output-buffer-limit` | the connection closes |
 //! | unread replies without that limit | 16 MiB | requests are read, and wait |
-//! | a reply of over 4,096 elements | 256 KiB at a time | waits a minute for the client, then closes |
+//! | a reply of over 4,096 elements and 256 KiB | 256 KiB at a time | waits a minute for the client, then closes |
 //! | commands coordinated or forwarded | 65,536, or 512 MiB, of which none counts for more than 1 MiB | `NOREPLICAS not done` |
 //! | requests, replies and messages of 1 MiB or more | `max-in-flight` | `OOM`; a delta is counted but still accepted |
 //! | all of these, and unread replies, under `maxmemory` | their shares of it: `memory/shares.rs` | as above |

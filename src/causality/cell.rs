@@ -415,18 +415,27 @@ impl Cell {
     /// Fast path of [`Cell::read_stored`] for a cell with one value and no expiry. `to_bytes` copies or shares the value's bytes.
     #[inline(always)]
     pub fn read_single_value(stored: &[u8], to_bytes: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
+        let (dot, stamp, value) = Cell::split_single_value(stored)?;
+        let payload = Payload::Value(super::Value::without_expiry(to_bytes(value)));
+        Some(Cell {
+            versions: SmallVec::from_buf([Version {
+                dot,
+                stamp,
+                payload,
+            }]),
+            summary: None,
+        })
+    }
+
+    /// Returns the parts of a stored cell, if it has one value and no expiry.
+    #[inline(always)]
+    pub fn split_single_value(stored: &[u8]) -> Option<(Dot, Stamp, &[u8])> {
         let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
         let (counter, rest) = split_varint(rest)?;
         let (stamp, rest) = rest.split_first_chunk()?;
         let (len, value) = split_varint(rest.strip_prefix(&[super::payload::VALUE])?)?;
-        (len == value.len() as u64).then(|| Cell {
-            versions: SmallVec::from_buf([Version {
-                dot: Dot::new(ActorId(u64::from_be_bytes(*actor)), counter),
-                stamp: Stamp(u64::from_be_bytes(*stamp)),
-                payload: Payload::Value(super::Value::without_expiry(to_bytes(value))),
-            }]),
-            summary: None,
-        })
+        let dot = Dot::new(ActorId(u64::from_be_bytes(*actor)), counter);
+        (len == value.len() as u64).then_some((dot, Stamp(u64::from_be_bytes(*stamp)), value))
     }
 
     /// Decodes the output of [`Cell::put`].

@@ -18,7 +18,7 @@ use super::long_member;
 use super::order;
 use super::row::RowKey;
 use super::text::ReadText;
-use super::view::{Fault, KeyedCellIter, View};
+use super::view::{Fault, KeyedCellIter, StoredRowVisitor, View};
 use super::visible::VisibleRow;
 use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_causality::expiry::{Deadline, elements_expired_up_to_ms, key_level_deadline};
@@ -168,7 +168,7 @@ impl<'a> ElementRange<'a> {
     }
 
     /// Converts the span to a half-open range of row keys.
-    fn row_bounds(&self, head: &Bytes, tag: RowTag) -> (Bytes, Bytes) {
+    pub(crate) fn row_bounds(&self, head: &Bytes, tag: RowTag) -> (Bytes, Bytes) {
         let to = self.to.map_or_else(
             || RowKey::tag_upper_bound(head, tag),
             |to| RowKey::element(head, tag, to),
@@ -242,6 +242,16 @@ pub trait KeyReader: ReadText {
         to: &Bytes,
         limit: usize,
     ) -> Result<RowPage, Fault>;
+
+    /// See [`RowSource::walk_cached`](super::RowSource::walk_cached).
+    fn walk_cached_rows(
+        &mut self,
+        range: (&Bytes, &Bytes),
+        is_descending: bool,
+        each: &mut StoredRowVisitor,
+    ) -> Result<Option<Bytes>, Fault> {
+        self.source().walk_cached(range, is_descending, each)
+    }
 
     /// Returns the first or last row with `row_prefix`, if it is cached.
     fn first_or_last_row_if_cached(
@@ -581,7 +591,7 @@ pub trait KeyReader: ReadText {
         match holds.collection(Kind::Json) {
             // These rows stay in their order, so that the dot of a container precedes those of its content.
             Some(document) => json_export::hide_lost_writes(self, key, document, &mut rows)?,
-            None => order::sort_by_insertion(&mut rows, |(_, cell)| cell),
+            None => order::sort_by_insertion(&mut rows, |it| order::first_insertion(&it.1)),
         }
         let exported_elements = rows.into_iter().filter_map(|(row, cell)| {
             let (tag, _) = RowKey::tag_and_element(&row)?;

@@ -24,6 +24,13 @@ const _: () = assert!(PREFIX_BYTES == SCORE_BYTES);
 /// The bytes of a member that its abbreviation keeps. They order it among the members with the same score.
 const ABBREVIATION_KEPT_BYTES: usize = 1024;
 
+const ABBREVIATION_BYTES: usize = PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN;
+
+#[inline]
+pub(crate) fn may_be_abbreviated(tag: RowTag, name: &[u8]) -> bool {
+    name.len() == ABBREVIATION_BYTES && is_sorted_set_tag(tag)
+}
+
 /// Returns the member in `name` if the name needs an abbreviation under the key whose head row is `head`.
 #[inline]
 pub(crate) fn member_if_long<'a>(head: &[u8], tag: RowTag, name: &'a [u8]) -> Option<&'a [u8]> {
@@ -68,7 +75,7 @@ pub fn member_stored_in_cell(cell: &Cell) -> Option<Bytes> {
 #[inline]
 pub fn row_to_element(row: &Bytes, mut cell: Arc<Cell>) -> Element {
     let mut name = RowKey::element_of(row);
-    if name.len() == PREFIX_BYTES + ABBREVIATION_KEPT_BYTES + SHA256_OUTPUT_LEN
+    if name.len() == ABBREVIATION_BYTES
         && RowKey::tag_and_element(row).is_some_and(|(tag, _)| is_sorted_set_tag(tag))
         && let Some(member) = member_stored_in_cell(&cell)
     {

@@ -12,6 +12,9 @@ use redynamo_causality::{Cell, Dot, Payload, Stamp, Version};
 /// The largest set or hash for which insertion order is kept, as in Redis' listpack encoding.
 pub const MAX_ORDERED_ELEMENTS: u64 = 512;
 
+/// The dot of the write that inserted an element, and the stamp of its latest write.
+pub type Insertion = Option<(Dot, Stamp)>;
+
 /// The counter bit that marks a synthetic dot, which encodes an element's insertion order. Real counters never reach it.
 const SYNTHETIC_DOT_BIT: u64 = 1 << 63;
 
@@ -28,8 +31,7 @@ pub(crate) fn dot_keeping_insertion_order(cell: &Cell, next_dot: Dot) -> Option<
 }
 
 /// Sorts rows by insertion order, or by last write time if several actors inserted them.
-pub fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
-    let first = |row: &T| first_insertion(cell(row));
+pub fn sort_by_insertion<T>(rows: &mut [T], first: impl Fn(&T) -> Insertion) {
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
     // Dot counters give the insertion order only if one actor inserted all rows. Otherwise sort by the last write time.
     if rows.windows(2).all(|it| writer(&it[0]) == writer(&it[1])) {
@@ -40,12 +42,11 @@ pub fn sort_by_insertion<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
 }
 
 #[inline]
-fn first_insertion(cell: &Cell) -> Option<(Dot, Stamp)> {
+pub fn first_insertion(cell: &Cell) -> Insertion {
     cell.versions().iter().find_map(insertion_dot_and_stamp)
 }
 
-/// Returns the dot of the write that inserted the element, and the stamp of its latest write.
-fn insertion_dot_and_stamp(version: &Version) -> Option<(Dot, Stamp)> {
+fn insertion_dot_and_stamp(version: &Version) -> Insertion {
     let first = match &version.payload {
         Payload::Value(value) => value.generation,
         Payload::Share(share) => share.first,

@@ -87,6 +87,9 @@ const NO_PAGES: &str = "internal error: this row source cannot read the pages of
 /// A lazy iterator over rows in order.
 pub type KeyedCellIter = Box<dyn Iterator<Item = Result<KeyedCell, Fault>> + Send>;
 
+/// Is offered the name and the stored cell of a row, and returns whether to go on. It may run while the cache is locked.
+pub type StoredRowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> bool + 'a;
+
 /// A cell that needs no allocation if it is decoded for one reader.
 pub enum PeekedCell {
     Own(Cell),
@@ -138,6 +141,17 @@ pub trait RowSource {
         let more = (rows.len() > limit).then(|| rows[limit.saturating_sub(1)].0.clone());
         rows.truncate(limit);
         Ok((rows, more))
+    }
+
+    /// Offers `each` the first rows of one collection in `[from, to)`, as far as they are at hand and nothing hides them. Unless
+    /// those were all, returns the bound from which to read the rest, including a row at which `each` has stopped.
+    fn walk_cached(
+        &mut self,
+        (from, to): (&Bytes, &Bytes),
+        is_descending: bool,
+        _each: &mut StoredRowVisitor,
+    ) -> Result<Option<Bytes>, Fault> {
+        Ok(Some(if is_descending { to } else { from }.clone()))
     }
 
     /// Returns the first or last row with `row_prefix`, if it is cached.

@@ -143,3 +143,6 @@ fn low_disk_allows_only_deletes_and_replication_and_full_disk_allows_no_writes()
         .set_accepted_writes(AcceptedWrites::All, "");
     set(&replica, "k", "again");
 }
+
+#[path = "tests_feed.rs"]
+mod feed;

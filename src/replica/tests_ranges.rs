@@ -1,6 +1,7 @@
 //! Tests reading ranges of a collection beside writes that are uncommitted, later or rolled back.
 
 use super::*;
+use redynamo_model::values::{ElementValue, ValueScan};
 
 #[test]
 fn range_reads_include_uncommitted_rows() {
@@ -111,4 +112,92 @@ fn range_read_omits_an_element_whose_write_was_just_rolled_back() {
         ["a"]
     );
     assert_eq!(members(&replica, "s"), ["a"]);
+}
+
+/// Returns up to `most` names and values of a hash's range, as a scan of values and as pages of elements give them.
+fn values_both_ways(
+    replica: &Replica,
+    span: ElementRange,
+    is_descending: bool,
+    most: usize,
+    now: u64,
+) -> [Vec<(Bytes, Bytes)>; 2] {
+    replica.with_region_view(REGION, now, |view| {
+        let Some(held) = view.open_collection(b"k", Kind::Hash).unwrap() else {
+            return Default::default();
+        };
+        let (mut scanned, mut paged) = (Vec::new(), Vec::new());
+        let scan = ValueScan {
+            span,
+            is_descending,
+            expected: most as u64,
+            ..ValueScan::of(b"k", held)
+        };
+        let take = &mut |it: ElementValue| {
+            scanned.push([it.name, it.value].map(Bytes::copy_from_slice).into());
+            crate::read::break_if(scanned.len() == most)
+        };
+        scan.run(view, take).unwrap();
+        let take = |it: Element| {
+            paged.push((it.name.clone(), it.visible_value(now)));
+            Ok::<_, Fault>(())
+        };
+        view.for_each_in_range(b"k", held, span, take).unwrap();
+        if is_descending {
+            paged.reverse();
+        }
+        paged.truncate(most);
+        [scanned, paged]
+    })
+}
+
+#[test]
+fn a_scan_of_values_sees_what_pages_do_whichever_rows_are_cached() {
+    for seed in 0..20 {
+        let ((_, replica), mut rng, mut seen) = (new(1), Rng::new(seed), 0);
+        for now in 1..600 {
+            let name = format!("{:03}", rng.below(300));
+            let (name, choice) = (name.as_bytes(), rng.below(400));
+            let write = |draft: &mut Draft| {
+                draft.open_key_for_write(b"k", Kind::Hash)?;
+                let mut put = |len, ends| {
+                    draft.put_element(
+                        b"k",
+                        Kind::Hash,
+                        name,
+                        vec![b'7'; len].into(),
+                        Ttl::Set(ends),
+                    )
+                };
+                match choice {
+                    0 => draft.remove(b"k"),
+                    1..10 => put(100_000, Deadline::Never),
+                    10..50 => put(3, Deadline::At(now + 30)),
+                    50..300 => put(choice as usize % 9, Deadline::Never),
+                    300..350 => Ok(draft.increment_element(b"k", Kind::Hash, name, 2).is_ok()),
+                    _ => draft.remove_element(b"k", Kind::Hash, name),
+                }
+            };
+            replica
+                .update::<_, (), Fault>(REGION, now, write, None::<fn(Delta, bool)>)
+                .unwrap();
+            if rng.chance(0.003) {
+                replica.clear_region(REGION, false, drop).unwrap();
+            }
+            if rng.chance(0.1) {
+                replica.committer.commit_pending();
+                replica
+                    .row_cache
+                    .resize(*rng.pick(&[0, 4 << 10, 1 << 20]).unwrap());
+            }
+            let [from, to] = [(); 2].map(|()| format!("{:03}", rng.below(320)));
+            let to = rng.chance(0.5).then_some(to.as_bytes());
+            let span = ElementRange::new(&from.as_bytes()[..rng.below(4) as usize], to);
+            let most = 1 + rng.below(200) as usize;
+            let [scanned, paged] = values_both_ways(&replica, span, rng.chance(0.5), most, now);
+            assert!(scanned == paged, "seed {seed}, at {now}");
+            seen += scanned.len();
+        }
+        assert!(seen > 1_000);
+    }
 }

@@ -107,7 +107,8 @@ fn header(mark: u8, count: usize, out: &mut BytesMut) {
     out.truncate(end);
 }
 
-fn bulk(bytes: &[u8], out: &mut BytesMut) {
+#[inline]
+pub(super) fn bulk(bytes: &[u8], out: &mut BytesMut) {
     out.reserve(bytes.len().saturating_add(HEADER_BYTES + 2));
     header(b'$', bytes.len(), out);
     out.extend_from_slice(bytes);

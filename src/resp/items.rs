@@ -8,6 +8,7 @@ use std::cell::Cell;
 
 use bytes::{Buf, BufMut, BytesMut};
 
+use super::encode::{bulk, encode_pair};
 use super::{Protocol, Reply, ReplyShape};
 
 /// The limit of a reply that is [encoded](Reply::Encoded) before it reaches its connection.
@@ -34,18 +35,34 @@ impl ReplyShape {
             .unwrap_or_else(|| self.reply(items.collect()))
     }
 
+    /// Encodes a reply whose items are all bulk strings. Returns `None` if it is too large.
+    #[inline]
+    pub fn encode_bulks<'a>(
+        self,
+        protocol: Protocol,
+        items: impl Iterator<Item = &'a [u8]>,
+    ) -> Option<Reply> {
+        let (mut out, mut count) = (begin(), 0u16);
+        for item in items {
+            if out.len() + item.len() + 8 > MAX_ENCODED_BYTES {
+                return None;
+            }
+            if count.is_multiple_of(2) {
+                encode_pair(self, protocol, &mut out);
+            }
+            bulk(item, &mut out);
+            count += 1;
+        }
+        Some(self.finish(protocol, out, (count, 0)))
+    }
+
     /// Returns `None` if the reply is too large.
     fn encode(
         self,
         protocol: Protocol,
         items: impl Iterator<Item = impl Borrow<Reply>>,
     ) -> Option<Reply> {
-        let mut out = BLOCK.take();
-        if out.capacity() < BLOCK_BYTES / 4 {
-            out.reserve(BLOCK_BYTES);
-        }
-        out.put_bytes(0, HEAD_BYTES);
-        let (mut count, mut nils) = (0u16, 0);
+        let (mut out, mut count, mut nils) = (begin(), 0u16, 0);
         for item in items {
             let item = item.borrow();
             if out.len() + item.weight() > MAX_ENCODED_BYTES {
@@ -56,6 +73,10 @@ impl ReplyShape {
             count += 1;
             nils += u16::from(matches!(item, Reply::Nil));
         }
+        Some(self.finish(protocol, out, (count, nils)))
+    }
+
+    fn finish(self, protocol: Protocol, mut out: BytesMut, (count, nils): (u16, u16)) -> Reply {
         let end = out.len();
         self.put_head(count.into(), protocol, &mut out);
         let start = HEAD_BYTES - (out.len() - end);
@@ -64,8 +85,18 @@ impl ReplyShape {
         out.advance(start);
         let bytes = out.split().freeze();
         BLOCK.set(out);
-        Some(Reply::Encoded { bytes, count, nils })
+        Reply::Encoded { bytes, count, nils }
     }
+}
+
+/// Takes the thread's block, with room for a header.
+fn begin() -> BytesMut {
+    let mut out = BLOCK.take();
+    if out.capacity() < BLOCK_BYTES / 4 {
+        out.reserve(BLOCK_BYTES);
+    }
+    out.put_bytes(0, HEAD_BYTES);
+    out
 }
 
 impl Reply {

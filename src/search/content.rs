@@ -15,7 +15,7 @@ use redynamo_base::wire::wire;
 use redynamo_commands::json::{Json, JsonPath};
 use redynamo_model::key_reader::earliest_deadline;
 use redynamo_model::name::{strip_hash_prefix, with_hash_prefix};
-use redynamo_model::order::sort_by_insertion;
+use redynamo_model::order::{first_insertion, sort_by_insertion};
 use redynamo_model::{CollectionInfo, Fault, KeyReader, KeySet, View};
 use redynamo_replica::{AccessRequest, ExpectedDuration, INDEXED_DB, Replica, fingerprint};
 use redynamo_ring::slot::Token;
@@ -253,7 +253,7 @@ impl<'a, 'v> OpenDocument<'a, 'v> {
             fields.push(field);
             growth.measure().map_err(Fault::from)
         })?;
-        sort_by_insertion(&mut fields, |it| &it.cell);
+        sort_by_insertion(&mut fields, |it| first_insertion(&it.cell));
         Ok(fields
             .iter()
             .map(|it| {

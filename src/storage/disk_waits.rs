@@ -4,6 +4,7 @@
 //! tasks to another thread before it reads. That works for any read, but the reader keeps its locks, and a pipeline reads one row at
 //! a time. So replication reads the rows that it can foresee in advance.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -54,9 +55,15 @@ impl DiskWaits {
     /// Runs a read of any length. Its CPU time does not count as waiting.
     pub(super) fn read<T>(&self, read: impl FnOnce() -> T) -> T {
         self.run(self.is_slow(), || {
-            let (began, cpu) = (Instant::now(), thread_cpu_time());
-            let (found, busy) = (read(), thread_cpu_time().saturating_sub(cpu));
-            (found, began.elapsed().saturating_sub(busy))
+            let began = Instant::now();
+            let (cpu, found, took) = (thread_cpu_time_at(began), read(), began.elapsed());
+            if took < SLOW / 2 {
+                return (found, Duration::ZERO);
+            }
+            (
+                found,
+                took.saturating_sub(thread_cpu_time().saturating_sub(cpu)),
+            )
         })
     }
 
@@ -130,10 +137,26 @@ fn has_other_threads() -> bool {
     Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
+thread_local! {
+    /// When the thread's CPU clock was last read, and what it showed.
+    static LAST_READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+}
+
 pub(super) fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime)
+    let used = clock_gettime(ClockId::ThreadCPUTime)
         .try_into()
-        .unwrap_or_default()
+        .unwrap_or_default();
+    LAST_READING.set(Some((Instant::now(), used)));
+    used
+}
+
+/// Reading the CPU clock is a system call that costs more than a short range read. So a thread that has just read it is taken to
+/// have been busy since. A read that has waited ends with a new reading.
+pub(super) fn thread_cpu_time_at(now: Instant) -> Duration {
+    match LAST_READING.get() {
+        Some((at, used)) if now - at < 2 * SLOW => used + (now - at),
+        _ => thread_cpu_time(),
+    }
 }
 
 #[cfg(test)]

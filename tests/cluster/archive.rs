@@ -573,3 +573,37 @@ fn old_pieces_expire_and_a_lost_one_is_made_up_for_by_a_new_base() {
     succeeds(node, &format!("restore missing --at {time}"));
     assert_eq!(node.wire().say("GET early"), "1".into());
 }
+
+#[test]
+fn the_archive_follows_a_node_that_has_lost_writes() {
+    let (shared, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut cluster = archiving(1, &shared, &[]);
+    let node = &mut cluster.nodes[0];
+    say_all(node, &["MSET a old b old c old"]);
+    node.terminate();
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([&node.dir, old.path()])
+        .status();
+    assert!(copied.unwrap().success());
+    say_all(
+        node.serve(),
+        &[
+            "SET a lost",
+            "DEL b",
+            "SET d lost",
+            "SELECT 1",
+            "SET e lost",
+        ],
+    );
+    moment(&cluster);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    fs::remove_dir_all(&node.dir).unwrap();
+    fs::rename(old.path().join(name_of(&node.dir)), &node.dir).unwrap();
+    let (expected, time) = (state(node.serve()), moment(&cluster));
+    assert_eq!(Vec::from_iter(expected.keys()), ["0 a", "0 b", "0 c"]);
+    say_all(&cluster.nodes[0], &["FLUSHALL"]);
+    succeeds(&cluster.nodes[0], &format!("restore exact --at {time}"));
+    assert_state(&cluster.nodes[0], &expected);
+}

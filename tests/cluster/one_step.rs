@@ -379,12 +379,12 @@ fn random_commands_get_the_same_replies_inside_and_outside_a_transaction() {
             compare(&(0..length).map(draw).collect::<Vec<_>>());
         }
         // Replies this long are streamed, here after the transaction has deleted the key.
-        let members: Vec<_> = (0..5_000).map(|n| format!("{n} m{n}")).collect();
+        let members: Vec<_> = (0..5_000).map(|n| format!("{n} m{n:040}")).collect();
         compare(&[format!("ZADD long {}", members.join(" "))]);
         let reads = [
             "ZRANGE long 0 -1",
-            "ZADD long 77 new 9999 m3 -1 m4",
-            "ZREM long m9",
+            &format!("ZADD long 77 new 9999 m{:040} -1 m{:040}", 3, 4),
+            &format!("ZREM long m{:040}", 9),
             "ZRANGE long 0 -1",
             "ZREVRANGE long 0 -1",
             "DEL long",

@@ -213,13 +213,13 @@ fn a_cross_partition_script_reads_large_values_completely() {
                            return {#redis.call('LRANGE', KEYS[1], 0, -1), #redis.call('GET', KEYS[2])}";
     let cluster = Cluster::of(3, &[]);
     let mut wire = cluster.nodes[0].wire();
-    wire.call(&[&["RPUSH", "list"][..], &["x"; 5_000]].concat());
+    wire.call(&[&["RPUSH", "list"][..], &["x"; 12_000]].concat());
     wire.call(&["SETRANGE", "string", "1999999", "x"]);
     for node in &cluster.nodes {
         let lengths = node
             .wire()
             .call(&["EVAL", LENGTHS, "3", "list", "string", "third"]);
-        assert_eq!(lengths.items(), [Value::Int(5_000), Value::Int(2_000_000)]);
+        assert_eq!(lengths.items(), [Value::Int(12_000), Value::Int(2_000_000)]);
     }
 }
 
@@ -235,9 +235,9 @@ fn a_script_that_asks_the_node_can_catch_errors_and_read_large_replies() {
     for node in &cluster.nodes {
         let mut wire = node.wire();
         wire.say(&format!("MSET {}", pairs.join(" ")));
-        wire.call(&[&["RPUSH", "k:list"][..], &["x"; 5_000]].concat());
+        wire.call(&[&["RPUSH", "k:list"][..], &["x"; 12_000]].concat());
         let seen = wire.call(&["EVAL", SWEEP, "0"]);
-        assert_eq!(seen.items(), [0, 5_000, 51, 1].map(Value::Int));
+        assert_eq!(seen.items(), [0, 12_000, 51, 1].map(Value::Int));
         assert_eq!(wire.say("DBSIZE"), Value::Int(0));
     }
 }

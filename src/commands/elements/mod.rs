@@ -2,6 +2,7 @@
 //!
 //! Random selection and scans visit elements in storage order, which is by a hash of the member: see [`name`].
 
+pub(crate) mod listed;
 pub(crate) mod piece;
 pub(crate) mod scored;
 
@@ -11,6 +12,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use self::listed::{Listed, Shown};
 use super::core::call::{
     Call, Cursor, above_zero, from_front, int_as, int_reply, keyword, ranged, signed,
 };
@@ -25,6 +27,7 @@ use redynamo_causality::expiry::Deadline;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 pub use redynamo_model::name::with_hash_prefix;
 use redynamo_model::name::{self, ORDER, hash_prefix};
+use redynamo_model::values::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use redynamo_resp::{Long, Reply, ReplyShape};
 
@@ -48,38 +51,23 @@ pub(super) fn find_member(
     reader.element(key, held, &with_hash_prefix(member))
 }
 
-/// The maximum number of elements in a buffered reply. Longer replies are streamed, which bounds memory use and does not keep the
+/// The number of elements that a reply may always buffer. Longer replies are streamed unless they are small, which bounds memory use and does not keep the
 /// region locked.
 pub(crate) const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 
-/// All elements of the call's collection as one reply; `show` renders each element.
-pub fn all<const N: usize>(
-    call: &Call,
-    view: &mut View,
-    kind: Kind,
-    shape: ReplyShape,
-    show: fn(&Element, u64) -> [Reply; N],
-) -> Answer {
+/// Returns all elements of the call's collection as one reply.
+pub fn all(call: &Call, view: &mut View, kind: Kind, shape: ReplyShape, shown: Shown) -> Answer {
     let key = call.arg(1);
-    let now = view.now();
-    let mut elements = Vec::new();
-    if let Some(held) = view.open_collection(key, kind)? {
-        // A streamed reply must announce its number of elements first. If some may have expired, that number is unknown without a
-        // scan, so do not stream.
-        if held.count > READ_AT_ONCE && held.hidden_until.is_none() {
-            return scrolled(view, key, held, (b"", held.count), shape, show);
+    let Some(held) = view.open_collection(key, kind)? else {
+        return Ok(Listed::default().into_reply(shape, shown, view.protocol));
+    };
+    match Listed::read_for_reply(view, ValueScan::of(key, held), (0, held.count), true)? {
+        Some(mut listed) => {
+            listed.arrange(kind);
+            Ok(listed.into_reply(shape, shown, view.protocol))
         }
-        elements.reserve(held.count.min(READ_AT_ONCE) as usize);
-        view.for_each_element(key, held, |element| {
-            elements.push(element);
-            Ok::<(), Fault>(())
-        })?;
-        if held.count <= piece::MAX_ORDERED_ELEMENTS {
-            piece::arrange(held.kind, &mut elements, now);
-        }
+        None => scrolled(view, key, held, (b"", held.count), shape, shown),
     }
-    let items = elements.iter().flat_map(|element| show(element, now));
-    Ok(shape.write(view.protocol, items))
 }
 
 /// Returns the reply with a value or null for each name.
@@ -98,26 +86,39 @@ pub(crate) fn values_of<'a>(
 
 /// Returns a streamed reply of `count` elements, starting at row name `from`. The collection must have at least `count` elements
 /// from there on, because the count is sent before they are read.
-pub(crate) fn scrolled<const N: usize>(
+pub(crate) fn scrolled(
     view: &mut View,
     key: &[u8],
     held: CollectionInfo,
     (from, count): (&[u8], u64),
     shape: ReplyShape,
-    show: fn(&Element, u64) -> [Reply; N],
+    shown: Shown,
 ) -> Answer {
     let (now, span) = (view.now(), ElementRange { from, to: None });
+    let (skipped, each) = (
+        usize::from(shown == Shown::Values),
+        1 + usize::from(shown == Shown::Both),
+    );
     let items = view
         .iter_elements(key, held, held.kind.tag(), span)?
-        .flat_map(move |element| match element {
-            Ok(element) => show(&element, now),
-            Err(fault) => {
-                let error = CommandError::from(fault).into_reply();
-                std::array::from_fn(|_| error.clone())
-            }
+        .flat_map(move |element| {
+            let both = match element {
+                Ok(element) => [
+                    member_reply(&element),
+                    Reply::Bulk(element.visible_value(now)),
+                ],
+                Err(fault) => {
+                    let error = CommandError::from(fault).into_reply();
+                    [error.clone(), error]
+                }
+            };
+            both.into_iter().skip(skipped).take(each)
         });
-    let len = count.saturating_mul(N as u64);
-    Ok(Reply::Long(Long::new(shape, len, items)))
+    Ok(Reply::Long(Long::new(
+        shape,
+        count.saturating_mul(each as u64),
+        items,
+    )))
 }
 
 /// How many random elements to select.

@@ -54,7 +54,7 @@ pub(crate) fn arrange(kind: Kind, elements: &mut [Element], now: u64) {
     match kind {
         Kind::Zset => elements.sort_by(|a, b| Scored::of(a, now).order(&Scored::of(b, now))),
         Kind::Set if elements.iter().all(is_integer) => elements.sort_by_cached_key(integer),
-        _ => order::sort_by_insertion(elements, |element| &element.cell),
+        _ => order::sort_by_insertion(elements, |it| order::first_insertion(&it.cell)),
     }
 }
 

@@ -24,9 +24,9 @@ impl Scored {
         }
     }
 
-    /// Decodes a row of the score index.
-    pub(crate) fn indexed(element: &Element) -> Scored {
-        let (place, name) = (element.name.first_chunk(), &element.name);
+    /// Decodes the name of a row of the score index.
+    pub(crate) fn indexed(name: &Bytes) -> Scored {
+        let place = name.first_chunk();
         let score = from_sort_key(place.map_or(0, |place| u64::from_be_bytes(*place)));
         Scored {
             member: name.slice(SCORE_BYTES.min(name.len())..),

@@ -19,6 +19,7 @@ use super::elements::{
 use super::string::kept;
 use crate::core::call::int_reply;
 use crate::core::kind;
+use crate::elements::listed::Shown;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::{add_decimal, parse_long_double};
 use redynamo_model::key_reader::CollectionInfo;
@@ -265,21 +266,15 @@ fn hstrlen(call: &Call, view: &mut View) -> Answer {
 }
 
 fn hgetall(call: &Call, view: &mut View) -> Answer {
-    all(call, view, Kind::Hash, ReplyShape::Map, |element, now| {
-        [member_reply(element), value_reply(element, now)]
-    })
+    all(call, view, Kind::Hash, ReplyShape::Map, Shown::Both)
 }
 
 fn hkeys(call: &Call, view: &mut View) -> Answer {
-    all(call, view, Kind::Hash, ReplyShape::Array, |element, _| {
-        [member_reply(element)]
-    })
+    all(call, view, Kind::Hash, ReplyShape::Array, Shown::Members)
 }
 
 fn hvals(call: &Call, view: &mut View) -> Answer {
-    all(call, view, Kind::Hash, ReplyShape::Array, |element, now| {
-        [value_reply(element, now)]
-    })
+    all(call, view, Kind::Hash, ReplyShape::Array, Shown::Values)
 }
 
 fn hrandfield(call: &Call, view: &mut View) -> Answer {

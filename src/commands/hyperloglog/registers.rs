@@ -5,7 +5,10 @@
 //! (least significant bit first) or runs of equal registers in one or two bytes each. This code always marks the cached estimate
 //! as stale.
 
+use std::cell::RefCell;
 use std::cmp::Reverse;
+
+use xxhash_rust::xxh3::xxh3_128;
 
 /// The number of registers. The lowest 14 bits of an element's hash select one.
 const REGISTERS: usize = 1 << INDEX_BITS;
@@ -213,8 +216,27 @@ impl Registers {
         std::array::from_fn(|value| counts.iter().map(|it| it[value]).sum())
     }
 
-    /// Estimates the cardinality with Ertl's improved estimator (arXiv 1702.01284), without empirical bias correction.
+    /// Estimates the cardinality. Redis keeps the last estimate in the value, which here would make a read a write. So each thread
+    /// remembers recent ones by the hash of their registers.
     pub(crate) fn estimate(&self) -> u64 {
+        thread_local! {
+            static RECENT: RefCell<Vec<(u128, u64)>> = RefCell::new(vec![(0, 0); 512]);
+        }
+        let Values::Packed(all) = &self.values else {
+            return self.compute_estimate();
+        };
+        let hash = xxh3_128(all.as_flattened());
+        RECENT.with_borrow_mut(|recent| {
+            let at = hash as usize % recent.len();
+            if recent[at].0 != hash {
+                recent[at] = (hash, self.compute_estimate());
+            }
+            recent[at].1
+        })
+    }
+
+    /// Ertl's improved estimator (arXiv 1702.01284), without empirical bias correction.
+    fn compute_estimate(&self) -> u64 {
         const ALPHA: f64 = 0.721_347_520_444_481_7;
         let histogram = self.histogram();
         let counts: [u32; RANK_BITS + 2] = std::array::from_fn(|value| histogram[value]);

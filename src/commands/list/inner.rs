@@ -5,17 +5,18 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
-use super::push_pop::{position_of, push, remove, remove_all};
-use super::walk::{from_end, slice, walk};
+use super::push_pop::{position_of, push, remove, remove_all, removes_whole_list};
+use super::walk::{from_end, scan_from, slice};
 use crate::core::call::{Call, int_as, int_reply, keyword};
 use crate::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
-use crate::elements::{
-    READ_AT_ONCE, break_if, index_range, put_persistent, scrolled, within_signs,
-};
+use crate::elements::listed::{Listed, Shown};
+use crate::elements::{break_if, index_range, put_persistent, scrolled, within_signs};
 use crate::string::kept;
 use redynamo_base::kind::Kind;
+use redynamo_base::scratch;
 use redynamo_causality::ListPosition;
-use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::key_reader::{CollectionInfo, ElementRange};
+use redynamo_model::values::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
 use redynamo_resp::{Reply, ReplyShape};
 
@@ -25,17 +26,26 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::Array(Vec::new()));
     };
     let (first, len) = index_range(start, stop, held.count);
-    let show = |element: &Element, now| [Reply::Bulk(element.visible_value(now))];
-    if len > READ_AT_ONCE && held.hidden_until.is_none() {
-        let start = slice(view, key, held, first, 1)?
-            .pop()
-            .map(|element| element.name)
-            .unwrap_or_default();
-        return scrolled(view, key, held, (&start, len), ReplyShape::Array, show);
+    let start = match (first, len) {
+        (0, _) | (_, 0) => Some(Bytes::new()),
+        _ => view.element_name_at_rank(key, held, held.kind.tag(), first)?,
+    };
+    let (len, start) = (start.as_ref().map_or(0, |_| len), start.unwrap_or_default());
+    let scan = ValueScan {
+        span: ElementRange::new(&start, None),
+        ..ValueScan::of(key, held)
+    };
+    match Listed::read_for_reply(view, scan, (0, len), true)? {
+        Some(listed) => Ok(listed.into_reply(ReplyShape::Array, Shown::Values, view.protocol)),
+        None => scrolled(
+            view,
+            key,
+            held,
+            (&start, len),
+            ReplyShape::Array,
+            Shown::Values,
+        ),
     }
-    let (elements, now) = (slice(view, key, held, first, len)?, view.now());
-    let items = elements.iter().flat_map(|element| show(element, now));
-    Ok(ReplyShape::Array.write(view.protocol, items))
 }
 
 /// Returns the list element at `index`. A negative index counts from the end.
@@ -70,23 +80,23 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Scans up to `most` elements from one end. Calls `found` with each element equal to `wanted` and its distance from that end.
+/// Scans up to `most` elements from one end. Calls `found` with the name of each element equal to `wanted` and its distance from that end.
 fn seek(
     reader: &mut impl KeyReader,
     (key, held): (&[u8], CollectionInfo),
     from: End,
     wanted: &[u8],
     most: u64,
-    mut found: impl FnMut(Element, u64) -> ControlFlow<()>,
+    mut found: impl FnMut(&[u8], u64) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    let (now, mut distance) = (reader.now(), 0);
-    walk(reader, key, held, from, |element| {
+    let mut distance = 0;
+    scan_from(key, held, from).run(reader, &mut |element| {
         if distance >= most {
             return ControlFlow::Break(());
         }
         distance += 1;
-        if element.visible_value(now) == wanted {
-            found(element, distance - 1)
+        if element.value == wanted {
+            found(element.name, distance - 1)
         } else {
             ControlFlow::Continue(())
         }
@@ -118,24 +128,23 @@ fn neighbours(
     pivot: &[u8],
     before: bool,
 ) -> Result<Option<Neighbours>, Fault> {
-    let now = draft.now();
-    let mut last = None;
-    let mut found = None;
-    walk(draft, key, held, End::Left, |element| {
+    let (mut last, mut found) = (Vec::new(), None);
+    scan_from(key, held, End::Left).run(draft, &mut |element| {
+        let name = || Some(Bytes::copy_from_slice(element.name));
         if let Some((_, next)) = &mut found {
-            *next = Some(element.name);
+            *next = name();
             return ControlFlow::Break(());
         }
-        if element.visible_value(now) == pivot {
-            let at = Some(element.name);
+        if element.value == pivot {
+            let last = (!last.is_empty()).then(|| Bytes::copy_from_slice(&last));
             found = Some(if before {
-                (last.take(), at)
+                (last, name())
             } else {
-                (at, None)
+                (name(), None)
             });
             return break_if(before);
         }
-        last = Some(element.name);
+        element.name.clone_into(&mut last);
         ControlFlow::Continue(())
     })?;
     let position = |name: Option<Bytes>| name.map(|name| position_of(&name)).transpose();
@@ -152,11 +161,15 @@ pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
     let from = if count < 0 { End::Right } else { End::Left };
     let most = count.unsigned_abs();
     let mut found = Vec::new();
-    seek(draft, (key, held), from, wanted, u64::MAX, |element, _| {
-        found.push(element);
+    seek(draft, (key, held), from, wanted, u64::MAX, |name, _| {
+        found.push(scratch::copy(name));
         break_if(found.len() as u64 == most)
     })?;
-    remove(draft, key, held, &found)?;
+    if !removes_whole_list(draft, key, held, found.len())? {
+        for name in &found {
+            draft.remove_element(key, Kind::List, name)?;
+        }
+    }
     Ok(int_reply(found.len()))
 }
 
@@ -228,7 +241,7 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
         } else {
             End::Left
         };
-        let found = |_, distance: u64| {
+        let found = |_: &[u8], distance: u64| {
             if skipped > 0 {
                 skipped -= 1;
                 return ControlFlow::Continue(());

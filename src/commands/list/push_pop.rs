@@ -62,13 +62,23 @@ pub(super) fn remove(
     held: CollectionInfo,
     elements: &[Element],
 ) -> Result<(), Fault> {
-    const MANY: usize = 100;
-    if elements.len() >= MANY && elements.len() as u64 >= held.count && remove_all(draft, key)? {
+    if removes_whole_list(draft, key, held, elements.len())? {
         return Ok(());
     }
     elements
         .iter()
         .try_for_each(|element| draft.remove_scanned_element(key, held, element).map(drop))
+}
+
+/// Deletes the list at once if `count` are all of its elements, and many. Returns whether it has.
+pub(super) fn removes_whole_list(
+    draft: &mut Draft,
+    key: &[u8],
+    held: CollectionInfo,
+    count: usize,
+) -> Result<bool, Fault> {
+    const MANY: usize = 100;
+    Ok(count >= MANY && count as u64 >= held.count && remove_all(draft, key)?)
 }
 
 /// Deletes the whole list. Does nothing and returns false if the key also holds a concurrent value of another type.

@@ -7,20 +7,19 @@ use bytes::Bytes;
 use super::End;
 use crate::elements::break_if;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
+use redynamo_model::values::ValueScan;
 use redynamo_model::{Element, Fault, KeyReader};
 
 /// The size of a list scan's first batch. It is small, because most commands need only a few elements at one end.
-const FIRST_PAGE: usize = 8;
+const FIRST_PAGE: u64 = 8;
 
-/// Calls `each` for every element of a list, starting from one end, until it returns `Break`.
-pub(crate) fn walk(
-    reader: &mut impl KeyReader,
-    key: &[u8],
-    held: CollectionInfo,
-    from: End,
-    each: impl FnMut(Element) -> ControlFlow<()>,
-) -> Result<(), Fault> {
-    walk_in_pages(reader, key, held, from, FIRST_PAGE, each)
+/// Selects the elements of a list, starting from one end.
+pub(crate) fn scan_from(key: &[u8], held: CollectionInfo, from: End) -> ValueScan<'_> {
+    ValueScan {
+        is_descending: from == End::Right,
+        expected: FIRST_PAGE,
+        ..ValueScan::of(key, held)
+    }
 }
 
 fn walk_in_pages(

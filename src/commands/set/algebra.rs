@@ -1,17 +1,20 @@
 //! Intersections, unions and differences of sets.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 pub(crate) use crate::core::across::Operation;
 use crate::core::call::{Call, above_zero, int_as, int_reply};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
-use crate::elements::{member_reply, piece, put_persistent};
+use crate::elements::listed::{Listed, Shown};
+use crate::elements::{break_if, put_persistent};
 use redynamo_base::kind::Kind;
 use redynamo_base::sort::IndirectSort;
-use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use redynamo_model::{Draft, Element, Fault, KeyReader, View};
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::values::ValueScan;
+use redynamo_model::{Draft, KeyReader, View};
 use redynamo_resp::{Reply, ReplyShape};
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
@@ -29,10 +32,8 @@ pub(super) fn sdiff(call: &Call, view: &mut View) -> Answer {
 fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let keys = call.args.get(1..).unwrap_or_default();
     let mut elements = combine(view, keys, operation, u64::MAX)?;
-    if elements.len() as u64 <= piece::MAX_ORDERED_ELEMENTS {
-        piece::arrange(Kind::Set, &mut elements, view.now());
-    }
-    Ok(ReplyShape::Set.write(view.protocol, elements.iter().map(member_reply)))
+    elements.arrange(Kind::Set);
+    Ok(elements.into_reply(ReplyShape::Set, Shown::Members, view.protocol))
 }
 
 pub(super) fn sinterstore(call: &Call, draft: &mut Draft) -> Answer {
@@ -51,12 +52,12 @@ fn store(call: &Call, draft: &mut Draft, operation: Operation) -> Answer {
     let elements = combine(draft, call.cursor(2).rest(), operation, u64::MAX)?;
     let key = call.arg(1);
     draft.remove(key)?;
-    if !elements.is_empty() {
+    let count = elements.len();
+    if count > 0 {
         draft.open_key_for_write(key, Kind::Set)?;
     }
-    let count = elements.len();
-    for element in elements {
-        put_persistent(draft, key, Kind::Set, &element.name, Bytes::new())?;
+    for element in elements.iter() {
+        put_persistent(draft, key, Kind::Set, element.name, Bytes::new())?;
     }
     Ok(int_reply(count))
 }
@@ -82,12 +83,12 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
 }
 
 /// Computes a union, intersection or difference in row order. `most` limits the size of an intersection or difference.
-pub(crate) fn combine(
+fn combine(
     reader: &mut impl KeyReader,
     keys: &[Bytes],
     operation: Operation,
     most: u64,
-) -> Result<Vec<Element>, CommandError> {
+) -> Result<Listed, CommandError> {
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
         sets.push((key, reader.open_collection(key, Kind::Set)?));
@@ -95,7 +96,7 @@ pub(crate) fn combine(
     match operation {
         Operation::Union => union(reader, &sets),
         Operation::Diff => among(reader, &sets, false, most),
-        Operation::Inter if sets.iter().any(|(_, held)| held.is_none()) => Ok(Vec::new()),
+        Operation::Inter if sets.iter().any(|(_, held)| held.is_none()) => Ok(Listed::default()),
         Operation::Inter => {
             sets.sort_indirect_by_key(|(_, held)| held.map(|held| held.count));
             among(reader, &sets, true, most)
@@ -111,42 +112,43 @@ fn among(
     sets: &Sets,
     wanted: bool,
     most: u64,
-) -> Result<Vec<Element>, CommandError> {
-    let mut found = Vec::new();
+) -> Result<Listed, CommandError> {
+    let mut found = Listed::default();
     let Some(((first, Some(held)), others)) = sets.split_first() else {
         return Ok(found);
     };
-    let mut from = Some(Bytes::new());
-    while let Some(at) = from {
-        let (elements, next) =
-            reader.read_element_page(first, *held, ElementRange::new(&at, None), PAGE_ROWS)?;
-        from = next;
-        'members: for element in elements {
-            if found.len() as u64 >= most {
-                return Ok(found);
-            }
-            for (other, held) in others {
-                let Some(held) = held else { continue };
-                if reader.element(other, *held, &element.name)?.is_some() != wanted {
-                    continue 'members;
-                }
-            }
-            found.push(element);
+    Listed::for_each_page(reader, first, *held, |reader, page| {
+        let mut left = Vec::from_iter(0..page.len());
+        for (key, other) in others
+            .iter()
+            .filter_map(|(key, held)| Some((key, (*held)?)))
+        {
+            let mut has = vec![false; page.len()];
+            page.find_in(reader, (key, other), (&left, held.count), |at, _| {
+                has[at] = true
+            })?;
+            left.retain(|at| has[*at] == wanted);
         }
-    }
+        for at in left
+            .into_iter()
+            .take(usize::try_from(most).unwrap_or(usize::MAX) - found.len())
+        {
+            found.push(page.get(at));
+        }
+        Ok(break_if(found.len() as u64 >= most))
+    })?;
     Ok(found)
 }
 
-fn union(reader: &mut impl KeyReader, sets: &Sets) -> Result<Vec<Element>, CommandError> {
-    let mut names = BTreeSet::new();
-    let mut found = Vec::new();
+fn union(reader: &mut impl KeyReader, sets: &Sets) -> Result<Listed, CommandError> {
+    let (mut names, mut found) = (BTreeSet::new(), Listed::default());
     for (key, held) in sets {
         let Some(held) = held else { continue };
-        reader.for_each_element(key, *held, |element| {
-            if names.insert(element.name.clone()) {
+        ValueScan::of(key, *held).run(reader, &mut |element| {
+            if names.insert(element.name.to_vec()) {
                 found.push(element);
             }
-            Ok::<(), Fault>(())
+            ControlFlow::Continue(())
         })?;
     }
     Ok(found)

@@ -20,6 +20,7 @@ use super::elements::{
     random_members, remove_named, scan, with_hash_prefix,
 };
 use crate::core::kind;
+use crate::elements::listed::Shown;
 use redynamo_base::kind::Kind;
 use redynamo_model::key_reader::CollectionInfo;
 use redynamo_model::{Draft, Element, Fault, KeyReader, KeyTransition, View};
@@ -270,9 +271,7 @@ fn has(view: &mut View, key: &[u8], held: Option<CollectionInfo>, member: &[u8])
 }
 
 fn smembers(call: &Call, view: &mut View) -> Answer {
-    all(call, view, Kind::Set, ReplyShape::Set, |element, _| {
-        [member_reply(element)]
-    })
+    all(call, view, Kind::Set, ReplyShape::Set, Shown::Members)
 }
 
 fn srandmember(call: &Call, view: &mut View) -> Answer {

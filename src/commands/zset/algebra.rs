@@ -1,18 +1,24 @@
 //! Unions, intersections and differences of sorted sets, and of sets, whose members have the score 1.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::members::{Scored, replace, score_of, shown};
+use super::members::{Scored, replace, shown};
 use crate::core::call::{Call, Cursor, int_as, int_reply, keyword};
 use crate::core::errors::{Answer, CommandError, SYNTAX};
+use crate::elements::break_if;
+use crate::elements::listed::Listed;
 use crate::set::Operation;
 use redynamo_base::kind::Kind;
 use redynamo_base::num::parse_f64;
+use redynamo_base::scratch;
 use redynamo_causality::score::add_scores;
-use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use redynamo_model::{Draft, Element, Fault, KeyReader, View, name};
+use redynamo_model::key_reader::CollectionInfo;
+use redynamo_model::score::from_stored_bytes;
+use redynamo_model::values::ValueScan;
+use redynamo_model::{Draft, Fault, KeyReader, View, name};
 
 /// How the scores of a member in several inputs are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,38 +55,14 @@ impl Input<'_> {
         self.held.map_or(0, |held| held.count)
     }
 
-    fn score_of(&self, element: &Element, now: u64) -> f64 {
+    /// Returns the score that a member's value stands for, not weighted.
+    fn score_of(&self, value: &[u8]) -> f64 {
         let is_set = self.held.is_some_and(|held| held.kind == Kind::Set);
         if is_set || self.ignores_scores {
             1.0
         } else {
-            score_of(element, now)
+            from_stored_bytes(value)
         }
-    }
-
-    /// Returns a member's weighted score, if the member exists.
-    fn weighted(&self, reader: &mut impl KeyReader, name: &[u8]) -> Result<Option<f64>, Fault> {
-        let (Some(held), now) = (self.held, reader.now()) else {
-            return Ok(None);
-        };
-        Ok(reader
-            .element(self.key, held, name)?
-            .map(|element| self.weight * self.score_of(&element, now)))
-    }
-
-    /// Calls `each` with all members and their scores, not weighted.
-    fn each(
-        &self,
-        reader: &mut impl KeyReader,
-        mut each: impl FnMut(&Element, f64),
-    ) -> Result<(), Fault> {
-        let (Some(held), now) = (self.held, reader.now()) else {
-            return Ok(());
-        };
-        reader.for_each_element(self.key, held, |element| {
-            each(&element, self.score_of(&element, now));
-            Ok(())
-        })
     }
 }
 
@@ -173,8 +155,8 @@ impl<'a> Asked<'a> {
         }
         let mut found = match operation {
             Operation::Union => self.union(reader)?,
-            Operation::Inter => self.inter(reader)?,
-            Operation::Diff => self.diff(reader)?,
+            Operation::Inter => self.among(reader, true)?,
+            Operation::Diff => self.among(reader, false)?,
         };
         found.sort_by(Scored::order);
         Ok(found)
@@ -183,66 +165,60 @@ impl<'a> Asked<'a> {
     fn union(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
         let mut scores: HashMap<Bytes, f64> = HashMap::new();
         for input in &self.inputs {
-            input.each(reader, |element, score| {
-                let score = number(input.weight * score);
-                let known = scores.entry(element.name.clone());
-                known
-                    .and_modify(|known| *known = self.aggregate.of(*known, score))
-                    .or_insert(score);
+            let Some(held) = input.held else { continue };
+            ValueScan::of(input.key, held).run(reader, &mut |element| {
+                let score = number(input.weight * input.score_of(element.value));
+                match scores.get_mut(element.name) {
+                    Some(known) => *known = self.aggregate.of(*known, score),
+                    None => _ = scores.insert(scratch::copy(element.name), score),
+                }
+                ControlFlow::Continue(())
             })?;
         }
         let members = scores.into_iter().map(|(name, score)| scored(&name, score));
         Ok(members.collect())
     }
 
-    fn inter(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
-        let Some((first, others)) = self.inputs.split_first() else {
-            return Ok(Vec::new());
-        };
+    /// Returns the members of the first input that all others have if `is_inter`, and otherwise those that none has.
+    fn among(&self, reader: &mut impl KeyReader, is_inter: bool) -> Result<Vec<Scored>, Fault> {
         let mut found = Vec::new();
+        let Some((first, others)) = self.inputs.split_first() else {
+            return Ok(found);
+        };
         let Some(held) = first.held else {
             return Ok(found);
         };
-        let mut from = Some(Bytes::new());
-        // Read page by page, so that `LIMIT` can stop the scan early.
-        while let Some(at) = from {
-            let span = ElementRange::new(&at, None);
-            let (elements, next) = reader.read_element_page(first.key, held, span, PAGE_ROWS)?;
-            from = next;
-            'members: for element in elements {
-                let mut score = number(first.weight * first.score_of(&element, reader.now()));
-                for other in others {
-                    let Some(more) = other.weighted(reader, &element.name)? else {
-                        continue 'members;
-                    };
-                    score = self.aggregate.of(score, more);
-                }
-                found.push(scored(&element.name, score));
-                if found.len() as u64 == self.limit {
-                    return Ok(found);
-                }
-            }
-        }
-        Ok(found)
-    }
-
-    fn diff(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
-        let Some((first, others)) = self.inputs.split_first() else {
-            return Ok(Vec::new());
-        };
-        let mut left: Vec<(Bytes, f64)> = Vec::new();
-        first.each(reader, |element, score| {
-            left.push((element.name.clone(), score))
-        })?;
-        let mut found = Vec::new();
-        'members: for (name, score) in left {
+        let most = usize::try_from(self.limit)
+            .ok()
+            .filter(|it| *it > 0)
+            .unwrap_or(usize::MAX);
+        Listed::for_each_page(reader, first.key, held, |reader, page| {
+            let mut scores = Vec::from_iter(
+                page.iter()
+                    .map(|it| number(first.weight * first.score_of(it.value))),
+            );
+            let mut left = Vec::from_iter(0..page.len());
             for other in others {
-                if other.weighted(reader, &name)?.is_some() {
-                    continue 'members;
+                let mut has = vec![false; page.len()];
+                if let Some(other_held) = other.held {
+                    page.find_in(
+                        reader,
+                        (other.key, other_held),
+                        (&left, held.count),
+                        |at, value| {
+                            has[at] = true;
+                            scores[at] = self
+                                .aggregate
+                                .of(scores[at], other.weight * other.score_of(value));
+                        },
+                    )?;
                 }
+                left.retain(|at| has[*at] == is_inter);
             }
-            found.push(scored(&name, score));
-        }
+            let left = left.into_iter().take(most - found.len());
+            found.extend(left.map(|at| scored(&scratch::copy(page.get(at).name), scores[at])));
+            Ok(break_if(found.len() == most))
+        })?;
         Ok(found)
     }
 }

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 
 use crate::core::errors::{Answer, CommandError};
+use crate::elements::listed::{Listed, Shown};
 pub(crate) use crate::elements::scored::Scored;
 pub use crate::elements::scored::place_at;
 pub use crate::elements::scored::score_of;
-use crate::elements::{READ_AT_ONCE, find_member, put_persistent, with_hash_prefix};
+use crate::elements::{find_member, put_persistent, with_hash_prefix};
 use redynamo_base::kind::{Kind, RowTag};
-use redynamo_model::key_reader::{
-    CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END, PAGE_ROWS,
-};
+use redynamo_model::key_reader::{CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END};
 use redynamo_model::score::to_stored_bytes;
+use redynamo_model::values::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
 use redynamo_resp::{Long, Protocol, Reply, ReplyShape};
 
@@ -61,32 +61,23 @@ impl RankWindow {
         key: &[u8],
         held: CollectionInfo,
     ) -> Result<Vec<Scored>, Fault> {
-        let mut found = Vec::new();
-        let is_empty = self.take == 0 || self.to.as_ref().is_some_and(|to| *to <= self.from);
-        if is_empty || !self.jump(reader, key, held)? {
-            return Ok(found);
+        if !self.is_empty() && self.jump(reader, key, held)? {
+            let listed = Listed::read(reader, self.scan(key, held), self.skip, self.take)?;
+            return Ok(members_of(listed));
         }
-        loop {
-            let wanted = self.skip.saturating_add(self.take - found.len() as u64);
-            let limit = wanted.clamp(1, PAGE_ROWS as u64) as usize;
-            let span = ElementRange::new(&self.from, self.to.as_deref());
-            let (page, next) = if self.back {
-                reader.read_page_with_tag_rev(key, held, RowTag::ZSET_INDEX, span, limit)?
-            } else {
-                reader.read_page_with_tag(key, held, RowTag::ZSET_INDEX, span, limit)?
-            };
-            let skipped = self.skip.min(page.len() as u64);
-            self.skip -= skipped;
-            let left = usize::try_from(self.take)
-                .unwrap_or(usize::MAX)
-                .saturating_sub(found.len());
-            let rows = page.iter().skip(skipped as usize).take(left);
-            found.extend(rows.map(Scored::indexed));
-            match next.filter(|_| (found.len() as u64) < self.take) {
-                None => return Ok(found),
-                next if self.back => self.to = next,
-                next => self.from = next.unwrap_or_default(),
-            }
+        Ok(Vec::new())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.take == 0 || self.to.as_ref().is_some_and(|to| *to <= self.from)
+    }
+
+    fn scan<'a>(&'a self, key: &'a [u8], held: CollectionInfo) -> ValueScan<'a> {
+        ValueScan {
+            tag: RowTag::ZSET_INDEX,
+            span: ElementRange::new(&self.from, self.to.as_deref()),
+            is_descending: self.back,
+            ..ValueScan::of(key, held)
         }
     }
 
@@ -98,18 +89,19 @@ impl RankWindow {
         held: CollectionInfo,
         with_scores: bool,
     ) -> Answer {
-        let few = RankWindow {
-            take: self.take.min(READ_AT_ONCE + 1),
-            ..self.clone()
+        let mut window = self.clone();
+        if self.is_empty() || !window.jump(view, key, held)? {
+            return Ok(shown(&[], with_scores, view.protocol));
         }
-        .read(view, key, held)?;
-        if few.len() as u64 <= READ_AT_ONCE {
-            return Ok(shown(&few, with_scores, view.protocol));
+        let is_whole = self.from.is_empty() && self.to.is_none();
+        let count = held.count.saturating_sub(self.skip).min(self.take);
+        match Listed::read_for_reply(view, window.scan(key, held), (window.skip, count), is_whole)?
+        {
+            Some(listed) if with_scores => Ok(shown(&members_of(listed), true, view.protocol)),
+            // A score takes as many bytes of a name as a hash does.
+            Some(listed) => Ok(listed.into_reply(ReplyShape::Array, Shown::Members, view.protocol)),
+            None => self.long(view, key, held, with_scores),
         }
-        if held.hidden_until.is_some() {
-            return Ok(shown(&self.read(view, key, held)?, with_scores, None));
-        }
-        self.long(view, key, held, with_scores)
     }
 
     fn long(
@@ -129,7 +121,7 @@ impl RankWindow {
         };
         let items = self.scroll(view, key, held)?.flat_map(move |element| {
             let (member, score) = match element {
-                Ok(element) => Scored::indexed(&element).pair(),
+                Ok(element) => Scored::indexed(&element.name).pair(),
                 Err(fault) => (CommandError::from(fault).into_reply(), Reply::Nil),
             };
             [member, score].into_iter().take(each)
@@ -198,6 +190,13 @@ impl RankWindow {
         }
         Ok(within)
     }
+}
+
+fn members_of(index_rows: Listed) -> Vec<Scored> {
+    index_rows
+        .into_names()
+        .map(|it| Scored::indexed(&it))
+        .collect()
 }
 
 /// Replaces the key's value with a sorted set. Replies with the number of members.

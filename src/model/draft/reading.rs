@@ -8,7 +8,7 @@ use crate::SizeThresholds;
 use crate::compact::CompactLimits;
 use crate::key_list::{KeyPage, PageRequest};
 use crate::key_reader::{HeadWithSummaries, KeyedCell, RowPage};
-use crate::view::{KeyedCellIter, View};
+use crate::view::{KeyedCellIter, StoredRowVisitor, View};
 use redynamo_base::memory::Budget;
 use redynamo_causality::Clock;
 use redynamo_causality::text::PagedString;
@@ -130,6 +130,15 @@ impl KeyReader for Draft<'_> {
         Ok(found)
     }
 
+    fn walk_cached_rows(
+        &mut self,
+        range: (&Bytes, &Bytes),
+        is_descending: bool,
+        each: &mut StoredRowVisitor,
+    ) -> Result<Option<Bytes>, Fault> {
+        self.walk_cached(range, is_descending, each)
+    }
+
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {
         self.has_read = true;
         if self.rows.elements_unchanged(row) {
@@ -182,6 +191,19 @@ impl RowSource for Draft<'_> {
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         KeyReader::read_row_page_rev(self, from, to, limit)
+    }
+
+    fn walk_cached(
+        &mut self,
+        (from, to): (&Bytes, &Bytes),
+        is_descending: bool,
+        each: &mut StoredRowVisitor,
+    ) -> Result<Option<Bytes>, Fault> {
+        self.has_read = true;
+        if self.rows.elements_unchanged(from) {
+            return self.row_source.walk_cached((from, to), is_descending, each);
+        }
+        Ok(Some(if is_descending { to } else { from }.clone()))
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {

@@ -25,7 +25,7 @@ use redynamo_causality::text::PagedString;
 use redynamo_causality::{Cell, Clock, KeySummary, KindSummary, StringData};
 use redynamo_model::compact::CompactLimits;
 use redynamo_model::key_reader::RowPage;
-use redynamo_model::view::{KeyUsage, KeyedCellIter};
+use redynamo_model::view::{KeyUsage, KeyedCellIter, StoredRowVisitor};
 use redynamo_model::{
     Fault, PeekedCell, ReadText, RowKey, RowSource, SizeThresholds, TouchedRow, rank, summarize,
 };
@@ -177,6 +177,16 @@ impl RowSource for RegionRows<'_> {
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         self.meter_page_read(self.scan_visible_rows(RangeScan::new(from, to, true), limit)?)
+    }
+
+    fn walk_cached(
+        &mut self,
+        (from, to): (&Bytes, &Bytes),
+        is_descending: bool,
+        each: &mut StoredRowVisitor,
+    ) -> Result<Option<Bytes>, Fault> {
+        let (rows, next) = self.walk_cached_range(RangeScan::new(from, to, is_descending), each)?;
+        self.meter_rows_read(rows).map(|()| next)
     }
 
     fn first_or_last_row_if_cached(

@@ -23,7 +23,7 @@ use redynamo_model::draft::RegionChanges;
 use redynamo_model::intent::KeyId;
 use redynamo_model::key_list::{FlushMethod, KeyPage, PageRequest};
 use redynamo_model::key_reader::{PAGE_ROWS, RowPage};
-use redynamo_model::view::{KeyUsage, KeyedCellIter};
+use redynamo_model::view::{KeyUsage, KeyedCellIter, StoredRowVisitor};
 use redynamo_model::{DraftContext, Fault, PeekedCell, RowKey, RowSource, SizeThresholds};
 use redynamo_ring::Token;
 
@@ -242,6 +242,25 @@ impl RowSource for HeldRegions<'_> {
             .rows_of_region_containing(from)?
             .range_back(from, to, limit)?;
         self.add_processed_rows(page.0.len()).map(|()| page)
+    }
+
+    fn walk_cached(
+        &mut self,
+        range: (&Bytes, &Bytes),
+        is_descending: bool,
+        each: &mut StoredRowVisitor,
+    ) -> Result<Option<Bytes>, Fault> {
+        let mut rows = 0;
+        let mut count = |name: &[u8], stored: &[u8]| {
+            rows += 1;
+            each(name, stored)
+        };
+        let next = (self.rows_of_region_containing(range.0)?).walk_cached(
+            range,
+            is_descending,
+            &mut count,
+        )?;
+        self.add_processed_rows(rows).map(|()| next)
     }
 
     fn first_or_last_row_if_cached(

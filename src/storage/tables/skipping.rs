@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::disk_waits::thread_cpu_time;
+use crate::disk_waits::{thread_cpu_time, thread_cpu_time_at};
 
 /// Reaching the next row takes less time than this unless several hundred tombstones come before it.
 const SLOW_ADVANCE_TIME: Duration = Duration::from_micros(250);
@@ -24,7 +24,7 @@ impl<I> SlowScanTimer<I> {
         SlowScanTimer {
             rows,
             micros,
-            cpu: thread_cpu_time(),
+            cpu: thread_cpu_time_at(Instant::now()),
         }
     }
 

@@ -8,20 +8,20 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::RegionRows;
-use crate::cache::elements::{MAX_NAME_BYTES, WalkEnd};
-use crate::cache::row_cache::{decode_zero_copy, without_tombstoned_versions};
+use crate::cache::elements::{CachedRows, MAX_NAME_BYTES, WalkEnd};
+use crate::cache::row_cache::{decode_into_scratch, decode_zero_copy, without_tombstoned_versions};
 use redynamo_base::kind::Kind;
 use redynamo_base::scratch::carve;
-use redynamo_causality::Cell;
+use redynamo_causality::{Cell, Clock};
 use redynamo_model::key_reader::RowPage;
 use redynamo_model::row::next_row_key;
-use redynamo_model::view::KeyedCellIter;
+use redynamo_model::view::{KeyedCellIter, StoredRowVisitor};
 use redynamo_model::{Fault, RowKey};
 use redynamo_storage::{Space, StoreError, max_page_bytes};
 
 /// The minimum number of rows read from the store at once, so that a queue's next pops hit the cache.
 const READ_AHEAD_ROWS: usize = if cfg!(test) { 2 } else { 32 };
-/// The maximum (rows, bytes) that a range iterator copies from the cache. It reads the rest lazily from the store.
+/// The maximum (rows, bytes) that are taken from the cache at once. A range iterator reads the rest lazily from the store.
 const CACHE_COPY_MAX_ROWS_AND_BYTES: (usize, usize) = if cfg!(test) {
     (5, 1_000)
 } else {
@@ -91,6 +91,14 @@ fn has_no_rows(head: &Cell) -> bool {
     head.summary().is_none()
 }
 
+fn is_wholly_visible(stored: &[u8], tombstones: [Option<&Clock>; 2]) -> bool {
+    let is_visible = |dot| tombstones.iter().flatten().all(|it| !it.contains(dot));
+    match Cell::split_single_value(stored) {
+        Some((dot, ..)) => is_visible(dot),
+        None => decode_into_scratch(stored).is_ok_and(|cell| cell.dots().all(is_visible)),
+    }
+}
+
 impl RegionRows<'_> {
     /// Returns up to `limit` visible rows of a range, and the bound at which to resume if there may be more.
     pub(super) fn scan_visible_rows(
@@ -114,6 +122,56 @@ impl RegionRows<'_> {
             next = rows.last().map(|(row, _)| scan.bound_after(row));
         }
         Ok((self.decode_visible(&head, rows)?, next))
+    }
+
+    /// Implements [`RowSource::walk_cached`](redynamo_model::RowSource::walk_cached), and also counts the rows.
+    pub(super) fn walk_cached_range(
+        &self,
+        scan: RangeScan,
+        each: &mut StoredRowVisitor,
+    ) -> Result<(usize, Option<Bytes>), Fault> {
+        self.state.check_reservation_allows_row(&scan.from)?;
+        let start = if scan.descends { &scan.to } else { &scan.from };
+        let Some(len) = scan.key_prefix_len().filter(|_| scan.from < scan.to) else {
+            return Ok((0, Some(start.clone())));
+        };
+        let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
+        let row = |name: &[u8], is_after: bool| {
+            let parts = [prefix, name, if is_after { &[0] } else { &[] }];
+            carve(0, |out| {
+                parts.iter().for_each(|it| out.extend_from_slice(it))
+            })
+        };
+        let (mut rows, mut bytes, mut next) = (0, 0, None);
+        let walk = |head: &Cell, cached: &CachedRows| {
+            let of_key = head.tombstoned_dots();
+            let tombstones = [of_key.as_deref(), self.state.clear.as_ref()];
+            let take = |name: &[u8], stored: &[u8]| {
+                let (max_rows, max_bytes) = CACHE_COPY_MAX_ROWS_AND_BYTES;
+                let goes_on = rows < max_rows
+                    && bytes < max_bytes
+                    && (tombstones == [None, None] || is_wholly_visible(stored, tombstones))
+                    && each(&name[1..], stored);
+                if goes_on {
+                    (rows, bytes) = (rows + 1, bytes + name.len() + stored.len());
+                } else {
+                    next = Some(row(name, scan.descends));
+                }
+                goes_on
+            };
+            (!has_no_rows(head)).then(|| match scan.descends {
+                true => cached.scan_descending(from, to, take),
+                false => cached.scan_ascending(from, to, take),
+            })
+        };
+        let end = self
+            .cache
+            .with_cached_head_and_elements(&scan.from[..=len], walk);
+        Ok(match end {
+            Some(WalkEnd::Unknown(name)) => (rows, Some(row(&name, false))),
+            Some(_) => (rows, next),
+            None => (0, Some(start.clone())),
+        })
     }
 
     /// Returns the first row whose key starts with `row_prefix`, or the last one if `is_descending` is set. Returns `None` if that row is not
