@@ -601,7 +601,9 @@ fn the_archive_follows_a_node_that_has_lost_writes() {
     node.kill();
     fs::remove_dir_all(&node.dir).unwrap();
     fs::rename(old.path().join(name_of(&node.dir)), &node.dir).unwrap();
-    let (expected, time) = (state(node.serve()), moment(&cluster));
+    node.serve();
+    // Reading database 1 first would give the node that region again.
+    let (time, expected) = (moment(&cluster), state(&cluster.nodes[0]));
     assert_eq!(Vec::from_iter(expected.keys()), ["0 a", "0 b", "0 c"]);
     say_all(&cluster.nodes[0], &["FLUSHALL"]);
     succeeds(&cluster.nodes[0], &format!("restore exact --at {time}"));

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::FutureExt;
+use futures_util::future::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use redynamo::commands::core::operator::LATEST_MOMENT;
-use redynamo::peer::{FeedStep, FetchRequest, Request};
+use redynamo::peer::{FeedStep, FetchRequest, Request, Response};
 use redynamo::resp::Reply;
 use redynamo::storage::backup::pieces::MOMENT_LASTS_MS;
 use simulator::backups::Vault;
@@ -42,20 +42,23 @@ fn moments_of_one_node_restore_the_state_of_their_time() {
 
 #[test]
 #[ignore = "slow: searches for a seed"]
-fn the_checker_detects_cuts_for_which_coordinators_pause_one_after_the_other() {
-    let pause_apart = |world: &World| {
+fn the_checker_detects_cuts_for_which_no_coordinator_pauses() {
+    let skip_pauses = |world: &World| {
         let hook = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
-            let Request::Fetch(FetchRequest::Feed { number, step }) = &request else {
+            let Request::Fetch(FetchRequest::Feed { step, .. }) = &request else {
                 return send(&request);
             };
-            let (number, hold) = (*number, FeedStep::HoldBriefly(100));
+            // The reply to a cut begins with whether the pause has lasted.
+            let confirm = |response| match response {
+                Response::Reply {
+                    reply: Reply::Bulk(bytes),
+                    ..
+                } => Reply::Bulk([&[1], &bytes[1..]].concat().into()).into(),
+                other => other,
+            };
             match step {
                 FeedStep::HoldBriefly(_) => answer(Reply::Bool(true)),
-                FeedStep::CutBatch { .. } => {
-                    let held = send(&Request::Fetch(FetchRequest::Feed { number, step: hold }));
-                    let cut = send(&request);
-                    held.then(|_| cut).boxed()
-                }
+                FeedStep::CutBatch { .. } => send(&request).map_ok(confirm).boxed(),
                 _ => send(&request),
             }
         };
@@ -63,7 +66,7 @@ fn the_checker_detects_cuts_for_which_coordinators_pause_one_after_the_other() {
     };
     let mut calm = (0..500).filter(|seed| is_calm(*seed));
     let found = calm.find_map(|seed| {
-        let (violations, _) = run(Shape::Strict, seed, pause_apart);
+        let (violations, _) = run(Shape::Strict, seed, skip_pauses);
         violations.into_iter().find(|it| it.starts_with("Cycle"))
     });
     println!("{}", found.expect("some seed shows it"));

@@ -169,6 +169,15 @@ groups:
           description: Earlier backups are kept. DYNAMO.BACKUP on the node says why.
           runbook_url: http://localhost:9090/user/RedynamoBackupFailed.md
 
+      - alert: RedynamoArchiveBehind
+        expr: redynamo_archive_lag_seconds{job="redynamo"} > 60
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not written the archive for {{ $value | humanizeDuration }}"
+          description: Clients are served, but this time may not be restorable. DYNAMO.BACKUP on the node says why.
+          runbook_url: http://localhost:9090/user/RedynamoArchiveBehind.md
+
       - alert: RedynamoBackupTooOld
         expr: redynamo_backup_age_seconds{job="redynamo"} > (redynamo_backup_age_limit_seconds{job="redynamo"} > 0)
         for: 1m
