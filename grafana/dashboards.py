@@ -233,7 +233,7 @@ STORAGE = {
               by_instance("redynamo_backup_age_seconds{S} and redynamo_backup_last_success_time_seconds{S} > 0"), width=12),
         graph("Failed backups", "1 while a node's latest backup has failed. DYNAMO.BACKUP on the node says why.", "none", by_instance("redynamo_backup_failed{S}"), width=12),
         graph("Lag of the archive", "Age of the last moment that is stored. An idle cluster stores one every five seconds.", "s",
-              by_instance("redynamo_archive_lag_seconds{S}"), width=12),
+              by_instance("redynamo_archive_age_seconds{S}"), width=12),
         graph("Archived bytes", "Bytes written to the archive each second.", "Bps", by_instance("rate(redynamo_archive_written_bytes_total{S}[$__rate_interval])"), width=12),
     ],
 }

@@ -170,7 +170,7 @@ groups:
           runbook_url: http://localhost:9090/user/RedynamoBackupFailed.md
 
       - alert: RedynamoArchiveBehind
-        expr: redynamo_archive_lag_seconds{job="redynamo"} > 60
+        expr: redynamo_archive_age_seconds{job="redynamo"} > 60
         for: 0s
         labels: {severity: warning}
         annotations:

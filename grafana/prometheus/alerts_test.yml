@@ -200,9 +200,9 @@ tests:
   - name: an archive that stays behind is named, and an idle one or another node's is not
     interval: 1m
     input_series:
-      - {series: 'redynamo_archive_lag_seconds{job="redynamo", instance="behind:1"}', values: "5 5 20+60x5"}
-      - {series: 'redynamo_archive_lag_seconds{job="redynamo", instance="idle:1"}', values: "5x7"}
-      - {series: 'redynamo_archive_lag_seconds{job="redynamo", instance="other:1"}', values: "0x7"}
+      - {series: 'redynamo_archive_age_seconds{job="redynamo", instance="behind:1"}', values: "5 5 20+60x5"}
+      - {series: 'redynamo_archive_age_seconds{job="redynamo", instance="idle:1"}', values: "5x7"}
+      - {series: 'redynamo_archive_age_seconds{job="redynamo", instance="other:1"}', values: "0x7"}
     promql_expr_test:
       - {expr: 'count(ALERTS)', eval_time: 2m, exp_samples: []}
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})

@@ -22,7 +22,7 @@ pub struct ElementValue<'a> {
     /// The encoded member, field or list position.
     pub name: &'a [u8],
     pub value: &'a [u8],
-    /// The same value, if it can be kept without a copy.
+    /// `value`, if it can be kept without a copy.
     pub shared: Option<&'a Bytes>,
     pub inserted: Insertion,
 }

@@ -48,7 +48,7 @@ use redynamo_base::history::log_event;
 use redynamo_base::sort::IndirectSort;
 use redynamo_commands::core::operator::{BackupPart, RestoredNames};
 use redynamo_config::BackupConfig;
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_peer::env::blocking;
 use redynamo_storage::backup::catalog::DATA_SUFFIX;
 use redynamo_storage::backup::{BackupReader, FramePosition};
@@ -210,8 +210,8 @@ impl Backups {
         self.host.set(host).is_ok()
     }
 
-    fn origin_frame(&self) -> Frame {
-        Frame::Origin {
+    fn origin_frame(&self) -> DataFrame {
+        DataFrame::Origin {
             cluster: self.members.membership().cluster,
             partitions: self.core.replica().partitions(),
         }

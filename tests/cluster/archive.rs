@@ -465,7 +465,7 @@ fn clients_are_served_while_the_archive_is_away_and_the_gap_shows() {
     let page = node.page("/metrics");
     let lag = page
         .lines()
-        .find_map(|it| it.strip_prefix("redynamo_archive_lag_seconds "));
+        .find_map(|it| it.strip_prefix("redynamo_archive_age_seconds "));
     assert!(lag.unwrap().parse::<f64>().unwrap() > 10.0, "{lag:?}");
     assert!(
         wire.say("DYNAMO.BACKUP")

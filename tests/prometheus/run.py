@@ -226,7 +226,7 @@ def archive(run):
     """The archive is written for a few seconds, which two panels show."""
     run.one.wire().ask("CONFIG", "SET", "archive-keep", "1h")
     deadline = time.monotonic() + PATIENCE
-    shown = "redynamo_archive_lag_seconds > 0 and rate(redynamo_archive_written_bytes_total[1m]) > 0"
+    shown = "redynamo_archive_age_seconds > 0 and rate(redynamo_archive_written_bytes_total[1m]) > 0"
     while not run.prometheus.now(shown) and time.monotonic() < deadline:
         time.sleep(0.5)
     run.one.wire().ask("CONFIG", "SET", "archive-keep", "0")

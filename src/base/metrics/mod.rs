@@ -339,7 +339,7 @@ families! {
     BACKUP_AGE_LIMIT: Gauge = "redynamo_backup_age_limit_seconds" [], "Time since the second most recent scheduled backup time: a greater backup age means that a backup was missed; 0 without a schedule.";
     BACKUP_TIME: Gauge = "redynamo_backup_last_success_time_seconds" [], "When this node's last verified backup began, in seconds since the epoch; 0 if it has made none.";
     BACKUP_FAILED: Gauge = "redynamo_backup_failed" [], "1 if this node's latest attempt at a backup has failed.";
-    ARCHIVE_LAG: Gauge = "redynamo_archive_lag_seconds" [], "Age of the last moment stored in the archive; 0 on a node that does not write it.";
+    ARCHIVE_LAG: Gauge = "redynamo_archive_age_seconds" [], "Age of the last moment stored in the archive; 0 on a node that does not write it.";
     ARCHIVE_BYTES: Counter = "redynamo_archive_written_bytes_total" [], "Bytes that this node has written to the archive.";
     ARCHIVE_SCANS: Counter = "redynamo_archive_scans_total" [], "Batches of the archive for which partitions were read in full: bases, and comparisons after a failover or an overflow.";
 

@@ -172,10 +172,11 @@ fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
             (b"REPLACE", Return::AsItWas) => restore.how = Return::Replace,
             (b"EXACT", Return::AsItWas) => restore.how = Return::Exact,
             (b"AT", _) if restore.at_ms.is_none() => {
-                restore.at_ms = Some(match rest.take("LATEST") {
-                    true => LATEST_MOMENT,
-                    false => int_as(rest.expect()?)
-                        .ok_or("ERR AT needs a Unix time in milliseconds, or LATEST")?,
+                restore.at_ms = Some(if rest.take("LATEST") {
+                    LATEST_MOMENT
+                } else {
+                    int_as(rest.expect()?)
+                        .ok_or("ERR AT needs a Unix time in milliseconds, or LATEST")?
                 });
             }
             (b"USERS", Return::AsItWas) => restore.how = Return::Users,

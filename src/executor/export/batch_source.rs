@@ -5,7 +5,7 @@ use std::iter::once;
 
 use bytes::{Bytes, BytesMut};
 
-use super::frame::{Frame, PAGE_BYTES, encode_rows, frames_of};
+use super::frame::{DataFrame, PAGE_BYTES, encode_rows, frames_of};
 use super::{CHUNK_BYTES, ExportError};
 use redynamo_base::codec::put_bytes;
 use redynamo_base::id::Region;
@@ -124,7 +124,7 @@ impl UnreadBatch {
             };
             match found {
                 Ok((removals, rows)) => {
-                    Box::new(once(Ok(Frame::Changes(region, removals).encoded())).chain(rows))
+                    Box::new(once(Ok(DataFrame::Changes(region, removals).encoded())).chain(rows))
                 }
                 Err(fault) => Box::new(once(Err(fault))),
             }

@@ -31,6 +31,11 @@ use redynamo_resp::parts::items;
 
 /// The shortest limit for the pause of a cut. The limit doubles while cuts fail.
 const MIN_PAUSE_LIMIT: Duration = Duration::from_millis(20);
+/// Cuts are taken less often if they would pause clients for more than this share of the time, as between distant zones, or while
+/// one coordinator cannot pause and the others wait for it.
+const MAX_PAUSED_ONE_IN: u32 = 10;
+/// The time over which that share is counted, and the longest delay of a cut.
+const PAUSE_WINDOW: Duration = Duration::from_secs(4);
 
 pub type RegionPositions = BTreeMap<Region, RegionPosition>;
 
@@ -46,7 +51,8 @@ pub struct BatchStream {
     positions: RegionPositions,
     next_number: u64,
     pause_limit: Duration,
-    usual_pause: Option<Duration>,
+    /// The time by which the pauses so far will have shrunk to their share.
+    pauses_paid_at: Instant,
     /// Whether the last cut failed, so that a coordinator may have to take its regions over again.
     needs_preparing: bool,
 }
@@ -111,7 +117,7 @@ impl BatchStream {
             positions: RegionPositions::new(),
             next_number: 0,
             pause_limit: MIN_PAUSE_LIMIT,
-            usual_pause: None,
+            pauses_paid_at: Instant::now(),
             needs_preparing: false,
         })
     }
@@ -129,9 +135,12 @@ impl BatchStream {
         &self.positions
     }
 
-    /// Returns how long the quickest of the recent cuts took to pause the coordinators.
-    pub fn usual_pause(&self) -> Duration {
-        self.usual_pause.unwrap_or_default()
+    /// Returns the time before which another cut would pause clients too much.
+    pub fn earliest_next_cut(&self) -> Instant {
+        let wait = self
+            .pauses_paid_at
+            .saturating_duration_since(Instant::now());
+        Instant::now() + wait.saturating_sub(PAUSE_WINDOW)
     }
 
     /// Ends the current batch. Returns `None` if a coordinator cannot pause at present; the batch then goes on.
@@ -145,20 +154,27 @@ impl BatchStream {
             return Ok(None);
         }
         let began = Instant::now();
-        let cut = if self.hold_all().await? {
-            let usual = self.usual_pause.map(|it| it * 5 / 4);
-            self.usual_pause = usual.into_iter().chain([began.elapsed()]).min();
+        let are_held = self.hold_all().await?;
+        let took = began.elapsed();
+        let paused = took.min(self.pause_limit);
+        self.pauses_paid_at = (self.pauses_paid_at.max(began) + paused * MAX_PAUSED_ONE_IN)
+            .min(Instant::now() + 2 * PAUSE_WINDOW);
+        let cut = if are_held {
             Some(self.cut_all(executor.env().now_ms(), copies_all).await?)
         } else {
             sources.all_agree(FeedStep::Resume).await?;
             None
         };
         self.needs_preparing = !cut.as_ref().is_some_and(|it| it.is_whole);
-        self.pause_limit = if self.needs_preparing {
-            (self.pause_limit * 2).min(timeouts::node::cut_write_hold(executor.peer_timeout()))
+        tracing::trace!(?took, limit = ?self.pause_limit, are_held, has_failed = self.needs_preparing, "cut");
+        let limit = if self.needs_preparing {
+            self.pause_limit * 2
         } else {
-            (self.pause_limit * 15 / 16).max(MIN_PAUSE_LIMIT)
+            self.pause_limit * 15 / 16
         };
+        let limit = limit.max(took * 3).min(self.pause_limit * 8);
+        let longest = timeouts::node::cut_write_hold(executor.peer_timeout());
+        self.pause_limit = limit.min(longest).max(MIN_PAUSE_LIMIT);
         Ok(cut)
     }
 
@@ -261,7 +277,7 @@ impl BatchReader {
         }
     }
 
-    /// Returns the next encoded [`Frame`](super::frame::Frame), or `None` at the end.
+    /// Returns the next encoded [`DataFrame`](super::frame::DataFrame), or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
         let (feeds, number) = (&self.sources.feeds, self.number);
         if self.parts.iter().any(|it| it.since.is_some()) {

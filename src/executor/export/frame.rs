@@ -27,7 +27,7 @@ pub(super) const PAGE_BYTES: usize = 256 << 10;
 const MAX_INLINE_BYTES: usize = 4 << 20;
 
 /// One record of a backup file or a batch.
-pub enum Frame {
+pub enum DataFrame {
     /// The first frame: the origin of the file.
     Origin {
         cluster: ClusterId,
@@ -94,13 +94,13 @@ const BATCH: u8 = 6;
 const SETTINGS: u8 = 7;
 const LABEL: u8 = 8;
 
-/// Returns the region of an encoded [`Frame::Changes`], and `None` for other frames.
+/// Returns the region of an encoded [`DataFrame::Changes`], and `None` for other frames.
 pub(super) fn region_of_changes(frame: &[u8]) -> Option<Region> {
     let region = frame.strip_prefix(&[CHANGES])?.get(..3)?;
     read_region(&mut Reader::new(Bytes::copy_from_slice(region))).ok()
 }
 
-/// Encodes a [`Frame::Rows`] from rows that are already encoded.
+/// Encodes a [`DataFrame::Rows`] from rows that are already encoded.
 pub(super) fn encode_rows(rows: &[Bytes]) -> Vec<u8> {
     let mut out = Vec::with_capacity(rows.iter().map(Bytes::len).sum::<usize>() + 8);
     out.put_u8(ROWS);
@@ -130,7 +130,7 @@ fn read_row_batch<E>(
 /// Converts a region's rows into frames lazily.
 pub fn frames_of<E: From<Fault>>(
     mut rows: impl Iterator<Item = Result<(Bytes, Cell), E>>,
-) -> impl Iterator<Item = Result<Frame, E>> {
+) -> impl Iterator<Item = Result<DataFrame, E>> {
     let pages = std::iter::from_fn(move || {
         Some(read_row_batch(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
     });
@@ -146,9 +146,9 @@ pub fn frames_of<E: From<Fault>>(
         });
         let parts = large.collect::<Vec<_>>().into_iter().flat_map(|text| {
             let parts = split_range(0..text.len(), PAGE_BYTES);
-            parts.map(move |part| Ok(Frame::Part(text.read(part).map_err(Fault::from)?)))
+            parts.map(move |part| Ok(DataFrame::Part(text.read(part).map_err(Fault::from)?)))
         });
-        parts.chain([page.map(Frame::Rows)])
+        parts.chain([page.map(DataFrame::Rows)])
     })
 }
 
@@ -158,13 +158,13 @@ pub struct LargeValueBuffer(Vec<u8>);
 
 impl LargeValueBuffer {
     /// Buffers a `Part` frame and returns `None`. Returns any other frame, with the buffered large values inserted into its rows.
-    pub fn reassemble(&mut self, mut frame: Frame) -> Decoded<Option<Frame>> {
+    pub fn reassemble(&mut self, mut frame: DataFrame) -> Decoded<Option<DataFrame>> {
         match &mut frame {
-            Frame::Part(part) => {
+            DataFrame::Part(part) => {
                 self.0.extend_from_slice(part);
                 return Ok(None);
             }
-            Frame::Rows(rows) => {
+            DataFrame::Rows(rows) => {
                 let mut parts = Reader::new(std::mem::take(&mut self.0).into());
                 let texts = rows.iter_mut().flat_map(|(_, cell)| cell.value_data_mut());
                 for text in texts.filter(|text| text.as_large().is_some()) {
@@ -178,12 +178,12 @@ impl LargeValueBuffer {
     }
 }
 
-impl Frame {
+impl DataFrame {
     /// The next frame of a file; `None` at its end.
-    pub fn read(reader: &mut BackupReader) -> io::Result<Option<Frame>> {
+    pub fn read(reader: &mut BackupReader) -> io::Result<Option<DataFrame>> {
         let mut gathered = LargeValueBuffer::default();
         while let Some(raw) = reader.read()? {
-            let frame = Frame::decode(raw).and_then(|frame| gathered.reassemble(frame));
+            let frame = DataFrame::decode(raw).and_then(|frame| gathered.reassemble(frame));
             if let Some(frame) = frame.map_err(|error| corruption_error(&error.to_string()))? {
                 return Ok(Some(frame));
             }
@@ -194,7 +194,7 @@ impl Frame {
     pub fn encoded(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {
-            Frame::Origin {
+            DataFrame::Origin {
                 cluster,
                 partitions,
             } => {
@@ -202,12 +202,12 @@ impl Frame {
                 out.put_u64(cluster.0);
                 out.put_u16(partitions.count());
             }
-            Frame::Users(records) => {
+            DataFrame::Users(records) => {
                 out.put_u8(USERS);
                 put_varint(&mut out, records.len() as u64);
                 out.extend(records.iter().flat_map(UserRecord::encode));
             }
-            Frame::Region(region, known) => {
+            DataFrame::Region(region, known) => {
                 out.put_u8(REGION);
                 put_region(*region, &mut out);
                 out.put_u64(known.incarnation);
@@ -215,31 +215,31 @@ impl Frame {
                 out.put_u8(known.clear.is_some().into());
                 known.clear.iter().for_each(|clear| clear.put(&mut out));
             }
-            Frame::Part(part) => {
+            DataFrame::Part(part) => {
                 out.put_u8(PART);
                 put_bytes(&mut out, part);
             }
-            Frame::Changes(region, removals) => {
+            DataFrame::Changes(region, removals) => {
                 out.put_u8(CHANGES);
                 put_region(*region, &mut out);
                 out.put_slice(&removals.to_bytes());
             }
-            Frame::Batch(header) => {
+            DataFrame::Batch(header) => {
                 out.put_u8(BATCH);
                 out.put_slice(&header.to_bytes());
             }
-            Frame::Settings(settings) => {
+            DataFrame::Settings(settings) => {
                 out.put_u8(SETTINGS);
                 put_varint(&mut out, settings.len() as u64);
                 for text in settings.iter().flat_map(|(name, value)| [name, value]) {
                     put_bytes(&mut out, text.as_bytes());
                 }
             }
-            Frame::Label(name) => {
+            DataFrame::Label(name) => {
                 out.put_u8(LABEL);
                 put_bytes(&mut out, name.as_bytes());
             }
-            Frame::Rows(rows) => {
+            DataFrame::Rows(rows) => {
                 out.put_u8(ROWS);
                 put_varint(&mut out, rows.len() as u64);
                 for (row, cell) in rows {
@@ -251,14 +251,14 @@ impl Frame {
         out
     }
 
-    pub fn decode(frame: Bytes) -> Decoded<Frame> {
+    pub fn decode(frame: Bytes) -> Decoded<DataFrame> {
         let mut reader = Reader::new(frame);
         let frame = match reader.u8()? {
             ORIGIN => {
                 let cluster = ClusterId(reader.u64()?);
                 let partitions = Partitions::new(reader.u16()?)
                     .ok_or(DecodeError::Invalid("number of partitions"))?;
-                Frame::Origin {
+                DataFrame::Origin {
                     cluster,
                     partitions,
                 }
@@ -274,15 +274,15 @@ impl Frame {
                     },
                     branches: Vec::new(),
                 };
-                Frame::Region(region, known)
+                DataFrame::Region(region, known)
             }
-            USERS => Frame::Users(reader.list(UserRecord::read)?),
-            PART => Frame::Part(reader.bytes()?),
-            CHANGES => Frame::Changes(read_region(&mut reader)?, Wire::decode(&mut reader)?),
-            BATCH => Frame::Batch(Wire::decode(&mut reader)?),
-            SETTINGS => Frame::Settings(reader.list(|it| Ok((it.text()?, it.text()?)))?),
-            LABEL => Frame::Label(reader.text()?),
-            ROWS => Frame::Rows(reader.list(|it| Ok((it.bytes()?, Cell::read(it)?)))?),
+            USERS => DataFrame::Users(reader.list(UserRecord::read)?),
+            PART => DataFrame::Part(reader.bytes()?),
+            CHANGES => DataFrame::Changes(read_region(&mut reader)?, Wire::decode(&mut reader)?),
+            BATCH => DataFrame::Batch(Wire::decode(&mut reader)?),
+            SETTINGS => DataFrame::Settings(reader.list(|it| Ok((it.text()?, it.text()?)))?),
+            LABEL => DataFrame::Label(reader.text()?),
+            ROWS => DataFrame::Rows(reader.list(|it| Ok((it.bytes()?, Cell::read(it)?)))?),
             _ => return Err(DecodeError::Unknown("frame of a backup")),
         };
         reader.finish()?;

@@ -16,7 +16,7 @@ use redynamo_base::id::{Partition, Region};
 use redynamo_base::sort::map_of;
 use redynamo_base::timeouts;
 use redynamo_commands::acl::UserRecord;
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_model::RowKey;
 use redynamo_replica::{LeafRows, RegionPin, RegionSyncSnapshot};
 use redynamo_ring::partition::Partitions;
@@ -43,7 +43,7 @@ impl Backups {
             reader = rest;
             let Some(frame) = frame else { break };
             match frame {
-                Frame::Origin { partitions, .. } => {
+                DataFrame::Origin { partitions, .. } => {
                     let ours = self.core.replica().partitions().count();
                     if partitions.count() > ours {
                         let theirs = partitions.count();
@@ -51,7 +51,7 @@ impl Backups {
                     }
                     theirs = Some(partitions);
                 }
-                Frame::Region(region, known) => {
+                DataFrame::Region(region, known) => {
                     self.finish_region_restore(open.take()).await?;
                     // The merge reads from the store, so rows from earlier files must be committed first.
                     self.core.wait_for_commits().await?;
@@ -60,13 +60,16 @@ impl Backups {
                     regions.extend(restored.regions.keys().copied());
                     open = Some(restored);
                 }
-                Frame::Users(records) => users.extend(records),
+                DataFrame::Users(records) => users.extend(records),
                 // `Part` frames hold chunks of large values, which the reader inserts into the rows of the next frame.
-                Frame::Part(_) => {}
-                Frame::Changes(..) | Frame::Batch(_) | Frame::Settings(_) | Frame::Label(_) => {
+                DataFrame::Part(_) => {}
+                DataFrame::Changes(..)
+                | DataFrame::Batch(_)
+                | DataFrame::Settings(_)
+                | DataFrame::Label(_) => {
                     return Err(BackupError::NoRegion);
                 }
-                Frame::Rows(rows) => {
+                DataFrame::Rows(rows) => {
                     let restored = open.as_mut().ok_or(BackupError::NoRegion)?;
                     self.restore_rows(restored, rows).await?;
                 }

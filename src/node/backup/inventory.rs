@@ -11,7 +11,7 @@ use super::{BackupResult, BackupSite, Backups};
 use redynamo_base::id::NodeId;
 use redynamo_base::sort::IndirectSort;
 use redynamo_base::timeouts;
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_peer::{FetchRequest, Response};
 use redynamo_replication::shared::fetch::PeerChunkReader;
 use redynamo_storage::backup::catalog::{CatalogEntry, Manifest};
@@ -233,7 +233,8 @@ pub(crate) fn read_catalog(root: &Path, name: &str) -> io::Result<CatalogEntry> 
 /// only later, when the file is verified.
 fn embedded_manifest(directory: &Path, file: &str) -> Option<Manifest> {
     let path = directory.join(file);
-    let Frame::Part(json) = Frame::decode(BackupReader::last_frame(&path).ok()??).ok()? else {
+    let DataFrame::Part(json) = DataFrame::decode(BackupReader::last_frame(&path).ok()??).ok()?
+    else {
         return None;
     };
     let mut manifest = Manifest::decode(&json)?;

@@ -13,14 +13,14 @@ use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
 use super::key_tally::RestoreOutcome;
-use super::newer_keys::ExistingKeys;
+use super::newer_keys::{ExistingKeys, delete_keys};
 use super::{BackupError, BackupInventory, BackupResult, BackupSite, Backups, read_frame};
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::{glob, timeouts};
 use redynamo_causality::Cell;
 use redynamo_commands::acl::UserRecord;
 use redynamo_commands::core::operator::{BackupPart, Restore, Return};
-use redynamo_executor::export::frame::{Frame, LargeValueBuffer};
+use redynamo_executor::export::frame::{DataFrame, LargeValueBuffer};
 use redynamo_executor::scripts::functions::LIBRARIES_KEY;
 use redynamo_executor::search::index_catalog::CATALOG_KEY;
 use redynamo_model::RowKey;
@@ -276,9 +276,8 @@ impl Backups {
                 Some(true) => RestoreOutcome::Written,
                 Some(false) => RestoreOutcome::Exists,
                 None if restore.how == Return::Exact => {
-                    let (outcome, exists) = self
-                        .delete_keys(restore, db, std::slice::from_ref(&key))
-                        .await?;
+                    let (outcome, exists) =
+                        delete_keys(self, restore, db, std::slice::from_ref(&key)).await?;
                     if exists {
                         outcome
                     } else {
@@ -317,7 +316,7 @@ impl Backups {
         &self,
         name: &str,
         file: &mut FileCursor,
-    ) -> BackupResult<Option<Frame>> {
+    ) -> BackupResult<Option<DataFrame>> {
         match std::mem::replace(&mut file.source, Source::Ended) {
             Source::Ended => Ok(None),
             Source::Shared(site, reader) => {
@@ -348,8 +347,8 @@ impl Backups {
                     place,
                 };
                 let frame =
-                    Frame::decode(frame).and_then(|frame| file.gathered.reassemble(frame))?;
-                Ok(Some(frame.unwrap_or(Frame::Part(Bytes::new()))))
+                    DataFrame::decode(frame).and_then(|frame| file.gathered.reassemble(frame))?;
+                Ok(Some(frame.unwrap_or(DataFrame::Part(Bytes::new()))))
             }
         }
     }
@@ -481,20 +480,20 @@ impl FileCursor {
         while self.rows.is_empty() && self.ahead.is_none() {
             match backups.read_next_frame(name, self).await? {
                 None => return Ok(()),
-                Some(Frame::Origin {
+                Some(DataFrame::Origin {
                     partitions: theirs, ..
                 }) => {
                     if partitions.replace(theirs).is_some_and(|it| it != theirs) {
                         return Err(BackupError::MixedClusters);
                     }
                 }
-                Some(Frame::Region(next, _)) if Some(next) <= region => {
+                Some(DataFrame::Region(next, _)) if Some(next) <= region => {
                     return Err(BackupError::Unordered);
                 }
-                Some(Frame::Region(next, known)) => self.ahead = Some((next, known)),
-                Some(Frame::Rows(rows)) => self.rows = rows.into(),
-                Some(Frame::Users(records)) => self.users = Some(records),
-                Some(Frame::Part(_)) => {}
+                Some(DataFrame::Region(next, known)) => self.ahead = Some((next, known)),
+                Some(DataFrame::Rows(rows)) => self.rows = rows.into(),
+                Some(DataFrame::Users(records)) => self.users = Some(records),
+                Some(DataFrame::Part(_)) => {}
                 Some(_) => return Err(BackupError::NoRegion),
             }
         }

@@ -53,9 +53,7 @@ impl<'a> ExistingKeys<'a> {
                 .page
                 .partition_point(|it| next.is_none_or(|next| it.0 < *next));
             let keys = self.page.drain(..count).map(|it| it.1).collect();
-            self.backups
-                .delete_surplus_keys(self.restore, self.page_db, keys)
-                .await?;
+            delete_surplus_keys(self.backups, self.restore, self.page_db, keys).await?;
             if let Some((head, _)) = self.page.front() {
                 if Some(head) == next {
                     self.page.pop_front();
@@ -77,7 +75,7 @@ impl<'a> ExistingKeys<'a> {
             KEYS_PER_SCAN.into(),
         ];
         args.extend((self.restore.pattern.iter()).flat_map(|it| ["MATCH".into(), it.clone()]));
-        let reply = self.backups.run_command(db, args).await?;
+        let reply = run_command(self.backups, db, args).await?;
         let [Reply::Bulk(cursor), keys] = items(&reply) else {
             return Err(BackupError::KeyNotWritten("SCAN has failed".to_owned()));
         };
@@ -97,60 +95,59 @@ impl<'a> ExistingKeys<'a> {
     }
 }
 
-impl Backups {
-    async fn delete_surplus_keys(
-        &self,
-        restore: &Restore,
-        db: Db,
-        mut keys: Vec<Bytes>,
-    ) -> BackupResult<()> {
-        // Not even a count may tell a user of keys to which it has no right.
-        keys.retain(|key| restore.rights.may_name(db, key));
-        for key in keys.extract_if(.., |key| !restore.rights.may_write(db, Some(key))) {
-            self.backup
-                .lock()
-                .keys
-                .add(db, &key, RestoreOutcome::Forbidden);
-        }
-        if !keys.is_empty() {
-            let (outcome, _) = self.delete_keys(restore, db, &keys).await?;
-            let mut status = self.backup.lock();
-            keys.iter()
-                .for_each(|key| status.keys.add(db, key, outcome));
-        }
-        Ok(())
+async fn delete_surplus_keys(
+    backups: &Backups,
+    restore: &Restore,
+    db: Db,
+    mut keys: Vec<Bytes>,
+) -> BackupResult<()> {
+    // Not even a count may tell a user of keys to which it has no right.
+    keys.retain(|key| restore.rights.may_name(db, key));
+    for key in keys.extract_if(.., |key| !restore.rights.may_write(db, Some(key))) {
+        backups
+            .backup
+            .lock()
+            .keys
+            .add(db, &key, RestoreOutcome::Forbidden);
     }
+    if !keys.is_empty() {
+        let (outcome, _) = delete_keys(backups, restore, db, &keys).await?;
+        let mut status = backups.backup.lock();
+        keys.iter()
+            .for_each(|key| status.keys.add(db, key, outcome));
+    }
+    Ok(())
+}
 
-    /// Deletes keys unless this is a dry run. Returns the outcome of those that exist, and whether any does.
-    pub(super) async fn delete_keys(
-        &self,
-        restore: &Restore,
-        db: Db,
-        keys: &[Bytes],
-    ) -> BackupResult<(RestoreOutcome, bool)> {
-        let (command, outcome) = match restore.dry_run {
-            true => ("EXISTS", RestoreOutcome::Surplus),
-            false => ("UNLINK", RestoreOutcome::Deleted),
-        };
-        let reply = self
-            .run_command(db, [&[command.into()], keys].concat())
-            .await?;
-        Ok((outcome, reply != Reply::Int(0)))
-    }
+/// Deletes keys unless this is a dry run. Returns the outcome of those that exist, and whether any does.
+pub(super) async fn delete_keys(
+    backups: &Backups,
+    restore: &Restore,
+    db: Db,
+    keys: &[Bytes],
+) -> BackupResult<(RestoreOutcome, bool)> {
+    let (command, outcome) = if restore.dry_run {
+        ("EXISTS", RestoreOutcome::Surplus)
+    } else {
+        ("UNLINK", RestoreOutcome::Deleted)
+    };
+    let reply = run_command(backups, db, [&[command.into()], keys].concat()).await?;
+    Ok((outcome, reply != Reply::Int(0)))
+}
 
-    async fn run_command(&self, db: Db, args: Vec<Bytes>) -> BackupResult<Reply> {
-        let args = arguments(args);
-        let spec = redynamo_commands::resolve(&args);
-        let spec = spec.map_err(|error| BackupError::KeyNotWritten(format!("{error:?}")))?;
-        let done = Box::pin(
-            self.core
-                .executor
-                .run(Task::new(spec, args, db, Quorum::default())),
-        )
-        .await;
-        if done.reply.is_error() {
-            return Err(BackupError::KeyNotWritten(done.error_text()));
-        }
-        Ok(done.reply.into_whole())
+async fn run_command(backups: &Backups, db: Db, args: Vec<Bytes>) -> BackupResult<Reply> {
+    let args = arguments(args);
+    let spec = redynamo_commands::resolve(&args);
+    let spec = spec.map_err(|error| BackupError::KeyNotWritten(format!("{error:?}")))?;
+    let done = Box::pin(
+        backups
+            .core
+            .executor
+            .run(Task::new(spec, args, db, Quorum::default())),
+    )
+    .await;
+    if done.reply.is_error() {
+        return Err(BackupError::KeyNotWritten(done.error_text()));
     }
+    Ok(done.reply.into_whole())
 }

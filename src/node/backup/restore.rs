@@ -13,7 +13,7 @@ use redynamo_causality::Cell;
 use redynamo_commands::acl::UserRecord;
 use redynamo_commands::core::operator::{BackupPart, Restore, Return};
 use redynamo_config::BackupConfig;
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_model::RowKey;
 use redynamo_storage::backup::BackupReader;
 
@@ -269,11 +269,13 @@ impl Backups {
         mut reader: BackupReader,
     ) -> Option<fn(String) -> BackupError> {
         loop {
-            match Frame::read(&mut reader).ok()?? {
-                Frame::Origin { cluster, .. } if cluster == self.members.membership().cluster => {
+            match DataFrame::read(&mut reader).ok()?? {
+                DataFrame::Origin { cluster, .. }
+                    if cluster == self.members.membership().cluster =>
+                {
                     return Some(BackupError::SameCluster);
                 }
-                Frame::Rows(rows) => {
+                DataFrame::Rows(rows) => {
                     let is_gone = |(row, cell): &&(Bytes, Cell)| self.was_deleted_here(row, cell);
                     let gone = rows.iter().filter(is_gone).count();
                     return (gone * 2 > rows.len()).then_some(BackupError::MostlyDeleted);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{BackupError, BackupResult, Backups};
 use redynamo_bucket::Bucket;
 use redynamo_config::{BackupConfig, SharedLocation};
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_storage::backup::{
     BackupDirectory, BackupReader, FileSummary, Location, corruption_error,
 };
@@ -93,9 +93,11 @@ impl Backups {
         &self,
         site: &BackupSite,
         mut reader: BackupReader,
-    ) -> BackupResult<(Option<Frame>, BackupReader)> {
-        self.with_location(site, move |_, _| Ok((Frame::read(&mut reader)?, reader)))
-            .await
+    ) -> BackupResult<(Option<DataFrame>, BackupReader)> {
+        self.with_location(site, move |_, _| {
+            Ok((DataFrame::read(&mut reader)?, reader))
+        })
+        .await
     }
 
     /// Verifies every checksum and row of a backup file, and compares the file with the summary recorded when it was written.

@@ -10,7 +10,7 @@ use super::{BackupError, BackupResult, BackupSite, Backups};
 use redynamo_base::history::log_event;
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::sort::set_of;
-use redynamo_executor::export::frame::{Frame, frames_of};
+use redynamo_executor::export::frame::{DataFrame, frames_of};
 use redynamo_replica::RegionCopy;
 use redynamo_storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
 use redynamo_storage::backup::{BackupDirectory, BackupWriter, FileSummary};
@@ -62,7 +62,7 @@ impl Backups {
                 manifest.absent.push(peer);
             }
         }
-        let copy = Frame::Part(manifest.encode().into()).encoded();
+        let copy = DataFrame::Part(manifest.encode().into()).encoded();
         let finish = self.with_location(site, move |_, _| {
             writer.put(&copy).and_then(|()| writer.finish())
         });
@@ -177,7 +177,7 @@ impl Backups {
     ) -> BackupResult<BackupWriter> {
         let origin = self.origin_frame();
         let access = self.core.executor.access_control();
-        let users = access.map(|access| Frame::Users(access.all_users().records()));
+        let users = access.map(|access| DataFrame::Users(access.all_users().records()));
         let begin = self.with_location(site, move |location, name| {
             let mut writer = BackupWriter::new(location.create(name, &file)?)?;
             for frame in [origin].into_iter().chain(users) {
@@ -188,7 +188,7 @@ impl Backups {
         let mut writer = begin.await?;
         for (region, RegionCopy { known, rows }) in regions {
             let mut frames =
-                std::iter::once(Ok(Frame::Region(region, known))).chain(frames_of(rows));
+                std::iter::once(Ok(DataFrame::Region(region, known))).chain(frames_of(rows));
             loop {
                 if let Err(error) = self.check_not_aborted() {
                     let discard = self.with_location(site, move |_, _| {
@@ -202,7 +202,7 @@ impl Backups {
                         return Ok((writer, frames, None));
                     };
                     let (count, raw) = match &frame {
-                        Frame::Rows(rows) => (rows.len(), frame.encoded()),
+                        DataFrame::Rows(rows) => (rows.len(), frame.encoded()),
                         _ => (0, frame.encoded()),
                     };
                     writer.put(&raw)?;

@@ -7,7 +7,7 @@ use redynamo::causality::Dot;
 use redynamo::causality::context::{Context, ContextKey, ContextSigner};
 use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
-use redynamo::executor::export::frame::Frame;
+use redynamo::executor::export::frame::DataFrame;
 use redynamo::peer::frame::{put_frame, take_frame};
 use redynamo::peer::handshake::HandshakeStep;
 use redynamo::peer::{CommandRequest, ForwardedCommand, ReplyEncoding, Request, Response};
@@ -176,7 +176,7 @@ fn fuzzed_client_contexts_round_trip_or_are_rejected() {
 #[test]
 fn fuzzed_frames_of_backups_and_archives_round_trip_or_are_rejected() {
     target("backup-frames").fuzz(beginnings(), |input| {
-        read(input, Frame::decode, |frame, out| {
+        read(input, DataFrame::decode, |frame, out| {
             out.put_slice(&frame.encoded())
         })
     });

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::reading::ArchiveEnd;
 use super::writing::{LargePiece, Queued, SmallBatch};
-use super::{BackupError, BackupResult, BackupSite, Backups, POLL_INTERVAL, prune_interval};
+use super::{Archiver, BackupError, BackupResult, BackupSite, POLL_INTERVAL, prune_interval};
 use redynamo_base::history::log_event;
 use redynamo_commands::acl::UserRecord;
-use redynamo_executor::export::frame::{BatchHeader, Frame};
+use redynamo_executor::export::frame::{BatchHeader, DataFrame};
 use redynamo_executor::export::{BatchReader, BatchStream, StreamCut, batch_memory_limit};
 use redynamo_storage::backup::PackedFrame;
 use redynamo_storage::backup::pieces::{ArchivePiece, CutId, MOMENT_LASTS_MS, name_of_missing};
@@ -24,8 +24,6 @@ use redynamo_storage::backup::pieces::{ArchivePiece, CutId, MOMENT_LASTS_MS, nam
 const CUT_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a cut that has failed is tried again.
 const CUT_RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Cuts are taken less often if they would pause clients for more than this share of the time, as between distant zones.
-const MAX_PAUSED_ONE_IN: u32 = 10;
 /// Every so many headers list all positions, so that a later run need not read further back.
 const CUTS_BETWEEN_LISTINGS: u64 = 120;
 /// The least time between bases, unless `archive-keep` is shorter.
@@ -37,7 +35,7 @@ const LARGE_PIECE_GRACE: Duration = Duration::from_millis(300);
 const PERMIT_BYTES: usize = 1 << 10;
 
 pub(super) struct ArchiveRun<'a> {
-    pub(super) backups: &'a Arc<Backups>,
+    pub(super) backups: &'a Archiver,
     pub(super) site: BackupSite,
     pub(super) progress: Mutex<RunProgress>,
 }
@@ -72,7 +70,7 @@ struct Cutter<'a> {
 }
 
 impl<'a> ArchiveRun<'a> {
-    pub(super) fn new(backups: &'a Arc<Backups>, site: BackupSite) -> ArchiveRun<'a> {
+    pub(super) fn new(backups: &'a Archiver, site: BackupSite) -> ArchiveRun<'a> {
         let progress = Mutex::default();
         ArchiveRun {
             backups,
@@ -194,7 +192,7 @@ impl Cutter<'_> {
             } else {
                 CUT_RETRY_PAUSE
             };
-            let next = began + interval.max(self.stream.usual_pause() * MAX_PAUSED_ONE_IN);
+            let next = (began + interval).max(self.stream.earliest_next_cut());
             match cut {
                 Some(cut) => self.pass_on(cut).await?,
                 None => self.run.backups.note_archive_error(&BackupError::NoCut),
@@ -233,12 +231,14 @@ impl Cutter<'_> {
         if !is_small || ms > self.last_moment_ms + MOMENT_LASTS_MS {
             self.queue(Queued::EndOfPiece)?;
         }
+        // After a cut that is no moment, even an empty batch completes changes.
+        let follows_moment = piece.after.is_some_and(|it| it.ms == self.last_moment_ms);
         if cut.is_whole {
             self.last_moment_ms = ms;
         }
         let base = copy.map(|copy| Ok::<_, BackupError>((copy, self.preamble(&cut, true)?.0)));
         if is_small && piece.after.is_some() {
-            let is_idle = cut.positions.is_empty() && !has_news;
+            let is_idle = follows_moment && cut.positions.is_empty() && !has_news;
             self.queue_small(piece, preamble, cut.changes, is_idle)
                 .await?;
         } else {
@@ -261,7 +261,7 @@ impl Cutter<'_> {
     }
 
     /// Returns the frames that precede a batch's rows, and whether users or settings have changed.
-    fn preamble(&mut self, cut: &StreamCut, is_base: bool) -> BackupResult<(Vec<Frame>, bool)> {
+    fn preamble(&mut self, cut: &StreamCut, is_base: bool) -> BackupResult<(Vec<DataFrame>, bool)> {
         let backups = self.run.backups;
         let access = backups.core.executor.access_control();
         let users = access.map(|it| it.all_users().records());
@@ -275,7 +275,7 @@ impl Cutter<'_> {
         } else {
             &cut.positions
         };
-        let mut frames = vec![Frame::Batch(BatchHeader {
+        let mut frames = vec![DataFrame::Batch(BatchHeader {
             at_ms: cut.at_ms,
             is_whole: cut.is_whole,
             lists_all,
@@ -285,8 +285,8 @@ impl Cutter<'_> {
         })];
         // The first batch of a run has news, since nothing is remembered yet.
         if has_news || is_base {
-            frames.extend(self.users.clone().map(Frame::Users));
-            frames.push(Frame::Settings(self.settings.clone()));
+            frames.extend(self.users.clone().map(DataFrame::Users));
+            frames.push(DataFrame::Settings(self.settings.clone()));
         }
         Ok((frames, has_news))
     }
@@ -294,7 +294,7 @@ impl Cutter<'_> {
     async fn queue_small(
         &self,
         piece: ArchivePiece,
-        preamble: Vec<Frame>,
+        preamble: Vec<DataFrame>,
         mut changes: BatchReader,
         is_idle: bool,
     ) -> BackupResult<()> {
@@ -325,7 +325,7 @@ impl Cutter<'_> {
     async fn queue_large(
         &self,
         piece: ArchivePiece,
-        preamble: Vec<Frame>,
+        preamble: Vec<DataFrame>,
         rows: BatchReader,
     ) -> BackupResult<()> {
         self.run.progress.lock().unwritten += 1;

@@ -10,7 +10,7 @@ use redynamo_base::glob;
 use redynamo_base::id::{Db, Region};
 use redynamo_causality::Cell;
 use redynamo_commands::core::operator::{Restore, Return};
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_model::RowKey;
 use redynamo_model::removals::Removals;
 
@@ -57,11 +57,11 @@ impl SortedChanges {
     /// Reads up to the first region, and passes the frames before it to `each`.
     pub(super) fn new(
         mut file: FrameFile,
-        mut each: impl FnMut(Frame),
+        mut each: impl FnMut(DataFrame),
     ) -> BackupResult<SortedChanges> {
         let ahead = loop {
             match file.next()? {
-                Some(Frame::Changes(region, removals)) => break Some((region, removals)),
+                Some(DataFrame::Changes(region, removals)) => break Some((region, removals)),
                 Some(frame) => each(frame),
                 None => break None,
             }
@@ -74,12 +74,12 @@ impl SortedChanges {
     fn fill(&mut self, region: Region, selection: &RowSelection) -> BackupResult<()> {
         while self.rows.is_empty() && self.ahead.is_none() {
             match self.file.next()? {
-                Some(Frame::Rows(rows)) if selection.has_region(region) => {
+                Some(DataFrame::Rows(rows)) if selection.has_region(region) => {
                     self.rows
                         .extend(rows.into_iter().filter(|it| selection.has_row(&it.0)));
                 }
-                Some(Frame::Rows(_)) => {}
-                Some(Frame::Changes(next, removals)) if next > region => {
+                Some(DataFrame::Rows(_)) => {}
+                Some(DataFrame::Changes(next, removals)) if next > region => {
                     self.ahead = Some((next, removals));
                 }
                 Some(_) => return Err(self.file.damaged("its frames are out of order")),

@@ -15,6 +15,7 @@ mod reading;
 mod replay;
 mod writing;
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,10 +77,24 @@ impl Backups {
 
     /// From now on, writes and prunes the archive while `archive-keep` is set.
     pub fn start_archive(self: &Arc<Self>) {
-        self.core.spawn(self.clone().archive_loop());
+        self.core.spawn(Archiver(self.clone()).archive_loop());
     }
+}
 
-    async fn archive_loop(self: Arc<Self>) {
+/// Writes and prunes the archive, with the files and settings of the backups.
+#[derive(Clone)]
+struct Archiver(Arc<Backups>);
+
+impl Deref for Archiver {
+    type Target = Arc<Backups>;
+
+    fn deref(&self) -> &Arc<Backups> {
+        &self.0
+    }
+}
+
+impl Archiver {
+    async fn archive_loop(self) {
         if !self.is_restoring() {
             self.remove_scratch_files().await;
         }
@@ -129,7 +144,7 @@ impl Backups {
     }
 
     /// Runs until the coordinators change, the archive is turned off, or something fails.
-    async fn run_archive(self: &Arc<Self>) -> BackupResult<()> {
+    async fn run_archive(&self) -> BackupResult<()> {
         let site = self.archive_site().await?;
         let opening = async {
             let end = self.read_end_of_archive(&site);

@@ -2,9 +2,9 @@
 
 use std::io::{self, ErrorKind};
 
-use super::{BackupError, BackupResult, BackupSite, Backups};
+use super::{Archiver, BackupError, BackupResult, BackupSite};
 use redynamo_base::history::log_event;
-use redynamo_executor::export::frame::{BatchHeader, Frame};
+use redynamo_executor::export::frame::{BatchHeader, DataFrame};
 use redynamo_storage::backup::pieces::{ArchiveCatalog, ArchivePiece, CutId};
 use redynamo_storage::backup::{BackupReader, corruption_error};
 
@@ -46,26 +46,28 @@ impl FrameFile {
         })
     }
 
-    /// Opens a piece at its first batch, and returns it with its [`Frame::Origin`].
+    /// Opens a piece at its first batch, and returns it with its [`DataFrame::Origin`].
     pub(super) fn open_piece(
         site: &BackupSite,
         piece: ArchivePiece,
-    ) -> BackupResult<(FrameFile, Frame)> {
+    ) -> BackupResult<(FrameFile, DataFrame)> {
         let name = piece.to_string();
         let mut file = FrameFile::open(site, &name)?;
         match (file.next()?, file.next()?) {
-            (Some(origin @ Frame::Origin { .. }), Some(Frame::Label(label))) if label == name => {
+            (Some(origin @ DataFrame::Origin { .. }), Some(DataFrame::Label(label)))
+                if label == name =>
+            {
                 Ok((file, origin))
             }
             _ => Err(file.damaged("it was written under another name")),
         }
     }
 
-    pub(super) fn next(&mut self) -> BackupResult<Option<Frame>> {
+    pub(super) fn next(&mut self) -> BackupResult<Option<DataFrame>> {
         if self.has_ended {
             return Ok(None);
         }
-        let frame = Frame::read(&mut self.reader).map_err(|it| error_in(&self.path, it))?;
+        let frame = DataFrame::read(&mut self.reader).map_err(|it| error_in(&self.path, it))?;
         self.has_ended = frame.is_none();
         Ok(frame)
     }
@@ -89,7 +91,7 @@ pub(super) fn read_headers(
         .is_none_or(|it| it.at_ms < until_ms.min(piece.last.ms))
     {
         match file.next()? {
-            Some(Frame::Batch(header)) => headers.push(header),
+            Some(DataFrame::Batch(header)) => headers.push(header),
             Some(_) => {}
             None => return Err(file.damaged("it lacks a batch")),
         }
@@ -124,7 +126,7 @@ fn read_end(
     }))
 }
 
-impl Backups {
+impl Archiver {
     /// Returns `None` if the archive has to begin with a base.
     pub(super) async fn read_end_of_archive(
         &self,

@@ -13,7 +13,7 @@ use super::{BackupError, BackupResult, BackupSite};
 use redynamo_base::id::Region;
 use redynamo_causality::{Cell, StringData};
 use redynamo_commands::acl::UserRecord;
-use redynamo_executor::export::frame::{Frame, frames_of};
+use redynamo_executor::export::frame::{DataFrame, frames_of};
 use redynamo_executor::export::{RegionPositions, batch_memory_limit};
 use redynamo_model::removals::Removals;
 use redynamo_replica::{LeafRows, RegionSyncSnapshot};
@@ -35,11 +35,11 @@ struct Described {
 }
 
 impl Described {
-    fn add(&mut self, frame: Frame) {
+    fn add(&mut self, frame: DataFrame) {
         match frame {
-            Frame::Batch(header) => self.positions.extend(header.positions),
-            Frame::Users(users) => self.users = Some(users),
-            Frame::Settings(settings) => self.settings = settings,
+            DataFrame::Batch(header) => self.positions.extend(header.positions),
+            DataFrame::Users(users) => self.users = Some(users),
+            DataFrame::Settings(settings) => self.settings = settings,
             _ => {}
         }
     }
@@ -100,7 +100,7 @@ impl Replay {
         self.spill()?;
         sources.extend(self.open_spilled(0)?);
         let mut writer = self.create(REBUILT_FILE)?;
-        let users = self.described.users.take().map(Frame::Users);
+        let users = self.described.users.take().map(DataFrame::Users);
         for frame in [origin].into_iter().chain(users) {
             self.put(&mut writer, &frame)?;
         }
@@ -113,7 +113,7 @@ impl Replay {
                 clear: None,
                 branches: Vec::new(),
             };
-            self.put(&mut writer, &Frame::Region(merged.region, known))?;
+            self.put(&mut writer, &DataFrame::Region(merged.region, known))?;
             let live = merged.filter(|row| !row.as_ref().is_ok_and(|it| it.1.is_empty()));
             frames_of(live).try_for_each(|frame| self.put(&mut writer, &frame?))?;
         }
@@ -155,7 +155,7 @@ impl Replay {
         let (mut at_ms, mut current) = (0, None);
         while let Some(frame) = file.next()? {
             (self.check)()?;
-            if let Frame::Batch(header) = &frame {
+            if let DataFrame::Batch(header) = &frame {
                 if header.at_ms > until_ms {
                     break;
                 }
@@ -163,11 +163,11 @@ impl Replay {
             }
             match frame {
                 _ if at_ms <= after_ms => {}
-                Frame::Changes(region, removals) => {
+                DataFrame::Changes(region, removals) => {
                     current = Some(region).filter(|it| self.selection.has_region(*it));
                     current.inspect(|_| self.gather_removals(region, removals));
                 }
-                Frame::Rows(rows) => current.map_or(Ok(()), |it| self.gather_rows(it, rows))?,
+                DataFrame::Rows(rows) => current.map_or(Ok(()), |it| self.gather_rows(it, rows))?,
                 frame => self.described.add(frame),
             }
         }
@@ -206,7 +206,7 @@ impl Replay {
     fn spill(&mut self) -> BackupResult<()> {
         let (name, mut writer) = self.create_spill()?;
         for (region, (removals, rows)) in std::mem::take(&mut self.gathered) {
-            self.put(&mut writer, &Frame::Changes(region, removals))?;
+            self.put(&mut writer, &DataFrame::Changes(region, removals))?;
             let mut frames = frames_of(rows.into_iter().map(Ok::<_, BackupError>));
             frames.try_for_each(|frame| self.put(&mut writer, &frame?))?;
         }
@@ -230,7 +230,7 @@ impl Replay {
         while let Some(merged) = MergedRegion::next_of(&mut sources, &self.selection) {
             self.put(
                 &mut writer,
-                &Frame::Changes(merged.region, merged.removals.clone()),
+                &DataFrame::Changes(merged.region, merged.removals.clone()),
             )?;
             frames_of(merged).try_for_each(|frame| self.put(&mut writer, &frame?))?;
         }
@@ -263,7 +263,7 @@ impl Replay {
             .map_err(|it| self.scratch_error(it))
     }
 
-    fn put(&self, writer: &mut BackupWriter, frame: &Frame) -> BackupResult<()> {
+    fn put(&self, writer: &mut BackupWriter, frame: &DataFrame) -> BackupResult<()> {
         (self.check)()?;
         writer
             .put(&frame.encoded())

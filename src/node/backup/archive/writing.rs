@@ -4,7 +4,6 @@
 //! replaced by one that joins them.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,9 +11,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::cutting::ArchiveRun;
-use super::{BackupError, BackupResult, BackupSite, Backups};
+use super::{Archiver, BackupError, BackupResult, BackupSite};
 use redynamo_base::timeouts::node::ARCHIVE_IDLE;
-use redynamo_executor::export::frame::Frame;
+use redynamo_executor::export::frame::DataFrame;
 use redynamo_executor::export::{BatchReader, batch_memory_limit};
 use redynamo_peer::env::blocking;
 use redynamo_storage::backup::pieces::{ArchivePiece, MAX_JOINED_PIECES};
@@ -44,7 +43,7 @@ pub(super) struct SmallBatch {
 /// A batch that goes from the coordinators straight to its file.
 pub(super) struct LargePiece {
     pub(super) piece: ArchivePiece,
-    pub(super) preamble: Vec<Frame>,
+    pub(super) preamble: Vec<DataFrame>,
     pub(super) rows: BatchReader,
 }
 
@@ -77,18 +76,18 @@ fn piece_of(batches: &[SmallBatch]) -> Option<ArchivePiece> {
 fn create(
     location: &dyn Location,
     name: &str,
-    origin: &Frame,
+    origin: &DataFrame,
     piece: ArchivePiece,
 ) -> io::Result<BackupWriter> {
     let file = piece.to_string();
     let mut writer = BackupWriter::new(location.create(name, &file)?)?;
     writer.put(&origin.encoded())?;
-    writer.put(&Frame::Label(file).encoded())?;
+    writer.put(&DataFrame::Label(file).encoded())?;
     Ok(writer)
 }
 
 /// A file that is being written. Discarding one blocks while its upload is aborted, so that happens on another thread.
-struct OpenPiece(Option<BackupWriter>, Arc<Backups>);
+struct OpenPiece(Option<BackupWriter>, Archiver);
 
 impl Drop for OpenPiece {
     fn drop(&mut self) {

@@ -159,9 +159,12 @@ impl RegionRows<'_> {
                 }
                 goes_on
             };
-            (!has_no_rows(head)).then(|| match scan.descends {
-                true => cached.scan_descending(from, to, take),
-                false => cached.scan_ascending(from, to, take),
+            (!has_no_rows(head)).then(|| {
+                if scan.descends {
+                    cached.scan_descending(from, to, take)
+                } else {
+                    cached.scan_ascending(from, to, take)
+                }
             })
         };
         let end = self

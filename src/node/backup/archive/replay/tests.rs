@@ -73,7 +73,7 @@ impl Model {
     }
 
     /// Changes some regions, and returns the frames of the batch.
-    fn next_batch(&mut self) -> Vec<Frame> {
+    fn next_batch(&mut self) -> Vec<DataFrame> {
         let mut states = self.states.last().cloned().unwrap_or_default();
         let (mut frames, mut positions) = (Vec::new(), RegionPositions::new());
         for db in (0..3).map(Db) {
@@ -110,8 +110,8 @@ impl Model {
             }
             let (clock, digest) = (state.clock.clone(), None);
             positions.insert(region, RegionPosition { clock, digest });
-            frames.push(Frame::Changes(region, removals));
-            frames.extend(changed.into_iter().map(|row| Frame::Rows(vec![row])));
+            frames.push(DataFrame::Changes(region, removals));
+            frames.extend(changed.into_iter().map(|row| DataFrame::Rows(vec![row])));
         }
         self.states.push(states);
         let header = BatchHeader {
@@ -119,7 +119,7 @@ impl Model {
             positions,
             ..BatchHeader::default()
         };
-        frames.insert(0, Frame::Batch(header));
+        frames.insert(0, DataFrame::Batch(header));
         frames
     }
 }
@@ -128,7 +128,7 @@ fn cut(ms: u64) -> CutId {
     CutId { run: 1, ms }
 }
 
-fn write_piece(site: &BackupSite, after: Option<u64>, last: u64, frames: &[Frame]) -> String {
+fn write_piece(site: &BackupSite, after: Option<u64>, last: u64, frames: &[DataFrame]) -> String {
     let name = ArchivePiece {
         after: after.map(cut),
         last: cut(last),
@@ -136,11 +136,14 @@ fn write_piece(site: &BackupSite, after: Option<u64>, last: u64, frames: &[Frame
     }
     .to_string();
     let mut writer = BackupWriter::new(site.location.create(&site.name, &name).unwrap()).unwrap();
-    let origin = Frame::Origin {
+    let origin = DataFrame::Origin {
         cluster: ClusterId(1),
         partitions: Partitions::new(1).unwrap(),
     };
-    for frame in [origin, Frame::Label(name.clone())].iter().chain(frames) {
+    for frame in [origin, DataFrame::Label(name.clone())]
+        .iter()
+        .chain(frames)
+    {
         writer.put(&frame.encoded()).unwrap();
     }
     writer.finish().unwrap();
@@ -191,7 +194,7 @@ fn replay(
     assert_eq!(scratch.location.files("scratch").unwrap(), [REBUILT_FILE]);
     let (mut file, mut rows) = (FrameFile::open(&scratch, REBUILT_FILE)?, Vec::new());
     while let Some(frame) = file.next()? {
-        if let Frame::Rows(page) = frame {
+        if let DataFrame::Rows(page) = frame {
             rows.extend(page);
         }
     }
