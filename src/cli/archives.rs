@@ -41,9 +41,19 @@ pub(super) async fn list(
     entrance: &Entrance,
     client: &mut NodeClient,
 ) -> io::Result<Vec<ListedSpan>> {
+    let listing = backup::list(client).await?;
+    list_beside(listing, entrance, client).await
+}
+
+/// Like [`list`], given the connected node's listing.
+pub(super) async fn list_beside(
+    listing: Reply,
+    entrance: &Entrance,
+    client: &mut NodeClient,
+) -> io::Result<Vec<ListedSpan>> {
     let mut listings = Vec::new();
     if is_true(&client.ask(&["DYNAMO.BACKUP"])?, "shared") {
-        listings.push((None, backup::list(client).await?));
+        listings.push((None, listing));
     } else {
         let members = client.ask(&["DYNAMO.NODES"])?;
         for node in items(&members)

@@ -255,9 +255,10 @@ impl Order {
                 self.conclude(backup::make(entrance, client, name, words.len() > 2).await?)
             }
             ["backups"] => {
-                self.show(field(&backup::list(client).await?, "backups"));
+                let listing = backup::list(client).await?;
+                self.show(field(&listing, "backups"));
                 if !self.json {
-                    self.show_archives(&archives::list(entrance, client).await?);
+                    self.show_archives(&archives::list_beside(listing, entrance, client).await?);
                 }
                 Ok(true)
             }

@@ -99,7 +99,7 @@ fn restore_replace_rolls_back_modified_and_deleted_keys() {
         fails(
             first,
             &format!("restore b {wrong}"),
-            "redynamo restore NAME",
+            "redynamo restore [NAME]",
         );
         assert_eq!(
             first

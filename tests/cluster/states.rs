@@ -1,5 +1,5 @@
 //! Puts clusters into each runbook's state, and checks that `/ready`, `wait`, `status` and `doctor` match what clients observe.
-//! The state of RedynamoNodeSick is in `sick.rs`.
+//! The state of RedynamoNodeSick is in `sick.rs`, and that of RedynamoArchiveBehind in `archive.rs`.
 
 use std::collections::BTreeMap;
 use std::fs;

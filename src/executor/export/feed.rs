@@ -220,7 +220,11 @@ async fn open_feed(
     let (feeds, replica) = (&executor.feeds, executor.replica());
     let (table, _pinned) = match usage {
         FeedUse::Export(_) => (&feeds.exports, Vec::new()),
-        FeedUse::Stream(_) => (&feeds.streams, Vec::new()),
+        FeedUse::Stream(_) => {
+            // Each failover reopens a stream, and its former feed stays if the request to close it is lost or comes too early.
+            feeds.streams.make_room();
+            (&feeds.streams, Vec::new())
+        }
         FeedUse::Backup => (
             &feeds.backups,
             replica.regions().map(|it| replica.pin_region(it)).collect(),

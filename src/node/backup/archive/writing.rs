@@ -211,7 +211,8 @@ impl ArchiveRun<'_> {
                 bytes += frame.len();
                 frames.push(frame);
             }
-            if piece.after.is_none() {
+            // A base that is small must not wait behind repairs: a failover meanwhile would discard it.
+            if piece.after.is_none() && bytes >= WRITE_BYTES {
                 backups.core.pace_repair(0, bytes).await;
             }
         }
@@ -242,6 +243,7 @@ impl ArchiveRun<'_> {
     }
 
     fn note_piece(&self, piece: ArchivePiece, bytes: u64) {
+        tracing::trace!(%piece, bytes, "stored a piece of the archive");
         let mut progress = self.progress.lock();
         progress.stored = progress.stored.max(Some(piece.last));
         drop(progress);

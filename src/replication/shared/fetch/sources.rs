@@ -26,6 +26,15 @@ impl<T: Clone, const MAX: usize> TransferTable<T, MAX> {
         fits
     }
 
+    /// Drops the entry that has been idle longest, if the table is full.
+    pub fn make_room(&self) {
+        let mut all = self.0.lock();
+        let idlest = all.iter().min_by_key(|(_, (_, used))| *used);
+        if let Some(id) = idlest.map(|(id, _)| *id).filter(|_| all.len() >= MAX) {
+            all.remove(&id);
+        }
+    }
+
     /// Returns the entry with id `transfer_id`, and resets its idle time.
     pub fn get_and_touch(&self, transfer_id: u64) -> Option<T> {
         let mut all = self.0.lock();
