@@ -26,7 +26,7 @@ pub mod row;
 pub mod score;
 pub mod summarize;
 pub mod text;
-pub mod values;
+pub mod value_scan;
 pub mod view;
 mod visible;
 

@@ -1,7 +1,7 @@
 //! Tests reading ranges of a collection beside writes that are uncommitted, later or rolled back.
 
 use super::*;
-use redynamo_model::values::{ElementValue, ValueScan};
+use redynamo_model::value_scan::{ElementValue, ValueScan};
 
 #[test]
 fn range_reads_include_uncommitted_rows() {

@@ -11,7 +11,7 @@ use redynamo_base::num::parse_i64;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange};
 use redynamo_model::name::HASH_BYTES;
 use redynamo_model::order::{self, Insertion, MAX_ORDERED_ELEMENTS};
-use redynamo_model::values::{ElementValue, ValueScan};
+use redynamo_model::value_scan::{ElementValue, ValueScan};
 use redynamo_model::{Fault, KeyReader};
 use redynamo_resp::{Protocol, Reply, ReplyShape};
 

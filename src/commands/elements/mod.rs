@@ -27,7 +27,7 @@ use redynamo_causality::expiry::Deadline;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
 pub use redynamo_model::name::with_hash_prefix;
 use redynamo_model::name::{self, ORDER, hash_prefix};
-use redynamo_model::values::ValueScan;
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use redynamo_resp::{Long, Reply, ReplyShape};
 

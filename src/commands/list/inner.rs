@@ -16,7 +16,7 @@ use redynamo_base::kind::Kind;
 use redynamo_base::scratch;
 use redynamo_causality::ListPosition;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange};
-use redynamo_model::values::ValueScan;
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
 use redynamo_resp::{Reply, ReplyShape};
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::End;
 use crate::elements::break_if;
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, PAGE_ROWS};
-use redynamo_model::values::ValueScan;
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Element, Fault, KeyReader};
 
 /// The size of a list scan's first batch. It is small, because most commands need only a few elements at one end.

@@ -13,7 +13,7 @@ use crate::elements::{break_if, put_persistent};
 use redynamo_base::kind::Kind;
 use redynamo_base::sort::IndirectSort;
 use redynamo_model::key_reader::CollectionInfo;
-use redynamo_model::values::ValueScan;
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, KeyReader, View};
 use redynamo_resp::{Reply, ReplyShape};
 

@@ -17,7 +17,7 @@ use redynamo_base::scratch;
 use redynamo_causality::score::add_scores;
 use redynamo_model::key_reader::CollectionInfo;
 use redynamo_model::score::from_stored_bytes;
-use redynamo_model::values::ValueScan;
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Fault, KeyReader, View, name};
 
 /// How the scores of a member in several inputs are combined.

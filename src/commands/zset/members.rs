@@ -11,7 +11,7 @@ use crate::elements::{find_member, put_persistent, with_hash_prefix};
 use redynamo_base::kind::{Kind, RowTag};
 use redynamo_model::key_reader::{CollectionInfo, ElementRange, MAX_ROWS_SCANNED_FROM_END};
 use redynamo_model::score::to_stored_bytes;
-use redynamo_model::values::ValueScan;
+use redynamo_model::value_scan::ValueScan;
 use redynamo_model::{Draft, Element, Fault, KeyReader, View};
 use redynamo_resp::{Long, Protocol, Reply, ReplyShape};
 

@@ -1,4 +1,4 @@
-//! A coordinator's side of a [stream of batches](super::batches): it turns the regions of a cut into frames.
+//! A coordinator's side of a [stream of batches](super::batch_stream): it turns the regions of a cut into frames.
 
 use std::collections::BTreeMap;
 use std::iter::once;

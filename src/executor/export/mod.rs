@@ -4,7 +4,7 @@
 //! streams of batches are made from such cuts too.
 
 mod batch_source;
-mod batches;
+mod batch_stream;
 mod copies;
 mod cut;
 mod feed;
@@ -21,7 +21,7 @@ use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 pub use self::batch_source::batch_memory_limit;
-pub use self::batches::{BatchReader, BatchStream, RegionPositions, StreamCut};
+pub use self::batch_stream::{BatchReader, BatchStream, RegionPositions, StreamCut};
 pub use self::copies::ReplicaSnapshot;
 pub use self::cut::ClusterCut;
 use self::cut::CutPurpose;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::reading::ArchiveEnd;
+use super::piece_reader::ArchiveEnd;
 use super::writing::{LargePiece, Queued, SmallBatch};
 use super::{Archiver, BackupError, BackupResult, BackupSite, POLL_INTERVAL, prune_interval};
 use redynamo_base::history::log_event;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::reading::FrameFile;
+use super::piece_reader::FrameFile;
 use super::{BackupError, BackupResult};
 use redynamo_base::glob;
 use redynamo_base::id::{Db, Region};

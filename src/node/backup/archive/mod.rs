@@ -11,7 +11,7 @@
 mod cutting;
 mod merge;
 mod moment;
-mod reading;
+mod piece_reader;
 mod replay;
 mod writing;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::merge::RowSelection;
-use super::reading::read_headers;
+use super::piece_reader::read_headers;
 use super::replay::{REBUILT_FILE, Replay};
 use super::{BackupError, BackupResult, BackupSite, Backups, moment_text};
 use redynamo_base::timeouts::node::ARCHIVE_IDLE;

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use bytes::Bytes;
 
 use super::merge::{MergedRegion, RowSelection, SortedChanges};
-use super::reading::FrameFile;
+use super::piece_reader::FrameFile;
 use super::{BackupError, BackupResult, BackupSite};
 use redynamo_base::id::Region;
 use redynamo_causality::{Cell, StringData};
