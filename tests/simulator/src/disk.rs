@@ -224,7 +224,13 @@ impl Store for SimDisk {
             change.space == Space::Data
                 && cell.is_some_and(|cell| cell.is_ok_and(|it| it.has_large_value()))
         };
-        let paged: Batch = rows.iter().filter(is_paged).cloned().collect();
+        // A later edit list of the batch may replace a row and free its pages. The batch is atomic, so only the last one counts.
+        let is_last = |(at, row): &(usize, &Change)| {
+            let mut later = rows[at + 1..].iter();
+            later.all(|it| (it.space, &it.key) != (row.space, &row.key))
+        };
+        let paged = rows.iter().enumerate().filter(|it| is_paged(&it.1));
+        let paged: Batch = paged.filter(is_last).map(|it| it.1.clone()).collect();
         let claims = ElementClaims::of(&batch);
         if let Some(plant) = self.plant {
             batch = rows;

@@ -82,6 +82,7 @@ impl Oracle {
     }
 
     pub fn violate(&mut self, what: String) {
+        tracing::trace!("violation: {what}");
         self.violations.push(what);
     }
 
@@ -247,7 +248,10 @@ impl Oracle {
                 partition: self.partitions.of_token(token),
             };
             if let Some(Err(fault)) = store.map(|store| load_paged_values(store, &mut cell)) {
-                self.violate(format!("a value on disk cannot be read: {fault}"));
+                self.violate(format!(
+                    "a value on disk cannot be read: {fault}, in {:?}",
+                    change.key
+                ));
             }
             cell.retain(|version| {
                 version
