@@ -5,6 +5,7 @@
     benches/apps.py --on redis3,3 --rate 6000 steady three beside Redis with two replicas, at a fixed rate
     benches/apps.py --on 3,4,5 --apart 450 jobs      what further nodes cost, with 1 ms between them
     benches/apps.py --on 3,3+archive cache           what the archive costs
+    benches/apps.py --on 3,3+link --rate 6000 cache  what a site that follows, 80 ms away, costs the home; and its lag
 
 Prints medians, and their ratios to those of the first store. CPU is in microseconds an operation: of all processes, and of the
 busiest. Nodes have their default settings, and clients use all of them. Redis has `appendonly yes`, and its clients do not WAIT.
@@ -15,12 +16,14 @@ import argparse
 import contextlib
 import os
 import pathlib
+import random
 import re
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parent.parent / "tests" / "clients"))
@@ -36,13 +39,35 @@ COLUMNS = ["a second", "CPU", "busiest", "p50 ms", "p99 ms", "p99.9 ms"]
 class Store:
     def __init__(self, name: str, stack: contextlib.ExitStack, options: argparse.Namespace) -> None:
         self.name, self.options = name, options
-        count = int(name.removeprefix("redis").removesuffix("+archive"))
+        count = int(name.removeprefix("redis").partition("+")[0])
         folders = [stack.enter_context(tempfile.TemporaryDirectory(prefix="redynamo-apps-")) for _ in range(count)]
+        self.follower: Store | None = None
+        self.lags_ms: list[float] = []
         self.servers: list[nodes.Server] = []
         self.ports = self.start_redis(stack, folders) if name.startswith("redis") else self.start_nodes(stack, folders)
-        if name.endswith("+archive"):
+        if "+archive" in name:
             nodes.ask(self.ports[0], "CONFIG SET archive-keep 1d")
-        nodes.ask(self.ports[0], "XGROUP CREATE feed readers $ MKSTREAM")
+        if "+link" in name:
+            self.link(stack, Store(str(count), stack, options))
+
+    def link(self, stack: contextlib.ExitStack, follower: "Store") -> None:
+        relay = [self.options.generator, "--delay", 40_000, "--ports", ",".join(map(str, self.ports + follower.ports))]
+        stack.enter_context(nodes.Server(relay, follower.ports[-1], host="127.0.0.2", stdin=subprocess.PIPE))
+        here, there = (",".join(f"127.0.0.2:{port}" for port in site.ports) for site in (self, follower))
+        add = [self.options.binary, "link", "add", here, "back", there, "--port", str(follower.ports[0])]
+        subprocess.run(add, check=True, capture_output=True)
+        self.follower = follower
+
+    def probe_lag(self, follower: "Store", end: float) -> None:
+        """Writes the time now and then, and notes how long after its reply the follower shows it."""
+        home, copy = nodes.Client(self.ports[0]), nodes.Client(follower.ports[0])
+        while (began := time.monotonic()) < end:
+            home.ask("SET", "probe", began)
+            confirmed = time.monotonic()
+            while copy.ask("GET", "probe") != str(began):
+                time.sleep(0.005)
+            self.lags_ms.append(1000 * (time.monotonic() - confirmed))
+            time.sleep(random.random() / 10)
 
     def start_redis(self, stack: contextlib.ExitStack, folders: list[str]) -> list[int]:
         for folder in folders:
@@ -77,6 +102,8 @@ class Store:
         """Returns a figure for each of COLUMNS; none for the latencies of a queue library."""
         options, before = self.options, self.cpu_micros()
         latencies: list[float] = []
+        if self.follower:
+            threading.Thread(target=self.probe_lag, args=(self.follower, time.monotonic() + options.seconds), daemon=True).start()
         if load in PREFIXES:
             modules = libraries.install_node("node", libraries.HERE / "package.json")
             words = [libraries.node_programs() / "node", ROOT / "benches/steps.mjs", load, PREFIXES[load], options.seconds, *self.ports]
@@ -121,6 +148,8 @@ def main() -> None:
     nodes.DEFAULTS = os.devnull
     with contextlib.ExitStack() as stack:
         stores = [Store(name, stack, options) for name in options.on.split(",")]
+        for store in stores:
+            nodes.ask(store.ports[0], "XGROUP CREATE feed readers $ MKSTREAM")
         print(" " * 20, *(f"{column:>16}" for column in COLUMNS))
         for load in options.loads:
             rounds = [[store.measure(load) for store in stores] for _ in range(options.rounds)]
@@ -128,6 +157,9 @@ def main() -> None:
             for store, figures in zip(stores, medians, strict=True):
                 cells = (f"{own:10.1f} {own / (first or 1):5.2f}" for own, first in zip(figures, medians[0], strict=True))
                 print(f"{load:<10}{store.name:<10}", *cells, flush=True)
+                if len(lags := sorted(store.lags_ms)) > 1:
+                    print(f"{'':20} lag of {len(lags)} writes: p50 {lags[len(lags) // 2]:.0f} ms, p99 {lags[len(lags) * 99 // 100]:.0f} ms")
+                    store.lags_ms.clear()
         for store in stores:
             peak = sum(int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) for status in store.proc("status"))
             print(f"peak memory of {store.name}: {peak >> 10} MB")

@@ -236,6 +236,13 @@ STORAGE = {
               by_instance("redynamo_archive_age_seconds{S}"), width=12),
         graph("Archived bytes", "Bytes written to the archive each second.", "Bps", by_instance("rate(redynamo_archive_written_bytes_total{S}[$__rate_interval])"), width=12),
     ],
+    "The other site": [
+        graph("Lag of the link", "Age of the home's state that the following site has. 0 without a link.", "s", by_instance("redynamo_link_age_seconds{S}"), width=8),
+        graph("Bytes over the link", "What each node sends to the other site, and receives from it.", "Bps",
+              ("sent {{instance}}", "rate(redynamo_link_sent_bytes_total{S}[$__rate_interval])"),
+              ("received {{instance}}", "rate(redynamo_link_received_bytes_total{S}[$__rate_interval])"), width=8),
+        graph("Followers", "1 for a node whose site follows the other, and accepts no writes.", "none", by_instance("redynamo_link_follower{S}"), width=8),
+    ],
 }
 
 BOARDS = {

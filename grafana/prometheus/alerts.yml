@@ -178,6 +178,15 @@ groups:
           description: Clients are served, but this time may not be restorable. DYNAMO.BACKUP on the node says why.
           runbook_url: http://localhost:9090/user/RedynamoArchiveBehind.md
 
+      - alert: RedynamoLinkBehind
+        expr: max by (job) (redynamo_link_age_seconds{job="redynamo"}) > 60
+        for: 0s
+        labels: {severity: warning}
+        annotations:
+          summary: "The following site is {{ $value | humanizeDuration }} behind its home"
+          description: The home serves its clients, but these writes exist only there. 'redynamo link' says why.
+          runbook_url: http://localhost:9090/user/RedynamoLinkBehind.md
+
       - alert: RedynamoBackupTooOld
         expr: redynamo_backup_age_seconds{job="redynamo"} > (redynamo_backup_age_limit_seconds{job="redynamo"} > 0)
         for: 1m

@@ -210,6 +210,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="RedynamoArchiveBehind", instance="behind:1"}', value: 1}
 
+  - name: a link that stays behind raises one alert for all its nodes
+    interval: 1m
+    input_series:
+      - {series: 'redynamo_link_age_seconds{job="redynamo", instance="a:1"}', values: "0.2 0.5 20+60x5"}
+      - {series: 'redynamo_link_age_seconds{job="redynamo", instance="b:1"}', values: "0.2 0.5 21+60x5"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 2m, exp_samples: []}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="RedynamoLinkBehind"}', value: 1}
+
   - name: a certificate is named a month before it ends, and a node without one never
     interval: 1m
     input_series:

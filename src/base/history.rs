@@ -49,6 +49,8 @@ pub enum HistoryKind {
     Flush,
     Backup,
     Disk,
+    /// A link between sites was added or removed, or the home moved.
+    Link,
 }
 
 impl HistoryKind {
@@ -62,6 +64,7 @@ impl HistoryKind {
             HistoryKind::Flush => "flush",
             HistoryKind::Backup => "backup",
             HistoryKind::Disk => "disk",
+            HistoryKind::Link => "link",
         }
     }
 }

@@ -30,7 +30,8 @@
 //! | applied steps that a node keeps while it catches up | 2 MiB | a new coordinator compares rows instead |
 //! | stored hints | `hint-limit` | no hint; the whole region is handed off |
 //! | hints in flight to one owner | 256 KiB | the next window waits |
-//! | changes for the archive at a coordinator; batches waiting for its location | 32 MiB each, or 1/32 of `maxmemory` | regions are compared; cuts wait, and leave a gap |
+//! | changes for the archive or a link at a coordinator; batches waiting for the archive | 32 MiB each, or 1/32 of `maxmemory` | regions are compared; cuts wait, and leave a gap |
+//! | a step that merges another site's batch | the same | the batch is merged in parts, and the site is partial |
 //! | pages of a sync with one peer | 4 regions, 16 in a catch-up; one page each | the next waits |
 //! | blocking work | 32 threads | waits; each caller has one piece at a time |
 //! | expired keys; purged rows | 200; 1,000 per iteration and region | the next iteration, 0.1 s later |

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use super::id::{ActorId, Db, NodeId, Partition, Region, Term};
+use super::id::{ActorId, ClusterId, Db, NodeId, Partition, Region, Term};
 
 /// A type with a binary encoding. Every value must encode to at least one byte.
 pub trait Wire: Sized {
@@ -83,6 +83,12 @@ wire!(NonZeroU64, |it, out| out.put_u64(it.get()), |reader| {
 });
 wire!(Bytes, |it, out| put_bytes(out, it), |reader| reader
     .bytes()?);
+wire!(String, |it, out| put_bytes(out, it.as_bytes()), |reader| {
+    reader.text()?
+});
+wire!(ClusterId, |it, out| out.put_u64(it.0), |reader| ClusterId(
+    reader.u64()?
+));
 wire!(Db, |it, out| out.put_u8(it.0), |reader| Db(reader.u8()?));
 wire!(Partition, |it, out| out.put_u16(it.0), |reader| Partition(
     reader.u16()?

@@ -1,5 +1,6 @@
 //! `redynamo downgrade`: returns the data directory of a stopped node to the format of the former release.
 
+use std::error::Error;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -8,8 +9,11 @@ use indicatif::ProgressBar;
 
 use super::output::print_line;
 use super::{Invocation, Refusal, with_raw_words};
-use redynamo_storage::format::FORMER_FORMAT;
-use redynamo_storage::{DiskOptions, DiskStore};
+use redynamo_base::codec::Reader;
+use redynamo_cluster::Membership;
+use redynamo_node::MEMBERSHIP_KEY;
+use redynamo_storage::format::{FORMER_FORMAT, check_format};
+use redynamo_storage::{DiskOptions, DiskStore, Space, Store};
 
 const DETAILS: &str = "\
 Stop the node first. Small collections are rewritten with a row for each element, which can take three times their disk space.
@@ -49,6 +53,9 @@ pub fn run(dir: &Path) -> Result<(), String> {
         segment_bytes: 8 << 20,
         ..DiskOptions::default()
     };
+    if has_had_link(dir, options).map_err(|error| error.to_string())? {
+        return Err("0.4.0 cannot run a cluster that has had a link to another site; move the data with 'redynamo export'".into());
+    }
     let spinner = ProgressBar::new_spinner();
     let done = DiskStore::downgrade(dir, options, |keys| {
         spinner.set_message(format!("{keys} keys"))
@@ -60,4 +67,14 @@ pub fn run(dir: &Path) -> Result<(), String> {
         dir.display()
     ));
     Ok(())
+}
+
+fn has_had_link(dir: &Path, options: DiskOptions) -> Result<bool, Box<dyn Error>> {
+    // Opening would create a directory that is missing.
+    check_format(dir)?;
+    let stored = DiskStore::open(dir, options)?.get(Space::Node, MEMBERSHIP_KEY)?;
+    let membership = stored
+        .map(|it| Membership::read(&mut Reader::new(it)))
+        .transpose()?;
+    Ok(membership.is_some_and(|it| it.link.is_some()))
 }

@@ -11,7 +11,7 @@ use redynamo_config::{example, nearest_of, table};
 
 pub(super) const USAGE: &str = "\
 redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
-       redynamo local [N] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
+       redynamo local [N] [--sites 2] [--tls] [--port 6379] [--dir DIR] [--DIRECTIVE VALUE ...]
        redynamo import redis://HOST:PORT | FILE [--port 6379]
        redynamo export FILE.rdb [--port 6379]
        redynamo ping | wait | status | top | doctor | events | report | transfers [--port 6379]
@@ -33,7 +33,8 @@ const EXAMPLES: &str =
 pub(super) const LOCAL: &str = "\
 N defaults to 3. Nodes listen on the port and those after it, and keep their data in node-1, node-2, ... of the directory.
 Directives apply to every node. If you kill a node with 'kill -9', the command to restart it is printed.
-With --tls everything is encrypted, with throw-away certificates in tls/ of the directory.";
+With --tls everything is encrypted, with throw-away certificates in tls/ of the directory.
+With --sites 2 as many further nodes form a second cluster, which follows the first.";
 
 /// The help footer of subcommands that connect to a node.
 pub(super) const LOGIN: &str = "\

@@ -18,11 +18,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Refusal;
+use super::client::{NodeClient, field, text};
 use super::ping::{is_serving, ping};
 use super::secrets::conceal;
 use super::survey::Entrance;
 use redynamo_base::timeouts::cli::{LOCAL_PING_TIMEOUT, LOCAL_START_TIMEOUT, LOCAL_STOP_TIMEOUT};
 use redynamo_config::{Config, Settings, Sources, join_port, without};
+use redynamo_resp::Reply;
 use redynamo_tls::Tls;
 use redynamo_tls::authority::Authority;
 
@@ -49,6 +51,8 @@ pub(crate) const MOST_NODES: u16 = 32;
 #[derive(Clone, Debug)]
 pub struct Plan {
     nodes: Vec<Node>,
+    /// The number of nodes in a site. Any further ones form a second, which follows the first.
+    site_size: usize,
     /// How long nodes may take to stop before they are killed.
     stop_timeout: Duration,
 }
@@ -74,6 +78,16 @@ impl Plan {
         directives: Vec<String>,
         environment: Vec<(String, String)>,
     ) -> Result<Plan, Refusal> {
+        Plan::of_sites(1, count, directives, environment)
+    }
+
+    /// Like [`Plan::new`], with `count` nodes in each of one or two sites.
+    pub fn of_sites(
+        sites: u16,
+        count: u16,
+        directives: Vec<String>,
+        environment: Vec<(String, String)>,
+    ) -> Result<Plan, Refusal> {
         let first = Sources::load_flags(&environment, &directives)?;
         for name in OWN {
             if first.get(&[name]).iter().any(|(_, text)| !text.is_empty()) {
@@ -86,19 +100,28 @@ impl Plan {
             let why = "daemonize is not supported; add '&' to run in the background";
             return Err(refusal(why));
         }
-        let nodes = (0..count)
-            .map(|index| Node::new(index, &first, &directives, &environment))
+        let nodes = (0..sites * count)
+            .map(|index| {
+                Node::new(
+                    (index, index - index % count),
+                    &first,
+                    &directives,
+                    &environment,
+                )
+            })
             .collect::<Result<_, _>>()?;
         Ok(Plan {
             nodes,
+            site_size: count.into(),
             stop_timeout: first.config().shutdown_timeout + LOCAL_STOP_TIMEOUT,
         })
     }
 }
 
 impl Node {
+    /// Plans the node at `index`, which joins that at `founder`.
     fn new(
-        index: u16,
+        (index, founder): (u16, u16),
         first: &Settings,
         directives: &[String],
         environment: &[(String, String)],
@@ -115,13 +138,16 @@ impl Node {
             };
             own.extend([format!("--{directive}"), port.to_string()]);
         }
-        if index > 0 {
+        if index > founder {
             let host = match config.peer_bind.first().map(|bind| bind.host.as_str()) {
                 None | Some("0.0.0.0") => "127.0.0.1",
                 Some("::") => "::1",
                 Some(host) => host,
             };
-            own.extend(["--join".to_owned(), join_port(host, config.peer_port)]);
+            own.extend([
+                "--join".to_owned(),
+                join_port(host, config.peer_port.saturating_add(founder)),
+            ]);
         }
         let names: Vec<&str> = own.iter().filter_map(|it| it.strip_prefix("--")).collect();
         let arguments = [without(directives, &names)?, own].concat();
@@ -361,6 +387,14 @@ impl<'p> Cluster<'p> {
                 }
             }
         }
+        if let Some((home, follower)) = self.plan.nodes.split_at_checked(self.plan.site_size)
+            && !follower.is_empty()
+        {
+            let linked = timeout_at(deadline, link_sites(home, follower)).await;
+            linked
+                .unwrap_or(Err(io::ErrorKind::TimedOut.into()))
+                .map_err(|error| format!("the sites could not be linked: {error}"))?;
+        }
         self.introduce();
         while self.alive > 0 {
             let Some((index, status)) = self.deaths.recv().await else {
@@ -375,7 +409,10 @@ impl<'p> Cluster<'p> {
     fn introduce(&self) {
         let count = self.plan.nodes.len();
         let mut text = format!("\n{count} nodes are ready. Each node accepts any command:\n");
-        for node in &self.plan.nodes {
+        for (index, node) in self.plan.nodes.iter().enumerate() {
+            if index == self.plan.site_size {
+                text += "These are a second site, linked to the first:\n";
+            }
             text += &format!(
                 "  redis-cli {}-p {:<6} # {}",
                 node.tls_flags, node.port, node.name
@@ -438,6 +475,40 @@ impl<'p> Cluster<'p> {
         let node = self.plan.nodes.get(index);
         node.map_or("a node", |node| &node.name)
     }
+}
+
+/// Has `follower` follow `home`, unless an earlier run has linked them, and waits until they are in step.
+async fn link_sites(home: &[Node], follower: &[Node]) -> io::Result<()> {
+    let addresses = |nodes: &[Node]| {
+        Vec::from_iter(nodes.iter().map(|it| it.entrance.address.clone())).join(",")
+    };
+    let entrance = follower[0].entrance.clone();
+    let mut add = vec![
+        "DYNAMO.LINK".to_owned(),
+        "ADD".into(),
+        addresses(home),
+        "BACK".into(),
+        addresses(follower),
+    ];
+    add.extend(
+        entrance
+            .password
+            .iter()
+            .flat_map(|it| ["PASSWORD".to_owned(), it.clone()]),
+    );
+    add.extend(entrance.tls.iter().map(|_| "TLS".to_owned()));
+    let link = move || {
+        let mut client = NodeClient::connect(&entrance, LOCAL_START_TIMEOUT)?;
+        if client.ask(&["DYNAMO.LINK"])? == Reply::Nil {
+            client.ask(&Vec::from_iter(add.iter().map(String::as_str)))?;
+        }
+        let is_filling = |status: &Reply| text(field(status, "state")) == "partial";
+        while is_filling(&client.ask(&["DYNAMO.LINK"])?) {
+            std::thread::sleep(ASK_EVERY);
+        }
+        Ok(())
+    };
+    spawn_blocking(link).await?
 }
 
 /// Waits for a node process to exit, or kills it when `kill` is set.

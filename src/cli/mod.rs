@@ -13,6 +13,7 @@ pub mod downgrade;
 pub mod export;
 mod help;
 pub mod import;
+mod link_order;
 pub mod local;
 mod mistakes;
 pub(crate) mod moment;
@@ -172,6 +173,11 @@ pub fn read(
         Some(("local", matches)) => {
             let mut words = directives(matches);
             let tls = take_flag(&mut words, "--tls");
+            let sites = match take_value(&mut words, "--sites").as_deref() {
+                None | Some("1") => 1,
+                Some("2") => 2,
+                Some(_) => return Err(local::refusal("--sites is 1 or 2")),
+            };
             let nodes = take_positional(&mut words).unwrap_or_else(|| "3".into());
             let Ok(nodes @ 1..=local::MOST_NODES) = nodes.parse() else {
                 return Err(local::refusal(format!(
@@ -182,7 +188,7 @@ pub fn read(
             if tls {
                 words = local::with_tls(words, &around.environment)?;
             }
-            local::Plan::new(nodes, words, around.environment).map(Invocation::Local)
+            local::Plan::of_sites(sites, nodes, words, around.environment).map(Invocation::Local)
         }
         Some(("help", matches)) => help::about(&directives(matches)),
         Some(("downgrade", matches)) => downgrade::read(&directives(matches)),

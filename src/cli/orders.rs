@@ -110,6 +110,11 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
         "Restore a backup or any moment of the archive: fill a new cluster, bring back deleted keys, or roll back",
     ),
     (
+        "link",
+        "[add HOST[:PORT],... [back HOST[:PORT],...] [user NAME] [password PASSWORD] [tls] | home [--force] | merge | remove [--force]]",
+        "Show the link to another site; make this empty cluster follow one; make this site the home",
+    ),
+    (
         "scrub",
         "",
         "Verify the stored data on every node; exit code 1 if damage remains",
@@ -165,6 +170,9 @@ impl Order {
                 options.extend(value.flat_map(|value| [flag[2..].to_owned(), value]));
             }
             options.extend(take_flag(words, "--dry-run").then(|| "dryrun".to_owned()));
+        }
+        if name == "link" {
+            options.extend(take_flag(words, "--force").then(|| "force".to_owned()));
         }
         let own = words.iter().take_while(|it| !it.starts_with("--")).count();
         let has_flag = |flag: &str| words.iter().skip(own).any(|word| word == flag);
@@ -238,6 +246,17 @@ impl Order {
                 .await
                 .map(|()| true),
             ["report", ..] => Err(io::Error::other("Usage: redynamo report [FILE.tar.gz]")),
+            ["link", ..] => {
+                let (before, after) = super::link_order::give(entrance, &words[1..]).await?;
+                before.iter().for_each(eprint_line);
+                match after {
+                    Reply::Nil if !self.json => {
+                        print_line("This cluster has no link to another site")
+                    }
+                    status => self.show(&status),
+                }
+                Ok(true)
+            }
             ["scrub"] => {
                 let (nodes, is_intact) = super::scrub::run(entrance, client).await?;
                 self.show(&nodes);

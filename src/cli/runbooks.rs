@@ -8,6 +8,7 @@ macro_rules! pages {
 }
 pages!(
     "RedynamoArchiveBehind",
+    "RedynamoLinkBehind",
     "RedynamoBackupFailed",
     "RedynamoBackupTooOld",
     "RedynamoCertificateExpiring",

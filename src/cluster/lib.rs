@@ -14,6 +14,7 @@ mod groups;
 pub mod layouts;
 mod member;
 mod outlook;
+mod site_link;
 mod slots;
 pub mod symptoms;
 pub mod view;
@@ -35,4 +36,5 @@ pub use member::{
 };
 pub use outlook::PeerUptimes;
 pub use outlook::PingReport;
+pub use site_link::{SiteContact, SiteLink, SiteRole};
 pub use view::ClusterView;

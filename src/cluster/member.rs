@@ -11,9 +11,11 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::SiteLink;
 use super::layouts::Layouts;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use redynamo_base::id::{ClusterId, NodeId};
+use redynamo_base::wire::Wire;
 use redynamo_config::join_port;
 use redynamo_ring::{Layout, Partitions};
 
@@ -22,6 +24,8 @@ use redynamo_ring::{Layout, Partitions};
 const FORMAT: u8 = 4;
 const FORMAT_WITHOUT_OVERRIDES: u8 = 3;
 const FORMAT_WITHOUT_LAYOUTS: u8 = 2;
+/// Precedes a link, which the rest follows in one of those formats.
+const LINK_PREFIX: u8 = 5;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::supports`]). No bit is ever cleared or reused.
@@ -328,6 +332,7 @@ pub struct Membership {
     /// All members, including removed ones.
     pub members: BTreeMap<NodeId, Member>,
     pub layouts: Layouts,
+    pub link: Option<Box<SiteLink>>,
 }
 
 impl Membership {
@@ -344,6 +349,13 @@ impl Membership {
             let before = self.layouts.clone();
             self.layouts.merge(&other.layouts);
             changed |= self.layouts != before;
+        }
+        if let Some(theirs) = other.link.as_ref().filter(|_| self.link != other.link) {
+            let before = self.link.clone();
+            self.link
+                .get_or_insert_with(|| theirs.clone())
+                .merge(theirs);
+            changed |= self.link != before;
         }
         changed
     }
@@ -406,6 +418,10 @@ impl Membership {
     }
 
     pub fn put(&self, out: &mut impl BufMut) {
+        if let Some(link) = &self.link {
+            out.put_u8(LINK_PREFIX);
+            out.put_slice(&link.to_bytes());
+        }
         out.put_u8(if self.layouts.has_no_layout_or_edits() {
             FORMAT_WITHOUT_LAYOUTS
         } else if self.layouts.has_replica_overrides() {
@@ -425,7 +441,10 @@ impl Membership {
     }
 
     pub fn read(reader: &mut Reader) -> Decoded<Membership> {
-        let format = reader.u8()?;
+        let (link, format) = match reader.u8()? {
+            LINK_PREFIX => (Some(SiteLink::decode(reader)?.into()), reader.u8()?),
+            format => (None, format),
+        };
         let member: fn(&mut Reader) -> Decoded<Member> = match format {
             1 => Member::read_base_fields,
             FORMAT_WITHOUT_LAYOUTS | FORMAT_WITHOUT_OVERRIDES | FORMAT => Member::read,
@@ -449,6 +468,7 @@ impl Membership {
             replicas,
             members,
             layouts,
+            link,
         })
     }
 
@@ -537,6 +557,7 @@ mod tests {
                 .map(|member| (member.id, member))
                 .collect(),
             layouts: Layouts::default(),
+            link: None,
         }
     }
 

@@ -451,7 +451,10 @@ impl TestReplica {
             ClusterCall::Scripts(asked) => self.about_scripts(asked)?,
             ClusterCall::Migrate(_) => return Err("ERR there is no network here".into()),
             ClusterCall::Save => return Err("ERR there is no disk here".into()),
-            ClusterCall::Status | ClusterCall::Inspect(_) | ClusterCall::Ready => {
+            ClusterCall::Status
+            | ClusterCall::Link(_)
+            | ClusterCall::Inspect(_)
+            | ClusterCall::Ready => {
                 return Err("ERR there is no cluster here".into());
             }
             ClusterCall::Search(_) => return Err("ERR there are no indexes here".into()),

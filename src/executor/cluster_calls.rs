@@ -114,6 +114,7 @@ impl Executor {
             }
             ClusterCall::Status
             | ClusterCall::Inspect(_)
+            | ClusterCall::Link(_)
             | ClusterCall::Ready
             | ClusterCall::Save => {
                 return CommandResult::too_few_replicas(

@@ -142,6 +142,14 @@ impl Executor {
     }
 }
 
+impl Executor {
+    /// Has all nodes read the functions and the definitions of indexes again.
+    pub async fn announce_definitions(self: &Arc<Self>) {
+        self.script_catalog().invalidate_caches(false).await;
+        self.searcher().announce_catalog().await;
+    }
+}
+
 /// Looks up a command that only peers may send.
 pub fn internal_command(name: &[u8]) -> Option<&'static Spec> {
     let own = [

@@ -61,7 +61,9 @@ impl Link {
             ["+CONTINUE", id] if received.is_some() => id.clone_into(&mut link.history),
             // Refuse a full resynchronization under a new replication id: the source may have restarted empty, and copying it
             // would erase the imported data.
-            ["+FULLRESYNC", id, _] if !history.is_empty() && id != history => {
+            ["+FULLRESYNC", id, _]
+                if !history.is_empty() && !link.primary.is_same_history(id, history) =>
+            {
                 return Err(ImportError::CannotResume(
                     "the source has a new replication id: either the import was paused for longer than the source's \
                      repl-backlog-ttl, or the source has restarted or failed over",

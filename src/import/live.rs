@@ -79,7 +79,9 @@ impl Copier<'_> {
         let address = &primary.entrance.address;
         if let Some(offset) = link.snapshot_at {
             if self.at.phase != Phase::New {
-                let why = if received.is_some() {
+                let why = if received.is_some() && primary.is_redynamo {
+                    "a redynamo cannot resume a stream"
+                } else if received.is_some() {
                     "its repl-backlog-size was too small"
                 } else {
                     "the data imported so far is outdated"
@@ -221,6 +223,6 @@ impl Rounds {
         if has_reached(self.reported.replace(offset)) && lag <= CAUGHT_UP {
             progress.stage = ImportStage::CaughtUp;
         }
-        Ok(has_reached(self.goal))
+        Ok(has_reached(self.goal) && copier.at.phase == Phase::Changes)
     }
 }

@@ -1,7 +1,7 @@
 //! Copies single keys again from a running source.
 //!
 //! A key is read in one transaction with the source's replication offset. The copy then holds exactly the changes up to
-//! that offset, and the replay skips those.
+//! that offset, and the replay skips those. A redynamo has no such offset, so it is asked for a new snapshot instead.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::copier::{BATCH_OPS, Copier};
 use super::error::Result;
 use super::source::Primary;
 use super::spool::Spool;
-use super::state::{NEVER, Name, Note, Table};
+use super::state::{NEVER, Name, Note, Phase, Table};
 use super::wire::{Args, args, bulk};
 use redynamo_resp::Reply;
 use redynamo_resp::parts::{int, items, text};
@@ -56,6 +56,10 @@ impl Copier<'_> {
 
     /// Copies stale keys again, and corrects inexact expiry times and consumer group counters.
     pub(crate) fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
+        if primary.is_redynamo && !self.state.is_empty(Table::Stale)? {
+            self.at.phase = Phase::Outdated;
+            return Ok(());
+        }
         let with_expiry = primary.is_before_7();
         // A source without streams rejects `XINFO`, which would abort the transaction that fetches the key. Send `TYPE` as a
         // placeholder instead.

@@ -281,7 +281,8 @@ impl Replay<'_, '_, '_> {
         let live = self.primary.is_some();
         // Mark the key as possibly different from the source if replaying cannot reproduce it exactly. Redis 7.0 replicates group
         // reads as `XCLAIM`, without the group's count of entries read.
-        let inexact = live && (estimated || command[0] == "XCLAIM");
+        let is_from_redis = self.primary.as_ref().is_some_and(|it| !it.is_redynamo);
+        let inexact = is_from_redis && (estimated || command[0] == "XCLAIM");
         let before = self.track(&keys, footprint.written, effect, inexact)?;
         let ignores_fields =
             before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");

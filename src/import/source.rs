@@ -3,19 +3,24 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use super::entrance::Entrance;
 use super::error::{ImportError, RESHARDED, Result};
 use super::error_code::ErrorCode;
 use super::wire::{
-    Args, Connection, RedisVersion, args, bulk, describe, host, info_field, log_in, one_line,
-    parse_version,
+    Args, Connection, RedisVersion, SILENCE, args, bulk, describe, host, info_field, log_in,
+    one_line, parse_version,
 };
 use redynamo_base::sort::IndirectSort;
 use redynamo_config::join_port;
 use redynamo_resp::Reply;
 use redynamo_resp::parts::{items, text};
 use redynamo_ring::Slot;
+
+const ROUND_POLL: Duration = Duration::from_millis(20);
+const CLUSTER_ID_DIGITS: usize = 16;
 
 type Slots = Vec<RangeInclusive<i64>>;
 
@@ -26,6 +31,8 @@ pub(crate) struct Primary {
     pub(crate) slots: Slots,
     /// The server's version, if it reports one. Valkey reports 7.2.
     pub(crate) version: Option<RedisVersion>,
+    /// Such a source sends each follower a stream of its own, in rounds, so no offset is that of a moment.
+    pub(crate) is_redynamo: bool,
     /// The addresses of all nodes of the source cluster.
     nodes: Vec<String>,
     /// A connection kept for reuse.
@@ -39,11 +46,13 @@ impl Primary {
             entrance: entrance.clone(),
             slots: Vec::new(),
             version: None,
+            is_redynamo: false,
             nodes: Vec::new(),
             idle: None,
         };
         let info = text(&first.ask(&args!["INFO"])?);
         first.version = info_field(&info, "redis_version").and_then(parse_version);
+        first.is_redynamo = info_field(&info, "redynamo_version").is_some();
         if info_field(&info, "cluster_enabled") == Some("1") {
             first.primaries()
         } else {
@@ -60,6 +69,7 @@ impl Primary {
             },
             slots: self.slots.clone(),
             version: self.version,
+            is_redynamo: self.is_redynamo,
             nodes: self.nodes.clone(),
             idle: None,
         }
@@ -200,10 +210,46 @@ impl Primary {
         self.talk(|primary, connection| primary.checked(connection.ask(command)))
     }
 
-    /// Returns the source's current replication offset.
+    /// Returns a replication offset that covers all writes so far.
     pub(crate) fn offset(&mut self, history: &str) -> Result<u64> {
+        if !self.is_redynamo {
+            let info = text(&self.ask(&args!["INFO", "replication"])?);
+            return self.offset_in(&info, history);
+        }
+        // The round that is under way may have passed the latest writes.
+        let (wanted, deadline) = (
+            self.rounds_and_offset(history)?.0 + 2,
+            Instant::now() + SILENCE,
+        );
+        while Instant::now() < deadline {
+            sleep(ROUND_POLL);
+            let (rounds, offset) = self.rounds_and_offset(history)?;
+            if rounds >= wanted {
+                return Ok(offset);
+            }
+        }
+        Err(self.unavailable("the source's replication stream has stalled"))
+    }
+
+    /// Returns how many rounds a redynamo has sent of the stream `history`, and their bytes.
+    fn rounds_and_offset(&mut self, history: &str) -> Result<(u64, u64)> {
         let info = text(&self.ask(&args!["INFO", "replication"])?);
-        self.offset_in(&info, history)
+        if info_field(&info, "replication_streams").is_none() {
+            return Err(
+                self.refuses("a redynamo can be followed from 0.5.0 on; use 'redynamo export'")
+            );
+        }
+        let numbers = info_field(&info, &format!("stream_{history}")).and_then(|it| {
+            let (rounds, sent) = it.strip_prefix("rounds=")?.split_once(",sent=")?;
+            rounds.parse().ok().zip(sent.parse().ok())
+        });
+        numbers.ok_or_else(|| self.unavailable("it has ended the replication stream"))
+    }
+
+    /// Returns whether two replication ids stand for the same data. Those of a redynamo begin with the id of its cluster.
+    pub(crate) fn is_same_history(&self, one: &str, other: &str) -> bool {
+        one == other
+            || self.is_redynamo && one.get(..CLUSTER_ID_DIGITS) == other.get(..CLUSTER_ID_DIGITS)
     }
 
     pub(crate) fn offset_in(&self, info: &str, history: &str) -> Result<u64> {

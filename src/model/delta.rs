@@ -24,6 +24,8 @@ pub struct Delta {
     /// that the command itself overwrote from writes that they missed. A node of 0.4.0 sets it only for the latter. In the delta
     /// of a flush the field has another use: see [`Delta::dot_of_flush_or_empty_delta`].
     pub first: Option<Dot>,
+    /// The dots of another site that enter the clock after the rows. Those that no version has are dead. See rule 35 (links).
+    pub site_dots: Option<Box<Clock>>,
 }
 
 impl Delta {
@@ -34,6 +36,7 @@ impl Delta {
             rows: Vec::new(),
             kept: Vec::new(),
             first: None,
+            site_dots: None,
         }
     }
 
@@ -135,9 +138,9 @@ impl Delta {
     /// Encodes the delta. It must come last in its message: see [`Delta::read`].
     pub fn put(&self, out: &mut impl BufMut) {
         put_region(self.region, out);
-        out.put_u8(self.clear.is_some().into());
-        if let Some(clear) = &self.clear {
-            clear.put(out);
+        out.put_u8(u8::from(self.clear.is_some()) | u8::from(self.site_dots.is_some()) << 1);
+        for clock in self.clear.iter().chain(self.site_dots.as_deref()) {
+            clock.put(out);
         }
         put_varint(out, self.rows.len() as u64);
         for (row, change) in &self.rows {
@@ -152,11 +155,11 @@ impl Delta {
     /// remain.
     pub fn read(reader: &mut Reader) -> Decoded<Delta> {
         let region = read_region(reader)?;
-        let clear = match reader.u8()? {
-            0 => None,
-            1 => Some(Clock::read(reader)?),
-            _ => return Err(DecodeError::Invalid("delta")),
+        let flags @ 0..4 = reader.u8()? else {
+            return Err(DecodeError::Invalid("delta"));
         };
+        let mut clock_if = |flag: u8| (flags & flag != 0).then(|| Clock::read(reader)).transpose();
+        let (clear, site_dots) = (clock_if(1)?, clock_if(2)?.map(Box::new));
         let rows = reader.list(|it| Ok((it.bytes()?, RowChange::read(it)?)))?;
         let kept = read_dots(reader)?;
         let first = if reader.remaining() > 0 {
@@ -170,6 +173,7 @@ impl Delta {
             rows,
             kept,
             first,
+            site_dots,
         })
     }
 }

@@ -16,6 +16,7 @@ mod regions;
 mod remnants;
 mod row_edit;
 mod score;
+mod site_merge;
 mod strings;
 mod working_set;
 
@@ -31,6 +32,7 @@ use self::key_changes::KeyChanges;
 pub(crate) use self::regions::DraftScope;
 pub use self::regions::RegionChanges;
 pub use self::remnants::Remnant;
+pub use self::site_merge::{SiteChanges, is_shared_between_sites};
 pub use self::working_set::KeyTransition;
 pub(crate) use self::working_set::WorkingSet;
 use super::delta::Delta;
@@ -53,7 +55,8 @@ use redynamo_causality::counter::{
 };
 use redynamo_causality::expiry::{self, Deadline};
 use redynamo_causality::{
-    Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, StringData, Value, Version,
+    Cell, Clock, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, StringData, Value,
+    Version,
 };
 use redynamo_ring::partition::Partitions;
 
@@ -157,6 +160,8 @@ struct Row {
     previous_at: u32,
     /// For a head row, the position of the key's sorted changes, once it has been scanned after a change.
     changes_at: Option<u32>,
+    has_site_versions: bool,
+    site_dots: Option<Arc<Clock>>,
 }
 
 /// The state of a key's collections after the draft's changes.
@@ -178,13 +183,17 @@ pub struct ChangedRow {
     pub made: SmallVec<[Dot; 1]>,
     /// Dots that the draft observed and replaced.
     pub superseded: SmallVec<[Dot; 2]>,
+    /// Whether its new versions include those of another site, whose dots are not in `made`.
+    pub has_site_versions: bool,
+    /// For one row of a region: see [`Delta::site_dots`].
+    pub site_dots: Option<Arc<Clock>>,
 }
 
 impl ChangedRow {
     /// Returns the change to send to other replicas.
     pub fn change(&self) -> RowChange {
         let versions = self.after.versions().iter();
-        let new = versions.filter(|version| self.made.contains(&version.dot));
+        let new = versions.filter(|version| !self.before.contains_dot(version.dot));
         RowChange {
             new: new.cloned().collect(),
             superseded: self.superseded.clone(),
@@ -535,7 +544,10 @@ impl<'a> Draft<'a> {
 
 impl Row {
     fn is_changed(&self) -> bool {
-        !self.made.is_empty() || !self.superseded.is_empty()
+        !self.made.is_empty()
+            || !self.superseded.is_empty()
+            || self.has_site_versions
+            || self.site_dots.is_some()
     }
 
     fn versions(&self) -> std::slice::Iter<'_, Version> {
@@ -573,7 +585,8 @@ impl Row {
             );
         }
         let versions = self.cell.versions().iter();
-        for version in versions.filter(|version| !self.before.contains_dot(version.dot)) {
+        let is_own = |it: &&Version| !self.has_site_versions && !self.before.contains_dot(it.dot);
+        for version in versions.filter(is_own) {
             let dot = version.dot;
             check!(
                 self.made.contains(&dot),
@@ -597,6 +610,8 @@ impl Row {
             after: strings::edits_to_patches(self.cell),
             made: self.made,
             superseded: self.superseded,
+            has_site_versions: self.has_site_versions,
+            site_dots: self.site_dots,
         }
     }
 

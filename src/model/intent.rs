@@ -249,8 +249,20 @@ pub fn build_region_delta(region: Region, first_dot: Dot, changed: &[ChangedRow]
     Delta {
         rows: rows.collect(),
         first: Some(first_dot),
+        site_dots: site_dots_of(changed),
         ..Delta::new(region)
     }
+}
+
+/// Returns the [`Delta::site_dots`] of a region's changes.
+#[inline]
+pub fn site_dots_of(changed: &[ChangedRow]) -> Option<Box<Clock>> {
+    let clocks = changed.iter().filter_map(|it| it.site_dots.as_deref());
+    clocks.fold(None, |all: Option<Box<Clock>>, clock| {
+        let mut all = all.unwrap_or_default();
+        all.join(clock);
+        Some(all)
+    })
 }
 
 /// A new coordinator's decision to keep or reject each write proposed in a region in earlier terms.

@@ -63,6 +63,14 @@ impl Removals {
         }
     }
 
+    pub fn is_flush(&self) -> bool {
+        !self.flushed.is_empty()
+    }
+
+    pub fn key_tombstones(&self) -> impl Iterator<Item = (&Bytes, &Clock)> {
+        self.keys.iter()
+    }
+
     pub fn approx_bytes(&self) -> usize {
         let clocks = self
             .keys

@@ -24,6 +24,7 @@ mod resign;
 mod role_watch;
 mod services;
 mod shared;
+mod sites;
 mod verify;
 mod watch;
 
@@ -52,6 +53,7 @@ pub(crate) use self::membership::Members;
 pub use self::membership::{AdmitOutcome, MEMBERSHIP_KEY};
 pub use self::replacement::{ReplacementRefusal, check_not_sole_owner};
 pub(crate) use self::shared::NodeCore;
+pub use self::sites::{LinkState, LinkStatus, SiteConnection, SiteDialer, SiteError, Sites};
 pub(crate) use self::watch::Liveness;
 
 use self::membership::{PeerStatus, member_statuses};
@@ -131,6 +133,7 @@ pub struct Node {
     pub catch_up: Arc<CatchUp>,
     pub handoff: Arc<Handoff>,
     pub backups: Arc<Backups>,
+    pub sites: Arc<Sites>,
     pub chores: Arc<PeriodicJobs>,
     pub evictors: Evictors,
     missed_updates: MissedUpdates,
@@ -190,6 +193,7 @@ impl Node {
             options.databases,
             options.peer_timeout,
         );
+        executor.set_link(membership.link.as_deref());
         if alone {
             executor.replica().identity().confirm_actor();
             for partition in executor.replica().partitions().iter() {
@@ -217,6 +221,7 @@ impl Node {
             layout: LayoutChanges::new(&core, &liveness, &members),
             catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
             backups: Backups::new(&core, &members, &handoff),
+            sites: Sites::new(&core, &members),
             chores: PeriodicJobs::new(&core),
             evictors: Evictors::new(&core),
             missed_updates: MissedUpdates::new(),

@@ -25,8 +25,9 @@ use redynamo_base::sort::set_of;
 use redynamo_base::timeouts;
 use redynamo_cluster::view::{MemberStatus, OwnershipEpoch};
 use redynamo_cluster::{ClusterView, Demotions, Health, Member, Membership, MembershipDigest};
+use redynamo_peer::env::blocking;
 use redynamo_peer::{ClusterRequest, HandshakeRefusal, Request, Response};
-use redynamo_storage::{Change, Space};
+use redynamo_storage::{Change, CommitTicket, Space};
 
 /// The key in [`Space::Node`] under which the membership is stored.
 pub const MEMBERSHIP_KEY: &[u8] = b"membership";
@@ -51,6 +52,8 @@ pub struct Members {
     pub roles: RoleWatch,
     membership: Mutex<Membership>,
     former_addresses: Mutex<FormerAddresses>,
+    /// The commit that has the last change of the link to another site.
+    link_ticket: Mutex<CommitTicket>,
     /// Digest of the membership, for pings.
     digest: Mutex<MembershipDigest>,
     /// Whether this node has lost contact with all its peers.
@@ -87,6 +90,7 @@ impl Members {
             roles: RoleWatch::new(core),
             membership: Mutex::new(membership),
             former_addresses: Mutex::new(former),
+            link_ticket: Mutex::new(CommitTicket(0)),
             digest: Mutex::new(digest),
             lonely: AtomicBool::new(false),
             missed: Mutex::default(),
@@ -122,6 +126,10 @@ impl Members {
                 .lock()
                 .record_address_changes(&before, &mine);
             self.store_membership(&mine);
+            if mine.link != before.link {
+                *self.link_ticket.lock() = self.core.replica().committer().last_submitted();
+                self.core.executor.set_link(mine.link.as_deref());
+            }
             drop(mine);
             self.refresh_view(true);
             self.core.layout_due.notify_one();
@@ -633,6 +641,20 @@ impl Members {
         }
     }
 
+    /// Syncs the link as it is now, whatever `appendfsync` says, and returns whether that has succeeded. A node that forgot having
+    /// yielded the home would write again. See rule 36 (homes).
+    pub(super) fn sync_link(&self) -> impl Future<Output = bool> + use<> {
+        let (ticket, env) = (*self.link_ticket.lock(), self.core.env.clone());
+        let committer = self.core.replica().committer().clone();
+        async move {
+            if committer.synced() >= ticket {
+                return ticket == CommitTicket(0) || !committer.has_failed();
+            }
+            committer.wait(ticket).await.is_ok()
+                && blocking(&*env, move || committer.sync().is_ok()).await == Some(true)
+        }
+    }
+
     /// Exchanges memberships with several peers concurrently. Returns the peers that responded.
     pub(super) async fn exchange_members_with_all(&self, peers: Vec<NodeId>) -> Vec<NodeId> {
         let exchange = |peer| async move { self.try_exchange_members(peer).await.then_some(peer) };
@@ -642,12 +664,17 @@ impl Members {
 
     /// Exchanges memberships with a peer. Returns whether the peer responded.
     pub(super) async fn try_exchange_members(&self, peer: NodeId) -> bool {
+        self.exchange_members(peer).await.is_some()
+    }
+
+    /// Exchanges memberships with a peer, and returns the peer's. Its link is on the peer's disk.
+    pub(super) async fn exchange_members(&self, peer: NodeId) -> Option<Membership> {
         let request = Request::Cluster(ClusterRequest::Members(self.membership()));
-        let Some(Response::Members(theirs)) = self.core.call_peer(peer, request).await else {
-            return false;
+        let Response::Members(theirs) = self.core.call_peer(peer, request).await? else {
+            return None;
         };
         self.merge_membership(&theirs);
-        true
+        Some(theirs)
     }
 
     /// Whether this node has lost contact with all its peers.

@@ -58,6 +58,10 @@ messages! {
         14 => Prepare,
         /// Returns the next chunk of a batch. The first request lists the regions to compare, with the receiver's clocks.
         15 => ReadBatch { number: u64, since: Option<Vec<(Region, Clock)>> },
+        /// Moves one region of the batch `number` to the batch `to`.
+        16 => SplitBatch { number: u64, region: Region, to: u64 },
+        /// Waits until a power cut cannot take back what the batches so far hold.
+        17 => SyncDisk,
     }
 }
 

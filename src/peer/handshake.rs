@@ -303,6 +303,7 @@ mod tests {
             replicas: 3,
             members: [(member.id, member)].into(),
             layouts: redynamo_cluster::Layouts::default(),
+            link: None,
         }
     }
 

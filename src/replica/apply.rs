@@ -9,6 +9,7 @@ mod dot_changes;
 mod recount;
 mod seen;
 mod several;
+mod site_dots;
 mod storing;
 mod summaries;
 
@@ -230,6 +231,11 @@ impl RowWriter<'_> {
         delta.first = (last_dot_counter > state.counter).then_some(first);
         let is_unseen = |dot: &&Dot| !state.clock.contains(**dot);
         for mut changed in changed {
+            if changed.has_site_versions {
+                // A dot belongs to one row, so none of these is in `gained` yet.
+                let dots = changed.after.dots().chain(changed.superseded.drain(..));
+                gained.extend(dots.filter(|dot| !passed(dot) && is_unseen(&dot)));
+            }
             // Collect the superseded dots that the clock lacks, so that these versions are ignored if they arrive later. They
             // come from a client's context, which may have been read on another replica.
             for dot in &changed.superseded {
@@ -378,6 +384,9 @@ impl RowWriter<'_> {
         }
         if !updates.is_empty() || !gained.is_empty() || hint.is_some() {
             self.apply_updates(state, delta.region, updates, gained, hint)?;
+        }
+        if let Some(dots) = &delta.site_dots {
+            self.add_site_dots(state, delta.region, dots)?;
         }
         delta.add_issued_dots_to(&mut state.applied);
         // The clock must now contain every dot that the delta adds or supersedes, because the acknowledgement tells the sender

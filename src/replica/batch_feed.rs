@@ -68,6 +68,7 @@ pub struct LoggedRows {
     /// The rows that are not in the log, as they were at the cut.
     large: BTreeMap<Bytes, CopiedRows>,
     large_bytes: usize,
+    has_flush: bool,
 }
 
 /// The last state of a changed row.
@@ -99,6 +100,7 @@ struct RegionLog {
 pub(crate) struct FeedEntries {
     bytes: Vec<u8>,
     has_large_rows: bool,
+    has_flush: bool,
 }
 
 /// The logs to which a region appends its changes.
@@ -185,6 +187,10 @@ impl LoggedRows {
         self.entries.is_empty()
     }
 
+    pub fn has_flush(&self) -> bool {
+        self.has_flush
+    }
+
     /// Returns an upper estimate of the rows' size.
     pub fn approx_bytes(&self) -> usize {
         self.entries.len() + self.large_bytes
@@ -225,7 +231,7 @@ impl RegionFeeds {
         self.for_each(|log| {
             let mut entries = FeedEntries::default();
             entries.push(TOMBSTONE, b"", |out| tombstone.put(out));
-            log.digest = None;
+            (log.digest, entries.has_flush) = (None, true);
             log.append(&entries);
         });
     }
@@ -246,6 +252,7 @@ impl RegionLog {
         let Some(FeedEntries {
             bytes,
             has_large_rows,
+            has_flush,
         }) = &mut self.entries
         else {
             return;
@@ -263,6 +270,7 @@ impl RegionLog {
         }
         bytes.extend_from_slice(&new.bytes);
         *has_large_rows |= new.has_large_rows;
+        *has_flush |= new.has_flush;
     }
 
     fn take(&mut self) -> Option<FeedEntries> {
@@ -369,6 +377,6 @@ fn with_large_rows(
         rows.large
             .insert(row.clone(), copy([row.clone(), next_row_key(&row)])?);
     }
-    rows.entries = entries.bytes;
+    (rows.entries, rows.has_flush) = (entries.bytes, entries.has_flush);
     Ok(rows)
 }

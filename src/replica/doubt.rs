@@ -13,7 +13,8 @@ use redynamo_model::Delta;
 /// Returns whether a delta contains a dot of this node that the node never issued.
 pub(super) fn delta_has_unissued_dot(state: &RegionState, delta: &Delta) -> bool {
     let unissued = |dot: &Dot| state.is_unissued(*dot);
-    matches!(&delta.clear, Some(clear) if state.has_unissued_dots(clear))
+    let mut clocks = delta.clear.iter().chain(delta.site_dots.as_deref());
+    clocks.any(|it| state.has_unissued_dots(it))
         || delta
             .kept
             .iter()

@@ -322,6 +322,7 @@ impl StoreMonitor {
         node.members.store_current_membership();
         node.start();
         node.backups.start_archive();
+        node.sites.start(Arc::<Server>::downgrade(&self.server));
         self.links.report_connected_peers(&node);
         node.gossip.ping_all().await;
         self.server.switch_to(node);

@@ -242,6 +242,9 @@ async fn serve(
         .set_previous_incarnation(joined.last_incarnation);
     node.members.store_current_membership();
     server.switch_to(node.clone());
+    node.sites.start(Arc::<Server>::downgrade(&server));
+    // Before anything here writes, as the deletion of expired keys would.
+    node.sites.check_other_site().await;
     node.start();
     node.backups.start_archive();
     if let Some(load) = &load {
@@ -648,6 +651,7 @@ async fn establish_membership(
         replicas: config.replicas,
         members: [(id, me)].into(),
         layouts: Layouts::default(),
+        link: None,
     };
     let load = FirstLoad::prepare(config)?;
     let founded = config.cluster_secret.is_some() || load.is_some();

@@ -28,6 +28,7 @@ pub(crate) fn placeholder_node(
         replicas: config.replicas,
         members: [(me, member)].into(),
         layouts: Layouts::default(),
+        link: None,
     };
     let replica = Arc::new(build_replica(config, store, &membership, false)?);
     let options = node_options(config);

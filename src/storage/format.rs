@@ -423,7 +423,7 @@ fn encode_format(version: u32) -> String {
 }
 
 /// Reads the directory's format version and checks that it is supported.
-pub(super) fn check_format(dir: &Path) -> Result<u32, OpenError> {
+pub fn check_format(dir: &Path) -> Result<u32, OpenError> {
     let path = dir.join(FORMAT);
     let raw = fs::read(&path).map_err(OpenError::io(&path))?;
     let damaged = || OpenError::damaged(dir, "its FORMAT file cannot be read");

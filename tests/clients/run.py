@@ -36,7 +36,7 @@ FRAMEWORKS = ["llama-index", "mem0", "langchain-js"]
 # They start nodes of their own.
 BY_THEMSELVES = [
     "contention", "haproxy", "ordinary", "readme", "readme-restarts", "restarts", "search", "sentinel", "sentinel-hangs",
-    "sentinel-queues", "tls", *FRAMEWORKS,
+    "sentinel-queues", "sites", "tls", *FRAMEWORKS,
 ]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
@@ -107,6 +107,7 @@ def all_suites():
         "sentinel": [python, "sentinel.py", node, "libraries"],
         "sentinel-hangs": [python, "sentinel.py", node, "hangs"],
         "sentinel-queues": [python, "sentinel.py", node, "queues"],
+        "sites": [sys.executable, "sites.py", node],
         "tls": [python, "tls.py", node],
     }
     return suites
@@ -121,7 +122,7 @@ def install(suites):
         install_search()
     if set(FRAMEWORKS) & set(suites):
         install_frameworks()
-    need_node = {"ioredis", "iovalkey", "node-redis", "node-redis-4", "bullmq", "contention", "sentinel", "tls"}
+    need_node = {"ioredis", "iovalkey", "node-redis", "node-redis-4", "bullmq", "contention", "sentinel", "sites", "tls"}
     if need_node & {name.removesuffix("-cluster") for name in suites}:
         install_node("node", HERE / "package.json")
 

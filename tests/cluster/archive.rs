@@ -100,7 +100,7 @@ fn files(archive: &Path) -> Vec<PathBuf> {
     files
 }
 
-fn say_all(node: &Node, lines: &[&str]) {
+pub fn say_all(node: &Node, lines: &[&str]) {
     let mut wire = node.wire();
     for line in lines {
         let reply = wire.say(line);
@@ -109,7 +109,7 @@ fn say_all(node: &Node, lines: &[&str]) {
 }
 
 /// Returns every key of the first databases, with its value and its deadline.
-fn state(node: &Node) -> BTreeMap<String, (Value, Value)> {
+pub fn state(node: &Node) -> BTreeMap<String, (Value, Value)> {
     let (mut wire, mut state) = (node.wire(), BTreeMap::new());
     for db in 0..3 {
         wire.say(&format!("SELECT {db}"));
@@ -127,7 +127,7 @@ fn state(node: &Node) -> BTreeMap<String, (Value, Value)> {
 }
 
 #[track_caller]
-fn assert_state(node: &Node, expected: &BTreeMap<String, (Value, Value)>) {
+pub fn assert_state(node: &Node, expected: &BTreeMap<String, (Value, Value)>) {
     let found = state(node);
     let all = found.keys().chain(expected.keys());
     let differing = Vec::from_iter(
@@ -192,8 +192,8 @@ fn a_flush_is_undone_without_losing_what_was_written_after_it() {
     );
 }
 
-/// Each stage changes data in ways that reach the archive differently.
-fn stages() -> Vec<Vec<String>> {
+/// Each stage changes data in ways that reach a batch differently.
+pub fn stages() -> Vec<Vec<String>> {
     let members = |count: usize| Vec::from_iter((0..count).map(|it| format!("m{it}"))).join(" ");
     let word = |seed, len| noise(seed, len).replace(';', ":");
     let stages = [

@@ -15,7 +15,7 @@ fn format_of(node: &Node) -> u32 {
     line.unwrap().parse().unwrap()
 }
 
-fn run_downgrade(node: &Node) -> Output {
+pub fn run_downgrade(node: &Node) -> Output {
     program().arg("downgrade").arg(&node.dir).output().unwrap()
 }
 

@@ -70,6 +70,7 @@ mod secrets;
 mod see;
 mod sentinel;
 mod sick;
+mod sites;
 mod spanning;
 mod startup;
 mod states;

@@ -12,13 +12,13 @@ use super::certificates::{Certificates, connect};
 use super::process::{Cluster, Node, eventually, free_base, free_ports, signal};
 use super::wire::{Value, Wire, request};
 
-fn master(node: &Node) -> Option<u16> {
+pub fn master(node: &Node) -> Option<u16> {
     let reply = node.wire().say("SENTINEL get-master-addr-by-name any");
-    (!reply.is_error()).then(|| reply.items()[1].text().parse().unwrap())
+    (!reply.is_error() && reply != Value::Nil).then(|| reply.items()[1].text().parse().unwrap())
 }
 
 pub const MASTER: [&str; 3] = ["master"; 3];
-const REPLICA: [&str; 3] = ["slave", "slave", "replica"];
+pub const REPLICA: [&str; 3] = ["slave", "slave", "replica"];
 
 /// Returns the role according to `ROLE`, `INFO` and `HELLO`.
 pub fn roles(wire: &mut Wire<impl Read + Write>) -> [String; 3] {
@@ -42,7 +42,7 @@ fn add_port(node: &mut Node, flag: &str) {
     node.words.extend([flag.into(), port.to_string()]);
 }
 
-fn add_sentinel_ports(node: &mut Node) {
+pub fn add_sentinel_ports(node: &mut Node) {
     add_port(node, "--sentinel-port");
     add_port(node, "--sentinel-data-port");
 }
@@ -54,7 +54,7 @@ pub fn add_only_sentinel_port(node: &mut Node) {
         .extend(["--sentinel-port".into(), port.to_string()]);
 }
 
-fn port_of(node: &Node, flag: &str) -> u16 {
+pub fn port_of(node: &Node, flag: &str) -> u16 {
     let at = node.words.iter().position(|it| it == flag).unwrap();
     node.words[at + 1].parse().unwrap()
 }
@@ -63,7 +63,7 @@ pub fn sentinel(node: &Node) -> Wire {
     Wire::to(port_of(node, "--sentinel-port"))
 }
 
-fn data_port(node: &Node) -> u16 {
+pub fn data_port(node: &Node) -> u16 {
     port_of(node, "--sentinel-data-port")
 }
 

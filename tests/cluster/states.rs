@@ -1,5 +1,6 @@
 //! Puts clusters into each runbook's state, and checks that `/ready`, `wait`, `status` and `doctor` match what clients observe.
-//! The state of RedynamoNodeSick is in `sick.rs`, and that of RedynamoArchiveBehind in `archive.rs`.
+//! The state of RedynamoNodeSick is in `sick.rs`, that of RedynamoArchiveBehind in `archive.rs`, and that of RedynamoLinkBehind
+//! in `sites.rs`.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -83,6 +83,11 @@ class Node:
     def kill(self):
         self.server.kill()
 
+    def end(self):
+        self.kill()
+        self.holder.kill()
+        tool("umount", "--lazy", self.home)
+
     def pause(self):
         self.server.process.send_signal(signal.SIGSTOP)
 
@@ -155,9 +160,7 @@ class Cluster:
     def end(self):
         """Their directories can be removed afterwards."""
         for node in self.nodes:
-            node.kill()
-            node.holder.kill()
-            tool("umount", "--lazy", node.home)
+            node.end()
 
     def cut(self, *groups):
         """Only nodes of one group reach each other; without groups all do."""

@@ -232,6 +232,26 @@ def archive(run):
     run.one.wire().ask("CONFIG", "SET", "archive-keep", "0")
 
 
+def link(run):
+    """Another site follows, is the home for a few seconds, and is removed again."""
+    other = arena.Node(99, run.cluster.binary, run.cluster.directory, run.cluster.words)
+    other.start()
+    deadline = time.monotonic() + PATIENCE
+
+    def until(holds):
+        while not holds() and time.monotonic() < deadline:
+            time.sleep(0.5)
+
+    until(other.is_ready)
+    other.wire().ask("DYNAMO.LINK", "ADD", f"{run.one.host}:{arena.PORT}")
+    for node, shown in [(other, "redynamo_link_follower > 0"), (run.one, "redynamo_link_age_seconds > 0")]:
+        until(lambda node=node: node.wire().ask("DYNAMO.LINK", "HOME") == "OK")
+        until(lambda shown=shown: run.prometheus.now(shown))
+    run.tally.check("the home moves there and back", "" if run.one.info("link_role") == "home" else "it has not")
+    run.one.wire().ask("DYNAMO.LINK", "REMOVE")
+    other.end()
+
+
 def dead(run):
     run.begin("RedynamoNodeDown", "RedynamoQuorumAtRisk", "RedynamoHintsPilingUp")
     sets = [f"gone:{n}" for n in range(12)]
@@ -293,7 +313,7 @@ def machines(run):
     run.three.free_disk()
 
 
-FAULTS = [slow, quotas, crowded, refused, archive, backups, dead, paused, cut, machines]
+FAULTS = [slow, quotas, crowded, refused, archive, link, backups, dead, paused, cut, machines]
 
 
 def expressions():

@@ -43,33 +43,35 @@ fn moments_of_one_node_restore_the_state_of_their_time() {
 #[test]
 #[ignore = "slow: searches for a seed"]
 fn the_checker_detects_cuts_for_which_no_coordinator_pauses() {
-    let skip_pauses = |world: &World| {
-        let hook = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
-            let Request::Fetch(FetchRequest::Feed { step, .. }) = &request else {
-                return send(&request);
-            };
-            // The reply to a cut begins with whether the pause has lasted.
-            let confirm = |response| match response {
-                Response::Reply {
-                    reply: Reply::Bulk(bytes),
-                    ..
-                } => Reply::Bulk([&[1], &bytes[1..]].concat().into()).into(),
-                other => other,
-            };
-            match step {
-                FeedStep::HoldBriefly(_) => answer(Reply::Bool(true)),
-                FeedStep::CutBatch { .. } => send(&request).map_ok(confirm).boxed(),
-                _ => send(&request),
-            }
-        };
-        *world.net.interceptor.lock() = Some(Arc::new(hook));
-    };
     let mut calm = (0..500).filter(|seed| is_calm(*seed));
     let found = calm.find_map(|seed| {
         let (violations, _) = run(Shape::Strict, seed, skip_pauses);
         violations.into_iter().find(|it| it.starts_with("Cycle"))
     });
     println!("{}", found.expect("some seed shows it"));
+}
+
+/// Plants a bug: coordinators do not pause for cuts.
+pub fn skip_pauses(world: &World) {
+    let hook = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+        let Request::Fetch(FetchRequest::Feed { step, .. }) = &request else {
+            return send(&request);
+        };
+        // The reply to a cut begins with whether the pause has lasted.
+        let confirm = |response| match response {
+            Response::Reply {
+                reply: Reply::Bulk(bytes),
+                ..
+            } => Reply::Bulk([&[1], &bytes[1..]].concat().into()).into(),
+            other => other,
+        };
+        match step {
+            FeedStep::HoldBriefly(_) => answer(Reply::Bool(true)),
+            FeedStep::CutBatch { .. } => send(&request).map_ok(confirm).boxed(),
+            _ => send(&request),
+        }
+    };
+    *world.net.interceptor.lock() = Some(Arc::new(hook));
 }
 
 /// A time on the workload's clock, with the earliest and the latest of the nodes' clocks.

@@ -93,7 +93,7 @@ pub fn run_seeds(run: impl Fn(u64) -> (Vec<String>, usize) + Sync) {
             scope.spawn(work);
         }
     });
-    println!("seeds {seeds:?}: {restored:?} restores were checked");
+    println!("seeds {seeds:?}: {restored:?} copies were checked");
     assert_eq!(failed.into_inner(), [0; 0], "seeds that failed");
 }
 

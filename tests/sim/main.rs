@@ -70,6 +70,7 @@ mod serializable;
 mod shortage;
 mod sick;
 mod single_node;
+mod sites;
 mod sloppy_steps;
 mod slow;
 mod stand_ins;

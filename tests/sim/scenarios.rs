@@ -31,6 +31,7 @@ const LONG: Duration = Duration::from_secs(30);
 pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     let majority = replicas.min(nodes as u8) / 2 + 1;
     SimConfig {
+        site: 0,
         without_demotions: false,
         nodes,
         replicas,

@@ -440,7 +440,11 @@ impl Run {
     }
 
     pub fn connect(&self, at: usize) -> Result<SimConnection, String> {
-        let world = &self.world;
+        self.connect_to(&self.world, at)
+    }
+
+    /// Connects to a node of this or another site.
+    pub fn connect_to(&self, world: &Arc<World>, at: usize) -> Result<SimConnection, String> {
         if !self.has_leases {
             // Disable leases on every connect, since a restart enables them again.
             for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {

@@ -59,6 +59,7 @@ pub(crate) fn metrics(server: &Server) -> String {
     let space = server.disk();
     disk(node, space, &mut page);
     backup_age(server, &mut page);
+    link(node, &mut page);
     process(&Process::read(), &mut page);
     if server.settings().config().metrics_redis_compat {
         exporter::show(server, &mut page);
@@ -91,6 +92,18 @@ fn backup_age(server: &Server, page: &mut MetricsPage) {
     page.gauge(&m::ARCHIVE_LAG, &[], archive.lag(now_ms()).as_secs_f64());
     page.set(&m::ARCHIVE_BYTES, archive.bytes);
     page.set(&m::ARCHIVE_SCANS, archive.scans);
+}
+
+fn link(node: &Node, page: &mut MetricsPage) {
+    let age = node
+        .sites
+        .status()
+        .map(|it| it.lag.unwrap_or(it.watched_for));
+    page.gauge(&m::LINK_AGE, &[], age.unwrap_or_default().as_secs_f64());
+    page.set(&m::LINK_FOLLOWER, !node.executor.site().is_writable());
+    let [sent, received] = node.sites.traffic();
+    page.set(&m::LINK_SENT_BYTES, sent);
+    page.set(&m::LINK_RECEIVED_BYTES, received);
 }
 
 fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {

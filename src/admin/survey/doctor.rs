@@ -88,7 +88,7 @@ impl fmt::Display for Finding {
 type Check = fn(&Survey) -> Vec<Finding>;
 
 /// Every check, with the message to show when it passes.
-const CHECKS: [(Check, &str); 18] = [
+const CHECKS: [(Check, &str); 19] = [
     (answers, "all nodes answer"),
     (quorums, "all keys have their quorums"),
     (reachability, "all nodes reach each other"),
@@ -100,6 +100,7 @@ const CHECKS: [(Check, &str); 18] = [
     (data_limit, "no data is refused for reaching max-data"),
     (damage, "no stored data is known to be damaged"),
     (backups, "no backup has failed or is overdue"),
+    (link, "no other site is behind or out of reach"),
     (strain, "no node shows signs of overload"),
     (limits, "the open file limit is high enough for all clients"),
     (settings, "settings that must match are equal on all nodes"),
@@ -248,6 +249,23 @@ fn warnings(survey: &Survey, symptoms: &[Symptom]) -> Vec<Finding> {
         found.extend(nodes.map(|(node, _)| doubtful(format!("{} {what}", node.name), advice)));
     }
     found
+}
+
+fn link(survey: &Survey) -> Vec<Finding> {
+    let mut troubled = survey
+        .answered()
+        .filter(|(_, own)| !matches!(own.text("link_state"), "" | "following"));
+    let found = troubled.next().map(|(node, own)| {
+        let problem = Some(own.text("link_problem")).filter(|it| !it.is_empty());
+        let problem = problem.map(|it| format!(": {it}")).unwrap_or_default();
+        let what = format!(
+            "{} finds the link to the other site {}{problem}",
+            node.name,
+            own.text("link_state")
+        );
+        doubtful(what, "redynamo help RedynamoLinkBehind")
+    });
+    Vec::from_iter(found)
 }
 
 fn backups(survey: &Survey) -> Vec<Finding> {

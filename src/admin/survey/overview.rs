@@ -110,6 +110,10 @@ pub(crate) async fn build(server: &Server) -> Reply {
         ("sample-ms", int(SAMPLE_MS)),
         ("verdict", Reply::bulk(survey.verdict())),
         ("contents", Reply::bulk(status::contents(&survey))),
+        (
+            "link",
+            status::link(&survey).map_or(Reply::Nil, Reply::bulk),
+        ),
         ("problems", Reply::array(problems)),
         ("changing", Reply::Bool(is_changing(&survey))),
         ("backups-scheduled", Reply::Bool(has_schedule)),

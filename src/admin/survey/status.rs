@@ -127,6 +127,34 @@ fn coordinators(survey: &Survey) -> String {
     out
 }
 
+/// Describes the link to another site, if there is one.
+pub(super) fn link(survey: &Survey) -> Option<String> {
+    let linked = || {
+        survey
+            .answered()
+            .map(|it| it.1)
+            .filter(|it| !it.text("link_role").is_empty())
+    };
+    let own = linked().next()?;
+    let sum = |name| bytes(linked().map(|it| it.number(name)).sum());
+    let lag = match own.text("link_lag_ms") {
+        "" => "unknown".to_owned(),
+        _ => duration(own.number("link_lag_ms").max(1.0) / 1e3),
+    };
+    Some(format!(
+        "{} {}: {}, lag {lag}, {} sent, {} received",
+        if own.text("link_role") == "home" {
+            "the home of"
+        } else {
+            "a follower of"
+        },
+        own.text("link_other_site"),
+        own.text("link_state"),
+        sum("link_sent_bytes"),
+        sum("link_received_bytes"),
+    ))
+}
+
 /// Returns the number of keys in all databases.
 pub(super) fn keys(own: &Own) -> u64 {
     let databases = own.info.iter().filter(|(name, _)| {
@@ -152,7 +180,7 @@ pub fn text(survey: &Survey) -> String {
         survey.verdict(),
         table(&rows),
         contents(survey),
-        coordinators(survey)
+        coordinators(survey) + &link(survey).map(|it| it + "\n").unwrap_or_default()
     );
     let mut wrong = findings(survey);
     wrong.retain(|finding| finding.grade >= Grade::Doubtful);

@@ -49,20 +49,32 @@ impl Survey {
             _ => format!(" (but not at {})", count_of_nodes(worse)),
         };
         let may_fail = count_of_nodes(available.failures_tolerated);
-        format!(
-            "{begin}, {}{except}, {may_fail} may fail",
-            served_keys(available)
-        )
+        let follows = |own: &Own| !matches!(own.text("link_role"), "" | "home");
+        let is_filling = |own: &Own| own.text("link_state") == "partial";
+        let served = match self.answered().find(|it| follows(it.1)) {
+            Some((_, own)) if is_filling(own) => {
+                "NO keys can be read until the other site's data has arrived".to_owned()
+            }
+            Some(_) => format!(
+                "{} can be read, writes go to the other site",
+                keys(available.readable)
+            ),
+            None => served_keys(available),
+        };
+        format!("{begin}, {served}{except}, {may_fail} may fail")
+    }
+}
+
+fn keys(share: KeyspaceCoverage) -> &'static str {
+    match share {
+        KeyspaceCoverage::No => "NO keys",
+        KeyspaceCoverage::Some => "ONLY SOME keys",
+        KeyspaceCoverage::All => "all keys",
     }
 }
 
 /// Returns a phrase that says whether all, some or no keys can be read and written.
 pub(super) fn served_keys(available: Availability) -> String {
-    let keys = |share| match share {
-        KeyspaceCoverage::No => "NO keys",
-        KeyspaceCoverage::Some => "ONLY SOME keys",
-        KeyspaceCoverage::All => "all keys",
-    };
     match (available.readable, available.writable) {
         (KeyspaceCoverage::No, KeyspaceCoverage::No) => "NO keys can be read or written".to_owned(),
         (KeyspaceCoverage::All, KeyspaceCoverage::All) if available.needs_stand_ins => {

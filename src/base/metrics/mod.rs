@@ -342,6 +342,10 @@ families! {
     ARCHIVE_LAG: Gauge = "redynamo_archive_age_seconds" [], "Age of the last moment stored in the archive; 0 on a node that does not write it.";
     ARCHIVE_BYTES: Counter = "redynamo_archive_written_bytes_total" [], "Bytes that this node has written to the archive.";
     ARCHIVE_SCANS: Counter = "redynamo_archive_scans_total" [], "Batches of the archive for which partitions were read in full: bases, and comparisons after a failover or an overflow.";
+    LINK_AGE: Gauge = "redynamo_link_age_seconds" [], "Age of the home's state that the following site has, or the time for which this node has known of none; 0 without a link.";
+    LINK_FOLLOWER: Gauge = "redynamo_link_follower" [], "1 if this site follows another, and so accepts no writes.";
+    LINK_SENT_BYTES: Counter = "redynamo_link_sent_bytes_total" [], "Bytes that this node has sent to another site.";
+    LINK_RECEIVED_BYTES: Counter = "redynamo_link_received_bytes_total" [], "Bytes that this node has received from another site.";
 
     NODES: Gauge = "redynamo_nodes" ["state"], "Members as this node sees them: live or down.";
     LONELY: Gauge = "redynamo_lonely" [], "1 if the node had live peers and now none of the other members answers.";

@@ -27,6 +27,14 @@ pub const STUCK_WORK: Duration = Duration::from_secs(300);
 pub const ARCHIVE_IDLE: Duration = Duration::from_secs(5);
 /// An archive that is further behind is reported.
 pub const ARCHIVE_LAG: Duration = Duration::from_secs(10);
+/// How long another site may be silent, while a node connects to it or waits for an answer.
+pub const SITE_SILENCE: Duration = Duration::from_secs(3);
+/// How long a starting node of the home waits to hear whether the other site has taken over.
+pub const SITE_CHECK: Duration = Duration::from_secs(2);
+/// How long a move of the home may take before its command reports that it has not finished.
+pub const HOME_MOVE: Duration = Duration::from_secs(20);
+/// A link that is further behind is reported, and the home is moved over it only by force.
+pub const LINK_LAG: Duration = Duration::from_secs(3);
 /// How long a node keeps its state for an export after the exporting node's last request.
 pub const IDLE_FEED: Duration = Duration::from_secs(30);
 /// How long data that a peer has yet to fetch (a loan) is kept while its region is busy, since the fetch may be queued.

@@ -99,6 +99,10 @@ pub struct FollowerFacts {
     pub port: u16,
     /// `wait_bgsave`, `send_bulk` or `online`.
     pub state: &'static str,
+    /// Empty unless it has sent `PSYNC`.
+    pub replication_id: String,
+    /// Each round has the changes that were made before it began.
+    pub rounds: u64,
     /// Bytes of the replication stream sent to the follower.
     pub sent: u64,
     /// Bytes of the replication stream that the follower has applied.
@@ -170,6 +174,7 @@ pub enum ReportedRole {
         host: String,
         port: u16,
         is_linked: bool,
+        is_read_only: bool,
     },
 }
 
@@ -191,6 +196,8 @@ pub struct SentinelFacts {
     pub lists_names: bool,
     /// The nodes with a port that this client can use.
     pub nodes: Vec<SentinelNode>,
+    /// Whether this site follows another, which has the master.
+    pub is_follower: bool,
     pub write_quorum: usize,
     /// How long a node may be silent before it counts as down.
     pub down_after_ms: u64,

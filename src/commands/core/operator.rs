@@ -78,6 +78,31 @@ pub enum Inspection {
     },
 }
 
+/// A request about the link to another site.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkOrder {
+    Status,
+    /// Follow the site at `addresses`, which reaches this one at `back`. The login is the same at both.
+    Add {
+        addresses: Vec<String>,
+        back: Vec<String>,
+        user: String,
+        password: String,
+        tls: bool,
+    },
+    /// Make this site the home.
+    Home {
+        force: bool,
+    },
+    /// Merge the changes that only the other site has.
+    Merge,
+    Remove {
+        force: bool,
+    },
+    /// A message from the other site.
+    Message(Bytes),
+}
+
 /// Where coordination is to move. Nodes are given by name or id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverRequest {

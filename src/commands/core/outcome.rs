@@ -47,6 +47,10 @@ pub enum Obstacle {
     OtherRegion,
     /// The command was forwarded for a term other than the coordinator's current one.
     OtherTerm,
+    /// This site follows another, or is giving the home to it.
+    ReadOnly,
+    /// This site follows another, and holds only a part of a batch.
+    Loading,
 }
 
 /// Why the outcome of a command is not known.
@@ -65,7 +69,7 @@ pub const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
 use CommandOutcome::{Done, NotDone, Unknown};
 
 impl CommandOutcome {
-    pub const ALL: [CommandOutcome; 14] = [
+    pub const ALL: [CommandOutcome; 16] = [
         Done,
         NotDone(Obstacle::Rejected),
         NotDone(Obstacle::NoReplicas),
@@ -80,6 +84,8 @@ impl CommandOutcome {
         Unknown(Uncertainty::Unconfirmed),
         Unknown(Uncertainty::Silent),
         NotDone(Obstacle::OtherTerm),
+        NotDone(Obstacle::ReadOnly),
+        NotDone(Obstacle::Loading),
     ];
 
     /// Returns this outcome's number in the peer protocol, and the template of its error message to clients.
@@ -102,6 +108,10 @@ impl CommandOutcome {
             // `OtherRegion` and `OtherTerm` are internal errors that never reach a client.
             NotDone(Obstacle::OtherRegion) => (10, "\u{1}ELSEWHERE"),
             NotDone(Obstacle::OtherTerm) => (13, "\u{1}TERM"),
+            NotDone(Obstacle::ReadOnly) => {
+                (14, "READONLY You can't write against a read only replica.")
+            }
+            NotDone(Obstacle::Loading) => (15, "LOADING Redis is loading the dataset in memory"),
             Unknown(Uncertainty::Unconfirmed) => {
                 (11, "UNKNOWN it may or may not have been done: {}")
             }
@@ -150,7 +160,7 @@ mod tests {
     use super::*;
 
     /// Clients depend on these texts. Each index is the outcome's wire number.
-    const RELEASED: [&str; 14] = [
+    const RELEASED: [&str; 16] = [
         "SCRIPT",
         "SCRIPT",
         "NOREPLICAS not done: SCRIPT",
@@ -165,6 +175,8 @@ mod tests {
         "UNKNOWN it may or may not have been done: SCRIPT",
         "UNKNOWN it may or may not have been done: the coordinator did not answer",
         "\u{1}TERM",
+        "READONLY You can't write against a read only replica.",
+        "LOADING Redis is loading the dataset in memory",
     ];
 
     #[test]
@@ -173,6 +185,6 @@ mod tests {
             assert_eq!((outcome.number(), &*outcome.text("SCRIPT")), (number, text));
             assert_eq!(CommandOutcome::of_number(number), Some(outcome));
         }
-        assert_eq!(CommandOutcome::of_number(14), None);
+        assert_eq!(CommandOutcome::of_number(16), None);
     }
 }

@@ -249,6 +249,7 @@ pub enum ClusterCall {
     /// The status of all nodes.
     Status,
     Inspect(super::operator::Inspection),
+    Link(Box<super::operator::LinkOrder>),
     /// Reports a key's preference list, and each replica's data for the key.
     Where(Bytes),
     /// Turns background deletion of expired keys on or off on this node.

@@ -7,6 +7,7 @@
 pub(super) mod inspect;
 pub mod layout;
 pub mod operate;
+pub(super) mod sites;
 
 use std::sync::Arc;
 

@@ -381,6 +381,7 @@ fn role(facts: &Facts, lines: &mut Lines) {
         host,
         port,
         is_linked,
+        is_read_only,
     } = &facts.replication.role
     else {
         return lines.add("role", "master");
@@ -399,7 +400,7 @@ fn role(facts: &Facts, lines: &mut Lines) {
         "slave_repl_offset",
     ]);
     lines.add("slave_priority", 100);
-    lines.add("slave_read_only", 0);
+    lines.add("slave_read_only", u8::from(*is_read_only));
     lines.add("replica_announced", 1);
 }
 
@@ -430,6 +431,19 @@ fn replication(facts: &Facts, lines: &mut Lines) {
         "repl_backlog_first_byte_offset",
         "repl_backlog_histlen",
     ]);
+    // `redynamo import` reads these to know when it has all writes.
+    let streams = facts
+        .replication
+        .followers
+        .iter()
+        .filter(|it| !it.replication_id.is_empty());
+    lines.add("replication_streams", streams.clone().count());
+    for it in streams {
+        lines.add(
+            format!("stream_{}", it.replication_id),
+            format_args!("rounds={},sent={}", it.rounds, it.sent),
+        );
+    }
 }
 
 fn cpu(facts: &Facts, lines: &mut Lines) {

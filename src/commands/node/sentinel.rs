@@ -60,6 +60,7 @@ pub static TABLE: &[Spec] = &[
 /// libraries move on only if the connection fails, so `sentinel-port` closes its connections instead.
 const NO_MASTER: &str =
     "LOADING this node reaches too few others to name a master: ask another node";
+const NOT_HOME: &str = "LOADING this site follows another: ask a node of that";
 
 /// Declares a `SENTINEL` subcommand. Unlike in Redis Sentinel, a query needs no admin rights, because applications send it as their
 /// normal user.
@@ -89,11 +90,22 @@ fn facts_by_name(
 
 fn master_of(facts: &SentinelFacts) -> Result<&SentinelNode, CommandError> {
     let master = facts.nodes.iter().find(|node| node.is_master);
-    master.ok_or(NO_MASTER.into())
+    master.ok_or(
+        if facts.is_follower {
+            NOT_HOME
+        } else {
+            NO_MASTER
+        }
+        .into(),
+    )
 }
 
 fn address(call: &Call, session: &Session, host: &dyn Host) -> Answer {
-    let Ok(facts) = facts_by_name(call, session, host) else {
+    // A client asks its next Sentinel if one does not know the master.
+    let Some(facts) = facts_by_name(call, session, host)
+        .ok()
+        .filter(|it| !it.is_follower)
+    else {
         return Ok(Reply::NilArray);
     };
     let master = master_of(&facts)?;

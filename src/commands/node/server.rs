@@ -182,6 +182,7 @@ fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
         host,
         port,
         is_linked,
+        ..
     } = host.role(session, RoleQuery::Explicit)
     {
         let (state, offset) = if is_linked {

@@ -9,6 +9,7 @@ use crate::dynamo::layout::{
 use crate::dynamo::operate::{
     BACKUP, BACKUPS, FAILOVER, HINTS, HOT, NODES, RESTORE, SCRUB, SLOW, SYNC, TERMS,
 };
+use crate::dynamo::sites::{LINK, SITE};
 use crate::dynamo::{DEL, GET, HELP, PUT, QUORUM, READY, SINCE, STATUS, WHERE};
 
 pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
@@ -23,7 +24,7 @@ const SUBCOMMANDS: &[Spec] = &[
     GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, READY, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
     LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, FAILOVER,
     BACKUP, BACKUPS, RESTORE, SCRUB, OVERVIEW, EVENTS, ACTIVITY, REPORT, SIBLINGS, USAGE, LARGEST,
-    HELP,
+    LINK, SITE, HELP,
 ];
 
 /// The dotted aliases of the `DYNAMO` subcommands, such as `DYNAMO.GET`.
@@ -65,6 +66,8 @@ pub(crate) const DOTTED: &[Spec] = &[
     dotted(SIBLINGS, "DYNAMO.SIBLINGS"),
     dotted(USAGE, "DYNAMO.USAGE"),
     dotted(LARGEST, "DYNAMO.LARGEST"),
+    dotted(LINK, "DYNAMO.LINK"),
+    dotted(SITE, "DYNAMO.SITE"),
 ];
 
 const fn dotted(mut spec: Spec, name: &'static str) -> Spec {

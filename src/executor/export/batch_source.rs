@@ -35,9 +35,10 @@ pub(super) struct RegionAtCut {
     pub(super) position: RegionPosition,
     /// The size of its logged changes; `None` if it has to be compared.
     pub(super) logged_bytes: Option<usize>,
+    pub(super) is_flushed: bool,
 }
 
-wire!(struct RegionAtCut { region, position, logged_bytes });
+wire!(struct RegionAtCut { region, position, logged_bytes, is_flushed });
 
 /// The feed of a stream, and its batches that are yet to be read.
 pub(super) struct BatchSource {
@@ -72,6 +73,7 @@ impl BatchSource {
             listed.push(RegionAtCut {
                 region: cut.region,
                 position: cut.position,
+                is_flushed: matches!(&cut.changes, RegionDifference::Logged(rows) if rows.has_flush()),
                 logged_bytes: match &cut.changes {
                     RegionDifference::Logged(rows) => Some(rows.approx_bytes()),
                     RegionDifference::Unknown(_) => None,
@@ -91,6 +93,12 @@ impl BatchSource {
     /// Takes a batch out, so that reading it does not hold up the next cut.
     pub(super) fn take(&mut self, number: u64) -> Option<UnreadBatch> {
         self.unread.remove(&number)
+    }
+
+    pub(super) fn split(&mut self, number: u64, region: Region, to: u64) {
+        let batch = self.unread.get_mut(&number);
+        let taken = batch.and_then(|it| it.regions.remove_entry(&region));
+        self.put_back(to, UnreadBatch::of(taken.into_iter().collect()));
     }
 
     pub(super) fn put_back(&mut self, number: u64, batch: UnreadBatch) {

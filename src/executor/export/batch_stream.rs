@@ -7,7 +7,7 @@
 //! The stream keeps no log of its own. Its receiver states the position of each region, and the first batch is the difference to
 //! that. So a stream that breaks, as in a failover, is simply opened again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use super::frame::region_of_changes;
 use super::{ClusterCut, ExportError};
 use crate::Executor;
 use redynamo_base::codec::split_varint;
-use redynamo_base::id::{NodeId, Region};
+use redynamo_base::id::{Db, NodeId, Region};
+use redynamo_base::sort::set_of;
 use redynamo_base::timeouts;
 use redynamo_causality::Clock;
 use redynamo_peer::FeedStep;
@@ -49,6 +50,8 @@ pub struct BatchStream {
     sources: Arc<StreamSources>,
     /// The receiver's state once it has read all batches.
     positions: RegionPositions,
+    /// Whether the receiver merges rows by their dots, and so may have dots that the sender lacks.
+    receiver_merges: bool,
     next_number: u64,
     pause_limit: Duration,
     /// The time by which the pauses so far will have shrunk to their share.
@@ -65,6 +68,8 @@ pub struct StreamCut {
     pub is_whole: bool,
     /// The regions that have changed.
     pub positions: RegionPositions,
+    /// The databases that lost all their former rows to flushes.
+    pub flushed: Vec<Db>,
     pub changes: BatchReader,
     /// All rows at the cut, if they were asked for.
     pub copy: Option<BatchReader>,
@@ -101,6 +106,11 @@ impl StreamSources {
         })
     }
 
+    /// Keeps the coordinators from dropping feeds that are not being read.
+    pub async fn keep_alive(&self) -> Result<(), ExportError> {
+        self.feeds.request_from_all_nodes(FeedStep::Keep).await
+    }
+
     /// Returns whether all nodes reply true.
     async fn all_agree(&self, step: FeedStep) -> Result<bool, ExportError> {
         let nodes = self.shares.keys();
@@ -115,6 +125,7 @@ impl BatchStream {
         Ok(BatchStream {
             sources: Arc::new(StreamSources { feeds, shares }),
             positions: RegionPositions::new(),
+            receiver_merges: false,
             next_number: 0,
             pause_limit: MIN_PAUSE_LIMIT,
             pauses_paid_at: Instant::now(),
@@ -125,6 +136,11 @@ impl BatchStream {
     /// Makes the first batch the difference to these positions, instead of a copy of everything.
     pub fn resume_from(&mut self, positions: RegionPositions) {
         self.positions = positions;
+    }
+
+    /// Like [`BatchStream::resume_from`], for another site.
+    pub fn resume_for_site(&mut self, positions: RegionPositions) {
+        (self.positions, self.receiver_merges) = (positions, true);
     }
 
     pub fn sources(&self) -> &Arc<StreamSources> {
@@ -178,6 +194,17 @@ impl BatchStream {
         Ok(cut)
     }
 
+    /// Returns the databases in which the receiver has no rows outside the `flushed` regions.
+    fn emptied_databases(&self, flushed: &BTreeSet<Region>) -> Vec<Db> {
+        let mut dbs = set_of(flushed.iter().map(|it| it.db));
+        for (region, position) in self.positions.iter().take_while(|_| !flushed.is_empty()) {
+            if position.digest != Some(0) && !flushed.contains(region) {
+                dbs.remove(&region.db);
+            }
+        }
+        Vec::from_iter(dbs)
+    }
+
     async fn hold_all(&self) -> Result<bool, ExportError> {
         let hold = FeedStep::HoldBriefly(self.pause_limit.as_millis() as u32);
         // Lock the nodes in the same order as transactions do, to avoid deadlocks.
@@ -201,11 +228,20 @@ impl BatchStream {
             at_ms,
             is_whole: sources.are_current(),
             positions: RegionPositions::new(),
+            flushed: Vec::new(),
             changes: BatchReader::new(&sources, number, Some(0)),
             copy: copies_all.then(|| BatchReader::new(&sources, number + 1, None)),
         };
-        for ((node, partitions), reply) in sources.shares.iter().zip(replies) {
-            let (is_confirmed, mut listed) = decode_reply::<(bool, Vec<RegionAtCut>)>(reply)?;
+        let replies = replies
+            .into_iter()
+            .map(decode_reply::<(bool, Vec<RegionAtCut>)>);
+        let replies = replies.collect::<Result<Vec<_>, _>>()?;
+        let flushed = replies
+            .iter()
+            .flat_map(|it| &it.1)
+            .filter(|it| it.is_flushed);
+        cut.flushed = self.emptied_databases(&set_of(flushed.map(|it| it.region)));
+        for ((node, partitions), (is_confirmed, mut listed)) in sources.shares.iter().zip(replies) {
             cut.is_whole &= is_confirmed;
             if let Some(copy) = &mut cut.copy {
                 let regions = listed.iter().map(|it| (it.region, Clock::new()));
@@ -221,6 +257,7 @@ impl BatchStream {
                     region,
                     position: empty_position(),
                     logged_bytes: None,
+                    is_flushed: false,
                 })));
             }
             if !listed.is_empty() {
@@ -238,6 +275,7 @@ impl BatchStream {
             region,
             position,
             logged_bytes,
+            ..
         } in listed
         {
             let former = self.positions.get(&region).unwrap_or(&empty);
@@ -245,7 +283,7 @@ impl BatchStream {
                 Some(0) => continue,
                 Some(_) => {}
                 None if position.digest.is_some() && position.digest == former.digest => continue,
-                None if position.clock.covers(&former.clock) => {
+                None if self.receiver_merges || position.clock.covers(&former.clock) => {
                     since.push((region, former.clock.clone()))
                 }
                 // The node has lost writes that the receiver has, so it may hold versions that those had replaced.
@@ -256,6 +294,68 @@ impl BatchStream {
             cut.positions.insert(region, position);
         }
         since
+    }
+}
+
+/// The rows of the cluster at one cut, to be read region by region.
+pub struct ClusterCopy {
+    sources: Arc<StreamSources>,
+    /// The regions that have ever had a row.
+    pub positions: RegionPositions,
+}
+
+impl ClusterCopy {
+    /// Takes a copy in which each region has the steps that had committed before.
+    pub async fn take(executor: &Arc<Executor>) -> Result<ClusterCopy, ExportError> {
+        let sources = BatchStream::open(executor).await?.sources;
+        let mut positions = RegionPositions::new();
+        // The regions need not show one moment, so the coordinators pause one by one.
+        for node in sources.shares.keys() {
+            let request = |step| sources.feeds.request_from_node(*node, step);
+            request(FeedStep::HoldBriefly(u32::MAX)).await?;
+            let cut = request(FeedStep::CutBatch {
+                number: 0,
+                copies_all: false,
+            });
+            let (true, listed) = decode_reply::<(bool, Vec<RegionAtCut>)>(cut.await?)? else {
+                return Err(ExportError::Unsettled);
+            };
+            let used = listed
+                .into_iter()
+                .filter(|it| !it.position.clock.is_empty());
+            positions.extend(used.map(|it| (it.region, it.position)));
+        }
+        Ok(ClusterCopy { sources, positions })
+    }
+
+    pub fn sources(&self) -> &Arc<StreamSources> {
+        &self.sources
+    }
+
+    /// Reads the rows of a region that have a dot outside `clock`, and possibly others. Each region can be read once.
+    pub async fn rows_outside(
+        &self,
+        region: Region,
+        clock: Clock,
+    ) -> Result<BatchReader, ExportError> {
+        let mut reader = BatchReader::new(&self.sources, 1, None);
+        let has_rows = self
+            .positions
+            .get(&region)
+            .is_some_and(|it| it.digest != Some(0));
+        let mut shares = self.sources.shares.iter();
+        if let Some((node, _)) = shares.find(|it| has_rows && it.1.contains(&region.partition)) {
+            let split = FeedStep::SplitBatch {
+                number: 0,
+                region,
+                to: 1,
+            };
+            self.sources.feeds.request_from_node(*node, split).await?;
+            reader
+                .parts
+                .push(BatchPart::new(*node, vec![(region, clock)]));
+        }
+        Ok(reader)
     }
 }
 
@@ -275,6 +375,14 @@ impl BatchReader {
             current: 0,
             bytes,
         }
+    }
+
+    /// Waits until the coordinators have synced the batch's changes to their disks.
+    pub async fn sync_disks(&self) -> Result<(), ExportError> {
+        let sync = |part: &BatchPart| {
+            (self.sources.feeds).request_from_node(part.node, FeedStep::SyncDisk)
+        };
+        try_join_all(self.parts.iter().map(sync)).await.map(drop)
     }
 
     /// Returns the next encoded [`DataFrame`](super::frame::DataFrame), or `None` at the end.

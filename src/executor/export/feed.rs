@@ -170,6 +170,17 @@ pub async fn handle_feed_request(
             let read = move |feed: &ExportFeed, _: &Replicator| feed.read_batch(number, since);
             return run_on_blocking_thread(executor, feed, read).await;
         }
+        FeedStep::SplitBatch { number, region, to } => {
+            let split = move |feed: &ExportFeed, _: &Replicator| {
+                feed.source()?.lock().split(number, region, to);
+                Ok(())
+            };
+            run_on_blocking_thread(executor, feed?, split).await?;
+        }
+        FeedStep::SyncDisk => {
+            let is_synced = executor.step_engine().consensus().try_sync_disk().await;
+            is_synced.then_some(()).ok_or(ExportError::Lost)?;
+        }
         FeedStep::Hold => return pause_writes(executor, &feed?).await,
         FeedStep::Cut => {
             return run_on_blocking_thread(executor, feed?, ExportFeed::take_snapshot).await;
@@ -191,7 +202,7 @@ pub async fn handle_feed_request(
             let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
             executor.replica().write_acceptance().check_operational()?;
-            if feed.plan()?.changes {
+            if feed.plan().is_ok_and(|it| it.changes) {
                 check_owner_quorums_up(executor, &feed.regions)?;
             }
         }

@@ -21,7 +21,9 @@ use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 pub use self::batch_source::batch_memory_limit;
-pub use self::batch_stream::{BatchReader, BatchStream, RegionPositions, StreamCut};
+pub use self::batch_stream::{
+    BatchReader, BatchStream, ClusterCopy, RegionPositions, StreamCut, StreamSources,
+};
 pub use self::copies::ReplicaSnapshot;
 pub use self::cut::ClusterCut;
 use self::cut::CutPurpose;

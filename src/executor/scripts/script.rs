@@ -41,7 +41,7 @@ const SHA_DIGITS: usize = 40;
 const MAX_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The quorum of the cluster's internal database.
-pub(crate) const INTERNAL_DB_QUORUM: Quorum = Quorum {
+pub const INTERNAL_DB_QUORUM: Quorum = Quorum {
     read: Some(2),
     write: Some(2),
     ..Quorum::PLAIN
@@ -451,7 +451,7 @@ impl ScriptCatalog<'_> {
     }
 
     /// Invalidates the script cache on all nodes, or the function cache if `is_script_cache` is false.
-    pub(super) async fn invalidate_caches(self, is_script_cache: bool) {
+    pub(crate) async fn invalidate_caches(self, is_script_cache: bool) {
         let notice = if is_script_cache {
             Notice::ForgetScripts
         } else {

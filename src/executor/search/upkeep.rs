@@ -96,7 +96,7 @@ impl Searcher<'_> {
         }
     }
 
-    pub(super) async fn announce_catalog(self) {
+    pub(crate) async fn announce_catalog(self) {
         let request = Request::Command(CommandRequest::ReadIndexes);
         let _ = tokio::join!(self.follow_catalog(), self.0.call_live_peers(&request));
     }

@@ -38,6 +38,7 @@ pub struct WorkingSet {
     saved: Option<Savepoint>,
     /// The number of savepoints set so far.
     saves: u32,
+    edits: u64,
 }
 
 /// Loads and edits the rows of a draft, whatever the type of their key.
@@ -66,6 +67,12 @@ impl WorkingSet {
             places: RowPositions::with_seed(actor.0),
             ..WorkingSet::default()
         }
+    }
+
+    /// Returns a number that grows whenever a command writes, even if that changes nothing.
+    #[inline]
+    pub fn edit_count(&self) -> u64 {
+        self.edits
     }
 
     pub(super) fn len(&self) -> usize {
@@ -133,6 +140,8 @@ impl WorkingSet {
             head_at: 0,
             previous_at: 0,
             changes_at: None,
+            has_site_versions: false,
+            site_dots: None,
         });
         self.link_last_row(head_at)
     }
@@ -291,6 +300,7 @@ impl RowEditor<'_> {
 
     /// Empties a database if the row source can. The draft then forgets its own changes there, and reuses their dots.
     pub fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
+        self.set.edits += 1;
         if !self.set.has_flushed(db) {
             if self.row_source.flush(db)? == FlushMethod::ByListing {
                 return Ok(FlushMethod::ByListing);

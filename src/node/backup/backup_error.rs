@@ -17,6 +17,8 @@ use redynamo_storage::StoreError;
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "each text says what its variant means")]
 pub enum BackupError {
+    #[error("this site follows another, so restore at the home")]
+    Follower,
     #[error("this node may have lost data and has not caught up: back up another node")]
     Amnesiac,
     #[error("this node is still {} the backup {name}", .stage.name())]

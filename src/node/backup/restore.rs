@@ -29,6 +29,9 @@ impl Backups {
         config: BackupConfig,
     ) -> BackupResult<()> {
         let name = restore.name.clone();
+        if !self.core.executor.site().is_writable() {
+            return Err(BackupError::Follower);
+        }
         if config.location.is_none() && restore.at_ms.is_none() && restore.how == Return::AsItWas {
             let files = match list_data_files(&self.core.options.backups.join(&name)) {
                 Ok(files) => files,

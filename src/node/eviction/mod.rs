@@ -107,9 +107,11 @@ impl Evictor {
         }
     }
 
-    /// Returns whether the limit applies. That of a database does not while some member's version lacks such limits.
+    /// Returns whether the limit applies. That of a database does not while some member's version lacks such limits, and none
+    /// does at a site that follows another.
     fn is_in_force(&self) -> bool {
-        self.db.is_none() || self.core.view().all_support(QUOTAS)
+        self.core.executor.site().is_writable()
+            && (self.db.is_none() || self.core.view().all_support(QUOTAS))
     }
 
     /// Returns this node's data size and limits.

@@ -48,7 +48,13 @@ pub(super) fn answer_cluster_request(
             // Until a cluster holds data, its layout simply follows the member list. Once it does, send a fixed layout: the peer
             // may be about to admit a new node, which must own no partitions until it has pulled them.
             node.layout.freeze_initial_layout_if_due(&mut members);
-            respond_now(Response::Members(members))
+            let syncing = node.members.sync_link();
+            Box::pin(async move {
+                if !syncing.await {
+                    members.link = None;
+                }
+                Response::Members(members)
+            })
         }
         ClusterRequest::Probe {
             node: about,

@@ -8,6 +8,7 @@ use crate::region::RegionState;
 use redynamo_base::id::{Db, Region};
 use redynamo_model::Fault;
 use redynamo_model::draft::RegionChanges;
+use redynamo_model::intent::site_dots_of;
 use redynamo_storage::{Change, CommitTicket};
 
 /// Caps the factor by which the row threshold for staging a batch (writing it to its own file) grows. The threshold is `STAGED_MIN_ROWS`
@@ -60,7 +61,7 @@ impl RowWriter<'_> {
         drafts: &mut [RegionDraft],
     ) -> Result<CommitTicket, Fault> {
         let (mut pages, mut count) = (PageChanges::default(), changes.len());
-        let mut regions = Vec::with_capacity(drafts.len());
+        let (mut regions, mut site_dots) = (Vec::with_capacity(drafts.len()), Vec::new());
         for (state, region, draft) in drafts {
             let (state, region, (changed, counter)) =
                 (&mut **state, *region, std::mem::take(draft));
@@ -68,6 +69,7 @@ impl RowWriter<'_> {
                 self.identity
                     .check_may_issue_dots(state.own_actor_dot(counter).actor, counter)?;
             }
+            site_dots.extend(site_dots_of(&changed).map(|it| (regions.len(), it)));
             let (_, updates, gained) =
                 self.draft_to_delta_and_updates(state, region, changed, counter, None)?;
             let mut ready = self.encode_updates(state, region, updates, &gained, &mut pages)?;
@@ -102,9 +104,14 @@ impl RowWriter<'_> {
         }
 
         self.pages.record_submitted_changes(pages, ticket);
-        for (state, _, gained, ready, counter) in regions {
+        let mut site_dots = site_dots.into_iter().peekable();
+        for (at, (state, region, gained, ready, counter)) in regions.into_iter().enumerate() {
             self.update_memory_state(state, ready, gained, ticket);
             state.counter = counter;
+            if let Some((_, dots)) = site_dots.next_if(|it| it.0 == at) {
+                // The step has committed, and a store that refuses this leaves only gaps in the clock.
+                let _ = self.add_site_dots(state, region, &dots);
+            }
         }
         Ok(ticket)
     }

@@ -4,6 +4,7 @@
 //! region            dots      the clock gained these dots; an empty list cancels the region's earlier dots
 //! region | DERIVED  entries   the derived state changed
 //! region | COVERED            a checkpoint in this batch includes the region's earlier entries
+//! region | DEAD     clock     the clock gained these dots of another site
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use redynamo_model::delta::{put_region, read_region};
 /// Record type flags, stored in the two unused high bits of the partition number.
 const DERIVED_FLAG: u16 = 1 << 15;
 const CHECKPOINTED_FLAG: u16 = 1 << 14;
+const DEAD_FLAGS: u16 = DERIVED_FLAG | CHECKPOINTED_FLAG;
 
 /// Appends the dots that a region's clock gained, if there are any.
 #[inline]
@@ -31,6 +33,14 @@ pub(crate) fn put_new_dots_log_entry(region: Region, gained: &[Dot], out: &mut V
         put_region(region, out);
         put_dots(out, gained);
     }
+}
+
+pub(crate) fn dead_dots_log_entry(mut region: Region, dead: &Clock) -> Vec<u8> {
+    let mut out = Vec::new();
+    region.partition.0 |= DEAD_FLAGS;
+    put_region(region, &mut out);
+    dead.put(&mut out);
+    out
 }
 
 /// Returns a log record that makes replay discard the dots logged earlier for a region.
@@ -87,6 +97,11 @@ impl ReplayedClockLog {
                     .or_default()
                     .replay_entries(&mut reader)?,
                 CHECKPOINTED_FLAG => _ = self.derived.remove(&region),
+                DEAD_FLAGS => self
+                    .clocks
+                    .entry(region)
+                    .or_default()
+                    .join(&Clock::read(&mut reader)?),
                 _ => match read_dots::<SmallVec<[Dot; 4]>>(&mut reader)?[..] {
                     [] => _ = self.clocks.remove(&region),
                     [dot] => _ = self.clocks.entry(region).or_default().add(dot),

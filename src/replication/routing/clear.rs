@@ -249,6 +249,10 @@ impl DatabaseFlusher<'_> {
             }
             let under = SendOptions::without_stand_in_conflict_check(term);
             let replicate = |delta| self.delta_sender.start_fan_out(&slots, delta, under, false);
+            self.core
+                .site
+                .check_writable()
+                .map_err(|_| KeyspaceCommandError::StepFailed)?;
             let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
             let replica = &self.core.replica;
             match replica.clear_region(*region, issues_dot, replicate)? {

@@ -302,9 +302,7 @@ impl Router {
     }
 
     pub(super) fn uses_strict_quorum(&self, task: &Task) -> bool {
-        task.quorum
-            .strict
-            .unwrap_or_else(|| self.quorums.is_strict(task.db))
+        self.quorums.is_strict_for(task.db, task.quorum)
     }
 
     /// Returns the latest time, on the clock of `node`, at which it may start a request: the earlier of `timeout` from now and

@@ -147,6 +147,10 @@ impl ExpiredKeyReaper<'_> {
     /// Deletes a batch of expired keys in each region that this node coordinates. `max_clock_skew` is the largest clock
     /// difference to other nodes. Returns whether more may be left.
     pub async fn reap_batch_and_check_for_more(self, max_clock_skew: Duration) -> bool {
+        // The home may still extend a key, and sends its deletion otherwise.
+        if !self.core.site.is_writable() {
+            return false;
+        }
         let view = self.core.view.load_full();
         if !view.is_sole_member_and_owner()
             && self.lost_copies.hinted_handoff_status() == HintedHandoffStatus::Likely

@@ -52,7 +52,9 @@ impl TombstoneCollector<'_> {
         let mut other_rows = 0;
         let mut next = Some(TombstoneCursor::default());
         while let Some(at) = next {
-            let with_counters = counts.counters > 0 && self.can_ask_all_members();
+            // The home removes those of counters for both sites.
+            let with_counters =
+                counts.counters > 0 && core.site.is_writable() && self.can_ask_all_members();
             if !(with_counters || counts.collections > 0) || !self.coordinates_live_owners(region) {
                 break;
             }

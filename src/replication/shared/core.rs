@@ -20,12 +20,13 @@ use super::gate::WriteGate;
 use super::progress::{LongOperationTracker, ProgressGuard};
 use super::quorum::Quorums;
 use super::running_scripts::RunningScripts;
+use super::site::SiteGate;
 use super::throttle::{Throttle, ThrottleSettings};
 use crate::{CommandResult, StartedCommand, Task};
 use redynamo_base::id::{ActorId, Db, NodeId, Region};
 use redynamo_base::timeouts::node::slowest_transfer;
 use redynamo_base::timeouts::replication::FRESH_VIEW;
-use redynamo_cluster::{ClusterView, Health};
+use redynamo_cluster::{ClusterView, Health, SiteLink};
 use redynamo_commands::Call;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo_peer::env::{CallError, Env};
@@ -66,6 +67,7 @@ pub struct Replicator {
     pub(crate) running_scripts: RunningScripts,
     /// New writes wait here while the cluster is cut for an export or backup.
     pub(crate) gate: Arc<WriteGate>,
+    pub(crate) site: SiteGate,
     disk_reads: DiskReads,
     /// Whether deltas and row queries are batched.
     is_batching: AtomicBool,
@@ -96,6 +98,7 @@ impl Replicator {
         Arc::new(Replicator {
             running_scripts,
             gate: Arc::default(),
+            site: SiteGate::default(),
             disk_reads: DiskReads::new(&env, &replica),
             progress,
             is_batching: AtomicBool::new(true),
@@ -155,6 +158,18 @@ impl Replicator {
 
     pub fn write_gate(&self) -> &Arc<WriteGate> {
         &self.gate
+    }
+
+    #[inline]
+    pub fn site(&self) -> &SiteGate {
+        &self.site
+    }
+
+    /// Applies the membership's link to the commands that start from now on.
+    pub fn set_link(&self, link: Option<&SiteLink>) {
+        self.site.follow(link);
+        self.quorums
+            .set_linked(link.is_some_and(SiteLink::is_active));
     }
 
     /// Installs a new view, and calls `on_replaced` with it before another can be installed.

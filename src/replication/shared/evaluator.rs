@@ -145,6 +145,7 @@ impl Evaluator {
         self.discard_effects(effects);
         let questions = task.server_command_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
+        let edits = draft.working_set().edit_count();
         let mut change = |call: &Call, draft: &mut Draft, effects: &mut PendingEffects| {
             self.run_call_and_collect_effects(call, draft, (task, facts), effects)
         };
@@ -154,6 +155,10 @@ impl Evaluator {
             }
             None => change(&task.as_call(), draft, effects),
         }?;
+        // The keys are locked, so a cut that follows the closing of the gate waits for a write that passes it.
+        if task.db != Db::OWN && draft.working_set().edit_count() != edits {
+            self.core.site.check_writable()?;
+        }
         if !questions.map_or(Ok(true), |it| it.may_commit(draft))? {
             return Err(Obstacle::OtherRegion.into());
         }

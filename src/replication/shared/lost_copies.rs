@@ -149,6 +149,7 @@ impl ReplicaLossTracker {
         let need = core.quorums.default_write_quorum(region.db, owners);
         !view.is_sole_member_and_owner()
             && region.db != Db::OWN
+            && core.site.is_writable()
             && need.replicas > owners / 2
             && core
                 .replica

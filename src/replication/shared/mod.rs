@@ -20,6 +20,7 @@ pub mod row_queries;
 pub mod running_scripts;
 pub mod script_call;
 pub(crate) mod script_speeds;
+pub mod site;
 pub mod task;
 pub mod throttle;
 pub mod trace;

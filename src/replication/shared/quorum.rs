@@ -16,6 +16,8 @@ pub struct Quorums {
     databases: Vec<DbQuorumSettings>,
     /// The number of zones that must store a write.
     zones: AtomicU8,
+    /// A linked site has strict quorums, and W is at least a majority. See rule 35 (links).
+    is_linked: AtomicBool,
 }
 
 /// The configured quorums of one database.
@@ -145,6 +147,7 @@ impl Quorums {
         Quorums {
             databases: (0..databases).map(|_| setting()).collect(),
             zones: 1.into(),
+            is_linked: false.into(),
         }
     }
 
@@ -185,7 +188,7 @@ impl Quorums {
     /// Returns the mode of a command in `db` whose client asks for `quorum`. The internal database is sloppy.
     pub(crate) fn mode(&self, db: Db, quorum: Quorum) -> QuorumMode {
         let is_sloppy = |it: &DbQuorumSettings| it.sloppy.load(Ordering::Relaxed);
-        if quorum.strict.unwrap_or(self.is_strict(db)) {
+        if self.is_strict_for(db, quorum) {
             QuorumMode::Strict
         } else if quorum.strict.is_some() || self.setting_of(db).is_none_or(is_sloppy) {
             QuorumMode::Sloppy
@@ -202,7 +205,7 @@ impl Quorums {
     /// Returns the quorum of a read of `db` whose client asks for `quorum`.
     pub(crate) fn for_read(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
         let asked = quorum.read.unwrap_or(self.configured_r(db));
-        RequiredQuorum::new(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
+        RequiredQuorum::new(asked, owners, self.is_strict_for(db, quorum))
     }
 
     pub fn for_write_task(&self, task: &Task, owners: usize) -> RequiredQuorum {
@@ -211,10 +214,13 @@ impl Quorums {
 
     /// Returns the quorum of a write to `db` whose client asks for `quorum`.
     pub(crate) fn for_write(&self, db: Db, quorum: Quorum, owners: usize) -> RequiredQuorum {
-        let asked = quorum.write.unwrap_or(self.configured_w(db));
+        let mut asked = quorum.write.unwrap_or(self.configured_w(db));
+        if self.is_linked.load(Ordering::Relaxed) {
+            asked = asked.max((owners / 2 + 1) as u8);
+        }
         RequiredQuorum {
             zones: quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)),
-            ..RequiredQuorum::new(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
+            ..RequiredQuorum::new(asked, owners, self.is_strict_for(db, quorum))
         }
     }
 
@@ -268,8 +274,19 @@ impl Quorums {
     }
 
     pub fn is_strict(&self, db: Db) -> bool {
-        self.setting_of(db)
-            .is_some_and(|setting| setting.strict.load(Ordering::Relaxed))
+        self.is_strict_for(db, Quorum::PLAIN)
+    }
+
+    /// Returns whether stand-ins are left out for a client that asks for `quorum`.
+    pub(crate) fn is_strict_for(&self, db: Db, quorum: Quorum) -> bool {
+        let setting = self.setting_of(db);
+        let is_set = || setting.is_some_and(|it| it.strict.load(Ordering::Relaxed));
+        setting.is_some() && self.is_linked.load(Ordering::Relaxed)
+            || quorum.strict.unwrap_or_else(is_set)
+    }
+
+    pub(super) fn set_linked(&self, is_linked: bool) {
+        self.is_linked.store(is_linked, Ordering::Relaxed);
     }
 
     fn setting_of(&self, db: Db) -> Option<&DbQuorumSettings> {

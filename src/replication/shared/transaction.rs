@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use super::effects::PendingEffects;
 use super::evaluator::KeyFacts;
-use super::script_call;
 use super::task::{KeyIds, TaskKind};
+use super::{script_call, site};
 use crate::{Task, arguments};
 use redynamo_base::id::Db;
 use redynamo_base::memory::HEADROOM;
@@ -355,10 +355,15 @@ fn key_positions(args: &[Bytes]) -> Vec<usize> {
     keys
 }
 
-/// Resolves a command inside a transaction: a client command, `.EVAL` or `.PUBLISH`.
+/// Resolves a command inside a transaction: a client command, `.EVAL`, `.PUBLISH`, or one of a link.
 fn queued_command_spec(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     if args.len() == 4 && args[0] == PUBLISH.name {
         return Ok(&PUBLISH);
+    }
+    let is_called =
+        |spec: &&Spec| args.first().is_some_and(|it| it == spec.name) && spec.allows(args.len());
+    if let Some(spec) = [&site::EXPECT, &site::MERGE].into_iter().find(is_called) {
+        return Ok(spec);
     }
     script_call::spec_if_eval(args).map_or_else(|| resolve(args), Ok)
 }

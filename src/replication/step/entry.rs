@@ -56,7 +56,7 @@ pub fn may_run_without_majority(
     is_read: bool,
 ) -> bool {
     let view = core.view.load();
-    let is_strict = quorum.strict.unwrap_or(core.quorums.is_strict(region.db));
+    let is_strict = core.quorums.is_strict_for(region.db, quorum);
     view.is_sole_member_and_owner()
         || lacks_quorum_overlap(core, &view, region, quorum, is_read)
         || !is_strict && view.has_stand_ins(region)

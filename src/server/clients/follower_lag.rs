@@ -15,6 +15,8 @@ const MAX_ROUNDS: usize = 4096;
 pub(crate) struct FollowerProgress {
     /// The replica state as `INFO replication` shows it.
     pub(crate) state: &'static str,
+    pub(crate) replication_id: String,
+    finished_rounds: u64,
     sent: u64,
     acknowledged: Option<u64>,
     /// The end offset and start time of each unacknowledged batch of changes.
@@ -27,6 +29,8 @@ impl FollowerProgress {
     pub(crate) fn new() -> FollowerProgress {
         FollowerProgress {
             state: "wait_bgsave",
+            replication_id: String::new(),
+            finished_rounds: 0,
             sent: 0,
             acknowledged: None,
             rounds: VecDeque::new(),
@@ -36,6 +40,7 @@ impl FollowerProgress {
 
     pub(crate) fn note_round(&mut self, began: Instant, bytes: u64) {
         self.sent += bytes;
+        self.finished_rounds += 1;
         if self.rounds.len() == MAX_ROUNDS {
             self.rounds.pop_back();
         }
@@ -65,6 +70,8 @@ impl FollowerProgress {
             ip: host.trim_matches(['[', ']']).to_owned(),
             port: session.follower.port,
             state: self.state,
+            replication_id: self.replication_id.clone(),
+            rounds: self.finished_rounds,
             sent: self.sent,
             acknowledged: self.acknowledged.unwrap_or(0),
             lag: self.complete_until.elapsed(),

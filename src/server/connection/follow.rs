@@ -17,6 +17,7 @@ use crate::dispatch::Server;
 use crate::export::indexes::ExportedIndexes;
 use crate::export::rdb_file::RdbFile;
 use crate::observe::system::run_id;
+use redynamo_base::id::ClusterId;
 use redynamo_base::num::parse_u64;
 use redynamo_base::timeouts::server::FOLLOWER_TIMEOUT;
 use redynamo_commands::core::session::ClientMode;
@@ -52,6 +53,7 @@ enum FollowError {
 /// The sending half of a follower's connection.
 struct Sender<'a> {
     executor: Arc<Executor>,
+    cluster: ClusterId,
     client: &'a Client,
     wants: Follower,
     writer: WriteHalf<&'a mut Stream>,
@@ -88,6 +90,7 @@ impl Server {
         let executor = self.node().executor.clone();
         let mut sender = Sender {
             executor,
+            cluster: self.node().membership().cluster,
             client,
             wants,
             writer,
@@ -205,8 +208,11 @@ impl Sender<'_> {
         self.has_begun = true;
         note(self.client, |progress| progress.state = "send_bulk");
         if self.wants.command == Some("PSYNC") {
-            // Each follower receives a different stream, so each gets a new replication id.
-            self.send(format!("+FULLRESYNC {} 0\r\n", run_id()).as_bytes())
+            // Each follower receives a different stream, so each gets a new replication id. It begins with that of the cluster.
+            let mut id = format!("{}{}", self.cluster, run_id());
+            id.truncate(40);
+            note(self.client, |it| it.replication_id.clone_from(&id));
+            self.send(format!("+FULLRESYNC {id} 0\r\n").as_bytes())
                 .await?;
         }
         if self.wants.exports {

@@ -12,6 +12,7 @@ mod closing;
 mod credit;
 mod exchange;
 mod follow;
+mod former_home;
 mod invalidations;
 pub(crate) mod listener;
 mod messaging;
@@ -502,6 +503,9 @@ impl Connection {
         // an unanswered command at another node, but would pass an error on to the application.
         if finished.lacked_replicas() && self.is_abandoned() {
             self.replies.end_here();
+        }
+        if finished.reply.is_error() || self.replies.has_end() {
+            former_home::close_in_place_of_refusal(self, &finished, running.spec);
         }
         let CommandResult { reply, wrote, .. } = finished;
         self.wrote.record(&wrote, self.is_alone);

@@ -78,6 +78,15 @@ impl ReplyBuffer {
         self.end.get_or_insert(self.output.len());
     }
 
+    #[inline]
+    pub(super) fn has_end(&self) -> bool {
+        self.end.is_some()
+    }
+
+    pub(super) fn cancel_end(&mut self) {
+        self.end = None;
+    }
+
     /// Discards the replies after [`ReplyBuffer::end_here`]. Call it before the buffer is sent.
     #[inline]
     pub(super) fn discard_after_end(&mut self) {

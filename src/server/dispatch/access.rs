@@ -10,8 +10,9 @@ use redynamo_base::id::{Db, NodeId};
 use redynamo_commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_commands::core::errors::NO_AUTH;
+use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::Flags;
-use redynamo_commands::{Call, CommandError, Session};
+use redynamo_commands::{Call, CommandError, Session, Spec};
 use redynamo_config::Requirement;
 use redynamo_executor::access::AccessControl;
 use redynamo_peer::{Response, ServerRequest};
@@ -39,6 +40,7 @@ impl Server {
             };
             self.log_and_describe_denial(session, &command, &denial, session.context())
         })?;
+        self.admits_at_site(call.spec)?;
         if session.is_sentinel
             && call.spec.container == "SENTINEL"
             && call.spec.flags.has(Flags::ADMIN)
@@ -46,6 +48,22 @@ impl Server {
             return self.admits_on_client_port(session, call, db);
         }
         Ok(())
+    }
+
+    /// Refuses what a Redis replica would, if this site follows another. A script is refused only once it has written.
+    #[inline]
+    fn admits_at_site(&self, spec: &Spec) -> Result<(), Obstacle> {
+        let node = self.current.load();
+        let site = node.executor.site();
+        if site.is_writable() {
+            Ok(())
+        } else if spec.flags.has(Flags::WRITE) {
+            Err(Obstacle::ReadOnly)
+        } else if site.is_loading() && spec.flags.has(Flags::READONLY) {
+            Err(Obstacle::Loading)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that a client of `sentinel-port` could run this command on the client port.

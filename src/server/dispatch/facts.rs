@@ -325,6 +325,7 @@ fn own(server: &Server, keyspace: &[KeyspaceFacts]) -> Vec<(&'static str, String
     facts.extend(health(node));
     facts.extend(server.readiness_facts());
     facts.extend(server.backup_facts());
+    facts.extend(super::site_link::link_facts(node));
     facts.extend(background(node));
     facts
 }

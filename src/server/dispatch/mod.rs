@@ -14,6 +14,7 @@ pub(crate) mod readiness;
 pub(crate) mod recording;
 pub(crate) mod scripts;
 mod search_basis;
+mod site_link;
 mod starting;
 pub(crate) mod tracking;
 
@@ -161,6 +162,7 @@ impl Server {
                 Ok(ClusterCall::Inspect(asked)) => {
                     self.admin.start_inspection(self, session, asked)
                 }
+                Ok(ClusterCall::Link(order)) => site_link::start_link_order(node, *order),
                 Ok(ClusterCall::Migrate(migration)) => self.migrator.start_migrate(
                     &node.executor,
                     Task::new(spec, args, session.db, quorum),

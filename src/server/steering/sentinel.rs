@@ -28,8 +28,9 @@ use redynamo_cluster::{ClusterView, Demotion, Member};
 use redynamo_commands::Session;
 use redynamo_commands::core::facts::{ReportedRole, RoleQuery, SentinelFacts, SentinelNode};
 use redynamo_commands::core::session::ClientMode;
+use redynamo_commands::core::spec::{Flags, Group};
 use redynamo_config::Settings;
-use redynamo_node::CurrentNode;
+use redynamo_node::{CurrentNode, LinkState};
 
 /// How often to check for changes that Sentinel clients must be notified of.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -100,6 +101,7 @@ impl Sentinel {
             names: self.master_names(),
             lists_names: session.is_sentinel || !config.sentinel_names.is_empty(),
             nodes: nodes.collect(),
+            is_follower: !node.executor.site().is_writable(),
             write_quorum: config.write_quorum.into(),
             down_after_ms: config.failure_timeout.as_millis() as u64,
         }
@@ -128,9 +130,9 @@ impl Sentinel {
     }
 
     /// Chooses the master. A node without a write quorum returns `None`, so that it does not draw clients away from working
-    /// nodes.
+    /// nodes. So does a site that follows another.
     pub fn master(&self, view: &Arc<ClusterView>, tls: bool) -> Option<Member> {
-        if !self.has_quorum() {
+        if !self.has_quorum() || !self.is_home() {
             return None;
         }
         let mut choice = self.choice.lock();
@@ -155,7 +157,28 @@ impl Sentinel {
             .is_any_write_quorum_reachable()
     }
 
+    fn is_home(&self) -> bool {
+        self.current.load().executor.site().is_writable()
+    }
+
+    /// Reports this node as a replica of the home.
+    fn as_follower(&self) -> Option<ReportedRole> {
+        let status = self.current.get().sites.status()?;
+        let (host, port) = status.link.contact.1.addresses.first()?.rsplit_once(':')?;
+        Some(ReportedRole::Replica {
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: port.parse().ok()?,
+            is_linked: status.state == LinkState::Following,
+            is_read_only: true,
+        })
+    }
+
     pub(crate) fn role(&self, session: &Session, query: RoleQuery) -> ReportedRole {
+        if !self.is_home()
+            && let Some(role) = self.as_follower()
+        {
+            return role;
+        }
         let view = || self.current.get().executor.view().load_full();
         if session.is_sentinel_data {
             // Lock before the view is read, so that `dismiss_misinformed` cannot miss an answer from an older view.
@@ -207,23 +230,38 @@ impl Sentinel {
             host: master.map_or("?", |it| self.host_for(session, it)).into(),
             port: master.map_or(0, |it| it.port),
             is_linked: master.is_some(),
+            is_read_only: false,
         }
     }
 
     /// Notifies Sentinel clients of changes, for as long as the process runs.
     pub(crate) async fn watch_topology(self: Arc<Self>) {
         let mut announced = [(false, None), (true, None)];
-        let mut seen = Weak::new();
+        let (mut seen, mut was_home) = (Weak::new(), self.is_home());
         loop {
             let view = self.current.get().executor.view().load_full();
             if !std::mem::replace(&mut seen, Arc::downgrade(&view)).ptr_eq(&seen) {
                 self.record_down_times(&view);
                 self.dismiss_misinformed(&view);
+                if !self.is_home() {
+                    was_home = false;
+                    self.dismiss_clients_of_former_home();
+                }
+                let has_become_home = !was_home
+                    && self
+                        .master(&view, false)
+                        .or(self.master(&view, true))
+                        .is_some();
+                was_home |= has_become_home;
                 for (tls, topology) in &mut announced {
                     if let Some(master) = self.master(&view, *tls) {
                         let new = Topology::of(&view, master, *tls);
-                        if let Some(old) = topology {
-                            self.announce(old, &new, *tls);
+                        if has_become_home {
+                            // The other site's master is not known here, and clients use only the new address.
+                            let switch = ("+switch-master", Subject::SwitchFrom(&new.master));
+                            self.announce(vec![switch], &new, *tls);
+                        } else if let Some(old) = topology {
+                            self.announce(topology::events_between(old, &new), &new, *tls);
                         }
                         *topology = Some(new);
                     }
@@ -257,10 +295,26 @@ impl Sentinel {
         }
     }
 
-    fn announce(&self, old: &Topology, new: &Topology, tls: bool) {
+    /// Closes the connections from the time when this site was the home, as Redis Sentinel does at a former master. Those of
+    /// operators and of the other site stay, as do those that wait for Sentinel's events.
+    fn dismiss_clients_of_former_home(&self) {
+        let node = self.current.get();
+        for client in self.clients.all() {
+            let state = client.state.lock();
+            let is_exempt = state.session.is_sentinel
+                || state
+                    .last
+                    .is_some_and(|it| it.group == Group::Dynamo && it.flags.has(Flags::ADMIN));
+            if !is_exempt && node.executor.site().was_writable_since(client.since) {
+                client.dismiss();
+            }
+        }
+    }
+
+    fn announce(&self, events: Vec<(&'static str, Subject)>, new: &Topology, tls: bool) {
         let mut names = BTreeSet::from_iter(self.master_names());
         names.extend(self.cluster_settings.master_names());
-        for (channel, subject) in topology::events_between(old, new) {
+        for (channel, subject) in events {
             for name in &names {
                 self.pubsub.send_sentinel_event(channel, |to| {
                     self.event_text(to, subject, name, new)

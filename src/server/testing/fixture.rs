@@ -111,6 +111,7 @@ pub(crate) fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<Memo
         replicas: 3,
         members,
         layouts: Layouts::default(),
+        link: None,
     };
     let node = Node::new(
         Arc::new(Nowhere),

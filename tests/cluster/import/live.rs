@@ -4,6 +4,7 @@ use std::slice::from_ref;
 
 use super::data::{Writer, assert_equal, change, fill};
 use super::rig::{Importer, Redis, run, setting, time_limit};
+use crate::archive::{stages, state};
 use crate::certificates::Certificates;
 use crate::process::{Cluster, Node, eventually, free_ports, signal};
 use crate::wire::Value;
@@ -30,6 +31,42 @@ fn three_nodes() -> Cluster {
 fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
     let wanted = wanted.into();
     eventually(line, || node.wire().say(line) == wanted);
+}
+
+#[test]
+fn a_redynamo_is_followed_up_to_its_last_write_although_the_node_restarts() {
+    let (mut source, target) = (three_nodes(), Cluster::of(1, &[]));
+    let url = format!("redis://127.0.0.1:{}", source.nodes[1].port);
+    let mut importer = Importer::start(&url, &target.nodes[0], "").caught_up();
+    // The last stages would exchange and empty the databases.
+    for (number, stage) in stages().into_iter().take(2).enumerate() {
+        if number == 1 {
+            source.nodes[1].kill();
+            source.nodes[1].serve();
+            source.wait_until_whole();
+            importer = importer.until("a redynamo cannot resume a stream");
+            importer = importer.until_times("Caught up", 2);
+        }
+        let mut wire = source.nodes[0].wire();
+        for line in stage {
+            assert!(!wire.call(&Vec::from_iter(line.split(' '))).is_error());
+        }
+    }
+    run(&mut source.nodes[2].wire(), "RPUSH list last; INCR count");
+    importer.signal("INT");
+    assert!(importer.succeeds().contains("Safe to switch"));
+    // An import does not keep the idle times of consumers.
+    let [mut found, mut expected] = [&target.nodes[0], &source.nodes[0]].map(state);
+    assert!(found.remove("0 feed").is_some() && expected.remove("0 feed").is_some());
+    assert!(
+        found == expected,
+        "{:?} for {:?}",
+        found.keys(),
+        expected.keys()
+    );
+    let groups =
+        |node: &Node| ["XINFO GROUPS feed", "XPENDING feed group"].map(|it| node.wire().say(it));
+    assert_eq!(groups(&target.nodes[0]), groups(&source.nodes[0]));
 }
 
 #[test]

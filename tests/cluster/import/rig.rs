@@ -177,11 +177,15 @@ impl Importer {
         )
     }
 
-    pub fn until(mut self, wanted: &str) -> Importer {
+    pub fn until(self, wanted: &str) -> Importer {
+        self.until_times(wanted, 1)
+    }
+
+    pub fn until_times(mut self, wanted: &str, times: usize) -> Importer {
         let deadline = Instant::now() + time_limit();
         loop {
             let runs = self.process.ended().is_none();
-            if self.said().0.contains(wanted) {
+            if self.said().0.matches(wanted).count() >= times {
                 return self;
             }
             assert!(

@@ -147,6 +147,7 @@ impl World {
             replicas,
             members: (0..FOUNDERS).map(|at| (id(at), member(id(at)))).collect(),
             layouts: Layouts::default(),
+            link: None,
         };
         founders.freeze_layout(founders.active_layout());
         (FOUNDERS..NODES).for_each(|at| drop(founders.members.insert(id(at), member(id(at)))));

@@ -81,6 +81,43 @@ pub fn converged(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that two sites, each of which has converged, hold the same versions and count the same keys.
+pub fn sites_are_equal(one: &World, other: &World) -> Result<(), String> {
+    for ((region, here), (_, there)) in regions(one)?.into_iter().zip(regions(other)?) {
+        let held = |owners: &[Arc<Node>]| {
+            let held = held_by(owners.first().ok_or("no owner")?.replica(), region)?;
+            Ok::<_, String>((
+                held.rows,
+                [held.keys, held.expiring, held.tombstones, held.siblings],
+            ))
+        };
+        let (here, there) = (held(&here)?, held(&there)?);
+        let mut rows = here.0.keys().chain(there.0.keys());
+        if let Some(row) = rows.find(|it| here.0.get(*it) != there.0.get(*it)) {
+            let [here, there] = [&here.0, &there.0]
+                .map(|rows| Cell::read(&mut Reader::new(rows.get(row)?.clone())).ok());
+            return Err(format!(
+                "SitesDiffer in {row:?} of {region}: {here:?} and {there:?}"
+            ));
+        }
+        if here.1 != there.1 {
+            return Err(format!(
+                "SitesDiffer in the counts of {region}: {:?} and {:?}",
+                here.1, there.1
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a hash of each region's clock, which changes with any write.
+pub fn clocks(world: &World) -> Result<Vec<u64>, String> {
+    let clock = |(region, owners): Owned| {
+        Ok(held_by(owners.first().ok_or("no owner")?.replica(), region)?.clock)
+    };
+    regions(world)?.into_iter().map(clock).collect()
+}
+
 /// Checks that no node still holds a hint, or a row or clock of a region that it does not own.
 pub fn given_back(world: &World) -> Result<(), String> {
     for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {

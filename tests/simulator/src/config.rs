@@ -16,6 +16,8 @@ use redynamo_storage::SyncPolicy;
 /// Everything that a run depends on besides its random numbers.
 #[derive(Debug, Clone)]
 pub struct SimConfig {
+    /// 1 for the second of two [sites](super::sites), which has an id and a hash seed of its own.
+    pub site: u8,
     /// The number of nodes, 1 to 9.
     pub nodes: usize,
     /// The configured replication factor, 1 to 5. The effective value is at most `nodes`.
@@ -171,6 +173,7 @@ impl SimConfig {
             _ => rng.below(clients as u64 + 1) as usize,
         };
         let config = SimConfig {
+            site: 0,
             nodes,
             replicas,
             unbatched: false,

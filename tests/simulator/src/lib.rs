@@ -38,6 +38,7 @@ pub mod run;
 pub(crate) mod sequential;
 mod shortage;
 pub mod sickness;
+pub mod sites;
 pub(crate) mod streams;
 pub mod subscribers;
 pub(crate) mod workload;

@@ -170,6 +170,10 @@ impl World {
             .collect()
     }
 
+    fn cluster(&self) -> ClusterId {
+        ClusterId(7 + 2 * u64::from(self.config.site))
+    }
+
     pub(crate) fn plant(&self) -> Option<Plant> {
         self.plant
     }
@@ -591,7 +595,7 @@ impl World {
 
     fn open(&self, machine: &Machine, returning: bool) -> Result<Arc<Replica>, String> {
         let sealer = ContextSigner {
-            cluster: ClusterId(7),
+            cluster: self.cluster(),
             key: ContextKey::derive(b"sim"),
         };
         let options = Options {
@@ -599,7 +603,7 @@ impl World {
             partitions: self.config.partitions,
             cache_bytes: self.config.cache_bytes,
             sealer,
-            hash_seed: 11,
+            hash_seed: 11 + u64::from(self.config.site),
             fresh_actor: ActorId(self.rng.lock().next_u64()),
             returning,
             max_skew_ms: self.config.options.max_skew.as_millis() as u64,
@@ -683,12 +687,13 @@ impl World {
     pub(super) fn founders(&self) -> Membership {
         let members = (0..self.config.nodes).map(|at| (self.id(at), self.member(at, 1)));
         let founders = Membership {
-            cluster: ClusterId(7),
+            cluster: self.cluster(),
             key: [1; 32],
             partitions: self.config.partitions,
             replicas: self.config.replicas,
             members: members.collect(),
             layouts: Layouts::default(),
+            link: None,
         };
         let replicas = match self.plant {
             Some(Plant::OneNForAll) => self.config.all_replicas().max_factor().into(),

@@ -324,6 +324,35 @@ impl Workload {
         }
     }
 
+    /// Reads the active keys or a bank in one transaction, from a copy that may be of any earlier time.
+    #[allow(dead_code, reason = "only the simulator has a site that follows")]
+    pub async fn read_past(&self, copy: &mut impl Connection) -> Option<Vec<Op>> {
+        let (ops, request) = {
+            let mut plan = self.plan.lock();
+            let reads = Vec::from_iter(plan.active.iter().map(|it| Op::Read(it.0, None)));
+            let ops = if plan.rng.chance(0.3) {
+                plan.draw(Kind::Audit).1
+            } else {
+                reads
+            };
+            let commands = ops.iter().map(|op| self.keyspace.command(op)).collect();
+            (ops, Request::Transaction(commands))
+        };
+        let answers = copy
+            .send(request)
+            .await
+            .and_then(|reply| answers_in(&reply, &ops));
+        let outcome = answers.as_ref().err().cloned().unwrap_or(Outcome::Done);
+        self.note(
+            Kind::Audit,
+            copy,
+            0,
+            outcome,
+            answers.clone().unwrap_or(ops),
+        );
+        answers.ok()
+    }
+
     /// Sends and records a transaction. The reads in `watched` count as part of it, because `WATCH` validates them at commit.
     async fn send(
         &self,

@@ -321,6 +321,23 @@ impl RowEditor<'_> {
         })
     }
 
+    /// Deletes the elements that `tombstone` covers. Others may remain, so the draft's summary of the key is only an upper bound.
+    pub(in crate::draft) fn hide_elements(&mut self, head_at: usize, tombstone: &Clock) {
+        if !self.set.rows[head_at].more {
+            return;
+        }
+        let mut clear = tombstone.clone();
+        self.set.collections_mut(head_at);
+        self.set.rows[head_at].supersede_range_tombstones(&mut clear);
+        for at in self.set.live_element_row_positions(head_at) {
+            let row = self.set.edit(at, self.scope).row;
+            row.supersede(|version| tombstone.contains(version.dot));
+        }
+        self.set
+            .edit(head_at, self.scope)
+            .write(Payload::RangeTombstone(clear));
+    }
+
     fn write_range_tombstone(&mut self, head_index: usize) {
         let head = self.set.rows[head_index].key.clone();
         let mut clear = self.row_source.region_clock(&head);

@@ -172,6 +172,7 @@ impl WorkingSet {
 
     /// Saves a row in the current savepoint before the row changes.
     pub(super) fn record_row_in_savepoint(&mut self, row_index: usize) {
+        self.edits += 1;
         self.mark_row_dirty_for_scans(row_index);
         let row = &mut self.rows[row_index];
         if let Some(saved) = &mut self.saved

@@ -112,6 +112,11 @@ impl Consensus {
         (Arc::strong_count(queue) > 1).then(|| queue.clone().lock_owned())
     }
 
+    /// Syncs all that this node has stored so far, and returns whether that has succeeded.
+    pub fn try_sync_disk(&self) -> impl Future<Output = bool> + use<> {
+        calls::try_sync_commit_to_disk(self, self.replica.committer().last_submitted())
+    }
+
     /// Syncs all that this node has stored so far. Call it before passing rows of steps to a replica that lacks them. A failure is
     /// not reported, because the rows are then better sent than lost.
     pub fn sync_disk_before_repair(&self) -> impl Future<Output = ()> + use<> {

@@ -131,6 +131,7 @@ async fn try_flush_regions(
         await_owners_until,
     )
     .await?;
+    two_phase.core.site.check_writable()?;
     let counts = runner.rows.regions.keys().map(|at| (*at, 1)).collect();
     runner
         .reserve_dots_and_check_unchanged(&counts, |_| false)

@@ -18,7 +18,7 @@ import { lastHour, measure } from "./traffic.js";
  * The reply to DYNAMO.OVERVIEW.
  * @typedef {{
  *   node: string, "uptime-ms": number, "now-ms": number, "sample-ms": number, "latency-bounds-us": number[],
- *   verdict: string, contents: string, changing: boolean, "backups-scheduled": boolean,
+ *   verdict: string, contents: string, link: string | null, changing: boolean, "backups-scheduled": boolean,
  *   problems: {grade: string, what: string, advice: string}[],
  *   nodes: {name: string, address: string, zone: string, state: string, change: string | null, report: Report | null}[],
  *   ring: (number | null)[][],
@@ -96,7 +96,7 @@ function charts(overview, now, events) {
 }
 
 /** @param {Overview} overview */
-function verdict({ verdict, contents, node, problems }) {
+function verdict({ verdict, contents, link, node, problems }) {
   const sorted = problems.toSorted((a, b) => Number(b.grade === "BAD") - Number(a.grade === "BAD"));
   const rows = sorted.slice(0, MAX_PROBLEMS).map(({ grade, what, advice }) => {
     const parts = text(advice).split(/redynamo help (Redynamo\w+)/);
@@ -108,6 +108,7 @@ function verdict({ verdict, contents, node, problems }) {
     { class: `verdict ${sorted[0]?.grade.toLowerCase() ?? "good"}` },
     html("h1", { "aria-live": "polite" }, text(verdict)),
     note(`${text(contents)}; as seen by ${text(node)}`),
+    link ? note(`This site is ${text(link)}`) : null,
     rows.length ? scrolling("Problems", html("ul", { class: "rows" }, rows)) : html("p", {}, "No problems found."),
     sorted.length > rows.length && note(`'redynamo doctor' lists ${count(sorted.length - rows.length)} more.`),
   );

@@ -1,0 +1,146 @@
+//! Merges versions that another site has written into a draft, with their dots. See rule 35 (links).
+
+use super::*;
+use crate::summarize::apply_row_change_to_summary;
+use redynamo_base::codec::put_bytes;
+use redynamo_base::kind::RowRole;
+use redynamo_base::wire::wire;
+use redynamo_causality::Clock;
+
+/// Some of a batch's changes to one region.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SiteChanges {
+    /// The dots that the other site has seen. A version with such a dot is removed from a row that comes without it.
+    pub clock: Clock,
+    /// Whether the region has all changes up to `clock` after these, so that its remaining dots are dead.
+    pub is_last: bool,
+    /// The range tombstones of keys, by head row.
+    pub tombstones: Vec<(Bytes, Clock)>,
+    pub rows: Vec<(Bytes, Cell)>,
+}
+
+wire!(
+    SiteChanges,
+    |it, out| {
+        it.clock.encode(out);
+        it.is_last.encode(out);
+        it.tombstones.encode(out);
+        it.rows.len().encode(out);
+        for (row, cell) in &it.rows {
+            put_bytes(out, row);
+            cell.put(out);
+        }
+    },
+    |reader| SiteChanges {
+        clock: Clock::decode(reader)?,
+        is_last: bool::decode(reader)?,
+        tombstones: Vec::decode(reader)?,
+        rows: reader.list(|it| Ok((it.bytes()?, Cell::read(it)?)))?,
+    }
+);
+
+/// Each site writes and removes its own range tombstones, since it alone knows when all its owners have seen them.
+pub fn is_shared_between_sites(version: &Version) -> bool {
+    !matches!(version.payload, Payload::RangeTombstone(_))
+}
+
+fn invalid_row() -> Fault {
+    Fault::Store("the other site has sent an invalid row".into())
+}
+
+impl SiteChanges {
+    /// Merges these changes to the region of `key`. Merging them again, or after later ones, has no effect.
+    pub fn merge_into(&self, draft: &mut Draft, key: &[u8]) -> Result<(), Fault> {
+        draft.has_read = true;
+        let DraftContext {
+            region,
+            actor,
+            counter,
+            ..
+        } = draft.draft_context_of_key(key)?;
+        let head_at = draft.editor().find_or_load_head(key)?;
+        // See rule 6 (amnesia).
+        if self.clock.highest_counter(actor) > counter {
+            draft.names_unissued = true;
+            return Err(Fault::NoDots(UNISSUED_DOT_MESSAGE));
+        }
+        let seen = draft
+            .row_source
+            .region_clock(&draft.rows.row_at(head_at).key);
+        for (head, tombstone) in &self.tombstones {
+            let at = load_head_in(draft, region, head)?;
+            draft.editor().hide_elements(at, tombstone);
+        }
+        for (row, theirs) in &self.rows {
+            let is_valid = |it: &Version| self.clock.contains(it.dot);
+            if theirs.has_large_value() || !theirs.versions().iter().all(is_valid) {
+                return Err(invalid_row());
+            }
+            let head_at = load_head_in(draft, region, row)?;
+            merge_row(draft, (head_at, row), theirs, (&seen, &self.clock))?;
+        }
+        let unseen = self.clock.without(&seen);
+        if self.is_last && !unseen.is_empty() {
+            let head = draft.rows.edit(head_at, &mut draft.scope).row;
+            head.site_dots = Some(Arc::new(unseen));
+        }
+        Ok(())
+    }
+}
+
+/// Loads the head row of the key that `row` belongs to. An invalid row must fail here: later, its step has committed.
+fn load_head_in(draft: &mut Draft, region: Region, row: &Bytes) -> Result<usize, Fault> {
+    let key = RowKey::decode(row.clone()).map_err(|_| invalid_row())?.key;
+    let is_in_region = draft.scope.context().partitions.of_key(&key) == region.partition;
+    let at = draft.editor().find_or_load_head(&key)?;
+    (is_in_region && RowKey::belongs_to_key(row, &draft.rows.row_at(at).key))
+        .then_some(at)
+        .ok_or_else(invalid_row)
+}
+
+fn merge_row(
+    draft: &mut Draft,
+    (head_at, row): (usize, &Bytes),
+    theirs: &Cell,
+    (seen_here, seen_there): (&Clock, &Clock),
+) -> Result<(), Fault> {
+    let tag = RowKey::tag_and_element(row).filter(|it| it.0.role() != RowRole::Index);
+    let (tag, name) = tag.ok_or_else(invalid_row)?;
+    let at = if RowKey::is_head(row) {
+        head_at
+    } else {
+        draft.editor().find_or_load_element(head_at, row.clone())?
+    };
+    let before = draft.rows.row_at(at).cell.clone();
+    let is_gone = |it: &Version| {
+        is_shared_between_sites(it) && seen_there.contains(it.dot) && !theirs.contains_dot(it.dot)
+    };
+    let is_new = |it: &&Version| {
+        is_shared_between_sites(it) && !seen_here.contains(it.dot) && !before.contains_dot(it.dot)
+    };
+    let mut new = theirs.versions().iter().filter(is_new).peekable();
+    if new.peek().is_none() && !before.versions().iter().any(is_gone) {
+        return Ok(());
+    }
+    let edited = draft.rows.edit(at, &mut draft.scope).row;
+    edited.supersede(is_gone);
+    edited.has_site_versions = true;
+    for version in new {
+        // The cache keeps the cell of a head row, but copies the bytes of an element.
+        let is_kept = at == head_at;
+        let version = if is_kept {
+            version.detached_from_receive_buffer()
+        } else {
+            version.clone()
+        };
+        Arc::make_mut(&mut edited.cell).insert(version);
+    }
+    if let Some(kind) = tag.kind().filter(|_| at != head_at) {
+        let after = edited.cell.clone();
+        draft.rows.edit(head_at, &mut draft.scope).row.more = true;
+        let part =
+            collections::kind_summary_mut(&mut draft.rows.collections_mut(head_at).parts, kind);
+        apply_row_change_to_summary(part, tag, name, &before, &after);
+    }
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! What operators can do with a link. Each order makes its checks before it changes anything.
+
+use tokio::time::{sleep, timeout};
+
+use super::link_record::{self, ProgressWriter};
+use super::messages::SiteRequest;
+use super::{SiteError, SiteResult, Sites};
+use redynamo_base::history::log_event;
+use redynamo_base::id::Db;
+use redynamo_base::timeouts::node::{HOME_MOVE, LINK_LAG, SITE_CHECK};
+use redynamo_cluster::{SiteContact, SiteLink, SiteRole};
+use redynamo_executor::export::ClusterCopy;
+
+/// How often an order tries to change the record, which the following node changes with each batch.
+const RECORD_TRIES: usize = 20;
+/// A change of coordinators at either site interrupts a merge.
+const MERGE_TRIES: usize = 5;
+
+impl Sites {
+    /// Makes this site follow another, which reaches it at `back` with the same login. Between linked sites, it changes only the
+    /// addresses and the login.
+    pub async fn add_link(&self, contact: SiteContact, mut back: Vec<String>) -> SiteResult<()> {
+        let mut other = self.dial(&contact).await?;
+        self.check_may_link(&other.facts)?;
+        let (executor, existing) = (&self.core.executor, self.link());
+        if existing.is_some() && !other.facts.is_linked_to(self.own_facts().cluster) {
+            return Err(SiteError::Stranger);
+        }
+        // Rows that were deleted here would never arrive again, since their dots stay in the clocks.
+        if existing.is_none()
+            && ClusterCopy::take(executor)
+                .await?
+                .positions
+                .keys()
+                .any(|it| it.db != Db::OWN)
+        {
+            return Err(SiteError::NotEmpty);
+        }
+        if back.is_empty() {
+            let membership = self.members.membership();
+            let members = membership
+                .current_members()
+                .filter_map(|it| it.with_tls_or_plaintext_port(contact.tls));
+            back.extend(members.map(|it| it.client_addr()));
+        }
+        let back = SiteContact {
+            addresses: back,
+            ..contact.clone()
+        };
+        other.ask(SiteRequest::Add { back }).await?;
+        let link = match existing {
+            Some(link) => link,
+            None => {
+                self.change_record(|record| {
+                    (
+                        record.is_partial,
+                        record.epoch,
+                        record.home_epoch,
+                        record.moment_ms,
+                    ) = (true, 0, 0, None);
+                    Ok(())
+                })
+                .await?;
+                log_event!(info, Link, "This site follows another from now on");
+                SiteLink {
+                    added: self.next_epoch(),
+                    other: other.facts.cluster,
+                    epoch: other.facts.epoch,
+                    role: SiteRole::Following,
+                    contact: Default::default(),
+                    partial_changes: 1,
+                }
+            }
+        };
+        self.announce_contact(link, contact).await;
+        Ok(())
+    }
+
+    /// Makes this site the home. Unless `force` is set, the other first stops its writes and sends the last of them.
+    pub async fn take_home(&self, force: bool) -> SiteResult<()> {
+        if self.required_link()?.role == SiteRole::Home {
+            return Ok(());
+        }
+        if force {
+            return self.take_home_by_force().await;
+        }
+        let record = link_record::read_record(&self.core.executor).await?;
+        let age_ms = record
+            .moment_ms
+            .map(|it| self.core.env.now_ms().saturating_sub(it));
+        if record.is_partial
+            || record.epoch != self.own_facts().epoch
+            || age_ms.is_none_or(|it| u128::from(it) > LINK_LAG.as_millis())
+        {
+            return Err(SiteError::Behind);
+        }
+        let home = self.dial_linked_site().await;
+        let mut home = home.map_err(|why| SiteError::HomeSilent(Box::new(why)))?;
+        home.ask(SiteRequest::Yield).await?;
+        let is_home = || self.core.executor.site().is_writable();
+        let moved = timeout(HOME_MOVE, self.wait_until(is_home)).await;
+        moved.map_err(|_| SiteError::MoveUnfinished)
+    }
+
+    async fn take_home_by_force(&self) -> SiteResult<()> {
+        let epoch = self.next_epoch();
+        self.change_record(|record| {
+            record.home_epoch = epoch;
+            (!record.is_partial).then_some(()).ok_or(SiteError::Partial)
+        })
+        .await?;
+        log_event!(warn, Link, "This site takes the home by force");
+        self.announce_home(epoch).await;
+        self.tell_other_site().await;
+        Ok(())
+    }
+
+    /// Merges into the home what only the other site has, after which that follows again.
+    pub async fn merge_other_site(&self) -> SiteResult<()> {
+        if self.required_link()?.role != SiteRole::Home {
+            return Err(SiteError::NotHome);
+        }
+        let mut tries = 1..MERGE_TRIES;
+        while let Err(error) = self.merge_once().await {
+            tries.next().ok_or(error)?;
+            sleep(SITE_CHECK / 2).await;
+        }
+        log_event!(info, Link, "The changes of the other site were merged");
+        Ok(())
+    }
+
+    /// Ends the link, after which this site accepts writes. Unless `force` is set, it must not be partial.
+    pub async fn remove_link(&self, force: bool) -> SiteResult<()> {
+        let mut link = self.required_link()?;
+        let follows = link.role != SiteRole::Home;
+        if follows
+            && !force
+            && link_record::read_record(&self.core.executor)
+                .await?
+                .is_partial
+        {
+            return Err(SiteError::Partial);
+        }
+        let contact = std::mem::take(&mut link.contact.1);
+        link.advance_to(self.next_epoch(), SiteRole::Unlinked);
+        log_event!(info, Link, "The link to the other site was removed");
+        // The password is no longer needed.
+        self.announce_contact(link, SiteContact::default()).await;
+        if follows {
+            self.change_record(|_| Ok(())).await?;
+        }
+        let _ = timeout(SITE_CHECK, self.dial(&contact)).await;
+        Ok(())
+    }
+
+    async fn tell_other_site(&self) {
+        let _ = timeout(SITE_CHECK / 4, self.dial_linked_site()).await;
+    }
+
+    /// Changes the record, which also ends the steps of the following node.
+    async fn change_record(
+        &self,
+        change: impl Fn(&mut link_record::LinkRecord) -> SiteResult<()>,
+    ) -> SiteResult<()> {
+        let mut stored = Ok(());
+        for _ in 0..RECORD_TRIES {
+            let mut progress = ProgressWriter::open(&self.core.executor).await?;
+            change(&mut progress.record)?;
+            stored = progress.store().await;
+            if stored.is_ok() {
+                break;
+            }
+        }
+        stored
+    }
+}

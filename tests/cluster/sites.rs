@@ -1,0 +1,459 @@
+//! Two linked clusters, 80 ms apart: one follows the other, and the home moves between them.
+
+mod distance;
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use self::distance::Distance;
+use super::archive::{assert_state, say_all, stages, state};
+use super::backup::{fill, noise, seen, text};
+use super::bucket::{fails, run, succeeds};
+use super::certificates::Certificates;
+use super::downgrade::run_downgrade;
+use super::process::{Cluster, Node, eventually};
+use super::sentinel::{MASTER, REPLICA, add_sentinel_ports, data_port, master, roles};
+use super::wire::{Value, Wire, request};
+
+const WORDS: [&str; 2] = ["--partitions", "16"];
+
+struct Sites {
+    east: Cluster,
+    west: Cluster,
+    distance: Distance,
+}
+
+impl Sites {
+    fn unlinked(east: usize, west: usize) -> Sites {
+        let [east, west] =
+            [east, west].map(|count| Cluster::placed(count, &WORDS, add_sentinel_ports));
+        Sites {
+            east,
+            west,
+            distance: Distance::default(),
+        }
+    }
+
+    /// Makes west follow east.
+    fn link(&mut self) {
+        let [east, west] =
+            [&self.east, &self.west].map(|it| self.distance.addresses_of(&it.ports()));
+        succeeds(&self.west.nodes[0], &format!("link add {east} back {west}"));
+        self.await_following();
+    }
+
+    fn linked(east: usize, west: usize) -> Sites {
+        let mut sites = Sites::unlinked(east, west);
+        sites.link();
+        sites
+    }
+
+    fn await_following(&self) {
+        for node in self.east.nodes.iter().chain(&self.west.nodes) {
+            await_link(node, "state", "following");
+        }
+    }
+}
+
+fn await_link(node: &Node, field: &str, value: &str) {
+    eventually(&format!("the {field} of the link is {value}"), || {
+        let status = node.wire().say("DYNAMO.LINK");
+        status != Value::Nil && *status.field(field) == value.into()
+    });
+}
+
+/// Waits until `follower` has all that was written at `home`.
+fn catch_up(home: &Node, follower: &Node) {
+    let (mut home, mut follower) = (home.wire(), follower.wire());
+    home.say("SELECT 15");
+    follower.say("SELECT 15");
+    let mark = format!("{:?}", Instant::now());
+    eventually("the home accepts writes", || {
+        !home.call(&["SET", "mark", &mark]).is_error()
+    });
+    eventually("the mark has arrived", || {
+        follower.say("GET mark") == mark.as_str().into()
+    });
+}
+
+fn received_bytes(site: &Cluster) -> u64 {
+    let nodes = site.nodes.iter();
+    nodes
+        .map(|it| it.wire().say("DYNAMO.LINK").field("received-bytes").int() as u64)
+        .sum()
+}
+
+#[test]
+fn a_follower_has_each_state_of_the_home_whichever_site_that_is() {
+    for (east, west) in [(1, 1), (3, 1), (1, 3), (5, 4)] {
+        let mut sites = Sites::unlinked(east, west);
+        fill(&mut sites.east.nodes[0].wire());
+        sites.link();
+        let (mut home, mut follower) = (&sites.east.nodes[0], &sites.west.nodes[west - 1]);
+        assert_eq!(seen(&mut follower.wire()), seen(&mut home.wire()));
+        say_all(home, &["DEL siblings"]);
+        for stage in stages() {
+            let mut wire = home.wire();
+            for line in stage {
+                let reply = wire.call(&Vec::from_iter(line.split(' ')));
+                assert!(!reply.is_error(), "{line:.50}: {reply:?}");
+            }
+            catch_up(home, follower);
+            assert_state(follower, &state(home));
+            succeeds(follower, "link home");
+            (home, follower) = (follower, home);
+            sites.await_following();
+        }
+    }
+}
+
+#[test]
+fn a_follower_refuses_writes_and_has_the_functions_indexes_and_expiry_of_the_home() {
+    let sites = Sites::linked(3, 3);
+    let (home, follower) = (&sites.east.nodes[1], &sites.west.nodes[1]);
+    let code = "#!lua name=lib\nredis.register_function{function_name='one', callback=function() return 1 end, flags={'no-writes'}}";
+    assert_eq!(home.wire().call(&["FUNCTION", "LOAD", code]), "lib".into());
+    say_all(
+        home,
+        &[
+            "FT.CREATE people PREFIX 1 p: SCHEMA name TAG",
+            "HSET p:1 name ada",
+            "RPUSH jobs a",
+            "SET cart eggs",
+        ],
+    );
+    catch_up(home, follower);
+    let mut wire = follower.wire();
+    eventually("the function and the index serve", || {
+        let found = wire.say("FT.SEARCH people @name:{ada}");
+        wire.say("FCALL_RO one 0") == Value::Int(1) && !found.is_error() && found.items().len() == 3
+    });
+    let before = state(follower);
+    let script = "return redis.call('del','cart')";
+    for words in [
+        "SET a b",
+        "BLPOP jobs 1",
+        "FLUSHALL",
+        "SWAPDB 0 1",
+        "DYNAMO.PUT a - b",
+        "FUNCTION FLUSH",
+        "FT.DROPINDEX people",
+        "GETEX cart EX 1",
+    ] {
+        let reply = wire.say(words);
+        assert!(
+            reply.is_error() && reply.error().starts_with("READONLY"),
+            "{words}: {reply:?}"
+        );
+    }
+    assert!(
+        wire.call(&["EVAL", script, "0"])
+            .error()
+            .starts_with("READONLY")
+    );
+    assert_eq!(
+        wire.call(&["EVAL", &script.replace("del", "get"), "0"]),
+        "eggs".into()
+    );
+    assert_state(follower, &before);
+    assert_eq!(
+        (roles(&mut wire), roles(&mut home.wire())),
+        (REPLICA.map(String::from), MASTER.map(String::from))
+    );
+    assert!(
+        wire.say("INFO replication")
+            .text()
+            .contains("slave_read_only:1")
+    );
+    let status = text(&run(follower, "status").stdout);
+    assert!(
+        status.contains("a follower of") && status.contains("writes go to the other site"),
+        "{status}"
+    );
+    assert_eq!(follower.figure("redynamo_link_follower"), 1);
+
+    // A login that the home extends while the link is cut is hidden at the follower, and returns.
+    say_all(home, &["HSET login user ada", "PEXPIRE login 3000"]);
+    catch_up(home, follower);
+    sites.distance.set_cut(true);
+    say_all(
+        home,
+        &["PERSIST login", "FT.DROPINDEX people", "FUNCTION FLUSH"],
+    );
+    eventually("the login has expired", || {
+        wire.say("EXISTS login") == Value::Int(0)
+    });
+    await_link(home, "state", "cut");
+    assert!(text(&run(home, "doctor").stdout).contains("finds the link to the other site cut"));
+    sites.distance.set_cut(false);
+    catch_up(home, follower);
+    assert_eq!(wire.say("HGET login user"), "ada".into());
+    eventually("the function and the index are gone", || {
+        wire.say("FCALL_RO one 0").is_error() && wire.say("FT._LIST").items().is_empty()
+    });
+}
+
+#[test]
+fn a_link_that_cannot_work_is_refused_and_changes_nothing() {
+    let (east, west) = (Cluster::of(1, &WORDS), Cluster::of(1, &WORDS));
+    let (other, used) = (
+        Cluster::of(1, &["--partitions", "32"]),
+        Cluster::of(1, &WORDS),
+    );
+    let [east, west, other, used] = [&east, &west, &other, &used].map(|it| &it.nodes[0]);
+    say_all(used, &["SET a b"]);
+    let add = format!("link add 127.0.0.1:{}", east.port);
+    fails(east, &add, "linked to itself");
+    fails(other, &add, "same number of partitions");
+    fails(used, &add, "has held data");
+    fails(west, &format!("{add} user link password hush"), "WRONGPASS");
+    fails(
+        west,
+        &format!("{add} back 127.0.0.1:{}", other.port),
+        "check --back",
+    );
+    fails(
+        west,
+        &format!("link add 127.0.0.1:{}", east.admin_port),
+        "does not answer",
+    );
+    fails(west, "link home", "has no link");
+    for node in [east, west, other, used] {
+        assert_eq!(node.wire().say("DYNAMO.LINK"), Value::Nil);
+    }
+    succeeds(west, &add);
+    say_all(used, &["FLUSHALL"]);
+    fails(
+        &Cluster::of(1, &WORDS).nodes[0],
+        &add,
+        "linked to another site already",
+    );
+    fails(west, "link merge", "only the home can merge");
+    say_all(east, &["SET cart eggs"]);
+    catch_up(east, west);
+
+    succeeds(west, "link remove");
+    eventually("the home has heard of it", || {
+        east.wire().say("DYNAMO.LINK") == Value::Nil
+    });
+    say_all(west, &["APPEND cart +west"]);
+    say_all(east, &["APPEND cart +east"]);
+    assert_eq!(west.wire().say("GET cart"), "eggs+west".into());
+}
+
+#[test]
+fn a_linked_directory_is_not_downgraded() {
+    let mut sites = Sites::linked(1, 1);
+    sites.east.nodes[0].terminate();
+    let output = run_downgrade(&sites.east.nodes[0]);
+    assert!(
+        !output.status.success() && text(&output.stderr).contains("link"),
+        "{output:?}"
+    );
+    sites.east.nodes[0].serve();
+    sites.await_following();
+}
+
+#[test]
+fn a_link_logs_in_over_tls_with_a_user_that_can_do_nothing_else() {
+    let certificates = Certificates::new();
+    let ports = std::sync::Mutex::new(Vec::new());
+    let equip = |node: &mut Node| ports.lock().unwrap().push(certificates.equip(node));
+    let [mut east, west] = [1, 1].map(|count| Cluster::placed(count, &WORDS, equip));
+    for site in [&east, &west] {
+        say_all(
+            &site.nodes[0],
+            &[
+                "ACL SETUSER link on >hush +dynamo.site",
+                "ACL SETUSER default -dynamo.site",
+            ],
+        );
+    }
+    let add = format!(
+        "link add 127.0.0.1:{} user link password hush",
+        ports.lock().unwrap()[0]
+    );
+    fails(&west.nodes[0], &add, "a TLS port needs 'tls'");
+    fails(
+        &west.nodes[0],
+        &format!("link add 127.0.0.1:{}", east.nodes[0].port),
+        "NOPERM",
+    );
+    succeeds(&west.nodes[0], &format!("{add} tls"));
+    east.nodes[0].kill();
+    east.nodes[0].serve();
+    catch_up(&east.nodes[0], &west.nodes[0]);
+    succeeds(&west.nodes[0], "link home");
+    catch_up(&west.nodes[0], &east.nodes[0]);
+    for node in [&east.nodes[0], &west.nodes[0]] {
+        let shown = ["INFO everything", "DYNAMO.LINK", "SLOWLOG GET"]
+            .map(|it| format!("{:?}", node.wire().say(it)));
+        let secret = format!("{:?}", b"hush").replace(['[', ']'], "");
+        assert!(!shown.concat().contains(&secret) && !node.log().contains("hush"));
+    }
+}
+
+#[test]
+fn after_a_cut_link_and_kills_at_both_sites_only_the_difference_travels() {
+    let mut sites = Sites::unlinked(3, 3);
+    let sets = (0..20_000).map(|it| request(&["SET", &format!("k{it}"), &noise(it, 500)]));
+    sites.east.nodes[0].wire().pipeline(&Vec::from_iter(sets));
+    sites.link();
+    assert!(received_bytes(&sites.west) > 10_000_000);
+    sites.distance.set_cut(true);
+    say_all(
+        &sites.east.nodes[1],
+        &["DEL k1 k2 k3", "SET k4 new", "SADD set a b"],
+    );
+    for node in sites.east.nodes.iter_mut().chain(&mut sites.west.nodes) {
+        node.kill();
+    }
+    for node in sites.east.nodes.iter_mut().chain(&mut sites.west.nodes) {
+        node.start();
+    }
+    for site in [&mut sites.east, &mut sites.west] {
+        site.nodes.iter_mut().for_each(Node::wait_until_it_answers);
+        site.wait_until_whole();
+    }
+    let follower = &sites.west.nodes[2];
+    assert_eq!(follower.wire().say("EXISTS k1 k2 k3 set"), Value::Int(3));
+    sites.distance.set_cut(false);
+    catch_up(&sites.east.nodes[0], follower);
+    assert_eq!(follower.wire().say("EXISTS k1 k2 k3 set"), Value::Int(1));
+    assert_eq!(follower.wire().say("DBSIZE"), Value::Int(19_998));
+    let bytes = received_bytes(&sites.west);
+    assert!(bytes < 200_000, "{bytes} bytes");
+}
+
+#[test]
+fn a_home_that_returns_after_a_forced_move_does_not_write_and_keeps_its_unsent_changes() {
+    let mut sites = Sites::linked(3, 3);
+    say_all(&sites.east.nodes[0], &["SADD jobs sent", "INCRBY count 1"]);
+    catch_up(&sites.east.nodes[0], &sites.west.nodes[0]);
+    assert_eq!(master(&sites.west.nodes[0]), None);
+    sites.distance.set_cut(true);
+    say_all(
+        &sites.east.nodes[0],
+        &["SADD jobs unsent", "INCRBY count 10"],
+    );
+    sites.east.nodes.iter_mut().for_each(Node::kill);
+    let west = &sites.west.nodes[0];
+    await_link(west, "state", "cut");
+    fails(west, "link home", "add --force");
+    assert!(text(&succeeds(west, "link home --force").stderr).contains("This site lacks"));
+    eventually("Sentinel names a node of the new home", || {
+        sites
+            .west
+            .nodes
+            .iter()
+            .any(|it| master(west) == Some(data_port(it)))
+    });
+    say_all(west, &["SADD jobs newer", "INCRBY count 100"]);
+
+    sites.distance.set_cut(false);
+    sites.east.nodes.iter_mut().for_each(|it| _ = it.start());
+    for east in &mut sites.east.nodes {
+        east.wait_until_it_answers();
+        assert!(east.wire().say("SET a b").error().starts_with("READONLY"));
+        assert_eq!(master(east), None);
+    }
+    let east = &sites.east.nodes[0];
+    await_link(
+        west,
+        "problem",
+        "this site has changes that the home lacks; 'redynamo link merge' at the home takes them over",
+    );
+    assert_eq!(
+        [east, west].map(|it| it.wire().say("GET count")),
+        ["11".into(), "101".into()]
+    );
+    succeeds(west, "link merge");
+    sites.await_following();
+    catch_up(west, east);
+    assert_eq!(east.wire().say("GET count"), "111".into());
+    assert_eq!(east.wire().say("SCARD jobs"), Value::Int(3));
+    assert_state(east, &state(west));
+}
+
+/// Appends numbers to a list at whichever node Sentinel names, and returns how many. A command without a reply is repeated only
+/// if it has had no effect.
+fn append_numbers(sentinels: &[u16], key: &str, is_over: &AtomicBool) -> i64 {
+    const APPEND: &str = "if redis.call('LLEN', KEYS[1]) == ARGV[1] - 1 then redis.call('RPUSH', KEYS[1], ARGV[1]) end \
+        return redis.call('LLEN', KEYS[1])";
+    let (mut sentinels, mut wire, mut count) = (sentinels.iter().cycle(), None::<Wire>, 0);
+    while !is_over.load(SeqCst) || wire.is_none() {
+        let next = (count + 1).to_string();
+        if let Some(Ok(Value::Int(length))) = wire
+            .as_mut()
+            .map(|it| it.try_call(&["EVAL", APPEND, "1", key, &next]))
+        {
+            count += 1;
+            assert_eq!(length, count, "an acknowledged write is lost");
+            sleep(Duration::from_millis(2));
+            continue;
+        }
+        sleep(Duration::from_millis(10));
+        let named = Wire::open(*sentinels.next().unwrap())
+            .and_then(|mut it| it.try_call(&["SENTINEL", "get-master-addr-by-name", "any"]));
+        wire = match named {
+            Ok(Value::Many(address)) => Wire::open(address[1].text().parse().unwrap()).ok(),
+            _ => None,
+        };
+    }
+    count
+}
+
+#[test]
+fn sentinel_clients_lose_no_write_through_moves_kills_and_a_cut_link() {
+    let (mut sites, is_over) = (Sites::linked(3, 3), &AtomicBool::new(false));
+    let all = sites.east.nodes.iter().chain(&sites.west.nodes);
+    let sentinels = &Vec::from_iter(all.map(|it| super::sentinel::port_of(it, "--sentinel-port")));
+    let counts = scope(|scope| {
+        let clients = ["a", "b", "c"]
+            .map(|key| scope.spawn(move || (key, append_numbers(sentinels, key, is_over))));
+        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            for round in 0..4 {
+                let Sites {
+                    east,
+                    west,
+                    distance,
+                } = &mut sites;
+                let [home, follower] = if round % 2 == 0 {
+                    [east, west]
+                } else {
+                    [west, east]
+                };
+                let site = if round < 2 { home } else { &mut *follower };
+                distance.set_cut(round == 1);
+                site.nodes[0].kill();
+                sleep(Duration::from_secs(1));
+                site.nodes[0].serve();
+                site.wait_until_whole();
+                distance.set_cut(false);
+                eventually("the home moves", || {
+                    run(&follower.nodes[1], "link home").status.success()
+                });
+            }
+        }));
+        is_over.store(true, SeqCst);
+        ended.unwrap();
+        clients.map(|it| it.join().unwrap())
+    });
+    let (home, follower) = (&sites.east.nodes[0], &sites.west.nodes[0]);
+    catch_up(home, follower);
+    for (key, count) in counts {
+        let found = follower
+            .wire()
+            .call(&["LRANGE", key, "0", &(count - 1).to_string()]);
+        assert!(
+            count > 20
+                && found
+                    .items()
+                    .iter()
+                    .map(Value::text)
+                    .eq((1..=count).map(|it| it.to_string()))
+        );
+    }
+    assert_state(follower, &state(home));
+}
