@@ -243,6 +243,51 @@ fn a_link_that_cannot_work_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn a_link_outlives_the_one_node_that_was_named() {
+    let Sites { mut east, west, .. } = Sites::unlinked(3, 1);
+    let follower = &west.nodes[0];
+    succeeds(
+        follower,
+        &format!("link add 127.0.0.1:{}", east.nodes[0].port),
+    );
+    eventually("the follower knows all nodes of the home", || {
+        follower
+            .wire()
+            .say("DYNAMO.LINK")
+            .field("other-site")
+            .text()
+            .split(',')
+            .count()
+            == 3
+    });
+    east.nodes[0].kill();
+    catch_up(&east.nodes[1], follower);
+}
+
+#[test]
+fn a_merge_wakes_readers_and_invalidates_caches_and_watches() {
+    let sites = Sites::linked(1, 3);
+    let home = &sites.east.nodes[0];
+    let [mut reader, mut cache, mut watcher] = [0, 1, 2].map(|at| sites.west.nodes[at].wire());
+    let mut listener = sites.west.nodes[1].wire();
+    let id = listener.say("CLIENT ID").int();
+    listener.say("SUBSCRIBE __redis__:invalidate");
+    cache.say(&format!("CLIENT TRACKING ON REDIRECT {id}"));
+    cache.say("HGET user name");
+    watcher.say("WATCH user");
+    reader
+        .send(&request(&["XREAD", "BLOCK", "0", "STREAMS", "feed", "0"]))
+        .unwrap();
+    say_all(home, &["HSET user name ada", "XADD feed 1-1 a b"]);
+    assert_eq!(reader.read().unwrap().items()[0].items()[0], "feed".into());
+    assert_eq!(listener.read().unwrap().items()[2].items(), ["user".into()]);
+    assert_eq!(
+        ["MULTI", "HLEN user", "EXEC"].map(|it| watcher.say(it))[2],
+        Value::Nil
+    );
+}
+
+#[test]
 fn a_linked_directory_is_not_downgraded() {
     let mut sites = Sites::linked(1, 1);
     sites.east.nodes[0].terminate();

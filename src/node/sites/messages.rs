@@ -48,6 +48,8 @@ pub(super) enum SiteAnswer {
         age_ms: Option<u64>,
         is_partial: bool,
         problem: String,
+        /// The client ports that the site's members announce.
+        addresses: Vec<String>,
     },
     Items {
         items: Vec<StreamItem>,
@@ -78,7 +80,7 @@ wire!(enum SiteRequest {
     0 => Hello {}, 1 => Add { back }, 2 => Yield {}, 3 => Open { stream, positions }, 4 => Read { stream }, 5 => Positions {},
 });
 wire!(enum SiteAnswer {
-    0 => Done {}, 1 => Refused { why }, 2 => Lag { age_ms, is_partial, problem }, 3 => Items { items }, 4 => Positions { positions },
+    0 => Done {}, 1 => Refused { why }, 2 => Lag { age_ms, is_partial, problem, addresses }, 3 => Items { items }, 4 => Positions { positions },
 });
 wire!(enum StreamItem { 0 => Cut { positions, flushed }, 1 => Frame { encoded }, 2 => End { age_ms, yielded }, });
 

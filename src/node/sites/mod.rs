@@ -96,6 +96,15 @@ impl Sites {
         }
     }
 
+    /// Returns the client ports that the members announce.
+    fn own_addresses(&self, tls: bool) -> Vec<String> {
+        let membership = self.members.lock();
+        let members = membership
+            .current_members()
+            .filter_map(|it| it.with_tls_or_plaintext_port(tls));
+        Vec::from_iter(members.map(|it| it.client_addr()))
+    }
+
     /// Returns an epoch after all that this site knows. Of two forced moves, the later one thus wins.
     fn next_epoch(&self) -> u64 {
         (self.own_facts().epoch + 1).max(self.core.env.now_ms())

@@ -37,11 +37,7 @@ impl Sites {
             return Err(SiteError::NotEmpty);
         }
         if back.is_empty() {
-            let membership = self.members.membership();
-            let members = membership
-                .current_members()
-                .filter_map(|it| it.with_tls_or_plaintext_port(contact.tls));
-            back.extend(members.map(|it| it.client_addr()));
+            back = self.own_addresses(contact.tls);
         }
         let back = SiteContact {
             addresses: back,

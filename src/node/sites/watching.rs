@@ -9,7 +9,7 @@ use super::dialing::OtherSite;
 use super::messages::{SiteAnswer, SiteRequest};
 use super::{SiteError, SiteResult, Sites, link_record};
 use redynamo_base::timeouts::node::{LINK_LAG, SITE_CHECK};
-use redynamo_cluster::{SiteLink, SiteRole};
+use redynamo_cluster::{SiteContact, SiteLink, SiteRole};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -121,11 +121,13 @@ impl Sites {
     }
 
     pub(super) fn describe_lag(&self) -> SiteAnswer {
+        let addresses = self.link().map(|it| self.own_addresses(it.contact.1.tls));
         let observed = self.observed.lock();
         SiteAnswer::Lag {
             age_ms: observed.lag().map(|it| it.as_millis() as u64),
             is_partial: observed.is_partial,
             problem: observed.problem.clone(),
+            addresses: addresses.unwrap_or_default(),
         }
     }
 
@@ -180,6 +182,7 @@ impl Sites {
             age_ms,
             is_partial,
             problem,
+            addresses,
         } = answer
         else {
             return Err(SiteError::Misanswered);
@@ -188,7 +191,21 @@ impl Sites {
             self.note_lag(age_ms, is_partial, problem);
         }
         *kept = Some(other);
+        self.learn_addresses(addresses).await;
         Ok(())
+    }
+
+    /// Follows the other site's changes of members, if it is reached at an address that it announces. Behind a proxy it is not.
+    async fn learn_addresses(&self, addresses: Vec<String>) {
+        let Some(link) = self.link() else { return };
+        let known = &link.contact.1;
+        if known.addresses != addresses && addresses.iter().any(|it| known.addresses.contains(it)) {
+            let contact = SiteContact {
+                addresses,
+                ..known.clone()
+            };
+            self.announce_contact(link, contact).await;
+        }
     }
 
     fn note_lag(&self, age_ms: Option<u64>, is_partial: bool, problem: String) {
