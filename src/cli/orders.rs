@@ -111,8 +111,8 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ),
     (
         "link",
-        "[add HOST[:PORT],... [back HOST[:PORT],...] [user NAME] [password PASSWORD] [tls] | home [--force] | merge | remove [--force]]",
-        "Show the link to another site; make this empty cluster follow one; make this site the home",
+        "[add HOST[:PORT],... [back HOST[:PORT],...] [user NAME] [password PASSWORD] [tls] | home [--force] | share DB | merge | remove [--force]]",
+        "Show the link to another site; make this empty cluster follow one; make this site the home; let both write a database",
     ),
     (
         "scrub",

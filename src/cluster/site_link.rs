@@ -1,7 +1,7 @@
 //! A cluster's link to another site. It is part of the membership, so that a node knows it before it coordinates anything.
 //! See rule 36 (homes).
 
-use redynamo_base::id::ClusterId;
+use redynamo_base::id::{ClusterId, Db};
 use redynamo_base::wire::wire;
 
 /// A site's part in a link. Within one epoch it only moves down this list.
@@ -43,6 +43,8 @@ pub struct SiteLink {
     pub contact: (u64, SiteContact),
     /// Is odd while this site follows, and holds only a part of a batch.
     pub partial_changes: u64,
+    /// The databases that both sites write, in order. None is ever taken out.
+    pub shared: Vec<Db>,
 }
 
 impl SiteLink {
@@ -63,6 +65,17 @@ impl SiteLink {
         (self.epoch, self.role) = (self.epoch, self.role).max((epoch, role));
     }
 
+    /// Returns whether any of `dbs` is new.
+    pub fn share(&mut self, dbs: &[Db]) -> bool {
+        let before = self.shared.len();
+        for db in dbs {
+            if let Err(at) = self.shared.binary_search(db) {
+                self.shared.insert(at, *db);
+            }
+        }
+        self.shared.len() > before
+    }
+
     pub(super) fn merge(&mut self, other: &SiteLink) {
         if (other.added, other.other) > (self.added, self.other) {
             self.clone_from(other);
@@ -70,6 +83,7 @@ impl SiteLink {
             self.advance_to(other.epoch, other.role);
             self.contact = self.contact.clone().max(other.contact.clone());
             self.partial_changes = self.partial_changes.max(other.partial_changes);
+            self.share(&other.shared);
         }
     }
 }
@@ -84,7 +98,7 @@ impl std::fmt::Debug for SiteContact {
 
 wire!(enum SiteRole { 0 => Yielding {}, 1 => Yielded {}, 2 => Deposed {}, 3 => Following {}, 4 => Home {}, 5 => Unlinked {}, });
 wire!(struct SiteContact { addresses, user, password, tls });
-wire!(struct SiteLink { added, other, epoch, role, contact, partial_changes });
+wire!(struct SiteLink { added, other, epoch, role, contact, partial_changes, shared });
 
 #[cfg(test)]
 mod tests {
@@ -94,11 +108,11 @@ mod tests {
     use super::*;
 
     prop_compose! {
-        fn any_link()(numbers in [0u64..3, 0..2, 0..3, 0..2, 0..3], role in 0u8..6, tls: bool) -> SiteLink {
+        fn any_link()(numbers in [0u64..3, 0..2, 0..3, 0..2, 0..3], role in 0u8..6, db in 0u8..3, tls: bool) -> SiteLink {
             let [added, other, epoch, set_at, partial_changes] = numbers;
             let role = SiteRole::from_bytes(vec![role].into()).unwrap();
             let contact = (set_at, SiteContact { tls, ..SiteContact::default() });
-            SiteLink { added, other: ClusterId(other), epoch, role, contact, partial_changes }
+            SiteLink { added, other: ClusterId(other), epoch, role, contact, partial_changes, shared: vec![Db(db)] }
         }
     }
 

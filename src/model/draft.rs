@@ -35,6 +35,7 @@ pub use self::remnants::Remnant;
 pub use self::site_merge::{SiteChanges, is_shared_between_sites};
 pub use self::working_set::KeyTransition;
 pub(crate) use self::working_set::WorkingSet;
+use super::DbSet;
 use super::delta::Delta;
 use super::image::VisibleValues;
 use super::key_reader::{KeyReader, KindSummaries};
@@ -88,6 +89,14 @@ impl DraftContext {
         self.backing != ReplicaBacking::Owners
     }
 
+    /// Makes a write to a shared database expect the other site's, as on one side of a network partition.
+    #[inline]
+    fn adapt_if_among(&mut self, shared: &DbSet) {
+        if shared.contains(self.region.db) {
+            (self.backing, self.fencing) = (ReplicaBacking::TwoSites, Fencing::Unfenced);
+        }
+    }
+
     /// Returns whether the write may be on either side of a network partition.
     #[inline]
     fn expects_merge(&self) -> bool {
@@ -104,6 +113,8 @@ pub enum ReplicaBacking {
     StandIns,
     /// As with `StandIns`, and its copy may hold a write to a collection while it lacks earlier ones.
     PartialCopy,
+    /// It has the owners of its site, but another site writes the same database. See rule 37 (shared databases).
+    TwoSites,
 }
 
 /// What a write does to the time to live of its key.

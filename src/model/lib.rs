@@ -7,6 +7,7 @@
 
 pub mod compact;
 mod conflict;
+mod db_set;
 pub mod delta;
 pub mod dirty;
 pub mod draft;
@@ -31,6 +32,7 @@ pub mod view;
 mod visible;
 
 pub use conflict::ConflictStatus;
+pub use db_set::DbSet;
 pub use delta::Delta;
 pub use draft::{ChangedRow, IncrError, KeyTransition};
 pub use draft::{Draft, DraftContext, Fencing, ReplicaBacking, Ttl};

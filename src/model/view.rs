@@ -58,6 +58,15 @@ pub enum Fault {
     /// A script has blocked these rows for too long. Holds the error message for waiting clients.
     #[error("{0}")]
     Busy(String),
+    /// Two sites write the database, and could not merge this change. Holds the reason.
+    #[error("two sites write this database, and {0}")]
+    Shared(&'static str),
+}
+
+impl Fault {
+    pub const SHARED_FLUSH: Fault = Fault::Shared(
+        "a flush would bring back the counters that the other increments; delete its keys instead",
+    );
 }
 
 impl From<StringReadError> for Fault {

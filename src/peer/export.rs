@@ -5,7 +5,7 @@ use bytes::BufMut;
 
 use super::codec::{codec, messages};
 use redynamo_base::codec::DecodeError;
-use redynamo_base::id::{Partition, Region};
+use redynamo_base::id::{Db, Partition, Region};
 use redynamo_causality::Clock;
 use redynamo_rdb::write::RdbVersion;
 
@@ -45,8 +45,8 @@ messages! {
         /// Keeps the export alive by resetting its idle timeout.
         6 => Keep,
         7 => Close,
-        /// Like `Open`, for a stream of batches.
-        10 => OpenStream(partitions: Vec<Partition>),
+        /// Like `Open`, for a stream of batches. It has all databases unless `only` names some.
+        10 => OpenStream { partitions: Vec<Partition>, only: Vec<Db> },
         /// Like `Hold`, for at most this many milliseconds. Replies whether writes have paused.
         11 => HoldBriefly(ms: u32),
         /// Ends the batch `number` and resumes writes. With `copies_all`, the batch `number + 1` holds all rows. Replies whether

@@ -421,6 +421,88 @@ fn a_home_that_returns_after_a_forced_move_does_not_write_and_keeps_its_unsent_c
     assert_state(east, &state(west));
 }
 
+#[test]
+fn both_sites_write_a_shared_database_which_refuses_what_needs_one_winner() {
+    let sites = Sites::linked(3, 3);
+    let (east, west) = (&sites.east.nodes[1], &sites.west.nodes[1]);
+    fails(west, "link share 16", "there is no database 16");
+    succeeds(west, "link share 1");
+    sites.await_following();
+    let wires = || {
+        [east, west].map(|node| {
+            let mut wire = node.wire();
+            wire.say("SELECT 1");
+            wire
+        })
+    };
+    sites.distance.set_cut(true);
+    for (mut wire, site) in wires().into_iter().zip(["east", "west"]) {
+        // A refusal in a pipeline leaves its neighbours alone.
+        let lines = format!(
+            "INCRBY visits 5;SET lock {site} NX;SADD cart {site};RPOP jobs;SET name {site};XADD log * a b;\
+            FLUSHDB;SWAPDB 1 2;EVAL return(redis.call('incr','n')) 0;EVAL return(redis.call('get','name')) 0"
+        );
+        let requests = Vec::from_iter(
+            lines
+                .split(';')
+                .map(|it| request(&Vec::from_iter(it.split(' ')))),
+        );
+        for (at, reply) in wire.pipeline(&requests).iter().enumerate() {
+            assert_eq!(
+                reply.is_error(),
+                ![0, 2, 4, 9].contains(&at),
+                "{site} {at}: {reply:?}"
+            );
+            if reply.is_error() && (site == "east" || ![6, 7].contains(&at)) {
+                assert!(
+                    reply
+                        .error()
+                        .starts_with("ERR two sites write this database"),
+                    "{site} {at}: {reply:?}"
+                );
+            }
+        }
+        assert_eq!(
+            wire.say(&format!("DYNAMO.WITH SLOPPY SET winner {site} NX")),
+            "OK".into()
+        );
+        let replies =
+            ["MULTI", "HINCRBY user logins 1", "EXPIRE user 900", "EXEC"].map(|it| wire.say(it));
+        assert_eq!(replies[3].items(), [Value::Int(1), Value::Int(1)]);
+    }
+    let mut both = wires();
+    for line in ["MULTI", "SET a 1", "SELECT 0", "SET b 1", "SELECT 1"] {
+        both[1].say(line);
+    }
+    assert!(both[1].say("EXEC").is_error());
+    assert!(west.wire().say("SET a 1").error().starts_with("READONLY"));
+    assert!(east.wire().say("FLUSHALL").is_error());
+    assert_eq!(east.wire().say("SET lock mine NX"), "OK".into());
+    sites.distance.set_cut(false);
+    for mut wire in wires() {
+        eventually("the increments have merged", || {
+            wire.say("GET visits") == "10".into()
+        });
+        eventually("the transactions have merged", || {
+            wire.say("HGET user logins") == "2".into()
+        });
+        assert_eq!(wire.say("SCARD cart"), Value::Int(2));
+        assert_eq!(
+            wire.say("DYNAMO.GET name").field("siblings").items().len(),
+            2
+        );
+        assert_eq!(wire.say("EXISTS a lock n log"), Value::Int(0));
+    }
+    succeeds(west, "link home");
+    for mut wire in wires() {
+        wire.say("INCR visits");
+    }
+    for mut wire in wires() {
+        eventually("both still write", || wire.say("GET visits") == "12".into());
+    }
+    assert!(text(&run(east, "status").stdout).contains("both write database 1"));
+}
+
 /// Appends numbers to a list at whichever node Sentinel names, and returns how many. A command without a reply is repeated only
 /// if it has had no effect.
 fn append_numbers(sentinels: &[u16], key: &str, is_over: &AtomicBool) -> i64 {

@@ -141,8 +141,12 @@ pub(super) fn link(survey: &Survey) -> Option<String> {
         "" => "unknown".to_owned(),
         _ => duration(own.number("link_lag_ms").max(1.0) / 1e3),
     };
+    let shared = match own.text("link_shared_databases") {
+        "" => String::new(),
+        dbs => format!("; both write database {dbs}"),
+    };
     Some(format!(
-        "{} {}: {}, lag {lag}, {} sent, {} received",
+        "{} {}: {}, lag {lag}, {} sent, {} received{shared}",
         if own.text("link_role") == "home" {
             "the home of"
         } else {

@@ -55,9 +55,14 @@ impl Survey {
             Some((_, own)) if is_filling(own) => {
                 "NO keys can be read until the other site's data has arrived".to_owned()
             }
-            Some(_) => format!(
-                "{} can be read, writes go to the other site",
-                keys(available.readable)
+            Some((_, own)) => format!(
+                "{} can be read, writes go to the other site{}",
+                keys(available.readable),
+                if own.text("link_shared_databases").is_empty() {
+                    ""
+                } else {
+                    " unless their database is shared"
+                }
             ),
             None => served_keys(available),
         };

@@ -65,6 +65,7 @@ impl From<Fault> for CommandError {
                 "ERR the combined length of the key and its field or member is too long".into()
             }
             Fault::Busy(message) => CommandError::Hindered(Obstacle::Busy, message.into()),
+            Fault::Shared(_) => format!("ERR {fault}").into(),
             Fault::NoMemory => Obstacle::NoMemory.into(),
             fault => CommandError::Fault(fault),
         }

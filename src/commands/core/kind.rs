@@ -14,6 +14,8 @@ pub enum CommandKind {
     Reads,
     /// Its effect follows from its arguments, and merges with concurrent ones.
     Merges,
+    /// Its effect merges with concurrent ones, but each side of a network partition would reply with a sum of its own.
+    Counts,
     /// The stored value decides its effect, so two sides of a network partition would each decide for themselves.
     Decides,
 }
@@ -34,6 +36,10 @@ pub fn reads(_: &Call) -> CommandKind {
 
 pub fn merges(_: &Call) -> CommandKind {
     CommandKind::Merges
+}
+
+pub(crate) fn counts(_: &Call) -> CommandKind {
+    CommandKind::Counts
 }
 
 pub(crate) fn decides(_: &Call) -> CommandKind {

@@ -94,6 +94,8 @@ pub enum LinkOrder {
     Home {
         force: bool,
     },
+    /// Let both sites write a database.
+    Share(Db),
     /// Merge the changes that only the other site has.
     Merge,
     Remove {

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use super::{first, sub};
-use crate::core::call::{Call, Cursor};
+use crate::core::call::{Call, Cursor, int};
 use crate::core::errors::{CommandError, SYNTAX};
 use crate::core::handling::Secrets;
 use crate::core::operator::LinkOrder;
 use crate::core::session::Session;
 use crate::core::spec::{ClusterCall, Flags, Handler, Spec};
+use redynamo_base::id::Db;
 
 const SINCE: &str = "0.5.0";
 const FLAGS: Flags = Flags::NODE_ADMIN
@@ -19,11 +20,11 @@ const MAX_TEXT_BYTES: usize = 4096;
 
 pub(crate) const LINK: Spec = sub(
     "LINK",
-    "[ADD addresses [BACK addresses] [USER username] [PASSWORD password] [TLS] | HOME [FORCE] | MERGE | REMOVE [FORCE]]",
+    "[ADD addresses [BACK addresses] [USER username] [PASSWORD password] [TLS] | HOME [FORCE] | SHARE index | MERGE | REMOVE [FORCE]]",
     Handler::Cluster(link),
 )
 .doc(
-    "Reports the link to another site; ADD follows one, HOME makes this site the home, MERGE takes a former home's changes.",
+    "Reports the link to another site; ADD follows one, HOME makes this site the home, SHARE lets both write a database, MERGE takes a former home's changes.",
     SINCE,
     "O(1); MERGE O(N), N the number of rows",
 )
@@ -50,6 +51,9 @@ fn link(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
         LinkOrder::Remove {
             force: rest.take("FORCE"),
         }
+    } else if rest.take("SHARE") {
+        let db = u8::try_from(int(rest.expect()?)?);
+        LinkOrder::Share(Db(db.map_err(|_| "ERR DB index is out of range")?))
     } else if rest.take("MERGE") {
         LinkOrder::Merge
     } else {

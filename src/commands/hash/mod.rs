@@ -59,33 +59,35 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(field_events::SET),
-    write("HDEL", "key field [field ...]", |c, d| remove_named(c, d, Kind::Hash))
-        .doc(
-            "Removes fields of a hash.",
-            "2.0.0",
-            "O(N), N the number of fields",
-        )
-        .kind(kind::merges)
-        .flags(Flags::FAST)
-        .access(&[&["RW", "delete"]])
-        .events(field_events::DELETE),
+    write("HDEL", "key field [field ...]", |c, d| {
+        remove_named(c, d, Kind::Hash)
+    })
+    .doc(
+        "Removes fields of a hash.",
+        "2.0.0",
+        "O(N), N the number of fields",
+    )
+    .kind(kind::merges)
+    .flags(Flags::FAST)
+    .access(&[&["RW", "delete"]])
+    .events(field_events::DELETE),
     write("HINCRBY", "key field increment", hincrby)
         .doc(
             "Increments the integer in a field, starting from 0; concurrent increments all count.",
             "2.0.0",
             "O(1)",
         )
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
         .events(field_events::INCREMENT),
     write("HINCRBYFLOAT", "key field increment", hincrbyfloat)
         .doc(
-            "Increments the float in a field, starting from 0; concurrent increments become siblings.",
+            "Increments the float in a field, starting from 0; concurrent increments all count.",
             "2.6.0",
             "O(1)",
         )
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
         .events(field_events::INCREMENT_FLOAT)

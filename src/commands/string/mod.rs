@@ -155,27 +155,27 @@ pub const TABLE: &[Spec] = &[
         .deprecated("2.0.0", "`GETRANGE`"),
     write("INCR", "key", |call, draft| add(call, draft, 1))
         .doc("Increments the integer at a key by one; a missing key counts as 0.", "1.0.0", "O(1)")
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECR", "key", |call, draft| add(call, draft, -1))
         .doc("Decrements the integer at a key by one; a missing key counts as 0.", "1.0.0", "O(1)")
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBY", "key increment", incrby)
         .doc("Increments the integer at a key; a missing key counts as 0.", "1.0.0", "O(1)")
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECRBY", "key decrement", decrby)
         .doc("Decrements the integer at a key; a missing key counts as 0.", "1.0.0", "O(1)")
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBYFLOAT", "key increment", incrbyfloat)
-        .doc("Increments the float at a key, starting from 0; concurrent increments become siblings.", "2.6.0", "O(1)")
-        .kind(kind::decides)
+        .doc("Increments the float at a key, starting from 0; concurrent increments all count.", "2.6.0", "O(1)")
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrbyfloat"))
         .argument_kinds(&[("increment", ArgumentKind::Double)]),

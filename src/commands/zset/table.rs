@@ -21,7 +21,7 @@ pub const TABLE: &[Spec] = &[
         .mark(Mark::MayAddNothing),
     write("ZINCRBY", "key increment member", add::zincrby)
         .doc("Adds to the score of a member of a sorted set.", "1.2.0", "O(1)")
-        .kind(kind::decides)
+        .kind(kind::counts)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Edits("zincr"))
         .mark(Mark::MayAddNothing),

@@ -120,8 +120,9 @@ impl StreamSources {
 }
 
 impl BatchStream {
-    pub async fn open(executor: &Arc<Executor>) -> Result<BatchStream, ExportError> {
-        let (feeds, shares) = ClusterCut::for_stream(executor).await?;
+    /// Opens a stream of all databases, or of those in `only`.
+    pub async fn open(executor: &Arc<Executor>, only: &[Db]) -> Result<BatchStream, ExportError> {
+        let (feeds, shares) = ClusterCut::for_stream(executor, only).await?;
         Ok(BatchStream {
             sources: Arc::new(StreamSources { feeds, shares }),
             positions: RegionPositions::new(),
@@ -279,10 +280,14 @@ impl BatchStream {
         } in listed
         {
             let former = self.positions.get(&region).unwrap_or(&empty);
+            // A sender that has received a row of the receiver and deleted it again has its former digest.
+            let has_same_rows = position.digest.is_some()
+                && position.digest == former.digest
+                && (!self.receiver_merges || position.clock == former.clock);
             match logged_bytes {
                 Some(0) => continue,
                 Some(_) => {}
-                None if position.digest.is_some() && position.digest == former.digest => continue,
+                None if has_same_rows => continue,
                 None if self.receiver_merges || position.clock.covers(&former.clock) => {
                     since.push((region, former.clock.clone()))
                 }
@@ -307,7 +312,7 @@ pub struct ClusterCopy {
 impl ClusterCopy {
     /// Takes a copy in which each region has the steps that had committed before.
     pub async fn take(executor: &Arc<Executor>) -> Result<ClusterCopy, ExportError> {
-        let sources = BatchStream::open(executor).await?.sources;
+        let sources = BatchStream::open(executor, &[]).await?.sources;
         let mut positions = RegionPositions::new();
         // The regions need not show one moment, so the coordinators pause one by one.
         for node in sources.shares.keys() {

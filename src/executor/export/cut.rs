@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{ExportError, handle_feed_request, hold};
 use crate::Executor;
-use redynamo_base::id::{NodeId, Partition, Region};
+use redynamo_base::id::{Db, NodeId, Partition, Region};
 use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts;
 use redynamo_base::wire::Wire;
@@ -91,13 +91,17 @@ impl ClusterCut {
     /// Opens the feeds of a stream of batches, which takes its own cuts.
     pub(super) async fn for_stream(
         executor: &Arc<Executor>,
+        only: &[Db],
     ) -> Result<(ClusterCut, PartitionsByNode), ExportError> {
         if !executor.view().load().all_support(BATCH_STREAMS) {
             return Err(ExportError::Outdated);
         }
         let shares = partitions_by_coordinator(executor, ScanScope::Everywhere)?;
         let mut cut = ClusterCut::new(executor, shares.keys().copied().collect());
-        let open = |node| FeedStep::OpenStream(shares.get(&node).cloned().unwrap_or_default());
+        let open = |node| FeedStep::OpenStream {
+            partitions: shares.get(&node).cloned().unwrap_or_default(),
+            only: only.to_vec(),
+        };
         cut.request_all_drop_failed_optional(&shares, executor.peer_timeout(), open)
             .await?;
         Ok((cut, shares))

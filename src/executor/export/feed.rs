@@ -130,7 +130,7 @@ pub async fn handle_feed_request(
         FeedStep::OpenBackup(partitions) => {
             open_feed(executor, feed_id, &partitions, FeedUse::Backup).await?;
         }
-        FeedStep::OpenStream(partitions) => {
+        FeedStep::OpenStream { partitions, only } => {
             // A batch also has the internal database, with the functions and the definitions of indexes.
             let internal = partitions.iter().map(|it| Region {
                 db: Db::OWN,
@@ -138,7 +138,8 @@ pub async fn handle_feed_request(
             });
             let regions = client_regions(executor, &partitions)
                 .into_iter()
-                .chain(internal);
+                .chain(internal)
+                .filter(|it| only.is_empty() || only.contains(&it.db));
             let source = BatchSource::new(regions.collect());
             open_feed(
                 executor,

@@ -21,6 +21,8 @@ pub type RegionChanges = (SmallVec<[ChangedRow; 1]>, u64);
 pub struct DraftScope {
     context: DraftContext,
     any_region: Option<MultiRegionState>,
+    /// The databases that another site writes too.
+    pub(super) shared: DbSet,
 }
 
 impl DraftScope {
@@ -28,6 +30,7 @@ impl DraftScope {
         DraftScope {
             context,
             any_region: None,
+            shared: DbSet::default(),
         }
     }
 
@@ -72,6 +75,17 @@ impl DraftScope {
     #[inline]
     pub(super) fn set_may_be_partitioned(&mut self, may_be: bool) {
         self.context.may_be_partitioned = may_be;
+    }
+
+    pub(super) fn set_shared_databases(&mut self, shared: DbSet) {
+        self.shared = shared;
+        match &mut self.any_region {
+            Some(any) => any
+                .contexts
+                .values_mut()
+                .for_each(|it| it.adapt_if_among(&shared)),
+            None => self.context.adapt_if_among(&shared),
+        }
     }
 
     /// Issues the next dot of a draft that has one region.
@@ -124,6 +138,7 @@ impl DraftScope {
             if context.backing == ReplicaBacking::Owners {
                 context.fencing = self.context.fencing;
             }
+            context.adapt_if_among(&self.shared);
         }
         Ok(())
     }

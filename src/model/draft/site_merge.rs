@@ -69,7 +69,7 @@ impl SiteChanges {
             .region_clock(&draft.rows.row_at(head_at).key);
         for (head, tombstone) in &self.tombstones {
             let at = load_head_in(draft, region, head)?;
-            draft.editor().hide_elements(at, tombstone);
+            draft.editor().hide_elements(at, tombstone)?;
         }
         for (row, theirs) in &self.rows {
             let is_valid = |it: &Version| self.clock.contains(it.dot);

@@ -38,7 +38,7 @@ pub struct WorkingSet {
     saved: Option<Savepoint>,
     /// The number of savepoints set so far.
     saves: u32,
-    edits: u64,
+    edited: DbSet,
 }
 
 /// Loads and edits the rows of a draft, whatever the type of their key.
@@ -67,12 +67,6 @@ impl WorkingSet {
             places: RowPositions::with_seed(actor.0),
             ..WorkingSet::default()
         }
-    }
-
-    /// Returns a number that grows whenever a command writes, even if that changes nothing.
-    #[inline]
-    pub fn edit_count(&self) -> u64 {
-        self.edits
     }
 
     pub(super) fn len(&self) -> usize {
@@ -287,6 +281,17 @@ impl RowEditor<'_> {
         self.scope.set_may_be_partitioned(may_be);
     }
 
+    /// Names the databases that another site writes too, before a command runs.
+    pub fn set_shared_databases(&mut self, shared: DbSet) {
+        self.scope.set_shared_databases(shared);
+    }
+
+    /// Returns the databases in which commands have written since the last call, even if that has changed nothing.
+    #[inline]
+    pub fn take_edited_databases(&mut self) -> DbSet {
+        std::mem::take(&mut self.set.edited)
+    }
+
     /// Undoes an earlier attempt of the same command by deleting the versions that it wrote, except counter increments. The
     /// versions that it overwrote are not restored: the new delta supersedes them again, for replicas that missed the attempt.
     pub fn undo_attempt(&mut self, attempt: &Delta) -> Result<(), Fault> {
@@ -300,7 +305,10 @@ impl RowEditor<'_> {
 
     /// Empties a database if the row source can. The draft then forgets its own changes there, and reuses their dots.
     pub fn flush(&mut self, db: Db) -> Result<FlushMethod, Fault> {
-        self.set.edits += 1;
+        if self.scope.shared.contains(db) {
+            return Err(Fault::SHARED_FLUSH);
+        }
+        self.set.edited.insert(db);
         if !self.set.has_flushed(db) {
             if self.row_source.flush(db)? == FlushMethod::ByListing {
                 return Ok(FlushMethod::ByListing);

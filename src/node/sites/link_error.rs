@@ -60,6 +60,12 @@ pub enum SiteError {
         "the home no longer accepts writes, but this site has not merged its last batch yet; see 'redynamo link'"
     )]
     MoveUnfinished,
+    #[error("there is no database {0}")]
+    NoSuchDatabase(u8),
+    #[error("a database can be shared only while the link is 'following'; see 'redynamo link'")]
+    NotInStep,
+    #[error("the other site does not follow at present")]
+    NoFollower,
     #[error("another node has taken the link over")]
     Superseded,
     /// With the reply of the step.

@@ -42,15 +42,18 @@ pub(super) struct LinkRecord {
     pub(super) is_partial: bool,
     /// The time of the last whole batch's cut, by this site's clock.
     pub(super) moment_ms: Option<u64>,
+    /// The same by the other site's clock.
+    pub(super) their_moment_ms: u64,
     /// Why the site does not follow at present.
     pub(super) problem: String,
 }
 
-wire!(struct LinkRecord { writer, epoch, home_epoch, is_partial, moment_ms, problem });
+wire!(struct LinkRecord { writer, epoch, home_epoch, is_partial, moment_ms, their_moment_ms, problem });
 
 pub(super) struct ProgressWriter<'a> {
     executor: &'a Arc<Executor>,
-    stored: Bytes,
+    /// `None` if this writer leaves the record to another.
+    stored: Option<Bytes>,
     /// What the next step stores.
     pub(super) record: LinkRecord,
 }
@@ -108,9 +111,18 @@ impl<'a> ProgressWriter<'a> {
         record.writer = executor.env().random();
         Ok(ProgressWriter {
             executor,
-            stored,
+            stored: Some(stored),
             record,
         })
+    }
+
+    /// Returns a writer that stores only positions, beside the one that has the record.
+    pub(super) fn without_record(executor: &'a Arc<Executor>) -> ProgressWriter<'a> {
+        ProgressWriter {
+            executor,
+            stored: None,
+            record: LinkRecord::default(),
+        }
     }
 
     pub(super) async fn store(&mut self) -> SiteResult<()> {
@@ -124,10 +136,13 @@ impl<'a> ProgressWriter<'a> {
         positions: RegionPositions,
     ) -> SiteResult<()> {
         let record = self.record.to_bytes();
-        let mut own = vec![
-            arguments([EXPECT.name.into(), RECORD_KEY, self.stored.clone()]),
-            arguments(["SET".into(), RECORD_KEY, record.clone()]),
-        ];
+        let mut own = match self.stored.clone() {
+            Some(stored) => vec![
+                arguments([EXPECT.name.into(), RECORD_KEY, stored]),
+                arguments(["SET".into(), RECORD_KEY, record.clone()]),
+            ],
+            None => vec![arguments(["EXISTS".into(), RECORD_KEY])],
+        };
         if !positions.is_empty() {
             let fields = positions
                 .into_iter()
@@ -147,7 +162,7 @@ impl<'a> ProgressWriter<'a> {
         if let Some(Reply::Error(text)) = items(&replies).iter().find(|it| it.is_error()) {
             return Err(SiteError::Step(String::from_utf8_lossy(text).into_owned()));
         }
-        self.stored = record;
+        self.stored = self.stored.is_some().then_some(record);
         if changes_definitions {
             let executor = self.executor.clone();
             let announce = async move { executor.announce_definitions().await };

@@ -44,7 +44,7 @@ fn max_step_bytes(is_partial: bool) -> usize {
 pub(super) struct BatchMerger<'a> {
     sites: &'a Sites,
     pub(super) progress: ProgressWriter<'a>,
-    /// Whether this site follows. If not, it merges once beside the writes of its clients.
+    /// Whether this site follows. The home never stops serving for a merge.
     is_follower: bool,
     /// What the sender has had before, and so must still have.
     merged: RegionPositions,
@@ -56,6 +56,8 @@ pub(super) struct BatchMerger<'a> {
     /// This site's rows before the current cut, once a region needs them. With the time at which it was last kept alive.
     copy: Option<(ClusterCopy, Instant)>,
     step: PendingStep,
+    /// Whether a part of the current batch has been committed.
+    is_in_parts: bool,
 }
 
 #[derive(Default)]
@@ -142,6 +144,7 @@ impl<'a> BatchMerger<'a> {
             large_values: LargeValueBuffer::default(),
             copy: None,
             step: PendingStep::default(),
+            is_in_parts: false,
         }
     }
 
@@ -188,12 +191,23 @@ impl<'a> BatchMerger<'a> {
             positions,
             ..
         } = std::mem::take(&mut self.step);
+        self.is_in_parts = false;
         self.progress.commit(commands, positions).await
     }
 
-    async fn begin_cut(&mut self, positions: RegionPositions, flushed: Vec<Db>) -> SiteResult<()> {
+    async fn begin_cut(
+        &mut self,
+        positions: RegionPositions,
+        mut flushed: Vec<Db>,
+    ) -> SiteResult<()> {
         self.end_cut().await?;
-        for (region, position) in positions.iter().filter(|it| it.0.db != Db::OWN) {
+        // A shared database has writes of this site too, and gives back what the other has lost.
+        let shared = self.sites.core.executor.site().shared();
+        flushed.retain(|db| !shared.contains(*db));
+        for (region, position) in positions
+            .iter()
+            .filter(|it| it.0.db != Db::OWN && !shared.contains(it.0.db))
+        {
             let former = self.merged.insert(*region, position.clone());
             if former.is_some_and(|it| !position.clock.covers(&it.clock)) {
                 return Err(SiteError::Diverged);
@@ -293,7 +307,7 @@ impl<'a> BatchMerger<'a> {
             self.step.bytes += ROW_OVERHEAD_BYTES + row.len() + values;
             current.changes.rows.push((row, cell));
         }
-        if self.step.bytes > max_step_bytes(self.progress.record.is_partial || !self.is_follower) {
+        if self.step.bytes > max_step_bytes(self.progress.record.is_partial || self.is_in_parts) {
             self.add_command(false);
             self.commit_part().await?;
         }
@@ -346,6 +360,8 @@ impl<'a> BatchMerger<'a> {
             self.progress.record.is_partial = true;
             self.sites.announce_partial(true).await;
         }
-        self.commit().await
+        self.commit().await?;
+        self.is_in_parts = true;
+        Ok(())
     }
 }

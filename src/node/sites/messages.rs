@@ -16,6 +16,7 @@ pub(super) struct SiteFacts {
     pub(super) other: Option<ClusterId>,
     pub(super) epoch: u64,
     pub(super) role: SiteRole,
+    pub(super) shared: Vec<Db>,
 }
 
 pub(super) enum SiteRequest {
@@ -27,9 +28,10 @@ pub(super) enum SiteRequest {
     },
     /// Asks the home to stop its writes, and to mark its last batch.
     Yield,
-    /// Opens a stream whose first batch is the difference to these positions.
+    /// Opens a stream whose first batch is the difference to these positions. It has all databases unless `only` names some.
     Open {
         stream: u64,
+        only: Vec<Db>,
         positions: Vec<(Region, RegionPosition)>,
     },
     Read {
@@ -71,18 +73,20 @@ pub(super) enum StreamItem {
     /// If the sender had yielded before the cut, `yielded` is the epoch in which the receiver is the home.
     End {
         age_ms: u64,
+        /// The time of the cut, by the sender's clock.
+        at_ms: u64,
         yielded: Option<u64>,
     },
 }
 
-wire!(struct SiteFacts { cluster, partitions, databases, other, epoch, role });
+wire!(struct SiteFacts { cluster, partitions, databases, other, epoch, role, shared });
 wire!(enum SiteRequest {
-    0 => Hello {}, 1 => Add { back }, 2 => Yield {}, 3 => Open { stream, positions }, 4 => Read { stream }, 5 => Positions {},
+    0 => Hello {}, 1 => Add { back }, 2 => Yield {}, 3 => Open { stream, only, positions }, 4 => Read { stream }, 5 => Positions {},
 });
 wire!(enum SiteAnswer {
     0 => Done {}, 1 => Refused { why }, 2 => Lag { age_ms, is_partial, problem, addresses }, 3 => Items { items }, 4 => Positions { positions },
 });
-wire!(enum StreamItem { 0 => Cut { positions, flushed }, 1 => Frame { encoded }, 2 => End { age_ms, yielded }, });
+wire!(enum StreamItem { 0 => Cut { positions, flushed }, 1 => Frame { encoded }, 2 => End { age_ms, at_ms, yielded }, });
 
 impl SiteFacts {
     pub(super) fn is_linked_to(&self, cluster: ClusterId) -> bool {
@@ -136,6 +140,7 @@ mod tests {
             other,
             epoch,
             role,
+            shared: Vec::new(),
         }
     }
 

@@ -1,4 +1,5 @@
-//! The link to another site: one of the two is the **home**, and the other follows it. See rule 35 (links) and rule 36 (homes).
+//! The link to another site: one of the two is the **home**, and the other follows it. The home merges the follower's changes
+//! to **shared** databases in the same way. See rule 35 (links), rule 36 (homes) and rule 37 (shared databases).
 //!
 //! ```text
 //! home:      steps ─▶ feeds ─▶ cut ─▶ sending ─┐ DYNAMO.SITE, on the client port
@@ -93,6 +94,7 @@ impl Sites {
             other: link.map(|it| it.other),
             epoch: link.map_or(0, |it| it.epoch),
             role: link.map_or(SiteRole::Unlinked, |it| it.role),
+            shared: link.map(|it| it.shared.clone()).unwrap_or_default(),
         }
     }
 
@@ -144,12 +146,15 @@ impl Sites {
         try_join_all(nodes.map(|it| has_role(it))).await.map(drop)
     }
 
-    /// Takes the role that follows from the other site's.
+    /// Takes the other site's shared databases, and the role that follows from its role.
     async fn observe(&self, theirs: &SiteFacts) {
         let own = self.own_facts();
         let Some(mut link) = self.link().filter(|it| it.other == theirs.cluster) else {
             return;
         };
+        if theirs.is_linked_to(own.cluster) && link.share(&theirs.shared) {
+            self.announce_link(link.clone()).await;
+        }
         let Some(role) = own.role_beside(theirs) else {
             return;
         };

@@ -4,7 +4,7 @@ use tokio::time::{sleep, timeout};
 
 use super::link_record::{self, ProgressWriter};
 use super::messages::SiteRequest;
-use super::{SiteError, SiteResult, Sites};
+use super::{LinkState, SiteError, SiteResult, Sites};
 use redynamo_base::history::log_event;
 use redynamo_base::id::Db;
 use redynamo_base::timeouts::node::{HOME_MOVE, LINK_LAG, SITE_CHECK};
@@ -65,6 +65,7 @@ impl Sites {
                     role: SiteRole::Following,
                     contact: Default::default(),
                     partial_changes: 1,
+                    shared: Vec::new(),
                 }
             }
         };
@@ -109,6 +110,34 @@ impl Sites {
         self.announce_home(epoch).await;
         self.tell_other_site().await;
         Ok(())
+    }
+
+    /// Lets both sites write a database from now on.
+    pub async fn share(&self, db: Db) -> SiteResult<()> {
+        let mut link = self.required_link()?;
+        if u16::from(db.0) >= self.core.options.databases {
+            return Err(SiteError::NoSuchDatabase(db.0));
+        }
+        // The state of a link that has just been added or moved takes a moment to be known.
+        let in_step = async {
+            while self
+                .fresh_status()
+                .await
+                .is_none_or(|it| it.state != LinkState::Following)
+            {
+                sleep(LINK_LAG / 20).await;
+            }
+        };
+        timeout(LINK_LAG, in_step)
+            .await
+            .map_err(|_| SiteError::NotInStep)?;
+        let mut other = self.dial_linked_site().await?;
+        if link.share(&[db]) {
+            log_event!(info, Link, "Both sites write database {} from now on", db.0);
+            self.announce_link(link).await;
+        }
+        // Every message names the shared databases.
+        other.ask(SiteRequest::Hello).await.map(drop)
     }
 
     /// Merges into the home what only the other site has, after which that follows again.

@@ -9,7 +9,7 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::dialing::OtherSite;
 use super::link_record::{self, ProgressWriter};
 use super::merging::BatchMerger;
-use super::messages::{SiteAnswer, SiteRequest, StreamItem};
+use super::messages::{SiteAnswer, SiteFacts, SiteRequest, StreamItem};
 use super::{SiteError, SiteResult, Sites};
 use redynamo_base::history::log_event;
 use redynamo_base::id::Db;
@@ -29,7 +29,7 @@ type Received = (Vec<StreamItem>, u64);
 impl Sites {
     fn is_to_follow_here(&self) -> bool {
         let executor = &self.core.executor;
-        !executor.site().is_writable()
+        (!executor.site().is_writable() || !executor.site().shared().is_empty())
             && link_record::is_coordinated_here(executor)
             && !self.core.is_stopping()
     }
@@ -83,7 +83,7 @@ impl Sites {
             return Ok(());
         }
         if link.role == SiteRole::Home {
-            return Ok(());
+            return self.merge_shared_databases(progress).await;
         }
         if let Some(problem) = problem {
             progress.record.problem = problem;
@@ -111,8 +111,30 @@ impl Sites {
         let (sender, received) = mpsc::channel(1);
         tokio::select! {
             biased;
-            ended = self.merge_batches(merger, received, own.epoch) => ended,
-            Err(error) = self.receive(home, positions, sender) => Err(error),
+            ended = self.merge_batches(merger, received, &own) => ended,
+            Err(error) = self.receive(home, (Vec::new(), positions), sender) => Err(error),
+        }
+    }
+
+    /// Merges the follower's changes to the shared databases into the home.
+    async fn merge_shared_databases(&self, mut progress: ProgressWriter<'_>) -> SiteResult<()> {
+        let (follower, own) = (self.dial_linked_site().await?, self.own_facts());
+        if own.shared.is_empty() || !follower.facts.follows(&own) || own.role != SiteRole::Home {
+            return Err(SiteError::NoFollower);
+        }
+        progress.store().await?;
+        // A database that has just been shared has no positions, and this site's own rows need not come back.
+        let mut positions = self.own_clocks().await?;
+        if progress.record.epoch == own.epoch {
+            positions.extend(link_record::read_positions(&self.core.executor).await?);
+        }
+        positions.retain(|region, _| own.shared.contains(&region.db));
+        let (merger, (sender, received)) =
+            (BatchMerger::new(self, progress, None), mpsc::channel(1));
+        tokio::select! {
+            biased;
+            ended = self.merge_batches(merger, received, &own) => ended,
+            Err(error) = self.receive(follower, (own.shared.clone(), positions), sender) => Err(error),
         }
     }
 
@@ -138,7 +160,7 @@ impl Sites {
         for region in own
             .keys()
             .chain(merged.keys())
-            .filter(|it| it.db != Db::OWN)
+            .filter(|it| it.db != Db::OWN && !link.shared.contains(&it.db))
         {
             let digest = |all: &RegionPositions| all.get(region).map_or(Some(0), |it| it.digest);
             if digest(&own).is_none() || digest(&own) != digest(&merged) {
@@ -159,11 +181,17 @@ impl Sites {
     async fn receive(
         &self,
         mut other: OtherSite<'_>,
-        positions: RegionPositions,
+        (only, positions): (Vec<Db>, RegionPositions),
         sender: mpsc::Sender<Received>,
     ) -> SiteResult<Infallible> {
         let (stream, positions) = (self.core.env.random(), Vec::from_iter(positions));
-        other.ask(SiteRequest::Open { stream, positions }).await?;
+        other
+            .ask(SiteRequest::Open {
+                stream,
+                only,
+                positions,
+            })
+            .await?;
         loop {
             let place = sender.reserve().await.map_err(|_| SiteError::NotRunning)?;
             let SiteAnswer::Items { items } = other.ask(SiteRequest::Read { stream }).await? else {
@@ -177,15 +205,21 @@ impl Sites {
         &self,
         mut merger: BatchMerger<'_>,
         mut received: mpsc::Receiver<Received>,
-        epoch: u64,
+        own: &SiteFacts,
     ) -> SiteResult<()> {
-        let mut stored_at = None::<Instant>;
+        let (epoch, mut stored_at) = (own.epoch, None::<Instant>);
         while let Some((items, arrived_ms)) = received.recv().await {
             for item in items {
-                if self.required_link()?.epoch != epoch {
+                let link = self.required_link()?;
+                if link.epoch != epoch || own.role == SiteRole::Home && link.shared != own.shared {
                     return Err(SiteError::Superseded);
                 }
-                let StreamItem::End { age_ms, yielded } = item else {
+                let StreamItem::End {
+                    age_ms,
+                    at_ms,
+                    yielded,
+                } = item
+                else {
                     merger.add(item).await?;
                     continue;
                 };
@@ -201,6 +235,7 @@ impl Sites {
                 (record.epoch, record.is_partial) = (epoch, false);
                 (record.moment_ms, record.problem) =
                     (Some(arrived_ms.saturating_sub(age_ms)), String::new());
+                record.their_moment_ms = at_ms;
                 record.home_epoch = yielded.unwrap_or(record.home_epoch);
                 merger.commit().await?;
                 stored_at = Some(Instant::now());
@@ -217,7 +252,7 @@ impl Sites {
     /// Merges the changes that only the other site has, beside this site's own writes.
     pub(super) async fn merge_once(&self) -> SiteResult<()> {
         let other = self.dial_linked_site().await?;
-        let progress = ProgressWriter::open(&self.core.executor).await?;
+        let progress = ProgressWriter::without_record(&self.core.executor);
         let (mut merger, positions) = (
             BatchMerger::new(self, progress, None),
             self.own_clocks().await?,
@@ -238,7 +273,7 @@ impl Sites {
         tokio::select! {
             biased;
             ended = merging => ended,
-            Err(error) = self.receive(other, positions, sender) => Err(error),
+            Err(error) = self.receive(other, (Vec::new(), positions), sender) => Err(error),
         }
     }
 

@@ -11,6 +11,7 @@ use tokio::time::{Duration, Instant, sleep_until, timeout_at};
 use super::messages::{SiteAnswer, SiteFacts, SiteRequest, StreamItem};
 use super::{SiteError, SiteResult, Sites, link_record};
 use redynamo_base::history::log_event;
+use redynamo_base::id::Db;
 use redynamo_base::sort::map_of;
 use redynamo_base::timeouts::node::{IDLE_FEED, SITE_SILENCE};
 use redynamo_base::wire::Wire;
@@ -33,12 +34,13 @@ pub(super) struct OutgoingBatches {
 /// Produces the items of a stream.
 struct BatchSender {
     sites: Arc<Sites>,
+    only: Vec<Db>,
     positions: RegionPositions,
     stream: Option<BatchStream>,
     cut_at: Option<Instant>,
     kept_alive_at: Instant,
-    /// The batch that is being sent; whether its cut is a moment; the epoch in which this site had yielded.
-    batch: Option<(BatchReader, bool, Option<u64>)>,
+    /// The batch that is being sent; the time of its cut, if that is a moment; the epoch in which this site had yielded.
+    batch: Option<(BatchReader, Option<u64>, Option<u64>)>,
 }
 
 impl BatchSender {
@@ -46,12 +48,12 @@ impl BatchSender {
         let stream = match &mut self.stream {
             Some(stream) => stream,
             None => {
-                let mut stream = BatchStream::open(&self.sites.core.executor).await?;
+                let mut stream = BatchStream::open(&self.sites.core.executor, &self.only).await?;
                 stream.resume_for_site(std::mem::take(&mut self.positions));
                 self.stream.insert(stream)
             }
         };
-        if let Some((reader, is_whole, yielded)) = &mut self.batch {
+        if let Some((reader, moment, yielded)) = &mut self.batch {
             if self.kept_alive_at.elapsed() > IDLE_FEED / 6 {
                 self.kept_alive_at = Instant::now();
                 stream.sources().keep_alive().await?;
@@ -59,22 +61,26 @@ impl BatchSender {
             if let Some(encoded) = reader.next().await? {
                 return Ok(StreamItem::Frame { encoded });
             }
-            let (is_whole, yielded) = (*is_whole, *yielded);
+            let (moment, yielded) = (*moment, *yielded);
             self.batch = None;
-            if is_whole {
+            if let Some(at_ms) = moment {
                 let age_ms = self.cut_at.map_or(0, |it| it.elapsed().as_millis() as u64);
-                return Ok(StreamItem::End { age_ms, yielded });
+                return Ok(StreamItem::End {
+                    age_ms,
+                    at_ms,
+                    yielded,
+                });
             }
         }
         loop {
             if let Some(last) = self.cut_at {
                 // Once writes have stopped, clients are waiting for the last batch.
-                let is_writable = self.sites.core.executor.site().is_writable();
+                let is_yielding = self.sites.own_facts().role <= SiteRole::Yielded;
                 let usual = (last + CUT_INTERVAL).max(stream.earliest_next_cut());
-                sleep_until(if is_writable {
-                    usual
-                } else {
+                sleep_until(if is_yielding {
                     last + CUT_INTERVAL / 5
+                } else {
+                    usual
                 })
                 .await;
             }
@@ -85,7 +91,7 @@ impl BatchSender {
             (self.cut_at, self.kept_alive_at) = (Some(Instant::now()), Instant::now());
             if let Some(cut) = stream.cut(false).await? {
                 cut.changes.sync_disks().await?;
-                self.batch = Some((cut.changes, cut.is_whole, yielded));
+                self.batch = Some((cut.changes, cut.is_whole.then_some(cut.at_ms), yielded));
                 let (positions, flushed) = (Vec::from_iter(cut.positions), cut.flushed);
                 return Ok(StreamItem::Cut { positions, flushed });
             }
@@ -148,7 +154,11 @@ impl Sites {
             SiteRequest::Add { back } => self.become_home_of(theirs, back).await?,
             _ if !is_linked => return Err(SiteError::Stranger),
             SiteRequest::Yield => self.yield_home(theirs).await?,
-            SiteRequest::Open { stream, positions } => self.open_stream(stream, map_of(positions)),
+            SiteRequest::Open {
+                stream,
+                only,
+                positions,
+            } => self.open_stream(stream, only, map_of(positions)),
             SiteRequest::Read { stream } => {
                 let outgoing = self.outgoing.lock().clone().filter(|it| it.id == stream);
                 let items = outgoing.ok_or(SiteError::StreamLost)?.read().await?;
@@ -163,9 +173,10 @@ impl Sites {
         Ok(SiteAnswer::Done)
     }
 
-    fn open_stream(self: &Arc<Self>, id: u64, positions: RegionPositions) {
+    fn open_stream(self: &Arc<Self>, id: u64, only: Vec<Db>, positions: RegionPositions) {
         let sender = BatchSender {
             sites: self.clone(),
+            only,
             positions,
             stream: None,
             cut_at: None,
@@ -231,6 +242,7 @@ impl Sites {
                 role: SiteRole::Home,
                 contact: Default::default(),
                 partial_changes: 0,
+                shared: Vec::new(),
             }
         });
         self.announce_contact(link, back).await;

@@ -8,21 +8,30 @@ use tokio::time::{Duration, Instant, sleep, timeout};
 use super::dialing::OtherSite;
 use super::messages::{SiteAnswer, SiteRequest};
 use super::{SiteError, SiteResult, Sites, link_record};
+use redynamo_base::sort::map_of;
 use redynamo_base::timeouts::node::{LINK_LAG, SITE_CHECK};
 use redynamo_cluster::{SiteContact, SiteLink, SiteRole};
+use redynamo_replication::shared::site::MergedSoFar;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this node last learned of the following site, which may be its own.
+/// What this node last learned of both sites.
 #[derive(Default)]
 pub(super) struct Observed {
+    own: ReceiverState,
+    other: ReceiverState,
+    /// Why the other site does not answer this node.
+    silence: Option<String>,
+    since: Option<Instant>,
+}
+
+/// How far a site has merged the other's batches.
+#[derive(Default)]
+struct ReceiverState {
     /// How far it was behind, and when.
     age: Option<(Duration, Instant)>,
     is_partial: bool,
     problem: String,
-    /// Why the other site does not answer this node.
-    silence: Option<String>,
-    since: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +63,8 @@ impl LinkState {
 pub struct LinkStatus {
     pub link: SiteLink,
     pub state: LinkState,
-    /// The age of the home's state that the follower has; `None` if this node knows of none.
+    /// The age of the home's state that the follower has, or of the follower's shared databases at the home if that is more;
+    /// `None` if this node knows of none.
     pub lag: Option<Duration>,
     /// How long this node has known of the link.
     pub watched_for: Duration,
@@ -62,7 +72,16 @@ pub struct LinkStatus {
     pub problem: String,
 }
 
-impl Observed {
+impl ReceiverState {
+    fn new(age_ms: Option<u64>, is_partial: bool, problem: String) -> ReceiverState {
+        let age = age_ms.map(|it| (Duration::from_millis(it), Instant::now()));
+        ReceiverState {
+            age,
+            is_partial,
+            problem,
+        }
+    }
+
     /// An age is taken as current until the next is overdue.
     fn lag(&self) -> Option<Duration> {
         let (age, at) = self.age?;
@@ -74,19 +93,32 @@ impl Sites {
     /// Returns `None` without a link.
     pub fn status(&self) -> Option<LinkStatus> {
         let (link, observed) = (self.link()?, self.observed.lock());
-        let lag = observed.lag();
+        let (follower, home) = if link.role == SiteRole::Home {
+            (&observed.other, &observed.own)
+        } else {
+            (&observed.own, &observed.other)
+        };
+        let back = if link.shared.is_empty() {
+            Some(Duration::ZERO)
+        } else {
+            home.lag()
+        };
+        let lag = follower
+            .lag()
+            .zip(back)
+            .map(|(there, back)| there.max(back));
         let state = if observed.silence.is_some() {
             LinkState::Cut
         } else if link.role <= SiteRole::Yielded {
             LinkState::Moving
-        } else if observed.is_partial {
+        } else if follower.is_partial {
             LinkState::Partial
         } else if lag.is_some_and(|it| it <= LINK_LAG) && link.role != SiteRole::Deposed {
             LinkState::Following
         } else {
             LinkState::Behind
         };
-        let problem = observed.silence.as_ref().unwrap_or(&observed.problem);
+        let problem = observed.silence.as_ref().unwrap_or(&follower.problem);
         let problem = if state == LinkState::Following {
             String::new()
         } else {
@@ -122,7 +154,7 @@ impl Sites {
 
     pub(super) fn describe_lag(&self) -> SiteAnswer {
         let addresses = self.link().map(|it| self.own_addresses(it.contact.1.tls));
-        let observed = self.observed.lock();
+        let observed = &self.observed.lock().own;
         SiteAnswer::Lag {
             age_ms: observed.lag().map(|it| it.as_millis() as u64),
             is_partial: observed.is_partial,
@@ -149,13 +181,24 @@ impl Sites {
     }
 
     async fn observe_own_progress(&self) -> SiteResult<()> {
-        if !self.core.executor.site().is_writable() {
-            let record = link_record::read_record(&self.core.executor).await?;
-            let age_ms = record
-                .moment_ms
-                .map(|it| self.core.env.now_ms().saturating_sub(it));
-            self.note_lag(age_ms, record.is_partial, record.problem);
+        let (executor, site) = (&self.core.executor, self.core.executor.site());
+        if site.is_writable() && site.shared().is_empty() {
+            return Ok(());
         }
+        let record = link_record::read_record(executor).await?;
+        let age_ms = record
+            .moment_ms
+            .map(|it| self.core.env.now_ms().saturating_sub(it));
+        self.observed.lock().own = ReceiverState::new(age_ms, record.is_partial, record.problem);
+        let mut merged = MergedSoFar::default();
+        if !site.shared().is_empty() && record.epoch == self.own_facts().epoch {
+            let positions = link_record::read_positions(executor).await?.into_iter();
+            merged = MergedSoFar {
+                until_ms: record.their_moment_ms,
+                clocks: map_of(positions.map(|it| (it.0, it.1.clock))),
+            };
+        }
+        site.note_merged(merged);
         Ok(())
     }
 
@@ -187,9 +230,7 @@ impl Sites {
         else {
             return Err(SiteError::Misanswered);
         };
-        if self.core.executor.site().is_writable() {
-            self.note_lag(age_ms, is_partial, problem);
-        }
+        self.observed.lock().other = ReceiverState::new(age_ms, is_partial, problem);
         *kept = Some(other);
         self.learn_addresses(addresses).await;
         Ok(())
@@ -206,11 +247,5 @@ impl Sites {
             };
             self.announce_contact(link, contact).await;
         }
-    }
-
-    fn note_lag(&self, age_ms: Option<u64>, is_partial: bool, problem: String) {
-        let mut observed = self.observed.lock();
-        observed.age = age_ms.map(|it| (Duration::from_millis(it), Instant::now()));
-        (observed.is_partial, observed.problem) = (is_partial, problem);
     }
 }

@@ -17,6 +17,7 @@ use crate::{CommandResult, Replicator, Task};
 use redynamo_base::id::{Db, NodeId, Region, Term};
 use redynamo_base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use redynamo_causality::Dot;
+use redynamo_commands::CommandError;
 use redynamo_model::Fault;
 use redynamo_model::draft::Remnant;
 use redynamo_peer::env::{blocking, let_ready_tasks_run};
@@ -61,6 +62,9 @@ impl Router {
 impl DatabaseFlusher<'_> {
     pub async fn flush(self, scope: ScanScope, only_db: Option<Db>, task: &Task) -> CommandResult {
         let dbs = only_db.map_or_else(|| self.core.client_dbs().collect(), |db| vec![db]);
+        if dbs.iter().any(|db| self.core.site.shared().contains(*db)) {
+            return CommandError::from(Fault::SHARED_FLUSH).into();
+        }
         let sources = dbs
             .iter()
             .map(|db| self.router.scanner().node_for_each_region(scope, *db));

@@ -106,7 +106,10 @@ impl Router {
                 .slow_rows_of(task)
                 .map(|rows| ExecutionPath::Wait(TaskWaitReason::Disk(rows)))
         };
-        if self.site.is_loading() && task.db != Db::OWN {
+        if self.site.is_loading(Db::OWN)
+            && task.db != Db::OWN
+            && task.calls().any(|it| self.site.is_loading(it.0))
+        {
             return refuse(CommandError::from(Obstacle::Loading));
         }
         if leftovers::must_await_unfinished_steps(self.steps.consensus(), view, task) {

@@ -147,10 +147,6 @@ impl ExpiredKeyReaper<'_> {
     /// Deletes a batch of expired keys in each region that this node coordinates. `max_clock_skew` is the largest clock
     /// difference to other nodes. Returns whether more may be left.
     pub async fn reap_batch_and_check_for_more(self, max_clock_skew: Duration) -> bool {
-        // The home may still extend a key, and sends its deletion otherwise.
-        if !self.core.site.is_writable() {
-            return false;
-        }
         let view = self.core.view.load_full();
         if !view.is_sole_member_and_owner()
             && self.lost_copies.hinted_handoff_status() == HintedHandoffStatus::Likely
@@ -166,9 +162,21 @@ impl ExpiredKeyReaper<'_> {
         };
         let late_ms = late.as_millis() as u64;
         let now = self.core.env.now_ms().saturating_sub(late_ms);
+        let now_in = |region: &Region| {
+            let known_until = self
+                .core
+                .site
+                .extensions_known_until(region.db)
+                .unwrap_or(0);
+            now.min(
+                known_until.saturating_sub((max_clock_skew + self.core.timeout).as_millis() as u64),
+            )
+        };
         let is_due = |region: &Region| {
             let first = self.core.replica.key_counts(*region).next_deadline;
-            first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
+            first != 0
+                && first <= now_in(region)
+                && view.coordinator(region.partition) == Some(view.me)
         };
         let due = self.core.replica.regions().filter(is_due);
         let mut due: Vec<Region> = due
@@ -190,7 +198,7 @@ impl ExpiredKeyReaper<'_> {
         }
         let reaped = due.into_iter().map(|region| {
             let view = &view;
-            let strays = &strays;
+            let (strays, now) = (&strays, now_in(&region));
             async move {
                 let reaped = self
                     .reap_region_and_check_for_more(view, region, now, strays)
@@ -260,6 +268,7 @@ impl ExpiredKeyReaper<'_> {
                 draft
                     .editor()
                     .set_fencing(fencing.unwrap_or(Fencing::Unfenced));
+                draft.editor().set_shared_databases(self.core.site.shared());
                 draft.delete_expired(&key, |field| fields.contains(field))
             })?;
         }

@@ -52,9 +52,9 @@ impl TombstoneCollector<'_> {
         let mut other_rows = 0;
         let mut next = Some(TombstoneCursor::default());
         while let Some(at) = next {
-            // The home removes those of counters for both sites.
-            let with_counters =
-                counts.counters > 0 && core.site.is_writable() && self.can_ask_all_members();
+            let with_counters = counts.counters > 0
+                && core.site.may_remove_counter_tombstones(region, &[])
+                && self.can_ask_all_members();
             if !(with_counters || counts.collections > 0) || !self.coordinates_live_owners(region) {
                 break;
             }
@@ -70,7 +70,9 @@ impl TombstoneCollector<'_> {
                 .range_tombstones_seen_by_all(region, &page.collections)
                 .await?;
             let mut removed = cleaner.remove_and_count(region, spent).await?;
-            let spent = self.gone_on_all_members(region, page.counters).await;
+            let mut counters = page.counters;
+            counters.retain(|(_, dots)| core.site.may_remove_counter_tombstones(region, dots));
+            let spent = self.gone_on_all_members(region, counters).await;
             let spent = self.gone_on_all_members(region, spent).await;
             removed += cleaner.remove_and_count(region, spent).await?;
             other_rows += page.rows_read.saturating_sub(removed);

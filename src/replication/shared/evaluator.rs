@@ -145,7 +145,11 @@ impl Evaluator {
         self.discard_effects(effects);
         let questions = task.server_command_handler();
         questions.inspect(|it| it.begin_evaluation(draft));
-        let edits = draft.working_set().edit_count();
+        let shared = self.core.site.shared();
+        if !shared.is_empty() {
+            draft.editor().set_shared_databases(shared);
+        }
+        draft.editor().take_edited_databases();
         let mut change = |call: &Call, draft: &mut Draft, effects: &mut PendingEffects| {
             self.run_call_and_collect_effects(call, draft, (task, facts), effects)
         };
@@ -156,8 +160,9 @@ impl Evaluator {
             None => change(&task.as_call(), draft, effects),
         }?;
         // The keys are locked, so a cut that follows the closing of the gate waits for a write that passes it.
-        if task.db != Db::OWN && draft.working_set().edit_count() != edits {
-            self.core.site.check_writable()?;
+        if task.db != Db::OWN {
+            self.core
+                .check_site_allows(task, shared, draft.editor().take_edited_databases())?;
         }
         if !questions.map_or(Ok(true), |it| it.may_commit(draft))? {
             return Err(Obstacle::OtherRegion.into());

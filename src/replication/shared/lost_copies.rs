@@ -150,6 +150,7 @@ impl ReplicaLossTracker {
         !view.is_sole_member_and_owner()
             && region.db != Db::OWN
             && core.site.is_writable()
+            && !core.site.shared().contains(region.db)
             && need.replicas > owners / 2
             && core
                 .replica

@@ -185,12 +185,20 @@ impl Quorums {
         }
     }
 
+    /// Returns whether the client, or else the database, lets every command go on, whatever a link makes of that.
+    pub(crate) fn is_set_sloppy(&self, db: Db, quorum: Quorum) -> bool {
+        let is_sloppy = |it: &DbQuorumSettings| it.sloppy.load(Ordering::Relaxed);
+        quorum.strict.map_or_else(
+            || self.setting_of(db).is_none_or(is_sloppy),
+            |strict| !strict,
+        )
+    }
+
     /// Returns the mode of a command in `db` whose client asks for `quorum`. The internal database is sloppy.
     pub(crate) fn mode(&self, db: Db, quorum: Quorum) -> QuorumMode {
-        let is_sloppy = |it: &DbQuorumSettings| it.sloppy.load(Ordering::Relaxed);
         if self.is_strict_for(db, quorum) {
             QuorumMode::Strict
-        } else if quorum.strict.is_some() || self.setting_of(db).is_none_or(is_sloppy) {
+        } else if self.is_set_sloppy(db, quorum) {
             QuorumMode::Sloppy
         } else {
             QuorumMode::Default

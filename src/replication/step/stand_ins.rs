@@ -44,7 +44,7 @@ pub(crate) fn decides(task: &Task) -> bool {
         .is_some_and(QueuedCommands::has_watches)
         || task
             .calls()
-            .any(|(_, call)| call.kind() == CommandKind::Decides)
+            .any(|(_, call)| matches!(call.kind(), CommandKind::Counts | CommandKind::Decides))
 }
 
 /// Returns whether a task must not use keys that a step of unknown outcome may have changed. See rule 20 (sloppy parts).

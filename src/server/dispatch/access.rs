@@ -11,8 +11,8 @@ use redynamo_commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use redynamo_commands::core::call_counts::ScriptCalls;
 use redynamo_commands::core::errors::NO_AUTH;
 use redynamo_commands::core::outcome::Obstacle;
-use redynamo_commands::core::spec::Flags;
-use redynamo_commands::{Call, CommandError, Session, Spec};
+use redynamo_commands::core::spec::{Flags, Group};
+use redynamo_commands::{Call, CommandError, Session};
 use redynamo_config::Requirement;
 use redynamo_executor::access::AccessControl;
 use redynamo_peer::{Response, ServerRequest};
@@ -40,7 +40,7 @@ impl Server {
             };
             self.log_and_describe_denial(session, &command, &denial, session.context())
         })?;
-        self.admits_at_site(call.spec)?;
+        self.admits_at_site(call, db)?;
         if session.is_sentinel
             && call.spec.container == "SENTINEL"
             && call.spec.flags.has(Flags::ADMIN)
@@ -52,14 +52,21 @@ impl Server {
 
     /// Refuses what a Redis replica would, if this site follows another. A script is refused only once it has written.
     #[inline]
-    fn admits_at_site(&self, spec: &Spec) -> Result<(), Obstacle> {
+    fn admits_at_site(&self, call: &Call, db: Db) -> Result<(), Obstacle> {
         let node = self.current.load();
         let site = node.executor.site();
-        if site.is_writable() {
+        let spec = call.spec;
+        // Functions and indexes belong to the home, whichever database is selected.
+        let is_on_shared_keys = || {
+            site.shared().contains(db)
+                && spec.group != Group::Search
+                && call.keys().next().is_some()
+        };
+        if site.is_writable() || is_on_shared_keys() {
             Ok(())
         } else if spec.flags.has(Flags::WRITE) {
             Err(Obstacle::ReadOnly)
-        } else if site.is_loading() && spec.flags.has(Flags::READONLY) {
+        } else if site.is_loading(db) && spec.flags.has(Flags::READONLY) {
             Err(Obstacle::Loading)
         } else {
             Ok(())

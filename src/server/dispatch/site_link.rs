@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::Server;
 use redynamo_base::num::parse_i64;
 use redynamo_base::timeouts::node::SITE_SILENCE;
-use redynamo_cluster::{SiteContact, SiteRole};
+use redynamo_cluster::{SiteContact, SiteLink, SiteRole};
 use redynamo_commands::core::operator::LinkOrder;
 use redynamo_node::{LinkStatus, Node, SiteConnection, SiteDialer, SiteError};
 use redynamo_replication::StartedCommand;
@@ -163,6 +163,7 @@ pub(crate) fn start_link_order(node: &Arc<Node>, order: LinkOrder) -> StartedCom
                 sites.add_link(contact, back).await.map(ok)
             }
             LinkOrder::Home { force } => sites.take_home(force).await.map(ok),
+            LinkOrder::Share(db) => sites.share(db).await.map(ok),
             LinkOrder::Merge => sites.merge_other_site().await.map(ok),
             LinkOrder::Remove { force } => sites.remove_link(force).await.map(ok),
         };
@@ -177,6 +178,10 @@ fn role_name(role: SiteRole) -> &'static str {
         SiteRole::Deposed => "deposed",
         SiteRole::Yielding | SiteRole::Yielded | SiteRole::Following => "follower",
     }
+}
+
+fn shared_text(link: &SiteLink) -> String {
+    Vec::from_iter(link.shared.iter().map(|db| db.0.to_string())).join(",")
 }
 
 fn status_reply(
@@ -195,6 +200,10 @@ fn status_reply(
         (
             "other-site",
             Reply::bulk(link.contact.1.addresses.join(",")),
+        ),
+        (
+            "shared",
+            Reply::bulk_or_nil(Some(shared_text(&link).into()).filter(|it: &Bytes| !it.is_empty())),
         ),
         ("state", Reply::bulk_static(state.name())),
         (
@@ -226,6 +235,7 @@ pub(crate) fn link_facts(node: &Node) -> Vec<(&'static str, String)> {
     vec![
         ("link_role", role_name(link.role).to_owned()),
         ("link_other_site", link.contact.1.addresses.join(",")),
+        ("link_shared_databases", shared_text(&link)),
         ("link_state", state.name().to_owned()),
         (
             "link_lag_ms",

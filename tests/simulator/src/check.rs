@@ -110,6 +110,18 @@ pub fn sites_are_equal(one: &World, other: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns how many rows of keys that begin with `prefix` are stored in a database, including tombstones.
+pub fn rows_with_prefix(world: &World, db: Db, prefix: &[u8]) -> Result<usize, String> {
+    let mut count = 0;
+    for (region, owners) in regions(world)?.into_iter().filter(|it| it.0.db == db) {
+        let rows = rows_of(owners.first().ok_or("no owner")?.replica(), region)?.into_keys();
+        count += rows
+            .filter(|row| RowKey::decode(row.clone()).is_ok_and(|it| it.key.starts_with(prefix)))
+            .count();
+    }
+    Ok(count)
+}
+
 /// Returns a hash of each region's clock, which changes with any write.
 pub fn clocks(world: &World) -> Result<Vec<u64>, String> {
     let clock = |(region, owners): Owned| {

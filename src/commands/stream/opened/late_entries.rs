@@ -30,6 +30,11 @@ impl Opened<'_> {
     /// after which consumer groups must look for them.
     pub(super) fn prepare_to_write(&mut self, draft: &mut Draft) -> Result<Option<Id>, Fault> {
         let context = draft.draft_context_of_key(self.key)?;
+        if context.backing == ReplicaBacking::TwoSites {
+            return Err(Fault::Shared(
+                "a stream needs one order of entries; use a database with one home",
+            ));
+        }
         (self.writer, self.is_sloppy) = (context.actor, context.is_sloppy());
         // A node that has dropped its copy may not know its own last id either.
         let suffix =

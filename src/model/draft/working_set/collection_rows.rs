@@ -198,7 +198,8 @@ impl RowEditor<'_> {
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
         let head_at = self.find_or_load_head(key)?;
         self.set.collections_mut(head_at);
-        let by_row = rows <= row_by_row_delete_max_rows();
+        // A range tombstone records neither counter totals nor deadlines for the other site's writes.
+        let by_row = rows <= row_by_row_delete_max_rows() || self.is_shared(head_at);
         let DraftContext { actor, forgot, .. } = self.draft_context_for(key)?;
         let is_foreign = |part: &KindSummary| part.may_have_unseen_increments(Some(actor), forgot);
         if by_row || (rows <= eager_counter_delete_max_rows() && parts.iter().any(is_foreign)) {
@@ -322,9 +323,23 @@ impl RowEditor<'_> {
     }
 
     /// Deletes the elements that `tombstone` covers. Others may remain, so the draft's summary of the key is only an upper bound.
-    pub(in crate::draft) fn hide_elements(&mut self, head_at: usize, tombstone: &Clock) {
+    pub(in crate::draft) fn hide_elements(
+        &mut self,
+        head_at: usize,
+        tombstone: &Clock,
+    ) -> Result<(), Fault> {
         if !self.set.rows[head_at].more {
-            return;
+            return Ok(());
+        }
+        // The other site would take a tombstone of this one for a new deletion, and answer with another.
+        if self.is_shared(head_at) {
+            let head = RowKey::decode(self.set.rows[head_at].key.clone());
+            let key = head.map_err(|error| Fault::Store(error.to_string()))?.key;
+            let is_hidden = |version: &Version| tombstone.contains(version.dot);
+            return self.change_each_row(&key, |_, cell| {
+                let has_hidden = cell.versions().iter().any(is_hidden);
+                has_hidden.then_some(|edit: &mut RowEdit| edit.row.supersede(is_hidden))
+            });
         }
         let mut clear = tombstone.clone();
         self.set.collections_mut(head_at);
@@ -336,6 +351,11 @@ impl RowEditor<'_> {
         self.set
             .edit(head_at, self.scope)
             .write(Payload::RangeTombstone(clear));
+        Ok(())
+    }
+
+    fn is_shared(&mut self, head_at: usize) -> bool {
+        self.scope.context_for(&self.set.rows[head_at].key).backing == ReplicaBacking::TwoSites
     }
 
     fn write_range_tombstone(&mut self, head_index: usize) {

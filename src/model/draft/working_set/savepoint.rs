@@ -11,6 +11,7 @@ use crate::key_reader::is_expired_key;
 use crate::name::strip_hash_prefix;
 use crate::row::RowKey;
 use crate::visible::VisibleRow;
+use redynamo_base::id::Db;
 use redynamo_base::kind::{Kind, RowTag};
 use redynamo_base::sort::IndirectSort;
 use redynamo_causality::Cell;
@@ -172,9 +173,10 @@ impl WorkingSet {
 
     /// Saves a row in the current savepoint before the row changes.
     pub(super) fn record_row_in_savepoint(&mut self, row_index: usize) {
-        self.edits += 1;
         self.mark_row_dirty_for_scans(row_index);
         let row = &mut self.rows[row_index];
+        self.edited
+            .insert(Db(row.key.first().copied().unwrap_or_default()));
         if let Some(saved) = &mut self.saved
             && row.kept.is_none_or(|(save, _)| save != self.saves)
         {

@@ -148,7 +148,7 @@ impl Archiver {
         let site = self.archive_site().await?;
         let opening = async {
             let end = self.read_end_of_archive(&site);
-            let (stream, end) = join(BatchStream::open(&self.core.executor), end).await;
+            let (stream, end) = join(BatchStream::open(&self.core.executor, &[]), end).await;
             Ok::<_, BackupError>((end?, stream?))
         };
         let (end, stream) = tokio::select! {
