@@ -314,9 +314,11 @@ pub trait KeyReader: ReadText {
             return Ok(Some(held));
         }
         let count = match hidden_until {
-            None => summary
-                .count
-                .saturating_sub(self.expired_fields(key, kind, u64::MAX)?.len() as u64),
+            None => {
+                let due = self.fields_past_deadline(key, kind, u64::MAX)?;
+                let gone = due.iter().filter(|(_, is_gone)| *is_gone).count();
+                summary.count.saturating_sub(gone as u64)
+            }
             Some(_) => {
                 // Some elements expired with the key and others were written later, so counting needs a scan.
                 let mut count = 0;
@@ -330,8 +332,14 @@ pub trait KeyReader: ReadText {
         Ok((count > 0 || summary.side > 0).then_some(CollectionInfo { count, ..held }))
     }
 
-    /// Returns the names of up to `limit` hash fields that have expired but are not deleted yet.
-    fn expired_fields(&mut self, key: &[u8], kind: Kind, limit: u64) -> Result<Vec<Bytes>, Fault> {
+    /// Returns up to `limit` hash fields whose value has expired but is not deleted yet. With each name, returns whether the field
+    /// is gone: a concurrent write may keep it alive.
+    fn fields_past_deadline(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        limit: u64,
+    ) -> Result<Vec<(Bytes, bool)>, Fault> {
         let mut ended = Vec::new();
         if kind != Kind::Hash {
             return Ok(ended);
@@ -347,9 +355,10 @@ pub trait KeyReader: ReadText {
                 let cell = self.read_cell(&RowKey::element(&head, kind.tag(), &name))?;
                 // Confirm in the field's own row that it has expired, because the expiry index may not reflect an uncommitted
                 // change.
-                let there = |at| VisibleRow::of(&cell, at).is_some();
-                if there(0) && !there(now) && (ended.len() as u64) < limit {
-                    ended.push(name);
+                let is_gone = VisibleRow::of(&cell, now).is_none();
+                let is_due = |it: VisibleRow| is_gone || it.deadline() < Deadline::At(now);
+                if VisibleRow::of(&cell, 0).is_some_and(is_due) && (ended.len() as u64) < limit {
+                    ended.push((name, is_gone));
                 }
             }
             from = next.filter(|_| (ended.len() as u64) < limit);

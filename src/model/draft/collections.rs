@@ -350,11 +350,16 @@ impl Draft<'_> {
     ) -> Result<usize, Fault> {
         let tag = collection.kind.tag();
         let Some(until) = collection.hidden_until else {
-            let mut ended = self.expired_fields(key, collection.kind, limit)?;
-            ended.retain(|name| should_delete_field(name));
-            for name in &ended {
-                self.editor()
-                    .change_element(key, tag, name, |edit| edit.delete_content())?;
+            let mut ended = self.fields_past_deadline(key, collection.kind, limit)?;
+            ended.retain(|(name, _)| should_delete_field(name));
+            for (name, is_gone) in &ended {
+                self.editor().change_element(key, tag, name, |edit| {
+                    if *is_gone {
+                        edit.delete_content()
+                    } else {
+                        edit.remove_passed_deadlines()
+                    }
+                })?;
             }
             self.clear_deadline_if_empty(key, collection.kind)?;
             return Ok(ended.len());

@@ -74,9 +74,9 @@ impl Reclaimer<'_> {
                 self.intake.check_range_tombstone_not_lost(&state)?;
                 let mut rows = self.reader.locked_region_rows(&state);
                 let mut view = view_of(&mut rows, self.sealer, region.db, now);
-                let fields = view.expired_fields(&key, Kind::Hash, PAGE_ROWS as u64)?;
+                let fields = view.fields_past_deadline(&key, Kind::Hash, PAGE_ROWS as u64)?;
                 field_count += fields.len();
-                let fields = fields.into_iter().collect();
+                let fields = fields.into_iter().map(|(name, _)| name).collect();
                 keys.push(ExpiredKey { key, fields });
             }
         }

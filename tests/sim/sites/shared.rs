@@ -225,6 +225,9 @@ async fn outlast_a_cut(linked: &Linked) -> Result<(), String> {
     ask_at(linked, idle, "DEL deleted deleted-hash large").await;
     count(busy, "deleted").await;
     ask_at(linked, busy, "HINCRBY large field 10").await;
+    // The later of these siblings expires, and the other stays.
+    ask_at(linked, busy, "HSET twice field 10").await;
+    ask_at(linked, idle, "HSETEX twice PX 1000 FIELDS 1 field 20").await;
     // Long enough for the idle site to collect the tombstones of its counters, if it may.
     for _ in 0..18 {
         ask_at(linked, busy, &format!("PEXPIRE login {lasts_ms}")).await;
@@ -242,6 +245,7 @@ async fn outlast_a_cut(linked: &Linked) -> Result<(), String> {
         "HGET deleted-hash field",
         "HLEN large",
         "HGET large field",
+        "HGET twice field",
     ] {
         found.push(ask_at(linked, idle, line).await);
     }
@@ -253,6 +257,7 @@ async fn outlast_a_cut(linked: &Linked) -> Result<(), String> {
             ten(),
             ten(),
             Reply::Int(1),
+            ten(),
             ten(),
         ]
     {
