@@ -372,7 +372,10 @@ impl QuorumReader {
                         ))
                     } else {
                         misses = self.publisher.key_miss_events(task, view);
-                        Some((task.run_read(command, view), view.has_read_expired_key()))
+                        Some((
+                            task.run_read(command, &self.core.site, view),
+                            view.has_read_expired_key(),
+                        ))
                     }
                 })?;
         trace::record_event(TraceEvent::Evaluated);

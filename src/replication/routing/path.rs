@@ -22,12 +22,11 @@ use crate::shared::write_error::WriteError;
 use crate::step::consensus::{leftovers, resend};
 use crate::step::{entry, stand_ins};
 use crate::{CommandResult, MAX_HOPS, Task};
-use redynamo_base::id::{Db, NodeId, Region, Term};
+use redynamo_base::id::{NodeId, Region, Term};
 use redynamo_base::metrics;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::handling::Mark;
-use redynamo_commands::core::outcome::Obstacle;
 use redynamo_commands::core::spec::{Handler, ReadFn};
 use redynamo_model::KeySet;
 use redynamo_model::intent::KeyId;
@@ -106,11 +105,8 @@ impl Router {
                 .slow_rows_of(task)
                 .map(|rows| ExecutionPath::Wait(TaskWaitReason::Disk(rows)))
         };
-        if self.site.is_loading(Db::OWN)
-            && task.db != Db::OWN
-            && task.calls().any(|it| self.site.is_loading(it.0))
-        {
-            return refuse(CommandError::from(Obstacle::Loading));
+        if let Err(obstacle) = self.site.check_loaded(task) {
+            return refuse(CommandError::from(obstacle));
         }
         if leftovers::must_await_unfinished_steps(self.steps.consensus(), view, task) {
             return ExecutionPath::Wait(TaskWaitReason::Leftovers);

@@ -133,7 +133,7 @@ fn run_read(router: &Router, regions: BTreeSet<Region>, task: &Task, read: ReadF
             .evaluator()
             .run_read_only_step(scope, |view| {
                 misses = publisher.key_miss_events(task, view);
-                task.run_read(read, view)
+                task.run_read(read, &router.site, view)
             })
     })?;
     publisher.publish_keyspace_events(misses);

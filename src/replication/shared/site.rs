@@ -84,6 +84,15 @@ impl SiteGate {
         self.access.load(Ordering::SeqCst) == LOADING && !self.shared().contains(db)
     }
 
+    /// Must be called again as the task is evaluated: while it waited for its locks, a part of a batch may have been committed.
+    #[inline]
+    pub(crate) fn check_loaded(&self, task: &Task) -> Result<(), Obstacle> {
+        let is_loading = self.is_loading(Db::OWN)
+            && task.db != Db::OWN
+            && task.calls().any(|it| self.is_loading(it.0));
+        (!is_loading).then_some(()).ok_or(Obstacle::Loading)
+    }
+
     pub fn note_merged(&self, merged: MergedSoFar) {
         *self.merged.lock() = merged;
     }
@@ -130,6 +139,7 @@ impl Replicator {
         shared: DbSet,
         edited: DbSet,
     ) -> Result<(), CommandError> {
+        self.site.check_loaded(task)?;
         if !shared.is_empty() {
             check_beside_shared(self, task, shared, edited)?;
         } else if !edited.is_empty() {

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::script_call;
+use super::site::SiteGate;
 use super::transaction::{self, BATCH, QueuedCommands, READS, SHARE};
 use crate::{CommandResult, Replicator};
 use redynamo_base::id::Db;
@@ -157,7 +158,8 @@ impl Task {
 
     /// Runs the task, whose handler is `read`.
     #[inline]
-    pub(crate) fn run_read(&self, read: ReadFn, view: &mut View) -> Answer {
+    pub(crate) fn run_read(&self, read: ReadFn, site: &SiteGate, view: &mut View) -> Answer {
+        site.check_loaded(self)?;
         view.protocol = self.encoding.protocol();
         match self.queued_commands() {
             Some(queue) => transaction::run_reads(queue, &self.args, view),

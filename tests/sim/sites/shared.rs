@@ -16,6 +16,17 @@ fn a_deletion_travels_although_it_has_restored_the_senders_digest() {
     assert_eq!(run(294, |_| {}, write_at_both_sites).0, [""; 0]);
 }
 
+/// A transaction was admitted, and got its locks after a part of a batch.
+#[test]
+fn a_read_that_has_waited_does_not_see_a_part_of_a_batch() {
+    for seed in [70600, 70615] {
+        assert_eq!(
+            with_limits_of(seed, || run(seed, |_| {}, write_at_both_sites)).0,
+            [""; 0]
+        );
+    }
+}
+
 #[test]
 fn a_login_that_one_site_extends_survives_a_cut_and_expired_counters_leave_no_row() {
     run_seeds(|seed| run(seed, |_| {}, outlast_a_cut));

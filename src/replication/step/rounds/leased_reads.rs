@@ -63,7 +63,7 @@ pub(crate) fn try_read_without_locks(
             (regions.iter().all(is_leased) && !is_busy())
                 .then(|| {
                     misses = rounds.consensus.publisher.key_miss_events(task, rows);
-                    task.run_read(read, rows)
+                    task.run_read(read, &rounds.core.site, rows)
                 })
                 .filter(|_| !rows.has_read_expired_key())
                 .transpose()

@@ -99,7 +99,7 @@ pub(crate) fn execute_on_draft(
             effects
                 .events
                 .extend(rounds.consensus.publisher.key_miss_events(task, view));
-            task.run_read(read, view)
+            task.run_read(read, &rounds.core.site, view)
         }),
         Handler::Write(_) => rounds
             .evaluator
