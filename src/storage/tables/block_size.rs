@@ -195,6 +195,19 @@ mod tests {
     }
 
     #[test]
+    fn flushes_wait_until_the_copy_into_larger_blocks_has_begun() {
+        let tmp = tempfile::tempdir().unwrap();
+        let (_dir, tables) = open_with(tmp.path(), LIMIT);
+        flush(&tables, &rows(0..50, 8_000, Some(b"v")));
+        let check = || {
+            assert!(tables.is_merging_behind() || !tables.needs_block_size_change(Space::Data));
+            false
+        };
+        tables.compact(&|| ROOM, &check, &|| false).unwrap();
+        assert!(!tables.needs_block_size_change(Space::Data));
+    }
+
+    #[test]
     fn flushes_wait_for_larger_blocks_unless_the_disk_has_no_space_for_the_copy() {
         let tmp = tempfile::tempdir().unwrap();
         let (_dir, tables) = open_with(tmp.path(), LIMIT);

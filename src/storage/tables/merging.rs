@@ -92,6 +92,7 @@ impl Tables {
         let mut let_go = self.merge(capacity, stop)?;
         for space in Space::ALL {
             let is_due = self.is_merge_stalled(space)
+                || self.needs_block_size_change(space)
                 || self.is_worth_rewriting(space, 0, capacity(), busy())
                 || self.is_slowed_by_tombstones(space);
             let mut goes_on =
@@ -107,6 +108,9 @@ impl Tables {
                             && self.has_space_to_copy(space, capacity()));
                 let_go |= self.merge(capacity, stop)?;
             }
+            // Flushes wait for a change of the block size, unless it could not begin.
+            let has_failed = self.needs_block_size_change(space);
+            self.stalled[space as usize].fetch_or(has_failed, Ordering::Relaxed);
         }
         let_go |= !busy() && !stop() && self.try_drop_deleted_clock_notes(capacity())?;
         if let_go || self.has_deletable_files() {
@@ -167,8 +171,7 @@ impl Tables {
                     }
                 }
             }
-            // Merges cannot change the block size: like a merge without space, that takes a copying compaction.
-            stalled |= self.needs_block_size_change(space);
+            stalled |= self.is_merge_stalled(space) && self.needs_block_size_change(space);
             self.stalled[space as usize].store(stalled, Ordering::Relaxed);
         }
         Ok(any)
