@@ -24,7 +24,7 @@ pub(crate) const LINK: Spec = sub(
     Handler::Cluster(link),
 )
 .doc(
-    "Reports the link to another site; ADD follows one, HOME makes this site the home, SHARE lets both write a database, MERGE takes a former home's changes.",
+    "Reports or changes the link to another site: which site is the home, and which databases both write.",
     SINCE,
     "O(1); MERGE O(N), N the number of rows",
 )

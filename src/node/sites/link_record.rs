@@ -42,7 +42,7 @@ pub(super) struct LinkRecord {
     pub(super) is_partial: bool,
     /// The time of the last whole batch's cut, by this site's clock.
     pub(super) moment_ms: Option<u64>,
-    /// The same by the other site's clock.
+    /// The time of that cut by the other site's clock.
     pub(super) their_moment_ms: u64,
     /// Why the site does not follow at present.
     pub(super) problem: String,

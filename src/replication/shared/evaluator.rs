@@ -7,6 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::effects::{PendingEffects, ScriptMonitorLines, WriterScope};
 use super::hooks::{Hooks, ScriptContext, ScriptRows, ScriptRunner, Subscribers};
+use super::site::check_site_allows;
 use super::trace::{self, TraceEvent};
 use super::watched::KeyWatcher;
 use super::{script_call, transaction};
@@ -161,8 +162,8 @@ impl Evaluator {
         }?;
         // The keys are locked, so a cut that follows the closing of the gate waits for a write that passes it.
         if task.db != Db::OWN {
-            self.core
-                .check_site_allows(task, shared, draft.editor().take_edited_databases())?;
+            let edited = draft.editor().take_edited_databases();
+            check_site_allows(&self.core, task, shared, edited)?;
         }
         if !questions.map_or(Ok(true), |it| it.may_commit(draft))? {
             return Err(Obstacle::OtherRegion.into());

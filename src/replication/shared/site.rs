@@ -130,23 +130,21 @@ impl SiteGate {
     }
 }
 
-impl Replicator {
-    /// Checks that this site may commit a client's task, which has written the `edited` databases.
-    #[inline]
-    pub(crate) fn check_site_allows(
-        &self,
-        task: &Task,
-        shared: DbSet,
-        edited: DbSet,
-    ) -> Result<(), CommandError> {
-        self.site.check_loaded(task)?;
-        if !shared.is_empty() {
-            check_beside_shared(self, task, shared, edited)?;
-        } else if !edited.is_empty() {
-            self.site.check_writable()?;
-        }
-        Ok(())
+/// Checks that this site may commit a client's task, which has written the `edited` databases.
+#[inline]
+pub(crate) fn check_site_allows(
+    core: &Replicator,
+    task: &Task,
+    shared: DbSet,
+    edited: DbSet,
+) -> Result<(), CommandError> {
+    core.site.check_loaded(task)?;
+    if !shared.is_empty() {
+        check_beside_shared(core, task, shared, edited)?;
+    } else if !edited.is_empty() {
+        core.site.check_writable()?;
     }
+    Ok(())
 }
 
 fn check_beside_shared(
