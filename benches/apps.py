@@ -102,8 +102,9 @@ class Store:
         """Returns a figure for each of COLUMNS; none for the latencies of a queue library."""
         options, before = self.options, self.cpu_micros()
         latencies: list[float] = []
+        probe = threading.Thread(target=self.probe_lag, args=(self.follower, time.monotonic() + options.seconds), daemon=True)
         if self.follower:
-            threading.Thread(target=self.probe_lag, args=(self.follower, time.monotonic() + options.seconds), daemon=True).start()
+            probe.start()
         if load in PREFIXES:
             modules = libraries.install_node("node", libraries.HERE / "package.json")
             words = [libraries.node_programs() / "node", ROOT / "benches/steps.mjs", load, PREFIXES[load], options.seconds, *self.ports]
@@ -116,6 +117,8 @@ class Store:
             count, *latencies = self.figures_of([*words, "--clients", clients, *(["--rate", options.rate] if options.rate else [])])
             rate = count / options.seconds
         spent = [(after - earlier) / count for earlier, after in zip(before, self.cpu_micros(), strict=True)]
+        if self.follower:
+            probe.join(nodes.PATIENCE)
         return [rate, sum(spent), max(spent), *latencies]
 
     def figures_of(self, words: list[object], **variables: str) -> list[float]:
