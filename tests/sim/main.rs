@@ -138,6 +138,12 @@ fn seeds_in_which_nodes_lose_their_partitions_keep_all_guarantees() {
         .for_each(replay);
 }
 
+/// A node had to forward a command a second time when its deadline had just passed, and the first node did not send it again.
+#[test]
+fn a_seed_whose_layouts_change_without_a_fault_refuses_no_command() {
+    replay(17_991_223_469_430);
+}
+
 /// After a failed commit, a node read a packed key once for each of its elements.
 #[test]
 fn a_seed_with_a_failed_disk_reads_no_key_over_and_over() {

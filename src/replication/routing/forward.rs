@@ -11,6 +11,7 @@ use super::{Router, resend};
 use crate::shared::core::PASSED_TO_RUNNER;
 use crate::shared::hooks::ClientCaches;
 use crate::shared::trace::{self, TraceEvent};
+use crate::step::entry::timeout_error;
 use crate::{CommandResult, MAX_HOPS, Task};
 use redynamo_base::id::{NodeId, Region};
 use redynamo_base::metrics;
@@ -21,7 +22,7 @@ use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
 use redynamo_commands::core::session::Quorum;
 use redynamo_commands::core::spec::Flags;
 use redynamo_peer::env::CallError;
-use redynamo_peer::{CommandRequest, Request, Response};
+use redynamo_peer::{CommandRequest, PeerRefusal, Request, Response};
 
 /// What a peer has answered to a command.
 pub(super) struct PeerAnswer {
@@ -192,10 +193,12 @@ impl Router {
                 _ => {}
             }
         }
-        refused.map_or_else(
-            || CommandResult::too_few_replicas("no replica of this key is reachable"),
-            CommandResult::too_few_replicas,
-        )
+        match refused {
+            // The time that the first node gave has run out here, and that node can send the command again.
+            Some(why @ PeerRefusal::TooLate) => timeout_error(task, &why.to_string()),
+            Some(why) => CommandResult::too_few_replicas(why),
+            None => CommandResult::too_few_replicas("no replica of this key is reachable"),
+        }
     }
 
     /// Returns how long a coordinator may take to claim a term, read from its peers and reach a quorum.
