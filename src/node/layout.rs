@@ -167,7 +167,9 @@ impl LayoutChanges {
         }
         let drained = changing
             && self.view_matches_membership(&membership)
-            && self.members.are_old_epoch_commands_done();
+            && self.members.are_old_epoch_commands_done()
+            // A removed node that is unaware of the new layout could still use a read lease to serve stale reads.
+            && !self.core.executor.given_leases().may_have_unexpired_leases();
         let before = membership.active_layout().version();
         let news = founded
             | membership.advance_layout_change(self.core.me, drained)

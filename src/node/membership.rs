@@ -704,14 +704,7 @@ impl Members {
     pub(super) fn are_old_epoch_commands_done(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
-        // Also wait until the read leases that this node granted have expired. A removed node that is unaware of the new layout
-        // could otherwise still use one to serve stale reads.
         past.is_empty()
-            && !self
-                .core
-                .executor
-                .given_leases()
-                .may_have_unexpired_leases()
     }
 
     /// Locks the membership. After changing it, the caller must store it (`store_membership`), unlock, and update the view (`refresh_view`).
