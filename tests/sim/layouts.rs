@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
 use redynamo::cluster::{LayoutEditTarget, Membership};
 use redynamo::config::StrictDatabases;
 use redynamo::node::{LayoutRequest, Node};
+use redynamo::replication::shared::throttle::WorkPriority;
 use redynamo::resp::Reply;
 use redynamo::ring::Partitions;
 use simulator::config::Weather;
@@ -180,6 +182,38 @@ fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_under_load() {
         all_is_well(&world).await;
         write(&world, 7).await;
         read(&world, 7).await;
+        world.end();
+    });
+}
+
+/// A coordinator asks each node that it has pulled rows from for read leases, even a former owner.
+#[test]
+fn a_node_leaves_although_reads_never_pause() {
+    simulate(async {
+        let world = started(with_spares(4, 0), 1).await;
+        write(&world, 1).await;
+        let (leaver, partitions) = (world.id(3), Vec::from_iter((0..16).map(Partition)));
+        let load = async |at| {
+            for turn in 0.. {
+                let executor = node(&world, at).executor.clone();
+                let puller = executor.anti_entropy_puller();
+                puller
+                    .sync_with(leaver, &partitions, WorkPriority::CatchUp)
+                    .await;
+                send(&world, at, &format!("GET key:{}", turn % KEYS)).await;
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        node(&world, 0)
+            .layout
+            .stage_edit(&LayoutRequest::Leave(leaver), true)
+            .unwrap();
+        tokio::select! {
+            biased;
+            rested = world.rests(LONG) => rested.unwrap(),
+            _ = join_all([0, 1, 2].map(&load)) => unreachable!(),
+        }
+        assert_eq!(world.members(), [0, 1, 2]);
         world.end();
     });
 }
