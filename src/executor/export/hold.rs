@@ -16,7 +16,7 @@ use redynamo_replication::repair::sync::CatchUpError;
 use redynamo_replication::shared::gate::WritePauseGuard;
 use redynamo_replication::shared::quorum::min_overlapping_owners;
 use redynamo_replication::step::consensus::takeover;
-pub(crate) use redynamo_replication::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
+use redynamo_replication::step::locks::KeyLockGuard;
 use redynamo_replication::step::rounds::lock_requests;
 
 /// Pauses this node's commands while it exists.
@@ -48,13 +48,7 @@ impl CommandPause {
         deadline: Instant,
     ) -> Result<CommandPause, ExportError> {
         let steps = executor.step_engine();
-        let guard = lock_requests::lock_keys_with_deadline(
-            steps.rounds(),
-            KeyIds::new(),
-            KeyLockMode::Everything,
-            deadline,
-        )
-        .await;
+        let guard = lock_requests::lock_everything_first(steps.rounds(), deadline).await;
         Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
             _closed: executor.write_gate().close(),

@@ -13,7 +13,7 @@ use redynamo_model::intent::KeyId;
 use redynamo_ring::Token;
 
 /// Locks `keys`, waiting for other holders if necessary. Returns `None` if `deadline` passes first.
-pub async fn lock_keys_with_deadline(
+pub(crate) async fn lock_keys_with_deadline(
     rounds: &Arc<Rounds>,
     keys: KeyIds,
     mode: KeyLockMode,
@@ -23,6 +23,19 @@ pub async fn lock_keys_with_deadline(
         return Some(guard);
     }
     let granted = queue_lock_request(rounds, keys, mode, false);
+    let in_time = rounds.core.progress.timeout_at(None, deadline, granted);
+    in_time.await.ok()?.ok()
+}
+
+/// Locks all keys ahead of the queue. Nothing that arrives later runs meanwhile, so waiting for the queue would prolong that pause.
+pub async fn lock_everything_first(
+    rounds: &Arc<Rounds>,
+    deadline: Instant,
+) -> Option<KeyLockGuard> {
+    if let Some(guard) = rounds.locks.try_lock(&[], KeyLockMode::Everything) {
+        return Some(guard);
+    }
+    let granted = queue_lock_request(rounds, KeyIds::new(), KeyLockMode::Everything, true);
     let in_time = rounds.core.progress.timeout_at(None, deadline, granted);
     in_time.await.ok()?.ok()
 }
