@@ -105,16 +105,25 @@ pub(super) async fn make(
     entrance: &Entrance,
     client: &mut NodeClient,
     name: &str,
-    partial: bool,
+    options: &[&str],
 ) -> io::Result<Report> {
+    let (partial, mut order) = (options.contains(&"partial"), vec!["DYNAMO.BACKUP", name]);
+    order.extend(options.iter().find(|it| **it == "full"));
     let members = client.ask(&["DYNAMO.NODES"])?;
     let (own, others): (Vec<&Reply>, _) = items(&members)
         .iter()
         .partition(|member| is_true(member, "myself"));
-    let (mut snapshot, mut begun) = (Reply::Nil, Vec::new());
+    let (mut first, mut begun, mut notes) = (Reply::Nil, Vec::new(), Vec::new());
     for node in own.into_iter().chain(others).map(SurveyedNode::of) {
-        let joined = take_part(entrance, &node, name, &mut snapshot, begun.is_empty()).await;
+        let joined = take_part(entrance, &node, &order, &mut first, begun.is_empty()).await;
         begun.push((node.name, joined));
+        if let Some(ms) = int(field(&first, "moment-ms")) {
+            notes.push(format!(
+                "The backup keeps the moment {} of the archive; add 'full' for files that stand alone",
+                moment_text(ms.unsigned_abs())
+            ));
+            break;
+        }
     }
     begun.sort_by(|one, other| one.0.cmp(&other.0));
     let ended = begun
@@ -129,30 +138,30 @@ pub(super) async fn make(
     };
     Ok(Report {
         nodes: outcomes.iter().map(|one| one.row(&[])).collect(),
-        warnings: warning.into_iter().collect(),
+        warnings: notes.into_iter().chain(warning).collect(),
         failure,
     })
 }
 
-/// Starts the backup on a node, unless it is already writing `snapshot`. The first node takes that snapshot for all that it can
-/// reach.
+/// Starts the backup on a node, unless it is already writing the snapshot in `first`. That is the status of the first node, which
+/// takes the snapshot for all that it can reach.
 async fn take_part(
     entrance: &Entrance,
     node: &SurveyedNode,
-    name: &str,
-    snapshot: &mut Reply,
+    order: &[&str],
+    first: &mut Reply,
     is_first: bool,
 ) -> io::Result<NodeClient> {
     let mut client = connect_to(entrance, node)?;
-    if *snapshot == Reply::Nil || field(&client.ask(&["DYNAMO.BACKUP"])?, "snapshot") != &*snapshot
-    {
-        client.ask(&["DYNAMO.BACKUP", name])?;
+    let snapshot = field(first, "snapshot");
+    if *snapshot == Reply::Nil || field(&client.ask(&["DYNAMO.BACKUP"])?, "snapshot") != snapshot {
+        client.ask(order)?;
     }
     if is_first {
         let status = poll_while(&mut client, "DYNAMO.BACKUP", |status| {
             is_running(status) && text(field(status, "stage")) == BackupStage::Snapshotting.name()
         });
-        *snapshot = field(&status.await?, "snapshot").clone();
+        *first = status.await?;
     }
     Ok(client)
 }
@@ -294,7 +303,9 @@ pub(super) async fn restore(
                 .iter()
                 .map(|it| format!("The restored moment is {it}")),
         );
-        let source = moment.map_or(String::new(), |it| format!(" --at {it}"));
+        let source = moment
+            .filter(|_| at_ms.is_some())
+            .map_or(String::new(), |it| format!(" --at {it}"));
         warnings.extend(describe_keys(&restored.status));
         let forbidden = restored.list("forbidden").join(", ");
         if !forbidden.is_empty() {

@@ -96,7 +96,7 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ),
     (
         "backup",
-        "NAME [partial]",
+        "NAME [full] [partial]",
         "Back up the cluster at one moment, to a directory or a bucket",
     ),
     (
@@ -270,8 +270,10 @@ impl Order {
             ["backup" | "restore", name, ..] if name.contains('/') => Err(io::Error::other(
                 "specify a backup name, such as 'nightly'; the directory or bucket comes from the nodes' setting backup-location",
             )),
-            ["backup", name] | ["backup", name, "partial"] => {
-                self.conclude(backup::make(entrance, client, name, words.len() > 2).await?)
+            ["backup", name, ref options @ ..]
+                if options.iter().all(|it| ["full", "partial"].contains(it)) =>
+            {
+                self.conclude(backup::make(entrance, client, name, options).await?)
             }
             ["backups"] => {
                 let listing = backup::list(client).await?;

@@ -97,7 +97,7 @@ pub struct BackupStatus {
     pub ended_ms: u64,
     /// The id of the cut that this node writes or has written.
     pub cut: Option<u64>,
-    /// The moment of the archive that a restore has chosen.
+    /// The moment of the archive that a restore has chosen, or a backup keeps.
     pub moment_ms: Option<u64>,
     /// The number of regions processed.
     pub regions: u64,
@@ -184,6 +184,7 @@ pub struct Backups {
     last_backup: OnceLock<Mutex<LastBackup>>,
     listing: Mutex<Listing>,
     archive: Mutex<ArchiveStatus>,
+    moment_waiters: Mutex<archive::MomentWaiters>,
 }
 
 impl Backups {
@@ -202,6 +203,7 @@ impl Backups {
             backup: Mutex::default(),
             listing: Mutex::default(),
             archive: Mutex::default(),
+            moment_waiters: Mutex::default(),
         })
     }
 

@@ -1,5 +1,6 @@
 //! The archive: any recent moment can be restored, and one that cannot is refused.
 
+mod backups;
 mod bank;
 
 use std::collections::BTreeMap;

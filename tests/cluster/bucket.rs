@@ -471,6 +471,18 @@ fn scheduled_backups_rotate_in_a_bucket() {
 }
 
 #[test]
+fn scheduled_backups_rotate_beside_an_archive() {
+    let bucket = Mock::start(None);
+    let cluster = cluster(3, &bucket, &["--archive-keep", "1d", "--backup-keep", "1"]);
+    rotate(&cluster);
+    assert!(
+        backups(&cluster.nodes[0])
+            .iter()
+            .all(|it| it["archive"].is_string())
+    );
+}
+
+#[test]
 fn scheduled_backups_rotate_in_a_shared_directory() {
     let dir = tempfile::tempdir().unwrap();
     rotate(&Cluster::of(

@@ -1,12 +1,13 @@
 //! Every moment of the archive is a state that existed at its time. The archive is written during the workload and the faults of
-//! [`super::serializable`]. Random moments are then restored, and each enters the history as a transaction that read every key.
+//! [`super::serializable`]. Random moments are then restored, and so is a backup that keeps one. Each enters the history as a
+//! transaction that read every key.
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` replays one, with the logs if `REDYNAMO_LOG=1`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, TryFutureExt};
+use futures_util::future::{FutureExt, TryFutureExt, join};
 use parking_lot::Mutex;
 use redynamo::commands::core::operator::LATEST_MOMENT;
 use redynamo::peer::{FeedStep, FetchRequest, Request, Response};
@@ -17,12 +18,13 @@ use simulator::net::PendingCall;
 use simulator::{World, assertions};
 use tokio::time::sleep;
 
-use super::backups::{Restored, answer, run_seeds};
+use super::backups::{Restored, answer, back_up, run_seeds};
 use super::campaign::watchdog;
 use super::serializable::{Case, Keys, Run, Shape, is_calm};
 use super::simulate;
 
 const RESTORES: usize = 5;
+const UNCAUSED_GAPS: &str = "the archive has gaps without any fault";
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
 #[test]
@@ -49,6 +51,38 @@ fn the_checker_detects_cuts_for_which_no_coordinator_pauses() {
         violations.into_iter().find(|it| it.starts_with("Cycle"))
     });
     println!("{}", found.expect("some seed shows it"));
+}
+
+#[test]
+fn transactions_that_queue_for_their_keys_do_not_delay_a_cut() {
+    assert_eq!(run(Shape::Strict, 80, |_| {}).0, [""; 0]);
+}
+
+#[test]
+fn a_cut_whose_pause_has_ended_is_no_moment() {
+    run_seeds(|seed| {
+        let (mut violations, restored) = run(Shape::Strict, seed, outlast_some_pauses);
+        violations.retain(|it| !it.starts_with(UNCAUSED_GAPS));
+        (violations, restored)
+    });
+}
+
+/// Delays the news of some pauses until they have ended.
+fn outlast_some_pauses(world: &World) {
+    let rng = Mutex::new(world.fork());
+    let hook = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match request {
+        Request::Fetch(FetchRequest::Feed {
+            step: FeedStep::HoldBriefly(ms),
+            ..
+        }) if rng.lock().chance(0.3) => {
+            let delay = Duration::from_millis(ms.into());
+            send(&request)
+                .then(move |it| sleep(delay).map(|()| it))
+                .boxed()
+        }
+        _ => send(&request),
+    };
+    *world.net.interceptor.lock() = Some(Arc::new(hook));
 }
 
 /// Plants a bug: coordinators do not pause for cuts.
@@ -128,9 +162,17 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
             sleep(Duration::from_secs(3)).await;
             (ended, end)
         };
-        let (ended, end) = tokio::select! {
+        let operator = async {
+            world.settled(Duration::from_secs(60)).await;
+            sleep(Duration::from_millis(
+                world.below(world.config.chaos.as_millis() as u64),
+            ))
+            .await;
+            back_up(&run, &vault, 0).await
+        };
+        let ((ended, end), backup) = tokio::select! {
             biased;
-            ended = clients => ended,
+            ended = join(clients, operator) => ended,
             () = watch(&run, &vault, &samples) => unreachable!(),
         };
         violations.extend(ended.err());
@@ -139,12 +181,29 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
         violations.extend_from_slice(world.oracle.lock().violations());
         let spans = vault.spans(world);
         if is_calm(seed) && spans.len() != 1 {
-            violations.push(format!("the archive has gaps without any fault: {spans:?}"));
+            violations.push(format!("{UNCAUSED_GAPS}: {spans:?}"));
         }
         if !spans.iter().any(|it| it.1 + 6_000 > now_ms) {
             violations.push(format!(
                 "the archive has not resumed by {now_ms}: {spans:?}"
             ));
+        }
+        match Vault::new(dir.path())
+            .restore(world, &backup.name, world.below(2) == 0)
+            .await
+        {
+            Ok(Some(copy)) => {
+                run.workload
+                    .read_copy(backup.span, &mut Restored(&copy))
+                    .await;
+                copy.end();
+            }
+            Ok(None) if backup.result.is_err() && !is_calm(seed) => {}
+            other => violations.push(format!(
+                "the backup is lost: {:?}, {:?}",
+                backup.result,
+                other.err()
+            )),
         }
         let mut restored = 0;
         for count in (0..RESTORES).filter(|_| !spans.is_empty()) {

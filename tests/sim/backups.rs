@@ -98,11 +98,11 @@ pub fn run_seeds(run: impl Fn(u64) -> (Vec<String>, usize) + Sync) {
 }
 
 /// A backup that clients have asked for.
-struct Taken {
-    name: String,
+pub struct Taken {
+    pub name: String,
     /// The times of the request and of the last reply, on the workload's clock.
-    span: (u64, u64),
-    result: Result<(), String>,
+    pub span: (u64, u64),
+    pub result: Result<(), String>,
 }
 
 /// Runs one seed, and returns its violations and the number of backups that could be restored.
@@ -153,7 +153,7 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
 }
 
 /// Asks one node for a backup, or several at about the same time.
-async fn back_up(run: &Run, vault: &Arc<Vault>, count: usize) -> Taken {
+pub async fn back_up(run: &Run, vault: &Arc<Vault>, count: usize) -> Taken {
     let (world, name) = (&run.world, format!("backup-{count}"));
     let (mut rng, mut members) = (world.fork(), world.members());
     rng.shuffle(&mut members);

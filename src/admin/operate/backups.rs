@@ -91,6 +91,7 @@ pub(crate) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply 
     }
     let listing = node.backups.backup_listing();
     let backups = listing.entries.into_iter().map(|found| {
+        let archive = found.kept_moment().map(|it| archive_name(it.cluster));
         let (entry, coverage) = (found.entry, found.coverage);
         let manifests = || entry.manifests.iter();
         let began = manifests().map(|manifest| manifest.began_ms / 1000).min();
@@ -110,6 +111,7 @@ pub(crate) fn backup_list(node: &Node, config: &Config, refresh: bool) -> Reply 
             ("complete", complete),
             ("missing", texts(coverage.missing)),
             ("unreachable", texts(coverage.unreachable)),
+            ("archive", archive.map_or(Reply::Nil, Reply::bulk)),
         ])
     });
     let own = archive_name(node.membership().cluster);

@@ -45,8 +45,13 @@ pub(crate) fn answer_operator(server: &Server, asked: &OperatorRequest) -> Resul
         OperatorRequest::SyncOf(partition) => sync_of(node, *partition),
         OperatorRequest::SyncNow(scope) => begin_sync(node, scope),
         OperatorRequest::Backups(rights) => Ok(backups(node, config, rights)),
-        OperatorRequest::Backup(name) => {
-            begun(node.backups.begin_backup(name, BackupTrigger::Command))
+        OperatorRequest::Backup { name, is_full } => {
+            let trigger = if *is_full {
+                BackupTrigger::FullCopy
+            } else {
+                BackupTrigger::Command
+            };
+            begun(node.backups.begin_backup(name, trigger))
         }
         OperatorRequest::BackupList { refresh } => Ok(backup_list(node, config, *refresh)),
         OperatorRequest::Restore(restore) => {

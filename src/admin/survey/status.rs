@@ -159,6 +159,14 @@ pub(super) fn link(survey: &Survey) -> Option<String> {
     ))
 }
 
+/// Describes the archive, if a node writes one.
+fn archive(survey: &Survey) -> Option<String> {
+    let mut nodes = survey.answered();
+    let (node, own) = nodes.find(|it| !it.1.text("archive_lag_ms").is_empty())?;
+    let lag = duration(own.number("archive_lag_ms").max(1.0) / 1e3);
+    Some(format!("{} writes the archive, lag {lag}", node.name))
+}
+
 /// Returns the number of keys in all databases.
 pub(super) fn keys(own: &Own) -> u64 {
     let databases = own.info.iter().filter(|(name, _)| {
@@ -184,7 +192,10 @@ pub fn text(survey: &Survey) -> String {
         survey.verdict(),
         table(&rows),
         contents(survey),
-        coordinators(survey) + &link(survey).map(|it| it + "\n").unwrap_or_default()
+        [link(survey), archive(survey)]
+            .into_iter()
+            .flatten()
+            .fold(coordinators(survey), |lines, it| lines + &it + "\n")
     );
     let mut wrong = findings(survey);
     wrong.retain(|finding| finding.grade >= Grade::Doubtful);

@@ -39,8 +39,11 @@ pub enum OperatorRequest {
     },
     /// Report the status of this node's backups, with the names of only these keys.
     Backups(KeyRights),
-    /// Write the cluster's data to a backup of this name.
-    Backup(String),
+    /// Write the cluster's data to a backup of this name; with `is_full`, even if an archive has it.
+    Backup {
+        name: String,
+        is_full: bool,
+    },
     /// List the backups found by the last scan.
     BackupList {
         /// Start a new scan for backups.

@@ -52,9 +52,9 @@ pub(crate) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO node | RESET>
     )
     .flags(Flags::ADMIN);
 
-pub(crate) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
+pub(crate) const BACKUP: Spec = sub("BACKUP", "[name [FULL]]", Handler::Node(backup))
     .doc(
-        "Starts a verified backup of the cluster at one moment; without a name, reports progress.",
+        "Starts a verified backup of the cluster at one moment, which with FULL does not depend on the archive; without a name, reports progress.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -145,7 +145,10 @@ fn failover(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 fn backup(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
     let asked = match rest.next_arg() {
-        Some(name) => OperatorRequest::Backup(backup_name(name)?),
+        Some(name) => OperatorRequest::Backup {
+            name: backup_name(name)?,
+            is_full: rest.take("FULL"),
+        },
         None => OperatorRequest::Backups(KeyRights::of(session, call.spec)),
     };
     rest.finish()?;
@@ -381,7 +384,10 @@ pub(crate) mod tests {
             ),
             (
                 "DYNAMO BACKUP of-2026.12",
-                OperatorRequest::Backup("of-2026.12".into()),
+                OperatorRequest::Backup {
+                    name: "of-2026.12".into(),
+                    is_full: false,
+                },
             ),
             ("DYNAMO.RESTORE nightly_1", restore(Return::AsItWas, false)),
             (

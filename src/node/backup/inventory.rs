@@ -15,6 +15,7 @@ use redynamo_executor::export::frame::DataFrame;
 use redynamo_peer::{FetchRequest, Response};
 use redynamo_replication::shared::fetch::PeerChunkReader;
 use redynamo_storage::backup::catalog::{CatalogEntry, Manifest};
+use redynamo_storage::backup::pieces::{ArchiveCatalog, KeptMoment, archive_name};
 use redynamo_storage::backup::{BackupDirectory, BackupReader};
 
 /// Whether a backup is complete, and which of its nodes have no file in it.
@@ -63,6 +64,18 @@ pub struct BackupInventory {
 }
 
 impl BackupInventory {
+    /// Returns the moment of an archive that holds this backup's data, unless it has files of its own.
+    pub fn kept_moment(&self) -> Option<KeptMoment> {
+        match &self.leading {
+            Some(manifest) => KeptMoment::of_file(&manifest.file),
+            None => self
+                .entry
+                .files
+                .iter()
+                .find_map(|it| KeptMoment::of_file(it)),
+        }
+    }
+
     /// Returns whether `node` has a file of the same cut as `manifest`.
     fn has_file_of_same_snapshot(&self, manifest: &Manifest, node: NodeId) -> bool {
         let mut manifests = self.entry.manifests.iter();
@@ -115,13 +128,23 @@ impl Backups {
         }
         found.leading = found.choose_manifest().cloned();
         found.coverage = self.assess_backup_coverage(&found, site.shared);
+        if let Some(kept) = found.kept_moment() {
+            let archive = site.with_name(&archive_name(kept.cluster));
+            let catalog = self.with_location(&archive, ArchiveCatalog::read).await?;
+            found.coverage.complete = Some(catalog.piece_with(kept.cut).is_some());
+            found.coverage.missing =
+                Vec::from_iter(catalog.missing_before(kept.cut).map(|_| archive.name));
+            return Ok(found);
+        }
         // A file of another moment would add parts of steps to a whole cut, so it is restored only for lack of one.
         let leading = found.leading.as_ref();
         let whole = leading.filter(|it| found.covers_cluster_snapshot(it, &[]));
         let moment = whole.and_then(Manifest::cut_id);
         for (node, entry) in catalogs {
             let is_wanted = |(_, file): &(u32, String)| {
-                moment.is_none() || entry.manifest_of(file).and_then(Manifest::cut_id) == moment
+                KeptMoment::of_file(file).is_none()
+                    && (moment.is_none()
+                        || entry.manifest_of(file).and_then(Manifest::cut_id) == moment)
             };
             let files = (0..).zip(entry.files.iter().cloned()).filter(is_wanted);
             found.held.insert(node, files.collect());

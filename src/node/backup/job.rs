@@ -23,6 +23,8 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum BackupTrigger {
     /// A client has asked. The backup runs until all nodes have finished, so that this node's status tells the outcome.
     Command,
+    /// Like `Command`, for a backup that does not depend on the archive.
+    FullCopy,
     /// The schedule is due. The node does not wait for its peers, so that one stuck node cannot hold up later backups.
     Schedule,
 }
@@ -141,13 +143,18 @@ impl Backups {
             Some(NextBackupAction::Write(_)) => {
                 let mut status = self.backup.lock();
                 (status.stage, status.regions, status.rows) = (BackupStage::Writing, 0, 0);
+                status.moment_ms = None;
             }
         }
         job.next.take()
     }
 
-    /// Takes a cut, and has its nodes write it.
+    /// Keeps a moment of the archive, or else takes a cut and has its nodes write it.
     async fn take_cluster_snapshot(self: &Arc<Self>, name: &str) -> BackupResult<()> {
+        let is_full = self.job.lock().occasion == Some(BackupTrigger::FullCopy);
+        if !is_full && self.keep_next_moment(name).await? {
+            return Ok(());
+        }
         let is_wanted = || self.job.lock().next.is_none();
         let taken = match ClusterCut::for_backup(&self.core.executor, is_wanted).await {
             // With too few nodes for a complete backup, save what this one has. No set of files makes such a cut whole.
@@ -192,7 +199,7 @@ impl Backups {
     pub(super) async fn wait_for_peer_backups(&self, name: &str, nodes: Vec<NodeId>) {
         {
             let mut job = self.job.lock();
-            if job.occasion != Some(BackupTrigger::Command) {
+            if job.occasion.is_none_or(|it| it == BackupTrigger::Schedule) {
                 return;
             }
             job.awaits_peers = true;

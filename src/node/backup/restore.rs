@@ -85,6 +85,10 @@ impl Backups {
             self.check_keys_were_not_deleted(&site, first, &site.name)
                 .await?;
         }
+        if let Some(kept) = found.kept_moment() {
+            self.backup.lock().coverage = found.coverage;
+            return self.restore_kept_moment(&restore, &site, kept).await;
+        }
         self.check_complete(&found, &restore)?;
         let leading = found.leading.clone();
         if restore.how == Return::Settings {

@@ -10,9 +10,11 @@ use super::{BackupError, BackupResult, BackupSite, Backups};
 use redynamo_base::history::log_event;
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::sort::set_of;
+use redynamo_config::BackupConfig;
 use redynamo_executor::export::frame::{DataFrame, frames_of};
 use redynamo_replica::RegionCopy;
 use redynamo_storage::backup::catalog::{self, DATA_SUFFIX, Manifest};
+use redynamo_storage::backup::pieces::KeptMoment;
 use redynamo_storage::backup::{BackupDirectory, BackupWriter, FileSummary};
 
 impl Backups {
@@ -23,31 +25,19 @@ impl Backups {
         name: &str,
         snapshot: SnapshotToWrite,
     ) -> BackupResult<()> {
-        let (me, host) = (self.core.me, self.host()?);
-        let ((config, reserve), settings) =
-            (host.config_and_disk_reserve(), host.shared_settings());
-        drop(host);
+        let (me, (config, reserve)) = (self.core.me, self.host()?.config_and_disk_reserve());
         let site = &self.open_site(name, &config, reserve).await?;
-        let began_ms = self.core.env.now_ms();
-        let shared = site.shared;
-        let cluster = self.members.membership().cluster;
-        let earlier = self.local_catalog(site).await?;
-        if shared && earlier.manifests.iter().any(|it| it.cluster != cluster) {
-            return Err(BackupError::NameTaken);
-        }
+        let (began_ms, shared) = (self.core.env.now_ms(), site.shared);
         // S3 cannot rename files, so in shared storage each attempt uses a unique file name, which the manifest records.
         let file = if shared {
             format!("{me}-{began_ms}{DATA_SUFFIX}")
         } else {
             format!("{me}.unverified")
         };
-        let mut manifest = self.build_manifest(file.clone(), began_ms);
-        (manifest.cut, manifest.settings) = (Some(snapshot.cut), settings);
-        if catalog::is_scheduled(cluster, &site.name) {
-            manifest.keep = Some(self.scheduled_backups_keep_count(site, &config).await?);
-        } else {
-            manifest.name_reused = earlier.has_file_from(me);
-        }
+        let mut manifest = self
+            .begin_manifest(site, &config, file.clone(), began_ms)
+            .await?;
+        manifest.cut = Some(snapshot.cut);
         // Fetch the peers' lists of backup files while this node's file is being written, so that an unresponsive peer does not
         // delay the writing.
         let writing = self.write_regions(site, file.clone(), snapshot.copy.regions);
@@ -92,17 +82,50 @@ impl Backups {
         );
         self.wait_for_peer_backups(name, snapshot.nodes.unwrap_or_default())
             .await;
-        if let Err(error) = self.check_coverage_and_prune(site, manifest).await {
+        self.check_coverage_and_prune(site, manifest).await;
+        Ok(())
+    }
+
+    /// Returns the manifest of a file that is about to be written, with what it takes from earlier backups.
+    pub(super) async fn begin_manifest(
+        &self,
+        site: &BackupSite,
+        config: &BackupConfig,
+        file: String,
+        began_ms: u64,
+    ) -> BackupResult<Manifest> {
+        let mut manifest = self.build_manifest(file, began_ms);
+        manifest.settings = self.host()?.shared_settings();
+        let earlier = self.local_catalog(site).await?;
+        if site.shared
+            && earlier
+                .manifests
+                .iter()
+                .any(|it| it.cluster != manifest.cluster)
+        {
+            return Err(BackupError::NameTaken);
+        }
+        if catalog::is_scheduled(manifest.cluster, &site.name) {
+            manifest.keep = Some(self.scheduled_backups_keep_count(site, config).await?);
+        } else {
+            let keeps_moment = |file: &String| KeptMoment::of_file(file).is_some();
+            manifest.name_reused =
+                earlier.has_file_from(manifest.node) || earlier.files.iter().any(keeps_moment);
+        }
+        Ok(manifest)
+    }
+
+    /// Records whether the backup is complete, and removes expired backups and superseded files.
+    pub(super) async fn check_coverage_and_prune(&self, site: &BackupSite, manifest: Manifest) {
+        if let Err(error) = self.try_check_coverage_and_prune(site, manifest).await {
             tracing::warn!(
                 "The backups in {} could not be checked, or old backups could not be removed: {error}",
                 site.location
             );
         }
-        Ok(())
     }
 
-    /// Records whether the backup is complete, and removes expired backups and superseded files.
-    async fn check_coverage_and_prune(
+    async fn try_check_coverage_and_prune(
         &self,
         site: &BackupSite,
         manifest: Manifest,
@@ -136,7 +159,6 @@ impl Backups {
         .and(expired)
     }
 
-    /// The manifest of a file that is about to be written.
     fn build_manifest(&self, file: String, began_ms: u64) -> Manifest {
         let members = self.members.membership();
         let view = self.core.executor.view().load_full();

@@ -10,10 +10,12 @@ use super::respond_after_blocking_work;
 use crate::Node;
 use crate::backup::{read_catalog, read_frame};
 use redynamo_base::id::NodeId;
+use redynamo_base::wire::Wire;
 use redynamo_commands::dynamo::operate::names_backup;
 use redynamo_executor::export;
 use redynamo_peer::response::{failure_response, refuse, respond_now};
 use redynamo_peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
+use redynamo_resp::Reply;
 use redynamo_storage::backup::catalog::BackupCut;
 
 pub(super) fn answer_fetch_request(
@@ -43,7 +45,9 @@ pub(super) fn answer_fetch_request(
             }
             .boxed()
         }
-        FetchRequest::WriteBackup { name, .. } if !names_backup(name.as_bytes()) => {
+        FetchRequest::WriteBackup { name, .. } | FetchRequest::MomentKept { name, .. }
+            if !names_backup(name.as_bytes()) =>
+        {
             refuse(PeerRefusal::BadBackupName)
         }
         FetchRequest::WriteBackup {
@@ -55,6 +59,22 @@ pub(super) fn answer_fetch_request(
             let cut = BackupCut { number, holders };
             let begun = node.backups.queue_cluster_snapshot_write(&name, cut, nodes);
             respond_now(begun.map_or_else(failure_response, |()| Response::Done))
+        }
+        FetchRequest::NextMoment => {
+            let backups = node.backups.clone();
+            async move {
+                let cut = backups.next_moment().await;
+                Response::from(cut.map_or(Reply::Nil, |it| Reply::Bulk(it.to_bytes())))
+            }
+            .boxed()
+        }
+        FetchRequest::MomentKept {
+            name,
+            number,
+            moment_ms,
+        } => {
+            node.backups.note_moment_kept(&name, number, moment_ms);
+            respond_now(Response::Done)
         }
         FetchRequest::IsWritingBackup(name) => respond_now(Response::Number(
             node.backups.is_writing_local_backup(&name).into(),

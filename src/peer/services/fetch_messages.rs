@@ -34,6 +34,10 @@ messages! {
         },
         /// Asks whether the receiver is still working on its file of the named backup.
         81 => IsWritingBackup(name: String),
+        /// Asks the node that writes the archive to store its next moment at once, and to name it.
+        132 => NextMoment,
+        /// Tells that the named backup is done, since it keeps a moment of the archive.
+        133 => MomentKept { name: String, number: u64, moment_ms: u64 },
         /// Lists the files of the named backup in the receiver's data directory.
         60 => BackupCatalog(name: String),
         /// Reads one frame of a backup file on the receiver.

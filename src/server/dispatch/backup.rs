@@ -63,8 +63,8 @@ impl Server {
     }
 
     /// Returns `INFO` fields that show whether this node has ever written a backup, and whether one has failed or is overdue,
-    /// or the archive is behind.
-    pub(super) fn backup_facts(&self) -> [(&'static str, String); 4] {
+    /// or the archive is behind. The node that writes the archive also gives its lag.
+    pub(super) fn backup_facts(&self) -> impl Iterator<Item = (&'static str, String)> {
         let last = self.node().backups.last_backup();
         let (age, limit) = self.backup_age_and_limit();
         let archive = self.node().backups.archive_status();
@@ -75,6 +75,12 @@ impl Server {
             ("archive_behind", archive.lag(now_ms()) > ARCHIVE_LAG),
         ]
         .map(|(name, is_so)| (name, u8::from(is_so).to_string()))
+        .into_iter()
+        .chain(
+            archive
+                .stored_ms
+                .map(|ms| ("archive_lag_ms", now_ms().saturating_sub(ms).to_string())),
+        )
     }
 }
 

@@ -10,12 +10,16 @@
 //! **moment**, a cut that can be restored, or 0. Any chain of pieces from a base gives a state that existed, so two nodes that
 //! both take themselves for the writer do no harm.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::{fmt, io};
 
+use bytes::BufMut;
+
 use super::Location;
-use redynamo_base::id::ClusterId;
+use super::catalog::DATA_SUFFIX;
+use redynamo_base::id::{ClusterId, NodeId};
 use redynamo_base::sort::{IndirectSort, set_of};
+use redynamo_base::wire::wire;
 
 /// A moment stands for this long after it. Moments that are further apart have a gap between them.
 pub const MOMENT_LASTS_MS: u64 = 1000;
@@ -44,6 +48,63 @@ impl fmt::Display for CutId {
     }
 }
 
+wire!(
+    CutId,
+    |it, out| {
+        out.put_u32(it.run);
+        out.put_u64(it.ms);
+    },
+    |reader| CutId {
+        run: reader.u32()?,
+        ms: reader.u64()?
+    }
+);
+
+impl CutId {
+    fn parse(ms: &str, run: &str) -> Option<CutId> {
+        Some(CutId {
+            run: u32::from_str_radix(run, 16).ok()?,
+            ms: ms.parse().ok()?,
+        })
+    }
+}
+
+/// A backup that names a moment of an archive. Its only data file has no rows, and its name keeps that moment from expiring.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeptMoment {
+    pub cluster: ClusterId,
+    pub cut: CutId,
+}
+
+impl KeptMoment {
+    pub fn file_name(&self, node: NodeId) -> String {
+        let archive = archive_name(self.cluster);
+        format!("{node}-{}-in-{archive}{DATA_SUFFIX}", self.cut)
+    }
+
+    pub fn of_file(file: &str) -> Option<KeptMoment> {
+        let (own, archive) = file.strip_suffix(DATA_SUFFIX)?.split_once("-in-")?;
+        let [_, ms, run] = Vec::from_iter(own.split('-'))[..] else {
+            return None;
+        };
+        Some(KeptMoment {
+            cluster: ClusterId(u64::from_str_radix(archive.strip_prefix(PREFIX)?, 16).ok()?),
+            cut: CutId::parse(ms, run)?,
+        })
+    }
+
+    /// Returns the cuts of `archive` that the backups in `location` name.
+    pub fn cuts_of(location: &dyn Location, archive: &str) -> io::Result<Vec<CutId>> {
+        let mut kept = Vec::new();
+        for backup in location.backups()?.iter().filter(|it| *it != archive) {
+            let files = location.files(backup)?;
+            kept.extend(files.iter().filter_map(|it| KeptMoment::of_file(it)));
+        }
+        kept.retain(|it| archive_name(it.cluster) == archive);
+        Ok(Vec::from_iter(kept.iter().map(|it| it.cut)))
+    }
+}
+
 /// The times of a first and a last moment, with no gap between them.
 pub type MomentSpan = (u64, u64);
 
@@ -67,13 +128,7 @@ impl fmt::Display for ArchivePiece {
 
 impl ArchivePiece {
     fn parse(file: &str) -> Option<ArchivePiece> {
-        let cut = |ms: &str, run| {
-            let run = u32::from_str_radix(run, 16).ok()?;
-            Some(CutId {
-                run,
-                ms: ms.parse().ok()?,
-            })
-        };
+        let cut = CutId::parse;
         let words: Vec<&str> = file.strip_suffix(SUFFIX)?.split('-').collect();
         let (last, after, from, to) = match words[..] {
             [ms, run, "base", from, to] => (cut(ms, run)?, None, from, to),
@@ -209,6 +264,13 @@ impl ArchiveCatalog {
         set_of(continued.filter(|cut| piece_with(&self.orphans, *cut).is_none()))
     }
 
+    /// Returns the last cut of the piece for lack of which `cut` cannot be restored, if there is one.
+    pub fn missing_before(&self, cut: CutId) -> Option<CutId> {
+        let former = |cut: &CutId| piece_with(&self.orphans, *cut)?.after;
+        let first = self.piece_with(cut).is_none().then_some(cut);
+        std::iter::successors(first, former).last()
+    }
+
     /// Returns the piece that has the last moment up to `ms`, if that is less than a second earlier.
     pub fn piece_at(&self, ms: u64) -> Result<ArchivePiece, NoMoment> {
         let spans = |index: &'_ PieceIndex| {
@@ -237,33 +299,39 @@ impl ArchiveCatalog {
                 ms <= *to + MOMENT_LASTS_MS && after.is_none_or(|it| *from < it)
             })
             .min_by_key(|it| it.0);
-        let former = |cut: &CutId| piece_with(&self.orphans, *cut)?.after;
         let first = next_orphan.and_then(|(_, piece)| piece.after);
         Err(NoMoment {
             before: nearest.map(|it| it.0),
             after,
-            missing: lost.or(std::iter::successors(first, former).last()),
+            missing: lost.or(first.and_then(|it| self.missing_before(it))),
         })
     }
 
-    /// Returns the files that no moment from `ms` on needs. With `keeps_latest`, the chain to the latest cut stays however old it is.
-    pub fn expired(&self, files: &[String], ms: u64, keeps_latest: bool) -> Vec<String> {
-        let latest = self.last_cut_before(u64::MAX).filter(|_| keeps_latest);
+    /// Returns the files that no moment from `ms` on needs, nor any of the cuts in `kept`.
+    pub fn expired(&self, files: &[String], ms: u64, kept: &[CutId]) -> Vec<String> {
+        // A missing file may be put back, and it is unknown which others it continues.
+        let broken = kept.iter().filter(|it| self.piece_with(**it).is_none());
+        let end = |cut: &CutId| piece_with(&self.orphans, *cut).map_or(cut.ms, |it| it.last.ms);
+        let spared_ms = broken.map(end).max();
         let recent = self.usable.iter().filter(|it| it.0.ms >= ms);
-        let mut needed = BTreeMap::new();
-        for cut in recent.filter_map(|it| it.1.after).chain(latest) {
-            let new = self.chain_from(cut);
-            new.take_while(|(piece, cut)| needed.insert(piece.to_string(), *cut).is_none())
+        let mut needed = BTreeSet::new();
+        for cut in recent
+            .filter_map(|it| it.1.after)
+            .chain(kept.iter().copied())
+        {
+            let chain = self.chain_from(cut);
+            chain
+                .take_while(|it| needed.insert(it.0.to_string()))
                 .for_each(drop);
         }
         // The time at the start of a name also dates a file that a killed node has left unfinished.
         let is_old = |file: &String| {
             let time = file.split_once('-').and_then(|it| it.0.parse::<u64>().ok());
-            file.contains(SUFFIX) && time.is_some_and(|it| it < ms)
+            file.contains(SUFFIX) && time.is_some_and(|it| it < ms) && time > spared_ms
         };
         let expired = files
             .iter()
-            .filter(|it| is_old(it) && !needed.contains_key(*it));
+            .filter(|it| is_old(it) && !needed.contains(*it));
         expired.cloned().collect()
     }
 }
@@ -372,12 +440,34 @@ mod tests {
     #[test]
     fn pieces_expire_only_when_no_kept_moment_needs_them() {
         let (mut files, catalog) = (files(), ArchiveCatalog::of(&files()));
-        assert_eq!(catalog.expired(&files, 9000, true), [""; 0]);
-        assert_eq!(catalog.expired(&files, 9001, true), files[..4]);
-        assert_eq!(catalog.expired(&files, 50_000, true), files[..4]);
-        assert_eq!(catalog.expired(&files, 50_000, false), files);
+        assert_eq!(catalog.expired(&files, 9000, &[]), [""; 0]);
+        assert_eq!(catalog.expired(&files, 9001, &[]), files[..4]);
+        assert_eq!(
+            catalog.expired(&files, 50_000, &[cut(2, 12_000)]),
+            files[..4]
+        );
+        assert_eq!(catalog.expired(&files, 50_000, &[cut(1, 2000)]), files[2..]);
+        assert_eq!(catalog.expired(&files, 50_000, &[]), files);
         files = vec![base(3, 500) + ".unfinished", "100-notes.txt".to_owned()];
-        assert_eq!(catalog.expired(&files, 600, true), files[..1]);
+        assert_eq!(catalog.expired(&files, 600, &[]), files[..1]);
+    }
+
+    #[test]
+    fn a_kept_moment_that_lacks_a_piece_names_it_and_keeps_the_others() {
+        let (mut files, kept) = (files(), cut(1, 3500));
+        assert_eq!(ArchiveCatalog::of(&files).missing_before(kept), None);
+        files.remove(1);
+        let catalog = ArchiveCatalog::of(&files);
+        assert_eq!(catalog.missing_before(kept), Some(cut(1, 2500)));
+        assert_eq!(catalog.expired(&files, 50_000, &[kept]), files[2..]);
+        let moment = KeptMoment {
+            cluster: ClusterId(7),
+            cut: kept,
+        };
+        assert_eq!(
+            KeptMoment::of_file(&moment.file_name(NodeId(1))),
+            Some(moment)
+        );
     }
 
     #[test]

@@ -13,7 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::piece_reader::ArchiveEnd;
 use super::writing::{LargePiece, Queued, SmallBatch};
-use super::{Archiver, BackupError, BackupResult, BackupSite, POLL_INTERVAL, prune_interval};
+use super::{
+    Archiver, BackupError, BackupResult, BackupSite, MomentWaiters, POLL_INTERVAL, prune_interval,
+};
 use redynamo_base::history::log_event;
 use redynamo_commands::acl::UserRecord;
 use redynamo_executor::export::frame::{BatchHeader, DataFrame};
@@ -63,6 +65,8 @@ struct Cutter<'a> {
     last_moment_ms: u64,
     users: Option<Vec<UserRecord>>,
     settings: BTreeMap<String, String>,
+    /// Those who asked before the current cut began.
+    waiters: MomentWaiters,
     small: mpsc::UnboundedSender<Queued>,
     queue_memory: Arc<Semaphore>,
     queue_permits: usize,
@@ -107,6 +111,7 @@ impl<'a> ArchiveRun<'a> {
             last_moment_ms: 0,
             users: None,
             settings: BTreeMap::new(),
+            waiters: Vec::new(),
             small,
             queue_memory: Arc::new(Semaphore::new(queue_permits)),
             queue_permits,
@@ -185,6 +190,9 @@ impl Cutter<'_> {
         loop {
             let began = Instant::now();
             let with_base = self.previous.is_some() && self.run.is_base_due();
+            self.waiters.retain(|it| !it.is_closed());
+            self.waiters
+                .append(&mut self.run.backups.moment_waiters.lock());
             let cut = self.stream.cut(with_base).await?;
             let is_whole = cut.as_ref().is_some_and(|it| it.is_whole);
             let interval = if is_whole {
@@ -238,7 +246,8 @@ impl Cutter<'_> {
         }
         let base = copy.map(|copy| Ok::<_, BackupError>((copy, self.preamble(&cut, true)?.0)));
         if is_small && piece.after.is_some() {
-            let is_idle = follows_moment && cut.positions.is_empty() && !has_news;
+            let is_idle =
+                follows_moment && cut.positions.is_empty() && !has_news && self.waiters.is_empty();
             self.queue_small(piece, preamble, cut.changes, is_idle)
                 .await?;
         } else {
@@ -256,6 +265,11 @@ impl Cutter<'_> {
                 copy,
             )
             .await?;
+        }
+        if piece.moments.is_some() {
+            self.waiters
+                .drain(..)
+                .for_each(|it| _ = it.send(piece.last));
         }
         Ok(())
     }

@@ -9,6 +9,7 @@
 //! begins another from what the archive holds. Clients never wait for the archive: one that falls behind has a gap.
 
 mod cutting;
+mod kept;
 mod merge;
 mod moment;
 mod piece_reader;
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use jiff::Timestamp;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::cutting::ArchiveRun;
@@ -31,7 +32,7 @@ use redynamo_base::history::log_event;
 use redynamo_base::id::Partition;
 use redynamo_base::timeouts::node::ARCHIVE_LAG;
 use redynamo_executor::export::BatchStream;
-use redynamo_storage::backup::pieces::{ArchiveCatalog, archive_name};
+use redynamo_storage::backup::pieces::{ArchiveCatalog, CutId, KeptMoment, archive_name};
 
 /// How often the setting is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,6 +55,9 @@ pub struct ArchiveStatus {
     base_tried_ms: u64,
     has_reported_error: bool,
 }
+
+/// The backups that wait for the next moment.
+pub(super) type MomentWaiters = Vec<oneshot::Sender<CutId>>;
 
 impl ArchiveStatus {
     /// Returns how far the archive is behind; 0 if another node writes it, or none.
@@ -192,7 +196,7 @@ impl Archiver {
         Instant::now()
     }
 
-    /// Removes the pieces that no moment within `keep` needs, and returns the catalog as it was before.
+    /// Removes the pieces that neither a backup nor a moment within `keep` needs, and returns the catalog as it was before.
     async fn prune_archive(
         &self,
         site: &BackupSite,
@@ -203,7 +207,9 @@ impl Archiver {
         let pruned = self.with_location(site, move |location, name| {
             let files = location.files(name)?;
             let catalog = ArchiveCatalog::read(location, name)?;
-            let mut expired = catalog.expired(&files, oldest_ms, keeps_latest);
+            let mut kept = KeptMoment::cuts_of(location, name)?;
+            kept.extend(catalog.last_cut_before(u64::MAX).filter(|_| keeps_latest));
+            let mut expired = catalog.expired(&files, oldest_ms, &kept);
             // The base goes last, so that an interruption leaves no piece that seems to lack another.
             expired.sort_unstable();
             expired

@@ -13,7 +13,7 @@ use redynamo_base::timeouts::node::ARCHIVE_IDLE;
 use redynamo_commands::core::operator::{BackupPart, LATEST_MOMENT, OWN_ARCHIVE, Restore, Return};
 use redynamo_config::BackupConfig;
 use redynamo_storage::backup::pieces::{
-    ArchiveCatalog, CutId, MOMENT_LASTS_MS, NoMoment, archive_name, may_name_archive,
+    ArchiveCatalog, CutId, KeptMoment, MOMENT_LASTS_MS, NoMoment, archive_name, may_name_archive,
     name_of_missing,
 };
 
@@ -37,6 +37,8 @@ pub enum MomentError {
         "the archive is this cluster's, so later deletions would stay: add 'missing' to bring back deleted keys, or 'exact' to return to that moment"
     )]
     SameCluster,
+    #[error("the backup is a moment of the archive, whose file {0} is missing")]
+    NotKept(String),
 }
 
 fn describe_gap(ms: u64, gap: &NoMoment) -> String {
@@ -85,6 +87,37 @@ impl Backups {
         if *name == own && restore.how == Return::AsItWas {
             return Err(MomentError::SameCluster.into());
         }
+        self.restore_cut(restore, site, catalog, cut).await
+    }
+
+    /// Restores the backup in `site`, which keeps a moment of an archive in the same location.
+    pub(in super::super) async fn restore_kept_moment(
+        self: &Arc<Self>,
+        restore: &Restore,
+        site: &BackupSite,
+        kept: KeptMoment,
+    ) -> BackupResult<()> {
+        let archive = site.with_name(&archive_name(kept.cluster));
+        let catalog = self.with_location(&archive, ArchiveCatalog::read).await?;
+        if let Some(missing) = catalog.missing_before(kept.cut) {
+            let file = name_of_missing(missing);
+            return Err(MomentError::NotKept(format!(
+                "{}/{}/{file}",
+                archive.location, archive.name
+            ))
+            .into());
+        }
+        self.restore_cut(restore, archive, catalog, kept.cut).await
+    }
+
+    async fn restore_cut(
+        self: &Arc<Self>,
+        restore: &Restore,
+        site: BackupSite,
+        catalog: ArchiveCatalog,
+        cut: CutId,
+    ) -> BackupResult<()> {
+        let is_own = site.name == archive_name(self.members.membership().cluster);
         self.backup.lock().moment_ms = Some(cut.ms);
         let (scratch, core) = (self.scratch_site().await?, self.core.clone());
         let check = Box::new(move || {
@@ -101,15 +134,12 @@ impl Backups {
                 return self.restore_settings(settings, true).await;
             }
             if restore.how == Return::AsItWas {
-                self.check_keys_were_not_deleted(&scratch, REBUILT_FILE, name)
+                self.check_keys_were_not_deleted(&scratch, REBUILT_FILE, &restore.name)
                     .await?;
             }
             self.restore_intact_files(&scratch, &[REBUILT_FILE.to_owned()], restore)
                 .await?;
-            if *name != own
-                && restore.how != Return::Users
-                && restore.includes(BackupPart::Settings)
-            {
+            if !is_own && restore.how != Return::Users && restore.includes(BackupPart::Settings) {
                 self.restore_settings(settings, false).await?;
             }
             Ok(())

@@ -17,7 +17,9 @@ use redynamo_executor::export::frame::DataFrame;
 use redynamo_executor::export::{BatchReader, batch_memory_limit};
 use redynamo_peer::env::blocking;
 use redynamo_storage::backup::pieces::{ArchivePiece, MAX_JOINED_PIECES};
-use redynamo_storage::backup::{BackupWriter, Location, PackedFrame};
+use redynamo_storage::backup::{
+    BackupReader, BackupWriter, FileSummary, Location, PackedFrame, corruption_error,
+};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How much of a large piece is written in one call.
@@ -84,6 +86,20 @@ fn create(
     writer.put(&origin.encoded())?;
     writer.put(&DataFrame::Label(file).encoded())?;
     Ok(writer)
+}
+
+/// Checks the checksums of a small piece, while its batches can still be written again.
+fn read_back(
+    location: &dyn Location,
+    name: &str,
+    piece: ArchivePiece,
+    written: FileSummary,
+) -> io::Result<()> {
+    let mut reader = BackupReader::new(location.open(name, &piece.to_string())?)?;
+    while reader.read()?.is_some() {}
+    (reader.summary() == written)
+        .then_some(())
+        .ok_or_else(|| corruption_error("the file read back differs from the data written"))
 }
 
 /// A file that is being written. Discarding one blocks while its upload is aborted, so that happens on another thread.
@@ -160,7 +176,8 @@ impl ArchiveRun<'_> {
             let written = self.backups.with_location(site, move |location, name| {
                 let mut writer = create(location, name, &origin, piece)?;
                 frames.iter().try_for_each(|it| writer.put_packed(it))?;
-                writer.finish()
+                let written = writer.finish()?;
+                read_back(location, name, piece, written).map(|()| written)
             });
             self.note_piece(piece, written.await?.bytes);
         }
@@ -220,16 +237,14 @@ impl ArchiveRun<'_> {
         let summary = backups
             .with_location(site, move |_, _| writer.finish())
             .await?;
-        if piece.after.is_none() {
-            let file = piece.to_string();
-            if let Err(error @ BackupError::Damaged { .. }) =
-                backups.verify_file(site, &file, Some(summary)).await
-            {
-                backups
-                    .with_location(site, move |it, name| it.remove(name, &file))
-                    .await?;
-                return Err(error);
-            }
+        let file = piece.to_string();
+        if let Err(error @ BackupError::Damaged { .. }) =
+            backups.verify_file(site, &file, Some(summary)).await
+        {
+            backups
+                .with_location(site, move |it, name| it.remove(name, &file))
+                .await?;
+            return Err(error);
         }
         let mut progress = self.progress.lock();
         match piece.after {

@@ -7,7 +7,7 @@ import { count, duration, size, text, time } from "./format.js";
 /** @import { Page } from "./dom.js" */
 /** @import { Overview } from "./overview.js" */
 /** @typedef {{stage: string, name: string | null, running: boolean, rows: number, "took-ms": number, error: string | null, shared: boolean, "last-good-ms": number | null}} Status */
-/** @typedef {{name: string, began: string | null, nodes: number | null, verified: number, bytes: number, complete: boolean | null, missing: string[], unreachable: string[]}} Backup */
+/** @typedef {{name: string, began: string | null, nodes: number | null, verified: number, bytes: number, complete: boolean | null, missing: string[], unreachable: string[], archive?: string | null}} Backup */
 /** @typedef {{name: string, own: boolean, spans: {from: string, to: string}[], missing: string[]}} Archive */
 
 const PAUSE_MS = 2000;
@@ -64,7 +64,7 @@ function backupTable({ running, error, backups }) {
     text(it.name),
     it.complete ? badge("complete", "good") : badge(it.complete === null ? "unknown" : "incomplete", "warn"),
     it.began ? time(Date.parse(it.began)) : "–",
-    size(it.bytes),
+    it.archive ? "in the archive" : size(it.bytes),
     `${it.verified} of ${it.nodes ?? "?"}`,
     text([...it.missing, ...it.unreachable].join(", ")) || "–",
   ]);
