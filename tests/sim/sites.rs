@@ -5,6 +5,7 @@
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` replays one, with the logs if `REDYNAMO_LOG=1`.
 
+mod follower;
 mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +80,8 @@ const FINAL_READS: [&str; 10] = [
     "DBSIZE",
 ];
 const MIXED_KEYS: u64 = 2;
+/// A seed with small limits.
+const SHRUNK_SEED: u64 = 1;
 
 #[test]
 fn linked_sites_share_one_history_while_the_home_moves() {
@@ -223,7 +226,7 @@ fn run(
 /// Every third seed has small limits, so that batches are merged in parts. A thread keeps those, so each seed gets its own.
 fn with_limits_of<T: Send>(seed: u64, run: impl FnOnce() -> T + Send) -> T {
     let shrunk = move || {
-        if seed % 3 == 1 {
+        if seed % 3 == SHRUNK_SEED {
             limits::shrink_in_this_thread();
         }
         run()
@@ -234,6 +237,30 @@ fn with_limits_of<T: Send>(seed: u64, run: impl FnOnce() -> T + Send) -> T {
 fn nodes_of(world: &World) -> impl Iterator<Item = Arc<Node>> {
     let members = world.members().into_iter();
     members.filter_map(|at| Some(world.node(at)?.0))
+}
+
+async fn ask_at(linked: &Linked, site: usize, line: &str) -> Reply {
+    let (world, words) = (
+        &linked.wan.worlds[site],
+        Vec::from_iter(line.split(' ').map(str::as_bytes)),
+    );
+    ask(world, world.members()[0], MIXED, &words)
+        .await
+        .reply
+        .into_whole()
+}
+
+/// Sets all clocks to one time that none has passed, and those of one site further ahead.
+fn set_clocks(linked: &Linked, site: usize, ahead_ms: i64) {
+    let worlds = &linked.wan.worlds;
+    let latest = 2 * worlds[0]
+        .config
+        .faults
+        .skew_ms
+        .max(worlds[1].config.faults.skew_ms) as i64;
+    for (world, ahead_ms) in [(&worlds[site], ahead_ms), (&worlds[1 - site], 0)] {
+        (0..world.len()).for_each(|at| world.set_clock(at, latest + ahead_ms));
+    }
 }
 
 /// Waits until `check` passes, or returns its last error.

@@ -51,19 +51,6 @@ async fn share(linked: &Linked) -> Result<(), String> {
         .await
 }
 
-/// Sets all clocks to one time that none has passed, and those of one site further ahead.
-fn set_clocks(linked: &Linked, site: usize, ahead_ms: i64) {
-    let worlds = &linked.wan.worlds;
-    let latest = 2 * worlds[0]
-        .config
-        .faults
-        .skew_ms
-        .max(worlds[1].config.faults.skew_ms) as i64;
-    for (world, ahead_ms) in [(&worlds[site], ahead_ms), (&worlds[1 - site], 0)] {
-        (0..world.len()).for_each(|at| world.set_clock(at, latest + ahead_ms));
-    }
-}
-
 async fn keep_ledger(linked: &Linked, ledger: &Mutex<Ledger>, site: usize, end: Instant) {
     for number in (0..).take_while(|_| Instant::now() < end) {
         linked.pause(40).await;
@@ -139,17 +126,6 @@ fn number_in(reply: &Reply) -> i64 {
         Reply::Bulk(text) => str::from_utf8(text).unwrap().parse().unwrap(),
         _ => 0,
     }
-}
-
-async fn ask_at(linked: &Linked, site: usize, line: &str) -> Reply {
-    let (world, words) = (
-        &linked.wan.worlds[site],
-        Vec::from_iter(line.split(' ').map(str::as_bytes)),
-    );
-    ask(world, world.members()[0], MIXED, &words)
-        .await
-        .reply
-        .into_whole()
 }
 
 async fn write_at_both_sites(linked: &Linked) -> Result<(), String> {

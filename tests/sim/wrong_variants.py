@@ -1,0 +1,133 @@
+#!/usr/bin/env python3
+"""Checks that the simulator catches wrong variants of rules 34 to 37: `wrong_variants.py [--check | --build | NAME...]`.
+
+These bugs lie inside a node, where the simulator cannot plant them. So a copy of the source gets all of them, each behind a
+switch, and is built once. `--check` only checks that they still fit the source.
+"""
+
+import dataclasses
+import os
+import pathlib
+import re
+import subprocess
+import sys
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+COPY = ROOT / "target/wrong-variants"
+SEEDS_AT_ONCE, MAX_SEEDS = 6, 300
+SWITCH = """
+pub fn is_wrong(name: &str) -> bool {
+    static CHOSEN: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    CHOSEN.get_or_init(|| std::env::var("REDYNAMO_WRONG").unwrap_or_default()) == name
+}
+"""
+STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
+MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
+
+
+@dataclasses.dataclass
+class Variant:
+    """Each edit is a file, a text in it, and its replacement, in which `@` is that text and `WRONG` the switch."""
+
+    test: str
+    edits: list[tuple[str, str, str]]
+
+
+VARIANTS = {
+    "a-batch-is-merged-region-by-region": Variant("sites::linked", [
+        (MERGING, "self.step.positions.insert(region, position);", "@ if WRONG { self.commit().await?; }")]),
+    "equal-clocks-are-taken-for-equal-rows": Variant("sites::linked", [
+        (STREAM, "None if has_same_rows", "@ || WRONG && position.clock == former.clock")]),
+    "a-batch-leaves-before-the-sync": Variant("sites::a_home_that_loses_power", [
+        ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
+    "an-unconfirmed-cut-is-a-moment": Variant("archive::a_cut_whose_pause", [
+        (STREAM, "cut.is_whole &= is_confirmed", "@ || WRONG")]),
+    "a-delta-carries-the-senders-clock": Variant("sites::linked", [
+        ("src/model/draft/site_merge.rs", "let unseen = self.clock.without(&seen);",
+         "@ let unseen = if WRONG && !unseen.is_empty() { self.clock.clone() } else { unseen };")]),
+    "the-dot-of-a-merge-starts-a-batch": Variant("sites::shared::sites_that_share", [
+        (FEED, "if !copies_all && entries", "if !WRONG && !copies_all && entries"),
+        (STREAM, "Some(0) => continue,", "Some(0) if WRONG && position.clock != former.clock => since.push((region, Clock::new())), @"),
+        ("src/executor/export/batch_source.rs", "if !rows.is_empty() =>", "if !rows.is_empty() || WRONG && clocks.contains_key(&region) =>")]),
+    "dead-dots-come-first": Variant("sites::linked", [(MERGING, "self.add_command(false);", "self.add_command(WRONG);")]),
+    "a-merge-survives-a-takeover": Variant("sites::follower::a_late_merge", [
+        (GATE, "unwrap_or_default() != call.arg(2)", "@ && !WRONG")]),
+    "a-batch-lacks-range-tombstones": Variant("sites::linked", [(FEED, "if update.tag == RowTag::HEAD", "@ && !WRONG")]),
+    "a-shared-site-deletes-by-its-own-clock": Variant("sites::shared::a_login", [
+        (GATE, "Some(self.merged.lock().until_ms)", "if WRONG { Some(u64::MAX) } else { @ }")]),
+    "a-follower-deletes-expired-keys": Variant("sites::follower::a_key_that", [
+        (GATE, "self.is_writable().then_some(u64::MAX)", "if WRONG { Some(u64::MAX) } else { @ }")]),
+    "a-counter-tombstone-is-removed-unasked": Variant("sites::shared::a_login", [
+        (GATE, "if !self.shared().contains(region.db) {", "if WRONG { return true; } @")]),
+    "a-counter-tombstone-stays": Variant("sites::shared::a_login", [
+        (GATE, "let merged = self.merged.lock();", "if WRONG { return false; } @")]),
+    "the-home-moves-beside-the-batches": Variant("sites::linked", [
+        (ORDERS, "home.ask(SiteRequest::Yield).await?;", "@ if WRONG { self.announce_home(home.facts.epoch).await; }")]),
+    "a-partial-site-takes-the-home": Variant("sites::follower::a_forced_move", [
+        (ORDERS, "(!record.is_partial).then_some", "(!record.is_partial || WRONG).then_some")]),
+    "a-deposed-home-is-merged-unasked": Variant("sites::a_deposed", [
+        ("src/node/sites/watching.rs", "*kept = Some(other);",
+         "if WRONG && other.facts.role == SiteRole::Deposed { let _ = self.merge_once().await; } @")]),
+    "backups-do-not-keep-their-moments": Variant("archive::moments_of_three", [
+        ("src/node/backup/archive/mod.rs", "let mut kept = KeptMoment::cuts_of(location, name)?;", "@ if WRONG { kept.clear(); }")]),
+}
+
+
+def edited_files():
+    files = {"src/base/lib.rs": (ROOT / "src/base/lib.rs").read_text() + SWITCH}
+    for name, variant in VARIANTS.items():
+        for path, text, replacement in variant.edits:
+            source = files.get(path) or (ROOT / path).read_text()
+            if source.count(text) != 1:
+                sys.exit(f"{name}: {path} must have `{text}` exactly once")
+            files[path] = source.replace(text, replacement.replace("@", text).replace("WRONG", f'redynamo_base::is_wrong("{name}")'))
+    return files
+
+
+def build(edited):
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for path in subprocess.check_output(listing, cwd=ROOT, text=True).split("\0"):
+        if (ROOT / path).is_file():
+            data, copy = edited[path].encode() if path in edited else (ROOT / path).read_bytes(), COPY / path
+            # Cargo compiles a file again if it is written.
+            if not copy.exists() or copy.read_bytes() != data:
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                copy.write_bytes(data)
+                copy.chmod((ROOT / path).stat().st_mode)
+    command = ["cargo", "test", "--locked", "--profile", "quick", "--no-run", "--test", "sim"]
+    built = subprocess.run(command, cwd=COPY, capture_output=True, text=True)
+    if built.returncode != 0:
+        sys.exit(built.stderr)
+    return COPY / re.search(r"Executable .*\((.*)\)", built.stderr)[1]
+
+
+def run(program, test, wrong, first):
+    settings = {"REDYNAMO_WRONG": wrong, "REDYNAMO_FIRST": str(first), "REDYNAMO_SEEDS": str(SEEDS_AT_ONCE)}
+    return subprocess.run([program, test], cwd=COPY, env=os.environ | settings, capture_output=True, text=True)
+
+
+def is_caught(program, name):
+    test = VARIANTS[name].test
+    for first in range(0, MAX_SEEDS, SEEDS_AT_ONCE):
+        wrong = run(program, test, name, first)
+        if wrong.returncode != 0:
+            is_due_to_it = run(program, test, "", first).returncode == 0
+            found = re.search(r"(?:REDYNAMO_SEED=.*|panicked at .*)\n\s*(.{1,120})", wrong.stdout)
+            print(f"{name}: {'caught' if is_due_to_it else 'THE RIGHT CODE FAILS TOO'} within {first + SEEDS_AT_ONCE} seeds: {found and found[1]}")
+            return is_due_to_it
+    print(f"{name}: NOT CAUGHT by {test}")
+    return False
+
+
+def main(words):
+    edited = edited_files()
+    if words == ["--check"]:
+        return
+    program = build(edited)
+    if words == ["--build"]:
+        return print(program)
+    sys.exit(0 if all([is_caught(program, name) for name in words or VARIANTS]) else 1)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
