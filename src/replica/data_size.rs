@@ -3,9 +3,10 @@
 //! Unlike the file size, the data size drops as soon as a key is deleted, and is equal on all replicas. The size of elements that
 //! a range tombstone hides is unknown until they are purged, so each is assumed to have the average size.
 
-use redynamo_base::kind::{Kind, RowRole};
+use crate::cache::row_cache::decode_into_scratch;
+use redynamo_base::kind::{Kind, RowRole, RowTag};
 use redynamo_causality::{Cell, Payload};
-use redynamo_model::RowKey;
+use redynamo_model::{Fault, RowKey};
 
 /// The approximate overhead of a version: its dot, timestamp and length fields.
 const VERSION_BYTES: usize = 18;
@@ -53,21 +54,37 @@ impl DataSize {
     #[inline]
     pub(crate) fn account_for_head_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
         let (old, new) = (element_count(before), element_count(after));
-        self.head_bytes += row_bytes(row, after, new) - row_bytes(row, before, old);
+        self.head_bytes += row_bytes(row.len(), after, new) - row_bytes(row.len(), before, old);
         self.visible_elements += new - old;
     }
 
     /// Accounts for a change in an element row's stored versions.
     pub(crate) fn account_for_element_change(&mut self, row: &[u8], before: &Cell, after: &Cell) {
-        let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
-        let Some((tag, _)) = RowKey::tag_and_element(row).filter(|(tag, _)| counts(tag.role()))
-        else {
-            return;
+        let copies = RowKey::tag_and_element(row).map_or(0, |(tag, _)| counted_copies(tag));
+        self.element_bytes +=
+            copies * (row_bytes(row.len(), after, 0) - row_bytes(row.len(), before, 0));
+        self.stored_elements +=
+            copies.min(1) * (i64::from(before.is_empty()) - i64::from(after.is_empty()));
+    }
+
+    /// Accounts for the removal of an encoded row, whose `name` follows a key of `key_len` bytes.
+    pub(crate) fn account_for_removal(
+        &mut self,
+        key_len: usize,
+        name: &[u8],
+        stored: &[u8],
+    ) -> Result<(), Fault> {
+        let copies = name
+            .first()
+            .and_then(|it| RowTag::of(*it))
+            .map_or(0, counted_copies);
+        let bytes = match Cell::split_single_value(stored) {
+            Some((.., value)) => (key_len + name.len() + VERSION_BYTES + value.len()) as i64,
+            None => row_bytes(key_len + name.len(), &decode_into_scratch(stored)?, 0),
         };
-        // Each member of a sorted set has an index row of about its own size.
-        let copies = if tag.kind() == Some(Kind::Zset) { 2 } else { 1 };
-        self.element_bytes += copies * (row_bytes(row, after, 0) - row_bytes(row, before, 0));
-        self.stored_elements += i64::from(before.is_empty()) - i64::from(after.is_empty());
+        self.element_bytes -= copies * bytes;
+        self.stored_elements -= copies.min(1);
+        Ok(())
     }
 
     #[inline]
@@ -92,13 +109,21 @@ impl DataSize {
     /// Estimates the bytes of one key from its head row.
     pub(crate) fn estimate_key_bytes(&self, row: &[u8], head: &Cell) -> u64 {
         let elements = element_count(head);
-        self.estimate_bytes_with_elements(row_bytes(row, head, elements), elements)
+        self.estimate_bytes_with_elements(row_bytes(row.len(), head, elements), elements)
     }
 
     fn estimate_bytes_with_elements(&self, head_bytes: i64, elements: i64) -> u64 {
         let all = i128::from(self.element_bytes) * i128::from(elements);
         let share = all.checked_div(self.stored_elements.into()).unwrap_or(0);
         u64::try_from(i128::from(head_bytes) + share).unwrap_or(0)
+    }
+}
+
+/// Each member of a sorted set has an index row of about its own size.
+fn counted_copies(tag: RowTag) -> i64 {
+    match tag.role() {
+        RowRole::Element | RowRole::Side => 1 + i64::from(tag.kind() == Some(Kind::Zset)),
+        _ => 0,
     }
 }
 
@@ -111,7 +136,7 @@ fn element_count(head: &Cell) -> i64 {
 
 /// Returns a row's size. Tombstones do not count, because eviction cannot remove them.
 #[inline]
-fn row_bytes(row: &[u8], cell: &Cell, elements: i64) -> i64 {
+fn row_bytes(key_len: usize, cell: &Cell, elements: i64) -> i64 {
     let mut bytes = if elements > 0 { 2 * VERSION_BYTES } else { 0 };
     for version in cell.versions() {
         bytes += match &version.payload {
@@ -123,6 +148,6 @@ fn row_bytes(row: &[u8], cell: &Cell, elements: i64) -> i64 {
     if bytes == 0 {
         0
     } else {
-        (row.len() + bytes) as i64
+        (key_len + bytes) as i64
     }
 }

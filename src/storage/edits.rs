@@ -25,6 +25,7 @@ use redynamo_base::scratch::carve;
 use redynamo_model::RowKey;
 
 const WHOLE: u8 = 1;
+const FEW_REMOVALS: usize = if cfg!(test) { 1 } else { 128 };
 
 /// An encoded list of edits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +110,25 @@ impl EditList {
             let value = (value_len > 0).then_some(value);
             Some(Edit { name, value, both })
         })
+    }
+
+    /// Drops the removals with which a whole list begins, if they are many. Those who know it to be whole need not search them.
+    pub(crate) fn without_leading_removals(self) -> EditList {
+        let is_removal = |edit: &Edit| edit.value.is_none();
+        if !self.is_whole()
+            || self
+                .iter()
+                .take_while(is_removal)
+                .nth(FEW_REMOVALS)
+                .is_none()
+        {
+            return self;
+        }
+        let mut writer = EditListWriter::default();
+        self.iter()
+            .skip_while(is_removal)
+            .for_each(|edit| writer.push(edit.name, edit.value));
+        writer.take(true)
     }
 
     /// Returns the last edit of `name`.

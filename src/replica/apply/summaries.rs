@@ -15,8 +15,8 @@ use crate::data_size::DataSize;
 use crate::pages::PageChanges;
 use crate::region::{RegionState, makes_siblings, row_hash};
 use redynamo_base::kind::RowTag;
-use redynamo_base::metrics;
-use redynamo_causality::{Cell, Clock};
+use redynamo_base::{limits, metrics};
+use redynamo_causality::{Cell, Clock, KeySummary};
 use redynamo_model::rank::holds_element;
 use redynamo_model::summarize::{added_tombstone_union, index_row_of, updated_key_summary};
 use redynamo_model::{Fault, RowKey, RowSource, TouchedRow, reindex};
@@ -25,6 +25,18 @@ use redynamo_storage::{EditList, EditListWriter};
 
 /// A list of edits ends once it has this size, so that the cache can evict between two.
 const MAX_LIST_BYTES: usize = if cfg!(test) { 300 } else { 16 << 10 };
+
+/// The limit for the names of a key that is removed at once, since they are one record of the log.
+const MAX_DROPPED_NAME_BYTES: usize = 1 << 20;
+
+/// Returns the size up to which a deleted key is removed at once. That takes about as long as Redis' `DEL`.
+fn max_dropped_rows() -> u64 {
+    if cfg!(test) || limits::are_shrunk() {
+        16
+    } else {
+        20_000
+    }
+}
 
 /// Lists of edits, each with the position of its key among the head rows.
 pub(super) type EditLists = SmallVec<[(usize, EditList); 1]>;
@@ -54,12 +66,14 @@ struct KeyEditor<'e> {
     stored: Vec<u8>,
     /// Whether the key's next list replaces all its elements.
     is_whole: bool,
+    /// The size of the removals with which that list begins. They do not count towards its limit, since the store ignores them.
+    removal_bytes: usize,
     latest_stamp: u64,
 }
 
 impl KeyEditor<'_> {
     fn put(&mut self, head: &[u8], row: &[u8], cell: &Cell) {
-        if self.list.size_bytes() >= MAX_LIST_BYTES {
+        if self.list.size_bytes() >= self.removal_bytes + MAX_LIST_BYTES {
             self.end_list();
         }
         self.stored.clear();
@@ -76,6 +90,7 @@ impl KeyEditor<'_> {
 
     fn end_list(&mut self) {
         let list = self.list.take(std::mem::take(&mut self.is_whole));
+        self.removal_bytes = 0;
         self.edits
             .lists
             .push((self.edits.latest_stamps.len(), list));
@@ -104,6 +119,7 @@ impl RowWriter<'_> {
             list,
             stored,
             is_whole: false,
+            removal_bytes: 0,
             latest_stamp: 0,
         };
         let keys = self.group_by_key(state, updates)?;
@@ -175,12 +191,10 @@ impl RowWriter<'_> {
         } = key;
         let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
         let clear = added_tombstone_union(&before, &after);
-        let may_hide = state.clear.is_some()
-            || before.needs_collection_cleanup()
-            || after.needs_collection_cleanup();
         let summary = updated_key_summary(&before, &after, &touched, &state.clock, hash);
         let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
             || clear.is_some() && summary.is_some();
+        let deletes_all = clear.as_ref().filter(|_| summary.is_some());
         let (mut summary, mut derived) = match summary {
             Some(summary) => (summary, Vec::new()),
             None => {
@@ -205,10 +219,25 @@ impl RowWriter<'_> {
         )?);
         summary.under = state.under;
 
+        let has_hidden = |it: &KeySummary| it.hidden.is_some() || it.remembers;
+        let had_hidden = state.clear.is_some() || before.summary().is_some_and(has_hidden);
+        let is_dropped = deletes_all.is_some_and(|clear| {
+            // Large values and the totals of counters need the purge.
+            let needs_purge = had_hidden || summary.remembers || state.has_pages;
+            let is_hidden = |it: &TouchedRow| it.after.dots().any(|dot| clear.contains(dot));
+            !needs_purge
+                && !touched.iter().any(is_hidden)
+                && self.remove_cached_rows(state, (&row, &before), editor)
+        });
+        if is_dropped {
+            summary.hidden = None;
+        }
+        let may_hide = had_hidden || has_hidden(&summary);
+
         // The summary counts every row but the hidden ones and those of indexes.
         let written = touched.iter().filter(|it| !it.after.is_empty()).count();
         let rows: u64 = summary.parts.iter().map(|part| part.rows).sum();
-        let is_whole = !may_hide && !touched.is_empty() && rows == written as u64;
+        let is_whole = is_dropped || !may_hide && !touched.is_empty() && rows == written as u64;
         editor.is_whole = is_whole;
         for (other, mut cell) in derived {
             self.store_large_values(state, pages, (&other, None), &mut cell)?;
@@ -220,7 +249,7 @@ impl RowWriter<'_> {
                 .locked_region_rows(state)
                 .read_all_including_tombstoned(&rows)?
         } else {
-            Vec::new()
+            vec![Cell::shared_empty(); if is_dropped { touched.len() } else { 0 }]
         };
         for (at, touched) in touched.into_iter().enumerate() {
             let stored = stored.get(at).unwrap_or(&touched.before);
@@ -254,6 +283,38 @@ impl RowWriter<'_> {
             before,
             starts_empty,
         })
+    }
+
+    /// Begins a key's list with the removal of all its rows, if the cache can name them. A deleted key then needs no purge, which
+    /// would read each row from the store and log it again.
+    fn remove_cached_rows(
+        &self,
+        state: &RegionState,
+        (row, head): (&Bytes, &Cell),
+        editor: &mut KeyEditor,
+    ) -> bool {
+        let parts = head.summary().map_or(&[][..], |it| &it.parts);
+        if !(1..=max_dropped_rows()).contains(&parts.iter().map(|part| part.rows).sum()) {
+            return false;
+        }
+        let (mut freed, list) = (DataSize::default(), &mut editor.list);
+        let is_complete = self
+            .reader
+            .locked_region_rows(state)
+            .walk_whole_key_if_cached(row, |name, stored| {
+                list.push(name, None);
+                freed
+                    .account_for_removal(row.len() - 1, name, stored)
+                    .is_ok()
+                    && list.size_bytes() < MAX_DROPPED_NAME_BYTES
+            });
+        if is_complete {
+            editor.edits.growth.add(&freed);
+            editor.removal_bytes = editor.list.size_bytes();
+        } else {
+            editor.list = EditListWriter::default();
+        }
+        is_complete
     }
 
     /// Moves the index row of an element, and notes how the element and that row change the ranks. `clear` is the range tombstone

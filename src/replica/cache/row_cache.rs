@@ -544,7 +544,7 @@ pub(super) fn read_encoded_cell_or_empty(store: &dyn Store, row: &[u8]) -> Resul
 
 /// Decodes a cached cell for use within one command. Empty input yields a blank cell.
 #[inline]
-pub(super) fn decode_into_scratch(stored: &[u8]) -> Result<Cell, Fault> {
+pub(crate) fn decode_into_scratch(stored: &[u8]) -> Result<Cell, Fault> {
     match Cell::read_single_value(stored, scratch::copy) {
         Some(cell) => Ok(cell),
         None if stored.is_empty() => Ok(Cell::default()),

@@ -62,6 +62,7 @@ impl Elements {
     }
 
     fn push(&mut self, list: EditList) {
+        let list = list.without_leading_removals();
         let bytes = |lists: &[EditList]| lists.iter().map(|it| it.bytes().len()).sum::<usize>();
         match &mut self.edits {
             _ if list.is_empty() => {}

@@ -28,6 +28,9 @@ const CACHE_COPY_MAX_ROWS_AND_BYTES: (usize, usize) = if cfg!(test) {
     (1_024, 256 << 10)
 };
 
+/// Fewer rows are looked up one by one, since a scan may have to skip thousands of deleted rows between them.
+const MIN_SCANNED_ROWS: usize = if cfg!(test) { 2 } else { 16 };
+
 /// A key with more rows is hardly ever packed, so the store is not asked.
 const MAX_PACKED_ROWS: u64 = 1_024;
 
@@ -177,6 +180,17 @@ impl RegionRows<'_> {
         })
     }
 
+    /// Calls `each` with the name and the encoding of a key's rows while it returns true. Returns whether it has got all of them.
+    pub(crate) fn walk_whole_key_if_cached(
+        &self,
+        head: &[u8],
+        each: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> bool {
+        let walk =
+            |_: &Cell, cached: &CachedRows| Some(cached.scan_ascending(b"", &[u8::MAX; 2], each));
+        self.cache.with_cached_head_and_elements(head, walk) == Some(WalkEnd::Complete)
+    }
+
     /// Returns the first row whose key starts with `row_prefix`, or the last one if `is_descending` is set. Returns `None` if that row is not
     /// cached.
     pub(super) fn cached_first_or_last_row(
@@ -294,13 +308,13 @@ impl RegionRows<'_> {
         (rows, end.unwrap_or(WalkEnd::Unknown(Vec::new())))
     }
 
-    /// Like [`Self::read_including_tombstoned`], for several elements of one key. One scan finds them if they are neighbours or most of the key.
+    /// Like [`Self::read_including_tombstoned`], for several elements of one key. One scan finds many if they are neighbours or most of the key.
     pub(crate) fn read_all_including_tombstoned(
         &self,
         rows: &[&Bytes],
     ) -> Result<Vec<Arc<Cell>>, Fault> {
         let (scanned, end) = match rows.iter().min().zip(rows.iter().max()) {
-            Some((first, last)) if first < last => {
+            Some((first, last)) if rows.len() >= MIN_SCANNED_ROWS => {
                 let scan = RangeScan::new(first, &next_row_key(last), false);
                 let (scanned, next) = self.read_stored_range(&scan, 2 * rows.len())?;
                 (scanned, next.unwrap_or(scan.to))
