@@ -95,7 +95,7 @@ def build(edited):
                 copy.write_bytes(data)
                 copy.chmod((ROOT / path).stat().st_mode)
     command = ["cargo", "test", "--locked", "--profile", "quick", "--no-run", "--test", "sim"]
-    built = subprocess.run(command, cwd=COPY, capture_output=True, text=True)
+    built = subprocess.run(command, check=False, cwd=COPY, capture_output=True, text=True)
     if built.returncode != 0:
         sys.exit(built.stderr)
     return COPY / re.search(r"Executable .*\((.*)\)", built.stderr)[1]
@@ -103,7 +103,7 @@ def build(edited):
 
 def run(program, test, wrong, first):
     settings = {"REDYNAMO_WRONG": wrong, "REDYNAMO_FIRST": str(first), "REDYNAMO_SEEDS": str(SEEDS_AT_ONCE)}
-    return subprocess.run([program, test], cwd=COPY, env=os.environ | settings, capture_output=True, text=True)
+    return subprocess.run([program, test], check=False, cwd=COPY, env=os.environ | settings, capture_output=True, text=True)
 
 
 def is_caught(program, name):
@@ -126,7 +126,8 @@ def main(words):
     program = build(edited)
     if words == ["--build"]:
         return print(program)
-    sys.exit(0 if all([is_caught(program, name) for name in words or VARIANTS]) else 1)
+    missed = [name for name in words or VARIANTS if not is_caught(program, name)]
+    sys.exit(1 if missed else 0)
 
 
 if __name__ == "__main__":
