@@ -54,7 +54,7 @@ pub(crate) const FAILOVER: Spec = sub("FAILOVER", "<FROM node | TO node | RESET>
 
 pub(crate) const BACKUP: Spec = sub("BACKUP", "[name [FULL]]", Handler::Node(backup))
     .doc(
-        "Starts a verified backup of the cluster at one moment, which with FULL does not depend on the archive; without a name, reports progress.",
+        "Starts a verified backup of one moment, with FULL independent of the archive; without a name, reports progress.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
