@@ -297,7 +297,8 @@ fn range_tombstones_dropped_from_memory_are_reloaded_and_cleaned_up() {
             draft.open_key_for_write(&key, Kind::Set)?;
             let ttl = Ttl::Set(Deadline::Never);
             let put = |name| draft.put_element(&key, Kind::Set, &[name], Bytes::new(), ttl);
-            (0..9).map(put).try_for_each(|put| put.map(drop))
+            // A smaller key would be removed at once.
+            (0..17).map(put).try_for_each(|put| put.map(drop))
         };
         run(&replica, add).unwrap();
         run(&replica, |draft| draft.remove(&key)).unwrap();
