@@ -266,7 +266,9 @@ impl Cutter<'_> {
             )
             .await?;
         }
-        if piece.moments.is_some() {
+        if piece.moments.is_some() && !self.waiters.is_empty() {
+            // A backup keeps whole pieces, and must not keep what is written after it.
+            self.queue(Queued::EndOfPiece)?;
             self.waiters
                 .drain(..)
                 .for_each(|it| _ = it.send(piece.last));
