@@ -264,6 +264,18 @@ impl Identity {
         Err(Fault::NoDots(why))
     }
 
+    /// Issues a dot for a change without replicas that has used none, so that the clock shows every deletion. See rule 34
+    /// (batches). If this node may not issue dots, the deletion proceeds without one.
+    #[inline]
+    pub(super) fn ensure_change_has_dot(&self, state: &RegionState, last_dot_counter: &mut u64) {
+        let next = state.own_actor_dot(state.counter + 1);
+        if *last_dot_counter < next.counter
+            && self.check_may_issue_dots(next.actor, next.counter).is_ok()
+        {
+            *last_dot_counter = next.counter;
+        }
+    }
+
     /// Reserves more dot counters if `highest_counter`, the highest counter of any region, is near the limit. Blocks on the disk.
     pub(super) fn renew_dot_lease(&self, highest_counter: u64) -> Result<(), StoreError> {
         let ceiling = self.dot_lease_limit();

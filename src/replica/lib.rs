@@ -403,7 +403,7 @@ impl Replica {
                     let answer = change(&mut draft);
                     let (unissued, conditional) =
                         (draft.client_sent_unissued_dot(), draft.depends_on_reads());
-                    let (changed, counter) = draft.into_changes_and_dot_counter();
+                    let (changed, mut counter) = draft.into_changes_and_dot_counter();
                     self.identity
                         .fail_and_suspend_on_unissued_dot(state, || unissued)?;
                     let answer = answer?;
@@ -419,6 +419,9 @@ impl Replica {
                         return Err(Fault::Stopped.into());
                     }
                     self.intake.check_disk_space_for(&changed)?;
+                    if replicate.is_none() {
+                        self.identity.ensure_change_has_dot(state, &mut counter);
+                    }
                     if state.try_claim_dots(counter) {
                         let draft = (changed, counter, conditional);
                         let commit = self.commit(state, region, draft, replicate.take())?;

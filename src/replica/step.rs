@@ -125,7 +125,7 @@ impl StepEvaluator<'_> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
         self.with_regions_held(scope, None, |held| {
             loop {
-                let (answer, changes) =
+                let (answer, mut changes) =
                     self.evaluate_in_draft(held, (db, databases, now()), &mut change)?;
                 if !held.flushed.is_empty() {
                     held.hold_flushed_databases()?;
@@ -133,6 +133,7 @@ impl StepEvaluator<'_> {
                     return Ok((answer, None));
                 }
                 self.check_may_commit(held, &changes)?;
+                self.issue_dots_for_removals(held, &mut changes);
                 if held.try_claim_dots(&changes) {
                     return Ok((answer, self.commit_step(held, changes)?));
                 }
@@ -239,6 +240,24 @@ impl StepEvaluator<'_> {
             .try_for_each(|(changed, _)| self.intake.check_disk_space_for(changed))
     }
 
+    /// Adds the flushed regions to `changes`, and issues a dot in each region that has none.
+    fn issue_dots_for_removals(
+        &self,
+        held: &HeldRegions,
+        changes: &mut BTreeMap<Region, RegionChanges>,
+    ) {
+        for (region, state) in &held.states {
+            if held.flushed.contains(&region.db) && !state.clock.is_empty() {
+                changes
+                    .entry(*region)
+                    .or_insert_with(|| (Default::default(), state.counter));
+            }
+            if let Some((_, counter)) = changes.get_mut(region) {
+                self.identity.ensure_change_has_dot(state, counter);
+            }
+        }
+    }
+
     fn commit_step(
         &self,
         held: &mut HeldRegions,
@@ -247,9 +266,7 @@ impl StepEvaluator<'_> {
         let mut drafts: Vec<RegionDraft> = Vec::with_capacity(changes.len());
         let mut last = None;
         for (region, state) in &mut held.states {
-            let is_flushed = held.flushed.contains(&region.db) && !state.clock.is_empty();
-            let unchanged = || is_flushed.then(|| (Default::default(), state.counter));
-            if let Some((changed, counter)) = changes.remove(region).or_else(unchanged) {
+            if let Some((changed, counter)) = changes.remove(region) {
                 state.effort.forbid_interrupts();
                 last = Some((*region, state.own_actor_dot(counter)));
                 drafts.push((&mut **state, *region, (changed, counter)));

@@ -112,7 +112,7 @@ pub fn say_all(node: &Node, lines: &[&str]) {
 /// Returns every key of the first databases, with its value and its deadline.
 pub fn state(node: &Node) -> BTreeMap<String, (Value, Value)> {
     let (mut wire, mut state) = (node.wire(), BTreeMap::new());
-    for db in 0..3 {
+    for db in 0..4 {
         wire.say(&format!("SELECT {db}"));
         for key in wire.say("KEYS *").items().iter().map(Value::text) {
             // A large set has no order.
@@ -579,24 +579,36 @@ fn old_pieces_expire_and_a_lost_one_is_made_up_for_by_a_new_base() {
 fn the_archive_follows_a_node_that_has_lost_writes() {
     let (shared, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut cluster = archiving(1, &shared, &[]);
+    let old_keys = [
+        "MSET a old b old",
+        "SADD c 1 2",
+        "SELECT 2",
+        "SET f old",
+        "SELECT 3",
+        "SET g old",
+    ];
+    say_all(&cluster.nodes[0], &old_keys);
+    moment(&cluster);
     let node = &mut cluster.nodes[0];
-    say_all(node, &["MSET a old b old c old"]);
     node.terminate();
     let copied = std::process::Command::new("cp")
         .arg("-a")
         .args([&node.dir, old.path()])
         .status();
     assert!(copied.unwrap().success());
-    say_all(
-        node.serve(),
-        &[
-            "SET a lost",
-            "DEL b",
-            "SET d lost",
-            "SELECT 1",
-            "SET e lost",
-        ],
-    );
+    node.serve();
+    // Each of these has a region to itself.
+    for lost in [
+        &["SET a lost"][..],
+        &["DEL b"],
+        &["MULTI", "SREM c 1", "EXEC"],
+        &["SET d lost"],
+        &["SELECT 1", "SET e lost"],
+        &["SELECT 2", "FLUSHDB"],
+        &["SELECT 3", "MULTI", "FLUSHDB", "EXEC"],
+    ] {
+        say_all(node, lost);
+    }
     moment(&cluster);
     let node = &mut cluster.nodes[0];
     node.kill();
@@ -605,7 +617,10 @@ fn the_archive_follows_a_node_that_has_lost_writes() {
     node.serve();
     // Reading database 1 first would give the node that region again.
     let (time, expected) = (moment(&cluster), state(&cluster.nodes[0]));
-    assert_eq!(Vec::from_iter(expected.keys()), ["0 a", "0 b", "0 c"]);
+    assert_eq!(
+        Vec::from_iter(expected.keys()),
+        ["0 a", "0 b", "0 c", "2 f", "3 g"]
+    );
     say_all(&cluster.nodes[0], &["FLUSHALL"]);
     succeeds(&cluster.nodes[0], &format!("restore exact --at {time}"));
     assert_state(&cluster.nodes[0], &expected);

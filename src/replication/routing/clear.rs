@@ -257,7 +257,7 @@ impl DatabaseFlusher<'_> {
                 .site
                 .check_writable()
                 .map_err(|_| KeyspaceCommandError::StepFailed)?;
-            let issues_dot = view.joint_owners(*region).len() > 1 && self.core.may_issue_dots();
+            let issues_dot = self.core.may_issue_dots();
             let replica = &self.core.replica;
             match replica.clear_region(*region, issues_dot, replicate)? {
                 Some((ticket, mut fan_out)) => {
