@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that the simulator catches wrong variants of rules 34 to 37: `wrong_variants.py [--check | --build | NAME...]`.
+"""Checks that the simulator catches wrong variants of archives and links: `wrong_variants.py [--check | --build | NAME...]`.
 
 These bugs lie inside a node, where the simulator cannot plant them. So a copy of the source gets all of them, each behind a
 switch, and is built once. `--check` only checks that they still fit the source.

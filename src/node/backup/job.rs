@@ -152,7 +152,7 @@ impl Backups {
     /// Keeps a moment of the archive, or else takes a cut and has its nodes write it.
     async fn take_cluster_snapshot(self: &Arc<Self>, name: &str) -> BackupResult<()> {
         let is_full = self.job.lock().occasion == Some(BackupTrigger::FullCopy);
-        if !is_full && self.keep_next_moment(name).await? {
+        if !is_full && self.archiver().keep_next_moment(name).await? {
             return Ok(());
         }
         let is_wanted = || self.job.lock().next.is_none();

@@ -67,7 +67,10 @@ impl Backups {
         config: &BackupConfig,
     ) -> BackupResult<()> {
         if let Some(at_ms) = restore.at_ms {
-            return self.restore_moment(&restore, at_ms, config).await;
+            return self
+                .archiver()
+                .restore_moment(&restore, at_ms, config)
+                .await;
         }
         let site = self.open_site(&restore.name, config, 0).await?;
         let found = self.collect_inventory(&site).await?;
@@ -87,7 +90,10 @@ impl Backups {
         }
         if let Some(kept) = found.kept_moment() {
             self.backup.lock().coverage = found.coverage;
-            return self.restore_kept_moment(&restore, &site, kept).await;
+            return self
+                .archiver()
+                .restore_kept_moment(&restore, &site, kept)
+                .await;
         }
         self.check_complete(&found, &restore)?;
         let leading = found.leading.clone();

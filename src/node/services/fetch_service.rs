@@ -61,9 +61,9 @@ pub(super) fn answer_fetch_request(
             respond_now(begun.map_or_else(failure_response, |()| Response::Done))
         }
         FetchRequest::NextMoment => {
-            let backups = node.backups.clone();
+            let archiver = node.backups.archiver();
             async move {
-                let cut = backups.next_moment().await;
+                let cut = archiver.next_moment().await;
                 Response::from(cut.map_or(Reply::Nil, |it| Reply::Bulk(it.to_bytes())))
             }
             .boxed()
@@ -73,7 +73,9 @@ pub(super) fn answer_fetch_request(
             number,
             moment_ms,
         } => {
-            node.backups.note_moment_kept(&name, number, moment_ms);
+            node.backups
+                .archiver()
+                .note_moment_kept(&name, number, moment_ms);
             respond_now(Response::Done)
         }
         FetchRequest::IsWritingBackup(name) => respond_now(Response::Number(

@@ -1,6 +1,5 @@
 //! A backup beside an archive in a shared location copies no data: it [keeps](KeptMoment) the archive's next moment.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -8,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::super::{BackupCoverage, BackupStage};
-use super::{BackupResult, BackupSite, Backups};
+use super::{Archiver, BackupResult, BackupSite};
 use redynamo_base::id::Partition;
 use redynamo_base::timeouts::node::ARCHIVE_LAG;
 use redynamo_base::wire::Wire;
@@ -22,12 +21,9 @@ use redynamo_storage::backup::pieces::{ArchiveCatalog, CutId, KeptMoment, archiv
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Backups {
+impl Archiver {
     /// Makes the backup `name` from the archive. Returns false if there is none, or it is behind; the nodes then write their files.
-    pub(in super::super) async fn keep_next_moment(
-        self: &Arc<Self>,
-        name: &str,
-    ) -> BackupResult<bool> {
+    pub(in super::super) async fn keep_next_moment(&self, name: &str) -> BackupResult<bool> {
         let (config, reserve) = self.host()?.config_and_disk_reserve();
         if config.archive_keep.is_none()
             || config.location.is_none()

@@ -81,13 +81,17 @@ impl Backups {
 
     /// From now on, writes and prunes the archive while `archive-keep` is set.
     pub fn start_archive(self: &Arc<Self>) {
-        self.core.spawn(Archiver(self.clone()).archive_loop());
+        self.core.spawn(self.archiver().archive_loop());
+    }
+
+    pub(crate) fn archiver(self: &Arc<Self>) -> Archiver {
+        Archiver(self.clone())
     }
 }
 
-/// Writes and prunes the archive, with the files and settings of the backups.
+/// Writes, prunes and restores the archive, with the files and settings of the backups.
 #[derive(Clone)]
-struct Archiver(Arc<Backups>);
+pub(crate) struct Archiver(Arc<Backups>);
 
 impl Deref for Archiver {
     type Target = Arc<Backups>;

@@ -1,6 +1,5 @@
 //! Restores a moment of the archive: finds it, rebuilds it as a backup file, and restores that.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -8,7 +7,7 @@ use tokio::time::{Instant, sleep};
 use super::merge::RowSelection;
 use super::piece_reader::read_headers;
 use super::replay::{REBUILT_FILE, Replay};
-use super::{BackupError, BackupResult, BackupSite, Backups, moment_text};
+use super::{Archiver, BackupError, BackupResult, BackupSite, moment_text};
 use redynamo_base::timeouts::node::ARCHIVE_IDLE;
 use redynamo_commands::core::operator::{BackupPart, LATEST_MOMENT, OWN_ARCHIVE, Restore, Return};
 use redynamo_config::BackupConfig;
@@ -68,9 +67,9 @@ fn describe_gap(ms: u64, gap: &NoMoment) -> String {
     text
 }
 
-impl Backups {
+impl Archiver {
     pub(in super::super) async fn restore_moment(
-        self: &Arc<Self>,
+        &self,
         restore: &Restore,
         at_ms: u64,
         config: &BackupConfig,
@@ -92,7 +91,7 @@ impl Backups {
 
     /// Restores the backup in `site`, which keeps a moment of an archive in the same location.
     pub(in super::super) async fn restore_kept_moment(
-        self: &Arc<Self>,
+        &self,
         restore: &Restore,
         site: &BackupSite,
         kept: KeptMoment,
@@ -111,7 +110,7 @@ impl Backups {
     }
 
     async fn restore_cut(
-        self: &Arc<Self>,
+        &self,
         restore: &Restore,
         site: BackupSite,
         catalog: ArchiveCatalog,
