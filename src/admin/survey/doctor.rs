@@ -252,10 +252,12 @@ fn warnings(survey: &Survey, symptoms: &[Symptom]) -> Vec<Finding> {
 }
 
 fn link(survey: &Survey) -> Vec<Finding> {
-    let mut troubled = survey
+    let troubled = survey
         .answered()
         .filter(|(_, own)| !matches!(own.text("link_state"), "" | "following"));
-    let found = troubled.next().map(|(node, own)| {
+    // A node finds a cut link behind until its own request has timed out.
+    let best_informed = troubled.min_by_key(|(_, own)| own.text("link_state") != "cut");
+    let found = best_informed.map(|(node, own)| {
         let problem = Some(own.text("link_problem")).filter(|it| !it.is_empty());
         let problem = problem.map(|it| format!(": {it}")).unwrap_or_default();
         let what = format!(
