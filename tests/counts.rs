@@ -213,10 +213,12 @@ fn dearer_in_cluster(
             )),
             &mut line,
         );
-        eventually("reads have their leases", || {
-            let trace = wire.say("DYNAMO.TRACE GET page:0");
-            let mut steps = trace.field("steps").items().iter();
-            steps.any(|step| step.items()[2].text().starts_with("holds read leases"))
+        eventually("the partitions of all keys have their leases", || {
+            (0..32).all(|n| {
+                let trace = wire.say(&format!("DYNAMO.TRACE GET page:{n}"));
+                let mut steps = trace.field("steps").items().iter();
+                steps.any(|step| step.items()[2].text().starts_with("holds read leases"))
+            })
         });
         for (command, depth, recorded) in CLUSTER_COSTS {
             let lines = (0..depth).map(|n| command.replace('#', &n.to_string()) + "\n");
