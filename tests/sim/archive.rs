@@ -25,6 +25,7 @@ use super::simulate;
 
 const RESTORES: usize = 5;
 const UNCAUSED_GAPS: &str = "the archive has gaps without any fault";
+const LONGEST_DELAY_OF_CUT: Duration = Duration::from_secs(4);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
 #[test]
@@ -159,6 +160,10 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
         let clients = async {
             let ended = run.go(is_calm(seed), &tally, &mut violations).await;
             let end = run.workload.moment();
+            // Planted delays end with the other faults, and their long pauses still put the next cut off.
+            if world.net.interceptor.lock().take().is_some() {
+                sleep(LONGEST_DELAY_OF_CUT).await;
+            }
             sleep(Duration::from_secs(3)).await;
             (ended, end)
         };
