@@ -60,6 +60,13 @@ fn transactions_that_queue_for_their_keys_do_not_delay_a_cut() {
 }
 
 #[test]
+fn a_moment_has_no_write_that_a_power_cut_took_back_before_its_reply() {
+    for seed in [142, 188] {
+        assert_eq!(run(Shape::OneNode, seed, |_| {}).0, [""; 0]);
+    }
+}
+
+#[test]
 fn a_cut_whose_pause_has_ended_is_no_moment() {
     run_seeds(|seed| {
         let (mut violations, restored) = run(Shape::Strict, seed, outlast_some_pauses);

@@ -311,8 +311,13 @@ async fn cut_batch(
             .cut(core.replica(), number, copies_all)?)
     };
     let listed = run_on_blocking_thread(executor, feed.clone(), cut).await;
+    let committer = executor.replica().committer();
+    let last_write = committer.last_submitted();
     let is_confirmed = feed.release(executor).await.is_ok()
         && check_owner_quorums_up(executor, &feed.regions).is_ok();
+    // Like a reply, a batch may not show a write that is not stored yet.
+    let stored = committer.wait(last_write).await;
+    stored.map_err(|_| ExportError::Lost)?;
     Ok(Reply::Bulk((is_confirmed, listed?).to_bytes()))
 }
 
