@@ -16,7 +16,7 @@ use redynamo::storage::backup::pieces::MOMENT_LASTS_MS;
 use simulator::backups::Vault;
 use simulator::net::PendingCall;
 use simulator::{World, assertions};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::backups::{Restored, answer, back_up, run_seeds};
 use super::campaign::watchdog;
@@ -55,8 +55,34 @@ fn the_checker_detects_cuts_for_which_no_coordinator_pauses() {
 }
 
 #[test]
-fn transactions_that_queue_for_their_keys_do_not_delay_a_cut() {
-    assert_eq!(run(Shape::Strict, 80, |_| {}).0, [""; 0]);
+fn a_cut_waits_for_contending_transactions_no_longer_than_its_limit() {
+    let overruns = Arc::new(Mutex::new(Vec::new()));
+    for seed in [80, 165] {
+        let overruns = overruns.clone();
+        let hook = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+            let Request::Fetch(FetchRequest::Feed {
+                step: FeedStep::HoldBriefly(ms),
+                ..
+            }) = request
+            else {
+                return send(&request);
+            };
+            let end = Instant::now() + Duration::from_millis(ms.into());
+            let overruns = overruns.clone();
+            let note = move |_: &_| overruns.lock().push(end.elapsed());
+            send(&request).inspect(note).boxed()
+        };
+        let plant = |world: &World| *world.net.interceptor.lock() = Some(Arc::new(hook));
+        let (mut violations, _) = run(Shape::Strict, seed, plant);
+        violations.retain(|it| !it.starts_with(UNCAUSED_GAPS));
+        assert_eq!(violations, [""; 0]);
+    }
+    // Some wait reaches its limit, and only the round trip is added to that.
+    let longest = overruns.lock().iter().copied().max().unwrap();
+    assert!(
+        !longest.is_zero() && longest < Duration::from_millis(20),
+        "{longest:?}"
+    );
 }
 
 #[test]

@@ -153,7 +153,7 @@ pub async fn handle_feed_request(
             let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
             let limit = timeouts::node::cut_write_hold(executor.peer_timeout());
             let end = Instant::now() + limit.min(Duration::from_millis(ms.into()));
-            let paused = CommandPause::begin(executor, &feed.regions, end).await;
+            let paused = CommandPause::begin(executor, &feed.regions, end, false).await;
             let held = paused.map(|pause| keep_pause_until(executor, &feed, pause, end));
             return Ok(Reply::Bool(held.is_ok()));
         }
@@ -264,7 +264,7 @@ async fn pause_writes(
     feed: &Arc<ExportFeed>,
 ) -> Result<Reply, ExportError> {
     let deadline = Instant::now() + executor.peer_timeout();
-    let pause = CommandPause::begin(executor, &feed.regions, deadline).await?;
+    let pause = CommandPause::begin(executor, &feed.regions, deadline, true).await?;
     // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
     if executor.view().load().is_sole_member() {
         *feed.hold.lock() = Some((pause, deadline));

@@ -46,9 +46,11 @@ impl CommandPause {
         executor: &Arc<Executor>,
         regions: &[Region],
         deadline: Instant,
+        awaits_long_work: bool,
     ) -> Result<CommandPause, ExportError> {
         let steps = executor.step_engine();
-        let guard = lock_requests::lock_everything_first(steps.rounds(), deadline).await;
+        let guard =
+            lock_requests::lock_everything_first(steps.rounds(), deadline, awaits_long_work).await;
         Ok(CommandPause {
             _guard: guard.ok_or(ExportError::Slow)?,
             _closed: executor.write_gate().close(),
