@@ -19,6 +19,9 @@
 //! The crates above are compiled without optimization, and an `async fn` is compiled in the crate that awaits it. So what runs
 //! for each client, command or key is offered as a function that spawns its task or returns a boxed future.
 
+// The futures of exports nest too deeply for the default when they are checked for `Send`.
+#![recursion_limit = "256"]
+
 // The fixtures in `testing` name this crate as `redynamo-admin` does, whose tests use them too.
 #[cfg(test)]
 extern crate self as redynamo_server;
