@@ -119,9 +119,10 @@ fn outlast_some_pauses(world: &World) {
     *world.net.interceptor.lock() = Some(Arc::new(hook));
 }
 
-/// Plants a bug: coordinators do not pause for cuts.
+/// Plants a bug: coordinators do not pause for cuts. The cuts reach them at different times, so that steps fall between them.
 pub fn skip_pauses(world: &World) {
-    let hook = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+    let (net, rng) = (Arc::downgrade(&world.net), Mutex::new(world.fork()));
+    let hook = move |ends, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
         let Request::Fetch(FetchRequest::Feed { step, .. }) = &request else {
             return send(&request);
         };
@@ -135,7 +136,11 @@ pub fn skip_pauses(world: &World) {
         };
         match step {
             FeedStep::HoldBriefly(_) => answer(Reply::Bool(true)),
-            FeedStep::CutBatch { .. } => send(&request).map_ok(confirm).boxed(),
+            FeedStep::CutBatch { .. } => {
+                let delay = Duration::from_millis(rng.lock().below(200));
+                let call = net.upgrade().unwrap().call_after(delay, ends, request);
+                call.map_ok(confirm).boxed()
+            }
             _ => send(&request),
         }
     };

@@ -4,6 +4,8 @@
 //! (forwarded commands, flushes, the next part of a reply) are never duplicated: real connections never duplicate them, and nodes
 //! rely on that.
 
+mod late_calls;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
