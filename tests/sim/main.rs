@@ -61,6 +61,7 @@ mod power_cuts;
 mod predictions;
 mod ranked;
 mod reads;
+mod rejections;
 mod removals;
 mod returning;
 mod scans;

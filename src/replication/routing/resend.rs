@@ -111,7 +111,7 @@ pub(super) async fn forward_with_retries(
                 match Box::pin(recover_forwarded_write_outcome(
                     router.steps.consensus(),
                     &view,
-                    region,
+                    (region, task.quorum),
                     attempt,
                     sent,
                 ))

@@ -58,6 +58,18 @@ impl RequiredQuorum {
         })
     }
 
+    /// Returns whether the owners of `region` for which `counts` is true form this quorum, in enough zones.
+    pub(crate) fn is_met_by_owners(
+        self,
+        view: &ClusterView,
+        region: Region,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let slots = view.replica_slots(region);
+        let have = Vec::from_iter(slots.iter().filter(|it| counts(it.node)).copied());
+        self.is_met_by(slots.owners, &have) && self.zone_shortfall(view, region, &have).is_none()
+    }
+
     /// A quorum that is never met. Used to keep collecting acknowledgements in the background after the client has its reply.
     pub(crate) const NEVER_MET: RequiredQuorum = RequiredQuorum {
         replicas: usize::MAX,

@@ -168,6 +168,7 @@ pub(crate) async fn replicate_and_apply_step(
     deltas: Vec<(IntentPart, Delta)>,
     (replies, messages): (Bytes, PubSubBatch),
     contents: StepCommandInfo,
+    quorum: Quorum,
 ) -> Result<StepProposal, StepCommitError> {
     let parts: Vec<IntentPart> = deltas.iter().map(|(part, _)| *part).collect();
     let intents = group_deltas_into_intents(consensus, deltas, &parts, &replies)
@@ -184,9 +185,16 @@ pub(crate) async fn replicate_and_apply_step(
         consensus.publisher.publish_batch(&messages);
     }
     proposal.apply_outcome(committed).await;
-    committed
-        .then_some(proposal)
-        .ok_or(StepCommitError::Aborted)
+    if committed {
+        return Ok(proposal);
+    }
+    let intents = Vec::from_iter(proposal.proposals.iter().map(|it| &*it.intent));
+    let is_final = verdict::try_make_rejection_final(consensus, &intents, quorum);
+    Err(if Box::pin(is_final).await {
+        StepCommitError::Aborted
+    } else {
+        StepCommitError::Unknown(WriteError::Unconfirmed)
+    })
 }
 
 /// Returns whether this node's clock shows a part of `intent`. Regions that a long command holds are not checked.
@@ -537,13 +545,9 @@ impl IntentProposal {
         need: RequiredQuorum,
     ) -> Result<Option<Nodes>, WriteError> {
         let is_met = |it: &IntentProposal| {
-            it.regions.iter().all(|region| {
-                let slots = it.view.replica_slots(*region);
-                let stored = slots.iter().filter(|slot| it.stored.contains(&slot.node));
-                let have: Vec<_> = stored.copied().collect();
-                need.is_met_by(slots.owners, &have)
-                    && need.zone_shortfall(&it.view, *region, &have).is_none()
-            })
+            let has_stored = |node| it.stored.contains(&node);
+            let mut regions = it.regions.iter();
+            regions.all(|region| need.is_met_by_owners(&it.view, *region, has_stored))
         };
         let deadline = Instant::now() + STAND_IN_AFTER.of(consensus.core.timeout);
         if self

@@ -22,6 +22,7 @@ use redynamo_causality::Dot;
 use redynamo_cluster::ClusterView;
 use redynamo_commands::Answer;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_commands::core::session::Quorum;
 use redynamo_model::intent::{Intent, IntentPart, replies_by_attempt, reply_for_attempt};
 use redynamo_peer::{Attempt, StepRequest, StepResponse};
 use redynamo_resp::Reply;
@@ -233,7 +234,7 @@ type RecoveredOutcome = Option<Option<(StepDots, Reply)>>;
 pub(crate) async fn recover_forwarded_write_outcome(
     consensus: &Arc<Consensus>,
     view_when_sent: &ClusterView,
-    region: Region,
+    (region, quorum): (Region, Quorum),
     attempt: Attempt,
     sent_at: Instant,
 ) -> RecoveredOutcome {
@@ -242,19 +243,25 @@ pub(crate) async fn recover_forwarded_write_outcome(
         is_closed =
             is_closed || try_advance_coordinator_term(consensus, region, attempt.term).await;
         if is_closed
-            && let Some(recalled) =
-                ask_owners_for_outcome(consensus, view_when_sent, region, attempt, sent_at).await
+            && let Some(recalled) = ask_owners_for_outcome(
+                consensus,
+                view_when_sent,
+                (region, quorum),
+                attempt,
+                sent_at,
+            )
+            .await
         {
             return recalled;
         }
-        // Give up if no majority is reachable, but only once the forwarded write is too old to start. Otherwise it could start
-        // after its client has received `UNKNOWN`.
-        let is_cut_off = !consensus
-            .core
-            .view
-            .load()
-            .has_live_or_relayed_majority(region)
+        // Give up if too few owners are reachable, but only once the forwarded write is too old to start. Otherwise it could
+        // start after its client has received `UNKNOWN`.
+        let view = consensus.core.view.load_full();
+        let is_reachable = |node| view.reaches_directly_or_by_relay(node);
+        let is_cut_off = !(view.has_live_or_relayed_majority(region)
+            && verdict::is_rejection_final(&consensus.core, region, quorum, is_reachable))
             && sent_at.elapsed() > NESTED_CALL.of(consensus.core.timeout) + STEP_POLL;
+        drop(view);
         if is_cut_off || consensus.core.is_overdue(deadline) {
             return None;
         }
@@ -266,7 +273,7 @@ pub(crate) async fn recover_forwarded_write_outcome(
 async fn ask_owners_for_outcome(
     consensus: &Arc<Consensus>,
     view_when_sent: &ClusterView,
-    region: Region,
+    (region, quorum): (Region, Quorum),
     attempt: Attempt,
     sent_at: Instant,
 ) -> Option<RecoveredOutcome> {
@@ -287,10 +294,13 @@ async fn ask_owners_for_outcome(
         let reply = Reply::from_bytes(reply).ok();
         Some(reply.map(|reply| Some((dots, reply))))
     };
-    let mut certain = Nodes::new();
+    let (mut certain, mut without_intent) = (Nodes::new(), Nodes::new());
     while [view_when_sent, &view]
         .iter()
         .any(|view| !view.is_majority(region, |node| certain.contains(&node)))
+        || !verdict::is_rejection_final(&consensus.core, region, quorum, |node| {
+            without_intent.contains(&node)
+        })
     {
         let (node, response) = answers.next().await?;
         let StepResponse::Recalled {
@@ -308,6 +318,9 @@ async fn ask_owners_for_outcome(
         }
         if let Some((dots, reply)) = committed {
             return done(dots, reply);
+        }
+        if open.is_empty() {
+            without_intent.push(node);
         }
         for (parts, reply) in open {
             if verdict::query_commit_decision(consensus, &parts).await? {

@@ -10,13 +10,16 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
+use super::apply::remove_intent;
 use super::calls::send_step_request_with_deadline;
 use super::stuck_locks::lacks_majority;
 use super::{Consensus, takeover};
 use crate::Replicator;
-use redynamo_base::id::NodeId;
+use crate::shared::quorum::{Nodes, distinct_nodes};
+use redynamo_base::id::{NodeId, Region};
 use redynamo_base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
-use redynamo_model::intent::IntentPart;
+use redynamo_commands::core::session::Quorum;
+use redynamo_model::intent::{Intent, IntentPart};
 use redynamo_peer::{PartState, StepRequest, StepResponse};
 
 /// Returns whether the step with these parts has committed; `None` if that is not yet known.
@@ -83,6 +86,69 @@ pub(crate) async fn await_commit_decision(
         }
         sleep(STEP_POLL).await;
     }
+}
+
+/// Returns whether a write with `quorum` may count as not done once the owners for which `has_dropped` is true no longer have its
+/// rejected intent. Only a majority stores the rejection, and a larger W promises to survive the loss of that majority.
+pub(crate) fn is_rejection_final(
+    core: &Replicator,
+    region: Region,
+    quorum: Quorum,
+    has_dropped: impl Fn(NodeId) -> bool,
+) -> bool {
+    let view = core.view.load();
+    let owners = view.ring.owner_count(region);
+    let need = core.quorums.for_write(region.db, quorum, owners);
+    let is_owner = |node| view.joint_owners(region).contains(&node);
+    !need.exceeds_majority(owners)
+        || need.is_met_by_owners(&view, region, |it| is_owner(it) && has_dropped(it))
+}
+
+/// Has the owners drop the intents of a rejected step, if `quorum` needs that. Returns whether the rejection is
+/// [final](is_rejection_final).
+pub(crate) async fn try_make_rejection_final(
+    consensus: &Consensus,
+    intents: &[&Intent],
+    quorum: Quorum,
+) -> bool {
+    for intent in intents {
+        if !try_drop_on_quorum(consensus, intent, quorum).await {
+            return false;
+        }
+    }
+    true
+}
+
+async fn try_drop_on_quorum(consensus: &Consensus, intent: &Intent, quorum: Quorum) -> bool {
+    let (view, deadline) = (
+        consensus.core.view.load_full(),
+        consensus.core.call_deadline(),
+    );
+    let drop_at = |node| async move {
+        if node == consensus.core.view.load().me {
+            return remove_intent(consensus, intent, false).ok().map(|()| node);
+        }
+        let request = StepRequest::Conclude {
+            id: intent.id,
+            committed: false,
+        };
+        let response = send_step_request_with_deadline(consensus, node, request, deadline).await;
+        matches!(response, StepResponse::Done).then_some(node)
+    };
+    let owners = distinct_nodes(intent.parts().flat_map(|it| view.joint_owners(it.region)));
+    let mut answers: FuturesUnordered<_> = owners.into_iter().map(drop_at).collect();
+    let mut dropped = Nodes::new();
+    while !intent.parts().all(|part| {
+        is_rejection_final(&consensus.core, part.region, quorum, |it| {
+            dropped.contains(&it)
+        })
+    }) {
+        let Some(answer) = answers.next().await else {
+            return false;
+        };
+        dropped.extend(answer);
+    }
+    true
 }
 
 /// Returns the state of a step's `parts`, which this node coordinates: already applied, accepted by a majority of owners,

@@ -448,6 +448,7 @@ impl Round {
                 deltas,
                 (replies.freeze(), messages),
                 contents,
+                self.jobs[0].task.quorum,
             )
             .await
             .map(Some)

@@ -15,6 +15,7 @@ use crate::step::consensus::proposal::{self, StepCommandInfo};
 use redynamo_base::id::{ActorId, Region, Term};
 use redynamo_base::timeouts::replication::STEP_POLL;
 use redynamo_causality::Dot;
+use redynamo_commands::core::session::Quorum;
 use redynamo_model::Fault;
 use redynamo_model::intent::{DotSource, IntentPart, build_region_delta};
 
@@ -137,6 +138,7 @@ async fn commit_unused_dots(two_phase: Arc<TwoPhase>) {
             deltas.collect(),
             Default::default(),
             contents,
+            Quorum::PLAIN,
         )
         .await,
     );

@@ -395,7 +395,21 @@ impl<'a> TwoPhaseCommit<'a> {
             .await
             {
                 Some(true) => {}
-                Some(false) => return Err(ended),
+                Some(false) => {
+                    let intents = Vec::from_iter(&packed.beyond_majority);
+                    let is_final = verdict::try_make_rejection_final(
+                        &two_phase.consensus,
+                        &intents,
+                        self.quorum,
+                    );
+                    return Err(if Box::pin(is_final).await {
+                        ended
+                    } else {
+                        CrossNodeStepError::from_result(proposal::unknown_outcome_error(
+                            &WriteError::Unconfirmed,
+                        ))
+                    });
+                }
                 None => {
                     // A participant that the prepare has not reached yet may still let reads pass.
                     sleep(STEP_POLL).await;
