@@ -3,15 +3,15 @@
 //! The file lies beside the store, so that it outlasts a store that fails or is replaced. A thread of its own writes it, so that
 //! nothing waits for that.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::private_file;
 use redynamo_base::history::HISTORY;
 
 const FILE_NAME: &str = "history.jsonl";
@@ -56,14 +56,5 @@ pub(super) fn save_before_exit(dir: &Path) {
 fn save(path: &Path) -> io::Result<()> {
     static SAVING: Mutex<()> = Mutex::new(());
     let _saving = SAVING.lock();
-    let new = path.with_extension("new");
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(HISTORY.encode().as_bytes())?;
-    file.sync_data()?;
-    fs::rename(new, path)
+    private_file::replace(path, HISTORY.encode().as_bytes())
 }

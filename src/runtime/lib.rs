@@ -21,6 +21,7 @@ mod keeper;
 mod lifeline;
 mod link_settings;
 mod pidfile;
+mod private_file;
 mod schedule;
 mod sockets;
 pub mod supervisor;

@@ -7,15 +7,15 @@
 //! The file lies beside the store, since a node needs its peers most when its store is replaced.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::private_file;
 use redynamo_base::wire::{Wire, wire};
 use redynamo_config::{Config, Requirement, Secret, SettingText, Settings};
 use redynamo_tls::Tls;
@@ -208,20 +208,7 @@ fn load(path: &Path) -> io::Result<Vec<KeptSetting>> {
 }
 
 fn save(path: &Path, kept: &Vec<KeptSetting>) {
-    let write = || {
-        let new = path.with_extension("new");
-        let mut file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&new)?;
-        file.write_all(&kept.to_bytes())?;
-        file.sync_data()?;
-        fs::rename(new, path)?;
-        File::open(path.with_file_name("."))?.sync_all()
-    };
-    if let Err(error) = write() {
+    if let Err(error) = private_file::replace(path, &kept.to_bytes()) {
         tracing::warn!(
             "{} cannot be written, so update the secret and TLS settings in the configuration before a restart: {error}",
             path.display()
