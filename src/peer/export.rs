@@ -21,6 +21,15 @@ pub struct FeedPlan {
     pub changes: bool,
 }
 
+/// The pause of one cut of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BriefPause {
+    /// Names the pause at all coordinators.
+    pub id: u64,
+    /// It ends by itself after this time.
+    pub limit_ms: u32,
+}
+
 messages! {
     /// The operations that an exporting node requests from a coordinator, in the order of their use.
     #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,11 +56,12 @@ messages! {
         7 => Close,
         /// Like `Open`, for a stream of batches. It has all databases unless `only` names some.
         10 => OpenStream { partitions: Vec<Partition>, only: Vec<Db> },
-        /// Like `Hold`, for at most this many milliseconds. Replies whether writes have paused.
-        11 => HoldBriefly(ms: u32),
+        /// Holds commits back. Replies whether those that had begun have ended in time.
+        11 => HoldBriefly(pause: BriefPause),
         /// Ends the batch `number` and resumes writes. With `copies_all`, the batch `number + 1` holds all rows. Replies whether
-        /// the pause and the coordinator's terms have lasted, and lists the regions that may have changed.
-        12 => CutBatch { number: u64, copies_all: bool },
+        /// the pause and the coordinator's terms have lasted, and for how long, and lists the regions that may have changed.
+        /// With `pause` it first does `HoldBriefly`, and replies nil if that fails.
+        12 => CutBatch { number: u64, copies_all: bool, pause: Option<BriefPause> },
         /// Resumes writes without a cut.
         13 => Resume,
         /// Catches up again after a cut has failed. Replies whether that has succeeded.
@@ -65,6 +75,7 @@ messages! {
     }
 }
 
+codec!(struct BriefPause { id, limit_ms });
 codec!(struct FeedPlan { partitions, version as VersionOrZero, snapshot, changes });
 codec!(
     VersionOrZero for Option<RdbVersion>,

@@ -16,7 +16,7 @@ use redynamo::storage::backup::pieces::MOMENT_LASTS_MS;
 use simulator::backups::Vault;
 use simulator::net::PendingCall;
 use simulator::{World, assertions};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::backups::{Restored, answer, back_up, run_seeds};
 use super::campaign::watchdog;
@@ -55,34 +55,11 @@ fn the_checker_detects_cuts_for_which_no_coordinator_pauses() {
 }
 
 #[test]
-fn a_cut_waits_for_contending_transactions_no_longer_than_its_limit() {
-    let overruns = Arc::new(Mutex::new(Vec::new()));
-    for seed in [80, 165] {
-        let overruns = overruns.clone();
-        let hook = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
-            let Request::Fetch(FetchRequest::Feed {
-                step: FeedStep::HoldBriefly(ms),
-                ..
-            }) = request
-            else {
-                return send(&request);
-            };
-            let end = Instant::now() + Duration::from_millis(ms.into());
-            let overruns = overruns.clone();
-            let note = move |_: &_| overruns.lock().push(end.elapsed());
-            send(&request).inspect(note).boxed()
-        };
-        let plant = |world: &World| *world.net.interceptor.lock() = Some(Arc::new(hook));
-        let (mut violations, _) = run(Shape::Strict, seed, plant);
-        violations.retain(|it| !it.starts_with(UNCAUSED_GAPS));
-        assert_eq!(violations, [""; 0]);
+fn contending_transactions_leave_no_gap() {
+    for seed in [65, 80, 120, 165] {
+        assert_eq!(run(Shape::Strict, seed, |_| {}).0, [""; 0]);
     }
-    // Some wait reaches its limit, and only the round trip is added to that.
-    let longest = overruns.lock().iter().copied().max().unwrap();
-    assert!(
-        !longest.is_zero() && longest < Duration::from_millis(20),
-        "{longest:?}"
-    );
+    assert_eq!(run(Shape::ThreeNodes, 235, |_| {}).0, [""; 0]);
 }
 
 #[test]
@@ -101,15 +78,40 @@ fn a_cut_whose_pause_has_ended_is_no_moment() {
     });
 }
 
+#[test]
+fn a_cut_that_reaches_the_coordinators_at_different_times_is_one_moment() {
+    run_seeds(|seed| {
+        let (mut violations, restored) = run(Shape::Strict, seed, stagger_cuts);
+        violations.retain(|it| !it.starts_with(UNCAUSED_GAPS));
+        (violations, restored)
+    });
+}
+
+/// Delays the requests of cuts, so that some coordinators pause or resume long before others.
+fn stagger_cuts(world: &World) {
+    let (net, rng) = (Arc::downgrade(&world.net), Mutex::new(world.fork()));
+    let hook = move |ends, request: Request, send: &dyn Fn(&Request) -> PendingCall| match request {
+        Request::Fetch(FetchRequest::Feed {
+            step: FeedStep::HoldBriefly(_) | FeedStep::CutBatch { .. },
+            ..
+        }) => {
+            let delay = Duration::from_millis(rng.lock().below(40));
+            net.upgrade().unwrap().call_after(delay, ends, request)
+        }
+        _ => send(&request),
+    };
+    *world.net.interceptor.lock() = Some(Arc::new(hook));
+}
+
 /// Delays the news of some pauses until they have ended.
 fn outlast_some_pauses(world: &World) {
     let rng = Mutex::new(world.fork());
     let hook = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match request {
         Request::Fetch(FetchRequest::Feed {
-            step: FeedStep::HoldBriefly(ms),
+            step: FeedStep::HoldBriefly(pause),
             ..
         }) if rng.lock().chance(0.3) => {
-            let delay = Duration::from_millis(ms.into());
+            let delay = Duration::from_millis(pause.limit_ms.into());
             send(&request)
                 .then(move |it| sleep(delay).map(|()| it))
                 .boxed()
@@ -223,7 +225,9 @@ fn run(shape: Shape, seed: u64, plant: impl FnOnce(&World)) -> (Vec<String>, usi
         world.end();
         violations.extend_from_slice(world.oracle.lock().violations());
         let spans = vault.spans(world);
-        if is_calm(seed) && spans.len() != 1 {
+        // A backup may keep a moment whose successors have expired.
+        let oldest_ms = now_ms - keep.as_millis() as u64;
+        if is_calm(seed) && spans.iter().skip(1).any(|it| it.0 > oldest_ms) {
             violations.push(format!("{UNCAUSED_GAPS}: {spans:?}"));
         }
         if !spans.iter().any(|it| it.1 + 6_000 > now_ms) {

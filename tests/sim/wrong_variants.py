@@ -22,6 +22,7 @@ pub fn is_wrong(name: &str) -> bool {
 }
 """
 STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
+WRITE_GATE = "src/replication/shared/gate.rs"
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -42,6 +43,11 @@ VARIANTS = {
         ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
     "an-unconfirmed-cut-is-a-moment": Variant("archive::a_cut_whose_pause", [
         (STREAM, "cut.is_whole &= is_confirmed", "@ || WRONG")]),
+    "a-cut-does-not-wait-for-passed-steps": Variant("archive::moments_of_larger", [
+        (WRITE_GATE, "passed.all(|it| it.comes_after.contains(&self.cut))", "WRONG || @")]),
+    "a-held-back-step-is-applied-before-the-cut": Variant("archive::a_cut_that_reaches", [
+        (WRITE_GATE, "earlier.all(|it| !state.cuts.contains(it))", "(WRONG || @)")]),
+    "a-round-passes-a-closed-gate": Variant("archive::a_cut_that_reaches", [(WRITE_GATE, "if !self.is_closed()", "@ || WRONG")]),
     "a-delta-carries-the-senders-clock": Variant("sites::linked", [
         ("src/model/draft/site_merge.rs", "let unseen = self.clock.without(&seen);",
          "@ let unseen = if WRONG && !unseen.is_empty() { self.clock.clone() } else { unseen };")]),

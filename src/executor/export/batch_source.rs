@@ -29,6 +29,18 @@ pub fn batch_memory_limit() -> usize {
     (HEADROOM.limit() / 32).min(32 << 20)
 }
 
+/// A coordinator's reply to a cut.
+pub(super) struct NodeCut {
+    /// Whether its pause and its terms have lasted.
+    pub(super) is_confirmed: bool,
+    /// How long it has held commits back; the maximum if the pause has ended by itself.
+    pub(super) paused_micros: u64,
+    /// The regions that may have changed.
+    pub(super) regions: Vec<RegionAtCut>,
+}
+
+wire!(struct NodeCut { is_confirmed, paused_micros, regions });
+
 /// A region in the reply to a cut.
 pub(super) struct RegionAtCut {
     pub(super) region: Region,

@@ -1,7 +1,7 @@
 //! A stream of batches: the changes of the cluster from one [cut](super::cut) to the next. See rule 34 (batches).
 //!
 //! ```text
-//! the coordinators hold their steps ─▶ each swaps its feed's logs, resumes and confirms ─▶ the batch is read from all of them
+//! the coordinators hold commits back ─▶ each swaps its feed's logs, resumes and confirms ─▶ the batch is read from all of them
 //! ```
 //!
 //! The stream keeps no log of its own. Its receiver states the position of each region, and the first batch is the difference to
@@ -15,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use super::batch_source::RegionAtCut;
+use super::batch_source::{NodeCut, RegionAtCut};
 use super::cut::{PartitionsByNode, decode_reply};
 use super::frame::region_of_changes;
 use super::{ClusterCut, ExportError};
@@ -25,7 +25,7 @@ use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::sort::set_of;
 use redynamo_base::timeouts;
 use redynamo_causality::Clock;
-use redynamo_peer::FeedStep;
+use redynamo_peer::{BriefPause, FeedStep};
 use redynamo_replica::RegionPosition;
 use redynamo_resp::Reply;
 use redynamo_resp::parts::items;
@@ -113,9 +113,13 @@ impl StreamSources {
 
     /// Returns whether all nodes reply true.
     async fn all_agree(&self, step: FeedStep) -> Result<bool, ExportError> {
+        let replies = self.ask_all(step).await?;
+        Ok(replies.iter().all(|it| *it == Reply::Bool(true)))
+    }
+
+    async fn ask_all(&self, step: FeedStep) -> Result<Vec<Reply>, ExportError> {
         let nodes = self.shares.keys();
-        let replies = try_join_all(nodes.map(|it| self.feeds.request_from_node(*it, step.clone())));
-        Ok(replies.await?.iter().all(|it| *it == Reply::Bool(true)))
+        try_join_all(nodes.map(|it| self.feeds.request_from_node(*it, step.clone()))).await
     }
 }
 
@@ -170,29 +174,55 @@ impl BatchStream {
         if self.needs_preparing && !sources.all_agree(FeedStep::Prepare).await? {
             return Ok(None);
         }
-        let began = Instant::now();
-        let are_held = self.hold_all().await?;
-        let took = began.elapsed();
-        let paused = took.min(self.pause_limit);
+        let (began, limit) = (Instant::now(), self.pause_limit);
+        let taken = self.pause_and_cut(copies_all).await?;
+        let paused = taken.as_ref().map_or(began.elapsed(), |it| it.1).min(limit);
         self.pauses_paid_at = (self.pauses_paid_at.max(began) + paused * MAX_PAUSED_ONE_IN)
             .min(Instant::now() + 2 * PAUSE_WINDOW);
-        let cut = if are_held {
-            Some(self.cut_all(executor.env().now_ms(), copies_all).await?)
+        self.needs_preparing = !taken.as_ref().is_some_and(|it| it.0.is_whole);
+        tracing::trace!(?paused, ?limit, has_failed = self.needs_preparing, "cut");
+        let next = if self.needs_preparing {
+            limit * 2
         } else {
-            sources.all_agree(FeedStep::Resume).await?;
-            None
+            limit * 15 / 16
         };
-        self.needs_preparing = !cut.as_ref().is_some_and(|it| it.is_whole);
-        tracing::trace!(?took, limit = ?self.pause_limit, are_held, has_failed = self.needs_preparing, "cut");
-        let limit = if self.needs_preparing {
-            self.pause_limit * 2
-        } else {
-            self.pause_limit * 15 / 16
-        };
-        let limit = limit.max(took * 3).min(self.pause_limit * 8);
         let longest = timeouts::node::cut_write_hold(executor.peer_timeout());
-        self.pause_limit = limit.min(longest).max(MIN_PAUSE_LIMIT);
-        Ok(cut)
+        self.pause_limit = next.max(paused * 3).min(longest).max(MIN_PAUSE_LIMIT);
+        Ok(taken.map(|it| it.0))
+    }
+
+    /// Returns the cut, and the longest pause of a coordinator.
+    async fn pause_and_cut(
+        &mut self,
+        copies_all: bool,
+    ) -> Result<Option<(StreamCut, Duration)>, ExportError> {
+        let sources = self.sources.clone();
+        let env = sources.feeds.executor.env();
+        let pause = BriefPause {
+            id: env.random(),
+            limit_ms: self.pause_limit.as_millis() as u32,
+        };
+        // The only coordinator has no other to wait for.
+        let own_pause = (sources.shares.len() == 1).then_some(pause);
+        if own_pause.is_none() && !sources.all_agree(FeedStep::HoldBriefly(pause)).await? {
+            sources.all_agree(FeedStep::Resume).await?;
+            return Ok(None);
+        }
+        let (at_ms, number) = (env.now_ms(), self.next_number);
+        let step = FeedStep::CutBatch {
+            number,
+            copies_all,
+            pause: own_pause,
+        };
+        let replies = sources.ask_all(step).await?;
+        if replies.contains(&Reply::Nil) {
+            return Ok(None);
+        }
+        let replies = replies.into_iter().map(decode_reply::<NodeCut>);
+        let replies = replies.collect::<Result<Vec<_>, _>>()?;
+        let paused = replies.iter().map(|it| it.paused_micros).max();
+        let cut = self.end_batch(at_ms, copies_all, replies);
+        Ok(Some((cut, Duration::from_micros(paused.unwrap_or(0)))))
     }
 
     /// Returns the databases in which the receiver has no rows outside the `flushed` regions.
@@ -206,25 +236,9 @@ impl BatchStream {
         Vec::from_iter(dbs)
     }
 
-    async fn hold_all(&self) -> Result<bool, ExportError> {
-        let hold = FeedStep::HoldBriefly(self.pause_limit.as_millis() as u32);
-        // Lock the nodes in the same order as transactions do, to avoid deadlocks.
-        for node in self.sources.shares.keys() {
-            let reply = self.sources.feeds.request_from_node(*node, hold.clone());
-            if reply.await? != Reply::Bool(true) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    async fn cut_all(&mut self, at_ms: u64, copies_all: bool) -> Result<StreamCut, ExportError> {
+    fn end_batch(&mut self, at_ms: u64, copies_all: bool, replies: Vec<NodeCut>) -> StreamCut {
         let (sources, number) = (self.sources.clone(), self.next_number);
         self.next_number += 2;
-        let step = FeedStep::CutBatch { number, copies_all };
-        let nodes = sources.shares.keys();
-        let replies = nodes.map(|it| sources.feeds.request_from_node(*it, step.clone()));
-        let replies = try_join_all(replies).await?;
         let mut cut = StreamCut {
             at_ms,
             is_whole: sources.are_current(),
@@ -233,16 +247,13 @@ impl BatchStream {
             changes: BatchReader::new(&sources, number, Some(0)),
             copy: copies_all.then(|| BatchReader::new(&sources, number + 1, None)),
         };
-        let replies = replies
-            .into_iter()
-            .map(decode_reply::<(bool, Vec<RegionAtCut>)>);
-        let replies = replies.collect::<Result<Vec<_>, _>>()?;
         let flushed = replies
             .iter()
-            .flat_map(|it| &it.1)
+            .flat_map(|it| &it.regions)
             .filter(|it| it.is_flushed);
         cut.flushed = self.emptied_databases(&set_of(flushed.map(|it| it.region)));
-        for ((node, partitions), (is_confirmed, mut listed)) in sources.shares.iter().zip(replies) {
+        for ((node, partitions), reply) in sources.shares.iter().zip(replies) {
+            let (is_confirmed, mut listed) = (reply.is_confirmed, reply.regions);
             cut.is_whole &= is_confirmed;
             if let Some(copy) = &mut cut.copy {
                 let regions = listed.iter().map(|it| (it.region, Clock::new()));
@@ -266,7 +277,7 @@ impl BatchStream {
                 cut.changes.parts.push(BatchPart::new(*node, since));
             }
         }
-        Ok(cut)
+        cut
     }
 
     /// Moves the positions to the cut, and returns the regions to compare, each with the dots that the receiver has.
@@ -316,16 +327,21 @@ impl ClusterCopy {
         let mut positions = RegionPositions::new();
         // The regions need not show one moment, so the coordinators pause one by one.
         for node in sources.shares.keys() {
-            let request = |step| sources.feeds.request_from_node(*node, step);
-            request(FeedStep::HoldBriefly(u32::MAX)).await?;
-            let cut = request(FeedStep::CutBatch {
+            let step = FeedStep::CutBatch {
                 number: 0,
                 copies_all: false,
-            });
-            let (true, listed) = decode_reply::<(bool, Vec<RegionAtCut>)>(cut.await?)? else {
-                return Err(ExportError::Unsettled);
+                pause: Some(BriefPause {
+                    id: executor.env().random(),
+                    limit_ms: u32::MAX,
+                }),
             };
-            let used = listed
+            let reply = sources.feeds.request_from_node(*node, step).await?;
+            let cut = decode_reply::<NodeCut>(reply)
+                .ok()
+                .filter(|it| it.is_confirmed);
+            let used = cut
+                .ok_or(ExportError::Unsettled)?
+                .regions
                 .into_iter()
                 .filter(|it| !it.position.clock.is_empty());
             positions.extend(used.map(|it| (it.region, it.position)));

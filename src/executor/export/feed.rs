@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::batch_source::{BatchSource, UnreadBatch};
+use super::batch_source::{BatchSource, NodeCut, UnreadBatch};
 use super::copies::{self, ReplicaSnapshot};
 use super::hold::{CommandPause, check_owner_quorums_up, regions_of};
 use super::records::{RdbEncoder, decode_row};
@@ -24,7 +24,7 @@ use redynamo_causality::Clock;
 use redynamo_commands::dump::changes::Changes;
 use redynamo_model::{Fault, View};
 use redynamo_peer::env::blocking;
-use redynamo_peer::{FeedPlan, FeedStep};
+use redynamo_peer::{BriefPause, FeedPlan, FeedStep};
 use redynamo_rdb::write::RdbVersion;
 use redynamo_replica::{ChangeTracker, RegionPin};
 use redynamo_replication::Replicator;
@@ -149,16 +149,22 @@ pub async fn handle_feed_request(
             )
             .await?;
         }
-        FeedStep::HoldBriefly(ms) => {
+        FeedStep::HoldBriefly(pause) => {
             let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
-            let limit = timeouts::node::cut_write_hold(executor.peer_timeout());
-            let end = Instant::now() + limit.min(Duration::from_millis(ms.into()));
-            let paused = CommandPause::begin(executor, &feed.regions, end, false).await;
-            let held = paused.map(|pause| keep_pause_until(executor, &feed, pause, end));
-            return Ok(Reply::Bool(held.is_ok()));
+            return Ok(Reply::Bool(try_hold_briefly(executor, &feed, pause).await));
         }
-        FeedStep::CutBatch { number, copies_all } => {
-            return cut_batch(executor, feed?, number, copies_all).await;
+        FeedStep::CutBatch {
+            number,
+            copies_all,
+            pause,
+        } => {
+            let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
+            if let Some(pause) = pause
+                && !try_hold_briefly(executor, &feed, pause).await
+            {
+                return Ok(Reply::Nil);
+            }
+            return cut_batch(executor, feed, number, copies_all).await;
         }
         FeedStep::Resume => drop(feed?.hold.lock().take()),
         FeedStep::Prepare => {
@@ -182,7 +188,7 @@ pub async fn handle_feed_request(
             let is_synced = executor.step_engine().consensus().try_sync_disk().await;
             is_synced.then_some(()).ok_or(ExportError::Lost)?;
         }
-        FeedStep::Hold => return pause_writes(executor, &feed?).await,
+        FeedStep::Hold => return pause_writes(executor, &feed?, feed_id).await,
         FeedStep::Cut => {
             return run_on_blocking_thread(executor, feed?, ExportFeed::take_snapshot).await;
         }
@@ -262,9 +268,10 @@ async fn open_feed(
 async fn pause_writes(
     executor: &Arc<Executor>,
     feed: &Arc<ExportFeed>,
+    feed_id: u64,
 ) -> Result<Reply, ExportError> {
     let deadline = Instant::now() + executor.peer_timeout();
-    let pause = CommandPause::begin(executor, &feed.regions, deadline, true).await?;
+    let pause = CommandPause::of_all_steps(executor, &feed.regions, (feed_id, deadline)).await?;
     // Even if the cut stalls, resume before the nodes that forwarded writes time out. A single node has none to consider.
     if executor.view().load().is_sole_member() {
         *feed.hold.lock() = Some((pause, deadline));
@@ -277,6 +284,18 @@ async fn pause_writes(
     }
     let clocks = copies::clocks_of(executor, feed.regions.clone()).await?;
     Ok(Reply::Bulk(clocks.to_bytes()))
+}
+
+async fn try_hold_briefly(
+    executor: &Arc<Executor>,
+    feed: &Arc<ExportFeed>,
+    pause: BriefPause,
+) -> bool {
+    let longest = timeouts::node::cut_write_hold(executor.peer_timeout());
+    let end = Instant::now() + longest.min(Duration::from_millis(pause.limit_ms.into()));
+    let held = CommandPause::of_commits(executor, &feed.regions, (pause.id, end)).await;
+    held.map(|it| keep_pause_until(executor, feed, it, end))
+        .is_ok()
 }
 
 fn keep_pause_until(
@@ -313,12 +332,18 @@ async fn cut_batch(
     let listed = run_on_blocking_thread(executor, feed.clone(), cut).await;
     let committer = executor.replica().committer();
     let last_write = committer.last_submitted();
+    let paused = feed.hold.lock().as_ref().map(|it| it.0.duration());
     let is_confirmed = feed.release(executor).await.is_ok()
         && check_owner_quorums_up(executor, &feed.regions).is_ok();
     // Like a reply, a batch may not show a write that is not stored yet.
     let stored = committer.wait(last_write).await;
     stored.map_err(|_| ExportError::Lost)?;
-    Ok(Reply::Bulk((is_confirmed, listed?).to_bytes()))
+    let cut = NodeCut {
+        is_confirmed,
+        paused_micros: paused.map_or(u64::MAX, |it| it.as_micros() as u64),
+        regions: listed?,
+    };
+    Ok(Reply::Bulk(cut.to_bytes()))
 }
 
 /// Takes this node's snapshot for a backup, and returns the regions in which it has reached the coordinators' `clocks`.

@@ -1,11 +1,11 @@
 //! A coordinator's side of a [cut](super::cut): it pauses its steps, and vouches that its regions hold all that have committed.
 //!
-//! Locks alone do not show that. A step that a failed predecessor left undecided may be applied at another coordinator and not
+//! The pause alone does not show that. A step that a failed predecessor left undecided may be applied at another coordinator and not
 //! yet here, and a successor may be committing steps while this node believes that it holds them up.
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant, timeout_at};
 
 use super::ExportError;
 use crate::Executor;
@@ -15,14 +15,14 @@ use redynamo_replication::Replicator;
 use redynamo_replication::repair::sync::CatchUpError;
 use redynamo_replication::shared::gate::WritePauseGuard;
 use redynamo_replication::shared::quorum::min_overlapping_owners;
-use redynamo_replication::step::consensus::takeover;
+use redynamo_replication::step::consensus::{cuts, takeover};
 use redynamo_replication::step::locks::KeyLockGuard;
 use redynamo_replication::step::rounds::lock_requests;
 
 /// Pauses this node's commands while it exists.
 pub(super) struct CommandPause {
-    _closed: WritePauseGuard,
-    _guard: KeyLockGuard,
+    closed: WritePauseGuard,
+    _guard: Option<KeyLockGuard>,
     /// The terms under which this node had applied all committed steps when the pause began.
     terms: Vec<(Region, Term)>,
 }
@@ -41,22 +41,56 @@ impl CommandPause {
         Ok(executor.anti_entropy_puller().catch_up(regions).await?)
     }
 
-    /// Waits for the running steps, and lets no new one begin.
-    pub(super) async fn begin(
+    /// Holds new commits back, and waits for those that have begun. `id` names the pause at all coordinators.
+    pub(super) async fn of_commits(
         executor: &Arc<Executor>,
         regions: &[Region],
-        deadline: Instant,
-        awaits_long_work: bool,
+        (id, deadline): (u64, Instant),
     ) -> Result<CommandPause, ExportError> {
-        let steps = executor.step_engine();
-        let guard =
-            lock_requests::lock_everything_first(steps.rounds(), deadline, awaits_long_work).await;
+        let closed = executor.write_gate().close(id);
+        let quiet = async {
+            cuts::await_steps_before_cut(executor.step_engine().consensus(), &closed).await;
+            executor.await_regions_free(regions).await;
+        };
+        (timeout_at(deadline, quiet).await).map_err(|_| ExportError::Slow)?;
+        CommandPause::new(executor, regions, closed, None)
+    }
+
+    /// Waits for all running steps, and lets no new one begin. Nodes of 0.4.0 pause in this way, and would wait in vain for a step
+    /// whose commit this node holds back.
+    pub(super) async fn of_all_steps(
+        executor: &Arc<Executor>,
+        regions: &[Region],
+        (id, deadline): (u64, Instant),
+    ) -> Result<CommandPause, ExportError> {
+        let locked =
+            lock_requests::lock_everything_first(executor.step_engine().rounds(), deadline);
+        let guard = locked.await.ok_or(ExportError::Slow)?;
+        CommandPause::new(
+            executor,
+            regions,
+            executor.write_gate().close(id),
+            Some(guard),
+        )
+    }
+
+    fn new(
+        executor: &Executor,
+        regions: &[Region],
+        closed: WritePauseGuard,
+        guard: Option<KeyLockGuard>,
+    ) -> Result<CommandPause, ExportError> {
+        let terms =
+            takeover::terms_if_all_steps_applied(executor.step_engine().consensus(), regions);
         Ok(CommandPause {
-            _guard: guard.ok_or(ExportError::Slow)?,
-            _closed: executor.write_gate().close(),
-            terms: takeover::terms_if_all_steps_applied(steps.consensus(), regions)
-                .ok_or(ExportError::Unsettled)?,
+            closed,
+            _guard: guard,
+            terms: terms.ok_or(ExportError::Unsettled)?,
         })
+    }
+
+    pub(super) fn duration(&self) -> Duration {
+        self.closed.closed_at.elapsed()
     }
 
     /// Resumes commands. Fails unless this node has remained the coordinator of its regions throughout.

@@ -85,6 +85,8 @@ messages! {
         22 => Applied { regions: Vec<Region> },
         /// To an owner that is catching up: send the steps that it has lately applied, and that these clocks lack.
         23 => RecentSteps { clocks: Vec<(Region, Clock)> },
+        /// To a participant: confirm that the step cannot commit before `cut` has ended there.
+        24 => HoldsBack { runner: NodeId, step: u64, cut: u64 },
         /// Pass an encoded request on to a node that the sender cannot reach.
         10 => Relay { to: NodeId, request: Bytes },
     }

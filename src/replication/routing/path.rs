@@ -97,7 +97,6 @@ impl Router {
             view.is_sole_member_and_owner(),
             matches!(handler, Handler::Read(_)),
         );
-        let is_gated = || !is_read && self.gate.is_closed();
         let shortfall =
             || (!is_read).then(|| self.path_if_quorum_unreachable(view, first_key_region, task))?;
         let disk = || {
@@ -119,7 +118,9 @@ impl Router {
         {
             match self.regions_of_keys(task) {
                 Err(error) => return refuse(error),
-                Ok(_) if is_gated() => return ExecutionPath::Wait(TaskWaitReason::Gate),
+                Ok(_) if is_single && !is_read && self.gate.is_closed() => {
+                    return ExecutionPath::Wait(TaskWaitReason::Gate);
+                }
                 Ok(regions) if self.is_blocked_by_long_command(&regions, || task.key_set()) => {
                     return ExecutionPath::Wait(TaskWaitReason::Regions(regions));
                 }
@@ -142,7 +143,7 @@ impl Router {
                 .shared_runner_for(view, first_key_region, task)
             {
                 Some(runner) if runner != view.me => return ExecutionPath::Forward(Some(runner)),
-                Some(_) if task.hops == 0 && !is_gated() => {
+                Some(_) if task.hops == 0 => {
                     return shortfall().unwrap_or(ExecutionPath::RunHere);
                 }
                 _ => {}
@@ -173,9 +174,6 @@ impl Router {
         }
         if is_single {
             return ExecutionPath::Coordinate(LocalExecutionPath::Direct);
-        }
-        if is_gated() {
-            return ExecutionPath::Wait(TaskWaitReason::Gate);
         }
         // An owner whose data is damaged passes reads on to another owner. A takeover there would depose the coordinator.
         let is_detour = is_read && task.hops > MAX_HOPS;

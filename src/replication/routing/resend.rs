@@ -25,7 +25,7 @@ use redynamo_base::metrics;
 use redynamo_base::timeouts::replication::{AWAIT_SUCCESSOR, NESTED_CALL, STEP_POLL};
 use redynamo_cluster::{ClusterView, Health};
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle, SILENT};
-use redynamo_commands::core::spec::{Flags, Handler};
+use redynamo_commands::core::spec::Handler;
 use redynamo_model::intent::KeyId;
 use redynamo_peer::Attempt;
 use redynamo_resp::Reply;
@@ -55,9 +55,6 @@ pub(super) async fn forward_with_retries(
             && runner.is_none()
             && should_run_locally(router, &router.view.load(), region, task, was_late)
         {
-            if task.is_batch() && task.spec.flags.has(Flags::WRITE) {
-                router.gate.wait_until_open().await;
-            }
             task.options.attempt = None;
             let started =
                 across::spawn_cross_node_step(router.steps.across(), region, task.clone(), None);

@@ -29,6 +29,7 @@ use redynamo_base::timeouts::replication::FRESH_VIEW;
 use redynamo_cluster::{ClusterView, Health, SiteLink};
 use redynamo_commands::Call;
 use redynamo_commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo_model::KeySet;
 use redynamo_peer::env::{CallError, Env};
 use redynamo_peer::{Request, Response};
 use redynamo_replica::Replica;
@@ -321,6 +322,19 @@ impl Replicator {
     /// Returns the databases that clients can select.
     pub(crate) fn client_dbs(&self) -> impl Iterator<Item = Db> + use<> {
         (0..self.databases).map(|db| Db(db as u8))
+    }
+
+    /// Waits until no slow script or long command holds one of these regions, whose lock would block a thread.
+    pub async fn await_regions_free(&self, regions: &[Region]) {
+        let long_work = self.replica.long_work_registry();
+        for &region in regions {
+            if self.has_slow_script_in(region) {
+                self.running_scripts.await_no_slow_script_in(region).await;
+            }
+            while long_work.holds_keys(region, KeySet::all) {
+                long_work.wait_if_keys_held(region, &KeySet::all()).await;
+            }
+        }
     }
 
     pub(crate) fn has_slow_script_in(&self, region: Region) -> bool {

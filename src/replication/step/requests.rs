@@ -10,7 +10,7 @@ use super::consensus::calls::{
     self, OwnRequestHandler, StepResponseFuture, done_or_declined, has_valid_regions,
     ready_response,
 };
-use super::consensus::{acceptor, gaps, resend, takeover, verdict};
+use super::consensus::{acceptor, cuts, gaps, resend, takeover, verdict};
 use super::rounds::leased_reads;
 use super::two_phase::{participant, sloppy};
 use crate::Task;
@@ -151,6 +151,9 @@ fn dispatch_request(
             step,
             action,
         } => participant::dispatch_action(&steps.two_phase, (runner, step), action),
+        StepRequest::HoldsBack { runner, step, cut } => Box::pin(async move {
+            done_or_declined(cuts::holds_back(&this.consensus, (runner, step), cut).await)
+        }),
         StepRequest::Deliver {
             intent,
             regions,

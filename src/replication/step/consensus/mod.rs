@@ -12,11 +12,13 @@
 //! | [`takeover`] | resolves the unfinished steps of earlier coordinators |
 //! | [`verdict`] | determines the outcome of a step from any node |
 //! | [`proposal`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
+//! | [`cuts`] | waits for the steps that come before a cut |
 //! | [`resend`] | finds out whether a forwarded write has committed |
 
 pub(super) mod acceptor;
 pub mod apply;
 pub mod calls;
+pub mod cuts;
 pub(super) mod gaps;
 mod gather;
 pub(crate) mod leftovers;

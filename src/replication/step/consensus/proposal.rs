@@ -175,16 +175,23 @@ pub(crate) async fn replicate_and_apply_step(
         .map_err(StepCommitError::Fault)?;
     let mut proposal = StepProposal::for_parts(consensus, parts);
     proposal.contents = contents;
+    let mut pass = None;
     let committed = match proposal.propose(intents).await {
+        Ok(()) => {
+            pass = Some(consensus.core.gate.pass_round().await);
+            proposal.mark_chosen();
+            true
+        }
         Err(StepCommitError::Unknown(why)) => Box::pin(proposal.await_commit_decision())
             .await
             .ok_or(StepCommitError::Unknown(why))?,
-        proposed => proposed.map(|()| true)?,
+        Err(error) => return Err(error),
     };
     if committed {
         consensus.publisher.publish_batch(&messages);
     }
     proposal.apply_outcome(committed).await;
+    drop(pass);
     if committed {
         return Ok(proposal);
     }
@@ -291,10 +298,14 @@ impl StepProposal {
             }),
             "a part counts as chosen although no majority has stored it"
         );
-        if let Some(first) = &self.first {
-            consensus.open_proposals.mark_stored_by_majority(first);
-        }
         Ok(())
+    }
+
+    /// Lets other nodes learn that a majority has stored the proposed parts. They may then apply them.
+    pub(crate) fn mark_chosen(&self) {
+        if let Some(first) = &self.first {
+            self.consensus.open_proposals.mark_stored_by_majority(first);
+        }
     }
 
     /// Asks the coordinators of all parts whether the step has committed. `None` if they do not answer in time.

@@ -247,7 +247,7 @@ pub async fn await_earlier_steps_applied(consensus: &Arc<Consensus>, regions: &[
 }
 
 /// Returns the terms under which this node has applied every committed step of `regions`, or `None` if it may lack one. The caller
-/// holds the lock on all keys. A region in which no step can commit needs no term.
+/// has paused commits. A region in which no step can commit needs no term.
 pub fn terms_if_all_steps_applied(
     consensus: &Consensus,
     regions: &[Region],

@@ -28,26 +28,16 @@ pub(crate) async fn lock_keys_with_deadline(
 }
 
 /// Locks all keys ahead of the queue. Nothing that arrives later runs meanwhile, so waiting for the queue would prolong that pause.
-/// With `awaits_long_work`, the deadline is extended while a large operation makes progress.
 pub async fn lock_everything_first(
     rounds: &Arc<Rounds>,
     deadline: Instant,
-    awaits_long_work: bool,
 ) -> Option<KeyLockGuard> {
     if let Some(guard) = rounds.locks.try_lock(&[], KeyLockMode::Everything) {
         return Some(guard);
     }
     let granted = queue_lock_request(rounds, KeyIds::new(), KeyLockMode::Everything, true);
-    let in_time = if awaits_long_work {
-        rounds
-            .core
-            .progress
-            .timeout_at(None, deadline, granted)
-            .await
-    } else {
-        tokio::time::timeout_at(deadline, granted).await
-    };
-    in_time
+    let in_time = rounds.core.progress.timeout_at(None, deadline, granted);
+    (in_time.await)
         .inspect_err(|_| rounds.locks.notify_request_withdrawn())
         .ok()?
         .ok()

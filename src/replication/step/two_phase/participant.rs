@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures_util::future::{FutureExt, try_join_all};
+use futures_util::future::{FutureExt, OptionFuture, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Duration, Instant};
@@ -20,6 +20,7 @@ use tokio::time::{Duration, Instant};
 use super::reserved_dots::ReservedDots;
 use super::{TwoPhase, sloppy};
 use crate::read::vetted::PeerCheckedVersions;
+use crate::shared::gate::{StepId, StepTicket};
 use crate::shared::hooks::ReadyKeys;
 use crate::shared::write_error::WriteError;
 use crate::step::consensus::calls::{StepResponseFuture, done_or_declined, ready_response};
@@ -30,7 +31,7 @@ use crate::step::locks::{KeyIds, KeyLockGuard, KeyLockMode};
 use crate::step::rows::row_answers;
 use crate::step::stand_ins;
 use crate::{CommandResult, Replicator, StartedCommand};
-use redynamo_base::id::{NodeId, Region, Term};
+use redynamo_base::id::{Region, Term};
 use redynamo_base::sort::{map_of, set_of};
 use redynamo_base::timeouts::replication::UNORDERED_LOCK;
 use redynamo_causality::{Dot, KeySummary};
@@ -42,9 +43,6 @@ use redynamo_model::{Fault, KeySet, RowKey, RowSource};
 use redynamo_peer::{Action, Found, LockWait, Query, StepResponse};
 use redynamo_replica::{AcceptedWrites, RegionPin};
 use redynamo_resp::Reply;
-
-/// The node that drives a step's two-phase commit, and the id that it assigned to the step.
-type StepId = (NodeId, u64);
 
 type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 
@@ -60,12 +58,14 @@ pub(crate) struct Participants {
 
 struct Participant {
     two_phase: Arc<TwoPhase>,
-    runner: NodeId,
+    id: StepId,
     reserved: ReservedDots,
     /// The replication of the step's intents. It is declared before `guard` to be dropped first: if the outcome is unknown, this
     /// node must give up its terms before other commands can lock the keys.
     proposal: Option<StepProposal>,
     guard: Option<KeyLockGuard>,
+    /// Likewise dropped after `proposal`, so that a cut finds the step applied or the terms given up.
+    ticket: Option<StepTicket>,
     /// The pending lock request. It is kept so that the step does not lose its queue position when it asks again.
     place: Option<oneshot::Receiver<KeyLockGuard>>,
     mode: KeyLockMode,
@@ -101,10 +101,11 @@ pub(crate) fn dispatch_action(
         all.insert(id, sender);
         let participant = Participant {
             two_phase: two_phase.clone(),
-            runner: id.0,
+            id,
             reserved: ReservedDots::default(),
             proposal: None,
             guard: None,
+            ticket: Some(two_phase.core.gate.ticket_for(id)),
             place: None,
             mode: KeyLockMode::Everything,
             quorum: Quorum::PLAIN,
@@ -114,7 +115,7 @@ pub(crate) fn dispatch_action(
             pinned: Vec::new(),
             _presence: two_phase.participants.presence.clone(),
         };
-        let serving = participant.serve_actions(id, requests);
+        let serving = participant.serve_actions(requests);
         two_phase.core.env.spawn(Box::pin(serving));
     }
     let (answer, answered) = oneshot::channel();
@@ -158,13 +159,9 @@ impl Participants {
 }
 
 impl Participant {
-    async fn serve_actions(
-        mut self,
-        id: StepId,
-        mut requests: mpsc::UnboundedReceiver<ActionRequest>,
-    ) {
-        let (two_phase, mut last) = (self.two_phase.clone(), None);
-        while let Some((action, answer)) = self.next_request(id, &mut requests).await {
+    async fn serve_actions(mut self, mut requests: mpsc::UnboundedReceiver<ActionRequest>) {
+        let (two_phase, id, mut last) = (self.two_phase.clone(), self.id, None);
+        while let Some((action, answer)) = self.next_request(&mut requests).await {
             let is_last = matches!(
                 action,
                 Action::Commit { .. } | Action::Confirm | Action::Leave
@@ -194,6 +191,7 @@ impl Participant {
             && let Some(committed) = Box::pin(proposal.await_commit_decision()).await
         {
             if committed {
+                OptionFuture::from(self.ticket.as_ref().map(StepTicket::await_earlier_cuts)).await;
                 proposal.republish_pubsub_messages();
             }
             proposal.apply_outcome(committed).await;
@@ -357,7 +355,7 @@ impl Participant {
             }
         }
         drop(self.proposal.take());
-        self.guard = None;
+        (self.guard, self.ticket) = (None, None);
         if self.place.take().is_some() {
             self.two_phase.locks.notify_request_withdrawn();
         }
@@ -645,6 +643,9 @@ impl Participant {
             }
         }
         (parts, self.sloppy) = parts.into_iter().partition(IntentPart::needs_majority);
+        if let Some(ticket) = self.ticket.as_ref().filter(|_| !self.sloppy.is_empty()) {
+            ticket.pass_at_once();
+        }
         self.proposal = Some(StepProposal::for_parts(&two_phase.consensus, parts));
         Ok(StepResponse::Read {
             regions,
@@ -659,12 +660,14 @@ impl Participant {
     ) -> Result<StepResponse, CommandError> {
         let mut parts = Vec::from_iter(intents.iter().flat_map(Intent::parts).copied());
         parts.sort_unstable();
-        let Some(proposal) = &mut self.proposal else {
+        let (Some(proposal), Some(ticket)) = (&mut self.proposal, &self.ticket) else {
             return Ok(StepResponse::Declined);
         };
         if !proposal.try_narrow_to(&parts) {
             return Ok(StepResponse::Declined);
         }
+        let elsewhere = intents.iter().flat_map(|it| &it.elsewhere);
+        let elsewhere = Vec::from_iter(elsewhere.map(|it| it.region.partition));
         self.reserved.release_beyond(&self.two_phase, &parts);
         proposal.contents.is_divisible = is_divisible;
         let (undecoded, began) = (
@@ -676,8 +679,13 @@ impl Participant {
             .participants
             .record_prepare_time(began.elapsed());
         match proposed {
+            Ok(()) => {
+                ticket.pass(elsewhere).await;
+                proposal.mark_chosen();
+                Ok(StepResponse::Done)
+            }
             Err(StepCommitError::Fault(fault)) => Err(fault.into()),
-            proposed => Ok(done_or_declined(proposed.is_ok())),
+            Err(_) => Ok(StepResponse::Declined),
         }
     }
 
@@ -700,6 +708,7 @@ impl Participant {
             .take()
             .unwrap_or_else(|| StepProposal::for_parts(&self.two_phase.consensus, Vec::new()));
         proposal.contents.writer = quorum.writer;
+        OptionFuture::from(self.ticket.as_ref().map(StepTicket::await_earlier_cuts)).await;
         proposal.apply_outcome(true).await;
         self.unlock();
         let reached = proposal.await_quorum(quorum).await;

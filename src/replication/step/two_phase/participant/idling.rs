@@ -3,7 +3,7 @@
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{ActionRequest, Participant, StepId};
+use super::{ActionRequest, Participant};
 use crate::shared::running_scripts::BusyHold;
 use crate::step::consensus::calls::send_step_request_with_deadline;
 use crate::step::locks::KeyLockMode;
@@ -17,10 +17,9 @@ impl Participant {
     /// is not, or if the runner does not respond. While its script is busy, those who wait for the step's keys are told so.
     pub(super) async fn next_request(
         &mut self,
-        (runner, step): StepId,
         requests: &mut mpsc::UnboundedReceiver<ActionRequest>,
     ) -> Option<ActionRequest> {
-        let (core, mut _busy) = (&self.two_phase.core, None);
+        let (core, (runner, step), mut _busy) = (&self.two_phase.core, self.id, None);
         loop {
             if let Ok(request) = timeout(LIVENESS_CHECK.of(core.timeout), requests.recv()).await {
                 return request;

@@ -86,7 +86,7 @@ impl Participant {
             .filter_map(|head| Some((head, KeyId::of_row(head)?)))
             .unzip();
         guard.let_reads_pass(&keys);
-        for at in guard.record_runner(&keys, self.runner) {
+        for at in guard.record_runner(&keys, self.id.0) {
             let runner = shared_runners::runner_of_key(&self.two_phase.core, rows[at]);
             found.extend(runner.map(|runner| Found::Contended {
                 key: keys[at],
