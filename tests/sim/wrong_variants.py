@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Checks that the simulator catches wrong variants of archives and links: `wrong_variants.py [--check | --build | NAME...]`.
+"""Checks that tests catch wrong variants of archives, links and write-back: `wrong_variants.py [--check | --build | NAME...]`.
 
-These bugs lie inside a node, where the simulator cannot plant them. So a copy of the source gets all of them, each behind a
+These bugs lie inside a node, where no test can plant them. So a copy of the source gets all of them, each behind a
 switch, and is built once. `--check` only checks that they still fit the source.
 """
 
@@ -22,7 +22,8 @@ pub fn is_wrong(name: &str) -> bool {
 }
 """
 STREAM, FEED = "src/executor/export/batch_stream.rs", "src/replica/batch_feed.rs"
-WRITE_GATE = "src/replication/shared/gate.rs"
+WRITE_GATE, WRITE_BACK = "src/replication/shared/gate.rs", "src/storage/tables/write_back.rs"
+KEY_TESTS = "disk::key_tests"
 MERGING, ORDERS, GATE = "src/node/sites/merging.rs", "src/node/sites/orders.rs", "src/replication/shared/site.rs"
 
 
@@ -76,6 +77,15 @@ VARIANTS = {
          "if WRONG && other.facts.role == SiteRole::Deposed { let _ = self.merge_once().await; } @")]),
     "backups-do-not-keep-their-moments": Variant("archive::moments_of_three", [
         ("src/node/backup/archive/mod.rs", "let mut kept = KeptMoment::cuts_of(location, name)?;", "@ if WRONG { kept.clear(); }")]),
+    "a-rewritten-key-keeps-its-loose-elements": Variant(KEY_TESTS, [(WRITE_BACK, "is_whole && may_have_loose", "@ && !WRONG")]),
+    "a-rewritten-key-keeps-its-packed-elements": Variant(KEY_TESTS, [(WRITE_BACK, "(packed)) if !is_whole", "@ || WRONG")]),
+    "dropped-edits-are-forgotten": Variant(KEY_TESTS, [(WRITE_BACK, "self.edits.has_dropped_edits()", "@ && !WRONG")]),
+    "a-packed-element-wins-over-its-edit": Variant(KEY_TESTS, [
+        (WRITE_BACK, "if order.is_le() { newer.next() }", "if WRONG && order.is_eq() { newer.next().and(old) } else @")]),
+    "a-key-is-repacked-only-with-its-head": Variant(KEY_TESTS, [(WRITE_BACK, "is_all_known && head.is_some()", "@ && !WRONG")]),
+    "a-split-key-is-packed": Variant(KEY_TESTS, [(WRITE_BACK, "stored.is_lost || self.is_split()", "@ && !WRONG")]),
+    "a-damaged-key-is-not-marked": Variant(KEY_TESTS, [(WRITE_BACK, "*is_lost = true", "*is_lost = !WRONG")]),
+    "a-plain-value-is-taken-for-a-packed-key": Variant(KEY_TESTS, [(WRITE_BACK, "if !may_be_packed(space, row, &value)", "@ || WRONG")]),
 }
 
 
@@ -100,7 +110,11 @@ def build(edited):
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 copy.write_bytes(data)
                 copy.chmod((ROOT / path).stat().st_mode)
-    command = ["cargo", "test", "--locked", "--profile", "quick", "--no-run", "--test", "sim"]
+    return {"sim": compile_tests("--test", "sim"), "storage": compile_tests("--package", "redynamo-storage", "--lib")}
+
+
+def compile_tests(*target):
+    command = ["cargo", "test", "--locked", "--profile", "quick", "--no-run", *target]
     built = subprocess.run(command, check=False, cwd=COPY, capture_output=True, text=True)
     if built.returncode != 0:
         sys.exit(built.stderr)
@@ -112,9 +126,11 @@ def run(program, test, wrong, first):
     return subprocess.run([program, test], check=False, cwd=COPY, env=os.environ | settings, capture_output=True, text=True)
 
 
-def is_caught(program, name):
+def is_caught(programs, name):
     test = VARIANTS[name].test
-    for first in range(0, MAX_SEEDS, SEEDS_AT_ONCE):
+    # The store's tests have fixed seeds.
+    program, seeds = (programs["storage"], 1) if test == KEY_TESTS else (programs["sim"], MAX_SEEDS)
+    for first in range(0, seeds, SEEDS_AT_ONCE):
         wrong = run(program, test, name, first)
         if wrong.returncode != 0:
             is_due_to_it = run(program, test, "", first).returncode == 0
@@ -129,10 +145,10 @@ def main(words):
     edited = edited_files()
     if words == ["--check"]:
         return
-    program = build(edited)
+    programs = build(edited)
     if words == ["--build"]:
-        return print(program)
-    missed = [name for name in words or VARIANTS if not is_caught(program, name)]
+        return print(*programs.values())
+    missed = [name for name in words or VARIANTS if not is_caught(programs, name)]
     sys.exit(1 if missed else 0)
 
 
