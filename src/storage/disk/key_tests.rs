@@ -319,6 +319,16 @@ fn a_flush_that_fails_between_the_two_trees_of_a_split_key_is_repeated_rightly()
 }
 
 #[test]
+fn a_head_row_that_begins_like_a_packed_key_reads_as_it_was_written() {
+    let tmp = tempfile::tempdir().unwrap();
+    let (store, value) = (open(tmp.path()), Bytes::from_static(b"\x80\x00\x00\x01ab"));
+    let put = Change::put(Space::Data, head(0), value.clone());
+    store.write(vec![put], Durability::Buffered).unwrap();
+    flush(&store);
+    assert_eq!(store.get(Space::Data, &head(0)).unwrap(), Some(value));
+}
+
+#[test]
 fn a_key_that_dies_young_leaves_nothing_in_the_tables() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path());
