@@ -3,9 +3,10 @@
 
 use bytes::BufMut;
 
-use super::codec::{codec, messages};
+use super::codec::{Compact, codec, messages};
 use redynamo_base::codec::DecodeError;
 use redynamo_base::id::{Db, Partition, Region};
+use redynamo_base::wire::wire;
 use redynamo_causality::Clock;
 use redynamo_rdb::write::RdbVersion;
 
@@ -72,6 +73,22 @@ messages! {
         16 => SplitBatch { number: u64, region: Region, to: u64 },
         /// Waits until a power cut cannot take back what the batches so far hold.
         17 => SyncDisk,
+        /// Like `Read` after the snapshot, without `MULTI` and `EXEC`. Also replies whether the chunk ends with a whole command, and
+        /// whether field expiries are waiting.
+        18 => ReadCommands(part: CommandPart as Compact),
+    }
+}
+
+messages! {
+    /// The commands for a Redis replica that a request asks for.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum CommandPart: Wire {
+        /// Those of the changes so far.
+        0 => Changes,
+        /// Those that the last `CutBatch` has generated.
+        1 => Cut,
+        /// The expiries of the hash fields in the commands so far.
+        2 => FieldExpiries,
     }
 }
 

@@ -35,7 +35,7 @@ pub use batch::Acknowledgement;
 pub use batch::{AckException, BatchWriter, ChangeBatch};
 pub use changed_keys::{ChangedKeys, KeyLogPage};
 pub use command_batch::{BatchReplies, ForwardedCommand, NextResponse, ReplyEncoding};
-pub use export::{BriefPause, FeedPlan, FeedStep};
+pub use export::{BriefPause, CommandPart, FeedPlan, FeedStep};
 pub use fill::DataUsageReport;
 pub use objection::HandshakeRefusal;
 pub use question::RowQuestion;

@@ -24,7 +24,7 @@ use self::dot_changes::{
 pub(super) use self::several::RegionDraft;
 use self::storing::encode_cell_for_storage;
 use self::summaries::{EditLists, ElementEdits};
-use super::batch_feed::FeedEntries;
+use super::batch_feed::EncodedChange;
 use super::cache::ranks::RankUpdates;
 use super::cache::row_cache::HeadRowToCache;
 use super::checkpoint::region_notes::{begin_derived_state_log_entry, put_new_dots_log_entry};
@@ -42,8 +42,8 @@ use crate::change_log::ChangeLog;
 use crate::observer::ObserverSlot;
 use crate::region_table::RegionTable;
 use crate::{
-    ChangeTrackers, Hints, Identity, LargeValueStore, LongWorkRegistry, RemoteWriteCounts,
-    RowReader, Watches, WriteAcceptance,
+    Hints, Identity, LargeValueStore, LongWorkRegistry, RemoteWriteCounts, RowReader, Watches,
+    WriteAcceptance,
 };
 use redynamo_base::id::Region;
 use redynamo_base::invariant::{self, check, enforce};
@@ -71,6 +71,11 @@ pub(super) struct RowUpdate {
 }
 
 impl RowUpdate {
+    /// Returns false for purges and repairs of pages, which rewrite a row with the same versions.
+    pub(crate) fn changes_versions(&self) -> bool {
+        !self.before.dots().eq(self.after.dots())
+    }
+
     /// Returns whether this is the head row of a key without collections, so that no other row changes with it.
     fn is_head_without_collections(&self) -> bool {
         self.tag == RowTag::HEAD
@@ -91,7 +96,7 @@ struct EncodedRows {
     /// Encoded log records: the clock's new dots and, from offset `derived_at`, the changes to Merkle tree and counts.
     notes: Vec<u8>,
     derived_at: usize,
-    for_feeds: Option<FeedEntries>,
+    for_feeds: Option<Box<EncodedChange>>,
 }
 
 impl EncodedRows {
@@ -133,7 +138,6 @@ pub(super) struct RowWriter<'a> {
     intake: &'a WriteAcceptance,
     hints: &'a Hints,
     stamps: &'a HybridTimestampSource,
-    taps: &'a ChangeTrackers,
     watches: &'a Watches,
     observer: &'a ObserverSlot,
     change_log: &'a ChangeLog,
@@ -156,7 +160,6 @@ impl Replica {
             intake: &self.intake,
             hints: &self.hints,
             stamps: &self.stamps,
-            taps: &self.taps,
             watches: &self.watches,
             observer: &self.observer,
             change_log: &self.change_log,
@@ -538,8 +541,6 @@ impl RowWriter<'_> {
     ) -> Result<(), Fault> {
         self.change_log.before_region_cleared(region)?;
         self.observer.notify_region_cleared(region);
-        self.taps
-            .mark_all_keys_dirty(region, || self.reader.stored_row_keys(region));
         if state.checkpoint != CheckpointState::Absent {
             self.intake
                 .submit([checkpoint::checkpoint_deletion(region)], &[])?;
@@ -548,7 +549,9 @@ impl RowWriter<'_> {
         let mut all = state.clear.clone().unwrap_or_default();
         all.join(range_tombstone);
         state.syncs_in_flight.record_superseded(range_tombstone);
-        state.feeds.append_flush(range_tombstone);
+        state
+            .feeds
+            .append_flush(range_tombstone, || self.reader.stored_row_keys(region));
         state.set_range_tombstone(Some(all));
         Ok(())
     }
@@ -636,14 +639,10 @@ impl RowWriter<'_> {
             assert_dots_match_rows(state, region, &updates, gained);
         }
         self.observer.notify_rows_if_observed(region, &updates);
-        if self.taps.any_open() {
-            self.taps
-                .mark_rows_dirty(&mut self.reader.locked_region_rows(state), region, &updates);
-        }
         if !state.syncs_in_flight.is_empty() {
             record_deletions(&mut state.syncs_in_flight, &updates, gained);
         }
-        let for_feeds = (!state.feeds.is_empty()).then(|| FeedEntries::of(&updates));
+        let mut for_feeds = state.feeds.encode(&updates);
         let mut edits = ElementEdits::default();
         let mut heads = if updates.iter().all(RowUpdate::is_head_without_collections) {
             // The key of a string may still have elements that the region's range tombstone hides.
@@ -662,6 +661,9 @@ impl RowWriter<'_> {
             mut growth,
             latest_stamps,
         } = edits;
+        if let Some(change) = &mut for_feeds {
+            change.add_heads(&heads);
+        }
         self.change_log
             .before_heads_change(region, heads.iter().zip(latest_stamps))?;
         let mut marks = SmallVec::<[_; 1]>::with_capacity(heads.len());

@@ -3,6 +3,8 @@
 //! Each change appends its rows to a log under the region's lock, so a cut only swaps buffers. The log also follows the region's
 //! digest. A region whose log is missing, has overflowed, or does not explain its digest is copied at the cut instead.
 
+mod former_rows;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,6 +12,7 @@ use std::sync::{Arc, Weak};
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 
+pub use self::former_rows::{ChangedKeys, ChangedKeysError};
 use super::apply::RowUpdate;
 use super::read::row_bounds;
 use super::region::RegionState;
@@ -32,8 +35,22 @@ const MAX_LOGGED_VALUE_BYTES: usize = 16 << 10;
 const ROW: u8 = 0;
 /// by the length of its large values,
 const LARGE_ROW: u8 = 1;
-/// or by a range tombstone, which is the region's if the key is empty.
+/// by a range tombstone, which is the region's if the key is empty,
 const TOMBSTONE: u8 = 2;
+/// by the cell that the row had before,
+const FORMER_ROW: u8 = 3;
+/// or by nothing, if the former rows of a key are of no use.
+const WHOLE_KEY: u8 = 4;
+
+/// A smaller log of former rows is not compacted.
+const MIN_COMPACTED_BYTES: usize = 32 << 10;
+
+/// What a feed logs of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum FeedForm {
+    NewRows,
+    FormerRows,
+}
 
 /// How far a region has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -81,6 +98,7 @@ pub enum LoggedRow {
 
 /// Records changes from its first cut until it is dropped.
 pub struct BatchFeed {
+    form: FeedForm,
     regions: Vec<Region>,
     logs: BTreeMap<Region, Arc<Mutex<RegionLog>>>,
     /// The memory that the logs may still take.
@@ -92,31 +110,43 @@ struct RegionLog {
     entries: Option<FeedEntries>,
     /// What the entries make of the digest; `None` after a flush.
     digest: Option<u128>,
+    /// For former rows: the size at which the log is compacted next.
+    compacts_at: Option<usize>,
     room: Arc<AtomicUsize>,
 }
 
 /// Encoded changes.
 #[derive(Default)]
-pub(crate) struct FeedEntries {
+struct FeedEntries {
     bytes: Vec<u8>,
     has_large_rows: bool,
     has_flush: bool,
 }
 
+/// A change in the forms that the feeds of its region need. It is appended only once the store has accepted it.
+pub(crate) struct EncodedChange {
+    new_rows: Option<FeedEntries>,
+    former_rows: Option<FeedEntries>,
+}
+
 /// The logs to which a region appends its changes.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct RegionFeeds(Vec<Weak<Mutex<RegionLog>>>);
+pub(crate) struct RegionFeeds(Vec<(FeedForm, Weak<Mutex<RegionLog>>)>);
+
+impl EncodedChange {
+    /// Adds the head rows, which are complete only after the elements are edited.
+    pub(crate) fn add_heads(&mut self, heads: &[RowUpdate]) {
+        if let Some(entries) = &mut self.former_rows {
+            entries.add_former_heads(heads);
+        }
+    }
+}
 
 impl FeedEntries {
-    /// Encodes updates while they still have all their rows. They are appended only once the store has accepted them.
-    pub(crate) fn of(updates: &[RowUpdate]) -> FeedEntries {
+    fn of_new_rows(updates: &[RowUpdate]) -> FeedEntries {
         let mut entries = FeedEntries::default();
         entries.bytes.reserve(256);
-        // Purges and repairs of pages rewrite a row without changing its versions.
-        let changed = updates
-            .iter()
-            .filter(|it| !it.before.dots().eq(it.after.dots()));
-        for update in changed {
+        for update in updates.iter().filter(|it| it.changes_versions()) {
             let (row, after) = (&update.row, &*update.after);
             if update.tag == RowTag::HEAD {
                 for tombstone in added_tombstones(&update.before, after) {
@@ -214,41 +244,81 @@ impl LoggedRows {
 }
 
 impl RegionFeeds {
+    /// Encodes updates while they still have all their rows.
     #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    pub(crate) fn encode(&self, updates: &[RowUpdate]) -> Option<Box<EncodedChange>> {
+        let encode =
+            |form, of: fn(&[RowUpdate]) -> FeedEntries| self.has(form).then(|| of(updates));
+        (!self.0.is_empty()).then(|| {
+            Box::new(EncodedChange {
+                new_rows: encode(FeedForm::NewRows, FeedEntries::of_new_rows),
+                former_rows: encode(FeedForm::FormerRows, FeedEntries::of_former_elements),
+            })
+        })
     }
 
     /// Appends a change that has altered the region's digest by `difference`.
-    pub(crate) fn append(&mut self, entries: &FeedEntries, difference: u128) {
-        self.for_each(|log| {
+    pub(crate) fn append(&mut self, change: &EncodedChange, difference: u128) {
+        self.for_each(FeedForm::NewRows, |log| {
             log.digest = log.digest.map(|it| it ^ difference);
-            log.append(entries);
+            log.append(change.new_rows.as_ref());
+        });
+        self.for_each(FeedForm::FormerRows, |log| {
+            log.append(change.former_rows.as_ref())
         });
     }
 
-    pub(crate) fn append_flush(&mut self, tombstone: &Clock) {
-        self.for_each(|log| {
+    pub(crate) fn append_flush(
+        &mut self,
+        tombstone: &Clock,
+        stored_rows: impl FnOnce() -> Result<Vec<Bytes>, Fault>,
+    ) {
+        self.for_each(FeedForm::NewRows, |log| {
             let mut entries = FeedEntries::default();
             entries.push(TOMBSTONE, b"", |out| tombstone.put(out));
             (log.digest, entries.has_flush) = (None, true);
-            log.append(&entries);
+            log.append(Some(&entries));
         });
+        if self.has(FeedForm::FormerRows) {
+            let entries = stored_rows().map(|it| FeedEntries::of_whole_keys(&it));
+            self.for_each(FeedForm::FormerRows, |log| {
+                log.append(entries.as_ref().ok())
+            });
+        }
     }
 
-    /// Discards the logs, because a change in them was taken back.
+    /// Discards the logs of new rows, because a change in them was taken back.
     pub(crate) fn discard(&mut self) {
-        self.for_each(|log| drop(log.take()));
+        self.for_each(FeedForm::NewRows, |log| drop(log.take()));
     }
 
-    fn for_each(&mut self, mut change: impl FnMut(&mut RegionLog)) {
-        self.0
-            .retain(|log| log.upgrade().map(|it| change(&mut it.lock())).is_some());
+    fn has(&self, form: FeedForm) -> bool {
+        self.0.iter().any(|it| it.0 == form)
+    }
+
+    fn for_each(&mut self, form: FeedForm, mut change: impl FnMut(&mut RegionLog)) {
+        self.0.retain(|(of_log, log)| {
+            *of_log != form || log.upgrade().map(|it| change(&mut it.lock())).is_some()
+        });
     }
 }
 
 impl RegionLog {
-    fn append(&mut self, new: &FeedEntries) {
+    /// Appends a change; `None` if it was not encoded, which leaves the log incomplete.
+    fn append(&mut self, new: Option<&FeedEntries>) {
+        match (&mut self.entries, new, self.compacts_at) {
+            (Some(old), Some(new), Some(most)) if old.bytes.len() + new.bytes.len() > most => {
+                let compacted = FeedEntries::compacted([&old.bytes, &new.bytes]);
+                self.compacts_at = Some(MIN_COMPACTED_BYTES.max(4 * compacted.bytes.len()));
+                old.bytes.clear();
+                self.extend(&compacted);
+            }
+            (_, Some(new), _) => self.extend(new),
+            (_, None, _) => drop(self.take()),
+        }
+    }
+
+    fn extend(&mut self, new: &FeedEntries) {
         let Some(FeedEntries {
             bytes,
             has_large_rows,
@@ -285,9 +355,18 @@ impl BatchFeed {
     /// Makes a feed whose logs take at most `max_bytes`.
     pub fn new(regions: Vec<Region>, max_bytes: usize) -> BatchFeed {
         BatchFeed {
+            form: FeedForm::NewRows,
             regions,
             logs: BTreeMap::new(),
             room: Arc::new(max_bytes.into()),
+        }
+    }
+
+    /// Makes a feed for a Redis replica. After its first cut, it is read with [`BatchFeed::take_changed_keys`].
+    pub fn of_former_rows(regions: Vec<Region>, max_bytes: usize) -> BatchFeed {
+        BatchFeed {
+            form: FeedForm::FormerRows,
+            ..BatchFeed::new(regions, max_bytes)
         }
     }
 
@@ -308,7 +387,10 @@ impl BatchFeed {
             let reader = replica.reader();
             let copy = |bounds: [Bytes; 2]| {
                 reader.commit_writes_of(&state)?;
-                let streamed = replica.pages.size_thresholds().blob;
+                let streamed = match self.form {
+                    FeedForm::NewRows => replica.pages.size_thresholds().blob,
+                    FeedForm::FormerRows => usize::MAX,
+                };
                 reader.snapshot_visible_rows(bounds, &state, streamed)
             };
             let copy_region = || copy(row_bounds(replica.partitions, region));
@@ -333,18 +415,22 @@ impl BatchFeed {
             Arc::new(Mutex::new(RegionLog {
                 entries: None,
                 digest: None,
+                compacts_at: None,
                 room: self.room.clone(),
             }))
         });
         // A region forgets its logs when it is dropped.
         let logs = &mut state.feeds.0;
-        let is_attached = logs.iter().any(|it| it.as_ptr() == Arc::as_ptr(log));
+        let is_attached = logs.iter().any(|it| it.1.as_ptr() == Arc::as_ptr(log));
         if !is_attached {
-            logs.retain(|it| it.strong_count() > 0);
-            logs.push(Arc::downgrade(log));
+            logs.retain(|it| it.1.strong_count() > 0);
+            logs.push((self.form, Arc::downgrade(log)));
         }
         let (mut log, digest) = (log.lock(), state.tree.root());
-        let is_explained = log.digest.replace(digest).is_none_or(|it| it == digest);
+        let has_former_rows = self.form == FeedForm::FormerRows;
+        let is_explained =
+            has_former_rows || log.digest.replace(digest).is_none_or(|it| it == digest);
+        log.compacts_at = has_former_rows.then_some(MIN_COMPACTED_BYTES);
         let entries = log.take();
         log.entries = Some(FeedEntries::default());
         entries.filter(|_| is_attached && is_explained)

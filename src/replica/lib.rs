@@ -45,7 +45,6 @@ mod region_table;
 mod stamps;
 mod step;
 mod sync;
-mod tap;
 mod terms;
 mod tombstone_index;
 mod watches;
@@ -64,7 +63,10 @@ use redynamo_ring::partition::Partitions;
 use redynamo_storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncPolicy};
 
 pub use self::arrivals::RemoteWriteCounts;
-pub use self::batch_feed::{BatchFeed, LoggedRow, LoggedRows, RegionDifference, RegionPosition};
+pub use self::batch_feed::{
+    BatchFeed, ChangedKeys, ChangedKeysError, LoggedRow, LoggedRows, RegionDifference,
+    RegionPosition,
+};
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;
 use self::change_log::ChangeLog;
@@ -116,8 +118,6 @@ pub use self::sync::range_digests::{
 pub use self::sync::range_digests::{KeyRange, PartialResponseEnd, RangeContents};
 pub use self::sync::region_snapshot::RegionSyncSnapshot;
 pub use self::sync::weight::{ROW_COST_BYTES, row_and_byte_counts};
-pub(crate) use self::tap::ChangeTrackers;
-pub use self::tap::{ChangeTracker, ChangeTrackerError};
 pub use self::terms::TERM_KEYS;
 pub(crate) use self::terms::TermTable;
 pub use self::tombstone_index::TombstoneCounts;
@@ -147,7 +147,6 @@ pub struct Replica {
     intents: IntentLog,
     hints: Hints,
     pins: Pins,
-    taps: ChangeTrackers,
     watches: Watches,
     observer: observer::ObserverSlot,
     change_log: ChangeLog,
@@ -243,11 +242,6 @@ impl Replica {
 
     pub fn remote_write_counts(&self) -> &RemoteWriteCounts {
         &self.arrivals
-    }
-
-    /// Returns the registry of taps, which record changed keys for Redis replicas.
-    pub fn change_trackers(&self) -> &ChangeTrackers {
-        &self.taps
     }
 
     /// Changes the fsync policy. A weaker policy must first be recorded on disk, so it may take effect only at the next

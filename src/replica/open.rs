@@ -124,7 +124,6 @@ impl Replica {
             terms,
             hints: Hints::open(store.clone(), partitions, intake.clone())?,
             pins: Default::default(),
-            taps: Default::default(),
             watches: super::Watches::new(partitions),
             observer: Default::default(),
             change_log: super::ChangeLog::open(&*store, intake.clone())?,

@@ -1,7 +1,7 @@
 //! Tests that a feed either holds all changes of a region, or says that it does not.
 
 use super::*;
-use crate::{BatchFeed, RegionDifference};
+use crate::{BatchFeed, ChangedKeysError, RegionDifference};
 
 /// Returns the number of the logged rows; `None` if the region has to be compared.
 fn cut(feed: &mut BatchFeed, replica: &Replica) -> Option<usize> {
@@ -49,4 +49,42 @@ fn a_change_that_passes_the_feed_by_has_the_region_compared() {
         .drop_region_if_unchanged(REGION, hashes, || false);
     assert!(dropped.unwrap().is_some());
     assert_eq!(cut(&mut feed, &replica), None);
+}
+
+/// Returns how many keys a feed for a Redis replica reports.
+fn changed_keys(feed: &mut BatchFeed, replica: &Replica) -> Result<usize, ChangedKeysError> {
+    let mut count = 0;
+    for region in feed.changed_regions(replica) {
+        feed.take_changed_keys(replica, (region, 0), |_, keys| {
+            count += keys.len();
+            Ok(())
+        })?;
+    }
+    Ok(count)
+}
+
+#[test]
+fn a_feed_of_former_rows_takes_memory_for_each_key_and_not_for_each_change() {
+    let ((_, replica), mut feed) = (new(1), BatchFeed::of_former_rows(vec![REGION], 128 << 10));
+    feed.cut(&replica, false).unwrap();
+    set(&replica, "in a new region", "1");
+    assert_eq!(changed_keys(&mut feed, &replica), Ok(1));
+    assert_eq!(changed_keys(&mut feed, &replica), Ok(0));
+    (0..20_000).for_each(|_| drop(incr(&replica, "counter", 1)));
+    assert_eq!(changed_keys(&mut feed, &replica), Ok(1));
+    (0..20_000).for_each(|n| drop(incr(&replica, &format!("counter:{n}"), 1)));
+    assert_eq!(
+        changed_keys(&mut feed, &replica),
+        Err(ChangedKeysError::Overflow)
+    );
+}
+
+#[test]
+fn a_locked_region_counts_as_changed() {
+    let ((_, replica), mut feed) = (new(1), BatchFeed::of_former_rows(vec![REGION], 1 << 20));
+    set(&replica, "first", "1");
+    feed.cut(&replica, false).unwrap();
+    assert_eq!(feed.changed_regions(&replica), []);
+    let _step = replica.regions.lock(REGION);
+    assert_eq!(feed.changed_regions(&replica), [REGION]);
 }

@@ -43,7 +43,7 @@ VARIANTS = {
     "a-batch-leaves-before-the-sync": Variant("sites::a_home_that_loses_power", [
         ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
     "an-unconfirmed-cut-is-a-moment": Variant("archive::a_cut_whose_pause", [
-        (STREAM, "cut.is_whole &= is_confirmed", "@ || WRONG")]),
+        ("src/executor/export/paced_cuts.rs", "|it| it.is_confirmed", "@ || WRONG")]),
     "a-cut-does-not-wait-for-passed-steps": Variant("archive::moments_of_larger", [
         (WRITE_GATE, "passed.all(|it| it.comes_after.contains(&self.cut))", "WRONG || @")]),
     "a-held-back-step-is-applied-before-the-cut": Variant("archive::a_cut_that_reaches", [
@@ -70,6 +70,8 @@ VARIANTS = {
         (GATE, "let merged = self.merged.lock();", "if WRONG { return false; } @")]),
     "the-home-moves-beside-the-batches": Variant("sites::linked", [
         (ORDERS, "home.ask(SiteRequest::Yield).await?;", "@ if WRONG { self.announce_home(home.facts.epoch).await; }")]),
+    "the-home-moves-before-running-writes-end": Variant("sites::follower::a_move_waits", [
+        ("src/node/sites/sending.rs", "running_for <= now - it.1", "@ || WRONG")]),
     "a-partial-site-takes-the-home": Variant("sites::follower::a_forced_move", [
         (ORDERS, "(!record.is_partial).then_some", "(!record.is_partial || WRONG).then_some")]),
     "a-deposed-home-is-merged-unasked": Variant("sites::a_deposed", [

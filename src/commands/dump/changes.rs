@@ -3,6 +3,8 @@
 //! Commands for a Redis replica are derived from changed rows, not from client commands, because merges and repairs produce
 //! states that replaying client commands would not.
 
+use std::collections::BTreeMap;
+
 use bytes::{Bytes, BytesMut};
 
 use super::encode::{encode_key, expiry_of};
@@ -18,21 +20,22 @@ use redynamo_model::{CollectionInfo, Fault, KeyReader, View, VisibleRow, long_me
 use redynamo_rdb::write::RdbVersion;
 use redynamo_resp::encode_command;
 
-/// The commands for one region. The Redis replica applies them atomically, so it never exposes a partial transaction.
+/// Collects the commands for a Redis replica.
 pub struct Changes {
     version: RdbVersion,
     commands: BytesMut,
-    /// `HPEXPIREAT` commands. They are sent after `EXEC`, because a server that lacks them would discard the transaction.
-    field_expiries: BytesMut,
+    /// The expiries of hash fields, by key and field. They are sent after `EXEC`, because a server that lacks `HPEXPIREAT` would
+    /// discard the transaction.
+    field_expiries: BTreeMap<(Db, Vec<u8>), BTreeMap<Bytes, u64>>,
 }
 
 impl Changes {
-    /// Creates an empty batch for a replica that accepts this RDB version, if known.
+    /// `version` is the RDB version that the replica accepts, if known.
     pub fn new(version: Option<RdbVersion>) -> Changes {
         Changes {
             version: version.unwrap_or(RdbVersion::Redis7),
             commands: BytesMut::new(),
-            field_expiries: BytesMut::new(),
+            field_expiries: BTreeMap::new(),
         }
     }
 
@@ -46,16 +49,29 @@ impl Changes {
         Ok(())
     }
 
-    /// Appends the batch to `out`, wrapped in `MULTI` and `EXEC`.
-    pub fn finish(self, db: Db, out: &mut BytesMut) {
-        if self.commands.is_empty() {
-            return;
+    pub fn take_commands(&mut self) -> BytesMut {
+        std::mem::take(&mut self.commands)
+    }
+
+    pub fn has_field_expiries(&self) -> bool {
+        !self.field_expiries.is_empty()
+    }
+
+    /// Appends the commands that set the expiries of the hash fields in all commands so far.
+    pub fn move_field_expiries_to(&mut self, out: &mut BytesMut) {
+        let mut selected = None;
+        for ((db, key), fields) in std::mem::take(&mut self.field_expiries) {
+            if selected.replace(db) != Some(db) {
+                encode_command(&[b"SELECT", db.0.to_string().as_bytes()], out);
+            }
+            for (field, ms) in fields {
+                let ms = ms.to_string();
+                encode_command(
+                    &[b"HPEXPIREAT", &key, ms.as_bytes(), b"FIELDS", b"1", &field],
+                    out,
+                );
+            }
         }
-        encode_command(&[b"SELECT", db.0.to_string().as_bytes()], out);
-        encode_command(&[b"MULTI"], out);
-        out.extend_from_slice(&self.commands);
-        encode_command(&[b"EXEC"], out);
-        out.extend_from_slice(&self.field_expiries);
     }
 
     fn patch(
@@ -115,7 +131,7 @@ impl Changes {
             match (held.kind, VisibleRow::from_versions(cell.versions(), now)) {
                 (Kind::Hash, Some(field)) => {
                     self.command(&[b"HSET", key, &member, field.resolved_value().inline_bytes()]);
-                    self.expire_field(key, &member, expiry_of(&field, now));
+                    self.expire_field((view.db(), key), &member, expiry_of(&field, now));
                 }
                 (Kind::Hash, None) => self.command(&[b"HDEL", key, &member]),
                 (Kind::Zset, Some(scored)) => {
@@ -130,6 +146,10 @@ impl Changes {
     }
 
     fn replace(&mut self, view: &mut View, key: &[u8]) -> Result<(), Fault> {
+        let db = view.db();
+        if self.has_field_expiries() {
+            self.field_expiries.remove(&(db, key.to_vec()));
+        }
         let Some(encoded) = encode_key(view, key, Some(self.version))? else {
             self.command(&[b"DEL", key]);
             return Ok(());
@@ -152,20 +172,21 @@ impl Changes {
             view.for_each_element(key, held, |field| {
                 let expiry = VisibleRow::from_versions(field.cell.versions(), now)
                     .and_then(|field| expiry_of(&field, now));
-                self.expire_field(key, &strip_hash_prefix(&field.name), expiry);
+                self.expire_field((db, key), &strip_hash_prefix(&field.name), expiry);
                 Ok::<(), Fault>(())
             })?;
         }
         Ok(())
     }
 
-    fn expire_field(&mut self, key: &[u8], field: &Bytes, expires_ms: Option<u64>) {
+    fn expire_field(&mut self, (db, key): (Db, &[u8]), field: &Bytes, expires_ms: Option<u64>) {
         if let Some(ms) = expires_ms {
-            let ms = ms.to_string();
-            encode_command(
-                &[b"HPEXPIREAT", key, ms.as_bytes(), b"FIELDS", b"1", field],
-                &mut self.field_expiries,
-            );
+            let fields = self.field_expiries.entry((db, key.to_vec())).or_default();
+            fields.insert(Bytes::copy_from_slice(field), ms);
+        } else if self.has_field_expiries()
+            && let Some(fields) = self.field_expiries.get_mut(&(db, key.to_vec()))
+        {
+            fields.remove(field);
         }
     }
 }

@@ -35,11 +35,13 @@ pub(super) struct NodeCut {
     pub(super) is_confirmed: bool,
     /// How long it has held commits back; the maximum if the pause has ended by itself.
     pub(super) paused_micros: u64,
+    /// How long ago the oldest of its writes that come after the cut has taken its locks.
+    pub(super) running_micros: u64,
     /// The regions that may have changed.
     pub(super) regions: Vec<RegionAtCut>,
 }
 
-wire!(struct NodeCut { is_confirmed, paused_micros, regions });
+wire!(struct NodeCut { is_confirmed, paused_micros, running_micros, regions });
 
 /// A region in the reply to a cut.
 pub(super) struct RegionAtCut {

@@ -9,55 +9,36 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::try_join_all;
-use tokio::time::Instant;
+use tokio::time::{Duration, Instant};
 
 use super::batch_source::{NodeCut, RegionAtCut};
-use super::cut::{PartitionsByNode, decode_reply};
+use super::cut::decode_reply;
 use super::frame::region_of_changes;
+use super::paced_cuts::{PacedCuts, TakenCut};
 use super::{ClusterCut, ExportError};
 use crate::Executor;
 use redynamo_base::codec::split_varint;
 use redynamo_base::id::{Db, NodeId, Region};
 use redynamo_base::sort::set_of;
-use redynamo_base::timeouts;
 use redynamo_causality::Clock;
-use redynamo_peer::{BriefPause, FeedStep};
+use redynamo_peer::FeedStep;
 use redynamo_replica::RegionPosition;
 use redynamo_resp::Reply;
 use redynamo_resp::parts::items;
 
-/// The shortest limit for the pause of a cut. The limit doubles while cuts fail.
-const MIN_PAUSE_LIMIT: Duration = Duration::from_millis(20);
-/// Cuts are taken less often if they would pause clients for more than this share of the time, as between distant zones, or while
-/// one coordinator cannot pause and the others wait for it.
-const MAX_PAUSED_ONE_IN: u32 = 10;
-/// The time over which that share is counted, and the longest delay of a cut.
-const PAUSE_WINDOW: Duration = Duration::from_secs(4);
-
 pub type RegionPositions = BTreeMap<Region, RegionPosition>;
 
-/// The coordinators with which a stream was opened.
-pub struct StreamSources {
-    feeds: ClusterCut,
-    shares: PartitionsByNode,
-}
-
 pub struct BatchStream {
-    sources: Arc<StreamSources>,
+    sources: Arc<ClusterCut>,
     /// The receiver's state once it has read all batches.
     positions: RegionPositions,
     /// Whether the receiver merges rows by their dots, and so may have dots that the sender lacks.
     receiver_merges: bool,
     next_number: u64,
-    pause_limit: Duration,
-    /// The time by which the pauses so far will have shrunk to their share.
-    pauses_paid_at: Instant,
-    /// Whether the last cut failed, so that a coordinator may have to take its regions over again.
-    needs_preparing: bool,
+    cuts: PacedCuts,
 }
 
 /// The end of a batch.
@@ -66,6 +47,8 @@ pub struct StreamCut {
     pub at_ms: u64,
     /// Whether the batches up to this one give a state that existed. If not, a later batch completes them.
     pub is_whole: bool,
+    /// The batches up to this one have all writes that were evaluated this long before the cut.
+    pub running_for: Duration,
     /// The regions that have changed.
     pub positions: RegionPositions,
     /// The databases that lost all their former rows to flushes.
@@ -77,7 +60,7 @@ pub struct StreamCut {
 
 /// Reads the frames of a batch, in the order of their regions. The coordinators keep a batch until it has been read to its end.
 pub struct BatchReader {
-    sources: Arc<StreamSources>,
+    sources: Arc<ClusterCut>,
     number: u64,
     parts: Vec<BatchPart>,
     /// The part that has the current region.
@@ -96,45 +79,15 @@ struct BatchPart {
     next: Option<Bytes>,
 }
 
-impl StreamSources {
-    /// Returns whether the coordinators are still the same.
-    pub fn are_current(&self) -> bool {
-        let view = self.feeds.executor.view().load();
-        self.shares.iter().all(|(node, partitions)| {
-            let mut coordinators = partitions.iter().map(|it| view.coordinator(*it));
-            coordinators.all(|it| it == Some(*node))
-        })
-    }
-
-    /// Keeps the coordinators from dropping feeds that are not being read.
-    pub async fn keep_alive(&self) -> Result<(), ExportError> {
-        self.feeds.request_from_all_nodes(FeedStep::Keep).await
-    }
-
-    /// Returns whether all nodes reply true.
-    async fn all_agree(&self, step: FeedStep) -> Result<bool, ExportError> {
-        let replies = self.ask_all(step).await?;
-        Ok(replies.iter().all(|it| *it == Reply::Bool(true)))
-    }
-
-    async fn ask_all(&self, step: FeedStep) -> Result<Vec<Reply>, ExportError> {
-        let nodes = self.shares.keys();
-        try_join_all(nodes.map(|it| self.feeds.request_from_node(*it, step.clone()))).await
-    }
-}
-
 impl BatchStream {
     /// Opens a stream of all databases, or of those in `only`.
     pub async fn open(executor: &Arc<Executor>, only: &[Db]) -> Result<BatchStream, ExportError> {
-        let (feeds, shares) = ClusterCut::for_stream(executor, only).await?;
         Ok(BatchStream {
-            sources: Arc::new(StreamSources { feeds, shares }),
+            sources: Arc::new(ClusterCut::for_stream(executor, only).await?),
             positions: RegionPositions::new(),
             receiver_merges: false,
             next_number: 0,
-            pause_limit: MIN_PAUSE_LIMIT,
-            pauses_paid_at: Instant::now(),
-            needs_preparing: false,
+            cuts: PacedCuts::new(),
         })
     }
 
@@ -148,7 +101,7 @@ impl BatchStream {
         (self.positions, self.receiver_merges) = (positions, true);
     }
 
-    pub fn sources(&self) -> &Arc<StreamSources> {
+    pub fn sources(&self) -> &Arc<ClusterCut> {
         &self.sources
     }
 
@@ -158,10 +111,7 @@ impl BatchStream {
 
     /// Returns the time before which another cut would pause clients too much.
     pub fn earliest_next_cut(&self) -> Instant {
-        let wait = self
-            .pauses_paid_at
-            .saturating_duration_since(Instant::now());
-        Instant::now() + wait.saturating_sub(PAUSE_WINDOW)
+        self.cuts.earliest_next()
     }
 
     /// Ends the current batch. Returns `None` if a coordinator cannot pause at present; the batch then goes on.
@@ -169,60 +119,8 @@ impl BatchStream {
     /// # Errors
     /// After an error the stream has to be opened again.
     pub async fn cut(&mut self, copies_all: bool) -> Result<Option<StreamCut>, ExportError> {
-        let sources = self.sources.clone();
-        let executor = &sources.feeds.executor;
-        if self.needs_preparing && !sources.all_agree(FeedStep::Prepare).await? {
-            return Ok(None);
-        }
-        let (began, limit) = (Instant::now(), self.pause_limit);
-        let taken = self.pause_and_cut(copies_all).await?;
-        let paused = taken.as_ref().map_or(began.elapsed(), |it| it.1).min(limit);
-        self.pauses_paid_at = (self.pauses_paid_at.max(began) + paused * MAX_PAUSED_ONE_IN)
-            .min(Instant::now() + 2 * PAUSE_WINDOW);
-        self.needs_preparing = !taken.as_ref().is_some_and(|it| it.0.is_whole);
-        tracing::trace!(?paused, ?limit, has_failed = self.needs_preparing, "cut");
-        let next = if self.needs_preparing {
-            limit * 2
-        } else {
-            limit * 15 / 16
-        };
-        let longest = timeouts::node::cut_write_hold(executor.peer_timeout());
-        self.pause_limit = next.max(paused * 3).min(longest).max(MIN_PAUSE_LIMIT);
-        Ok(taken.map(|it| it.0))
-    }
-
-    /// Returns the cut, and the longest pause of a coordinator.
-    async fn pause_and_cut(
-        &mut self,
-        copies_all: bool,
-    ) -> Result<Option<(StreamCut, Duration)>, ExportError> {
-        let sources = self.sources.clone();
-        let env = sources.feeds.executor.env();
-        let pause = BriefPause {
-            id: env.random(),
-            limit_ms: self.pause_limit.as_millis() as u32,
-        };
-        // The only coordinator has no other to wait for.
-        let own_pause = (sources.shares.len() == 1).then_some(pause);
-        if own_pause.is_none() && !sources.all_agree(FeedStep::HoldBriefly(pause)).await? {
-            sources.all_agree(FeedStep::Resume).await?;
-            return Ok(None);
-        }
-        let (at_ms, number) = (env.now_ms(), self.next_number);
-        let step = FeedStep::CutBatch {
-            number,
-            copies_all,
-            pause: own_pause,
-        };
-        let replies = sources.ask_all(step).await?;
-        if replies.contains(&Reply::Nil) {
-            return Ok(None);
-        }
-        let replies = replies.into_iter().map(decode_reply::<NodeCut>);
-        let replies = replies.collect::<Result<Vec<_>, _>>()?;
-        let paused = replies.iter().map(|it| it.paused_micros).max();
-        let cut = self.end_batch(at_ms, copies_all, replies);
-        Ok(Some((cut, Duration::from_micros(paused.unwrap_or(0)))))
+        let taken = self.cuts.take(&self.sources, self.next_number, copies_all);
+        Ok(taken.await?.map(|it| self.end_batch(it, copies_all)))
     }
 
     /// Returns the databases in which the receiver has no rows outside the `flushed` regions.
@@ -236,12 +134,19 @@ impl BatchStream {
         Vec::from_iter(dbs)
     }
 
-    fn end_batch(&mut self, at_ms: u64, copies_all: bool, replies: Vec<NodeCut>) -> StreamCut {
+    fn end_batch(&mut self, taken: TakenCut, copies_all: bool) -> StreamCut {
+        let TakenCut {
+            at_ms,
+            is_whole,
+            replies,
+        } = taken;
         let (sources, number) = (self.sources.clone(), self.next_number);
         self.next_number += 2;
+        let running_micros = replies.iter().map(|it| it.running_micros).max();
         let mut cut = StreamCut {
             at_ms,
-            is_whole: sources.are_current(),
+            is_whole,
+            running_for: Duration::from_micros(running_micros.unwrap_or(0)),
             positions: RegionPositions::new(),
             flushed: Vec::new(),
             changes: BatchReader::new(&sources, number, Some(0)),
@@ -253,8 +158,7 @@ impl BatchStream {
             .filter(|it| it.is_flushed);
         cut.flushed = self.emptied_databases(&set_of(flushed.map(|it| it.region)));
         for ((node, partitions), reply) in sources.shares.iter().zip(replies) {
-            let (is_confirmed, mut listed) = (reply.is_confirmed, reply.regions);
-            cut.is_whole &= is_confirmed;
+            let mut listed = reply.regions;
             if let Some(copy) = &mut cut.copy {
                 let regions = listed.iter().map(|it| (it.region, Clock::new()));
                 copy.parts.push(BatchPart::new(*node, regions.collect()));
@@ -315,27 +219,25 @@ impl BatchStream {
 
 /// The rows of the cluster at one cut, to be read region by region.
 pub struct ClusterCopy {
-    sources: Arc<StreamSources>,
+    sources: Arc<ClusterCut>,
     /// The regions that have ever had a row.
     pub positions: RegionPositions,
 }
 
 impl ClusterCopy {
-    /// Takes a copy in which each region has the steps that had committed before.
+    /// Takes a copy in which each region has the steps that held locks before.
     pub async fn take(executor: &Arc<Executor>) -> Result<ClusterCopy, ExportError> {
         let sources = BatchStream::open(executor, &[]).await?.sources;
         let mut positions = RegionPositions::new();
         // The regions need not show one moment, so the coordinators pause one by one.
         for node in sources.shares.keys() {
+            sources.request_from_node(*node, FeedStep::Hold).await?;
             let step = FeedStep::CutBatch {
                 number: 0,
                 copies_all: false,
-                pause: Some(BriefPause {
-                    id: executor.env().random(),
-                    limit_ms: u32::MAX,
-                }),
+                pause: None,
             };
-            let reply = sources.feeds.request_from_node(*node, step).await?;
+            let reply = sources.request_from_node(*node, step).await?;
             let cut = decode_reply::<NodeCut>(reply)
                 .ok()
                 .filter(|it| it.is_confirmed);
@@ -349,7 +251,7 @@ impl ClusterCopy {
         Ok(ClusterCopy { sources, positions })
     }
 
-    pub fn sources(&self) -> &Arc<StreamSources> {
+    pub fn sources(&self) -> &Arc<ClusterCut> {
         &self.sources
     }
 
@@ -371,7 +273,7 @@ impl ClusterCopy {
                 region,
                 to: 1,
             };
-            self.sources.feeds.request_from_node(*node, split).await?;
+            self.sources.request_from_node(*node, split).await?;
             reader
                 .parts
                 .push(BatchPart::new(*node, vec![(region, clock)]));
@@ -388,7 +290,7 @@ fn empty_position() -> RegionPosition {
 }
 
 impl BatchReader {
-    fn new(sources: &Arc<StreamSources>, number: u64, bytes: Option<usize>) -> BatchReader {
+    fn new(sources: &Arc<ClusterCut>, number: u64, bytes: Option<usize>) -> BatchReader {
         BatchReader {
             sources: sources.clone(),
             number,
@@ -401,14 +303,15 @@ impl BatchReader {
     /// Waits until the coordinators have synced the batch's changes to their disks.
     pub async fn sync_disks(&self) -> Result<(), ExportError> {
         let sync = |part: &BatchPart| {
-            (self.sources.feeds).request_from_node(part.node, FeedStep::SyncDisk)
+            self.sources
+                .request_from_node(part.node, FeedStep::SyncDisk)
         };
         try_join_all(self.parts.iter().map(sync)).await.map(drop)
     }
 
     /// Returns the next encoded [`DataFrame`](super::frame::DataFrame), or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ExportError> {
-        let (feeds, number) = (&self.sources.feeds, self.number);
+        let (feeds, number) = (&*self.sources, self.number);
         if self.parts.iter().any(|it| it.since.is_some()) {
             try_join_all(self.parts.iter_mut().map(|it| it.read_ahead(feeds, number))).await?;
         }

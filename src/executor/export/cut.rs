@@ -52,6 +52,8 @@ pub struct ClusterCut {
     pub nodes: Vec<NodeId>,
     /// For a backup: the distinct sets of nodes whose snapshots hold all steps of a region.
     pub holders: Vec<Vec<NodeId>>,
+    /// The coordinators with which the cut was begun.
+    pub(super) shares: PartitionsByNode,
     /// The nodes that were asked to open a feed.
     asked: Vec<NodeId>,
 }
@@ -92,28 +94,42 @@ impl ClusterCut {
     pub(super) async fn for_stream(
         executor: &Arc<Executor>,
         only: &[Db],
-    ) -> Result<(ClusterCut, PartitionsByNode), ExportError> {
+    ) -> Result<ClusterCut, ExportError> {
         if !executor.view().load().all_support(BATCH_STREAMS) {
             return Err(ExportError::Outdated);
         }
         let shares = partitions_by_coordinator(executor, ScanScope::Everywhere)?;
-        let mut cut = ClusterCut::new(executor, shares.keys().copied().collect());
+        let mut cut = ClusterCut::new(executor, shares.keys().copied().collect(), &shares);
         let open = |node| FeedStep::OpenStream {
             partitions: shares.get(&node).cloned().unwrap_or_default(),
             only: only.to_vec(),
         };
         cut.request_all_drop_failed_optional(&shares, executor.peer_timeout(), open)
             .await?;
-        Ok((cut, shares))
+        Ok(cut)
     }
 
-    fn new(executor: &Arc<Executor>, nodes: Vec<NodeId>) -> ClusterCut {
+    pub fn has_same_coordinators(&self) -> bool {
+        let view = self.executor.view().load();
+        self.shares.iter().all(|(node, partitions)| {
+            let mut coordinators = partitions.iter().map(|it| view.coordinator(*it));
+            coordinators.all(|it| it == Some(*node))
+        })
+    }
+
+    /// Keeps the nodes from dropping feeds that are not being read.
+    pub async fn keep_alive(&self) -> Result<(), ExportError> {
+        self.request_from_all_nodes(FeedStep::Keep).await
+    }
+
+    fn new(executor: &Arc<Executor>, nodes: Vec<NodeId>, shares: &PartitionsByNode) -> ClusterCut {
         ClusterCut {
             executor: executor.clone(),
             number: executor.env().random(),
             asked: nodes.clone(),
             nodes,
             holders: Vec::new(),
+            shares: shares.clone(),
         }
     }
 
@@ -154,7 +170,7 @@ impl ClusterCut {
                 |it: &NodeId| shares.contains_key(it) || is_backup && view.counts_in_quorum(*it);
             view.nodes.keys().copied().filter(takes_part).collect()
         };
-        let mut cut = ClusterCut::new(executor, nodes);
+        let mut cut = ClusterCut::new(executor, nodes, &shares);
         let open =
             |node| purpose.build_open_feed_request(shares.get(&node).cloned().unwrap_or_default());
         cut.request_all_drop_failed_optional(&shares, executor.peer_timeout(), open)
@@ -234,7 +250,7 @@ impl ClusterCut {
         Ok(answers.into_iter().flatten().collect())
     }
 
-    pub(super) async fn request_from_all_nodes(&self, step: FeedStep) -> Result<(), ExportError> {
+    async fn request_from_all_nodes(&self, step: FeedStep) -> Result<(), ExportError> {
         let asked = self
             .nodes
             .iter()

@@ -1,41 +1,35 @@
-//! A node's state for one cut. For an export, that is a snapshot of the partitions that it coordinates and then their changes,
-//! which the exporting node reads. For a backup, it is a [copy](super::copies) of its regions. For a stream of
-//! batches, it is their [source](super::batch_source).
+//! A node's state for one cut or stream of cuts: a [source](super::redis_source) of RDB records and commands for an export, a
+//! [copy](super::copies) of its regions for a backup, or a [source](super::batch_source) of batches.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
+use super::ExportError;
 use super::batch_source::{BatchSource, NodeCut, UnreadBatch};
 use super::copies::{self, ReplicaSnapshot};
 use super::hold::{CommandPause, check_owner_quorums_up, regions_of};
-use super::records::{RdbEncoder, decode_row};
-use super::{CHUNK_BYTES, ExportError};
+use super::redis_source::RedisSource;
 use crate::Executor;
 use redynamo_base::id::{Db, Partition, Region};
 use redynamo_base::timeouts;
 use redynamo_base::wire::Wire;
 use redynamo_causality::Clock;
-use redynamo_commands::dump::changes::Changes;
-use redynamo_model::{Fault, View};
 use redynamo_peer::env::blocking;
-use redynamo_peer::{BriefPause, FeedPlan, FeedStep};
-use redynamo_rdb::write::RdbVersion;
-use redynamo_replica::{ChangeTracker, RegionPin};
+use redynamo_peer::{BriefPause, FeedStep};
+use redynamo_replica::RegionPin;
 use redynamo_replication::Replicator;
 use redynamo_replication::shared::fetch::TransferTable;
+use redynamo_replication::step::consensus::cuts;
 use redynamo_resp::Reply;
 
 /// The maximum number of exports that a node serves at once. Each keeps the store from dropping old tables, and may buffer
-/// [`MAX_UNSENT_CHANGE_BYTES`] of changes.
+/// [many changes](super::redis_source::MAX_UNSENT_CHANGE_BYTES).
 pub(super) const MAX_FEEDS: usize = 8;
-/// The memory limit for an export's unsent changes. It equals Redis' default output buffer limit for a replica.
-const MAX_UNSENT_CHANGE_BYTES: usize = 256 << 20;
 
 type FeedTable = TransferTable<Arc<ExportFeed>, MAX_FEEDS>;
 
@@ -74,11 +68,13 @@ impl ExportFeeds {
     }
 }
 
-/// What a feed serves.
+/// What a feed serves. Lock a source only on threads that may block.
 enum FeedUse {
-    Export(FeedPlan),
+    Export {
+        source: Box<Mutex<RedisSource>>,
+        has_changes: bool,
+    },
     Backup,
-    /// Lock the source only on threads that may block.
     Stream(Mutex<BatchSource>),
 }
 
@@ -88,23 +84,10 @@ struct ExportFeed {
     regions: Vec<Region>,
     /// The pause, and the time at which it ends by itself.
     hold: Mutex<Option<(CommandPause, Instant)>>,
-    /// The data that remains to be exported. Lock it only on threads that may block.
-    output: Mutex<FeedOutput>,
     copy: Mutex<Option<ReplicaSnapshot>>,
     /// Keeps handoff from dropping a region before it is copied for a backup. The node that received the region may have copied
     /// its own regions just before, in which case neither copy would contain it.
     _pinned: Vec<RegionPin>,
-}
-
-#[derive(Default)]
-struct FeedOutput {
-    /// A preliminary pass that computes the snapshot's length and RDB version, which must be sent before its data.
-    to_measure: Option<RdbEncoder>,
-    to_send: Option<RdbEncoder>,
-    tap: Option<Arc<ChangeTracker>>,
-    /// The changed regions that remain to be sent in the export's current pass.
-    round: Vec<Region>,
-    unsent: BytesMut,
 }
 
 /// Runs one operation on the feed with this id.
@@ -119,11 +102,17 @@ pub async fn handle_feed_request(
         .ok_or(ExportError::Lost);
     match step {
         FeedStep::Open(plan) => {
+            let (partitions, has_changes) = (plan.partitions.clone(), plan.changes);
+            let source = RedisSource::new(plan, client_regions(executor, &partitions));
+            let source = Box::new(source.into());
             open_feed(
                 executor,
                 feed_id,
-                &plan.partitions.clone(),
-                FeedUse::Export(plan),
+                &partitions,
+                FeedUse::Export {
+                    source,
+                    has_changes,
+                },
             )
             .await?;
         }
@@ -190,26 +179,31 @@ pub async fn handle_feed_request(
         }
         FeedStep::Hold => return pause_writes(executor, &feed?, feed_id).await,
         FeedStep::Cut => {
-            return run_on_blocking_thread(executor, feed?, ExportFeed::take_snapshot).await;
+            let feed = feed?;
+            with_redis_source(executor, &feed, RedisSource::take_snapshot).await?;
+            // If a region has moved since the export began, its snapshot could lack acknowledged writes.
+            check_owner_quorums_up(executor, &feed.regions)?;
         }
         FeedStep::CutBackup(clocks) => {
             return snapshot_for_backup(executor, &feed?, &clocks).await;
         }
         FeedStep::Release => feed?.release(executor).await?,
         FeedStep::Measure => {
-            return run_on_blocking_thread(executor, feed?, |feed, _| {
-                feed.measure_next_rdb_chunk()
-            })
-            .await;
+            return with_redis_source(executor, &feed?, |it, _| it.measure_next_chunk()).await;
         }
-        FeedStep::Read => {
-            return run_on_blocking_thread(executor, feed?, ExportFeed::next_chunk).await;
+        FeedStep::Read => return with_redis_source(executor, &feed?, RedisSource::read).await,
+        FeedStep::ReadCommands(part) => {
+            let read = move |it: &mut RedisSource, core: &Replicator| it.read_commands(core, part);
+            return with_redis_source(executor, &feed?, read).await;
         }
         FeedStep::Keep => {
             let feed = open.get_and_touch(feed_id).ok_or(ExportError::Lost)?;
             // End the export if the store has failed, since an open snapshot prevents reopening the store.
             executor.replica().write_acceptance().check_operational()?;
-            if feed.plan().is_ok_and(|it| it.changes) {
+            if let FeedUse::Export {
+                has_changes: true, ..
+            } = feed.usage
+            {
                 check_owner_quorums_up(executor, &feed.regions)?;
             }
         }
@@ -237,7 +231,7 @@ async fn open_feed(
     CommandPause::take_over_and_catch_up(executor, &regions).await?;
     let (feeds, replica) = (&executor.feeds, executor.replica());
     let (table, _pinned) = match usage {
-        FeedUse::Export(_) => (&feeds.exports, Vec::new()),
+        FeedUse::Export { .. } => (&feeds.exports, Vec::new()),
         FeedUse::Stream(_) => {
             // Each failover reopens a stream, and its former feed stays if the request to close it is lost or comes too early.
             feeds.streams.make_room();
@@ -252,7 +246,6 @@ async fn open_feed(
         usage,
         regions,
         hold: Mutex::default(),
-        output: Mutex::default(),
         copy: Mutex::default(),
         _pinned,
     };
@@ -323,25 +316,31 @@ async fn cut_batch(
     number: u64,
     copies_all: bool,
 ) -> Result<Reply, ExportError> {
-    let cut = move |feed: &ExportFeed, core: &Replicator| {
-        Ok(feed
-            .source()?
-            .lock()
-            .cut(core.replica(), number, copies_all)?)
+    let cut = move |feed: &ExportFeed, core: &Replicator| match &feed.usage {
+        FeedUse::Export { source, .. } => Ok((source.lock().cut(core)?, Vec::new())),
+        _ => Ok((
+            true,
+            feed.source()?
+                .lock()
+                .cut(core.replica(), number, copies_all)?,
+        )),
     };
     let listed = run_on_blocking_thread(executor, feed.clone(), cut).await;
     let committer = executor.replica().committer();
     let last_write = committer.last_submitted();
     let paused = feed.hold.lock().as_ref().map(|it| it.0.duration());
+    let running = cuts::age_of_later_writes(executor.step_engine().consensus());
     let is_confirmed = feed.release(executor).await.is_ok()
         && check_owner_quorums_up(executor, &feed.regions).is_ok();
     // Like a reply, a batch may not show a write that is not stored yet.
     let stored = committer.wait(last_write).await;
     stored.map_err(|_| ExportError::Lost)?;
+    let (has_all, regions) = listed?;
     let cut = NodeCut {
-        is_confirmed,
+        is_confirmed: is_confirmed && has_all,
         paused_micros: paused.map_or(u64::MAX, |it| it.as_micros() as u64),
-        regions: listed?,
+        running_micros: running.as_micros() as u64,
+        regions,
     };
     Ok(Reply::Bulk(cut.to_bytes()))
 }
@@ -365,6 +364,18 @@ async fn snapshot_for_backup(
     let covered = copy.up_to_date_regions(clocks);
     *feed.copy.lock() = Some(copy);
     Ok(Reply::Bulk(covered.to_bytes()))
+}
+
+async fn with_redis_source<T: Send + 'static>(
+    executor: &Arc<Executor>,
+    feed: &Arc<ExportFeed>,
+    work: impl FnOnce(&mut RedisSource, &Replicator) -> Result<T, ExportError> + Send + 'static,
+) -> Result<T, ExportError> {
+    let work = |feed: &ExportFeed, core: &Replicator| match &feed.usage {
+        FeedUse::Export { source, .. } => work(&mut source.lock(), core),
+        _ => Err(ExportError::Lost),
+    };
+    run_on_blocking_thread(executor, feed.clone(), work).await
 }
 
 async fn run_on_blocking_thread<T: Send + 'static>(
@@ -395,13 +406,6 @@ async fn drop_feed_when_idle(executor: Weak<Executor>, feed_id: u64) {
 }
 
 impl ExportFeed {
-    fn plan(&self) -> Result<&FeedPlan, ExportError> {
-        match &self.usage {
-            FeedUse::Export(plan) => Ok(plan),
-            _ => Err(ExportError::Lost),
-        }
-    }
-
     fn source(&self) -> Result<&Mutex<BatchSource>, ExportError> {
         match &self.usage {
             FeedUse::Stream(source) => Ok(source),
@@ -434,104 +438,4 @@ impl ExportFeed {
         }
         Ok(Reply::array([Reply::Bulk(bytes), Reply::Bool(has_ended)]))
     }
-
-    fn take_snapshot(&self, executor: &Replicator) -> Result<Reply, ExportError> {
-        let (replica, plan) = (executor.replica(), self.plan()?);
-        let taps = plan.changes.then(|| replica.change_trackers());
-        let tap = taps.map(|taps| taps.open(&plan.partitions, MAX_UNSENT_CHANGE_BYTES));
-        let mut first = Vec::new();
-        let mut second = Vec::new();
-        for region in self.regions.iter().filter(|_| plan.snapshot) {
-            let reader = replica.reader();
-            if let Some([one, other]) =
-                reader.two_identical_region_snapshots(*region, tap.as_deref())?
-            {
-                first.push(one);
-                second.push(other);
-            }
-        }
-        // Check again that this node owns the regions: if one has moved since the export began, its snapshot could lack
-        // acknowledged writes.
-        check_owner_quorums_up(executor, &self.regions)?;
-        let now = executor.env().now_ms();
-        let records = |copies| Some(RdbEncoder::new(copies, now, plan.version));
-        *self.output.lock() = FeedOutput {
-            to_measure: records(first),
-            to_send: records(second),
-            tap,
-            ..FeedOutput::default()
-        };
-        Ok(Reply::ok())
-    }
-
-    fn measure_next_rdb_chunk(&self) -> Result<Reply, ExportError> {
-        let mut output = self.output.lock();
-        let encoder = output.to_measure.as_mut().ok_or(ExportError::Lost)?;
-        let (_, ended) = encoder.next_chunk()?;
-        let measured = output.to_measure.take_if(|_| ended);
-        Ok(measured.map_or(Reply::Nil, |records| records.summary.to_reply()))
-    }
-
-    /// Returns the export's next chunk, and whether it ends the snapshot or the current batch of changes.
-    fn next_chunk(&self, executor: &Replicator) -> Result<Reply, ExportError> {
-        let mut output = self.output.lock();
-        let (bytes, ended) = match &mut output.to_send {
-            Some(records) => records.next_chunk()?,
-            None => output.next_changes_chunk(executor, self.plan()?.version)?,
-        };
-        if ended {
-            output.to_send = None;
-        }
-        Ok(Reply::array([Reply::Bulk(bytes), Reply::Bool(ended)]))
-    }
-}
-
-impl FeedOutput {
-    fn next_changes_chunk(
-        &mut self,
-        executor: &Replicator,
-        version: Option<RdbVersion>,
-    ) -> Result<(Bytes, bool), ExportError> {
-        let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;
-        if self.round.is_empty() && self.unsent.is_empty() {
-            self.round = tap.dirty_regions()?;
-        }
-        while self.unsent.len() < CHUNK_BYTES
-            && let Some(&region) = self.round.last()
-        {
-            let now = executor.env().now_ms();
-            match executor.replica().with_region_view(region, now, |view| {
-                take_region_changes(view, tap, region, version)
-            }) {
-                // A script has locked the region. Leave the region in the list, so that its changes are read for the export's
-                // next chunk.
-                Err(ExportError::Fault(Fault::Busy(_))) => break,
-                changes => changes?.finish(region.db, &mut self.unsent),
-            }
-            self.round.pop();
-        }
-        let bytes = if self.unsent.len() > CHUNK_BYTES {
-            self.unsent.split_to(CHUNK_BYTES)
-        } else {
-            std::mem::take(&mut self.unsent)
-        };
-        let ended = self.round.is_empty() && self.unsent.is_empty();
-        Ok((bytes.freeze(), ended))
-    }
-}
-
-fn take_region_changes(
-    view: &mut View,
-    tracker: &ChangeTracker,
-    region: Region,
-    version: Option<RdbVersion>,
-) -> Result<Changes, ExportError> {
-    // Read a dummy key to fail early if the region could not be locked. Failing after `tracker.take` would lose the export's
-    // buffered changes.
-    view.cell(b"")?;
-    let mut changes = Changes::new(version);
-    for (head, dirty) in tracker.take_dirty_keys(region)? {
-        changes.add(view, &decode_row(&head)?.key, &dirty)?;
-    }
-    Ok(changes)
 }

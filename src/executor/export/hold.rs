@@ -47,6 +47,9 @@ impl CommandPause {
         regions: &[Region],
         (id, deadline): (u64, Instant),
     ) -> Result<CommandPause, ExportError> {
+        // A single node runs a write again if it ends while the gate is closed, which a long one should be spared.
+        let free = timeout_at(deadline, executor.await_regions_free(regions));
+        free.await.map_err(|_| ExportError::Slow)?;
         let closed = executor.write_gate().close(id);
         let quiet = async {
             cuts::await_steps_before_cut(executor.step_engine().consensus(), &closed).await;

@@ -1,7 +1,7 @@
 //! Exports: the whole cluster as one RDB snapshot, and its changes after that as Redis commands.
 //!
-//! The exporting node takes a cut of the cluster, and reads it from a feed at the coordinator of each partition. Backups and
-//! streams of batches are made from such cuts too.
+//! The exporting node takes a cut of the cluster, and reads it from a feed at the coordinator of each partition. Later cuts of
+//! that feed give the batches of a Redis replica. Backups, the archive and linked sites are made from such cuts too.
 
 mod batch_source;
 mod batch_stream;
@@ -10,7 +10,10 @@ mod cut;
 mod feed;
 pub mod frame;
 mod hold;
+mod paced_cuts;
 mod records;
+mod redis_source;
+mod replica_stream;
 mod summary;
 
 use std::sync::Arc;
@@ -21,21 +24,20 @@ use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 pub use self::batch_source::batch_memory_limit;
-pub use self::batch_stream::{
-    BatchReader, BatchStream, ClusterCopy, RegionPositions, StreamCut, StreamSources,
-};
+pub use self::batch_stream::{BatchReader, BatchStream, ClusterCopy, RegionPositions, StreamCut};
 pub use self::copies::ReplicaSnapshot;
 pub use self::cut::ClusterCut;
 use self::cut::CutPurpose;
 pub(super) use self::feed::ExportFeeds;
 pub use self::feed::handle_feed_request;
+pub use self::replica_stream::{ReplicaSink, ReplicaStream};
 pub use self::summary::ExportSummary;
 use super::Executor;
 use redynamo_base::id::NodeId;
 use redynamo_commands::node::follow::Follower;
 use redynamo_model::Fault;
 use redynamo_peer::{FeedStep, PeerRefusal};
-use redynamo_replica::ChangeTrackerError;
+use redynamo_replica::ChangedKeysError;
 use redynamo_replication::repair::sync::CatchUpError;
 use redynamo_replication::step::scanner::ScanScope;
 use redynamo_resp::Reply;
@@ -89,7 +91,7 @@ pub enum ExportError {
     CatchUp(#[from] CatchUpError),
     /// Changes that were buffered for the export have been lost.
     #[error(transparent)]
-    Tap(#[from] ChangeTrackerError),
+    Changes(#[from] ChangedKeysError),
     /// Rows could not be read.
     #[error(transparent)]
     Fault(#[from] Fault),
@@ -148,7 +150,7 @@ impl Export {
     pub async fn send_keepalives_until_error(&self) -> ExportError {
         loop {
             sleep(KEEPALIVE_INTERVAL).await;
-            if let Err(error) = self.cut.request_from_all_nodes(FeedStep::Keep).await {
+            if let Err(error) = self.cut.keep_alive().await {
                 return error;
             }
         }

@@ -73,7 +73,7 @@ pub(super) enum StreamItem {
     /// If the sender had yielded before the cut, `yielded` is the epoch in which the receiver is the home.
     End {
         age_ms: u64,
-        /// The time of the cut, by the sender's clock.
+        /// The batch has all writes that were evaluated before this time, by the sender's clock.
         at_ms: u64,
         yielded: Option<u64>,
     },

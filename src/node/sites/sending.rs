@@ -39,6 +39,8 @@ struct BatchSender {
     stream: Option<BatchStream>,
     cut_at: Option<Instant>,
     kept_alive_at: Instant,
+    /// The epoch in which this site has yielded, and a time by which all its members knew that.
+    yielded: Option<(u64, Instant)>,
     /// The batch that is being sent; the time of its cut, if that is a moment; the epoch in which this site had yielded.
     batch: Option<(BatchReader, Option<u64>, Option<u64>)>,
 }
@@ -84,14 +86,21 @@ impl BatchSender {
                 })
                 .await;
             }
-            if !stream.sources().are_current() {
+            if !stream.sources().has_same_coordinators() {
                 return Err(ExportError::LayoutChanged.into());
             }
-            let yielded = self.sites.confirm_yield().await;
-            (self.cut_at, self.kept_alive_at) = (Some(Instant::now()), Instant::now());
+            let (epoch, now) = (self.sites.confirm_yield().await, Instant::now());
+            let known = self.yielded.filter(|it| Some(it.0) == epoch);
+            self.yielded = known.or(epoch.map(|it| (it, now)));
+            (self.cut_at, self.kept_alive_at) = (Some(now), now);
             if let Some(cut) = stream.cut(false).await? {
                 cut.changes.sync_disks().await?;
-                self.batch = Some((cut.changes, cut.is_whole.then_some(cut.at_ms), yielded));
+                // A write that has checked the role before may come after the cut. Allow for 5 % of clock drift.
+                let running_for = cut.running_for * 17 / 16;
+                let yielded = self.yielded.filter(|it| running_for <= now - it.1);
+                let complete_ms = cut.at_ms.saturating_sub(running_for.as_millis() as u64);
+                let moment = cut.is_whole.then_some(complete_ms);
+                self.batch = Some((cut.changes, moment, yielded.map(|it| it.0)));
                 let (positions, flushed) = (Vec::from_iter(cut.positions), cut.flushed);
                 return Ok(StreamItem::Cut { positions, flushed });
             }
@@ -181,6 +190,7 @@ impl Sites {
             stream: None,
             cut_at: None,
             kept_alive_at: Instant::now(),
+            yielded: None,
             batch: None,
         };
         let items = stream::unfold(Some(sender), |sender| async move {

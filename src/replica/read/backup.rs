@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use super::RowReader;
 use super::shown::TombstoneFilter;
+use crate::RegionSyncSnapshot;
 use crate::read::row_bounds;
 use crate::region::RegionState;
 use crate::region_table::LockedRegion;
-use crate::{ChangeTracker, RegionSyncSnapshot};
 use redynamo_base::id::Region;
 use redynamo_causality::Cell;
 use redynamo_model::Fault;
@@ -57,26 +57,6 @@ impl RowReader<'_> {
         let bounds = row_bounds(self.partitions, region);
         let rows = self.snapshot_visible_rows(bounds, &state, self.pages.size_thresholds().blob)?;
         Ok(Some(RegionCopy { known, rows }))
-    }
-
-    /// Returns two identical snapshots of a region's rows, so that an export can read them twice. Values are fully loaded. The
-    /// change recorder `tracker` is reset for the region, so that it holds exactly the changes made after the snapshots.
-    pub fn two_identical_region_snapshots(
-        &self,
-        region: Region,
-        tracker: Option<&ChangeTracker>,
-    ) -> Result<Option<[CopiedRows; 2]>, Fault> {
-        let Some(state) = self.lock_region_and_commit_pending(region)? else {
-            return Ok(None);
-        };
-        if let Some(tracker) = tracker {
-            // Discard the changes recorded so far, because the snapshots include them. If the recorder has failed, the next
-            // `take_dirty_keys` returns the same error.
-            let _ = tracker.take_dirty_keys(region);
-        }
-        let bounds = || row_bounds(self.partitions, region);
-        let copy = || self.snapshot_visible_rows(bounds(), &state, usize::MAX);
-        Ok(Some([copy()?, copy()?]))
     }
 
     /// Locks a region and commits its pending writes. Returns `None` if the region has no history.

@@ -24,7 +24,7 @@ use redynamo_commands::core::session::ClientMode;
 use redynamo_commands::node::follow::Follower;
 use redynamo_commands::{Call, Session, find};
 use redynamo_executor::Executor;
-use redynamo_executor::export::{Export, ExportError, ExportSummary};
+use redynamo_executor::export::{Export, ExportError, ExportSummary, ReplicaSink, ReplicaStream};
 use redynamo_rdb::write::functions_payload;
 use redynamo_replication::step::scanner::ScanScope;
 use redynamo_resp::{Decoder, Limits, Protocol, Reply, encode, encode_command};
@@ -242,15 +242,10 @@ impl Sender<'_> {
         if self.wants.command == Some("SYNC") {
             note(self.client, |progress| progress.state = "online");
         }
-        let mut last_tick = Instant::now();
+        let (mut changes, mut last_tick) = (ReplicaStream::new(export), Instant::now());
         loop {
             let began = Instant::now();
-            let mut sent = 0;
-            let mut changes = export.next_read_pass();
-            while let Some(bytes) = changes.next().await? {
-                self.send(&bytes).await?;
-                sent += bytes.len();
-            }
+            let mut sent = changes.send_batch(self).await?;
             if last_tick.elapsed() >= TICK {
                 last_tick = began;
                 sent += self.send_tick().await?;
@@ -288,6 +283,10 @@ impl Sender<'_> {
         encode(reply, Protocol::Resp3, &mut out);
         self.send(&out).await
     }
+}
+
+impl ReplicaSink for Sender<'_> {
+    type Error = FollowError;
 
     async fn send(&mut self, bytes: &[u8]) -> Result<(), FollowError> {
         let mut writing = pin!(async {

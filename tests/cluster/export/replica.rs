@@ -1,7 +1,8 @@
 //! A Redis server that replicates from a node with `REPLICAOF`.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::Duration;
 
 use super::data::{LIBRARY, PATIENT, Writer, assert_same, let_expire};
@@ -11,10 +12,10 @@ use crate::process::{Cluster, Node, eventually, signal};
 use crate::users::ok;
 use crate::wire::Value;
 
-/// Waits until the replica has all earlier writes. Uses several markers, because a write can arrive one replication round after a
-/// later marker.
+/// Waits until the replica has all earlier writes.
 fn catch_up(node: &Node, redis: &Redis) {
     static MARK: AtomicU64 = AtomicU64::new(0);
+    // Without cuts, as after a failover, a write can arrive one batch after a later marker.
     for _ in 0..3 {
         let mark = MARK.fetch_add(1, Ordering::Relaxed).to_string();
         eventually("the mark is written", || {
@@ -71,6 +72,63 @@ fn a_redis_replica_receives_every_change_and_resyncs_when_a_node_dies() {
     cluster.nodes[2].kill();
     writer.change(&mut wire, 300);
     assert_follows(&cluster.nodes[0], &redis);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_redis_replica_shows_whole_steps_in_the_order_of_their_replies() {
+    const STATES: usize = 100;
+    let keys = |prefix: &str, suffix: &str| {
+        String::from_iter((0..32).map(|n| format!(" {prefix}:{n}{suffix}")))
+    };
+    for nodes in [1, 3, 5] {
+        let (cluster, redis) = (Cluster::of(nodes, PATIENT), Redis::start(&[]));
+        let (node, mut replica) = (&cluster.nodes[0], redis.wire());
+        let fill = format!("MSET{}{}", keys("together", " 0"), keys("in-turn", " 0"));
+        ok(&mut node.wire(), &[&fill]);
+        ok(
+            &mut replica,
+            &[&format!("REPLICAOF 127.0.0.1 {}", node.port)],
+        );
+        catch_up(node, &redis);
+        let states = thread::scope(|scope| {
+            let reader = scope.spawn(|| {
+                let read = format!("MGET{}{}", keys("together", ""), keys("in-turn", ""));
+                let mut states = BTreeSet::new();
+                while states.len() < STATES {
+                    let number = |it: &Value| it.text().parse::<u64>().unwrap();
+                    states.insert(Vec::from_iter(
+                        replica.say(&read).items().iter().map(number),
+                    ));
+                    sleep(Duration::from_millis(1));
+                }
+                states
+            });
+            let (mut wire, mut other) = (node.wire(), cluster.nodes[nodes - 1].wire());
+            thread::scope(|writers| {
+                writers.spawn(|| {
+                    for round in (1..).take_while(|_| !reader.is_finished()) {
+                        other.say(&format!("MSET{}", keys("together", &format!(" {round}"))));
+                    }
+                });
+                for n in (0..32).cycle().take_while(|_| !reader.is_finished()) {
+                    wire.say(&format!("INCR in-turn:{n}")).int();
+                }
+            });
+            reader.join().unwrap()
+        });
+        for state in states {
+            let (together, in_turn) = state.split_at(32);
+            assert!(
+                together.iter().all(|it| *it == together[0]),
+                "{nodes} nodes: {together:?}"
+            );
+            assert!(
+                in_turn.is_sorted_by(|a, b| a >= b) && in_turn[0] - in_turn[31] <= 1,
+                "{nodes} nodes: {in_turn:?}"
+            );
+        }
+    }
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! Faults at the follower that random ones seldom time well enough.
 
+use redynamo::peer::{Request, StepRequest};
+use simulator::net::PendingCall;
+
 use super::*;
 
 #[test]
@@ -19,6 +22,49 @@ fn a_forced_move_never_keeps_a_part_of_a_batch() {
             run(seed, |_| {}, force_during_a_large_batch)
         })
     });
+}
+
+#[test]
+fn a_move_waits_for_the_writes_that_began_before_it() {
+    run_seeds(|seed| run(seed, |_| {}, move_during_slow_writes));
+}
+
+/// The intents of the home take longer than the move would.
+async fn move_during_slow_writes(linked: &Linked) -> Result<(), String> {
+    linked.link().await?;
+    let home = &linked.wan.worlds[linked.await_following().await?];
+    let mut added = linked.add_members(0, "before", 1).await;
+    let (net, delay) = (
+        Arc::downgrade(&home.net),
+        home.config.options.peer_timeout * 3 / 4,
+    );
+    let hook = move |ends, request: Request, send: &dyn Fn(&Request) -> PendingCall| match &request
+    {
+        Request::Step(step) if matches!(**step, StepRequest::AcceptNumbered { .. }) => {
+            net.upgrade().unwrap().call_after(delay, ends, request)
+        }
+        _ => send(&request),
+    };
+    *home.net.interceptor.lock() = Some(Arc::new(hook));
+    let moving = async {
+        sleep(Duration::from_millis(10)).await;
+        (linked.wan)
+            .order(1, async |sites| sites.take_home(false).await)
+            .await
+    };
+    let (slow, moved) = tokio::join!(biased; linked.add_members(0, "slow", 1), moving);
+    *home.net.interceptor.lock() = None;
+    moved?;
+    *linked.checked.lock() += slow.len();
+    added.extend(slow);
+    linked.await_following().await?;
+    let found = linked.members(1).await?;
+    if !found.is_superset(&added) {
+        return Err(format!(
+            "the move has lost members: {found:?} for {added:?}"
+        ));
+    }
+    linked.finish_workload().await
 }
 
 /// Returns the machine that coordinates the link's record, and so merges the batches.

@@ -166,7 +166,7 @@ impl Archiver {
             () = self.wait_for_other_coordinators() => return Ok(()),
         };
         let sources = stream.sources().clone();
-        let is_over = || !self.writes_archive() || !sources.are_current();
+        let is_over = || !self.writes_archive() || !sources.has_same_coordinators();
         let over = async {
             while !is_over() {
                 self.wait_briefly_until(is_over).await;

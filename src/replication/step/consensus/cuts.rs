@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Duration, timeout};
 
 use super::Consensus;
 use super::calls::send_step_request;
@@ -36,6 +36,11 @@ pub async fn await_steps_before_cut(consensus: &Consensus, closed: &WritePauseGu
         () = closed.await_earlier_steps() => {}
         () = asking => {}
     }
+}
+
+/// Returns how long ago the oldest write that comes after a cut may have been evaluated. Call it while the gate is closed.
+pub fn age_of_later_writes(consensus: &Consensus) -> Duration {
+    consensus.locks.age_of_oldest_writer()
 }
 
 /// Answers [`StepRequest::HoldsBack`], which may arrive before the cut does.

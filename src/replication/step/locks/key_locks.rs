@@ -62,7 +62,8 @@ struct KeyLockTable {
     /// The keys of undecided intents that were [released](KeyLocks::unlock_undecided_intent_keys). Only strict commands wait for these.
     released: UndecidedIntentKeys,
     write_times: WriteTimes,
-    guards: usize,
+    /// The id of each guard in ascending order, and since when it has let a step write.
+    guards: Vec<(u64, Option<Instant>)>,
     /// How many requests hold or await the lock on all keys ([`KeyLockMode::Everything`]), and whether one holds it now.
     everything: (usize, bool),
     /// The last id issued. Lock guards and scans of the lock queue take their ids from this one sequence.
@@ -138,7 +139,7 @@ impl KeyLocks {
             doubts: BTreeMap::new(),
             released: BTreeMap::new(),
             write_times: WriteTimes::new(),
-            guards: 0,
+            guards: Vec::new(),
             everything: (0, false),
             last: 0,
             turns: 0,
@@ -188,7 +189,13 @@ impl KeyLocks {
 
     /// Returns whether any key is held.
     pub(crate) fn has_holders(&self) -> bool {
-        self.table.lock().guards > 0
+        !self.table.lock().guards.is_empty()
+    }
+
+    /// Returns how long the oldest step that may write has held its locks.
+    pub(crate) fn age_of_oldest_writer(&self) -> Duration {
+        let oldest = self.table.lock().guards.iter().find_map(|it| it.1);
+        oldest.map_or(Duration::ZERO, |it| it.elapsed())
     }
 
     /// Locks keys if they have no conflicting holder and no waiter.
@@ -424,7 +431,8 @@ impl KeyLocks {
             self.has_released
                 .store(!table.released.is_empty(), Ordering::SeqCst);
         }
-        let is_in_use = table.guards > 0 || !table.queue.is_empty() || !table.doubts.is_empty();
+        let is_in_use =
+            !table.guards.is_empty() || !table.queue.is_empty() || !table.doubts.is_empty();
         if self.is_in_use.load(Ordering::Relaxed) != is_in_use {
             self.is_in_use.store(is_in_use, Ordering::SeqCst);
         }
@@ -457,7 +465,7 @@ impl KeyLockTable {
         let mut is_entry_available = |entry: &KeyLockEntry| {
             (mode == KeyLockMode::Shared || entry.readers == 0) && is_entry_available(entry)
         };
-        (mode != KeyLockMode::Everything || self.guards == 0)
+        (mode != KeyLockMode::Everything || self.guards.is_empty())
             && keys.iter().all(|key| {
                 !self.is_locked_by_undecided_intent(*key)
                     && self.entries.get(key).is_none_or(&mut is_entry_available)
@@ -534,10 +542,12 @@ impl KeyLockTable {
 
     fn new_guard(&mut self, locks: &Arc<KeyLocks>, mode: KeyLockMode) -> KeyLockGuard {
         enforce!(
-            !self.everything.1 && (mode != KeyLockMode::Everything || self.guards == 0),
+            !self.everything.1 && (mode != KeyLockMode::Everything || self.guards.is_empty()),
             "a lock is granted beside the lock on all keys"
         );
-        (self.guards, self.last) = (self.guards + 1, self.last + 1);
+        self.last += 1;
+        let writes_since = (mode != KeyLockMode::Shared).then(Instant::now);
+        self.guards.push((self.last, writes_since));
         if mode == KeyLockMode::Everything {
             self.everything = (self.everything.0 + 1, true);
         }
@@ -708,7 +718,9 @@ impl Drop for KeyLockGuard {
             } else if self.mode == KeyLockMode::Exclusive {
                 table.write_times.record(&self.keys);
             }
-            table.guards -= 1;
+            if let Ok(at) = table.guards.binary_search_by_key(&self.number, |it| it.0) {
+                table.guards.remove(at);
+            }
             !table.queue.is_empty()
         });
         if has_waiters {
