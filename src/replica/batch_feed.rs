@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 
-pub use self::former_rows::{ChangedKeys, ChangedKeysError};
+pub use self::former_rows::{DirtyKeys, DirtyKeysError};
 use super::apply::RowUpdate;
 use super::read::row_bounds;
 use super::region::RegionState;

@@ -64,8 +64,7 @@ use redynamo_storage::{CommitTicket, Committer, Damage, Store, StoreError, SyncP
 
 pub use self::arrivals::RemoteWriteCounts;
 pub use self::batch_feed::{
-    BatchFeed, ChangedKeys, ChangedKeysError, LoggedRow, LoggedRows, RegionDifference,
-    RegionPosition,
+    BatchFeed, DirtyKeys, DirtyKeysError, LoggedRow, LoggedRows, RegionDifference, RegionPosition,
 };
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::RowCache;

@@ -1,7 +1,7 @@
 //! Tests that a feed either holds all changes of a region, or says that it does not.
 
 use super::*;
-use crate::{BatchFeed, ChangedKeysError, RegionDifference};
+use crate::{BatchFeed, DirtyKeysError, RegionDifference};
 
 /// Returns the number of the logged rows; `None` if the region has to be compared.
 fn cut(feed: &mut BatchFeed, replica: &Replica) -> Option<usize> {
@@ -52,7 +52,7 @@ fn a_change_that_passes_the_feed_by_has_the_region_compared() {
 }
 
 /// Returns how many keys a feed for a Redis replica reports.
-fn changed_keys(feed: &mut BatchFeed, replica: &Replica) -> Result<usize, ChangedKeysError> {
+fn changed_keys(feed: &mut BatchFeed, replica: &Replica) -> Result<usize, DirtyKeysError> {
     let mut count = 0;
     for region in feed.changed_regions(replica) {
         feed.take_changed_keys(replica, (region, 0), |_, keys| {
@@ -75,7 +75,7 @@ fn a_feed_of_former_rows_takes_memory_for_each_key_and_not_for_each_change() {
     (0..20_000).for_each(|n| drop(incr(&replica, &format!("counter:{n}"), 1)));
     assert_eq!(
         changed_keys(&mut feed, &replica),
-        Err(ChangedKeysError::Overflow)
+        Err(DirtyKeysError::Overflow)
     );
 }
 

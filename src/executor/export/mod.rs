@@ -37,7 +37,7 @@ use redynamo_base::id::NodeId;
 use redynamo_commands::node::follow::Follower;
 use redynamo_model::Fault;
 use redynamo_peer::{FeedStep, PeerRefusal};
-use redynamo_replica::ChangedKeysError;
+use redynamo_replica::DirtyKeysError;
 use redynamo_replication::repair::sync::CatchUpError;
 use redynamo_replication::step::scanner::ScanScope;
 use redynamo_resp::Reply;
@@ -91,7 +91,7 @@ pub enum ExportError {
     CatchUp(#[from] CatchUpError),
     /// Changes that were buffered for the export have been lost.
     #[error(transparent)]
-    Changes(#[from] ChangedKeysError),
+    Changes(#[from] DirtyKeysError),
     /// Rows could not be read.
     #[error(transparent)]
     Fault(#[from] Fault),

@@ -8,7 +8,7 @@ use redynamo_base::id::Region;
 use redynamo_commands::dump::changes::Changes;
 use redynamo_model::{Fault, View};
 use redynamo_peer::{CommandPart, FeedPlan};
-use redynamo_replica::{BatchFeed, ChangedKeys, ChangedKeysError, RegionDifference};
+use redynamo_replica::{BatchFeed, DirtyKeys, DirtyKeysError, RegionDifference};
 use redynamo_replication::Replicator;
 use redynamo_resp::{Reply, encode_command};
 
@@ -137,13 +137,13 @@ impl RedisSource {
         while self.unsent.len() < enough
             && let Some(&region) = self.pass.last()
         {
-            let add = |view: &mut View, keys: ChangedKeys| {
+            let add = |view: &mut View, keys: DirtyKeys| {
                 let mut keys = keys.iter();
                 keys.try_for_each(|(head, key)| self.changes.add(view, &decode_row(head)?.key, key))
             };
             match feed.take_changed_keys(core.replica(), (region, core.env().now_ms()), add) {
                 // A script has locked the region, which stays in the pass.
-                Err(ChangedKeysError::Fault(Fault::Busy(_))) => break,
+                Err(DirtyKeysError::Fault(Fault::Busy(_))) => break,
                 taken => taken?,
             }
             self.pass.pop();

@@ -1,6 +1,6 @@
 //! What operators can do with a link. Each order makes its checks before it changes anything.
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::link_record::{self, ProgressWriter};
 use super::messages::SiteRequest;
@@ -81,15 +81,13 @@ impl Sites {
         if force {
             return self.take_home_by_force().await;
         }
-        let record = link_record::read_record(&self.core.executor).await?;
-        let age_ms = record
-            .moment_ms
-            .map(|it| self.core.env.now_ms().saturating_sub(it));
-        if record.is_partial
-            || record.epoch != self.own_facts().epoch
-            || age_ms.is_none_or(|it| u128::from(it) > LINK_LAG.as_millis())
-        {
-            return Err(SiteError::Behind);
+        // A link that has lost a request notices that only now, and then catches up at once.
+        let deadline = Instant::now() + LINK_LAG;
+        while !self.is_up_to_date().await? {
+            if Instant::now() >= deadline {
+                return Err(SiteError::Behind);
+            }
+            sleep(LINK_LAG / 20).await;
         }
         let home = self.dial_linked_site().await;
         let mut home = home.map_err(|why| SiteError::HomeSilent(Box::new(why)))?;
@@ -97,6 +95,15 @@ impl Sites {
         let is_home = || self.core.executor.site().is_writable();
         let moved = timeout(HOME_MOVE, self.wait_until(is_home)).await;
         moved.map_err(|_| SiteError::MoveUnfinished)
+    }
+
+    async fn is_up_to_date(&self) -> SiteResult<bool> {
+        let record = link_record::read_record(&self.core.executor).await?;
+        let now_ms = self.core.env.now_ms();
+        let is_recent = |ms| u128::from(now_ms.saturating_sub(ms)) <= LINK_LAG.as_millis();
+        Ok(!record.is_partial
+            && record.epoch == self.own_facts().epoch
+            && record.moment_ms.is_some_and(is_recent))
     }
 
     async fn take_home_by_force(&self) -> SiteResult<()> {

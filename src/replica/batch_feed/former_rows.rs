@@ -18,11 +18,11 @@ use redynamo_model::summarize::added_tombstones;
 use redynamo_model::{Fault, KeySet, RowKey, View};
 
 /// The changed keys of a region, by head row.
-pub type ChangedKeys = BTreeMap<Bytes, DirtyKey>;
+pub type DirtyKeys = BTreeMap<Bytes, DirtyKey>;
 
 /// Why the changed keys of a region are not known.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChangedKeysError {
+pub enum DirtyKeysError {
     #[error("the follower is too far behind: the changes buffered for it exceed the memory limit")]
     Overflow,
     #[error(transparent)]
@@ -84,8 +84,8 @@ impl FeedEntries {
         kept
     }
 
-    fn changed_keys(&self) -> Result<ChangedKeys, Fault> {
-        let mut keys = ChangedKeys::new();
+    fn changed_keys(&self) -> Result<DirtyKeys, Fault> {
+        let mut keys = DirtyKeys::new();
         for entry in entries_of(&self.bytes).filter(|it| RowKey::is_head(it.row)) {
             let key = match (entry.kind, keys.get(entry.row)) {
                 (WHOLE_KEY, None | Some(DirtyKey::Rows { .. })) => DirtyKey::Whole,
@@ -136,8 +136,8 @@ impl BatchFeed {
         &mut self,
         replica: &Replica,
         (region, now): (Region, u64),
-        read: impl FnOnce(&mut View, ChangedKeys) -> Result<(), Fault>,
-    ) -> Result<(), ChangedKeysError> {
+        read: impl FnOnce(&mut View, DirtyKeys) -> Result<(), Fault>,
+    ) -> Result<(), DirtyKeysError> {
         let Some(mut state) = (replica.regions).lock_existing_for_keys(region, &KeySet::all)?
         else {
             return Ok(());
@@ -148,7 +148,7 @@ impl BatchFeed {
             None if is_new => {
                 FeedEntries::of_whole_keys(&replica.reader().stored_row_keys(region)?)
             }
-            None => return Err(ChangedKeysError::Overflow),
+            None => return Err(DirtyKeysError::Overflow),
         };
         let keys = entries.changed_keys()?;
         Ok(replica.read_locked_region(&state, |rows| {

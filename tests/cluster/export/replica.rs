@@ -201,3 +201,33 @@ fn a_redis_replica_syncs_over_tls_until_its_user_loses_psync_permission() {
         node.wire().say("ROLE").items()[2].items().is_empty()
     });
 }
+
+mod long {
+    use super::*;
+    use crate::upgrade::former;
+
+    #[test]
+    #[ignore = "long: needs redis-server, and a build of 0.4.0 in REDYNAMO_FORMER"]
+    fn a_redis_replica_follows_a_node_of_either_release_during_an_upgrade() {
+        let mut cluster = Cluster::placed(5, PATIENT, |node| node.build = Some(former()));
+        // Some partitions then have only upgraded owners, so both releases coordinate.
+        for at in 0..3 {
+            cluster.nodes[at].terminate();
+            cluster.nodes[at].build = None;
+            cluster.nodes[at].serve();
+            cluster.wait_until_whole();
+        }
+        let (mut writer, mut wire) = (Writer::new(false), cluster.nodes[1].wire());
+        writer.fill(&mut wire);
+        for node in [&cluster.nodes[0], &cluster.nodes[4]] {
+            let redis = Redis::start(&[]);
+            let follow = format!("REPLICAOF 127.0.0.1 {}", node.port);
+            ok(&mut redis.wire(), &[&follow]);
+            for _ in 0..2 {
+                assert_follows(node, &redis);
+                writer.change(&mut wire, 500);
+            }
+            assert_follows(node, &redis);
+        }
+    }
+}
