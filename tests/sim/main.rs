@@ -52,6 +52,7 @@ mod linearizable;
 mod links;
 mod listings;
 mod locks_and_queues;
+mod lone_owner;
 mod members;
 mod merges;
 mod messages;

@@ -203,11 +203,13 @@ fn start_on_stand_ins(
 }
 
 /// Returns whether this node may serve a read from its own rows, without reaching a majority. R must be 1, and the region must
-/// have no pending intents. With more than two owners this node may have missed a step, so the client must also have requested R
-/// = 1 explicitly.
+/// have no pending intents, which only an owner can tell. With more than two owners this node may have missed a step, so the client
+/// must also have requested R = 1 explicitly.
 fn may_read_locally(router: &Router, region: Region, task: &Task) -> bool {
-    let owners = router.view.load().ring.owner_count(region);
+    let view = router.view.load();
+    let owners = view.ring.owner_count(region);
     router.quorums.for_read_task(task, owners).replicas == 1
+        && view.is_voting_owner(view.me, region)
         && (owners <= 2 || task.quorum.read.is_some())
         && router
             .replica

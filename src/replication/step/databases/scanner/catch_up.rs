@@ -170,10 +170,10 @@ impl KeyScanner<'_> {
                 true,
             ) {
                 // Each of two owners has every intent, and so has each owner if R = 1 suffices.
-                if !has_majority
-                    && view.ring.owner_count(region) > 2
-                    && self.core.quorums.configured_r(region.db) > 1
-                {
+                let has_all_intents = view.counts_in_quorum(view.me)
+                    && (view.ring.owner_count(region) <= 2
+                        || self.core.quorums.configured_r(region.db) <= 1);
+                if !(view.owns_region(region) && (has_majority || has_all_intents)) {
                     return Err(CatchUpError::FewAnswers.into());
                 }
                 stalled.push(region);
