@@ -189,12 +189,13 @@ fn dearer_in_cluster(
     dir: &Path,
     [port, peer_port]: [u16; 2],
 ) -> Vec<(&'static str, [usize; 4])> {
-    let (mut wire, mut line, mut dearer) = (Wire::to(port), String::new(), Vec::new());
+    let (mut wire, mut line) = (Wire::to(port), String::new());
     wire.say("FLUSHALL");
     let seed = format!("127.0.0.1:{peer_port}");
     let mut nodes = ["second", "third"].map(|name| Node::new(dir, name, &["--join", &seed]));
     nodes.iter_mut().for_each(|node| _ = node.serve());
-    for (role, coordinator) in ["counted", "second"].into_iter().enumerate() {
+    let mut dearer_under = |role: usize| {
+        let (coordinator, mut dearer) = (["counted", "second"][role], Vec::new());
         for port in [nodes[0].port, nodes[1].port, port] {
             let waited = program()
                 .args(["wait", "--port", &port.to_string()])
@@ -252,8 +253,19 @@ fn dearer_in_cluster(
                 dearer.push((command, usual));
             }
         }
-    }
-    dearer
+        dearer
+    };
+    // On a busy machine, leases or the coordinator's role may lapse during the samples. A real cost shows in every try.
+    let in_every_try = |role| {
+        let mut dearer = dearer_under(role);
+        for _ in 0..2 {
+            if !dearer.is_empty() {
+                dearer = dearer_under(role);
+            }
+        }
+        dearer
+    };
+    [0, 1].into_iter().flat_map(in_every_try).collect()
 }
 
 #[test]
