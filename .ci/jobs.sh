@@ -36,6 +36,18 @@ join() { # name
     return "$code"
 }
 
+wait_until_at_most() { # count names...
+    while [ "$(count_running "${@:2}")" -gt "$1" ]; do sleep 1; done
+}
+
+count_running() { # names...
+    local name count=0
+    for name in "$@"; do
+        if [ -v "groups[$name]" ] && kill -0 "${groups[$name]}" 2>/dev/null; then count=$((count + 1)); fi
+    done
+    echo "$count"
+}
+
 wait_for() { # name
     local code=0
     wait "${groups[$1]}" || code=$?
