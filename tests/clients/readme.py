@@ -125,6 +125,7 @@ class Reader:
         self.binary, self.directory = binary, directory
         self.environment = {**nodes.clean_environment(), "PATH": f"{binary.parent}:{os.environ['PATH']}"}
         self.servers = []
+        self.sites = 1
         self.shell = None
 
     def open_shell(self):
@@ -166,6 +167,8 @@ class Reader:
         ready = "nodes are ready" if " local " in command else "Ready to accept connections"
         if any(WAITING in line for line in expected):
             ready = WAITING
+        if sites := re.search(r"--sites (\d+)", command):
+            self.sites = int(sites[1])
         words = ["bash", "-c", f"exec env {command}"]
         self.servers.append(nodes.Server(words, log=log, ready=ready, cwd=self.directory, env=self.environment).process)
         time.sleep(PAUSE)
@@ -175,8 +178,11 @@ class Reader:
         """One at a time: restarting all at once would hide that a node comes back different from the others."""
         running = [pid for server in self.servers if server.poll() is None for pid in nodes_under(server.pid, self.binary)]
         assert running, "no node runs"
+        if self.sites > 1:
+            # The last write may still be on its way to the follower.
+            eventually(lambda: len({self.read_all(f"redis-cli {address_of(pid)}") for pid in running}), 1)
         for pid in running:
-            self.restart_node(pid, len(running))
+            self.restart_node(pid, len(running) // self.sites)
 
     def restart_node(self, pid, count):
         client, command = f"redis-cli {address_of(pid)}", words_of(pid, "cmdline")
@@ -185,13 +191,8 @@ class Reader:
         def count_live():
             return re.findall(r"nodes_live:(\d+)", self.type(f"{client} info redynamo"))
 
-        def read_all():
-            shown = self.type(f'{client} --scan | sort | while read -r key; do echo "$key"; {client} --no-raw dump "$key"; done')
-            # An example may end without a majority, and the refusal then says whom it has tried.
-            return re.sub("NOREPLICAS.*", "NOREPLICAS", shown)
-
         eventually(count_live, [str(count)])
-        data = read_all()
+        data = self.read_all(client)
         with open(os.pidfd_open(pid), "rb", buffering=0) as process:
             os.kill(pid, signal.SIGTERM)
             assert select.select([process], [], [], PATIENCE)[0], "the node does not stop"
@@ -200,7 +201,12 @@ class Reader:
         node = nodes.Server(command, log=log, executable=self.binary, stdin=subprocess.PIPE, cwd=self.directory, env=environment)
         self.servers.append(node.process)
         eventually(count_live, [str(count)])
-        eventually(read_all, data)
+        eventually(lambda: self.read_all(client), data)
+
+    def read_all(self, client):
+        shown = self.type(f'{client} --scan | sort | while read -r key; do echo "$key"; {client} --no-raw dump "$key"; done')
+        # An example may end without a majority, and the refusal then says whom it has tried.
+        return re.sub("NOREPLICAS.*", "NOREPLICAS", shown)
 
     def stop_servers(self):
         for server in reversed(self.servers):
@@ -208,6 +214,7 @@ class Reader:
         for server in self.servers:
             server.wait(PATIENCE)
         self.servers.clear()
+        self.sites = 1
 
     def stop(self):
         self.close_shell()
