@@ -43,7 +43,7 @@ def fetch() -> pathlib.Path:
     source = libraries.INSTALLED / "valkey-search"
     libraries.install_once("valkey-search", pathlib.Path(__file__), [
         ["git", "init", "--quiet", source],
-        ["git", "-C", source, "fetch", "--quiet", "--depth=1", GIT, COMMIT],
+        ["git", "-C", source, "fetch", "--quiet", "--depth=1", "--filter=blob:none", GIT, COMMIT],
         ["git", "-C", source, "checkout", "--quiet", COMMIT, "--", "integration/compatibility"],
     ])
     return source / "integration" / "compatibility"
