@@ -9,6 +9,7 @@ import dataclasses
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
 
@@ -112,15 +113,19 @@ def build(edited):
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 copy.write_bytes(data)
                 copy.chmod((ROOT / path).stat().st_mode)
-    return {"sim": compile_tests("--test", "sim"), "storage": compile_tests("--package", "redynamo-storage", "--lib")}
+    # The copy has the same dependencies, so it need not compile them again.
+    if (ROOT / "target/release").exists() and not (COPY / "target/release").exists():
+        shutil.copytree(ROOT / "target/release", COPY / "target/release", symlinks=True)
+    return compile_tests()
 
 
-def compile_tests(*target):
-    command = ["cargo", "test", "--locked", "--profile", "quick", "--no-run", *target]
+def compile_tests():
+    targets = ["--package", "redynamo", "--package", "redynamo-storage", "--lib", "--test", "sim"]
+    command = ["cargo", "test", "--locked", "--release", "--no-run", *targets]
     built = subprocess.run(command, check=False, cwd=COPY, capture_output=True, text=True)
     if built.returncode != 0:
         sys.exit(built.stderr)
-    return COPY / re.search(r"Executable .*\((.*)\)", built.stderr)[1]
+    return {name: COPY / re.search(rf"Executable .*\((.*{name}-\w+)\)", built.stderr)[1] for name in ("sim", "storage")}
 
 
 def run(program, test, wrong, first):
