@@ -22,6 +22,7 @@ mod missed_updates;
 mod replacement;
 mod resign;
 mod role_watch;
+mod senders;
 mod services;
 mod shared;
 mod sites;

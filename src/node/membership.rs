@@ -499,6 +499,7 @@ impl Members {
         };
         let mut ids = old.nodes.keys();
         let is_missed = ids.any(|id| serves(&old, id) && !serves(&view, id));
+        self.core.senders.on_view_change(&old, &view);
         self.update_terms_on_view_change(&old, &view);
         executor
             .step_engine()

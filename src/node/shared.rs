@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::NodeOptions;
 use super::resign::Resignation;
+use super::senders::CommandSenders;
 use redynamo_base::id::{NodeId, Partition, Region};
 use redynamo_cluster::{ClusterView, FreeSpaceLevel, Health};
 use redynamo_executor::Executor;
@@ -36,6 +37,7 @@ pub struct NodeCore {
     /// Notified when hints or a region were handed off and deleted, and when the node stops.
     pub(super) handed_off: Notify,
     pub(super) resignation: Resignation,
+    pub(super) senders: CommandSenders,
     /// Whether this node has caught up with its partitions.
     ready: AtomicBool,
     stopping: AtomicBool,
@@ -59,6 +61,7 @@ impl NodeCore {
             transfer_due: Notify::new(),
             handed_off: Notify::new(),
             resignation: Resignation::default(),
+            senders: CommandSenders::default(),
             ready: AtomicBool::new(ready),
             stopping: AtomicBool::new(false),
         })

@@ -30,7 +30,7 @@ use super::list_append::history::Outcome;
 use super::list_append::requests::{Command, Connection, Request};
 use super::list_append::workload::pipelines::Pipelining;
 use super::ranked::Cluster;
-use super::scenarios::{config, send, started};
+use super::scenarios::{config, coordinated_by, send, started};
 use super::serializable::{
     self, Case, Keys, Run, Shape, SimConnection, TIMEOUT, is_calm, received,
 };
@@ -480,4 +480,39 @@ fn the_death_of_a_busy_coordinator_aborts_only_the_watches_of_written_keys() {
             world.end();
         });
     }
+}
+
+/// The sender's clients connect to another node and go on, so a later try would overwrite their next writes.
+#[test]
+fn a_forwarded_command_is_not_tried_again_after_its_sender_has_died() {
+    let mut checked = 0;
+    for (sender, hung) in (0..5).flat_map(|at| [(at, (at + 1) % 5), (at, (at + 2) % 5)]) {
+        simulate(async {
+            let world = started(config(5, 3, 16), 5).await;
+            let other = (0..5).find(|it| ![sender, hung].contains(it)).unwrap();
+            let partitions = world.config.partitions;
+            let keeps_majority = |key: &String| {
+                !world
+                    .owners(partitions.of_key(key.as_bytes()))
+                    .contains(&sender)
+            };
+            let [Some(first), Some(second)] =
+                [other, hung].map(|at| coordinated_by(&world, at).take(200).find(keeps_majority))
+            else {
+                return world.end();
+            };
+            let set = |value| format!("MSET {first} {value} {second} {value}");
+            assert_eq!(send(&world, other, &set("old")).await, Reply::ok());
+            world.set_paused(hung, true);
+            let late = set("late");
+            let _ = timeout(Duration::from_millis(50), send(&world, sender, &late)).await;
+            world.crash(sender, Crash::Kill);
+            sleep(Duration::from_secs(20)).await;
+            let read = send(&world, other, &format!("GET {first}")).await;
+            assert_eq!(read, Reply::bulk("old"), "{sender} died, {hung} hung");
+            checked += 1;
+            world.end();
+        });
+    }
+    assert!(checked >= 3, "{checked}");
 }

@@ -11,6 +11,7 @@ use redynamo_base::id::{Db, NodeId};
 use redynamo_cluster::ClusterView;
 use redynamo_commands::CommandError;
 use redynamo_commands::core::outcome::Obstacle;
+use redynamo_commands::core::requester::Requester;
 use redynamo_executor::{Executor, internal_command};
 use redynamo_peer::env::let_ready_tasks_run;
 use redynamo_peer::response::{refuse, respond_now};
@@ -33,7 +34,8 @@ pub(super) fn answer_one(
     (hops, until_ms): (u8, Option<u64>),
     turn: Option<u64>,
 ) -> PendingResponse {
-    let Some(mut task) = task_of(node, command, hops.max(1), until_ms) else {
+    let requester = node.senders.requester_of(from);
+    let Some(mut task) = task_of(node, command, &requester, hops.max(1), until_ms) else {
         return refuse(PeerRefusal::UnknownCommand);
     };
     let executor = node.executor.clone();
@@ -63,7 +65,7 @@ pub(super) fn answer_one(
     let answer = async move {
         let finished = executor.await_finished(started).await;
         began.inspect(|it| executor.record_latency(it.elapsed(), &finished.reply));
-        build_response(&executor, from, finished)
+        build_response(&executor, (from, &requester), finished)
     };
     in_turn(node, from, answer.boxed())
 }
@@ -106,6 +108,7 @@ fn in_turn(node: &Arc<Node>, from: NodeId, answer: PendingResponse) -> PendingRe
 fn task_of(
     node: &Node,
     command: ForwardedCommand,
+    requester: &Requester,
     hops: u8,
     until_ms: Option<u64>,
 ) -> Option<Task> {
@@ -127,17 +130,23 @@ fn task_of(
         options: step,
         encoding,
         until_ms,
+        requester: Some(requester.clone()),
         ..Task::new(spec, args, db, quorum)
     })
 }
 
 /// Builds the response to a forwarded command. If this node lacks replicas and cannot even call the sender, its own links are at
-/// fault. It is about to be replaced as coordinator, so it lets the sender try again.
+/// fault. It is about to be replaced as coordinator, so it lets the sender try again. So it does if it took the sender for dead.
 #[inline]
-fn build_response(executor: &Executor, from: NodeId, mut finished: CommandResult) -> Response {
+fn build_response(
+    executor: &Executor,
+    (from, requester): (NodeId, &Requester),
+    mut finished: CommandResult,
+) -> Response {
     if finished.lacked_replicas() {
         let view = executor.view().load();
-        if view.has_demotions() && view.is_member(from) && !view.is_live(from) {
+        let is_cut_off = view.has_demotions() && view.is_member(from) && !view.is_live(from);
+        if is_cut_off || requester.is_abandoned() {
             finished = CommandError::from(Obstacle::TooLate).into();
         }
     }
@@ -148,6 +157,7 @@ fn build_response(executor: &Executor, from: NodeId, mut finished: CommandResult
 struct InboundBatch {
     node: Arc<Node>,
     from: NodeId,
+    requester: Requester,
     until_ms: Option<u64>,
     began: Instant,
     encodings: Vec<ReplyEncoding>,
@@ -169,6 +179,7 @@ pub(super) fn answer_batch(
     let batch = Arc::new(InboundBatch {
         node: node.clone(),
         from,
+        requester: node.senders.requester_of(from),
         until_ms,
         began: Instant::now(),
         encodings: commands.iter().map(|it| it.encoding).collect(),
@@ -215,7 +226,7 @@ impl InboundBatch {
         caller: Recipient,
     ) -> Option<StartedCommand> {
         let executor = &self.node.executor;
-        let Some(mut task) = task_of(&self.node, command, 1, self.until_ms) else {
+        let Some(mut task) = task_of(&self.node, command, &self.requester, 1, self.until_ms) else {
             let unknown = CommandResult::too_few_replicas(PeerRefusal::UnknownCommand);
             return Some(StartedCommand::Done(unknown));
         };
@@ -257,7 +268,7 @@ impl InboundBatch {
                 executor.record_latency(took, &finished.reply);
             }
             self.encodings[usize::from(position)].apply(&mut finished.reply);
-            let response = build_response(executor, self.from, finished);
+            let response = build_response(executor, (self.from, &self.requester), finished);
             bytes += response.approximate_bytes();
             responses.push((position, response));
             left -= 1;
