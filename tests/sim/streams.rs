@@ -1,5 +1,6 @@
 //! Redis streams written on both sides of a network partition.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redynamo::base::id::Partition;
@@ -69,6 +70,41 @@ fn a_consumer_group_receives_entries_added_across_a_network_partition() {
         assert!(read(&world, 0).await.is_empty());
         world.end();
     });
+}
+
+/// The entry of a step has no mark, and the same writer as the entries that have overtaken it.
+#[test]
+fn a_consumer_group_receives_the_entry_of_a_step_that_is_decided_late() {
+    for owner_count in [2, 3] {
+        simulate(async {
+            let config = config(owner_count + 1, owner_count as u8, 1).sloppy();
+            let world = started(config, 5).await;
+            let owners = world.owners(Partition(0));
+            let cut_off_other_owners = |how| {
+                for owner in &owners[1..] {
+                    for other in (0..world.len()).filter(|it| it != owner) {
+                        world.set_cut(*owner, other, how);
+                        world.set_cut(other, *owner, how);
+                    }
+                }
+            };
+            let say = async |words: &str| send(&world, owners[0], words).await;
+            assert!(!say("XGROUP CREATE s g 0 MKSTREAM").await.is_error());
+            cut_off_other_owners(Some(Cut::Swallow));
+            let undecided = format!("{:?}", say("XADD s * f early").await);
+            assert!(undecided.contains("UNKNOWN"), "{undecided}");
+            sleep(Duration::from_secs(10)).await;
+            assert!(!say("XADD s * f later").await.is_error());
+            let mut given = BTreeSet::from_iter(read(&world, owners[0]).await);
+            assert_eq!(given.len(), 1);
+            cut_off_other_owners(None);
+            sleep(Duration::from_secs(30)).await;
+            given.extend(read(&world, owners[0]).await);
+            let entries = ids(&say("XRANGE s - +").await);
+            assert_eq!((entries.len(), given.len()), (2, 2), "{owner_count} owners");
+            world.end();
+        });
+    }
 }
 
 /// A node merges stream state from both sides of a network partition while it still lacks an entry. It must not assume that its

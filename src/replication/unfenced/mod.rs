@@ -525,7 +525,9 @@ impl UnfencedWriter {
         let owners = slots.owners[0];
         let reached = nodes_counted_in_quorum(slots, 0, true).count();
         let write = usize::from(self.core.quorums.configured_w(region.db)).min(owners);
-        if reached + write <= owners && !self.terms.is_authoritative_in_region(region) {
+        let may_have_missed_writes =
+            reached + write <= owners && !self.terms.is_authoritative_in_region(region);
+        if may_have_missed_writes || self.rounds.consensus.has_undecided_step_in(region) {
             ReplicaBacking::PartialCopy
         } else if reached < write {
             ReplicaBacking::StandIns

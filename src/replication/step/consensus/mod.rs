@@ -180,6 +180,14 @@ impl Consensus {
             .is_some()
     }
 
+    /// Returns whether a step that is left undecided may still change `region`, after the writes that run now.
+    pub(crate) fn has_undecided_step_in(&self, region: Region) -> bool {
+        self.replica.intents().all().iter().any(|intent| {
+            let mut parts = intent.parts().filter(|it| it.needs_majority());
+            parts.any(|it| it.region == region) && !self.is_proposing(intent)
+        })
+    }
+
     /// Waits until a takeover by this node finds intents that an earlier coordinator left unresolved. Used to wake the task that
     /// resolves them.
     pub async fn await_takeover_found_intents(&self) {

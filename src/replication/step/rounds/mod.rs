@@ -30,7 +30,7 @@ pub struct Rounds {
     pub(super) core: Arc<Replicator>,
     pub(super) replica: Arc<Replica>,
     pub(super) locks: Arc<KeyLocks>,
-    pub(super) consensus: Arc<Consensus>,
+    pub(crate) consensus: Arc<Consensus>,
     pub(super) evaluator: Arc<Evaluator>,
     pub(crate) key_watcher: Arc<KeyWatcher>,
     pub(super) waiters: Arc<dyn BlockedClients>,
