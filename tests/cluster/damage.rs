@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
-use super::place::coordinator;
+use super::place::{coordinator, owners};
 use super::process::{Cluster, Node, eventually, holdings, program, signal};
 use super::wire::{Value, Wire, request};
 
@@ -312,6 +312,35 @@ fn a_scrub_repairs_blobs_from_intact_replicas_and_reports_unrepairable_ones() {
     assert_eq!(first.wire().say("DEL key:0"), Value::Int(1));
     eventually("no damage is left", || tool(first, &["scrub"]).0);
     restart_healthy(&mut cluster.nodes[0]);
+}
+
+#[test]
+fn a_damaged_blob_that_the_owners_have_overwritten_is_replaced_on_a_node_that_gets_no_writes() {
+    let (mut cluster, key) = (Cluster::of(4, WORDS), "key:0");
+    let owners = owners(&cluster.nodes[0].wire().call(&["DYNAMO.WHERE", key]));
+    cluster.nodes.sort_by_key(|it| owners.contains(&it.name));
+    cluster.nodes[3].kill();
+    let [stand_in, owner, ..] = &mut cluster.nodes[..] else {
+        panic!("four nodes")
+    };
+    let mut wire = owner.wire();
+    wire.say("DYNAMO.QUORUM W 3");
+    // While it has a hint for the partition, the stand-in keeps its copy.
+    for (key, len) in [("{key:0}hinted", SMALL), (key, BLOB)] {
+        eventually("the stand-in has the value", || {
+            wire.call(&[&b"SET"[..], key.as_bytes(), &value(key, len)]) == Value::from("OK")
+        });
+    }
+    assert!(stand_in.terminate().success());
+    let blob = spoil(stand_in, "blobs", key, BLOB);
+    eventually("no hint is sent", || says(owner, &["nodes_live:2"]));
+    set(owner, key, SMALL);
+    stand_in.serve();
+    scrub(stand_in);
+    assert_eq!(stand_in.figure("redynamo_damage_found_total"), 1);
+    eventually("it has healed", || says(stand_in, &["damaged:0"]));
+    eventually("the damaged blob is deleted", || !blob.exists());
+    check(stand_in, key, SMALL);
 }
 
 #[test]

@@ -151,13 +151,17 @@ impl<'a> ValueScrubber<'a> {
             .await?;
         let changes = delta.rows.into_iter();
         let copies: Vec<_> = changes.flat_map(|(_, change)| change.new).collect();
-        let row = row.clone();
-        Ok(self
-            .run_blocking(move |it| {
-                it.anti_entropy()
-                    .try_repair_damaged_values(region, row, &copies)
-            })
-            .await?)
+        let damaged = row.clone();
+        let repair = move |it: &Replica| {
+            it.anti_entropy()
+                .try_repair_damaged_values(region, damaged, &copies)
+        };
+        if self.run_blocking(repair).await? {
+            return Ok(true);
+        }
+        // The owners may have replaced the damaged version. Nothing else tells that to a node which only waits to drop the region.
+        self.anti_entropy.sync_row(peer, region, row).await?;
+        Ok(self.is_intact(region, row).await?)
     }
 
     async fn run_blocking<T: Send + 'static>(
