@@ -126,12 +126,28 @@ impl SyscallTrace {
             .find(|(_, call)| matches!(parse(call), Some((_, Some(Call::Note(_))))));
         let thread = noted.map(|(thread, _)| thread);
         let own = lines.filter(|(id, _)| Some(*id) == thread);
-        for (name, call) in own.filter_map(|(_, call)| parse(call)) {
+        let own = join_interrupted_calls(own.map(|(_, call)| call));
+        for (name, call) in own.iter().filter_map(|call| parse(call)) {
             *record.counts.entry(name.to_owned()).or_default() += 1;
             record.calls.extend(call);
         }
         record
     }
+}
+
+/// strace ends a thread's line early if another thread makes a call meanwhile, and prints the rest on a later one.
+fn join_interrupted_calls<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let (mut calls, mut begun) = (Vec::new(), "");
+    for line in lines {
+        if let Some(start) = line.strip_suffix(" <unfinished ...>") {
+            begun = start;
+        } else if let Some((_, rest)) = line.split_once(" resumed>") {
+            calls.push(format!("{begun}{rest}"));
+        } else {
+            calls.push(line.to_owned());
+        }
+    }
+    calls
 }
 
 /// Parses an strace line of the form `name(arguments) = result`. Yields no `Call` for a system call that is unfinished, or that
@@ -182,4 +198,12 @@ fn unhex(quoted: &str) -> Vec<u8> {
     let digit = |digit: u8| (digit & 0xf) + 9 * (digit >> 6);
     let bytes = quoted.as_bytes()[1..].chunks_exact(4);
     bytes.map(|it| (digit(it[2]) << 4) | digit(it[3])).collect()
+}
+
+#[test]
+fn a_call_that_another_thread_has_interrupted_is_recorded() {
+    let lines = [" fsync(7 <unfinished ...>", " <... fsync resumed>) = 0"];
+    let calls = join_interrupted_calls(lines.into_iter());
+    let calls = Vec::from_iter(calls.iter().filter_map(|it| parse(it)?.1));
+    assert!(matches!(calls[..], [Call::Sync(7)]), "{calls:?}");
 }
