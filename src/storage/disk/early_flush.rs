@@ -33,7 +33,7 @@ impl Shared {
         let tables = &self.tables;
         let removes_much = Space::ALL.into_iter().any(|space| {
             let replaced = tables.bytes_replaced_by(space, || self.active_entries(space));
-            replaced > 0 && tables.is_worth_rewriting(space, replaced, self.capacity(), false)
+            replaced > 0 && tables.would_reclaim(space, replaced, self.capacity())
         });
         if removes_much {
             self.seal_unless_that_waits();

@@ -586,6 +586,37 @@ fn idle_store_frees_the_memtable_memory_of_deleted_rows() {
 }
 
 #[test]
+fn idle_store_frees_the_tables_of_a_deleted_clock_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = DiskOptions {
+        segment_bytes: 64 * MIB,
+        ..SMALL
+    };
+    let (store, mut rng) = (DiskStore::open(dir.path(), options).unwrap(), Rng::new(1));
+    let keys = || (0..1_000u32).map(|n| n.to_be_bytes().to_vec());
+    let mut noise = || Vec::from_iter((0..500).flat_map(|_| rng.next_u64().to_be_bytes()));
+    let notes = keys().map(|key| Change::put(Space::Clocks, key, noise()));
+    store.write(notes.collect(), Durability::Buffered).unwrap();
+    store.begin_flush();
+    store.await_flushes(Duration::from_secs(60));
+    let table_bytes = || store.shared.tables.disk_bytes();
+    assert!(table_bytes() > 3 * MIB);
+    let removals = keys().map(|key| Change::remove(Space::Clocks, key));
+    store
+        .write(removals.collect(), Durability::Buffered)
+        .unwrap();
+    let began = Instant::now();
+    while table_bytes() > MIB {
+        assert!(
+            began.elapsed() < Duration::from_secs(60),
+            "{}",
+            table_bytes()
+        );
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
 fn usage_reports_memtable_wal_and_cache_sizes() {
     let tmp = tempfile::tempdir().unwrap();
     let store = filled(tmp.path());

@@ -124,6 +124,14 @@ impl Tables {
         size.ok().flatten().map_or(0, |size| u64::from(size) + keys)
     }
 
+    /// Returns whether an idle store would rewrite a keyspace after a flush that makes `more` of its bytes obsolete.
+    pub(crate) fn would_reclaim(&self, space: Space, more: u64, capacity: DiskCapacity) -> bool {
+        match space {
+            Space::Clocks => more > MIN_STALE_BYTES.max(self.stored_bytes(space) / 2),
+            _ => self.is_worth_rewriting(space, more, capacity, false),
+        }
+    }
+
     /// Returns whether a keyspace's obsolete bytes, plus `more` bytes, justify rewriting all its live rows. The threshold is
     /// lower with little free space, and higher in a `busy` store, where merges also reclaim space.
     pub(crate) fn is_worth_rewriting(
