@@ -16,6 +16,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -213,7 +214,10 @@ def refused(run):
 
 def backups(run):
     """One node makes a backup and another cannot, because a file is in the way: two panels show that."""
-    (run.two.home / "data" / "backups").touch()
+    location = run.two.home / "data" / "backups"
+    # The archive may have been written there.
+    shutil.rmtree(location, ignore_errors=True)
+    location.touch()
     run.one.wire().ask("DYNAMO.BACKUP", "nightly")
     # A second backup, or the next fault, could make this one fail.
     deadline = time.monotonic() + PATIENCE

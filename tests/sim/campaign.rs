@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{Write, stderr};
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
+use std::time::{Duration, Instant};
 
 use redynamo::base::rng::Rng;
 use simulator::{Choice, Plant, Report, SimConfig, run};
@@ -44,13 +45,23 @@ pub fn run_watched(seed: u64, choice: &Choice) -> Report {
 }
 
 /// Prints the seed every minute until the result is dropped, and finally exits. A simulated timeout cannot detect a spinning
-/// task, which stops simulated time.
+/// task, which stops simulated time. The time that this thread waits for a processor does not count, so load cannot end a run.
 pub fn watchdog(seed: u64) -> mpsc::Sender<()> {
+    const MINUTE: Duration = Duration::from_secs(60);
     const MOST_MINUTES: u32 = 15;
+    let thread = std::fs::canonicalize(THIS_THREAD).unwrap_or_default();
+    let (began, waited_before) = (Instant::now(), scheduler_times(&thread).waiting);
     let (running, ended) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         for minutes in 1..=MOST_MINUTES {
-            if ended.recv_timeout(Duration::from_secs(60)) != Err(RecvTimeoutError::Timeout) {
+            while began.elapsed() + waited_before
+                < MINUTE * minutes + scheduler_times(&thread).waiting
+            {
+                if ended.recv_timeout(MINUTE / 4) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+            if ended.try_recv() != Err(TryRecvError::Empty) {
                 return;
             }
             // Not `eprintln`, which the test harness holds back until the test ends.
@@ -106,15 +117,28 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
     sum.into_inner().unwrap()
 }
 
-/// Returns this thread's CPU time, or zero if the system does not report it.
+const THIS_THREAD: &str = "/proc/thread-self";
+
+/// How long a thread has run, and waited for a processor. Both are zero if the system does not report them.
+struct SchedulerTimes {
+    running: Duration,
+    waiting: Duration,
+}
+
+fn scheduler_times(thread: &Path) -> SchedulerTimes {
+    let text = std::fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
+    let mut times = text
+        .split(' ')
+        .map_while(|nanos| nanos.parse().ok())
+        .map(Duration::from_nanos);
+    SchedulerTimes {
+        running: times.next().unwrap_or_default(),
+        waiting: times.next().unwrap_or_default(),
+    }
+}
+
 pub fn cpu_time() -> Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(
-        text.split(' ')
-            .next()
-            .and_then(|nanos| nanos.parse().ok())
-            .unwrap_or_default(),
-    )
+    scheduler_times(Path::new(THIS_THREAD)).running
 }
 
 impl Summary {
