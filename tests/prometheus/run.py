@@ -347,7 +347,9 @@ def asked(expr):
 
 
 def check_expressions(prometheus, tally):
-    seen = {place: [value for _, points in prometheus.since_the_start(asked(expr)) for _, value in points] for place, expr in expressions()}
+    # Some states last for a single scrape, which a longer step may miss.
+    series = {place: prometheus.since_the_start(asked(expr), step=1) for place, expr in expressions()}
+    seen = {place: [value for _, points in found for _, value in points] for place, found in series.items()}
     flat = [place for place, values in seen.items() if not any(value > 0 for value in values) and place not in STILL]
     tally.check(f"{len(seen)} expressions of dashboards show what happened", "; ".join(flat))
     tally.check("those that may stay at 0 are there, and at 0", "; ".join(place for place in STILL if not seen.get(place)))
