@@ -39,7 +39,7 @@ class Variant:
 VARIANTS = {
     "a-batch-is-merged-region-by-region": Variant("sites::linked", [
         (MERGING, "self.step.positions.insert(region, position);", "@ if WRONG { self.commit().await?; }")]),
-    "equal-clocks-are-taken-for-equal-rows": Variant("sites::linked", [
+    "equal-clocks-are-taken-for-equal-rows": Variant("sites::follower::a_key_that_expires", [
         (STREAM, "None if has_same_rows", "@ || WRONG && position.clock == former.clock")]),
     "a-batch-leaves-before-the-sync": Variant("sites::a_home_that_loses_power", [
         ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
@@ -63,7 +63,7 @@ VARIANTS = {
     "a-batch-lacks-range-tombstones": Variant("sites::linked", [(FEED, "if update.tag == RowTag::HEAD", "@ && !WRONG")]),
     "a-shared-site-deletes-by-its-own-clock": Variant("sites::shared::a_login", [
         (GATE, "Some(self.merged.lock().until_ms)", "if WRONG { Some(u64::MAX) } else { @ }")]),
-    "a-follower-deletes-expired-keys": Variant("sites::follower::a_key_that", [
+    "a-follower-deletes-expired-keys": Variant("sites::follower::a_key_that_the_home", [
         (GATE, "self.is_writable().then_some(u64::MAX)", "if WRONG { Some(u64::MAX) } else { @ }")]),
     "a-counter-tombstone-is-removed-unasked": Variant("sites::shared::a_login", [
         (GATE, "if !self.shared().contains(region.db) {", "if WRONG { return true; } @")]),

@@ -16,6 +16,11 @@ fn a_key_that_the_home_extends_during_a_cut_stays_whole() {
 }
 
 #[test]
+fn a_key_that_expires_during_a_cut_is_deleted_at_the_follower() {
+    run_seeds(|seed| run(seed, |_| {}, expire_during_a_cut));
+}
+
+#[test]
 fn a_forced_move_never_keeps_a_part_of_a_batch() {
     run_seeds(|seed| {
         with_limits_of(SHRUNK_SEED, || {
@@ -96,6 +101,22 @@ async fn pause_the_merging_node(linked: &Linked) -> Result<(), String> {
         }
         *linked.checked.lock() += 1;
     }
+    linked.finish_workload().await
+}
+
+/// A single node deletes an expired key without a dot, so its clock stays as the follower knows it.
+async fn expire_during_a_cut(linked: &Linked) -> Result<(), String> {
+    linked.link().await?;
+    set_clocks(linked, 0, 0);
+    linked.await_following().await?;
+    ask_at(linked, 0, "SET login ada EX 20").await;
+    sleep(Duration::from_secs(5)).await;
+    linked.wan.set_cut([true; 2]);
+    sleep(Duration::from_secs(60)).await;
+    linked.heal().await?;
+    linked.await_following().await?;
+    linked.await_equal().await?;
+    *linked.checked.lock() += 1;
     linked.finish_workload().await
 }
 
