@@ -292,11 +292,20 @@ def cut(run):
     # The node that was cut off catches up in the background, so it is not ready while repairs are starved.
     run.cluster.wait_until_whole(ready=False)
     run.broken_now()
-    run.expect("a sync that is stalled", ("RedynamoSyncStalled", run.one))
+    run.expect("a sync that is stalled", ("RedynamoSyncStalled", stalled_node(run)))
     run.set_everywhere(background_limit_ms=0, background_floor="16mb")
     run.cluster.wait_until_whole()
     run.broken_now()
     run.expect("too many siblings", ("RedynamoTooManySiblings", run.one))
+
+
+def stalled_node(run: Run) -> arena.Node:
+    """The first whose `INFO` shows overdue comparisons for 8 s. Which one varies, since a coordinator catches up at full speed."""
+    fine_at = dict.fromkeys(run.cluster.nodes, time.monotonic())
+    while time.monotonic() - min(fine_at.values()) < 8 and time.monotonic() - run.since < LIMIT:
+        fine_at.update({node: time.monotonic() for node in fine_at if node.info("sync_overdue") == "0"})
+        time.sleep(0.2)
+    return min(fine_at, key=fine_at.__getitem__)
 
 
 def machines(run):
