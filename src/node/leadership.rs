@@ -18,8 +18,8 @@ use redynamo_base::timeouts;
 use redynamo_cluster::fitness::is_majority_of;
 use redynamo_cluster::symptoms::{ConditionTimer, CpuUse, PingDelays, is_clock_wrong};
 use redynamo_cluster::{
-    ClusterView, Demotion, DemotionPhase, DemotionReason, Demotions, Detector, HealthAssessment,
-    REPORTS_REACH,
+    ClusterView, Demotion, DemotionPhase, DemotionReason, Demotions, Detector, FreeSpaceLevel,
+    HealthAssessment, REPORTS_REACH,
 };
 use redynamo_storage::CommitTicket;
 
@@ -363,6 +363,9 @@ impl DemotionReview<'_> {
                 self.demote(me, reason)
             }
             (Some(_), _) => {}
+            (None, _) if self.is_full_and_ahead_of_owners_with_space() => {
+                self.demote(me, DemotionReason::NotReady)
+            }
             (None, Some(own)) if own.phase == DemotionPhase::Sick => {
                 self.recover_from_demotion(own)
             }
@@ -426,6 +429,26 @@ impl DemotionReview<'_> {
         } else {
             None
         }
+    }
+
+    /// Returns whether this node coordinates with a full disk, although a majority of the owners could store deletions. That happens
+    /// when none of them is ready. Without such a majority no successor could take over, so the node stays, and serves reads.
+    fn is_full_and_ahead_of_owners_with_space(&self) -> bool {
+        if self.core.health().room != FreeSpaceLevel::Full {
+            return false;
+        }
+        let (view, me) = (self.view, self.core.me);
+        let stores = |node| {
+            let health = self.detector.health(node);
+            self.live.contains(&node) && health.votes && health.room != FreeSpaceLevel::Full
+        };
+        let place = |node| Demotion::owner_sort_key(self.state.demotions.get(node));
+        let would_succeed = |node: &NodeId| stores(*node) && place(*node) >= place(me);
+        let coordinated = view
+            .partitions()
+            .filter(|at| view.coordinator(*at) == Some(me));
+        let mut groups = coordinated.map(|at| view.epoch.owner_sets(at));
+        groups.any(|owners| is_majority_of(owners, stores) && owners[0].iter().any(would_succeed))
     }
 
     /// Returns the peers that would not confirm a write of this node.

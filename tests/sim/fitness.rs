@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redynamo::peer::{ClusterRequest, Request};
+use redynamo::replica::AcceptedWrites;
 use redynamo::resp::Reply;
 use simulator::World;
 use simulator::net::Cut;
@@ -94,4 +95,52 @@ fn a_node_that_answers_no_ping_in_time_is_demoted_although_late_responses_keep_i
         }
         world.end();
     });
+}
+
+fn restrict(world: &World, at: usize, accepted: AcceptedWrites) {
+    let (node, _) = world.node(at).unwrap();
+    let acceptance = node.replica().write_acceptance();
+    acceptance.set_accepted_writes(accepted, "the disk is full");
+}
+
+#[test]
+fn keys_are_read_and_deleted_while_the_first_owners_disk_is_full_and_the_others_nearly() {
+    for restarts in [false, true] {
+        simulate(async {
+            let mut config = config(3, 3, 8);
+            config.spread = false;
+            let world = started(config, 1).await;
+            let reply = send(&world, 0, "MSET k 1 k0 1 k1 1 k2 1").await;
+            assert_eq!(reply, Reply::ok());
+            let owners = owners_in_order(&world, "k");
+            if restarts {
+                (0..3).for_each(|at| world.crash(at, Crash::Kill));
+                world.start_all();
+            }
+            let levels = [
+                AcceptedWrites::Nothing,
+                AcceptedWrites::Removals,
+                AcceptedWrites::Removals,
+            ];
+            for (at, accepted) in owners.iter().zip(levels) {
+                restrict(&world, *at, accepted);
+                if !restarts {
+                    sleep(Duration::from_secs(2)).await;
+                }
+            }
+            sleep(Duration::from_secs(3)).await;
+            for at in 0..3 {
+                let reply = send(&world, at, &format!("DEL k{at}")).await;
+                assert_eq!(reply, Reply::Int(1), "node {at}, restarts: {restarts}");
+            }
+            // No successor could store its fence now, so the coordinator must keep its role.
+            restrict(&world, owners[1], AcceptedWrites::Nothing);
+            sleep(Duration::from_secs(3)).await;
+            for at in 0..3 {
+                let reply = send(&world, at, "STRLEN k").await;
+                assert_eq!(reply, Reply::Int(1), "node {at}, restarts: {restarts}");
+            }
+            world.end();
+        });
+    }
 }
