@@ -53,6 +53,8 @@ struct LeadershipState {
     bulk_due: Duration,
     bulk_checked: Duration,
     cut_off: ConditionTimer<()>,
+    /// Runs while this node's full disk keeps the other owners from deleting keys.
+    full: ConditionTimer<()>,
     /// The number of this node's demotion, while it is well.
     recovery: ConditionTimer<u64>,
     /// The number of the last demotion after which this node began to catch up.
@@ -358,14 +360,19 @@ impl DemotionReview<'_> {
             self.reason_to_demote_self(has_large_work),
             self.state.demotions.get(me),
         );
+        // Disks often fill together, and then the others' reports of free space are about to change.
+        let is_in_the_way = self.is_full_and_ahead_of_owners_with_space().then_some(());
+        let full_for = self
+            .state
+            .full
+            .update_time_in_state(is_in_the_way, self.now);
+        let must_yield = full_for >= Some(self.core.options.failure_timeout);
         match (ailment, own) {
             (Some(reason), _) if own.and_then(Demotion::active_demotion_reason) != ailment => {
                 self.demote(me, reason)
             }
             (Some(_), _) => {}
-            (None, _) if self.is_full_and_ahead_of_owners_with_space() => {
-                self.demote(me, DemotionReason::NotReady)
-            }
+            (None, _) if must_yield => self.demote(me, DemotionReason::NotReady),
             (None, Some(own)) if own.phase == DemotionPhase::Sick => {
                 self.recover_from_demotion(own)
             }

@@ -128,14 +128,14 @@ fn keys_are_read_and_deleted_while_the_first_owners_disk_is_full_and_the_others_
                     sleep(Duration::from_secs(2)).await;
                 }
             }
-            sleep(Duration::from_secs(3)).await;
+            sleep(Duration::from_secs(5)).await;
             for at in 0..3 {
                 let reply = send(&world, at, &format!("DEL k{at}")).await;
                 assert_eq!(reply, Reply::Int(1), "node {at}, restarts: {restarts}");
             }
             // No successor could store its fence now, so the coordinator must keep its role.
             restrict(&world, owners[1], AcceptedWrites::Nothing);
-            sleep(Duration::from_secs(3)).await;
+            sleep(Duration::from_secs(5)).await;
             for at in 0..3 {
                 let reply = send(&world, at, "STRLEN k").await;
                 assert_eq!(reply, Reply::Int(1), "node {at}, restarts: {restarts}");
