@@ -37,7 +37,7 @@ pub struct Health {
     pub ready: bool,
     /// The node counts in quorums: it has lost no acknowledged write, and its store has not failed (see rule 6 (amnesia)).
     pub votes: bool,
-    /// Which writes the node's store accepts, given its free disk space. Used only for health checks and `redynamo status`.
+    /// Which writes the node's store accepts, given its free disk space.
     pub room: FreeSpaceLevel,
 }
 
