@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redynamo::base::limits;
 use redynamo::resp::Reply;
+use simulator::world::Crash;
 use tokio::time::{Instant, sleep};
 
 use super::scenarios::{config, send, started};
@@ -76,6 +78,30 @@ fn thousands_of_expired_keys_and_fields_in_one_partition_are_deleted_promptly() 
             sleep(Duration::from_millis(1_500)).await;
             assert_eq!(expiring(), 0);
         }
+        world.end();
+    });
+}
+
+/// The simulated disk reports a node that reads far more rows at once than it has.
+#[test]
+fn a_cold_key_that_exceeds_a_page_is_not_read_again_for_each_element() {
+    limits::shrink_in_this_thread();
+    simulate(async {
+        let mut config = config(1, 1, 16);
+        config.cache_bytes = 1 << 22;
+        let world = started(config, 1).await;
+        let each =
+            |after: &str| Vec::from_iter((0..1_000).map(|n| format!("{n}{after}"))).join(" ");
+        // The disk takes half of all keys for packed.
+        for key in 0..6 {
+            send(&world, 0, &format!("HSET h{key} {}", each(" v"))).await;
+            world.crash(0, Crash::Kill);
+            world.start(0);
+            assert!(world.settled(Duration::from_secs(10)).await);
+            let values = send(&world, 0, &format!("HMGET h{key} {}", each(""))).await;
+            assert_eq!(values, Reply::Array(vec![Reply::bulk("v"); 1_000]));
+        }
+        assert_eq!(world.oracle.lock().violations(), [""; 0]);
         world.end();
     });
 }

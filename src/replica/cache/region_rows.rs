@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::ranges::RangeScan;
+use super::elements::CachedRows;
 use super::ranks::MAX_SCANNED_ROWS;
 use super::row_cache::{
     RowCache, decode_into_scratch, read_encoded_cell_or_empty, without_tombstoned_versions,
@@ -101,11 +102,9 @@ impl<'a> RegionRows<'a> {
         if head.cell().summary().is_none() {
             return Ok(Cell::shared_empty());
         }
-        // After a failed commit the cache serves nothing, and the key would be read again for each element.
-        if self
-            .cache
-            .with_cached_head_and_elements(kin, |_, _| Some(()))
-            .is_some()
+        // Only the first miss reads the whole key. What is missing after that would be missing each time.
+        let is_first_miss = |_: &Cell, rows: &CachedRows| Some(rows.is_blank());
+        if self.cache.with_cached_head_and_elements(kin, is_first_miss) == Some(true)
             && self.cache_key_if_packed(head.cell(), row)?
             && let Some(cell) = read_cached()
         {

@@ -106,6 +106,11 @@ impl CachedRows {
         self.others.is_empty()
     }
 
+    /// Returns whether nothing is known of any row.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.is_single_block() && (0..self.first.len()).all(|at| !self.first.entry(at).is_known)
+    }
+
     /// Returns the encoded row, an empty slice if the row is known to be absent, or `None` on a cache miss.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
         let piece = if self.is_single_block() {
