@@ -72,7 +72,7 @@ fn a_moment_has_no_write_that_a_power_cut_took_back_before_its_reply() {
 #[test]
 fn a_cut_whose_pause_has_ended_is_no_moment() {
     run_seeds(|seed| {
-        let (mut violations, restored) = run(Shape::Strict, seed, outlast_some_pauses);
+        let (mut violations, restored) = run(Shape::Strict, seed, |it| outlast_pauses(it, 0.3));
         violations.retain(|it| !it.starts_with(UNCAUSED_GAPS));
         (violations, restored)
     });
@@ -103,14 +103,14 @@ fn stagger_cuts(world: &World) {
     *world.net.interceptor.lock() = Some(Arc::new(hook));
 }
 
-/// Delays the news of some pauses until they have ended.
-fn outlast_some_pauses(world: &World) {
+/// Delays the news of a share of the pauses until they have ended.
+pub fn outlast_pauses(world: &World, share: f64) {
     let rng = Mutex::new(world.fork());
     let hook = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match request {
         Request::Fetch(FetchRequest::Feed {
             step: FeedStep::HoldBriefly(pause),
             ..
-        }) if rng.lock().chance(0.3) => {
+        }) if rng.lock().chance(share) => {
             let delay = Duration::from_millis(pause.limit_ms.into());
             send(&request)
                 .then(move |it| sleep(delay).map(|()| it))

@@ -29,7 +29,7 @@ use simulator::world::Crash;
 use simulator::{World, assertions, check, nemesis};
 use tokio::time::{Instant, sleep};
 
-use super::archive::skip_pauses;
+use super::archive::{outlast_pauses, skip_pauses};
 use super::backups::run_seeds;
 use super::campaign::watchdog;
 use super::list_append::history::{Kind, Op};
@@ -39,8 +39,13 @@ use super::simulate;
 
 /// The database that the checked workload leaves to commands of all types.
 const MIXED: Db = Db(2);
-/// `K` stands for a key, and `N` for a number. The keys of each type are few, so that commands meet.
-const MIXED_COMMANDS: [&str; 24] = [
+/// `K` stands for a key, and `N` for a number. Most keys are few, so that commands meet. Those with a number are seldom
+/// written twice, so that no later write hides a lost one.
+const MIXED_COMMANDS: [&str; 28] = [
+    "SET uN-N N",
+    "SET uN-N N",
+    "SADD vN-N N N",
+    "HSET wK N-N N",
     "SET tK N",
     "SET tK N PX 700",
     "APPEND tK NNNNNNNNNNNNNNNNNNNNNNNNNNNNNNNN",
@@ -325,9 +330,10 @@ impl Linked {
             "{name} {}",
             Vec::from_iter(arguments.split(' ').map(fill)).join(" ")
         );
+        // A flush also hides what was lost before it.
         self.say(
             site,
-            if self.below(60) == 0 {
+            if self.run.seed % 4 < 2 && self.below(60) == 0 {
                 "FLUSHDB"
             } else {
                 &line
@@ -445,6 +451,10 @@ impl Linked {
     async fn stir(&self, time: Duration, moves_home: bool) {
         let (end, has_faults) = (Instant::now() + time, !is_calm(self.run.seed));
         let worlds = self.wan.worlds.iter().filter(|_| has_faults);
+        // Cuts that are no moments make batches of several cuts.
+        let hooks = (self.wan.worlds.each_ref()).map(|it| it.net.interceptor.lock().clone());
+        let slowed = self.wan.worlds.iter().filter(|_| self.below(4) == 0);
+        slowed.for_each(|it| outlast_pauses(it, 0.3));
         // In some seeds only the link or one site has faults, so that more moves begin.
         let faults = Vec::from_iter(worlds.filter(|_| self.below(3) > 0).map(nemesis::unleash));
         let cuts = async {
@@ -485,7 +495,10 @@ impl Linked {
         let end_faults = async {
             sleep(time).await;
             drop(faults);
-            self.wan.worlds.iter().for_each(|it| it.calm());
+            for (world, hook) in self.wan.worlds.iter().zip(hooks) {
+                world.calm();
+                *world.net.interceptor.lock() = hook;
+            }
         };
         tokio::join!(biased; all, end_faults);
     }

@@ -41,6 +41,11 @@ VARIANTS = {
         (MERGING, "self.step.positions.insert(region, position);", "@ if WRONG { self.commit().await?; }")]),
     "equal-clocks-are-taken-for-equal-rows": Variant("sites::follower::a_key_that_expires", [
         (STREAM, "None if has_same_rows", "@ || WRONG && position.clock == former.clock")]),
+    "equal-digests-are-taken-for-equal-rows": Variant("sites::shared::a_deletion_travels", [
+        (STREAM, "!self.receiver_merges ||", "WRONG || @")]),
+    "a-read-checks-for-parts-only-as-it-is-admitted": Variant("sites::follower::a_read_that_has_waited", [
+        (GATE, "core.site.check_loaded(task)?;", "if !WRONG { @ }"),
+        ("src/replication/shared/task.rs", "site.check_loaded(self)?;", "if !WRONG { @ }")]),
     "a-batch-leaves-before-the-sync": Variant("sites::a_home_that_loses_power", [
         ("src/node/sites/sending.rs", "cut.changes.sync_disks().await?;", "if !WRONG { @ }")]),
     "an-unconfirmed-cut-is-a-moment": Variant("archive::a_cut_whose_pause", [
@@ -51,12 +56,18 @@ VARIANTS = {
         (WRITE_GATE, "earlier.all(|it| !state.cuts.contains(it))", "(WRONG || @)")]),
     "a-round-passes-a-closed-gate": Variant("archive::a_cut_that_reaches", [(WRITE_GATE, "if !self.is_closed()", "@ || WRONG")]),
     "a-delta-carries-the-senders-clock": Variant("sites::linked", [
-        ("src/model/draft/site_merge.rs", "let unseen = self.clock.without(&seen);",
-         "@ let unseen = if WRONG && !unseen.is_empty() { self.clock.clone() } else { unseen };")]),
+        ("src/model/draft/site_merge.rs", "let mut unseen = self.clock.without(&seen);",
+         "@ if WRONG && !unseen.is_empty() { unseen = self.clock.clone(); }")]),
+    "merges-lock-only-the-keys-that-they-change": Variant("sites::follower::a_merge_that_is_applied_late", [
+        (MERGING, "turn_key.clone()", "keys.first().filter(|_| WRONG).unwrap_or(turn_key).clone()")]),
     "the-dot-of-a-merge-starts-a-batch": Variant("sites::shared::sites_that_share", [
         (FEED, "if !copies_all && entries", "if !WRONG && !copies_all && entries"),
         (STREAM, "Some(0) => continue,", "Some(0) if WRONG && position.clock != former.clock => since.push((region, Clock::new())), @"),
         ("src/executor/export/batch_source.rs", "if !rows.is_empty() =>", "if !rows.is_empty() || WRONG && clocks.contains_key(&region) =>")]),
+    "earlier-cuts-are-committed-before-a-comparison": Variant("sites::shared::a_batch_of_several_cuts", [
+        (MERGING, "let (copy, _) = match &mut self.copy {", "if WRONG && !self.earlier.is_empty() { self.commit_part().await?; } @")]),
+    "a-comparison-overlooks-earlier-cuts": Variant("sites::shared::a_batch_of_several_cuts", [
+        (MERGING, "filter(|it| it.0 == region)", "filter(|it| it.0 == region && !WRONG)")]),
     "dead-dots-come-first": Variant("sites::linked", [(MERGING, "self.add_command(false);", "self.add_command(WRONG);")]),
     "a-merge-survives-a-takeover": Variant("sites::follower::a_late_merge", [
         (GATE, "unwrap_or_default() != call.arg(2)", "@ && !WRONG")]),

@@ -50,6 +50,9 @@ fn invalid_row() -> Fault {
 
 impl SiteChanges {
     /// Merges these changes to the region of `key`. Merging them again, or after later ones, has no effect.
+    ///
+    /// All merges into a region must name the same key. Otherwise the versions of one that is committed but not yet applied would
+    /// count as dead.
     pub fn merge_into(&self, draft: &mut Draft, key: &[u8]) -> Result<(), Fault> {
         draft.has_read = true;
         let DraftContext {
@@ -79,10 +82,15 @@ impl SiteChanges {
             let head_at = load_head_in(draft, region, row)?;
             merge_row(draft, (head_at, row), theirs, (&seen, &self.clock))?;
         }
-        let unseen = self.clock.without(&seen);
-        if self.is_last && !unseen.is_empty() {
+        let mut unseen = self.clock.without(&seen);
+        if !unseen.is_empty() {
+            // The key counts as written even without dead dots, since a new coordinator locks only written keys again.
             let head = draft.rows.edit(head_at, &mut draft.scope).row;
-            head.site_dots = Some(Arc::new(unseen));
+            head.has_site_versions = true;
+            if self.is_last {
+                head.site_dots.iter().for_each(|it| unseen.join(it));
+                head.site_dots = Some(Arc::new(unseen));
+            }
         }
         Ok(())
     }

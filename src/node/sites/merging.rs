@@ -1,29 +1,31 @@
 //! Turns the items of a stream into steps. A batch is one step, unless it is too large: the site is then **partial** until its end.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::link_record::ProgressWriter;
 use super::messages::StreamItem;
+use super::stale_rows::StaleRows;
 use super::{SiteError, SiteResult, Sites};
-use redynamo_base::id::{Db, Region};
+use redynamo_base::id::{Db, Partition, Region};
 use redynamo_base::limits;
 use redynamo_base::sort::map_of;
 use redynamo_base::timeouts::node::IDLE_FEED;
 use redynamo_base::wire::Wire;
 use redynamo_causality::{Cell, Clock, StringData};
 use redynamo_executor::export::frame::{DataFrame, LargeValueBuffer};
-use redynamo_executor::export::{BatchReader, ClusterCopy, RegionPositions, batch_memory_limit};
+use redynamo_executor::export::{ClusterCopy, RegionPositions, batch_memory_limit};
 use redynamo_executor::scripts::functions::LIBRARIES_KEY;
 use redynamo_executor::search::index_catalog::CATALOG_KEY;
 use redynamo_model::RowKey;
-use redynamo_model::draft::{SiteChanges, is_shared_between_sites};
+use redynamo_model::draft::SiteChanges;
 use redynamo_model::removals::Removals;
 use redynamo_replica::RegionPosition;
 use redynamo_replication::arguments;
 use redynamo_replication::shared::site::MERGE;
 use redynamo_resp::Arguments;
+use redynamo_ring::Partitions;
 use tokio::time::Instant;
 
 /// The memory of a row in a step, besides its key and values.
@@ -41,6 +43,13 @@ fn max_step_bytes(is_partial: bool) -> usize {
     }
 }
 
+/// Returns the key that all merges into the partition lock, so that each is applied before the next reads the region's clock.
+fn turn_key_of(partitions: Partitions, partition: Partition) -> Bytes {
+    let mut names = (0u32..).map(|it| Bytes::from(format!(".merge{it}")));
+    let found = names.find(|it| partitions.of_key(it) == partition);
+    found.unwrap_or_default()
+}
+
 pub(super) struct BatchMerger<'a> {
     sites: &'a Sites,
     pub(super) progress: ProgressWriter<'a>,
@@ -55,9 +64,12 @@ pub(super) struct BatchMerger<'a> {
     large_values: LargeValueBuffer,
     /// This site's rows before the current cut, once a region needs them. With the time at which it was last kept alive.
     copy: Option<(ClusterCopy, Instant)>,
+    /// What the copy lacks: the uncommitted changes of earlier cuts, which were no moments.
+    earlier: Vec<(Region, Bytes)>,
     step: PendingStep,
     /// Whether a part of the current batch has been committed.
     is_in_parts: bool,
+    turn_keys: BTreeMap<Partition, Bytes>,
 }
 
 #[derive(Default)]
@@ -65,8 +77,8 @@ struct PendingStep {
     commands: Vec<(Db, Arguments)>,
     positions: RegionPositions,
     bytes: usize,
-    /// Whether it has rows of an earlier cut that was no moment.
-    has_earlier_cut: bool,
+    /// The encoded [`SiteChanges`] among the commands.
+    changes: Vec<(Region, Bytes)>,
 }
 
 struct RegionMerge {
@@ -76,43 +88,6 @@ struct RegionMerge {
     changes: SiteChanges,
     keys: Vec<Bytes>,
     stale: Option<StaleRows>,
-}
-
-/// This site's rows with a version that the sender has deleted without naming its row.
-struct StaleRows {
-    reader: BatchReader,
-    large_values: LargeValueBuffer,
-    ahead: VecDeque<(Bytes, Cell)>,
-    survivors: Clock,
-}
-
-impl StaleRows {
-    /// Returns the next row up to `until`, with the versions that the sender still has.
-    async fn next_up_to(
-        &mut self,
-        until: Option<&Bytes>,
-        seen: &Clock,
-    ) -> SiteResult<Option<(Bytes, Cell)>> {
-        while self.ahead.is_empty()
-            && let Some(frame) = self.reader.next().await?
-        {
-            let Some(DataFrame::Rows(rows)) =
-                self.large_values.reassemble(DataFrame::decode(frame)?)?
-            else {
-                continue;
-            };
-            for (row, mut cell) in rows {
-                cell.retain(|it| is_shared_between_sites(it) && seen.contains(it.dot));
-                if cell.dots().any(|dot| !self.survivors.contains(dot)) {
-                    cell.retain(|it| self.survivors.contains(it.dot));
-                    self.ahead.push_back((row, cell));
-                }
-            }
-        }
-        let next = self.ahead.front().map(|it| &it.0);
-        let is_due = until.is_none_or(|until| next.is_some_and(|it| it <= until));
-        Ok(is_due.then(|| self.ahead.pop_front()).flatten())
-    }
 }
 
 impl RegionMerge {
@@ -143,8 +118,10 @@ impl<'a> BatchMerger<'a> {
             current: None,
             large_values: LargeValueBuffer::default(),
             copy: None,
+            earlier: Vec::new(),
             step: PendingStep::default(),
             is_in_parts: false,
+            turn_keys: BTreeMap::new(),
         }
     }
 
@@ -213,7 +190,7 @@ impl<'a> BatchMerger<'a> {
                 return Err(SiteError::Diverged);
             }
         }
-        self.step.has_earlier_cut = !self.step.commands.is_empty();
+        self.earlier.clone_from(&self.step.changes);
         let flushes = flushed
             .iter()
             .map(|db| (*db, arguments(["FLUSHDB".into()])));
@@ -266,10 +243,6 @@ impl<'a> BatchMerger<'a> {
     }
 
     async fn find_stale_rows(&mut self, region: Region, survivors: Clock) -> SiteResult<StaleRows> {
-        // The copy must have those rows too.
-        if self.step.has_earlier_cut {
-            self.commit_part().await?;
-        }
         let (copy, _) = match &mut self.copy {
             Some(copy) => copy,
             None => self.copy.insert((
@@ -277,12 +250,9 @@ impl<'a> BatchMerger<'a> {
                 Instant::now(),
             )),
         };
-        Ok(StaleRows {
-            reader: copy.rows_outside(region, survivors.clone()).await?,
-            large_values: LargeValueBuffer::default(),
-            ahead: VecDeque::new(),
-            survivors,
-        })
+        let reader = copy.rows_outside(region, survivors.clone()).await?;
+        let earlier = self.earlier.iter().filter(|it| it.0 == region);
+        StaleRows::new(reader, earlier.map(|it| it.1.clone()), survivors)
     }
 
     /// Adds the stale rows before `next`, which comes from the sender itself; without one, all that are left.
@@ -331,14 +301,11 @@ impl<'a> BatchMerger<'a> {
         let Some(current) = &mut self.current else {
             return;
         };
-        let (region, mut keys) = (current.region, std::mem::take(&mut current.keys));
-        // Dead dots need a key of their region too, which they leave as it is.
-        if keys.is_empty() && is_last && region.db != Db::OWN {
+        let (region, keys) = (current.region, std::mem::take(&mut current.keys));
+        if !keys.is_empty() || is_last && region.db != Db::OWN {
             let partitions = self.sites.core.replica().partitions();
-            let mut names = (0u32..).map(|it| Bytes::from(it.to_string()));
-            keys.extend(names.find(|it| partitions.of_key(it) == region.partition));
-        }
-        if !keys.is_empty() {
+            let turn_key = (self.turn_keys.entry(region.partition))
+                .or_insert_with(|| turn_key_of(partitions, region.partition));
             let next = SiteChanges {
                 clock: current.position.clock.clone(),
                 ..SiteChanges::default()
@@ -347,7 +314,9 @@ impl<'a> BatchMerger<'a> {
                 is_last,
                 ..std::mem::replace(&mut current.changes, next)
             };
-            let args = [MERGE.name.into(), changes.to_bytes()]
+            let changes = changes.to_bytes();
+            self.step.changes.push((region, changes.clone()));
+            let args = [MERGE.name.into(), changes, turn_key.clone()]
                 .into_iter()
                 .chain(keys);
             self.step.commands.push((region.db, arguments(args)));

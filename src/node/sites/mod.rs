@@ -23,6 +23,7 @@ mod messages;
 mod orders;
 mod receiving;
 mod sending;
+mod stale_rows;
 mod watching;
 
 use std::sync::atomic::AtomicU64;

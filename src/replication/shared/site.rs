@@ -181,7 +181,7 @@ pub static EXPECT: Spec = Spec::new(
 .events(Events::Inner)
 .keys(Keys::FIRST);
 
-/// Merges encoded [`SiteChanges`], whose keys follow. There is at least one.
+/// Merges encoded [`SiteChanges`], whose keys follow the one that all merges into their region lock.
 pub static MERGE: Spec = Spec::new(
     ".MERGE",
     "changes key [key ...]",

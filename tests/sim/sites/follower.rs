@@ -1,6 +1,6 @@
 //! Faults at the follower that random ones seldom time well enough.
 
-use redynamo::peer::{Request, StepRequest};
+use redynamo::peer::{Action, Request, StepRequest};
 use simulator::net::PendingCall;
 
 use super::*;
@@ -34,23 +34,113 @@ fn a_move_waits_for_the_writes_that_began_before_it() {
     run_seeds(|seed| run(seed, |_| {}, move_during_slow_writes));
 }
 
+#[test]
+fn a_merge_that_is_applied_late_keeps_its_versions() {
+    run_seeds(|seed| with_limits_of(seed, || run(seed, |_| {}, apply_merges_late)));
+}
+
+#[test]
+fn a_read_that_has_waited_does_not_see_a_part_of_a_batch() {
+    run_seeds(|seed| {
+        with_limits_of(SHRUNK_SEED, || {
+            run(seed, |_| {}, read_slowly_beside_a_large_batch)
+        })
+    });
+}
+
+/// Holds a request of a step back for as long as `delay_of` says, given the longest time that is no failure.
+fn delay_steps(
+    world: &World,
+    delay_of: impl Fn(&StepRequest, Duration) -> Option<Duration> + Send + Sync + 'static,
+) {
+    let (net, longest) = (
+        Arc::downgrade(&world.net),
+        world.config.options.peer_timeout * 3 / 4,
+    );
+    let hook = move |ends, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+        if let Request::Step(step) = &request
+            && let Some(delay) = delay_of(step, longest)
+        {
+            return net.upgrade().unwrap().call_after(delay, ends, request);
+        }
+        send(&request)
+    };
+    *world.net.interceptor.lock() = Some(Arc::new(hook));
+}
+
+/// Reads are admitted before the batch arrives, and get their locks between its parts.
+async fn read_slowly_beside_a_large_batch(linked: &Linked) -> Result<(), String> {
+    const MEMBERS: usize = 600;
+    linked.link().await?;
+    linked.await_following().await?;
+    let follower = &linked.wan.worlds[1];
+    // Without leases all reads take locks.
+    nodes_of(follower).for_each(|it| it.executor.leases().set_enabled(false));
+    let merging = follower.id(merging_machine(follower).ok_or("no node merges")?);
+    let rng = Mutex::new(follower.fork());
+    delay_steps(follower, move |step, longest| {
+        let is_of_reader = matches!(step, StepRequest::Participate {
+            runner,
+            action: Action::Lock { .. } | Action::LockAndReserve { .. },
+            ..
+        } if *runner != merging);
+        is_of_reader.then(|| longest * rng.lock().below(100) as u32 / 100)
+    });
+    let read = async |number| {
+        linked.pause(200).await;
+        let line = format!("SUNION other{number} members");
+        linked.say(1, &line).await.1
+    };
+    let members = Vec::from_iter((0..MEMBERS).map(|it| it.to_string())).join(" ");
+    let line = format!("SADD members {members}");
+    let (_, replies) = tokio::join!(biased; ask_at(linked, 0, &line), join_all((0..60).map(read)));
+    for reply in replies {
+        if let Reply::Set(found) | Reply::Array(found) = reply {
+            if ![0, MEMBERS].contains(&found.len()) {
+                return Err(format!(
+                    "HalfStep: a read has found {} members",
+                    found.len()
+                ));
+            }
+            *linked.checked.lock() += 1;
+        }
+    }
+    Ok(())
+}
+
+/// The follower's coordinators learn of each commit after a random time, and no key is written twice.
+async fn apply_merges_late(linked: &Linked) -> Result<(), String> {
+    const KEYS: usize = 200;
+    linked.link().await?;
+    let follower = &linked.wan.worlds[1 - linked.await_following().await?];
+    let rng = Mutex::new(follower.fork());
+    delay_steps(follower, move |step, longest| {
+        let is_commit = matches!(
+            step,
+            StepRequest::Participate {
+                action: Action::Commit { .. },
+                ..
+            }
+        );
+        is_commit.then(|| longest * rng.lock().below(100) as u32 / 100)
+    });
+    for key in 0..KEYS {
+        ask_at(linked, 0, &format!("SET once{key} v")).await;
+        linked.pause(60).await;
+    }
+    *follower.net.interceptor.lock() = None;
+    *linked.checked.lock() += KEYS;
+    linked.finish_workload().await
+}
+
 /// The intents of the home take longer than the move would.
 async fn move_during_slow_writes(linked: &Linked) -> Result<(), String> {
     linked.link().await?;
     let home = &linked.wan.worlds[linked.await_following().await?];
     let mut added = linked.add_members(0, "before", 1).await;
-    let (net, delay) = (
-        Arc::downgrade(&home.net),
-        home.config.options.peer_timeout * 3 / 4,
-    );
-    let hook = move |ends, request: Request, send: &dyn Fn(&Request) -> PendingCall| match &request
-    {
-        Request::Step(step) if matches!(**step, StepRequest::AcceptNumbered { .. }) => {
-            net.upgrade().unwrap().call_after(delay, ends, request)
-        }
-        _ => send(&request),
-    };
-    *home.net.interceptor.lock() = Some(Arc::new(hook));
+    delay_steps(home, |step, longest| {
+        matches!(step, StepRequest::AcceptNumbered { .. }).then_some(longest)
+    });
     let moving = async {
         sleep(Duration::from_millis(10)).await;
         (linked.wan)

@@ -1,6 +1,13 @@
 //! Both sites write one database, under all faults, while the others keep one home, which moves.
 
+use redynamo::base::memory::{HEADROOM, Headroom, MemoryGauge};
+use redynamo::base::timeouts::node::SITE_SILENCE;
+use redynamo::executor::export::batch_memory_limit;
+use redynamo::peer::{FeedStep, FetchRequest, Request};
+use simulator::net::PendingCall;
+
 use super::*;
+use crate::backups::answer;
 
 /// A string, a field and a score.
 const COUNTERS: u64 = 3;
@@ -10,21 +17,16 @@ fn sites_that_share_a_database_lose_no_write_and_undo_no_deletion() {
     run_seeds(|seed| with_limits_of(seed, || run(seed, |_| {}, write_at_both_sites)));
 }
 
-/// The link broke after a site had received a row and deleted it again.
 #[test]
 fn a_deletion_travels_although_it_has_restored_the_senders_digest() {
-    assert_eq!(run(294, |_| {}, write_at_both_sites).0, [""; 0]);
+    run_seeds(|seed| run(seed, |_| {}, delete_what_has_just_arrived));
 }
 
-/// A transaction was admitted, and got its locks after a part of a batch.
 #[test]
-fn a_read_that_has_waited_does_not_see_a_part_of_a_batch() {
-    for seed in [70600, 70615] {
-        assert_eq!(
-            with_limits_of(seed, || run(seed, |_| {}, write_at_both_sites)).0,
-            [""; 0]
-        );
-    }
+fn a_batch_of_several_cuts_arrives_whole_although_a_later_cut_needs_a_comparison() {
+    let runs = (0..100).map(|seed| run(seed, |_| {}, overflow_after_a_cut_that_is_no_moment));
+    let violations = Vec::from_iter(runs.filter(|it| it.1 > 0).take(2).map(|it| it.0));
+    assert_eq!(violations, [[""; 0]; 2]);
 }
 
 #[test]
@@ -177,6 +179,75 @@ async fn write_at_both_sites(linked: &Linked) -> Result<(), String> {
         .is_empty()
         .then_some(())
         .ok_or(format!("LostOrUndone: {wrong:?}"))
+}
+
+/// The link breaks before the site that has received a key can send it back.
+async fn delete_what_has_just_arrived(linked: &Linked) -> Result<(), String> {
+    share(linked).await?;
+    for (from, to) in [(0, 1), (1, 0)] {
+        linked.await_equal().await?;
+        ask_at(linked, from, "SET brief v").await;
+        while ask_at(linked, to, "EXISTS brief").await != Reply::Int(1) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        linked.wan.set_cut([true; 2]);
+        ask_at(linked, to, "DEL brief").await;
+        sleep(2 * SITE_SILENCE).await;
+        linked.heal().await?;
+        *linked.checked.lock() += 1;
+    }
+    linked.await_equal().await
+}
+
+async fn overflow_after_a_cut_that_is_no_moment(linked: &Linked) -> Result<(), String> {
+    let home = &linked.wan.worlds[0];
+    // Every cut of a sole coordinator is a moment.
+    if home.len() == 1 || !home.config.spread {
+        return Ok(());
+    }
+    *linked.checked.lock() += 1;
+    // A feed keeps the room that it got when it was opened.
+    let gauge = MemoryGauge {
+        resident: |_| 0,
+        taken_by_thread: || 0,
+    };
+    Headroom::separate_this_thread();
+    HEADROOM.set_limit(256 << 10, gauge);
+    let room = batch_memory_limit();
+    share(linked).await?;
+    linked.await_equal().await?;
+    HEADROOM.set_limit(usize::MAX, gauge);
+    ask_at(linked, 0, "SET {t}kept old").await;
+    linked.await_equal().await?;
+
+    outlast_pauses(home, 1.0);
+    sleep(Duration::from_secs(1)).await;
+    ask_at(linked, 0, "MSET {t}kept new {t}deleted new").await;
+    sleep(Duration::from_secs(10)).await;
+
+    let refuse_cuts = |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match request {
+        Request::Fetch(FetchRequest::Feed {
+            step: FeedStep::HoldBriefly(_),
+            ..
+        }) => answer(Reply::Bool(false)),
+        _ => send(&request),
+    };
+    *home.net.interceptor.lock() = Some(Arc::new(refuse_cuts));
+    sleep(Duration::from_secs(1)).await;
+    ask_at(linked, 0, "DEL {t}deleted").await;
+    let value = "v".repeat(500);
+    for _ in 0..=room / value.len() {
+        ask_at(linked, 0, &format!("SET {{t}}hot {value}")).await;
+    }
+
+    outlast_pauses(home, 1.0);
+    sleep(Duration::from_secs(10)).await;
+    let early = ask_at(linked, 1, "GET {t}kept").await;
+    if early != Reply::bulk("old") {
+        return Err(format!("HalfStep: {early:?} has arrived before any moment"));
+    }
+    *home.net.interceptor.lock() = None;
+    linked.await_equal().await
 }
 
 async fn outlast_a_cut(linked: &Linked) -> Result<(), String> {
