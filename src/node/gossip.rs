@@ -6,7 +6,7 @@
 //! Gossip libraries such as foca and chitchat target clusters of thousands. A full mesh of pings costs four small messages a
 //! second per pair, tests the links that carry the data, and runs unchanged in the simulator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -30,6 +30,8 @@ pub struct Gossip {
     leadership: Arc<Leadership>,
     /// Peers that agree on the membership but have a different layout.
     disputed: Mutex<BTreeSet<NodeId>>,
+    /// The hash of each peer's membership in its last ping or answer.
+    memberships: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl Gossip {
@@ -45,6 +47,7 @@ impl Gossip {
             members: members.clone(),
             leadership: leadership.clone(),
             disputed: Mutex::default(),
+            memberships: Mutex::default(),
         })
     }
 
@@ -177,11 +180,26 @@ impl Gossip {
         let PingReport { uptime_ms, misses } = report;
         let uptimes = self.core.executor.peer_uptimes();
         uptimes.record_uptime(peer, uptime_ms, self.core.env.uptime_ms());
+        self.memberships.lock().insert(peer, peer_digest.members);
         // Trust the peer's list of unavailable members only if both nodes have the same membership.
         let misses = (peer_digest.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
             .note_unavailable_reported_by(peer, self.liveness.now(), misses);
+    }
+
+    /// Pings the live peers that are not known to have this node's membership, and returns one that still is not.
+    pub(super) async fn find_uninformed_peer(self: &Arc<Self>) -> Option<NodeId> {
+        let uninformed = || {
+            let (own, mut peers) = (
+                self.members.digest().members,
+                self.core.live_peers_except(self.core.me),
+            );
+            peers.retain(|peer| self.memberships.lock().get(peer) != Some(&own));
+            peers
+        };
+        join_all(uninformed().into_iter().map(|it| self.clone().ping(it))).await;
+        uninformed().pop()
     }
 
     /// Estimates a peer's clock offset. Its clock showed `peer_now_ms` at some time since `ping_sent_ms`,

@@ -222,7 +222,7 @@ impl Node {
             layout: LayoutChanges::new(&core, &liveness, &members),
             catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
             backups: Backups::new(&core, &members, &handoff),
-            sites: Sites::new(&core, &members),
+            sites: Sites::new(&core, &members, &gossip),
             chores: PeriodicJobs::new(&core),
             evictors: Evictors::new(&core),
             missed_updates: MissedUpdates::new(),

@@ -66,6 +66,8 @@ pub enum SiteError {
     NotInStep,
     #[error("the other site does not follow at present")]
     NoFollower,
+    #[error("{0} has not confirmed that it refuses reads, which a large batch must wait for")]
+    StillReads(String),
     #[error("another node has taken the link over")]
     Superseded,
     /// With the reply of the step.

@@ -327,7 +327,7 @@ impl<'a> BatchMerger<'a> {
     async fn commit_part(&mut self) -> SiteResult<()> {
         if self.is_follower {
             self.progress.record.is_partial = true;
-            self.sites.announce_partial(true).await;
+            self.sites.stop_reads().await?;
         }
         self.commit().await?;
         self.is_in_parts = true;

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | [`messages`], [`dialing`] | what sites say to each other, and over which connection |
 //! | [`link_record`] | how far this site has followed, stored with the data |
-//! | [`merging`], [`receiving`] | one node of the follower asks for batches, and commits them |
+//! | [`receiving`], [`merging`], [`stale_rows`] | one node of the follower asks for batches, and commits them |
 //! | [`sending`] | any node of the other site answers |
 //! | [`watching`] | every node asks the other site for its role, and keeps the figures |
 //! | [`orders`] | operators add and remove the link, and move the home |
@@ -36,6 +36,7 @@ pub use self::dialing::{SiteConnection, SiteDialer};
 pub use self::link_error::SiteError;
 use self::messages::SiteFacts;
 pub use self::watching::{LinkState, LinkStatus};
+use super::gossip::Gossip;
 use super::membership::Members;
 use super::shared::NodeCore;
 use redynamo_base::history::log_event;
@@ -47,6 +48,7 @@ type SiteResult<T> = Result<T, SiteError>;
 pub struct Sites {
     core: Arc<NodeCore>,
     members: Arc<Members>,
+    gossip: Arc<Gossip>,
     dialer: OnceLock<Weak<dyn SiteDialer>>,
     outgoing: Mutex<Option<Arc<sending::OutgoingBatches>>>,
     observed: Mutex<watching::Observed>,
@@ -55,10 +57,15 @@ pub struct Sites {
 }
 
 impl Sites {
-    pub(super) fn new(core: &Arc<NodeCore>, members: &Arc<Members>) -> Arc<Sites> {
+    pub(super) fn new(
+        core: &Arc<NodeCore>,
+        members: &Arc<Members>,
+        gossip: &Arc<Gossip>,
+    ) -> Arc<Sites> {
         Arc::new(Sites {
             core: core.clone(),
             members: members.clone(),
+            gossip: gossip.clone(),
             dialer: OnceLock::new(),
             outgoing: Mutex::default(),
             observed: Mutex::default(),

@@ -14,7 +14,8 @@ use super::{SiteError, SiteResult, Sites};
 use redynamo_base::history::log_event;
 use redynamo_base::id::Db;
 use redynamo_base::sort::map_of;
-use redynamo_cluster::SiteRole;
+use redynamo_base::timeouts::node::SITE_SILENCE;
+use redynamo_cluster::{SiteLink, SiteRole};
 use redynamo_executor::export::{ClusterCopy, RegionPositions};
 
 /// The pauses before connecting again. The first is short, since a failover is the usual cause.
@@ -89,7 +90,8 @@ impl Sites {
             progress.record.problem = problem;
         }
         progress.store().await?;
-        self.announce_partial(progress.record.is_partial).await;
+        self.announce_partial(link, progress.record.is_partial)
+            .await;
         let mut home = self.dial_linked_site().await?;
         if self.required_link()?.role == SiteRole::Deposed {
             self.check_home_has_all_changes(&mut home).await?;
@@ -237,13 +239,14 @@ impl Sites {
                     (Some(arrived_ms.saturating_sub(age_ms)), String::new());
                 record.their_moment_ms = at_ms;
                 record.home_epoch = yielded.unwrap_or(record.home_epoch);
+                let link = self.required_link()?;
                 merger.commit().await?;
                 stored_at = Some(Instant::now());
                 if let Some(home_epoch) = yielded {
                     self.announce_home(home_epoch).await;
                     return Ok(());
                 }
-                self.announce_partial(false).await;
+                self.announce_partial(link, false).await;
             }
         }
         std::future::pending().await
@@ -277,11 +280,27 @@ impl Sites {
         }
     }
 
-    /// Makes the nodes refuse or serve reads.
-    pub(super) async fn announce_partial(&self, is_partial: bool) {
-        if let Some(mut link) = self.link().filter(|it| it.is_partial() != is_partial) {
+    /// Makes the nodes refuse or serve reads, as the record says that the last step has stored. `link` must be from before that
+    /// step, so that a node which has been replaced since does not undo its successor's announcement.
+    async fn announce_partial(&self, mut link: SiteLink, is_partial: bool) {
+        if link.is_partial() != is_partial {
             link.set_partial(is_partial);
             self.announce_link(link).await;
+        }
+    }
+
+    /// Succeeds once all live members refuse reads. Any of them may run a read, whichever nodes have its keys.
+    pub(super) async fn stop_reads(&self) -> SiteResult<()> {
+        let deadline = Instant::now() + SITE_SILENCE;
+        loop {
+            self.announce_partial(self.required_link()?, true).await;
+            match self.gossip.find_uninformed_peer().await {
+                None if self.required_link()?.is_partial() => return Ok(()),
+                Some(peer) if Instant::now() > deadline => {
+                    return Err(SiteError::StillReads(self.core.name_of(peer)));
+                }
+                _ => sleep(MIN_RETRY_PAUSE).await,
+            }
         }
     }
 

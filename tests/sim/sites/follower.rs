@@ -1,6 +1,6 @@
 //! Faults at the follower that random ones seldom time well enough.
 
-use redynamo::peer::{Action, Request, StepRequest};
+use redynamo::peer::{Action, ClusterRequest, Request, StepRequest};
 use simulator::net::PendingCall;
 
 use super::*;
@@ -48,6 +48,11 @@ fn a_read_that_has_waited_does_not_see_a_part_of_a_batch() {
     });
 }
 
+#[test]
+fn a_node_that_misses_the_announcement_does_not_read_a_part_of_a_batch() {
+    run_seeds(|seed| with_limits_of(SHRUNK_SEED, || run(seed, |_| {}, tell_one_node_late)));
+}
+
 /// Holds a request of a step back for as long as `delay_of` says, given the longest time that is no failure.
 fn delay_steps(
     world: &World,
@@ -70,7 +75,6 @@ fn delay_steps(
 
 /// Reads are admitted before the batch arrives, and get their locks between its parts.
 async fn read_slowly_beside_a_large_batch(linked: &Linked) -> Result<(), String> {
-    const MEMBERS: usize = 600;
     linked.link().await?;
     linked.await_following().await?;
     let follower = &linked.wan.worlds[1];
@@ -86,14 +90,45 @@ async fn read_slowly_beside_a_large_batch(linked: &Linked) -> Result<(), String>
         } if *runner != merging);
         is_of_reader.then(|| longest * rng.lock().below(100) as u32 / 100)
     });
+    read_beside_a_large_batch(linked, 200).await
+}
+
+/// One node goes on answering pings and running reads, but gets each change of the membership late.
+async fn tell_one_node_late(linked: &Linked) -> Result<(), String> {
+    linked.link().await?;
+    linked.await_following().await?;
+    let follower = &linked.wan.worlds[1];
+    let merging = merging_machine(follower).ok_or("no node merges")?;
+    let (net, late) = (
+        Arc::downgrade(&follower.net),
+        follower.id((merging + 1) % follower.len()),
+    );
+    let hook =
+        move |ends: (_, _), request: Request, send: &dyn Fn(&Request) -> PendingCall| match request
+        {
+            Request::Cluster(ClusterRequest::Members(_)) if [ends.0, ends.1].contains(&late) => {
+                let delay = Duration::from_secs(2);
+                net.upgrade().unwrap().call_after(delay, ends, request)
+            }
+            _ => send(&request),
+        };
+    *follower.net.interceptor.lock() = Some(Arc::new(hook));
+    read_beside_a_large_batch(linked, 2_000).await?;
+    *follower.net.interceptor.lock() = None;
+    linked.await_equal().await
+}
+
+/// Reads a set at the follower at random times of the next `most_ms`, while the set arrives in parts.
+async fn read_beside_a_large_batch(linked: &Linked, most_ms: u64) -> Result<(), String> {
+    const MEMBERS: usize = 600;
     let read = async |number| {
-        linked.pause(200).await;
+        linked.pause(most_ms).await;
         let line = format!("SUNION other{number} members");
         linked.say(1, &line).await.1
     };
     let members = Vec::from_iter((0..MEMBERS).map(|it| it.to_string())).join(" ");
     let line = format!("SADD members {members}");
-    let (_, replies) = tokio::join!(biased; ask_at(linked, 0, &line), join_all((0..60).map(read)));
+    let (_, replies) = tokio::join!(biased; ask_at(linked, 0, &line), join_all((0..100).map(read)));
     for reply in replies {
         if let Reply::Set(found) | Reply::Array(found) = reply {
             if ![0, MEMBERS].contains(&found.len()) {
