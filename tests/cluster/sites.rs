@@ -13,7 +13,7 @@ use super::bucket::{fails, run, succeeds};
 use super::certificates::Certificates;
 use super::downgrade::run_downgrade;
 use super::process::{Cluster, Node, eventually};
-use super::sentinel::{MASTER, REPLICA, add_sentinel_ports, data_port, master, roles};
+use super::sentinel::{MASTER, REPLICA, add_sentinel_ports, data_port, master, port_of, roles};
 use super::wire::{Value, Wire, request};
 
 const WORDS: [&str; 2] = ["--partitions", "16"];
@@ -531,43 +531,17 @@ fn append_numbers(sentinels: &[u16], key: &str, is_over: &AtomicBool) -> i64 {
     count
 }
 
-#[test]
-fn sentinel_clients_lose_no_write_through_moves_kills_and_a_cut_link() {
-    let (mut sites, is_over) = (Sites::linked(3, 3), &AtomicBool::new(false));
-    let all = sites.east.nodes.iter().chain(&sites.west.nodes);
-    let sentinels = &Vec::from_iter(all.map(|it| super::sentinel::port_of(it, "--sentinel-port")));
-    let counts = scope(|scope| {
+/// Runs `events` while three clients append at the home, and checks that the follower gets all that they wrote. `events` returns
+/// a node of the home and one of the follower.
+fn assert_no_write_is_lost<'a>(sentinels: &[u16], events: impl FnOnce() -> [&'a Node; 2]) {
+    let is_over = &AtomicBool::new(false);
+    let ([home, follower], counts) = scope(|scope| {
         let clients = ["a", "b", "c"]
             .map(|key| scope.spawn(move || (key, append_numbers(sentinels, key, is_over))));
-        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            for round in 0..4 {
-                let Sites {
-                    east,
-                    west,
-                    distance,
-                } = &mut sites;
-                let [home, follower] = if round % 2 == 0 {
-                    [east, west]
-                } else {
-                    [west, east]
-                };
-                let site = if round < 2 { home } else { &mut *follower };
-                distance.set_cut(round == 1);
-                site.nodes[0].kill();
-                sleep(Duration::from_secs(1));
-                site.nodes[0].serve();
-                site.wait_until_whole();
-                distance.set_cut(false);
-                eventually("the home moves", || {
-                    run(&follower.nodes[1], "link home").status.success()
-                });
-            }
-        }));
+        let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(events));
         is_over.store(true, SeqCst);
-        ended.unwrap();
-        clients.map(|it| it.join().unwrap())
+        (ended.unwrap(), clients.map(|it| it.join().unwrap()))
     });
-    let (home, follower) = (&sites.east.nodes[0], &sites.west.nodes[0]);
     catch_up(home, follower);
     for (key, count) in counts {
         let found = follower
@@ -583,4 +557,112 @@ fn sentinel_clients_lose_no_write_through_moves_kills_and_a_cut_link() {
         );
     }
     assert_state(follower, &state(home));
+}
+
+fn sentinel_ports<'a>(nodes: impl Iterator<Item = &'a Node>) -> Vec<u16> {
+    Vec::from_iter(nodes.map(|it| port_of(it, "--sentinel-port")))
+}
+
+#[test]
+fn sentinel_clients_lose_no_write_through_moves_kills_and_a_cut_link() {
+    let Sites {
+        east,
+        west,
+        distance,
+    } = &mut Sites::linked(3, 3);
+    assert_no_write_is_lost(
+        &sentinel_ports(east.nodes.iter().chain(&west.nodes)),
+        || {
+            let (mut home, mut follower) = (east, west);
+            for round in 0..4 {
+                let site = if round < 2 {
+                    &mut *home
+                } else {
+                    &mut *follower
+                };
+                distance.set_cut(round == 1);
+                site.nodes[0].kill();
+                sleep(Duration::from_secs(1));
+                site.nodes[0].serve();
+                site.wait_until_whole();
+                distance.set_cut(false);
+                take_home(&follower.nodes[1]);
+                (home, follower) = (follower, home);
+            }
+            [&home.nodes[0], &follower.nodes[0]]
+        },
+    );
+}
+
+fn take_home(follower: &Node) {
+    eventually("the home moves", || {
+        run(follower, "link home").status.success()
+    });
+}
+
+#[test]
+fn both_sites_grow_lose_their_first_node_and_restart_under_writes() {
+    let (Sites { east, west, .. }, dir) =
+        (&mut Sites::unlinked(1, 1), tempfile::tempdir().unwrap());
+    fill(&mut east.nodes[0].wire());
+    say_all(&east.nodes[0], &["DEL siblings"]);
+    succeeds(
+        &west.nodes[0],
+        &format!("link add 127.0.0.1:{}", east.nodes[0].port),
+    );
+    let joiners = [(&east, "east"), (&west, "west")].map(|(site, name)| {
+        let join = format!("127.0.0.1:{}", site.nodes[0].peer_port);
+        [2, 3, 4].map(|number| {
+            let mut node = Node::new(
+                dir.path(),
+                &format!("{name}-{number}"),
+                &[WORDS[0], WORDS[1], "--join", &join],
+            );
+            add_sentinel_ports(&mut node);
+            node
+        })
+    });
+    let all = east
+        .nodes
+        .iter()
+        .chain(&west.nodes)
+        .chain(joiners.iter().flatten());
+    assert_no_write_is_lost(&sentinel_ports(all), || {
+        let await_copy =
+            |east: &Cluster, west: &Cluster| catch_up(&east.nodes[0], west.nodes.last().unwrap());
+        let [east_joiners, west_joiners] = joiners;
+        for pair in east_joiners.into_iter().zip(west_joiners) {
+            for (site, mut node) in [(&mut *east, pair.0), (&mut *west, pair.1)] {
+                node.serve();
+                site.nodes.push(node);
+                site.wait_until_whole();
+            }
+            assert!(
+                west.nodes
+                    .last()
+                    .unwrap()
+                    .wire()
+                    .say("SET a b")
+                    .error()
+                    .starts_with("READONLY")
+            );
+            await_copy(east, west);
+        }
+        for site in [&mut *east, &mut *west] {
+            succeeds(&site.nodes[1], "leave node-1 --yes");
+            site.nodes.remove(0).wait_for_the_end();
+        }
+        await_copy(east, west);
+        // As in a rolling upgrade.
+        for at in 0..3 {
+            for site in [&mut *east, &mut *west] {
+                assert!(site.nodes[at].terminate().success());
+                site.nodes[at].serve();
+                site.wait_until_whole();
+            }
+            await_copy(east, west);
+        }
+        take_home(&west.nodes[2]);
+        [&west.nodes[0], &east.nodes[0]]
+    });
 }

@@ -17,6 +17,7 @@ import time
 
 import nodes
 import proxy
+import wan
 from playwright.sync_api import expect, sync_playwright
 
 BINARY, PICTURES = sys.argv[1], pathlib.Path(sys.argv[2])
@@ -330,6 +331,33 @@ def usage_names_a_full_database_and_a_limited_user(it):
     ask("ACL", "DELUSER", "reports")
 
 
+def a_second_site_shows_with_its_siblings(it):
+    (other,) = nodes.cluster(it.stack, BINARY, 1, pathlib.Path(tempfile.mkdtemp(dir=it.directory)))
+    wan.CONNECTED.set()
+    wan.order(BINARY, other, "link", "add", wan.far_address(it.nodes[2]), "back", wan.far_address(other))
+    wan.order(BINARY, other, "link", "share", "5")
+    it.follow("Overview")
+    it.sees(re.compile(r"This site is the home of \S+: following, lag [\d.]+ m?s, [\d.]+ [KM]B sent, .* received; both write database 5"))
+    here, there = nodes.Client(it.nodes[2].port).ask, nodes.Client(other.port).ask
+    assert here("SELECT", 5) == there("SELECT", 5) == "OK"
+
+    wan.CONNECTED.clear()
+    assert here("SET", "cart", "milk") == there("SET", "cart", "eggs") == "OK"
+    it.sees("finds the link to the other site cut")
+    it.look("link")
+    wan.CONNECTED.set()
+    other.wait_for("the merge", lambda: here("GET", "cart") == "eggs")
+    it.page.goto(f"{it.site}#siblings?db=5")
+    it.follow("cart")
+    expect(it.card("Value 1")).to_contain_text("eggs")
+    expect(it.card("Value 2")).to_contain_text("milk")
+    it.press("Keep value 2")
+    it.sees("Done. It has one value.")
+    other.wait_for("the chosen value", lambda: there("GET", "cart") == "milk")
+    wan.order(BINARY, it.nodes[2], "link", "remove")
+    other.kill()
+
+
 def a_proxy_shows_nothing_without_a_password(it):
     for site in it.nginx.sites:
         it.page.goto(f"{site}#siblings?key=cart:anna")
@@ -403,8 +431,8 @@ STEPS = [
     a_healthy_cluster_shows_its_traffic, a_node_dies_and_siblings_arise, history_and_activity_cover_other_nodes,
     siblings_are_resolved_by_keyboard, any_bytes_survive_and_so_does_an_unseen_value, the_charts_of_a_new_page_show_the_past,
     another_site_can_neither_read_nor_write, a_hundred_nodes_fit_on_the_page, a_join_looks_planned, a_backup_is_made_and_listed,
-    usage_names_a_full_database_and_a_limited_user, a_proxy_shows_nothing_without_a_password, logins_fail_and_end_with_plain_messages,
-    the_console_works_through_nginx, a_node_that_hangs_or_dies_is_not_shown_as_well,
+    usage_names_a_full_database_and_a_limited_user, a_second_site_shows_with_its_siblings, a_proxy_shows_nothing_without_a_password,
+    logins_fail_and_end_with_plain_messages, the_console_works_through_nginx, a_node_that_hangs_or_dies_is_not_shown_as_well,
 ]
 
 with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright, contextlib.ExitStack() as stack:
