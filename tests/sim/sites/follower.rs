@@ -194,6 +194,8 @@ async fn move_during_slow_writes(linked: &Linked) -> Result<(), String> {
             "the move has lost members: {found:?} for {added:?}"
         ));
     }
+    // The former home's clock may be hours ahead, and the new home rightly keeps its keys until their deadlines.
+    set_clocks(linked, 0, 0);
     linked.finish_workload().await
 }
 
