@@ -23,6 +23,10 @@ jobs:
         with:
           # The long tier builds the former release from history.
           fetch-depth: 0
+      - run: rustup default 1.100 && rustup component add clippy rustfmt
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         if: env.TIER == 'long'
       # The tests make namespaces and mounts, which takes root.

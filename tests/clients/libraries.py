@@ -1,9 +1,7 @@
 """Installs what tests need of other languages: below target/, in the versions that a file names, and once."""
 
 import hashlib
-import os
 import pathlib
-import re
 import shutil
 import subprocess
 import sys
@@ -12,17 +10,13 @@ HERE = pathlib.Path(__file__).resolve().parent
 INSTALLED = HERE.parent.parent / "target" / "clients"
 # Most of what is installed is never imported: Python compiles the rest as it needs it.
 PIP = ["--quiet", "--no-compile"]
+NPM = ["--loglevel=error", "--engine-strict", "--no-audit", "--no-fund"]
 
 
 def node_programs() -> pathlib.Path:
-    """Where `node` and `npm` are: the machine's, if they are new enough for the libraries, else our own."""
+    """Where `node` and `npm` are."""
     found = shutil.which("node")
-    if found and shutil.which("npm"):
-        version = subprocess.run([found, "--version"], capture_output=True, text=True).stdout
-        # From 20.19 on both kinds of modules can be loaded from both.
-        if [int(part) for part in re.findall(r"\d+", version)[:2]] >= [20, 19]:
-            return pathlib.Path(found).parent
-    return INSTALLED / "node-programs" / "bin"
+    return pathlib.Path(found).parent if found else sys.exit("These tests need Node.js 26 or later, with npm.")
 
 
 def install_python():
@@ -66,22 +60,12 @@ def install_frameworks() -> None:
     install_node("node-frameworks", HERE / "frameworks" / "package.json")
 
 
-def npm():
-    """The beginning of a command line."""
-    return ["env", f"PATH={node_programs()}:{os.environ['PATH']}", node_programs() / "npm"]
-
-
 def install_node(name: str, package: pathlib.Path) -> pathlib.Path:
     """What a package.json names; answers where it is."""
-    directory, programs = INSTALLED / name, node_programs()
-    if programs.is_relative_to(INSTALLED):
-        install_once("node-programs", HERE / "requirements-node.txt", [
-            [sys.executable, "-m", "venv", "--clear", programs.parent],
-            [programs / "pip", "install", *PIP, "--requirement", HERE / "requirements-node.txt"],
-        ])
+    directory = INSTALLED / name
     directory.mkdir(parents=True, exist_ok=True)
     shutil.copy(package, directory)
-    install_once(name, package, [[*npm(), "install", "--silent", "--no-audit", "--no-fund", "--prefix", directory]])
+    install_once(name, package, [["npm", "install", *NPM, "--prefix", directory]])
     return directory
 
 

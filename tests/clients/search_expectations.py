@@ -28,7 +28,7 @@ from search_suites import NOT_OFFERED
 SOURCES = {
     "redisearch": (os.environ.get("REDISEARCH_GIT", "https://github.com/RediSearch/RediSearch"), "v8.8.0", "tests/pytests",
                    "tests/ctests/genesis.txt"),
-    "node-redis": (os.environ.get("NODE_REDIS_GIT", "https://github.com/redis/node-redis"), "redis@6.2.1", "packages/search/lib"),
+    "node-redis": (os.environ.get("NODE_REDIS_GIT", "https://github.com/redis/node-redis"), "redis@6.4.0", "packages/search/lib"),
 }
 DIRECTORY = libraries.INSTALLED / "search-expectations"
 # RediSearch's files that test its insides, its own cluster, its limits of time and memory, or only what is not offered.

@@ -18,7 +18,7 @@ import sys
 HERE = pathlib.Path(__file__).resolve().parent
 SHIPPED = HERE.parents[1] / "grafana"
 sys.path.insert(0, str(HERE.parent / "clients"))
-from libraries import install_node, install_once, node_programs, npm  # noqa: E402
+from libraries import install_node, install_once, node_programs  # noqa: E402
 
 PACKAGE = HERE / "package.json"
 VERSION = json.loads(PACKAGE.read_text())["dependencies"]["@grafana/schema"]
@@ -50,7 +50,7 @@ def install():
     directory = install_node("grafana", PACKAGE)
     archive = directory / f"grafana-prometheus-{VERSION}.tgz"
     install_once("grafana-prometheus", PACKAGE, [
-        [*npm(), "pack", "--silent", "--pack-destination", directory, f"@grafana/prometheus@{VERSION}"],
+        ["npm", "pack", "--silent", "--pack-destination", directory, f"@grafana/prometheus@{VERSION}"],
         ["tar", "--extract", "--file", archive, "--directory", directory],
     ])
     return directory
@@ -67,7 +67,7 @@ def judge(directory, texts):
     (judged / "known.ts").write_bytes(known)
     for name, text in texts.items():
         (judged / f"{name}.ts").write_text(LITERAL + text)
-    compiler = [node, directory / "node_modules" / "typescript" / "lib" / "tsc.js", *OPTIONS]
+    compiler = [node, directory / "node_modules" / ".bin" / "tsc", *OPTIONS]
     said = subprocess.run([*compiler, *(f"{name}.ts" for name in texts)], cwd=judged, text=True, capture_output=True).stdout
     errors = {name: [] for name in texts}
     for name, line, error in re.findall(r"^(.+)\.ts\((\d+),\d+\): error (.*)", said, re.MULTILINE):
