@@ -6,7 +6,7 @@
 ARG PROGRAM=compiled
 ARG BASE=debian:bookworm-slim
 
-FROM rust:1-bookworm AS compiled
+FROM rust:1.100-bookworm AS compiled
 WORKDIR /src
 COPY . .
 # For --version and INFO, since .git is not copied. Without it they say "unknown".

@@ -108,6 +108,8 @@ fn targets(level: LogLevel) -> Targets {
     };
     Targets::new()
         .with_default(ours.min(LevelFilter::WARN))
+        // It warns that a small cache cannot hold whole filters. Ours are partitioned.
+        .with_target("lsm_tree::tree", ours.min(LevelFilter::ERROR))
         // This is a prefix of the names of all our crates.
         .with_target(env!("CARGO_CRATE_NAME"), ours)
 }

@@ -29,7 +29,7 @@ jobs:
       - uses: azure/setup-helm@v4
         if: contains(matrix.parts, 'chart')
       - run: sudo apt-get update && sudo apt-get install --yes rpm buildah redis-tools
-      - run: rustup component add llvm-tools
+      - run: rustup default 1.100 && rustup component add llvm-tools
       - run: packaging/optimized target/packaging/redynamo
       - run: packaging/build --binary target/packaging/redynamo --out dist ${{ matrix.parts }}
       - name: Try the package and the image

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smallvec::SmallVec;
 
-type Indexes = SmallVec<[usize; 16]>;
+type Indexes = SmallVec<usize, 16>;
 
 /// Stable sorts that order the indexes of the items, and then move each item to its place.
 pub trait IndirectSort<T> {

@@ -248,7 +248,8 @@ impl Client {
         let (bucket, etags) = (&self.bucket, || etags.iter().map(String::as_str));
         let body = bucket
             .complete_multipart_upload(None, key, upload, etags())
-            .body();
+            .body()
+            .map_err(|_| S3Error::Malformed("ETag"))?;
         let response = self.send(body.as_bytes(), &|credentials| {
             signed_request(bucket.complete_multipart_upload(credentials, key, upload, etags()))
         });

@@ -71,16 +71,16 @@ pub fn value_data_by_dot(versions: &mut [Version]) -> impl Iterator<Item = (Dot,
 /// The live versions of a row, sorted by dot. The cell of a key's head row also holds the key summary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cell {
-    versions: SmallVec<[Version; 1]>,
+    versions: SmallVec<Version, 1>,
     summary: Option<Box<KeySummary>>,
 }
 
 /// The versions that one command or repair adds to a row, and those that it supersedes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RowChange {
-    pub new: SmallVec<[Version; 1]>,
+    pub new: SmallVec<Version, 1>,
     /// Dots that the change observed and replaced.
-    pub superseded: SmallVec<[Dot; 2]>,
+    pub superseded: SmallVec<Dot, 2>,
 }
 
 impl RowChange {
@@ -108,7 +108,7 @@ pub struct DotComparison {
     /// replica.
     pub change: RowChange,
     /// The requester's dots that this replica has not seen. The requester may send their versions.
-    pub unseen: SmallVec<[Dot; 2]>,
+    pub unseen: SmallVec<Dot, 2>,
     /// For a head row, the digest of the key's other rows. If the replicas' digests differ, those rows must be compared.
     pub digest: u128,
 }
@@ -418,7 +418,7 @@ impl Cell {
         let (dot, stamp, value) = Cell::split_single_value(stored)?;
         let payload = Payload::Value(super::Value::without_expiry(to_bytes(value)));
         Some(Cell {
-            versions: SmallVec::from_buf([Version {
+            versions: SmallVec::from([Version {
                 dot,
                 stamp,
                 payload,

@@ -11,7 +11,7 @@ use redynamo_base::invariant::{check, enforce};
 use redynamo_base::wire::wire;
 
 /// Inclusive counter ranges in ascending order, neither adjacent nor overlapping.
-type Intervals = SmallVec<[(u64, u64); 1]>;
+type Intervals = SmallVec<(u64, u64), 1>;
 
 /// A set of dots (write ids): a version vector that may have gaps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -160,7 +160,7 @@ pub(crate) fn live_and_cancelled_sums<'a>(
     shares: impl Iterator<Item = &'a Version>,
     cancelled: &CancelledIncrements,
 ) -> impl Iterator<Item = (i128, Option<i128>)> {
-    let mut live: SmallVec<[(Dot, u64, i128); 4]> = SmallVec::new();
+    let mut live: SmallVec<(Dot, u64, i128), 4> = SmallVec::new();
     for version in shares {
         let Some((share, CounterShare { sum, .. })) = counter_share_of(version) else {
             continue;

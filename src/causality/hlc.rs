@@ -58,7 +58,7 @@ impl Hlc {
     pub fn tick(&self, now: u64) -> Moment {
         let floor = Stamp::first_in_ms(now).0;
         let next = |last: u64| floor.max(Stamp(last).next().0);
-        let (Ok(last) | Err(last)) = self.0.fetch_update(Relaxed, Relaxed, |it| Some(next(it)));
+        let (Ok(last) | Err(last)) = self.0.try_update(Relaxed, Relaxed, |it| Some(next(it)));
         let stamp = Stamp(next(last));
         Moment { now, stamp }
     }

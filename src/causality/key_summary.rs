@@ -20,7 +20,7 @@ use redynamo_base::kind::Kind;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeySummary {
     /// One summary for each data type that has rows, sorted by type.
-    pub parts: SmallVec<[KindSummary; 1]>,
+    pub parts: SmallVec<KindSummary, 1>,
     /// The dots of versions that a range tombstone deleted but that may not be purged yet.
     pub hidden: Option<Clock>,
     /// Whether this replica has saved the sums of other actors' counter shares from a deleted collection of this key. If such an
@@ -51,7 +51,7 @@ pub struct KindSummary {
     /// The XOR of the hashes of all rows.
     pub digest: u128,
     /// For each actor, an upper bound on the dot counters in these rows.
-    pub(crate) highest: SmallVec<[(ActorId, u64); 1]>,
+    pub(crate) highest: SmallVec<(ActorId, u64), 1>,
     /// For a non-empty list, bounds on the positions of its elements.
     pub bounds: Option<Arc<Bounds>>,
 }

@@ -17,7 +17,7 @@ use redynamo_base::id::ActorId;
 
 /// The position of a list element: a path in a tree, which sorts in list order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ListPosition(SmallVec<[PathComponent; 1]>);
+pub struct ListPosition(SmallVec<PathComponent, 1>);
 
 /// One level of a list position's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use redynamo_base::id::{NodeId, Partition};
 use redynamo_base::sort::IndirectSort;
 use redynamo_ring::Ring;
 
-type Owners = SmallVec<[NodeId; 4]>;
+type Owners = SmallVec<NodeId, 4>;
 
 /// Decides in which order the owners of a partition become its coordinator, if none is [demoted](super::demotions).
 pub(super) struct CoordinatorOrder {
@@ -40,7 +40,7 @@ impl CoordinatorOrder {
     /// order follows the circle, starting at the owner that has the most non-owners directly before it. Unlike starting at the
     /// lowest name, this favours no member.
     pub(crate) fn sort_owners(&self, owners: &[NodeId]) -> Owners {
-        let mut owners = Owners::from_slice(owners);
+        let mut owners = Owners::from(owners);
         let (count, members) = (owners.len(), self.ranks.len());
         if members > 0 {
             let rank = |id: &NodeId| self.ranks.get(id).copied().unwrap_or(0);
@@ -50,7 +50,7 @@ impl CoordinatorOrder {
                     % members
             };
             let gaps_from =
-                |&first: &usize| SmallVec::<[usize; 4]>::from_iter((first..first + count).map(gap));
+                |&first: &usize| SmallVec::<usize, 4>::from_iter((first..first + count).map(gap));
             let first = (0..count).rev().max_by_key(gaps_from);
             owners.rotate_left(first.unwrap_or(0));
         }
@@ -64,7 +64,7 @@ pub(super) fn first_partitions_with_same_owners(
     pending_owners: &BTreeMap<Partition, Vec<NodeId>>,
 ) -> Vec<Partition> {
     let set = |owners: &[NodeId]| {
-        let mut owners = Owners::from_slice(owners);
+        let mut owners = Owners::from(owners);
         if ring.dbs_with_own_n().is_empty() {
             owners.sort_unstable();
         }

@@ -87,7 +87,7 @@ impl ReplicaSlot {
 /// The replicas that a command uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaSlots {
-    list: SmallVec<[ReplicaSlot; 4]>,
+    list: SmallVec<ReplicaSlot, 4>,
     /// The numbers of active and of pending owners. The second is 0 except during a layout change.
     pub owners: [usize; 2],
 }
@@ -264,7 +264,7 @@ impl ClusterView {
     }
 
     /// Returns the live owners of `partition` other than this node.
-    pub fn live_peers(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub fn live_peers(&self, partition: Partition) -> SmallVec<NodeId, 4> {
         let owners = self.ring.owners(partition).iter().copied();
         owners
             .filter(|id| *id != self.me && self.is_live(*id))
@@ -284,7 +284,7 @@ impl ClusterView {
     }
 
     /// Returns a region's owners; during a layout change, both the old and the new ones.
-    pub fn joint_owners(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub fn joint_owners(&self, region: Region) -> SmallVec<NodeId, 4> {
         union(self.ring.owners_of(region), self.pending_owners(region))
     }
 
@@ -294,14 +294,14 @@ impl ClusterView {
     }
 
     /// Returns a region's live owners except this node; during a layout change, both the old and the new ones.
-    pub fn live_joint_peers(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub fn live_joint_peers(&self, region: Region) -> SmallVec<NodeId, 4> {
         let mut holders = self.joint_owners(region);
         holders.retain(|id| *id != self.me && self.is_live(*id));
         holders
     }
 
     /// Returns the owners of `partition` in any database; during a layout change, both the old and the new ones.
-    pub fn joint_partition_owners(&self, partition: Partition) -> SmallVec<[NodeId; 4]> {
+    pub fn joint_partition_owners(&self, partition: Partition) -> SmallVec<NodeId, 4> {
         let [current, pending] = self.epoch.owner_sets(partition);
         union(current, pending)
     }
@@ -316,7 +316,7 @@ impl ClusterView {
             list: SmallVec::new(),
             owners: [owners.len(), pending_owners.len()],
         };
-        let mut vacant: SmallVec<[ReplicaSlot; 4]> = SmallVec::new();
+        let mut vacant: SmallVec<ReplicaSlot, 4> = SmallVec::new();
         let newcomers = pending_owners.iter().filter(|id| !owners.contains(id));
         for owner in owners.iter().chain(newcomers) {
             let standing = self.nodes.get(owner).filter(|standing| standing.live);
@@ -453,7 +453,7 @@ impl ClusterView {
     }
 
     /// Returns the owners of a region, in the order in which they become its coordinator.
-    pub fn coordinator_order(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+    pub fn coordinator_order(&self, region: Region) -> SmallVec<NodeId, 4> {
         let usual =
             CoordinatorOrder::new(&self.ring, &self.nodes).sort_owners(self.ring.owners_of(region));
         sort_demoted_last(usual, (&self.ring, region.partition), &self.nodes)
@@ -592,10 +592,10 @@ impl ClusterView {
 /// Moves the demoted nodes to the end of `owners`. An owner that stores more databases of the partition stays ahead of one that
 /// stores fewer, which could not run steps in the others.
 fn sort_demoted_last(
-    mut owners: SmallVec<[NodeId; 4]>,
+    mut owners: SmallVec<NodeId, 4>,
     (ring, partition): (&Ring, Partition),
     nodes: &BTreeMap<NodeId, MemberStatus>,
-) -> SmallVec<[NodeId; 4]> {
+) -> SmallVec<NodeId, 4> {
     let databases_lacked = |id: &NodeId| {
         let kinds = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
         let lacks = |db: &Db| !ring.owners_of(Region { db: *db, partition }).contains(id);
@@ -608,7 +608,7 @@ fn sort_demoted_last(
 }
 
 /// Returns `owners`, followed by the nodes of `pending` that are not among them.
-fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<[NodeId; 4]> {
+fn union(owners: &[NodeId], pending: &[NodeId]) -> SmallVec<NodeId, 4> {
     let others = pending.iter().filter(|id| !owners.contains(id));
     owners.iter().chain(others).copied().collect()
 }

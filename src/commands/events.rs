@@ -5,7 +5,7 @@
 //! write finds an expired key that was not yet deleted, `expired` is published first.
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::core::call::Call;
 use super::core::handling::Mark;
@@ -230,7 +230,7 @@ fn of_fields(row: &RowKey, name: &'static str, fields: Vec<Bytes>) -> Option<Eve
 }
 
 /// Returns the keyspace events that a command run at time `now` causes for one key.
-fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallVec<[Event; 2]> {
+fn of_key(call: &Call, now: u64, row: &RowKey, became: &KeyTransition) -> SmallVec<Event, 2> {
     let (spec, db, key) = (call.spec, row.db, &row.key);
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));
     let mut events = SmallVec::from_iter(of_expired(row, became, now));
@@ -350,17 +350,17 @@ fn class_of(spec: &Spec) -> Classes {
 
 /// Returns the names of the keyspace events that the command's declaration specifies for one key. The default is the command's
 /// name.
-fn own_events(call: &Call, became: &KeyTransition, now: u64) -> SmallVec<[Bytes; 2]> {
+fn own_events(call: &Call, became: &KeyTransition, now: u64) -> SmallVec<Bytes, 2> {
     match call.spec.events {
         Some(Events::Computed(names)) => names(call, became, now)
             .into_iter()
             .map(Bytes::from)
             .collect(),
-        Some(Events::Amends(name)) => smallvec![name(call).into()],
+        Some(Events::Amends(name)) => SmallVec::from([name(call).into()]),
         Some(Events::Writes(name) | Events::WritesList(name) | Events::Edits(name)) => {
-            smallvec![name.into()]
+            SmallVec::from([name.into()])
         }
-        _ => smallvec![call.spec.full_name().replace('|', "-").into()],
+        _ => SmallVec::from([call.spec.full_name().replace('|', "-").into()]),
     }
 }
 #[cfg(test)]

@@ -122,7 +122,7 @@ impl World {
         };
         let (replica, received) = &mut self.sides[side];
         assert!(!replica.run(&line).is_error(), "{line}");
-        let element = Some(element).filter(|_| action != TestAction::RemoveAll);
+        let element = (action != TestAction::RemoveAll).then_some(element);
         self.history.push(Done {
             element,
             action,

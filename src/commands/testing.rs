@@ -141,7 +141,7 @@ impl Host for FakeHost {
             .collect()
     }
     fn monitor(&self, client: u64, on: bool) {
-        *self.monitor.lock().unwrap() = Some(client).filter(|_| on);
+        *self.monitor.lock().unwrap() = on.then_some(client);
     }
     fn messages(&self, _: &Session) -> Vec<Reply> {
         Vec::new()

@@ -95,7 +95,7 @@ pub(super) fn output_limits(words: &[String], previous: &str) -> Result<String, 
             soft.to_string(),
             seconds.to_string(),
         ];
-        let mut known = text.chunks_exact_mut(4);
+        let mut known = text.as_chunks_mut::<4>().0.iter_mut();
         match known.find(|group| group.first() == Some(&class)) {
             Some(group) => group.clone_from_slice(&limits),
             None => text.extend(limits),

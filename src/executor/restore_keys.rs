@@ -49,7 +49,7 @@ impl Executor {
                 return Ok(Some(false));
             }
         }
-        let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
+        let mut from = (!holds.parts.is_empty()).then(Bytes::new);
         let mut ends = element_export::deadline_argument(holds.ends);
         let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {

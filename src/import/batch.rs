@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::state::{NEVER, Name};
 use super::wire::Args;
@@ -16,7 +16,7 @@ pub(crate) struct TargetCommand {
     pub(crate) db: u8,
     pub(crate) args: Args,
     /// The keys that the command writes, followed by those that it only reads.
-    pub(crate) keys: SmallVec<[Name; 1]>,
+    pub(crate) keys: SmallVec<Name, 1>,
     /// The number of keys that the command writes. They come first in `keys`.
     pub(crate) written: usize,
     /// The value of a `SET` that is too large for memory. It is sent as the third argument.
@@ -44,7 +44,7 @@ impl TargetCommand {
         TargetCommand {
             db: name.db,
             args,
-            keys: smallvec![name.clone()],
+            keys: SmallVec::from([name.clone()]),
             written: 1,
             value_file: None,
             replaces: false,
@@ -71,7 +71,7 @@ impl TargetCommand {
 }
 
 /// The batch indexes of commands sent together: a single command, or a transaction on one hash tag.
-pub(crate) type Unit = SmallVec<[usize; 2]>;
+pub(crate) type Unit = SmallVec<usize, 2>;
 
 /// A key or hash tag with this many commands in a batch is written in `MULTI` transactions, to save replication round trips.
 const BUSY: usize = 16;
@@ -141,7 +141,7 @@ pub(crate) fn schedule(
                 .entry(other)
                 .and_modify(|other| (other.wave, other.open) = (wave, None));
         }
-        lane.push((wave, smallvec![at]));
+        lane.push((wave, SmallVec::from([at])));
     }
     planned
         .iter_mut()
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn commands_on_the_same_key_stay_ordered_on_one_connection() {
         let op = |keys: &str| {
-            let keys: SmallVec<_> = keys
+            let keys: SmallVec<_, _> = keys
                 .bytes()
                 .map(|key| Name {
                     db: 0,

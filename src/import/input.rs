@@ -204,8 +204,8 @@ fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
     {
         let words = inline::split(line.as_bytes()).unwrap_or_default();
         let value = |name: &str| {
-            let pair = words.chunks_exact(2).find(|pair| pair[0] == name)?;
-            str::from_utf8(&pair[1]).ok()
+            let [_, value] = words.as_chunks().0.iter().find(|[key, _]| key == name)?;
+            str::from_utf8(value).ok()
         };
         let file = value("file").filter(|file| !file.contains('/'));
         match (file, value("type")) {

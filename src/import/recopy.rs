@@ -102,8 +102,8 @@ impl Copier<'_> {
             .map(|at| args!["PEXPIREAT", name.key.clone(), self.deadline(at)]);
         let groups = items(fetched.reply).iter().filter_map(|group| {
             let field = |name| {
-                let mut pairs = items(group).chunks_exact(2);
-                pairs.find(|pair| text(&pair[0]) == name)?.last()
+                let mut pairs = items(group).as_chunks().0.iter();
+                pairs.find(|[key, _]| text(key) == name)?.last()
             };
             let (group, last) = (bulk(field("name")?)?, bulk(field("last-delivered-id")?)?);
             let read = int(field("entries-read")?).unwrap_or(-1).to_string();

@@ -35,7 +35,7 @@ const NEW_STREAMS: &str =
 const SCRIPT: &str =
     "a logged script ran again, with other random numbers and another order of sets and hashes";
 
-type NotedKeys = SmallVec<[(Name, Note); 1]>;
+type NotedKeys = SmallVec<(Name, Note), 1>;
 
 /// Reads the next batch of commands that begin before `end`, each with its end offset.
 pub(crate) fn read_batch(
@@ -287,7 +287,7 @@ impl Replay<'_, '_, '_> {
         let ignores_fields =
             before.deadline == NEVER && matches!(&command[0][..], b"HDEL" | b"HSET" | b"HMSET");
         let is_timeless = !live || ignores_fields || matches!(effect, Effect::Overwrites(_));
-        let names: SmallVec<[Name; 1]> = keys.iter().map(|(name, _)| name.clone()).collect();
+        let names: SmallVec<Name, 1> = keys.iter().map(|(name, _)| name.clone()).collect();
         if command[0] == "XIDMPRECORD" {
             let settings = "stream-idmp-duration and stream-idmp-maxsize";
             let state = &self.copier.state;

@@ -142,7 +142,7 @@ impl Engine {
             launch,
             load_library,
             environment,
-            compiled: Cache::with_weighter(500, COMPILED, BySize),
+            compiled: Cache::with_weighter(COMPILED, BySize),
             watch,
             bridge,
             json,

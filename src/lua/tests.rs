@@ -32,7 +32,7 @@ impl Overseer for After {
     fn must_end(&self) -> Option<&'static str> {
         let left = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             });
         left.is_err().then_some("It was told to.")

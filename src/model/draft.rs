@@ -157,8 +157,8 @@ struct Row {
     key: Bytes,
     before: Arc<Cell>,
     cell: Arc<Cell>,
-    made: SmallVec<[Dot; 1]>,
-    superseded: SmallVec<[Dot; 2]>,
+    made: SmallVec<Dot, 1>,
+    superseded: SmallVec<Dot, 2>,
     /// For a head row, whether the key has or had a collection.
     more: bool,
     /// For a head row, the state of the key's collections if the draft has changed them.
@@ -191,9 +191,9 @@ pub struct ChangedRow {
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
     /// The dots that the draft issued for this row, including those that it superseded itself.
-    pub made: SmallVec<[Dot; 1]>,
+    pub made: SmallVec<Dot, 1>,
     /// Dots that the draft observed and replaced.
-    pub superseded: SmallVec<[Dot; 2]>,
+    pub superseded: SmallVec<Dot, 2>,
     /// Whether its new versions include those of another site, whose dots are not in `made`.
     pub has_site_versions: bool,
     /// For one row of a region: see [`Delta::site_dots`].
@@ -510,7 +510,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the changed rows and the last dot counter issued.
-    pub fn into_changes_and_dot_counter(mut self) -> (SmallVec<[ChangedRow; 1]>, u64) {
+    pub fn into_changes_and_dot_counter(mut self) -> (SmallVec<ChangedRow, 1>, u64) {
         if invariant::is_checking() {
             self.rows
                 .iter()

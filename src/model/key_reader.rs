@@ -36,7 +36,7 @@ pub struct KeyContents {
     /// Whether the key holds a string or counter.
     pub text: bool,
     /// The key's collections, sorted by type.
-    pub parts: SmallVec<[CollectionInfo; 1]>,
+    pub parts: SmallVec<CollectionInfo, 1>,
     /// The expiry time of the key's collections.
     pub ends: Deadline,
 }
@@ -194,7 +194,7 @@ pub struct ExportedElement {
 }
 
 /// A key's summaries, one per data type.
-pub(crate) type KindSummaries = SmallVec<[KindSummary; 1]>;
+pub(crate) type KindSummaries = SmallVec<KindSummary, 1>;
 
 /// A key's head row with the summaries of its collections.
 pub struct HeadWithSummaries {

@@ -1,7 +1,7 @@
 //! The set of keys in a region that an operation accesses.
 
 use bytes::BufMut;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::row::RowKey;
 use redynamo_base::codec::{DecodeError, Decoded, Reader, put_varint};
@@ -14,13 +14,13 @@ const MAX_RANGES: usize = 8_192;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeySet {
     /// First and last token of each range. They ascend and do not overlap.
-    ranges: SmallVec<[(u64, u64); 1]>,
+    ranges: SmallVec<(u64, u64), 1>,
 }
 
 impl KeySet {
     pub fn all() -> KeySet {
         KeySet {
-            ranges: smallvec![(0, u64::MAX)],
+            ranges: SmallVec::from([(0, u64::MAX)]),
         }
     }
 
@@ -63,7 +63,7 @@ impl KeySet {
     pub fn bounded_superset(self) -> KeySet {
         match self.ranges[..] {
             [(first, _), .., (_, last)] if self.ranges.len() > MAX_RANGES => KeySet {
-                ranges: smallvec![(first, last)],
+                ranges: SmallVec::from([(first, last)]),
             },
             _ => self,
         }
@@ -79,7 +79,7 @@ impl KeySet {
 
     /// Decodes the output of [`KeySet::put`].
     pub fn read(reader: &mut Reader) -> Decoded<KeySet> {
-        let mut ranges = SmallVec::<[(u64, u64); 1]>::new();
+        let mut ranges = SmallVec::<(u64, u64), 1>::new();
         for _ in 0..reader.varint()? {
             let first = reader.u64()?;
             let last = first.checked_add(reader.varint()?);
@@ -98,7 +98,7 @@ impl KeySet {
 
 impl FromIterator<Token> for KeySet {
     fn from_iter<I: IntoIterator<Item = Token>>(tokens: I) -> KeySet {
-        let mut ranges = SmallVec::<[(u64, u64); 1]>::new();
+        let mut ranges = SmallVec::<(u64, u64), 1>::new();
         for range in tokens.into_iter().map(|token| (token.raw(), token.raw())) {
             // Skip consecutive duplicates early, because one key may have a million rows.
             if ranges.last() != Some(&range) {
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn decoding_a_key_set_with_overlapping_hash_ranges_fails() {
         let mut encoded = Vec::new();
-        let ranges = smallvec![(5, 9), (9, 10)];
+        let ranges = SmallVec::from([(5, 9), (9, 10)]);
         KeySet { ranges }.put(&mut encoded);
         assert!(KeySet::read(&mut Reader::new(encoded.into())).is_err());
     }

@@ -30,5 +30,5 @@ impl RowQuestion {
 }
 
 codec!(struct RowQuestion { region, row, dots });
-codec! { SmallVec<[Dot; 2]>, |it, out| put_dots(out, it), |reader| read_dots(reader)? }
+codec! { SmallVec<Dot, 2>, |it, out| put_dots(out, it), |reader| read_dots(reader)? }
 codec!(struct DotComparison { change, unseen, digest });

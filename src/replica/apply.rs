@@ -88,7 +88,7 @@ impl RowUpdate {
 struct EncodedRows {
     heads: RowUpdates,
     /// For each head row: its row cache hash, the value to XOR into the Merkle tree, and its encoded bytes.
-    marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
+    marks: SmallVec<(u128, u128, Option<Bytes>), 1>,
     lists: EditLists,
     edited_rows: usize,
     moved: RankUpdates,
@@ -108,7 +108,7 @@ impl EncodedRows {
         let edit = |(at, list): &(usize, EditList)| {
             Change::edit_elements(self.heads[*at].row.clone(), list.clone())
         };
-        let lists: SmallVec<[Change; 1]> = self.lists.iter().map(edit).collect();
+        let lists: SmallVec<Change, 1> = self.lists.iter().map(edit).collect();
         let heads = self.heads.iter_mut().zip(&self.marks);
         let heads = heads.map(move |(head, mark)| Change {
             space: Space::Data,
@@ -179,7 +179,7 @@ impl RowWriter<'_> {
         &self,
         state: &mut RegionState,
         region: Region,
-        changed: SmallVec<[ChangedRow; 1]>,
+        changed: SmallVec<ChangedRow, 1>,
         last_dot_counter: u64,
         replicate_as_conditional: Option<bool>,
     ) -> Result<(Delta, CommitTicket), Fault> {
@@ -204,7 +204,7 @@ impl RowWriter<'_> {
         &self,
         state: &RegionState,
         region: Region,
-        changed: SmallVec<[ChangedRow; 1]>,
+        changed: SmallVec<ChangedRow, 1>,
         last_dot_counter: u64,
         replicate_as_conditional: Option<bool>,
     ) -> Result<(Delta, RowUpdates, GainedDots), Fault> {
@@ -666,7 +666,7 @@ impl RowWriter<'_> {
         }
         self.change_log
             .before_heads_change(region, heads.iter().zip(latest_stamps))?;
-        let mut marks = SmallVec::<[_; 1]>::with_capacity(heads.len());
+        let mut marks = SmallVec::<_, 1>::with_capacity(heads.len());
         for head in &mut heads {
             if self.watches.any_active() {
                 let key = KeyId(region.db, head.token);
@@ -790,7 +790,7 @@ impl RowWriter<'_> {
     }
 }
 
-type RowUpdates = SmallVec<[RowUpdate; 1]>;
+type RowUpdates = SmallVec<RowUpdate, 1>;
 
 /// The dots that a change adds to the region's clock.
-type GainedDots = SmallVec<[Dot; 2]>;
+type GainedDots = SmallVec<Dot, 2>;

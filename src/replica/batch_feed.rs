@@ -332,7 +332,7 @@ impl RegionLog {
         if needed > bytes.capacity() {
             let capacity = needed.max(bytes.capacity() * 3 / 2).max(1 << 10);
             let take = |room: usize| room.checked_sub(capacity - bytes.capacity());
-            let taken = (self.room).fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+            let taken = (self.room).try_update(Ordering::Relaxed, Ordering::Relaxed, take);
             if taken.is_err() {
                 return drop(self.take());
             }

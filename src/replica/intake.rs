@@ -121,7 +121,7 @@ impl WriteAcceptance {
     /// Fails if disk space is low and a command's changes are not all deletions.
     pub(super) fn check_disk_space_for(
         &self,
-        changed: &SmallVec<[ChangedRow; 1]>,
+        changed: &SmallVec<ChangedRow, 1>,
     ) -> Result<(), Fault> {
         let gone =
             |changed: &ChangedRow| VisibleRow::from_versions(changed.after.versions(), 0).is_none();

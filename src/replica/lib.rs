@@ -430,7 +430,7 @@ impl Replica {
         &self,
         state: &mut RegionAccess,
         region: Region,
-        (changed, last_dot_counter, is_conditional_write): (SmallVec<[ChangedRow; 1]>, u64, bool),
+        (changed, last_dot_counter, is_conditional_write): (SmallVec<ChangedRow, 1>, u64, bool),
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
         state.effort.forbid_interrupts();
@@ -523,7 +523,7 @@ impl Replica {
         region: Region,
         deltas: impl Iterator<Item = (&'d Delta, bool)> + Clone,
         now: u64,
-    ) -> SmallVec<[Result<Applied, Fault>; 1]> {
+    ) -> SmallVec<Result<Applied, Fault>, 1> {
         let mut state = self.lock_or_reserve_for(region, deltas.clone().map(|(delta, _)| delta));
         let apply = |(delta, conditional)| {
             let state = state.as_mut().map_err(|fault| fault.clone())?;

@@ -56,7 +56,7 @@ impl ObserverSlot {
         }
     }
 
-    fn observers_of(&self, region: Region) -> SmallVec<[Arc<dyn RowObserver>; 2]> {
+    fn observers_of(&self, region: Region) -> SmallVec<Arc<dyn RowObserver>, 2> {
         let observers = self.observers.read();
         let interested = observers.iter().filter(|_| region.db != Db::OWN);
         interested.filter_map(Weak::upgrade).collect()

@@ -222,7 +222,7 @@ impl RegionState {
     ) {
         if !self.syncs_in_flight.is_empty() {
             let dots = change.new.iter().map(|version| version.dot);
-            let new: SmallVec<[Dot; 2]> = dots.filter(|dot| !self.clock.contains(*dot)).collect();
+            let new: SmallVec<Dot, 2> = dots.filter(|dot| !self.clock.contains(*dot)).collect();
             self.syncs_in_flight
                 .record_received_versions(row, &new, source_peer_clock);
         }

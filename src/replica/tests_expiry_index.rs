@@ -230,7 +230,7 @@ fn expiry_index_returns_only_expired_keys_up_to_the_limit() {
         let end = if key % 200 == 0 {
             Some(10)
         } else {
-            Some(1_000_000).filter(|_| key % 2 == 0)
+            (key % 2 == 0).then_some(1_000_000)
         };
         let set = |draft: &mut Draft| {
             draft.set(

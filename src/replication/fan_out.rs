@@ -99,13 +99,13 @@ pub(crate) struct FanOut {
     conditional: bool,
     stand_ins_check: bool,
     /// The replicas that have not answered yet.
-    pending: SmallVec<[(ReplicaSlot, AckSource); 3]>,
+    pending: SmallVec<(ReplicaSlot, AckSource), 3>,
     /// The nodes that were sent the delta or have it: none gets it twice.
     used: Nodes,
     /// The nodes that a stand-in has already replaced.
     replaced: Nodes,
     /// The replicas that have stored the delta.
-    stored: SmallVec<[ReplicaSlot; 4]>,
+    stored: SmallVec<ReplicaSlot, 4>,
     /// The numbers of current and pending owners: see [`ReplicaSlots::owners`].
     owners: [usize; 2],
     began: Instant,
@@ -507,7 +507,7 @@ impl FanOut {
             return false;
         }
         let pending = self.pending.iter().map(|(slot, _)| slot);
-        let sent: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
+        let sent: SmallVec<ReplicaSlot, 8> = self.stored.iter().chain(pending).copied().collect();
         if !need.strict && need.zone_shortfall(&view, region, &sent).is_some() {
             let mut reached = view.zones_of(sent.iter().map(|slot| slot.node));
             for owner in view.joint_owners(region) {
@@ -653,7 +653,7 @@ impl FanOut {
         self.hurried = true;
         let me = delta_sender.core.view.load().me;
         let pending = self.pending.iter().map(|(slot, _)| *slot);
-        let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
+        let late: SmallVec<ReplicaSlot, 4> = pending.filter(|it| it.node != me).collect();
         for slot in late {
             self.send_to_next_stand_in(delta_sender, slot);
         }

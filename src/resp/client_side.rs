@@ -23,7 +23,7 @@ const MAX_COPIED_BYTES: usize = 1 << 20;
 
 pub fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
     let frames = words.iter().copied().map(BorrowedFrame::BulkString);
-    let frames: SmallVec<[_; 8]> = frames.collect();
+    let frames: SmallVec<_, 8> = frames.collect();
     let encoded = extend_encode_borrowed(out, &BorrowedFrame::Array(&frames), false);
     debug_assert!(
         encoded.is_ok(),
@@ -32,7 +32,7 @@ pub fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
 }
 
 pub fn write_command(out: &mut impl Write, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
-    let words: SmallVec<[&[u8]; 8]> = words.iter().map(AsRef::as_ref).collect();
+    let words: SmallVec<&[u8], 8> = words.iter().map(AsRef::as_ref).collect();
     if words.iter().map(|word| word.len()).sum::<usize>() > MAX_COPIED_BYTES {
         return stream_command(out, words.iter().map(|word| (word.len() as u64, *word)));
     }

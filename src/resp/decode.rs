@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 /// A request: the command name and its arguments. Never empty. Each item is a slice that keeps the read buffer alive, so copy any
 /// data that outlives the request.
-pub type Arguments = SmallVec<[Bytes; 4]>;
+pub type Arguments = SmallVec<Bytes, 4>;
 
 /// The minimum buffer growth for an incomplete bulk string, in bytes. Equal to Redis' read size.
 const READ_BYTES: usize = 16 * 1024;

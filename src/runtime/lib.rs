@@ -635,8 +635,7 @@ async fn establish_membership(
     let partitions = Partitions::new(count)
         .ok_or_else(|| StartError(format!("{count} partitions: not a power of two")))?;
     let mut key = [0; 32];
-    key.chunks_exact_mut(8)
-        .for_each(|chunk| chunk.copy_from_slice(&random().to_be_bytes()));
+    key.as_chunks_mut().0.fill_with(|| random().to_be_bytes());
     let cluster = ClusterId(random());
     log_event!(
         info,

@@ -16,7 +16,7 @@ fn sum_of(one: &[f32], other: &[f32], term: impl Fn(f32x8, f32x8) -> f32x8) -> f
     for (one, other) in (one.as_chunks::<32>().0.iter()).zip(other.as_chunks::<32>().0) {
         let pairs = one.as_chunks().0.iter().zip(other.as_chunks().0);
         for (sum, (one, other)) in sums.iter_mut().zip(pairs) {
-            *sum += term(f32x8::new(*one), f32x8::new(*other));
+            *sum += term(f32x8::from_array(*one), f32x8::from_array(*other));
         }
     }
     (sums[0] + sums[1] + sums[2] + sums[3]).reduce_add()

@@ -141,7 +141,7 @@ impl VectorSpace {
 #[inline(always)]
 fn lanes(bytes: &[u8]) -> f32x8 {
     let floats = bytes.as_chunks().0;
-    f32x8::new(std::array::from_fn(|at| {
+    f32x8::from_array(std::array::from_fn(|at| {
         floats.get(at).map_or(0.0, |it| f32::from_le_bytes(*it))
     }))
 }

@@ -186,7 +186,7 @@ impl Blobs for BlobFiles {
         };
         fs::remove_file(&path).map_err(write_error)?;
         let less = |bytes: u64| Some(bytes.saturating_sub(len));
-        let _ = self.bytes.fetch_update(Relaxed, Relaxed, less);
+        let _ = self.bytes.try_update(Relaxed, Relaxed, less);
         Ok(())
     }
 
@@ -225,11 +225,13 @@ impl BlobWriter for FileWriter {
         if self.rest.len() == BLOCK_BYTES {
             let mut block = std::mem::take(&mut self.rest);
             self.put_block(&block, &mut out);
-            let blocks = bytes.chunks_exact(BLOCK_BYTES);
+            let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
             block.clear();
-            block.extend_from_slice(blocks.remainder());
+            block.extend_from_slice(rest);
             self.rest = block;
-            blocks.for_each(|block| self.put_block(block, &mut out));
+            blocks
+                .iter()
+                .for_each(|block| self.put_block(block, &mut out));
         }
         self.append(&out).map_err(write_error)
     }

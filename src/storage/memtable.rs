@@ -78,7 +78,7 @@ impl Memtable {
     pub(crate) fn put_all(&mut self, rows: impl IntoIterator<Item = (Space, Row)>) {
         let mut rows = rows.into_iter();
         loop {
-            let some: SmallVec<[(Space, Row); ROWS_PER_PREFETCH]> =
+            let some: SmallVec<(Space, Row), ROWS_PER_PREFETCH> =
                 rows.by_ref().take(ROWS_PER_PREFETCH).collect();
             if some.is_empty() {
                 return;
@@ -102,7 +102,7 @@ impl Memtable {
     }
 
     fn prefetch_rows(&self, rows: &[(Space, Row)]) {
-        let leaves: SmallVec<[(&Arc<Leaf>, &Row); ROWS_PER_PREFETCH]> = rows
+        let leaves: SmallVec<(&Arc<Leaf>, &Row), ROWS_PER_PREFETCH> = rows
             .iter()
             .filter_map(|(space, row)| Some((self.index(*space).leaf(row.key())?, row)))
             .collect();

@@ -50,7 +50,7 @@ impl Waiters {
 
     /// Wakes waiters in batches outside the lock, so that woken tasks do not contend for it.
     fn wake_until(&self, number: u64) {
-        let mut due: smallvec::SmallVec<[Waker; 32]> = smallvec::SmallVec::new();
+        let mut due: smallvec::SmallVec<Waker, 32> = smallvec::SmallVec::new();
         loop {
             {
                 let mut list = self.list.lock();

@@ -4,12 +4,12 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::{CertificateError, Error, OtherError};
-use x509_cert::Certificate;
 use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::oid::db::{DB, rfc5912::RSA_ENCRYPTION};
 use x509_cert::der::{AnyRef, Decode, Encode};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 
+use super::Certificate;
 use super::algorithms::SUPPORTED;
 
 /// The shortest encoding of a public RSA key of 2048 bits.
@@ -32,19 +32,19 @@ pub(crate) enum CertificateDefect {
 
 impl CertificateDefect {
     pub(crate) fn in_signature(certificate: &Certificate) -> Option<CertificateDefect> {
-        let body = &certificate.tbs_certificate;
-        let id = contents(&body.signature)?;
+        let body = certificate.tbs_certificate();
+        let id = contents(body.signature())?;
         let known = SUPPORTED.all;
         let is_known = known.iter().any(|one| *one.signature_alg_id() == *id);
         // A root certificate may use an unsupported signature algorithm, because its own signature is never verified.
-        (!is_known && body.subject != body.issuer).then(|| CertificateDefect::Signature {
+        (!is_known && body.subject() != body.issuer()).then(|| CertificateDefect::Signature {
             subject: subject(certificate),
-            algorithm: name(body.signature.oid),
+            algorithm: name(body.signature().oid),
         })
     }
 
     pub(crate) fn in_key(certificate: &Certificate) -> Option<CertificateDefect> {
-        let key = &certificate.tbs_certificate.subject_public_key_info;
+        let key = certificate.tbs_certificate().subject_public_key_info();
         let (id, subject) = (contents(&key.algorithm)?, subject(certificate));
         let known = SUPPORTED.all;
         if !known.iter().any(|one| *one.public_key_alg_id() == *id) {
@@ -71,7 +71,7 @@ fn contents(id: &AlgorithmIdentifierOwned) -> Option<Vec<u8>> {
 }
 
 fn subject(certificate: &Certificate) -> String {
-    let subject = certificate.tbs_certificate.subject.to_string();
+    let subject = certificate.tbs_certificate().subject().to_string();
     subject.chars().take(100).collect()
 }
 

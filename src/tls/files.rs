@@ -5,15 +5,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use pkcs8::{EncryptedPrivateKeyInfo, SecretDocument};
+use pkcs8::{EncryptedPrivateKeyInfoRef, SecretDocument};
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
-use x509_cert::Certificate;
 use x509_cert::der::Decode;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::Certificate;
 use super::TlsError;
 use super::trust::public_key;
 use redynamo_base::sort::IndirectSort;
@@ -99,7 +99,7 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
         .ok_or_else(|| invalid("the key is encrypted, and no password is set for it; set tls-key-file-pass, or tls-client-key-file-pass"))?;
     let (_, document) = SecretDocument::from_pem(&section).map_err(|_| damaged())?;
     let encrypted =
-        EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| outdated())?;
+        EncryptedPrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|_| outdated())?;
     let plain = encrypted
         .decrypt(password.as_str())
         .map_err(|_| invalid("the password does not decrypt the key"))?;
@@ -121,7 +121,7 @@ pub(crate) fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> 
         );
         return Err(wrong(&files.certificate, why));
     }
-    let validity = leaf.tbs_certificate.validity;
+    let validity = leaf.tbs_certificate().validity();
     let (start, end) = (validity.not_before, validity.not_after);
     let now = UnixTime::now().as_secs();
     if end.to_unix_duration().as_secs() < now {

@@ -7,11 +7,22 @@
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
 };
+use x509_cert::Version;
 use x509_cert::der::oid::db::rfc5280::ID_CE_BASIC_CONSTRAINTS;
-use x509_cert::der::{self, Encode};
-use x509_cert::{Certificate, Version};
+use x509_cert::der::{self, Any, Decode, Encode, Tag, TagNumber, Tagged};
 
+use super::Certificate;
 use super::algorithms::SUPPORTED;
+
+/// The tags of two fields of a certificate's body (RFC 5280, 4.1).
+const VERSION: Tag = Tag::ContextSpecific {
+    constructed: true,
+    number: TagNumber(0),
+};
+const EXTENSIONS: Tag = Tag::ContextSpecific {
+    constructed: true,
+    number: TagNumber(3),
+};
 
 #[derive(Debug)]
 pub(crate) struct NormalizedLeaf {
@@ -22,17 +33,27 @@ pub(crate) struct NormalizedLeaf {
 
 impl NormalizedLeaf {
     pub(crate) fn of(original: &Certificate) -> der::Result<NormalizedLeaf> {
-        let mut copy = original.clone();
-        let body = &mut copy.tbs_certificate;
-        match &mut body.extensions {
-            None => body.version = Version::V3,
-            Some(all) => all.retain(|one| one.extn_id != ID_CE_BASIC_CONSTRAINTS),
+        let body = original.tbs_certificate();
+        let version = body.extensions().map_or(Version::V3, |_| body.version());
+        let mut extensions = body.extensions().cloned().unwrap_or_default();
+        extensions.retain(|one| one.extn_id != ID_CE_BASIC_CONSTRAINTS);
+
+        // x509-cert cannot change a certificate, so the fields of the body are replaced in its encoding.
+        let mut fields = Vec::<Any>::from_der(&body.to_der()?)?;
+        fields.retain(|field| ![VERSION, EXTENSIONS].contains(&field.tag()));
+        fields.insert(0, Any::new(VERSION, version.to_der()?)?);
+        if !extensions.is_empty() {
+            fields.push(Any::new(EXTENSIONS, extensions.to_der()?)?);
         }
-        body.extensions.take_if(|all| all.is_empty());
+        let copy = vec![
+            Any::encode_from(&fields)?,
+            Any::encode_from(original.signature_algorithm())?,
+            Any::encode_from(original.signature())?,
+        ];
         Ok(NormalizedLeaf {
             der: copy.to_der()?.into(),
-            body: copy.tbs_certificate.to_der()?,
-            original_body: original.tbs_certificate.to_der()?,
+            body: fields.to_der()?,
+            original_body: body.to_der()?,
         })
     }
 

@@ -38,6 +38,9 @@ use redynamo_base::metrics;
 use redynamo_base::timeouts::server::TLS_HANDSHAKE_TIMEOUT;
 use redynamo_config::{Requirement, TlsConfig};
 
+/// The default profile changes the form of some dates when it encodes, and a signature covers the original bytes.
+type Certificate = x509_cert::certificate::CertificateInner<x509_cert::certificate::Raw>;
+
 /// The first byte of a TLS handshake. No other protocol that a node accepts starts with it.
 pub const HANDSHAKE: u8 = 0x16;
 /// The log message for a TLS handshake on a plaintext port.

@@ -14,11 +14,12 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity};
+use x509_cert::Version;
 use x509_cert::der::oid::db::rfc4519::CN;
 use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix;
-use x509_cert::{Certificate, Version};
 
+use super::Certificate;
 use super::algorithms::SUPPORTED;
 use super::defect::CertificateDefect;
 use super::leaf::NormalizedLeaf;
@@ -143,11 +144,11 @@ impl Trust {
     /// Returns whether a certificate and its trusted issuers are valid at `now`. If a renewed CA and its expired predecessor
     /// share a name, the renewed one counts only for certificates that its key signed.
     fn is_in_force(&self, certificate: &Certificate, now: UnixTime, depth: usize) -> bool {
-        let body = &certificate.tbs_certificate;
+        let body = certificate.tbs_certificate();
         if !(beginning(certificate)..=expiry(certificate)).contains(&now.as_secs()) {
             return false;
         }
-        if body.subject == body.issuer || depth == 0 {
+        if body.subject() == body.issuer() || depth == 0 {
             return true;
         }
         let (valid, expired): (Vec<_>, Vec<_>) = self
@@ -158,7 +159,7 @@ impl Trust {
 
     fn issuers(&self, of: &Certificate) -> impl Iterator<Item = &Certificate> {
         let all = self.authorities.iter().map(|one| &one.certificate);
-        all.filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
+        all.filter(|issuer| issuer.tbs_certificate().subject() == of.tbs_certificate().issuer())
     }
 
     /// Returns the earliest expiry in a chain or of its trusted issuer, in seconds since the epoch.
@@ -189,8 +190,8 @@ impl Trust {
 type Signed = Result<HandshakeSignatureValid, Error>;
 
 fn has_signed(issuer: &Certificate, certificate: &Certificate) -> bool {
-    let signed = certificate.tbs_certificate.to_der();
-    let (Ok(signed), Some(signature)) = (signed, certificate.signature.as_bytes()) else {
+    let signed = certificate.tbs_certificate().to_der();
+    let (Ok(signed), Some(signature)) = (signed, certificate.signature().as_bytes()) else {
         return false;
     };
     public_key(issuer).is_some_and(|key| is_signature(&key, SUPPORTED.all, &signed, signature))
@@ -199,14 +200,14 @@ fn has_signed(issuer: &Certificate, certificate: &Certificate) -> bool {
 /// Returns whether a trusted certificate may act as a CA, by OpenSSL's rules. webpki does not check this, so a client with a
 /// directly trusted certificate could otherwise issue one for any user.
 fn is_authority(certificate: &Certificate) -> bool {
-    let body = &certificate.tbs_certificate;
-    let constraints = body.get::<pkix::BasicConstraints>();
-    match (constraints, body.get::<pkix::KeyUsage>()) {
+    let body = certificate.tbs_certificate();
+    let constraints = body.get_extension::<pkix::BasicConstraints>();
+    match (constraints, body.get_extension::<pkix::KeyUsage>()) {
         (Err(_), _) | (_, Err(_)) => false,
         (_, Ok(Some((_, usage)))) if !usage.key_cert_sign() => false,
         (Ok(Some((_, constraints))), _) => constraints.ca,
         (Ok(None), Ok(usage)) => {
-            usage.is_some() || (body.version == Version::V1 && body.subject == body.issuer)
+            usage.is_some() || (body.version() == Version::V1 && body.subject() == body.issuer())
         }
     }
 }
@@ -238,24 +239,24 @@ fn key_of(leaf: &CertificateDer) -> Result<SubjectPublicKeyInfoDer<'static>, Cer
 }
 
 pub(crate) fn public_key(certificate: &Certificate) -> Option<SubjectPublicKeyInfoDer<'static>> {
-    let key = &certificate.tbs_certificate.subject_public_key_info;
+    let key = certificate.tbs_certificate().subject_public_key_info();
     key.to_der().ok().map(Into::into)
 }
 
 fn beginning(certificate: &Certificate) -> u64 {
-    let validity = &certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     validity.not_before.to_unix_duration().as_secs()
 }
 
 fn expiry(certificate: &Certificate) -> u64 {
-    let validity = &certificate.tbs_certificate.validity;
+    let validity = certificate.tbs_certificate().validity();
     validity.not_after.to_unix_duration().as_secs()
 }
 
 /// Returns the first common name of a certificate's subject.
 pub(crate) fn common_name(certificate: &CertificateDer) -> Option<Vec<u8>> {
-    let body = Certificate::from_der(certificate).ok()?.tbs_certificate;
-    let mut parts = body.subject.0.iter().flat_map(|part| part.0.iter());
+    let certificate = Certificate::from_der(certificate).ok()?;
+    let mut parts = certificate.tbs_certificate().subject().iter();
     Some(parts.find(|part| part.oid == CN)?.value.value().to_vec())
 }
 

@@ -139,7 +139,7 @@ fn commit_until_killed(dir: &Path, policy: &str) {
 }
 
 async fn commit_forever(committer: Committer, task: u64, from: u64) {
-    for number in from + 1.. {
+    for number in from + 1..=u64::MAX {
         let rows = [Space::Data, Space::Hints]
             .map(|space| Change::put(space, key(task, number), vec![7; 200]));
         let ticket = committer.submit(rows, &[task as u8]).unwrap();
@@ -217,7 +217,7 @@ fn overwritten_rows_have_their_latest_values_after_sigkill() {
 /// The main loop of the child process.
 fn rewrite_until_killed(dir: &Path) {
     let store = open_small(dir);
-    for batch in count_of(&store) + 1.. {
+    for batch in count_of(&store) + 1..=u64::MAX {
         let row = row_of(batch);
         let change = match value_after(row, batch) {
             Some(value) => Change::put(Space::Data, row.to_be_bytes().to_vec(), value),

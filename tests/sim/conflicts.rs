@@ -32,8 +32,7 @@ async fn assert_siblings(cluster: &Cluster, values: &[&str]) {
     let read = cluster.insist(0, STRICT, "DYNAMO.GET k").await;
     let siblings = items(field(&read, "siblings")).iter();
     // A counter has a value and no siblings.
-    let counter =
-        Some(&read).filter(|_| siblings.len() == 0 && *field(&read, "value") != Reply::Nil);
+    let counter = (siblings.len() == 0 && *field(&read, "value") != Reply::Nil).then_some(&read);
     let siblings = Vec::from_iter(siblings.chain(counter));
     let has = |value: &&str| siblings.iter().any(|it| *field(it, "value") == bulk(value));
     assert!(

@@ -194,7 +194,7 @@ fn a_node_leaves_although_reads_never_pause() {
         write(&world, 1).await;
         let (leaver, partitions) = (world.id(3), Vec::from_iter((0..16).map(Partition)));
         let load = async |at| {
-            for turn in 0.. {
+            for turn in 0..=usize::MAX {
                 let executor = node(&world, at).executor.clone();
                 let puller = executor.anti_entropy_puller();
                 puller

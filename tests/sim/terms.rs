@@ -251,7 +251,7 @@ fn repair_missed_fields(fields: usize, is_peer_busy: bool) -> (usize, usize) {
         repaired.retain(|row| {
             let reader = owner.replica().reader();
             let cell = reader.read_cell(Region { db, partition }, row).unwrap();
-            cell.value_data().map(|it| it.inline_bytes()[0]).eq([b'c'])
+            cell.value_data().map(|it| it.inline_bytes()[0]).eq(*b"c")
         });
         cluster.world.end();
         (requests.len(), repaired.len())

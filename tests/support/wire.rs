@@ -56,7 +56,7 @@ impl Value {
 
     /// Returns the value for `name` in a map reply. Panics if it is missing.
     pub fn field(&self, name: &str) -> &Value {
-        let pairs = self.items().chunks_exact(2);
+        let pairs = self.items().as_chunks::<2>().0.iter();
         let found = pairs
             .filter(|pair| pair[0] == Value::Text(name.as_bytes().to_vec()))
             .map(|pair| &pair[1])

@@ -165,7 +165,7 @@ impl Share {
         let limit = self.budget.limit();
         let grown = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
         let used = &self.budget.used;
-        let fits = used.fetch_update(Relaxed, Relaxed, grown).is_ok();
+        let fits = used.try_update(Relaxed, Relaxed, grown).is_ok();
         if fits {
             self.bytes += bytes;
         }

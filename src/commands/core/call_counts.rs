@@ -32,7 +32,7 @@ fn counts_items_as_lookups(spec: &Spec) -> bool {
 /// The calls that a script has made. They are counted once it takes effect, since it may be evaluated more than once.
 #[derive(Default)]
 pub struct ScriptCalls {
-    pub commands: SmallVec<[CalledCommand; 4]>,
+    pub commands: SmallVec<CalledCommand, 4>,
     pub hits: u64,
     pub misses: u64,
 }

@@ -11,10 +11,10 @@ use redynamo_causality::Cell;
 use redynamo_model::KeyTransition;
 
 /// Names of events, in order.
-pub type EventNames = SmallVec<[&'static str; 2]>;
+pub type EventNames = SmallVec<&'static str, 2>;
 
 /// Event names in order, each with the affected hash fields.
-pub type FieldEvents = SmallVec<[(&'static str, Vec<Bytes>); 2]>;
+pub type FieldEvents = SmallVec<(&'static str, Vec<Bytes>), 2>;
 
 /// Declares which keyspace events a write command causes. `new`, `expired` and `del` need no declaration, since they are derived
 /// from how the key changed.

@@ -161,7 +161,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
         }
         kinds.push(Reply::map(fields));
     }
-    let kinds = Some(("collections", Reply::array(kinds))).filter(|_| !parts.is_empty());
+    let kinds = (!parts.is_empty()).then(|| ("collections", Reply::array(kinds)));
     let fields = shown(
         view.signed_causal_context(key, &cell),
         &cell,

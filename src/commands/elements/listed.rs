@@ -40,7 +40,7 @@ pub enum Shown {
 pub(crate) struct Listed {
     bytes: Vec<u8>,
     large: Vec<Bytes>,
-    items: SmallVec<[Item; 16]>,
+    items: SmallVec<Item, 16>,
 }
 
 #[derive(Clone)]

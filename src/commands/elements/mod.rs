@@ -76,7 +76,7 @@ pub(crate) fn values_of<'a>(
     names: impl Iterator<Item = &'a Bytes>,
     mut read: impl FnMut(&mut View, &Bytes) -> Result<Option<Bytes>, Fault>,
 ) -> Answer {
-    let mut values = SmallVec::<[_; 32]>::new();
+    let mut values = SmallVec::<_, 32>::new();
     for name in names {
         values.push(read(view, name)?);
     }

@@ -64,7 +64,7 @@ impl Point {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleaved(self, (-90.0, 90.0), STEPS);
         let digits = (1..=10).map(|at| ALPHABET[(bits >> (2 * STEPS - at * 5)) as usize & 31]);
-        digits.chain([b'0']).map(char::from).collect()
+        digits.chain(*b"0").map(char::from).collect()
     }
 
     /// Returns the great-circle distance to `other`, in metres.

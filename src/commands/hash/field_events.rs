@@ -1,7 +1,7 @@
 //! Keyspace events of hash commands, with the affected fields for subkey notifications.
 
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use crate::core::call::Call;
 use crate::core::notify::{Events, FieldEvents};
@@ -13,16 +13,16 @@ pub(super) const SET: Events = Events::Fields(|call, _, _| named("hset", call));
 pub(super) const INCREMENT: Events = Events::Fields(|call, _, _| named("hincrby", call));
 pub(super) const INCREMENT_FLOAT: Events = Events::Fields(|call, _, _| named("hincrbyfloat", call));
 pub(super) const DELETE: Events =
-    Events::Fields(|_, became, now| smallvec![("hdel", became.changed_fields(now))]);
+    Events::Fields(|_, became, now| SmallVec::from([("hdel", became.changed_fields(now))]));
 pub(super) const PERSIST: Events =
-    Events::Fields(|_, became, now| smallvec![("hpersist", became.changed_fields(now))]);
+    Events::Fields(|_, became, now| SmallVec::from([("hpersist", became.changed_fields(now))]));
 
 /// Returns `event` with the affected field names, for a command of the form `COMMAND key field value [field value ...]`.
 fn named(event: &'static str, call: &Call) -> FieldEvents {
-    smallvec![(
+    SmallVec::from([(
         event,
-        call.args.iter().skip(2).step_by(2).cloned().collect()
-    )]
+        call.args.iter().skip(2).step_by(2).cloned().collect(),
+    )])
 }
 
 /// Returns the keyspace event of `HGETEX` or the `HEXPIRE` family, with the affected fields. A field that the command names twice
@@ -36,7 +36,7 @@ pub(super) fn of_expiry(call: &Call, became: &KeyTransition, now: u64) -> FieldE
     options.extend(rest);
     let has = |word: &str| options.iter().any(|arg| is(arg, word));
     let changed = became.changed_fields(now);
-    smallvec![if has("PERSIST") {
+    SmallVec::from([if has("PERSIST") {
         ("hpersist", changed)
     } else if became.count_added_or_removed(now, false, |_, _| true) > 0 {
         ("hdel", changed)
@@ -46,5 +46,5 @@ pub(super) fn of_expiry(call: &Call, became: &KeyTransition, now: u64) -> FieldE
         let changed = set_of(changed);
         let named = named.into_iter().filter(|field| changed.contains(*field));
         ("hexpire", named.cloned().collect())
-    }]
+    }])
 }

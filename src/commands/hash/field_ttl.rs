@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::{field_events, read, text, write};
 use crate::core::call::{Call, Cursor, above_zero, int, signed};
@@ -388,7 +388,7 @@ fn setex_events(call: &Call, _: &KeyTransition, now: u64) -> FieldEvents {
         return FieldEvents::new();
     };
     let fields = || fields.iter().step_by(2).cloned().collect();
-    let mut events: FieldEvents = smallvec![("hset", fields())];
+    let mut events: FieldEvents = SmallVec::from([("hset", fields())]);
     if let Ttl::Set(Deadline::At(end)) = ttl {
         events.push((if end <= now { "hdel" } else { "hexpire" }, fields()));
     }

@@ -181,8 +181,8 @@ fn set_all(call: &Call, draft: &mut Draft) -> Result<i64, CommandError> {
     }
     draft.open_key_for_write(key, Kind::Hash)?;
     let mut new = 0;
-    for pair in pairs.chunks_exact(2) {
-        new += i64::from(set(draft, key, &pair[0], &pair[1])?);
+    for [field, value] in pairs.as_chunks().0 {
+        new += i64::from(set(draft, key, field, value)?);
     }
     Ok(new)
 }

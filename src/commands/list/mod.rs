@@ -14,7 +14,7 @@ mod walk;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::core::call::{Call, keyword};
 use super::core::errors::{CommandError, SYNTAX};
@@ -231,7 +231,7 @@ fn pop_event(end: End) -> &'static str {
 
 fn mpop_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
     let end = end_of(call.arg_after_keys()).unwrap_or(End::Left);
-    smallvec![pop_event(end)]
+    SmallVec::from([pop_event(end)])
 }
 
 /// Derives a move's events from the list's change in length: the target grows, the source shrinks, and a rotated list keeps its
@@ -242,9 +242,9 @@ fn move_events(call: &Call, became: &KeyTransition, _: u64) -> EventNames {
     };
     let pushed = if to == End::Left { "lpush" } else { "rpush" };
     match growth(became, Kind::List) {
-        Ordering::Greater => smallvec![pushed],
-        Ordering::Less => smallvec![pop_event(from)],
-        Ordering::Equal => smallvec![pushed, pop_event(from)],
+        Ordering::Greater => SmallVec::from([pushed]),
+        Ordering::Less => SmallVec::from([pop_event(from)]),
+        Ordering::Equal => SmallVec::from([pushed, pop_event(from)]),
     }
 }
 

@@ -7,7 +7,7 @@
 mod algebra;
 
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::core::across::KeyByKey;
 use super::core::call::{Call, int_reply};
@@ -287,8 +287,8 @@ fn sscan(call: &Call, view: &mut View) -> Answer {
 
 fn move_events(_: &Call, became: &KeyTransition, _: u64) -> EventNames {
     if growth(became, Kind::Set).is_gt() {
-        smallvec!["sadd"]
+        SmallVec::from(["sadd"])
     } else {
-        smallvec!["srem"]
+        SmallVec::from(["srem"])
     }
 }

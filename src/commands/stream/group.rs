@@ -136,7 +136,7 @@ pub(crate) struct ConsumerGroup {
     pub(crate) read: Option<i64>,
     /// For each writing actor, the id up to which its entries were delivered. Merging concurrent versions of the stream can move
     /// `last` backwards; this keeps those entries from being delivered twice.
-    pub(crate) passed: SmallVec<[(ActorId, Id); 0]>,
+    pub(crate) passed: SmallVec<(ActorId, Id), 0>,
     /// No entry before this id is pending, so scans can skip the acknowledged ones.
     pub(crate) pending_from: Id,
     /// The number of entries delivered since `pending_from` was last computed. It is computed again after `RECHECK_AFTER`

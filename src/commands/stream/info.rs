@@ -180,8 +180,9 @@ fn pending_of(
     {
         let left = usize::try_from(count).unwrap_or(usize::MAX) - shown.len();
         for (id, pending) in page.into_iter().take(left) {
-            let owner = Some(Reply::Bulk(pending.consumer.unwrap_or_default()))
-                .filter(|_| consumer.is_none());
+            let owner = consumer
+                .is_none()
+                .then(|| Reply::Bulk(pending.consumer.unwrap_or_default()));
             let history = [pending.delivered, pending.times].map(int_reply);
             let parts = [id.reply()].into_iter().chain(owner).chain(history);
             shown.push(Reply::array(parts));

@@ -31,7 +31,7 @@ pub struct Log {
     pub added: u64,
     /// The actors that most recently wrote to the stream, oldest first. A merge compares these lists to find where concurrent
     /// versions diverged.
-    pub(crate) writers: SmallVec<[Writer; 1]>,
+    pub(crate) writers: SmallVec<Writer, 1>,
     /// Whether an entry was ever marked as one that may arrive late. Other streams need no search for marks.
     pub(crate) has_marks: bool,
 }

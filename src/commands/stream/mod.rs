@@ -18,8 +18,10 @@ mod pending;
 mod producers;
 mod read;
 
+use std::iter::repeat_n;
+
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::core::call::{Call, int, signed};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
@@ -301,14 +303,14 @@ fn has_lost_entries(became: &KeyTransition, now: u64) -> bool {
 }
 
 fn delete_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
-    EventNames::from_elem("xdel", has_lost_entries(became, now).into())
+    repeat_n("xdel", has_lost_entries(became, now).into()).collect()
 }
 
 fn add_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
     if has_lost_entries(became, now) {
-        smallvec!["xadd", "xtrim"]
+        SmallVec::from(["xadd", "xtrim"])
     } else {
-        EventNames::from_elem("xadd", has_changed_entries(became).into())
+        repeat_n("xadd", has_changed_entries(became).into()).collect()
     }
 }
 
@@ -318,7 +320,7 @@ fn consumer_events(_: &Call, became: &KeyTransition, now: u64) -> EventNames {
     let consumers = became.count_added_or_removed(now, true, |tag, name| {
         tag == RowTag::STREAM_SIDE && group::is_consumer(name)
     });
-    EventNames::from_elem("xgroup-createconsumer", consumers)
+    repeat_n("xgroup-createconsumer", consumers).collect()
 }
 
 fn no_events(_: &Call, _: &KeyTransition, _: u64) -> EventNames {

@@ -52,7 +52,7 @@ pub(crate) enum Way {
 pub(crate) type Entries = Box<dyn Iterator<Item = Result<Element, Fault>> + Send>;
 
 /// The decoded concurrent versions of a row, each with its writer.
-type Sides<T> = SmallVec<[(ActorId, T); 1]>;
+type Sides<T> = SmallVec<(ActorId, T), 1>;
 
 impl<'k> Opened<'k> {
     fn new(key: &'k [u8], held: CollectionInfo) -> Self {
@@ -170,7 +170,7 @@ impl<'k> Opened<'k> {
         self.beside(reader, RowTag::STREAM_SIDE, &rows, from, each)
     }
 
-    fn logs(&self, reader: &mut impl KeyReader) -> Result<SmallVec<[Log; 1]>, Fault> {
+    fn logs(&self, reader: &mut impl KeyReader) -> Result<SmallVec<Log, 1>, Fault> {
         let sides = self.sides(reader, LOG, Log::read)?;
         Ok(sides.into_iter().map(|(_, log)| log).collect())
     }
@@ -437,7 +437,7 @@ pub(crate) fn shown_by(
         .iter()
         .flat_map(VisibleRow::values)
         .filter(|(version, _)| by(version.dot.actor));
-    let mut entries: SmallVec<[Reply; 1]> = values
+    let mut entries: SmallVec<Reply, 1> = values
         .map(|(_, value)| {
             Reply::array([id.reply(), Reply::Array(fields(value.data.inline_bytes()))])
         })

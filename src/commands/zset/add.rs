@@ -98,8 +98,10 @@ pub(crate) fn zadd(call: &Call, draft: &mut Draft) -> Answer {
     }
     asked.check(pairs.len() / 2)?;
     let scored = pairs
-        .chunks_exact(2)
-        .map(|pair| Ok((parse_f64(&pair[0]).ok_or(NOT_A_FLOAT)?, &pair[1])));
+        .as_chunks()
+        .0
+        .iter()
+        .map(|[score, member]| Ok((parse_f64(score).ok_or(NOT_A_FLOAT)?, member)));
     let scored: Vec<(f64, &Bytes)> = scored.collect::<Result<_, CommandError>>()?;
     match scored.first() {
         Some((by, member)) if asked.increment => raise(draft, call.arg(1), member, *by, asked),

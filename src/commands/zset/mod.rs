@@ -13,7 +13,7 @@ mod table;
 mod tests;
 
 use bytes::Bytes;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX, wrong_arity};
@@ -101,10 +101,10 @@ fn zscan(call: &Call, view: &mut View) -> Answer {
 
 fn add_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
     let increments = Conditions::parse(&mut call.cursor(2)).increment;
-    smallvec![if increments { "zincr" } else { "zadd" }]
+    SmallVec::from([if increments { "zincr" } else { "zadd" }])
 }
 
 fn mpop_events(call: &Call, _: &KeyTransition, _: u64) -> EventNames {
     let is_max = call.arg_after_keys().eq_ignore_ascii_case(b"MAX");
-    smallvec![if is_max { "zpopmax" } else { "zpopmin" }]
+    SmallVec::from([if is_max { "zpopmax" } else { "zpopmin" }])
 }

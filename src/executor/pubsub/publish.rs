@@ -103,7 +103,7 @@ impl Publisher {
         let encode = |news| PubSubBatch { news, ..*batch }.to_bytes();
         let whole = LazyCell::new(|| encode(piece.to_vec()));
         for (&peer, standing) in view.nodes.iter().filter(|(id, _)| **id != view.me) {
-            let (mut wanted, mut interest) = (SmallVec::<[&News; 4]>::new(), Interest::None);
+            let (mut wanted, mut interest) = (SmallVec::<&News, 4>::new(), Interest::None);
             for news in piece {
                 let of_news = self.interest_of(peer, news);
                 wanted.extend((of_news != Interest::None).then_some(news));

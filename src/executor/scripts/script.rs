@@ -88,7 +88,7 @@ impl Weighter<Bytes, Arc<Program>> for ScriptWeigher {
 impl Scripts {
     pub(crate) fn new(running: &RunningScripts) -> Self {
         Scripts {
-            known: RwLock::new(Cache::with_weighter(10_000, MAX_CACHE_BYTES, ScriptWeigher)),
+            known: RwLock::new(Cache::with_weighter(MAX_CACHE_BYTES, ScriptWeigher)),
             running: running.clone(),
         }
     }

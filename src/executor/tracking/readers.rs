@@ -62,7 +62,7 @@ struct Table {
 struct Entry {
     key: Bytes,
     /// Sorted client ids, possibly including disconnected clients.
-    clients: SmallVec<[u64; 2]>,
+    clients: SmallVec<u64, 2>,
 }
 
 struct TrackingClient {

@@ -216,7 +216,7 @@ impl Draft<'_> {
             }
             draft.set_copied_key_deadline(new_key, holds.text, holds.ends)
         })?;
-        let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
+        let mut from = (!holds.parts.is_empty()).then(Bytes::new);
         while let Some(first) = from {
             let (elements, next) = self.export_element_page(key, &first)?;
             self.in_database(db, |draft| {

@@ -15,7 +15,7 @@ struct MultiRegionState {
 }
 
 /// The rows that a draft changed in one region, and the last dot counter that it issued there.
-pub type RegionChanges = (SmallVec<[ChangedRow; 1]>, u64);
+pub type RegionChanges = (SmallVec<ChangedRow, 1>, u64);
 
 /// The regions and databases that a draft may use, and the dot counter of each region.
 pub struct DraftScope {

@@ -303,7 +303,7 @@ impl RowEdit<'_> {
                 || matches!(version.payload, Payload::RangeTombstone(_))
         };
         let undone = change.new.iter().filter(|version| !stays(version));
-        let withdrawn: SmallVec<[Dot; 2]> = undone.map(|version| version.dot).collect();
+        let withdrawn: SmallVec<Dot, 2> = undone.map(|version| version.dot).collect();
         let goes = |version: &Version| withdrawn.contains(&version.dot);
         let seen = cancelled_by_versions(self.row.versions().filter(|it| goes(it)));
         self.row.supersede(goes);

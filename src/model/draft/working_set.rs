@@ -21,7 +21,7 @@ const MAX_WALKED_ROWS: usize = if cfg!(test) { 4 } else { 128 };
 /// The rows of a draft, in the order in which they were loaded.
 #[derive(Default)]
 pub struct WorkingSet {
-    rows: SmallVec<[Row; 1]>,
+    rows: SmallVec<Row, 1>,
     /// The index of the head row that was last asked for. A command asks for it again at each element.
     last_head: usize,
     places: RowPositions,

@@ -28,7 +28,7 @@ pub(super) fn assert_dots_match_rows(
             "{region} added version {dot} twice"
         );
     }
-    let mut gained = GainedDots::from_slice(gained);
+    let mut gained = GainedDots::from(gained);
     gained.sort_unstable();
     for RowUpdate { before, after, .. } in updates {
         for dot in after.dots().filter(|dot| !before.contains_dot(*dot)) {

@@ -39,7 +39,7 @@ fn max_dropped_rows() -> u64 {
 }
 
 /// Lists of edits, each with the position of its key among the head rows.
-pub(super) type EditLists = SmallVec<[(usize, EditList); 1]>;
+pub(super) type EditLists = SmallVec<(usize, EditList), 1>;
 
 thread_local! {
     /// The buffers of a [`KeyEditor`] between two changes.
@@ -53,7 +53,7 @@ pub(super) struct ElementEdits {
     pub(super) lists: EditLists,
     pub(super) edited_rows: usize,
     /// For each key, the latest stamp of its written elements.
-    pub(super) latest_stamps: SmallVec<[u64; 1]>,
+    pub(super) latest_stamps: SmallVec<u64, 1>,
     pub(super) moved: RankUpdates,
     pub(super) growth: DataSize,
 }
@@ -136,7 +136,7 @@ impl RowWriter<'_> {
         &self,
         state: &RegionState,
         updates: RowUpdates,
-    ) -> Result<SmallVec<[KeyUpdate; 1]>, Fault> {
+    ) -> Result<SmallVec<KeyUpdate, 1>, Fault> {
         let (mut keys, count) = (KeyUpdates::default(), updates.len());
         for update in updates {
             let key = match keys.get_mut(&update.row) {
@@ -369,13 +369,13 @@ struct KeyUpdate {
     token: Token,
     before: Arc<Cell>,
     after: Arc<Cell>,
-    touched: SmallVec<[TouchedRow; 1]>,
+    touched: SmallVec<TouchedRow, 1>,
 }
 
 /// The keys that a change affects, in order of appearance. There is usually only one.
 #[derive(Default)]
 struct KeyUpdates {
-    list: SmallVec<[KeyUpdate; 1]>,
+    list: SmallVec<KeyUpdate, 1>,
     /// Maps a head row to its index in `list`. Filled only once there are several keys.
     places: BTreeMap<Bytes, usize>,
 }

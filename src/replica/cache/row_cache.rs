@@ -352,7 +352,7 @@ impl RowCache {
     /// Prefetches head rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
     pub(crate) fn prefetch_heads_into_cpu_cache(&self, hashes: impl Iterator<Item = u128>) {
-        let mut shards = SmallVec::<[_; PREFETCH_BATCH_ROWS]>::new();
+        let mut shards = SmallVec::<_, PREFETCH_BATCH_ROWS>::new();
         for hash in hashes {
             if let Some(shard) = self.shard(hash).rows.try_read() {
                 shards.push((hash, shard));

@@ -102,7 +102,7 @@ impl ReplayedClockLog {
                     .entry(region)
                     .or_default()
                     .join(&Clock::read(&mut reader)?),
-                _ => match read_dots::<SmallVec<[Dot; 4]>>(&mut reader)?[..] {
+                _ => match read_dots::<SmallVec<Dot, 4>>(&mut reader)?[..] {
                     [] => _ = self.clocks.remove(&region),
                     [dot] => _ = self.clocks.entry(region).or_default().add(dot),
                     ref dots => self

@@ -89,7 +89,7 @@ impl LargeValueStore {
         (row, stored): (&Bytes, &Cell),
         cell: &mut Arc<Cell>,
     ) -> Result<(), Fault> {
-        let mut going: SmallVec<[Dot; 2]> =
+        let mut going: SmallVec<Dot, 2> =
             stored.dots().filter(|it| !cell.contains_dot(*it)).collect();
         let mut writer = PageWriter {
             pages: self,

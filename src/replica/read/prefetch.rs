@@ -29,7 +29,7 @@ impl RowReader<'_> {
     ) {
         let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
-            let some: SmallVec<[_; PREFETCH_BATCH_ROWS]> =
+            let some: SmallVec<_, PREFETCH_BATCH_ROWS> =
                 keys.by_ref().take(PREFETCH_BATCH_ROWS).collect();
             if some.is_empty() {
                 return;
@@ -78,7 +78,7 @@ impl RowReader<'_> {
             let state = self.regions.try_lock_existing(Region { db, partition })?;
             Some((state, merkle_leaf_of(self.partitions, token)))
         };
-        let states: SmallVec<[_; PREFETCH_BATCH_ROWS]> = keys.filter_map(locked).collect();
+        let states: SmallVec<_, PREFETCH_BATCH_ROWS> = keys.filter_map(locked).collect();
         let hashes = states
             .iter()
             .map(|(state, leaf)| state.tree.prefetch(*leaf));

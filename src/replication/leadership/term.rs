@@ -223,7 +223,7 @@ impl HeldTerms {
         &self,
         view: &ClusterView,
         partition: Partition,
-    ) -> SmallVec<[(Region, usize); 4]> {
+    ) -> SmallVec<(Region, usize), 4> {
         let dbs_with_own_n = view.ring.dbs_with_own_n();
         let quorums = &self.core.quorums;
         let region = |db| Region { db, partition };

@@ -95,7 +95,7 @@ struct QuorumQuery<'a> {
     /// Peers whose responses are merged and count toward the quorum.
     responders: Nodes,
     /// Peers that have not answered, and when each was asked.
-    pending: SmallVec<[(NodeId, Instant); 4]>,
+    pending: SmallVec<(NodeId, Instant), 4>,
     /// Peers to ask in place of failed or slow ones.
     left: std::slice::Iter<'a, NodeId>,
     /// Peers that were asked because others were slow.

@@ -11,7 +11,7 @@ use redynamo_causality::{Cell, Dot};
 use redynamo_replica::RemoteWriteCounts;
 use redynamo_ring::Token;
 
-pub(crate) type Dots = SmallVec<[Dot; 2]>;
+pub(crate) type Dots = SmallVec<Dot, 2>;
 
 /// Tracks which local versions a quorum read has checked against each peer, since an unchecked version may be one that the peer
 /// has deleted. With no peers (the default), all count as checked.
@@ -20,8 +20,8 @@ pub(crate) struct PeerCheckedVersions {
     /// The last dot that this node issued before the query. Its later dots need no check, since no earlier write can have
     /// superseded them.
     last_own: Option<Dot>,
-    keys: SmallVec<[Token; 1]>,
-    by_peer: SmallVec<[CheckedAtPeer; 2]>,
+    keys: SmallVec<Token, 1>,
+    by_peer: SmallVec<CheckedAtPeer, 2>,
 }
 
 /// The local versions that a quorum read has compared with one peer. Any other local version may be one that the peer knows to be

@@ -106,7 +106,7 @@ impl Router {
             metrics::SECOND_HOPS.increment();
         }
         let (writes, is_traced) = (task.spec.flags.has(Flags::WRITE), trace::is_active());
-        let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
+        let mut tried: SmallVec<NodeId, 4> = SmallVec::new();
         let mut refused = None;
         let misanswered =
             || CommandResult::unknown_outcome("the coordinator sent an unexpected reply");

@@ -470,7 +470,7 @@ impl PipelineRoute<'_> {
         }
         let batch = &lane[..self.count_compatible(lane, max_commands).max(1)];
         let node = |command: &Command| coordinator_of(self.view, &command.task);
-        let runs = SmallVec::<[_; 3]>::from_iter(
+        let runs = SmallVec::<_, 3>::from_iter(
             batch
                 .chunk_by(|one, next| node(one) == node(next))
                 .take(MAX_SEPARATE_RUNS + 1),

@@ -38,7 +38,7 @@ pub(super) struct ScriptTexts {
 
 /// The texts that were taken out of a task's arguments, with their positions.
 #[derive(Default)]
-pub(super) struct OmittedTexts(smallvec::SmallVec<[(usize, Bytes); 1]>);
+pub(super) struct OmittedTexts(smallvec::SmallVec<(usize, Bytes), 1>);
 
 fn is_worth_remembering(text: &[u8]) -> bool {
     (MIN_TEXT_BYTES..=MAX_TEXT_BYTES).contains(&text.len())

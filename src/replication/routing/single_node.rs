@@ -57,7 +57,7 @@ pub(super) fn submit_task(
     if task.is_plain_command() {
         let tokens = task.key_ids().iter().map(|it| it.1);
         let keys = tokens.zip(task.as_call().keys().map(|key| &key[..]));
-        let keys = SmallVec::<[_; 32]>::from_iter(keys.take(MAX_PREFETCHED_KEYS));
+        let keys = SmallVec::<_, 32>::from_iter(keys.take(MAX_PREFETCHED_KEYS));
         let writes = matches!(task.spec.in_step(), Handler::Write(_));
         router
             .replica
@@ -151,8 +151,8 @@ fn evaluate_writes(
     tasks: &[Task],
     draft: &mut Draft,
     effects: &mut [PendingEffects],
-) -> Result<SmallVec<[Reply; 1]>, StepFailure> {
-    let mut answers = SmallVec::<[Answer; 1]>::new();
+) -> Result<SmallVec<Reply, 1>, StepFailure> {
+    let mut answers = SmallVec::<Answer, 1>::new();
     let evaluated = router.evaluator.with_local_facts(|facts| {
         evaluate_round(
             router.steps.rounds(),
@@ -174,9 +174,8 @@ fn run_writes(
     router: &Arc<Router>,
     regions: BTreeSet<Region>,
     tasks: &[Task],
-) -> Result<SmallVec<[StartedCommand; 1]>, StepFailure> {
-    let mut effects =
-        SmallVec::<[_; 1]>::from_iter(tasks.iter().map(|_| PendingEffects::default()));
+) -> Result<SmallVec<StartedCommand, 1>, StepFailure> {
+    let mut effects = SmallVec::<_, 1>::from_iter(tasks.iter().map(|_| PendingEffects::default()));
     let discard = |all: &mut [PendingEffects]| {
         all.iter_mut()
             .for_each(|it| router.evaluator.discard_effects(it))

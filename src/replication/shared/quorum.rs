@@ -314,7 +314,7 @@ impl Quorums {
     }
 }
 
-pub(crate) type Nodes = SmallVec<[NodeId; 4]>;
+pub(crate) type Nodes = SmallVec<NodeId, 4>;
 
 /// Returns `nodes` sorted and without repeats.
 pub(crate) fn distinct_nodes(nodes: impl Iterator<Item = NodeId>) -> Nodes {

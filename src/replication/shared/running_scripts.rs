@@ -59,7 +59,7 @@ pub struct RunningScript {
     pub given: Vec<Bytes>,
     is_function: bool,
     /// The regions that the script has locked; none if its commands run separately.
-    regions: Mutex<SmallVec<[Region; 8]>>,
+    regions: Mutex<SmallVec<Region, 8>>,
     wrote: AtomicBool,
     killed: AtomicBool,
     /// The rows that the evaluation has lacked.
@@ -175,7 +175,7 @@ impl RunGuard<'_> {
     #[inline]
     pub fn record_locked_regions(&self, locked_regions: &[Region]) {
         if let Some(further @ [_, ..]) = locked_regions.get(self.region_count.get()..) {
-            self.script.regions.lock().extend_from_slice(further);
+            self.script.regions.lock().extend(further);
             self.region_count.set(locked_regions.len());
         }
     }

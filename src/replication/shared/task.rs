@@ -36,7 +36,7 @@ use redynamo_storage::CommitTicket;
 /// The number of arguments or reply elements at which merely iterating over them delays other clients of the thread.
 pub const MANY_ARGUMENTS: usize = 4_096;
 
-pub type KeyIds = SmallVec<[KeyId; 2]>;
+pub type KeyIds = SmallVec<KeyId, 2>;
 
 /// The ids of the keys that a task names, hashed when they are first needed.
 #[derive(Clone, Default)]
@@ -144,7 +144,7 @@ impl Task {
     /// Saves hashing the only key of a command again.
     #[inline]
     pub fn with_token(mut self, token: Token) -> Task {
-        self.hashed_keys = KeyIds::from_slice(&[KeyId(self.db, token)]).into();
+        self.hashed_keys = KeyIds::from([KeyId(self.db, token)]).into();
         self
     }
 
@@ -273,7 +273,7 @@ impl Task {
 
     /// Returns where among the arguments each `.EVAL` begins.
     #[inline]
-    pub(crate) fn script_positions(&self) -> SmallVec<[usize; 4]> {
+    pub(crate) fn script_positions(&self) -> SmallVec<usize, 4> {
         match self.queued_commands() {
             Some(queue) => queue.script_positions().collect(),
             None => self.is_script().then_some(0).into_iter().collect(),

@@ -209,7 +209,7 @@ pub(crate) fn build_pipeline_batch_task<'c>(
             });
             args.extend(call.args.iter().cloned());
         }
-        keys.extend_from_slice(task.key_ids());
+        keys.extend(task.key_ids());
     }
     let kind = TaskKind::Batch(Arc::new(QueuedCommands::of(Vec::new(), commands)));
     Task {

@@ -12,11 +12,11 @@ use redynamo_causality::Dot;
 
 /// The writes of one command, each as its region and its last dot.
 #[derive(Debug, Clone, Default)]
-pub struct CommandWrites(SmallVec<[(Region, Dot); 1]>);
+pub struct CommandWrites(SmallVec<(Region, Dot), 1>);
 
 /// The partitions in which a command may have written.
 #[derive(Default)]
-pub(crate) struct WrittenPartitions(SmallVec<[Partition; 8]>);
+pub(crate) struct WrittenPartitions(SmallVec<Partition, 8>);
 
 impl WrittenPartitions {
     pub(crate) fn add(&mut self, partitions: impl Iterator<Item = Partition>) {
@@ -67,7 +67,7 @@ impl From<Option<(Region, Dot)>> for CommandWrites {
     #[inline]
     fn from(write: Option<(Region, Dot)>) -> CommandWrites {
         write.map_or_else(CommandWrites::default, |write| {
-            CommandWrites(SmallVec::from_buf([write]))
+            CommandWrites(SmallVec::from([write]))
         })
     }
 }

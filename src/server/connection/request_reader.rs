@@ -139,7 +139,7 @@ impl RequestReader {
             let next = Decoded::new(server, args);
             self.ahead.push_back(next);
         }
-        let (mut keys, mut writes) = (SmallVec::<[(Token, &[u8]); AHEAD]>::new(), false);
+        let (mut keys, mut writes) = (SmallVec::<(Token, &[u8]), AHEAD>::new(), false);
         let BatchContext { node, view, .. } = batch;
         let is_here =
             |token| view.coordinator(view.ring.partitions().of_token(token)) == Some(view.me);

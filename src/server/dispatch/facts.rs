@@ -235,7 +235,9 @@ fn stats(server: &Server) -> StatsFacts {
 
 fn commands(server: &Server) -> Vec<CommandFacts> {
     let config = server.settings.config();
-    let asked = Some(config.latency_percentiles.as_str()).filter(|_| config.latency_tracking);
+    let asked = config
+        .latency_tracking
+        .then_some(config.latency_percentiles.as_str());
     let called = server
         .stats
         .commands()

@@ -239,7 +239,7 @@ impl UserMeter {
         let (now, interval) = (self.now_ns(), self.interval_ns.load(Relaxed));
         let free = |next: u64| next.max(now.saturating_sub(BURST.as_nanos() as u64));
         let after = |next| Some(free(next).saturating_add(interval));
-        let due = free(self.next_ns.fetch_update(Relaxed, Relaxed, after).ok()?);
+        let due = free(self.next_ns.try_update(Relaxed, Relaxed, after).ok()?);
         (due > now).then(|| self.epoch + Duration::from_nanos(due))
     }
 

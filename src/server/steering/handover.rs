@@ -222,7 +222,7 @@ fn address_for(client: &Session, member: &Member) -> Option<String> {
     } else if is_ipv6 && (client.is_by("node-redis") || client.is_by("Lettuce")) {
         None
     } else {
-        Some(member.client_addr()).filter(|_| !host.is_empty())
+        (!host.is_empty()).then(|| member.client_addr())
     }
 }
 

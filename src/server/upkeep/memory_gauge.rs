@@ -38,7 +38,7 @@ fn resident(enough: usize) -> usize {
     let is_next = |next: u64| (now >= next).then_some(now + PURGE_PAUSE);
     if RESIDENT.load(Ordering::Relaxed) > enough as u64
         && NEXT_PURGE
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_next)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, is_next)
             .is_ok()
     {
         system::purge();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{Index, Row, SpanRows};
 use crate::EditList;
@@ -27,7 +27,7 @@ pub(crate) struct Elements {
 #[derive(Debug, Clone)]
 enum Edits {
     /// Oldest first.
-    Lists(SmallVec<[EditList; 1]>),
+    Lists(SmallVec<EditList, 1>),
     /// The last edit of each name.
     Sorted(Box<Index>),
 }
@@ -37,7 +37,7 @@ impl Elements {
         let mut elements = Elements {
             is_whole: list.is_whole(),
             has_dropped_edits: false,
-            edits: Edits::Lists(smallvec![]),
+            edits: Edits::Lists(SmallVec::new()),
         };
         elements.push(list);
         elements

@@ -180,7 +180,7 @@ impl Tables {
             self.stored_bytes(space) as f64 / self.stale[space as usize].lock().compression_ratio();
         let cost = uncompressed as u64 / REWRITTEN_BYTES_PER_MICRO;
         self.skipped_micros
-            .fetch_update(Relaxed, Relaxed, |lost| (lost > cost).then_some(0))
+            .try_update(Relaxed, Relaxed, |lost| (lost > cost).then_some(0))
             .is_ok()
     }
 

@@ -282,7 +282,7 @@ impl RowEditor<'_> {
         let own = own.map(|at| &self.set.rows[at]);
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
-        let mut from = Some(head.clone()).filter(|_| !self.set.is_range_deleted(&head));
+        let mut from = (!self.set.is_range_deleted(&head)).then(|| head.clone());
         let end = RowKey::key_upper_bound(&head);
         loop {
             for (row, cell) in page {
@@ -415,7 +415,7 @@ impl Row {
     }
 
     /// Supersedes the given versions, even if they are range tombstones.
-    fn supersede_dots(&mut self, dots: SmallVec<[Dot; 2]>) {
+    fn supersede_dots(&mut self, dots: SmallVec<Dot, 2>) {
         if !dots.is_empty() {
             Arc::make_mut(&mut self.cell).retain(|version| !dots.contains(&version.dot));
             self.superseded.extend(dots);

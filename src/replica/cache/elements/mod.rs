@@ -44,13 +44,13 @@ pub(super) struct CachedRows {
 
 /// A row name, preceded by its first 24 bytes as integers, which decide most comparisons. The blocks of a Bloom filter share 18.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct LowerBound([u64; 3], SmallVec<[u8; 32]>);
+struct LowerBound([u64; 3], SmallVec<u8, 32>);
 
 impl LowerBound {
     fn from_name(name: &[u8]) -> LowerBound {
         let (mut words, len) = ([[0; 8]; 3], name.len().min(24));
         words.as_flattened_mut()[..len].copy_from_slice(&name[..len]);
-        LowerBound(words.map(u64::from_be_bytes), SmallVec::from_slice(name))
+        LowerBound(words.map(u64::from_be_bytes), SmallVec::from(name))
     }
 }
 
@@ -149,7 +149,7 @@ impl CachedRows {
         let written = list
             .iter()
             .filter_map(|edit| Some((edit.name, edit.value?)));
-        let mut rows: SmallVec<[_; 32]> = written.collect();
+        let mut rows: SmallVec<_, 32> = written.collect();
         rows.sort_unstable_by(|a, b| compare_names(a.0, b.0));
         let (first, rest) = RowBlock::from_sorted(&rows);
         *self = CachedRows::with_block(first);

@@ -281,7 +281,7 @@ impl RegionRows<'_> {
         };
         let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
         // One buffer takes all rows.
-        let (mut lengths, mut end) = (SmallVec::<[(usize, usize); 32]>::new(), None);
+        let (mut lengths, mut end) = (SmallVec::<(usize, usize), 32>::new(), None);
         let mut bytes = carve(0, |out| {
             let take = |name: &[u8], value: &[u8]| {
                 [prefix, name, value]

@@ -25,7 +25,7 @@ use redynamo_peer::GrantedLeases;
 pub struct HeldLeases {
     core: Arc<Replicator>,
     terms: Arc<HeldTerms>,
-    places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
+    places: Vec<Mutex<SmallVec<Lessor, 2>>>,
     /// Counts the changes of the cluster view that have invalidated read leases. A granted lease is discarded if this count has
     /// changed since it was requested.
     voided: AtomicU64,
@@ -158,7 +158,7 @@ impl HeldLeases {
 
     /// Returns the read leases that the region's owners granted for this node's current term; none unless this node is
     /// authoritative.
-    fn lessors_in_current_term(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
+    fn lessors_in_current_term(&self, view: &ClusterView, region: Region) -> SmallVec<Lessor, 4> {
         let term = self.terms.authoritative_term_in_region(view, region);
         let owners = view.ring.owners_of(region);
         let counts = |it: &&Lessor| Some(it.term) == term && owners.contains(&it.node);
@@ -185,7 +185,7 @@ impl HeldLeases {
         let asks = u128::from(since_ms) < self.core.timeout.as_millis()
             && self.is_on.load(Ordering::Relaxed)
             && !view.epoch.is_changing();
-        let term_of = |(at, place): (Partition, &Mutex<SmallVec<[Lessor; 2]>>)| {
+        let term_of = |(at, place): (Partition, &Mutex<SmallVec<Lessor, 2>>)| {
             let is_asked = view.coordinator(at) == Some(view.me)
                 && place.lock().iter().any(|it| it.node == peer);
             Some((at, is_asked.then(|| self.terms.authoritative_term(at))??))
@@ -266,7 +266,7 @@ impl HeldLeases {
         &self,
         partition: Partition,
         expected_generation: LeaseGeneration,
-        change: impl FnOnce(&mut SmallVec<[Lessor; 2]>),
+        change: impl FnOnce(&mut SmallVec<Lessor, 2>),
     ) {
         if let Some(place) = self.places.get(usize::from(partition.0)) {
             let mut lessors = place.lock();

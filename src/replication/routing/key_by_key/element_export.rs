@@ -124,10 +124,10 @@ fn put_string(call: &Call, draft: &mut Draft) -> Answer {
     if call.arg(2) == "1" && draft.exists(key)? {
         return Ok(Reply::Int(0));
     }
-    let pairs = call.args.get(3..).unwrap_or_default().chunks_exact(2);
-    let values = pairs.map(|pair| {
-        let deadline = parse_i64(&pair[1]).and_then(|ms| u64::try_from(ms).ok());
-        (pair[0].clone(), Deadline::from(deadline))
+    let (pairs, _) = call.args.get(3..).unwrap_or_default().as_chunks();
+    let values = pairs.iter().map(|[value, deadline]| {
+        let deadline = parse_i64(deadline).and_then(|ms| u64::try_from(ms).ok());
+        (value.clone(), Deadline::from(deadline))
     });
     match split_winner_and_siblings(values) {
         Some(image) => draft.put_string_siblings(key, &image)?,

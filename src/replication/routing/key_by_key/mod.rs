@@ -175,7 +175,7 @@ impl KeyByKeyRunner<'_> {
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
-        let mut from = Some(Bytes::new()).filter(|_| source_state.more);
+        let mut from = source_state.more.then(Bytes::new);
         let mut ends = element_export::deadline_argument(source_state.ends);
         while let Some(first) = from {
             let (page, next) = self.read_exported_elements(source, first).await?;

@@ -41,8 +41,8 @@ struct QueueTail {
 /// A position in one or more queues. Dropping it lets the next waiters proceed.
 pub(crate) struct QueuePosition {
     all: Arc<ChangeQueues>,
-    lines: SmallVec<[ChangeQueueKey; 1]>,
-    ahead: SmallVec<[Ending; 1]>,
+    lines: SmallVec<ChangeQueueKey, 1>,
+    ahead: SmallVec<Ending, 1>,
     own: Ongoing,
 }
 
@@ -93,7 +93,7 @@ impl ChangeQueues {
         region: Region,
         rows: impl Iterator<Item = Bytes>,
     ) -> QueuePosition {
-        let mut lines: SmallVec<[ChangeQueueKey; 1]> = rows.map(|row| (region, row)).collect();
+        let mut lines: SmallVec<ChangeQueueKey, 1> = rows.map(|row| (region, row)).collect();
         lines.sort_indirect();
         lines.dedup();
         let own = Ongoing::new();

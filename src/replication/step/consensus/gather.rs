@@ -62,7 +62,7 @@ impl<'a> Gathering<'a> {
                     partition,
                     ..target
                 },
-                (term, Nodes::from_slice(&[view.me])),
+                (term, Nodes::from([view.me])),
             )
         };
         Gathering {

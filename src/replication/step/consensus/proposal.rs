@@ -110,7 +110,7 @@ struct IntentProposal {
     view: Arc<ClusterView>,
     /// One of the intent's regions for each distinct set of owners. Its regions normally share their owners, but may not if the
     /// layout has changed since the intent was built.
-    regions: SmallVec<[Region; 1]>,
+    regions: SmallVec<Region, 1>,
     answers: FuturesUnordered<BoxFuture<'static, (NodeId, StepResponse)>>,
     asked: Nodes,
     answered: Nodes,
@@ -431,7 +431,7 @@ impl IntentProposal {
         consensus
             .publisher
             .on_intent_stored_or_removed(&intent, true);
-        let mut regions = SmallVec::<[Region; 1]>::new();
+        let mut regions = SmallVec::<Region, 1>::new();
         for part in intent.parts() {
             let differs = |it: &Region| view.owner_set_key(*it) != view.owner_set_key(part.region);
             if regions.iter().all(differs) {

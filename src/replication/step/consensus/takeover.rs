@@ -611,7 +611,7 @@ async fn store_on_majority(
         matches!(response, StepResponse::Done).then_some(node)
     };
     // Store the fences locally first, so that this node never reuses their terms.
-    let mut stored = Nodes::from_slice(&[store(view.me).await?]);
+    let mut stored = Nodes::from([store(view.me).await?]);
     let peers = view.live_joint_peers(target_region);
     let mut others: FuturesUnordered<_> = peers.into_iter().map(store).collect();
     while !view.is_majority(target_region, |node| stored.contains(&node)) {

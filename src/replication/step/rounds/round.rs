@@ -599,7 +599,7 @@ impl RoundMember for RunningJob<'_> {
     fn has_run(self) {
         let (keys, mut accessed) = (&mut self.job.keys, self.accessed_keys.borrow_mut());
         if !accessed.is_empty() && accessed[..] != keys[..] {
-            keys.extend_from_slice(&accessed);
+            keys.extend(accessed.iter());
             keys.sort_unstable();
             keys.dedup();
         }

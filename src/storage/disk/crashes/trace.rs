@@ -196,7 +196,7 @@ fn parse(line: &str) -> Option<(&str, Option<Call>)> {
 /// Decodes a quoted, hex-escaped string such as `"\x01\x02"`.
 fn unhex(quoted: &str) -> Vec<u8> {
     let digit = |digit: u8| (digit & 0xf) + 9 * (digit >> 6);
-    let bytes = quoted.as_bytes()[1..].chunks_exact(4);
+    let bytes = quoted.as_bytes()[1..].as_chunks::<4>().0.iter();
     bytes.map(|it| (digit(it[2]) << 4) | digit(it[3])).collect()
 }
 
