@@ -10,10 +10,14 @@ const DEFAULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/defaults.conf");
 /// Returns the path of the binary. `REDYNAMO=path` selects another build.
 pub fn binary() -> String {
     std::env::var("REDYNAMO").unwrap_or_else(|_| {
-        // Cargo puts tests and benchmarks into `deps`, beside the program.
+        // Cargo puts tests and benchmarks somewhere below the directory of the program.
         let test = std::env::current_exe().unwrap();
-        let program = test.parent().unwrap().with_file_name("redynamo");
-        program.display().to_string()
+        let mut places = test.ancestors().map(|dir| dir.join("redynamo"));
+        let program = places.find(|it| it.is_file());
+        program
+            .expect("build the program first")
+            .display()
+            .to_string()
     })
 }
 
