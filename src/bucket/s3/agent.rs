@@ -66,13 +66,27 @@ pub(super) fn for_server(
 
 fn parse_http_proxy(proxy: &str) -> Option<Proxy> {
     let is_http = |it: &Proxy| matches!(it.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
-    let proxy = Proxy::new(proxy).ok().filter(is_http);
+    let proxy = Proxy::new(proxy).ok().filter(is_http).and_then(with_tunnel);
     if proxy.is_none() {
         tracing::warn!(
             "A proxy variable is ignored for backups: it is not an http:// or https:// URL"
         );
     }
     proxy
+}
+
+/// Sends plain HTTP through `CONNECT` too, since that is the only method that the manual asks a proxy to allow.
+fn with_tunnel(proxy: Proxy) -> Option<Proxy> {
+    let mut copy = Proxy::builder(proxy.protocol())
+        .host(proxy.host())
+        .port(proxy.port());
+    if let Some(username) = proxy.username() {
+        copy = copy.username(username);
+    }
+    if let Some(password) = proxy.password() {
+        copy = copy.password(password);
+    }
+    copy.force_tunnel(true).build().ok()
 }
 
 #[derive(Debug)]

@@ -75,8 +75,16 @@ fn s3_requests_use_the_proxy_for_their_url_scheme() {
     let cluster = Cluster::placed(1, &[], |node| {
         use_bucket(node, &bucket);
         for (name, proxy) in [("http_proxy", &right), ("HTTPS_PROXY", &wrong)] {
-            node.variables.push((name.into(), proxy.endpoint.clone()));
+            let url = proxy.endpoint.replace("//", "//ann:p%40ss@");
+            node.variables.push((name.into(), url));
         }
+    });
+    right.intercept(|request| {
+        let has_login = request
+            .head
+            .iter()
+            .any(|it| it.ends_with("Basic YW5uOnBAc3M="));
+        (request.method == "CONNECT" && !has_login).then_some(Fault::Refuse(407, "NoLogin"))
     });
     succeeds(&cluster.nodes[0], "backup b");
     assert_eq!(right.data_files().len(), 1);
