@@ -407,7 +407,8 @@ impl Linked {
         Ok(self.home().unwrap())
     }
 
-    /// Checks that the sites become equal without any order, and then stop writing.
+    /// Checks that the sites become equal without any order, and then stop writing. A key that has expired at only one site stays,
+    /// so their clocks must be close: see [`set_clocks`].
     async fn await_equal(&self) -> Result<(), String> {
         let [one, other] = &self.wan.worlds;
         let are_equal = || {

@@ -115,6 +115,7 @@ async fn tell_one_node_late(linked: &Linked) -> Result<(), String> {
     *follower.net.interceptor.lock() = Some(Arc::new(hook));
     read_beside_a_large_batch(linked, 2_000).await?;
     *follower.net.interceptor.lock() = None;
+    set_clocks(linked, 0, 0);
     linked.await_equal().await
 }
 

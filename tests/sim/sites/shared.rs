@@ -184,6 +184,7 @@ async fn write_at_both_sites(linked: &Linked) -> Result<(), String> {
 /// The link breaks before the site that has received a key can send it back.
 async fn delete_what_has_just_arrived(linked: &Linked) -> Result<(), String> {
     share(linked).await?;
+    set_clocks(linked, 0, 0);
     for (from, to) in [(0, 1), (1, 0)] {
         linked.await_equal().await?;
         ask_at(linked, from, "SET brief v").await;
@@ -215,6 +216,7 @@ async fn overflow_after_a_cut_that_is_no_moment(linked: &Linked) -> Result<(), S
     HEADROOM.set_limit(256 << 10, gauge);
     let room = batch_memory_limit();
     share(linked).await?;
+    set_clocks(linked, 0, 0);
     linked.await_equal().await?;
     HEADROOM.set_limit(usize::MAX, gauge);
     ask_at(linked, 0, "SET {t}kept old").await;
