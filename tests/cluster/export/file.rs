@@ -131,8 +131,8 @@ fn an_export_never_contains_a_partial_mset() {
         Vec::from_iter((0..4).flat_map(values))
     });
     thread::scope(|scope| {
-        for client in 0..3 {
-            let (mut wire, exports) = (cluster.nodes[client].wire(), &exports);
+        for (client, node) in cluster.nodes.iter().enumerate().take(3) {
+            let (mut wire, exports) = (node.wire(), &exports);
             scope.spawn(move || {
                 for round in (1..).take_while(|_| !exports.is_finished()) {
                     wire.say(&format!("MSET{}", keys(client, &format!(" {round}"))));
