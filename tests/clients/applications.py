@@ -151,7 +151,7 @@ class Acknowledged(huey.storage.RedisStorage):
         while self.conn.lmove(self.given, self.queue_key, "RIGHT", "RIGHT"):
             pass
         data = self.conn.blmove(self.queue_key, self.given, self.read_timeout, "RIGHT", "LEFT")
-        return data, data
+        return data, data, None
 
     def ack(self, receipt):
         self.conn.lrem(self.given, 1, receipt)
