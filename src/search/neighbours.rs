@@ -5,6 +5,7 @@
 //! are always exact, but a neighbour may be missed.
 
 use std::cmp::Reverse;
+use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
@@ -35,6 +36,8 @@ const NEAREST_MARGIN: f64 = 2.1;
 const RANGE_MARGIN: f64 = 3.5;
 /// Redis' default for `EF_RUNTIME`.
 const USUAL_EFFORT: usize = 10;
+/// The memory for putting one of several equally near documents in order.
+const TIED_BYTES: usize = 40;
 
 /// The documents that pass a filter.
 pub(super) struct Candidates {
@@ -318,5 +321,40 @@ impl<'a> Neighbours<'a> {
                 None => return Ok(self.measured.pop().and(nearest)),
             }
         }
+    }
+
+    /// Returns the next distance with all documents at it, the oldest first, since Redis keeps those of equally near ones. Ids do
+    /// not tell the age: they follow the order of indexing, and a document keeps its id when it is written again.
+    pub(super) fn next_tie(
+        &mut self,
+        allowance: &mut Allowance,
+    ) -> SearchResult<Option<(f64, Vec<u64>)>> {
+        let Some((distance, id)) = self.next(allowance)? else {
+            return Ok(None);
+        };
+        let (mut ids, key) = (vec![id], to_sort_key(distance));
+        while let Some(tied) = self.measured.peek_mut().filter(|it| it.0.0 == key) {
+            allowance.keep(TIED_BYTES)?;
+            ids.push(PeekMut::pop(tied).0.1);
+        }
+        self.returned += ids.len() - 1;
+        if ids.len() > 1 {
+            ids = self.oldest_first(&ids)?;
+        }
+        Ok(Some((distance, ids)))
+    }
+
+    /// `ids` must ascend, so that the table of each block is looked up once.
+    fn oldest_first(&self, ids: &[u64]) -> SearchResult<Vec<u64>> {
+        let mut aged = Vec::with_capacity(ids.len());
+        for group in ids.chunk_by(|one, other| split_id(*one).0 == split_id(*other).0) {
+            for block in self.index.blocks(Some(&[split_id(group[0]).0]))? {
+                let table = self.index.documents(block)?;
+                let written = |id: u64| table.written.get(split_id(id).1).copied();
+                aged.extend(group.iter().map(|id| (written(*id), *id)));
+            }
+        }
+        aged.sort_unstable();
+        Ok(aged.into_iter().map(|it| it.1).collect())
     }
 }

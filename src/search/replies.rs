@@ -27,7 +27,7 @@ pub(super) fn merge(request: &SearchRequest, answer: ShardAnswer) -> (usize, Vec
         hits.sort_indirect_by(|one, other| {
             one.distance
                 .total_cmp(&other.distance)
-                .then_with(|| one.compare(other, request))
+                .then_with(|| one.compare_ages(other))
         });
         hits.truncate(count);
         total = hits.len() as u64;

@@ -80,9 +80,13 @@ impl ShardAnswer {
 }
 
 impl SearchHit {
+    pub(super) fn compare_ages(&self, other: &SearchHit) -> Ordering {
+        (self.written, &self.key).cmp(&(other.written, &other.key))
+    }
+
     /// Orders results. As in Redis, the older of two equal ones comes first, unless the order descends.
     pub(super) fn compare(&self, other: &SearchHit, request: &SearchRequest) -> Ordering {
-        let by_age = || (self.written, &self.key).cmp(&(other.written, &other.key));
+        let by_age = || self.compare_ages(other);
         match request.order {
             None => other.score.total_cmp(&self.score).then_with(by_age),
             Some((_, descends)) => {

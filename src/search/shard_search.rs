@@ -60,14 +60,16 @@ pub(super) fn search(
         let candidates = reach.candidates(&filter, allowance)?;
         let mut neighbours = Neighbours::new(index, (probe, &candidates), allowance)?;
         while run.found.len() < *count
-            && let Some((distance, id)) = neighbours.next(allowance)?
+            && let Some((distance, ids)) = neighbours.next_tie(allowance)?
         {
-            let Some(record) = index.record(id)? else {
-                continue;
-            };
-            if let Some(hit) = run.hit_of(id, record, distance, allowance)? {
-                run.answer.total += 1;
-                run.keep(hit, id, allowance)?;
+            for id in ids {
+                if run.found.len() < *count
+                    && let Some(record) = index.record(id)?
+                    && let Some(hit) = run.hit_of(id, record, distance, allowance)?
+                {
+                    run.answer.total += 1;
+                    run.keep(hit, id, allowance)?;
+                }
             }
         }
     } else if let Some(fields) = fields_to_group(shard, request) {

@@ -95,6 +95,28 @@ fn a_range_gives_its_distance_only_to_documents_that_match_by_it() {
 }
 
 #[test]
+fn the_oldest_of_equally_near_documents_are_the_neighbours() {
+    let data = [
+        "FT.CREATE i SCHEMA n NUMERIC v VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC L2",
+        "HSET a n 1 v 5",
+        "HSET b n 2 v 5",
+        "HSET c n 3 v 5",
+        "HSET d n 4 v 5",
+        "HSET e n 5 v 5",
+        "HSET nearest n 6 v 4",
+        "HSET a n 7",
+    ];
+    with_data(&data, |wire| {
+        for (order, due) in [("ASC", "3 b c nearest"), ("DESC", "3 nearest c b")] {
+            let options = format!("DIALECT 2 NOCONTENT SORTBY n {order} PARAMS 2 q 3");
+            let words = ["FT.SEARCH", "i", "*=>[KNN 3 @v $q]"];
+            let reply = wire.call(&Vec::from_iter(words.into_iter().chain(options.split(' '))));
+            assert_eq!(flat(&reply), due, "{order}");
+        }
+    });
+}
+
+#[test]
 fn failures_are_counted_for_the_field_that_causes_them() {
     let data = [
         "FT.CREATE i SCHEMA place GEO n NUMERIC",
