@@ -21,19 +21,29 @@ run() {
 # Most tests wait for timers, so other work runs beside them and takes the time that they leave.
 start() { # name command...
     mkdir -p target/logs
+    rm -f "target/logs/$1.code"
     set -m
-    "${@:2}" </dev/null >"target/logs/$1.log" 2>&1 &
+    keep_code "target/logs/$1.code" "${@:2}" </dev/null >"target/logs/$1.log" 2>&1 &
     groups[$1]=$!
     set +m
+}
+
+# Bash forgets how a job ended once its process id is used again, which happens in a long run.
+keep_code() { # file command...
+    set +e
+    (
+        set -e
+        "${@:2}"
+    )
+    echo $? >"$1"
 }
 
 # Waits for a job of `start`, and shows its output.
 join() { # name
     step "$1"
-    local code=0
-    wait_for "$1" || code=$?
+    wait_for "$1" 2>/dev/null || true
     cat "target/logs/$1.log"
-    return "$code"
+    return "$(cat "target/logs/$1.code" || echo 1)"
 }
 
 wait_until_at_most() { # count names...
@@ -43,15 +53,20 @@ wait_until_at_most() { # count names...
 count_running() { # names...
     local name count=0
     for name in "$@"; do
-        if [ -v "groups[$name]" ] && kill -0 "${groups[$name]}" 2>/dev/null; then count=$((count + 1)); fi
+        if is_running "$name"; then count=$((count + 1)); fi
     done
     echo "$count"
 }
 
+is_running() { # name
+    [ -v "groups[$1]" ] && [ ! -s "target/logs/$1.code" ] && kill -0 "${groups[$1]}" 2>/dev/null
+}
+
 wait_for() { # name
-    local code=0
-    wait "${groups[$1]}" || code=$?
-    kill -KILL -- "-${groups[$1]}" 2>/dev/null || true
+    local code=0 group=${groups[$1]}
+    wait "$group" || code=$?
+    # A process that has the job's id by now is another one, and so is its group.
+    kill -0 "$group" 2>/dev/null || kill -KILL -- "-$group" 2>/dev/null || true
     unset "groups[$1]"
     return "$code"
 }
