@@ -628,15 +628,19 @@ impl World {
         let of_others = || {
             let up = (0..self.len()).find_map(|at| self.running_membership(at, own));
             up.or_else(|| (0..self.len()).find_map(stored))
-                .filter(|others| !others.has_provisional_layout())
         };
         let received = || self.machines[own].received.lock().clone();
         let known = if is_empty {
-            of_others().or_else(received)
+            let settled = of_others().filter(|others| !others.has_provisional_layout());
+            settled.or_else(received)
         } else {
             stored(own).or_else(received)
         };
-        let mut membership = known.unwrap_or_else(|| self.founders());
+        // A real node learns who the members are only from one of them, and with that of the link.
+        let mut membership = known.unwrap_or_else(|| Membership {
+            link: of_others().and_then(|others| others.link),
+            ..self.founders()
+        });
         let described = self.member(own, incarnation);
         let member = membership
             .members
