@@ -55,20 +55,49 @@ impl PagesSnapshot {
     }
 }
 
-/// Loads a cell's paged values into memory, reading directly from `store`.
+/// Loads a cell's paged values into memory, reading only their pages from `store`, which must not change meanwhile.
 pub fn load_paged_values(store: &dyn Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large_value() {
         return Ok(());
     }
     let mut blobs = BlobTable::default();
     blobs.add_references(cell, &super::blob::BlobStore::new(store));
-    Arc::new(PagesSnapshot {
-        stored: Some(store.snapshot_keyspace(Space::Pages)?),
-        pending: PageRows::new(),
+    let damage = store.damage();
+    let pages = StoredPages {
+        store,
         blobs,
-        damage: store.damage(),
-    })
-    .load_or_stream_paged_values(cell, usize::MAX)
+        damage,
+    };
+    for text in cell.value_data_mut() {
+        if let Some(paged) = text.as_paged() {
+            *text = layout::read(&pages, paged, 0..paged.len)?.into();
+        }
+    }
+    Ok(())
+}
+
+struct StoredPages<'a> {
+    store: &'a dyn Store,
+    blobs: BlobTable,
+    damage: Arc<Damage>,
+}
+
+impl PageSource for StoredPages<'_> {
+    fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
+        Ok(self.store.get(Space::Pages, key)?)
+    }
+
+    fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
+        Ok(self.store.range(Space::Pages, from, to, usize::MAX)?)
+    }
+
+    fn known_damage(&self) -> &Damage {
+        &self.damage
+    }
+
+    fn blob_table(&self) -> BlobTable {
+        self.blobs.clone()
+    }
 }
 
 impl PageSource for PagesSnapshot {
